@@ -51,7 +51,7 @@ impl Addition {
     pub fn to_wire(self, key: Bytes) -> v1::OperationAdd {
         let at_least = (self.at_least != i64::MIN).then_some(self.at_least);
         let at_most = (self.at_most != i64::MAX).then_some(self.at_most);
-        v1::OperationAdd { key, delta: self.delta, at_least, at_most, return_value: false, ttl_ms: None }
+        v1::OperationAdd { key, delta: self.delta, at_least, at_most, ..Default::default() }
     }
 }
 

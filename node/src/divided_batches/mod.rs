@@ -146,7 +146,7 @@ fn can_transact(write: &Write) -> bool {
         matches!(
             operation.action,
             Action::Put(_) | Action::PutExpiring(..) | Action::Add { return_value: false, .. }
-        )
+        ) && !operation.has_extended_condition()
     };
     write.request().is_recorded()
         && write.operations.iter().all(returns_only_version)

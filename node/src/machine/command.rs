@@ -30,8 +30,8 @@
 //!      0     1  kind: 1 = put, 2 = delete, 3 = check: nothing but the condition (in steps alone);
 //!               since feature version 11: 4 = add; since feature version 12: 5 = put with an expiry, 6 = touch,
 //!               7 = renew, 8 = add with a TTL
-//!      1     1  condition: 0 = none, 1 = if_version
-//!      2     8  if_version (0 = the key must be absent); without a condition zero
+//!      1     1  condition: 0 = none, 1 = the key has the version; since feature version 16: 2 = it has not
+//!      2     8  the version (0 = the key is absent); without a condition zero
 //!     10     2  key length, 1 to 4,096
 //!     12     -  key
 //!  then, for a put, with or without an expiry:
@@ -123,6 +123,9 @@ pub const CLOCK_VERSIONS_SINCE: u32 = 10;
 /// The feature version at which all members support adds, reads for update and lock listing.
 pub const CONTENTION_SINCE: u32 = 11;
 
+/// From this feature version on, a condition may exclude a version, and an add may have a condition.
+pub const CONDITIONS_SINCE: u32 = 16;
+
 /// Most operations in one command.
 pub const OPERATIONS_MAX: usize = BATCH_OPERATIONS_MAX;
 
@@ -138,6 +141,7 @@ const OPERATION_RENEW: u8 = 7;
 const OPERATION_ADD_EXPIRING: u8 = 8;
 const CONDITION_NONE: u8 = 0;
 const CONDITION_IF_VERSION: u8 = 1;
+const CONDITION_IF_NOT_VERSION: u8 = 2;
 
 const HEADER_BYTES: usize = 1 + 1 + 8 + 4 * 8 + 2;
 const OPERATION_HEADER_BYTES: usize = 1 + 1 + 8 + 2;

@@ -163,6 +163,7 @@ fn holds(operation: &Operation, found: Found) -> bool {
     let is_version_right = match operation.condition {
         Condition::None => true,
         Condition::IfVersion(wanted) => wanted == found.version,
+        Condition::IfNotVersion(excluded) => excluded != found.version,
     };
     is_version_right && (found.deadline.is_lease() || !operation.action.is_renewal())
 }

@@ -52,7 +52,7 @@ fn checks_version_read(step: &PatchStep, operation: u16) -> bool {
 fn rejected(operation: u16, reason: Rejection, checks: &[Operation]) -> Outcome {
     let current_version = match checks.first().map(|check| check.condition) {
         Some(Condition::IfVersion(version)) => version,
-        Some(Condition::None) | None => 0,
+        Some(Condition::None | Condition::IfNotVersion(_)) | None => 0,
     };
     match reason {
         Rejection::Condition => Outcome::ConditionFailed { operation, current_version },

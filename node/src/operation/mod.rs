@@ -211,8 +211,9 @@ impl<'a> KeyAccess<'a> {
                 Self { reveals_value: true, ..Self::key(OperationKind::Patch, &patch.key) }
             }
             Operation::Add(add) => {
-                let reveals_value = add.return_value || add.at_least.is_some() || add.at_most.is_some();
-                Self { reveals_value, ..Self::key(OperationKind::Add, &add.key) }
+                let access = write(OperationKind::Add, &add.key, &add.condition);
+                let reveals_sum = add.return_value || add.at_least.is_some() || add.at_most.is_some();
+                Self { reveals_value: access.reveals_value || reveals_sum, ..access }
             }
             Operation::Get(get) => Self::key(OperationKind::Get, &get.key),
             Operation::Check(check) => Self::key(OperationKind::Check, &check.key),

@@ -51,10 +51,9 @@ pub(super) async fn resolve<R: Runtime>(
         let result_bytes_max = PATCH_BYTES_MAX.min(ENTRY_BYTES_MAX.saturating_sub(other_bytes));
         let result = merge(live.as_ref(), patch, result_bytes_max)
             .map_err(|error| Failure { operation: position, ..Failure::invalid(error.to_string()) })?;
-        let result = match operation.condition {
-            Some(Condition::Version(expected)) if expected != version => Err(Rejection::Condition),
-            Some(Condition::Version(_)) | None => result.map_err(Rejection::Value),
-            Some(Condition::Value(_)) => unreachable!("conditions on values are resolved first"),
+        let result = match operation.condition.as_ref().is_none_or(|condition| condition.holds(version)) {
+            true => result.map_err(Rejection::Value),
+            false => Err(Rejection::Condition),
         };
 
         let key = operation.key.clone();

@@ -22,9 +22,19 @@ impl KeyOperation {
         matches!(self.condition, Some(Condition::Value(_)))
     }
 
+    /// Whether it requires [`CONDITIONS_SINCE`](crate::machine::command::CONDITIONS_SINCE): its condition is a list
+    /// of versions, or it is a conditional add. Transactions support neither.
+    pub(crate) fn has_extended_condition(&self) -> bool {
+        self.condition.as_ref().is_some_and(|condition| condition.is_list() || self.action.is_add())
+    }
+
+    pub(crate) fn has_unresolved_condition(&self) -> bool {
+        self.condition.as_ref().is_some_and(Condition::is_unresolved)
+    }
+
     /// Whether the leader must read the key before it can propose the operation.
     pub(crate) fn needs_resolving(&self) -> bool {
-        self.has_value_condition() || self.action.is_patch()
+        self.has_unresolved_condition() || self.action.is_patch()
     }
 
     /// The operation as the authorizer sees it.
@@ -39,7 +49,8 @@ impl KeyOperation {
             Action::Check => OperationKind::Check,
             Action::Patch(_) => OperationKind::Patch,
         };
-        let reveals_value = self.needs_resolving()
+        let reveals_value = self.has_value_condition()
+            || self.action.is_patch()
             || matches!(self.action, Action::Add { addition, return_value, .. }
                 if return_value || addition.is_bounded());
         KeyAccess { reveals_value, ..KeyAccess::key(kind, &self.key) }

@@ -49,6 +49,7 @@ mod accessors;
 pub(crate) mod admin;
 pub(crate) mod applying;
 pub(crate) mod blocked;
+pub(crate) mod condition;
 pub(crate) mod expiry;
 pub(crate) mod hashes;
 pub(crate) mod history;
@@ -633,7 +634,10 @@ pub(crate) fn command_operation(operation: KeyOperation) -> Option<command::Oper
     let condition = match operation.condition {
         None => command::Condition::None,
         Some(Condition::Version(version)) => command::Condition::IfVersion(version),
-        Some(Condition::Value(_)) => unreachable!("conditions on values are resolved before proposing"),
+        Some(Condition::NotVersion(version)) => command::Condition::IfNotVersion(version),
+        Some(Condition::Value(_) | Condition::VersionIn(_) | Condition::VersionNotIn(_)) => {
+            unreachable!("conditions on values and lists are resolved before proposing")
+        }
     };
     if matches!(operation.action, Action::Get) {
         return None;

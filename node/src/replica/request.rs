@@ -22,6 +22,7 @@ use crate::machine::command::{self, digest};
 use crate::meta::change::MetaChange;
 use crate::meta::order::Order;
 use crate::meta::recovery::Recovery;
+pub(crate) use crate::replica::condition::Condition;
 use crate::replica::indexing::IndexRequest;
 use crate::replica::lock_request::LockRequest;
 use crate::replica::long_poll::Round;
@@ -183,15 +184,6 @@ pub(crate) fn request_id(id: &v1::RequestId) -> command::RequestId {
         lowest_unacknowledged: id.lowest_unacknowledged,
         register_until_ms: id.register_until_ms,
     }
-}
-
-/// What must hold for the whole write to be applied.
-#[derive(Clone, Debug)]
-pub(crate) enum Condition {
-    /// The key's version is this; 0 = absent.
-    Version(u64),
-    /// The key is present with this value. Resolved to a version before the write is proposed.
-    Value(Bytes),
 }
 
 /// A write whose outcome is to be final.

@@ -239,6 +239,11 @@ fn operations_of(wire: Vec<v1::Operation>) -> Result<Vec<KeyOperation>, Failure>
              patch on its own",
         ));
     }
+    if operations.iter().any(KeyOperation::has_extended_condition) {
+        return Err(Failure::invalid(
+            "a transaction cannot have a list of versions or a conditional add: use if_version on a put or a check",
+        ));
+    }
     check_distinct(&operations)?;
     Ok(operations)
 }

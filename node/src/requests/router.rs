@@ -21,7 +21,7 @@ use crate::core::Core;
 use crate::meta::{QUERY_SINCE, ShardMap, ShardNumber};
 use crate::replica::Replica;
 use crate::replica::reads::{self, PendingRead, Read};
-use crate::replica::request::{ShardOperation, ShardRequest};
+use crate::replica::request::{KeyOperation, ShardOperation, ShardRequest};
 use crate::replica::responder::{ReplySink, Responder};
 use crate::replica::unconfirmed::Unconfirmed;
 use crate::server::backend::Backend as _;
@@ -387,6 +387,13 @@ impl<R: Runtime> Core<R> {
     fn admit_forwarded(&self, request: &ShardRequest) -> Result<impl Sized + use<R>, Failure> {
         if matches!(request.operation, ShardOperation::Index(_)) && self.meta.feature() < QUERY_SINCE {
             return Err(Failure::needs_upgrade("indexes"));
+        }
+        // A leader of an earlier release would ignore the condition of an add.
+        if let ShardOperation::Write(write) = &request.operation
+            && write.operations.iter().any(KeyOperation::has_extended_condition)
+            && let Some(missing) = super::writes::missing_feature(write, || self.meta.feature())
+        {
+            return Err(Failure::needs_upgrade(missing));
         }
         self.waiters.relay.admit_forwarded(request)
     }

@@ -7,24 +7,25 @@ use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::base::failure::Failure;
 use crate::core::Core;
-use crate::machine::command::CONTENTION_SINCE;
+use crate::machine::command::{CONDITIONS_SINCE, CONTENTION_SINCE};
 use crate::meta::EXPIRY_SINCE;
 use crate::replica::Replica;
+use crate::replica::condition::VERSION_NEVER;
 use crate::replica::proposals::Stamp;
 use crate::replica::reads::{self, AsOf};
 use crate::replica::request::{Action, Condition, KeyOperation, Write};
 use crate::replica::responder::Responder;
-
-/// No key ever has this version.
-const VERSION_NEVER: u64 = u64::MAX;
 
 /// How often whoever waits for a key looks whether a transaction still keeps it.
 const KEPT_LOOK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(5);
 
 /// What the write uses that the cluster's feature version does not allow yet.
 #[inline]
-fn missing_feature(write: &Write, feature: impl Fn() -> u32) -> Option<&'static str> {
-    write.operations.iter().find_map(|KeyOperation { action, .. }| match action.has_expiry() {
+pub(super) fn missing_feature(write: &Write, feature: impl Fn() -> u32) -> Option<&'static str> {
+    write.operations.iter().find_map(|operation @ KeyOperation { action, .. }| match action.has_expiry() {
+        _ if operation.has_extended_condition() => {
+            (feature() < CONDITIONS_SINCE).then_some("conditions on several versions or on adds")
+        }
         true => (feature() < EXPIRY_SINCE).then_some("TTLs and leases"),
         false => (action.is_add() && feature() < CONTENTION_SINCE).then_some("adds"),
     })
@@ -139,7 +140,7 @@ impl<R: Runtime> Core<R> {
         deadline: Instant,
     ) -> Result<impl Sized + use<R>, Failure> {
         let guard = self.transactions.locks.acquire_for_write(shard, write, deadline).await?;
-        if write.operations.iter().any(KeyOperation::has_value_condition) {
+        if write.operations.iter().any(KeyOperation::has_unresolved_condition) {
             let as_of = self.barrier(shard, deadline).await?;
             self.resolve(shard, as_of, write, deadline).await?;
         }
@@ -150,7 +151,7 @@ impl<R: Runtime> Core<R> {
         Stamp { now: self.runtime.now(), clock_ms: self.clock.now_ms(), feature: self.meta.feature() }
     }
 
-    /// Turns conditions on values into conditions on versions. One that does not hold is answered right here; but
+    /// Turns conditions on values and lists into conditions on one version. A wrong value is answered right here; but
     /// if the request has a session or a receipt, that must be recorded, or a copy that is still in flight might be
     /// applied after its client was told that it was not. Then it becomes a condition that never holds.
     pub(crate) async fn resolve(
@@ -165,9 +166,16 @@ impl<R: Runtime> Core<R> {
             .inspect(shard, |replica| replica.source().clone())
             .ok_or_else(|| Failure::not_ready("the shard is not open on this node"))?;
         for (position, operation) in write.operations.iter_mut().enumerate() {
-            let Some(Condition::Value(wanted)) = &operation.condition else { continue };
+            if !operation.has_unresolved_condition() {
+                continue;
+            }
             self.not_kept(shard, &operation.key, deadline).await?;
             let found = reads::value_of(&source, as_of, &operation.key).await?;
+            let Some(Condition::Value(wanted)) = &operation.condition else {
+                let version = found.map_or(0, |found| found.version);
+                operation.condition = operation.condition.take().map(|list| list.resolve_list(version));
+                continue;
+            };
             let (matches, version) = match &found {
                 Some(found) => (found.value == wanted, found.version),
                 None => (false, 0),
@@ -210,6 +218,25 @@ impl<R: Runtime> Core<R> {
 mod tests {
     use super::*;
     use crate::machine::command::Expiry;
+
+    #[test]
+    fn extended_conditions_need_their_feature_version() {
+        let addition = krita_proto::counter::Addition::new(1, None, None);
+        let add = Action::Add { addition, return_value: false, ttl_ms: None };
+        for (action, condition) in [(Action::Delete, Condition::NotVersion(0)), (add, Condition::Version(7))]
+        {
+            let operations = vec![KeyOperation { key: "k".into(), condition: Some(condition), action }];
+            let write = Write {
+                operations,
+                request_id: Default::default(),
+                is_batch: true,
+                transaction: 0,
+                receipt: None,
+            };
+            assert!(missing_feature(&write, || CONDITIONS_SINCE - 1).is_some());
+            assert_eq!(missing_feature(&write, || CONDITIONS_SINCE), None);
+        }
+    }
 
     #[test]
     fn deadlines_need_their_feature_version() {

@@ -231,7 +231,7 @@ impl<H: Host> Coordinator<H> {
         };
         match operation.condition {
             Some(Condition::Version(expected)) if expected != version => condition_failed(position, version),
-            Some(Condition::Version(_) | Condition::Value(_)) | None => conflict(),
+            Some(_) | None => conflict(),
         }
     }
 

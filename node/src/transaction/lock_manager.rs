@@ -385,7 +385,13 @@ pub(super) fn stale_condition<'a>(
         Some(Condition::Version(expected)) => {
             shard.cached_version(&operation.key).is_some_and(|version| version != expected)
         }
-        Some(Condition::Value(_)) | None => false,
+        Some(
+            Condition::NotVersion(_)
+            | Condition::Value(_)
+            | Condition::VersionIn(_)
+            | Condition::VersionNotIn(_),
+        )
+        | None => false,
     })
 }
 

@@ -82,6 +82,9 @@ pub(super) fn operation_to_wire(operation: &KeyOperation) -> v1::Operation {
         let condition = match condition {
             Condition::Version(version) => WireCondition::IfVersion(version),
             Condition::Value(value) => WireCondition::IfValue(value),
+            Condition::NotVersion(_) | Condition::VersionIn(_) | Condition::VersionNotIn(_) => {
+                unreachable!("a transaction has no lists of versions")
+            }
         };
         v1::Condition { condition: Some(condition) }
     });

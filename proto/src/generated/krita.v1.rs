@@ -134,7 +134,7 @@ pub struct RequestId {
 /// A precondition of a write. If it does not hold, the write fails with CONDITION_FAILED and nothing is applied.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Condition {
-    #[prost(oneof = "condition::Condition", tags = "1, 2")]
+    #[prost(oneof = "condition::Condition", tags = "1, 2, 3, 4")]
     pub condition: ::core::option::Option<condition::Condition>,
 }
 /// Nested message and enum types in `Condition`.
@@ -148,7 +148,19 @@ pub mod condition {
         /// again.
         #[prost(bytes, tag = "2")]
         IfValue(::prost::bytes::Bytes),
+        /// The key must have one of these versions. Not allowed in a transaction.
+        #[prost(message, tag = "3")]
+        IfVersionIn(super::VersionList),
+        /// The key must have none of these versions, so \[0\] = the key must exist. Not allowed in a transaction.
+        #[prost(message, tag = "4")]
+        IfVersionNotIn(super::VersionList),
     }
+}
+/// At most 1,024 versions of a key; 0 stands for a key that does not exist. Requires feature version 16.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VersionList {
+    #[prost(uint64, repeated, tag = "1")]
+    pub versions: ::prost::alloc::vec::Vec<u64>,
 }
 /// Writes one key. A key is 1 to 4,096 bytes, and a value is at most 16 MiB.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -431,6 +443,9 @@ pub struct OperationAdd {
     /// The TTL of the key if this add creates it, in milliseconds. An existing key keeps its deadline.
     #[prost(uint64, optional, tag = "6")]
     pub ttl_ms: ::core::option::Option<u64>,
+    /// Not allowed in a transaction. Requires feature version 16; a node of an earlier release ignores it.
+    #[prost(message, optional, tag = "7")]
+    pub condition: ::core::option::Option<Condition>,
 }
 /// A put of a key that expires. It is a separate operation so that a node of an older release rejects it, instead of
 /// ignoring the TTL. A plain put removes the key's deadline.

@@ -533,9 +533,8 @@ pub(super) fn add_operations(postings: &[Posting]) -> Vec<v1::Operation> {
         key,
         delta,
         at_least,
-        at_most: None,
         return_value,
-        ttl_ms: None,
+        ..Default::default()
     });
     adds.map(v1::operation::Operation::Add).map(operation).collect()
 }

@@ -232,7 +232,9 @@ fn expected_value(operation: &Wire) -> Option<&Bytes> {
     };
     match condition.as_ref()?.condition.as_ref()? {
         v1::condition::Condition::IfValue(value) => Some(value),
-        v1::condition::Condition::IfVersion(_) => None,
+        v1::condition::Condition::IfVersion(_)
+        | v1::condition::Condition::IfVersionIn(_)
+        | v1::condition::Condition::IfVersionNotIn(_) => None,
     }
 }
 
@@ -297,7 +299,15 @@ impl Plannable for BatchOperation {
                 add.check()?;
                 let Add { key, delta, at_least, at_most, return_value, ttl } = add;
                 let ttl_ms = ttl.map(ttl_ms).transpose()?;
-                Wire::Add(v1::OperationAdd { key, delta, at_least, at_most, return_value, ttl_ms })
+                Wire::Add(v1::OperationAdd {
+                    key,
+                    delta,
+                    at_least,
+                    at_most,
+                    return_value,
+                    ttl_ms,
+                    condition: None,
+                })
             }
             Self::Put(ExpiringPut { key, value, expiry, condition }) => {
                 check_value(&value)?;

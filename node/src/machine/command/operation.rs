@@ -10,9 +10,10 @@ use krita_proto::error::ErrorCode;
 use krita_proto::routing::value_checksum;
 
 use super::{
-    ADDITION_BYTES, CHECKSUM_BYTES, CONDITION_IF_VERSION, CONDITION_NONE, CommandError, EXPIRY_BYTES,
-    OPERATION_ADD, OPERATION_ADD_EXPIRING, OPERATION_CHECK, OPERATION_DELETE, OPERATION_HEADER_BYTES,
-    OPERATION_PUT, OPERATION_PUT_EXPIRING, OPERATION_RENEW, OPERATION_TOUCH, Reader, VALUE_LENGTH_BYTES,
+    ADDITION_BYTES, CHECKSUM_BYTES, CONDITION_IF_NOT_VERSION, CONDITION_IF_VERSION, CONDITION_NONE,
+    CommandError, EXPIRY_BYTES, OPERATION_ADD, OPERATION_ADD_EXPIRING, OPERATION_CHECK, OPERATION_DELETE,
+    OPERATION_HEADER_BYTES, OPERATION_PUT, OPERATION_PUT_EXPIRING, OPERATION_RENEW, OPERATION_TOUCH, Reader,
+    VALUE_LENGTH_BYTES,
 };
 
 const EXPIRY_NONE: u8 = 0;
@@ -97,6 +98,8 @@ pub enum Condition {
     None,
     /// The key's version must be this; 0 = the key must be absent.
     IfVersion(u64),
+    /// The key's version must not be this; 0 = the key must exist.
+    IfNotVersion(u64),
 }
 
 /// A value, and its position in the encoded command.
@@ -305,6 +308,7 @@ impl Operation {
         let (condition, version) = match self.condition {
             Condition::None => (CONDITION_NONE, 0),
             Condition::IfVersion(version) => (CONDITION_IF_VERSION, version),
+            Condition::IfNotVersion(version) => (CONDITION_IF_NOT_VERSION, version),
         };
         out.put_u8(condition);
         out.put_u64_le(version);
@@ -339,6 +343,7 @@ impl Operation {
             CONDITION_NONE if version != 0 => return Err(CommandError::StrayVersion(operation)),
             CONDITION_NONE => Condition::None,
             CONDITION_IF_VERSION => Condition::IfVersion(version),
+            CONDITION_IF_NOT_VERSION => Condition::IfNotVersion(version),
             condition => return Err(CommandError::UnknownCondition { operation, condition }),
         };
         let key_length = usize::from(reader.u16("key length")?);

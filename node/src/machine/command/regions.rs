@@ -4,10 +4,11 @@ use krita_engine::KeyRegion;
 use krita_proto::routing::{ENTRY_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, value_checksum};
 
 use super::{
-    ADDITION_BYTES, CHECKSUM_BYTES, CONDITION_IF_VERSION, CONDITION_NONE, EXPIRY_BYTES, FORMAT_CLOCKED,
-    FORMAT_HAS_DIGEST, FORMAT_RECEIPT, FORMAT_SCOPED, FORMAT_VERSION, HEADER_BYTES, KIND_STEP, KIND_WRITE,
-    OPERATION_ADD, OPERATION_ADD_EXPIRING, OPERATION_CHECK, OPERATION_DELETE, OPERATION_HEADER_BYTES,
-    OPERATION_PUT, OPERATION_PUT_EXPIRING, OPERATION_RENEW, OPERATION_TOUCH, VALUE_LENGTH_BYTES,
+    ADDITION_BYTES, CHECKSUM_BYTES, CONDITION_IF_NOT_VERSION, CONDITION_IF_VERSION, CONDITION_NONE,
+    EXPIRY_BYTES, FORMAT_CLOCKED, FORMAT_HAS_DIGEST, FORMAT_RECEIPT, FORMAT_SCOPED, FORMAT_VERSION,
+    HEADER_BYTES, KIND_STEP, KIND_WRITE, OPERATION_ADD, OPERATION_ADD_EXPIRING, OPERATION_CHECK,
+    OPERATION_DELETE, OPERATION_HEADER_BYTES, OPERATION_PUT, OPERATION_PUT_EXPIRING, OPERATION_RENEW,
+    OPERATION_TOUCH, VALUE_LENGTH_BYTES,
 };
 
 /// Which keys a command's payload puts, and where: without decoding it whole, for whoever looks through many. Of bytes
@@ -50,7 +51,8 @@ pub fn is_sound_put(payload: &[u8]) -> bool {
         return false;
     };
     let condition = &payload[HEADER_BYTES + 1..HEADER_BYTES + 10];
-    let is_known = condition == [CONDITION_NONE; 9] || condition[0] == CONDITION_IF_VERSION;
+    let is_known = condition == [CONDITION_NONE; 9]
+        || matches!(condition[0], CONDITION_IF_VERSION | CONDITION_IF_NOT_VERSION);
     let (key, value) = (region.key_offset as usize, region.offset as usize);
     let key = &payload[key..key + region.key_length as usize];
     let (checksum, value) = payload[value..end].split_at(CHECKSUM_BYTES);

@@ -131,10 +131,10 @@ fn what_comes_from_a_newer_version_is_told_apart_from_damage() {
     assert_eq!(with(0, 4), CommandError::UnknownFormat(4));
     assert_eq!(with(1, 3), CommandError::UnknownKind(3));
     assert_eq!(with(44, 9), CommandError::UnknownOperation { operation: 0, kind: 9 });
-    assert_eq!(with(45, 2), CommandError::UnknownCondition { operation: 0, condition: 2 });
+    assert_eq!(with(45, 3), CommandError::UnknownCondition { operation: 0, condition: 3 });
     assert_eq!(with(46, 1), CommandError::StrayVersion(0));
     assert_eq!(with(42, 0), CommandError::TrailingBytes(13));
-    for newer in [with(0, 4), with(1, 3), with(44, 9), with(45, 2)] {
+    for newer in [with(0, 4), with(1, 3), with(44, 9), with(45, 3)] {
         assert!(newer.from_newer_version());
     }
     assert!(!with(46, 1).from_newer_version());

@@ -239,7 +239,7 @@ pub(in crate::replica) fn batch_operation(wire: v1::Operation) -> Result<KeyOper
             }
             let ttl_ms = add.ttl_ms.map(expiry_request::ttl).transpose()?;
             let action = Action::Add { addition, return_value: add.return_value, ttl_ms };
-            KeyOperation { key: add.key, action, condition: None }
+            KeyOperation { key: add.key, action, condition: condition(add.condition)? }
         }
         None => {
             return Err(Failure::invalid("an operation in the batch is empty or not supported by this node"));
@@ -373,6 +373,12 @@ fn condition(wire: Option<v1::Condition>) -> Result<Option<Condition>, Failure> 
         Some(v1::Condition { condition: Some(Kind::IfValue(value)) }) => {
             check_value(&value)?;
             Ok(Some(Condition::Value(value)))
+        }
+        Some(v1::Condition { condition: Some(Kind::IfVersionIn(list)) }) => {
+            Condition::version_in(list).map(Some)
+        }
+        Some(v1::Condition { condition: Some(Kind::IfVersionNotIn(list)) }) => {
+            Condition::version_not_in(list).map(Some)
         }
         // A newer client may know others: they must not be ignored.
         Some(v1::Condition { condition: None }) => {

@@ -60,7 +60,7 @@ pub(super) async fn add<R: Runtime>(
     let caller = call.admit().await?;
     let v1::KeyAdd { key, delta, at_least, at_most, request_id, timeout_ms, ttl_ms } =
         only(call, body, BODY_BYTES_MAX).await?;
-    let add = v1::OperationAdd { key, delta, at_least, at_most, return_value: true, ttl_ms };
+    let add = v1::OperationAdd { key, delta, at_least, at_most, return_value: true, ttl_ms, condition: None };
     let (sum, version) =
         batching::add(&call.gateway, &caller, add, request_id, timeout_ms, call.left()).await?;
     let value = sum.expect("the sum was requested");

@@ -12,6 +12,7 @@ use krita_proto::{counter, v1};
 use krita_runtime::Runtime;
 
 use super::bodies::batch::{BatchBody, BatchResults, OperationResult, Shard};
+use super::bodies::counter::sum_text;
 use super::bodies::kv::Version;
 use super::kv::{JSON_BODY_BYTES_MAX, parse_json, require_json};
 use super::refusal::Refusal;
@@ -143,7 +144,7 @@ impl ResultKind {
         match self {
             Self::Put => OperationResult::Put { shard, version },
             Self::Add => match counter::parse(&result.value) {
-                Some(sum) => OperationResult::Sum { shard, version, sum },
+                Some(sum) => OperationResult::Sum { shard, version, sum, sum_text: sum_text(sum) },
                 None => OperationResult::Put { shard, version },
             },
             Self::Touch => OperationResult::Touch { shard, existed: result.existed, version },

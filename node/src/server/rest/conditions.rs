@@ -3,33 +3,56 @@
 
 use krita_net::http::{HeaderMap, StatusCode, header};
 use krita_proto::v1;
+use krita_proto::v1::condition::Condition as Kind;
 
 use super::answer::JSON;
 use super::refusal::Refusal;
+use crate::replica::condition::VERSION_NEVER;
 
 /// The header that carries a request id; see [`request_id`].
 pub(crate) const REQUEST_ID_HEADER: &str = "krita-request-id";
 
-/// The condition of a write: `If-Match: "12"` wants that version, `If-None-Match: *` wants the key to be absent.
+/// The condition of a write (RFC 9110, sections 13.1.1 and 13.1.2). Conditions on one version are `if_version`, which
+/// every feature version supports.
 pub(crate) fn write_condition(headers: &HeaderMap) -> Result<Option<v1::Condition>, Refusal> {
-    let version = match (single(headers, "if-match")?, single(headers, "if-none-match")?) {
-        (None, None) => return Ok(None),
-        // No key is both absent and at a version, and no key ever has this one: 412, with the version that it has.
-        (Some(tag), Some("*")) => version_of_tag(tag).map(|_| u64::MAX)?,
-        (Some("*"), None) => {
-            return Err(Refusal::invalid(
-                "If-Match: * is not supported on writes: pass the version that the key must have",
-            ));
+    let ReadConditions { must_match, must_not_match } = ReadConditions::of(headers)?;
+    if must_match.is_none() && must_not_match.is_none() {
+        return Ok(None);
+    }
+    for name in ["if-match", "if-none-match"] {
+        // Most likely a variable that was not set. An empty If-None-Match would make the write unconditional.
+        let has_tag =
+            headers.get_all(name).iter().any(|line| line.as_bytes().iter().any(|byte| b"*\"".contains(byte)));
+        if headers.contains_key(name) && !has_tag {
+            return Err(Refusal::invalid(format!("the {name} header of a write must not be empty")));
         }
-        (Some(tag), None) => version_of_tag(tag)?,
-        (None, Some("*")) => 0,
-        (_, Some(_)) => {
-            return Err(Refusal::invalid(
-                "on a write, If-None-Match must be *, which requires that the key does not exist",
-            ));
-        }
+    }
+    let mut excluded = match must_not_match {
+        None => Vec::new(),
+        Some(Tags::Versions(versions)) => versions,
+        Some(Tags::Any) if must_match.is_none() => return Ok(condition(Kind::IfVersion(0))),
+        Some(Tags::Any) => return Ok(condition(Kind::IfVersion(VERSION_NEVER))),
     };
-    Ok(Some(v1::Condition { condition: Some(v1::condition::Condition::IfVersion(version)) }))
+    Ok(match must_match {
+        None if excluded.is_empty() => None,
+        None => condition(Kind::IfVersionNotIn(v1::VersionList { versions: excluded })),
+        Some(Tags::Any) => {
+            excluded.insert(0, 0);
+            condition(Kind::IfVersionNotIn(v1::VersionList { versions: excluded }))
+        }
+        Some(Tags::Versions(mut versions)) => {
+            versions.retain(|version| excluded.binary_search(version).is_err());
+            condition(match versions[..] {
+                [] => Kind::IfVersion(VERSION_NEVER),
+                [version] => Kind::IfVersion(version),
+                _ => Kind::IfVersionIn(v1::VersionList { versions }),
+            })
+        }
+    })
+}
+
+fn condition(kind: Kind) -> Option<v1::Condition> {
+    Some(v1::Condition { condition: Some(kind) })
 }
 
 /// What a read's conditions say of the version that was found (0 = absent).
@@ -54,6 +77,7 @@ pub(crate) struct ReadConditions {
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Tags {
     Any,
+    /// Sorted and distinct, so that equal lists have the same digest under an idempotency key.
     Versions(Vec<u64>),
 }
 
@@ -69,11 +93,12 @@ enum Comparison {
 impl Tags {
     /// The tags of all lines of a header; `None` if it has none.
     fn of(headers: &HeaderMap, name: &str, comparison: Comparison) -> Result<Option<Self>, Refusal> {
+        if !headers.contains_key(name) {
+            return Ok(None);
+        }
         let lines: Vec<&[u8]> = headers.get_all(name).iter().map(|line| line.as_bytes()).collect();
-        match lines[..] {
-            [] => return Ok(None),
-            [only] if only.trim_ascii() == b"*" => return Ok(Some(Self::Any)),
-            _ => {}
+        if lines.iter().all(|line| line.trim_ascii() == b"*") {
+            return Ok(Some(Self::Any));
         }
         let mut versions = Vec::new();
         for line in lines {
@@ -81,6 +106,8 @@ impl Tags {
                 Refusal::invalid(format!("the {name} header must be * or a list of quoted entity tags"))
             })?;
         }
+        versions.sort_unstable();
+        versions.dedup();
         Ok(Some(Self::Versions(versions)))
     }
 
@@ -138,17 +165,6 @@ impl ReadConditions {
         }
         ReadVerdict::Answer
     }
-}
-
-/// The version behind an entity tag: a number in quotes, as `ETag` gave it.
-fn version_of_tag(tag: &str) -> Result<u64, Refusal> {
-    let digits = tag.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
-    let version = digits.and_then(number).filter(|version| *version > 0);
-    version.ok_or_else(|| {
-        Refusal::invalid(format!(
-            "invalid entity tag {tag}: pass one version in double quotes, as returned in ETag"
-        ))
-    })
 }
 
 /// A header that may be given once, as text.
@@ -303,32 +319,33 @@ mod tests {
         headers
     }
 
-    fn wanted(pairs: &[(&str, &str)]) -> Option<u64> {
-        match write_condition(&headers(pairs)).unwrap()?.condition? {
-            v1::condition::Condition::IfVersion(version) => Some(version),
-            v1::condition::Condition::IfValue(_) => None,
-        }
-    }
-
     #[test]
-    fn writes_are_conditional_on_one_version() {
-        assert_eq!(wanted(&[]), None);
-        assert_eq!(wanted(&[("if-match", "\"12\"")]), Some(12));
-        assert_eq!(wanted(&[("if-none-match", "*")]), Some(0));
-        assert_eq!(wanted(&[("if-match", "\"1\""), ("if-none-match", "*")]), Some(u64::MAX));
-        for bad in [
-            &[("if-match", "*")][..],
-            &[("if-match", "12")],
-            &[("if-match", "W/\"12\"")],
-            &[("if-match", "\"0\"")],
-            &[("if-match", "\"1\", \"2\"")],
-            &[("if-match", "\"+1\"")],
-            &[("if-match", "\"18446744073709551616\"")],
-            &[("if-match", "\"1\""), ("if-match", "\"1\"")],
-            &[("if-match", "\"1\""), ("if-none-match", "\"1\"")],
-            &[("if-none-match", "\"1\"")],
+    fn write_conditions_follow_rfc_9110() {
+        const MATCH: &str = "if-match";
+        const NONE_MATCH: &str = "if-none-match";
+        let list = |versions: &[u64]| v1::VersionList { versions: versions.to_vec() };
+        let never = Some(Kind::IfVersion(VERSION_NEVER));
+        for (pairs, expected) in [
+            (&[][..], None),
+            (&[(MATCH, "\"12\"")], Some(Kind::IfVersion(12))),
+            (&[(MATCH, "\"12\", W/\"7\", \"other\", \"12\"")], Some(Kind::IfVersion(12))),
+            (&[(MATCH, "\"12\""), (MATCH, "\"7\"")], Some(Kind::IfVersionIn(list(&[7, 12])))),
+            (&[(MATCH, "*")], Some(Kind::IfVersionNotIn(list(&[0])))),
+            (&[(MATCH, "*"), (MATCH, "*")], Some(Kind::IfVersionNotIn(list(&[0])))),
+            (&[(MATCH, "W/\"12\"")], never.clone()),
+            (&[(MATCH, "\"0\", \"+1\", \"18446744073709551616\"")], never.clone()),
+            (&[(NONE_MATCH, "*")], Some(Kind::IfVersion(0))),
+            (&[(NONE_MATCH, "W/\"12\", \"7\"")], Some(Kind::IfVersionNotIn(list(&[7, 12])))),
+            (&[(NONE_MATCH, "\"other\"")], None),
+            (&[(MATCH, "*"), (NONE_MATCH, "\"7\"")], Some(Kind::IfVersionNotIn(list(&[0, 7])))),
+            (&[(MATCH, "\"7\", \"12\""), (NONE_MATCH, "W/\"7\"")], Some(Kind::IfVersion(12))),
+            (&[(MATCH, "\"1\""), (NONE_MATCH, "*")], never.clone()),
+            (&[(MATCH, "*"), (NONE_MATCH, "*")], never),
         ] {
-            assert!(write_condition(&headers(bad)).is_err(), "{bad:?}");
+            assert_eq!(write_condition(&headers(pairs)).unwrap(), expected.and_then(condition), "{pairs:?}");
+        }
+        for bad in [(MATCH, "12"), (MATCH, ""), (NONE_MATCH, " , "), (MATCH, "*, \"1\"")] {
+            assert!(write_condition(&headers(&[bad])).is_err(), "{bad:?}");
         }
     }
 

@@ -5,12 +5,12 @@ use super::bodies::locks::{LockBody, Locked, Locks, ReleaseBody, Released};
 use super::expiry_routes::TTL;
 use super::management_routes::SHARD_MAX;
 use super::routes::{
-    Access, Answer, Content, Endpoint, IDEMPOTENCY_KEY, KEY, KEY_ENCODING, Kind, Location, Operation,
-    Parameter, READ_ERRORS, REQUEST_ID, Route, TIMEOUT,
+    Access, Answer, Content, Endpoint, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH_PUT, KEY, KEY_ENCODING, Kind,
+    Location, Operation, Parameter, READ_ERRORS, REQUEST_ID, Route, TIMEOUT,
 };
 use crate::server::lock_listing::ROWS_MAX;
 
-const ADD_ERRORS: &[u16] = &[400, 401, 403, 408, 409, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
+const ADD_ERRORS: &[u16] = &[400, 401, 403, 408, 409, 412, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
 const LOCK_ERRORS: &[u16] = &[400, 401, 403, 408, 413, 415, 421, 429, 431, 500, 503, 504];
 
 pub(super) const ROUTES: &[Route] = &[
@@ -35,6 +35,8 @@ const ADD: Operation = Operation {
         },
         KEY_ENCODING,
         TIMEOUT,
+        IF_MATCH,
+        IF_NONE_MATCH_PUT,
         IDEMPOTENCY_KEY,
         REQUEST_ID,
         Parameter {

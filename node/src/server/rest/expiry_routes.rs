@@ -5,8 +5,8 @@ use super::bodies::expiry::{LeaseBusy, LeaseGranted};
 use super::bodies::kv::{Deleted, Item, Written};
 use super::durations::DURATION_PATTERN;
 use super::routes::{
-    Access, Answer, Content, Endpoint, IDEMPOTENCY_KEY, IF_MATCH, KEY, KEY_ENCODING, Kind, Location,
-    Operation, Parameter, REQUEST_ID, Route, TIMEOUT,
+    Access, Answer, Content, Endpoint, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH_PUT, KEY, KEY_ENCODING, Kind,
+    Location, Operation, Parameter, REQUEST_ID, Route, TIMEOUT,
 };
 
 pub(super) const ROUTES: &[Route] = &[
@@ -39,8 +39,12 @@ const PATH_KEY: Parameter = Parameter {
     description: "The key: 1 to 4,096 bytes, percent-encoded. It is the rest of the path, including slashes.",
     ..KEY
 };
-const FENCE: Parameter =
-    Parameter { is_required: true, description: "The lease's version, in double quotes.", ..IF_MATCH };
+const FENCE: Parameter = Parameter {
+    is_required: true,
+    kind: Kind::Pattern(r#"^"[1-9][0-9]{0,17}"$"#, 3),
+    description: "The lease's version, in double quotes.",
+    ..IF_MATCH
+};
 const TIMEOUT_AFTER_WAIT: Parameter = Parameter {
     description: "Request timeout in milliseconds, in addition to the wait. Default: the node's request_timeout_ms.",
     ..TIMEOUT
@@ -61,6 +65,7 @@ const TOUCH: Operation = Operation {
         KEY_ENCODING,
         TIMEOUT,
         IF_MATCH,
+        IF_NONE_MATCH_PUT,
         IDEMPOTENCY_KEY,
         REQUEST_ID,
     ],

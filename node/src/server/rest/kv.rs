@@ -15,7 +15,7 @@ use krita_runtime::Runtime;
 use serde::de::DeserializeOwned;
 
 use super::answer::{self, BYTES, JSON};
-use super::bodies::counter::{AddBody, Added};
+use super::bodies::counter::{AddBody, Added, sum_text};
 use super::bodies::kv::{Deleted, Item, PutBody, Settled, Version, Written};
 use super::conditions::{self, ReadConditions, ReadVerdict};
 use super::refusal::Refusal;
@@ -294,11 +294,15 @@ pub(crate) async fn add<R: Runtime>(
     let timeout_ms = call.query.timeout_ms()?;
     let key = call.key()?;
     let ttl_ms = call.query.ttl_ms()?;
+    let condition = conditions::write_condition(call.headers)?;
     let add = parse_json::<AddBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire(key)?;
-    let add = v1::OperationAdd { ttl_ms, ..add };
+    let add = v1::OperationAdd { ttl_ms, condition, ..add };
     let reply = batching::add(gateway, &call.caller, add, request_id, timeout_ms, None).await;
     let (sum, version) = reply.map_err(|failure| call.key_refusal(failure))?;
-    let mut response = answer::json(StatusCode::OK, &Added { sum, version: Version(version) });
+    let mut response = answer::json(
+        StatusCode::OK,
+        &Added { sum, sum_text: sum.and_then(sum_text), version: Version(version) },
+    );
     response.headers_mut().insert(header::ETAG, answer::etag(version));
     response.extensions_mut().insert(Done);
     Ok(response)

@@ -12,6 +12,7 @@ use super::bodies::kv::Version;
 use super::refusal::Refusal;
 use super::{Call, answer, conditions, kv};
 use crate::machine::versions::VERSION_MAX;
+use crate::replica::condition::VERSION_NEVER;
 use crate::server::gateway::Gateway;
 
 /// `POST /v1/leases/{key}`.
@@ -63,9 +64,10 @@ pub(crate) async fn release<R: Runtime>(
 /// The fencing number in `If-Match`.
 fn fence(call: &Call<'_>) -> Result<u64, Refusal> {
     match conditions::write_condition(call.headers)?.and_then(|condition| condition.condition) {
-        Some(Condition::IfVersion(version)) => Ok(version),
-        Some(Condition::IfValue(_)) | None => Err(Refusal::invalid(
-            "the If-Match header is required: pass the lease's version in double quotes",
+        Some(Condition::IfVersion(version)) if version != VERSION_NEVER => Ok(version),
+        // Any other condition could renew or release another holder's lease.
+        Some(_) | None => Err(Refusal::invalid(
+            "the If-Match header is required: pass the lease's version, and nothing else, in double quotes",
         )),
     }
 }

@@ -233,16 +233,15 @@ pub(super) const IF_MATCH: Parameter = Parameter {
     name: "If-Match",
     location: Location::Header,
     is_required: false,
-    kind: Kind::Pattern(r#"^"[1-9][0-9]{0,17}"$"#, 3),
-    description: "Write only if the key has this version, as returned in ETag. Otherwise the response is 412, with the \
-                  current version.",
+    kind: Kind::Pattern(ENTITY_TAGS, 1),
+    description: "Write only if the key has one of these versions, as returned in ETag, or with *, if it exists. \
+                  Otherwise the response is 412, with the current version.",
 };
 pub(super) const IF_NONE_MATCH_PUT: Parameter = Parameter {
     name: "If-None-Match",
-    location: Location::Header,
-    is_required: false,
-    kind: Kind::OneOf(&["*"]),
-    description: "Pass * to write only if the key does not exist. Otherwise the response is 412.",
+    description: "Write only if the key has none of these versions, or with *, if it does not exist. Otherwise the \
+                  response is 412.",
+    ..IF_MATCH
 };
 const IF_MATCH_GET: Parameter = Parameter {
     kind: Kind::Pattern(ENTITY_TAGS, 0),
@@ -407,7 +406,7 @@ pub(super) const DELETE_KEY: Operation = Operation {
     id: "deleteKey",
     summary: "Delete a key",
     description: "Also succeeds if the key does not exist; existed reports whether it did.",
-    parameters: &[KEY, KEY_ENCODING, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY, REQUEST_ID],
+    parameters: &[KEY, KEY_ENCODING, TIMEOUT, IF_MATCH, IF_NONE_MATCH_PUT, IDEMPOTENCY_KEY, REQUEST_ID],
     body: &[],
     answers: &[Answer {
         status: 200,

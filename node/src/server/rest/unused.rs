@@ -85,7 +85,7 @@ mod tests {
     #[test]
     fn writes_reject_headers_that_they_would_ignore() {
         assert!(!is_accepted(Endpoint::Batch, "if-match"));
-        assert!(!is_accepted(Endpoint::DeleteKey, "if-none-match"));
+        assert!(!is_accepted(Endpoint::ReleaseLease, "if-none-match"));
         assert!(!is_accepted(Endpoint::DeleteRange, "idempotency-key"));
         assert!(!is_accepted(Endpoint::PutSetting, "if-match"));
     }
@@ -93,7 +93,9 @@ mod tests {
     #[test]
     fn supported_headers_and_reads_pass() {
         assert!(is_accepted(Endpoint::PutKey, "if-none-match"));
-        assert!(is_accepted(Endpoint::DeleteKey, "if-match"));
+        for endpoint in [Endpoint::DeleteKey, Endpoint::PatchKey, Endpoint::Add, Endpoint::Touch] {
+            assert!(is_accepted(endpoint, "if-match") && is_accepted(endpoint, "if-none-match"));
+        }
         assert!(is_accepted(Endpoint::RotateToken, "krita-request-id"));
         assert!(is_accepted(Endpoint::RotateToken, "idempotency-key"));
         assert!(is_accepted(Endpoint::Settle, "krita-request-id"));

@@ -347,6 +347,10 @@ pub(crate) enum OperationResult<'a> {
         version: Version,
         /// The new value of the key, from an add with return_value.
         sum: i64,
+        /// The sum as decimal text. Present only if its magnitude is 2^53 or more, where JavaScript rounds numbers.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schemars(with = "String")]
+        sum_text: Option<String>,
     },
     Touch {
         shard: Shard,

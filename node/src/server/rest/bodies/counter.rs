@@ -35,7 +35,7 @@ impl AddBody {
             at_least: self.at_least.value(Nulls::Ignore)?,
             at_most: self.at_most.value(Nulls::Ignore)?,
             return_value: self.return_value.unwrap_or(true),
-            ttl_ms: None,
+            ..Default::default()
         })
     }
 }
@@ -70,6 +70,7 @@ impl BatchAdd {
             at_most: self.at_most.value(nulls)?,
             return_value: self.return_value,
             ttl_ms: self.ttl.map(Ttl::into_ms).transpose()?,
+            condition: None,
         })
     }
 }
@@ -81,7 +82,16 @@ pub(crate) struct Added {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "i64")]
     pub(crate) sum: Option<i64>,
+    /// The sum as decimal text. Present only if its magnitude is 2^53 or more, where JavaScript rounds numbers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub(crate) sum_text: Option<String>,
     pub(crate) version: Version,
+}
+
+/// The text of a sum that a parser with double-precision numbers may round (RFC 8259, section 6).
+pub(crate) fn sum_text(sum: i64) -> Option<String> {
+    (sum.unsigned_abs() >= 1 << f64::MANTISSA_DIGITS).then(|| sum.to_string())
 }
 
 #[cfg(test)]
@@ -104,6 +114,13 @@ mod tests {
         let add =
             add(r#"{"delta": -9223372036854775808, "at_least": 0, "at_most": 9223372036854775807}"#).unwrap();
         assert_eq!((add.delta, add.at_least, add.at_most), (i64::MIN, Some(0), Some(i64::MAX)));
+    }
+
+    #[test]
+    fn only_a_sum_that_a_double_may_round_is_also_text() {
+        assert_eq!([0, 9_007_199_254_740_991, -9_007_199_254_740_991].map(sum_text), [None, None, None]);
+        assert_eq!(sum_text(9_007_199_254_740_992).unwrap(), "9007199254740992");
+        assert_eq!(sum_text(i64::MIN).unwrap(), "-9223372036854775808");
     }
 
     #[test]

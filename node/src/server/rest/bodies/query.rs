@@ -13,6 +13,11 @@ use super::kv::Item;
 use super::rules;
 use crate::server::rest::refusal::Refusal;
 
+/// The deepest value, and the longest number, that a page embeds. Parsers limit both (RFC 8259, section 9), and would
+/// reject the whole page because of one value.
+const EMBEDDED_DEPTH_MAX: usize = 100;
+const EMBEDDED_DIGITS_MAX: usize = 1_000;
+
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
 #[schemars(transform = rules::prefix, transform = rules::bounds)]
@@ -145,7 +150,8 @@ impl<'a> QueryPage<'a> {
 pub(crate) struct QueryItem<'a> {
     #[serde(flatten)]
     item: Item<'a>,
-    /// The value, if it is JSON, with its numbers as they are stored.
+    /// The value, if it is JSON, with its numbers as they are stored. A value with more than 100 levels of nesting, or
+    /// with a number of more than 1,000 digits, is returned as value and value_base64 instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Value")]
     json: Option<&'a RawValue>,
@@ -155,8 +161,8 @@ impl<'a> QueryItem<'a> {
     /// `format` is `None` in a query of keys only.
     pub(crate) fn new(item: &'a v1::ScanItem, format: Option<ValueFormat>) -> Self {
         let json: Option<&RawValue> = match format {
-            Some(ValueFormat::Json) => serde_json::from_slice(&item.value).ok(),
-            Some(ValueFormat::Bytes) | None => None,
+            Some(ValueFormat::Json) if is_embeddable(&item.value) => serde_json::from_slice(&item.value).ok(),
+            Some(ValueFormat::Json | ValueFormat::Bytes) | None => None,
         };
         let value = (format.is_some() && json.is_none()).then_some(&item.value[..]);
         Self { item: Item::new(&item.key, value, item.version).with_deadline(item.deadline), json }
@@ -195,6 +201,27 @@ impl<'a> RangeDeleted<'a> {
     }
 }
 
+/// Whether a value, if it is JSON, is within the limits of common parsers.
+fn is_embeddable(value: &[u8]) -> bool {
+    let (mut depth, mut digits, mut is_in_string) = (0_usize, 0, false);
+    let mut bytes = value.iter();
+    while let Some(byte) = bytes.next() {
+        match (is_in_string, byte) {
+            (_, b'"') => is_in_string = !is_in_string,
+            (true, b'\\') => _ = bytes.next(),
+            (false, b'[' | b'{') => depth += 1,
+            (false, b']' | b'}') => depth = depth.saturating_sub(1),
+            (false, b'0'..=b'9') => digits += 1,
+            (false, b',') => digits = 0,
+            _ => {}
+        }
+        if depth > EMBEDDED_DEPTH_MAX || digits > EMBEDDED_DIGITS_MAX {
+            return false;
+        }
+    }
+    true
+}
+
 fn non_empty(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
 }
@@ -219,6 +246,22 @@ mod tests {
         ] {
             assert!(parse(wrong.as_bytes(), "").and_then(QueryBody::into_wire).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn value_beyond_the_limits_of_parsers_is_returned_as_text() {
+        let is_embedded = |value: String| {
+            let item = v1::ScanItem { key: "k".into(), value: value.clone().into(), ..Default::default() };
+            let text = serde_json::to_string(&QueryItem::new(&item, Some(ValueFormat::Json))).unwrap();
+            let is_embedded = text.contains(r#""json":"#);
+            assert!(is_embedded || serde_json::from_str::<Value>(&text).unwrap()["value"] == value);
+            is_embedded
+        };
+        let nested = |depth| "[".repeat(depth) + &"]".repeat(depth);
+        assert_eq!([100, 101, 2_000].map(nested).map(is_embedded), [true, false, false]);
+        assert_eq!([1_000, 1_001].map(|digits| "7".repeat(digits)).map(is_embedded), [true, false]);
+        assert!(is_embedded(format!(r#""\"{}{}""#, nested(200), "7".repeat(2_000))));
+        assert!(is_embedded(format!("[{}1]", "[1234],".repeat(2_000))));
     }
 
     #[test]

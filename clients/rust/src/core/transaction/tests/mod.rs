@@ -256,6 +256,9 @@ fn word(operation: &v1::Operation) -> String {
     let at = |condition: &Option<v1::Condition>| match condition.as_ref().and_then(|c| c.condition.as_ref()) {
         Some(v1::condition::Condition::IfVersion(version)) => format!("@{version}"),
         Some(v1::condition::Condition::IfValue(value)) => format!("@'{}'", text(value)),
+        Some(v1::condition::Condition::IfVersionIn(_) | v1::condition::Condition::IfVersionNotIn(_)) => {
+            unreachable!("a transaction has no lists of versions")
+        }
         None => String::new(),
     };
     let bound = |sign: &str, bound: Option<i64>| bound.map(|n| format!("{sign}{n}")).unwrap_or_default();
