@@ -48,7 +48,7 @@ pub struct PeerOptions {
     pub pause_min: Duration,
     /// The longest pause between attempts.
     pub pause_max: Duration,
-    /// Most requests that may wait for their answer.
+    /// Most requests that may wait for their answer, including forwarded long polls.
     pub requests_max: usize,
     /// The budget to which large frames are charged. They never wait for it.
     pub memory: MemoryBudget,
@@ -67,7 +67,7 @@ impl PeerOptions {
             on_event: Rc::new(|_| {}),
             pause_min: Duration::from_millis(20),
             pause_max: Duration::from_secs(1),
-            requests_max: 4096,
+            requests_max: 4096 + 32 * 1024,
             memory: MemoryBudget::new(usize::MAX),
         }
     }

@@ -14,7 +14,8 @@ use bytes::{Bytes, BytesMut};
 use http_body::{Body as _, Frame, SizeHint};
 use krita_runtime::Instant;
 
-use super::monitor::{Active, Monitor};
+use super::monitor::{Active, Monitor, Started};
+use super::multiplex::{ExtraStream, Multiplex};
 use super::{HeaderMap, HttpPeer, HttpVersion};
 use crate::connection::FRAME_BYTES_PER_SECOND_MIN;
 use crate::memory::{Lane, MemoryBudget, ReadPace, Reservation, WAIT_MAX};
@@ -23,7 +24,15 @@ use crate::memory::{Lane, MemoryBudget, ReadPace, Reservation, WAIT_MAX};
 /// other side's window is.
 const PIECE_BYTES_MAX: usize = 64 * 1024;
 
-/// A request body up to this size needs no reservation. The number of streams and connections bounds their sum.
+/// The same for a stream that may pause, of which a connection can have thousands.
+const PAUSABLE_PIECE_BYTES_MAX: usize = 8 * 1024;
+
+/// An HTTP/2 response up to this size needs no reservation. A larger one holds its reservation until it has left h2's
+/// send buffer, where it can stay long after its request has ended.
+pub(super) const UNMETERED_HTTP2_BYTES: usize = 2 * 1024;
+
+/// A request body up to this size needs no reservation in the core's budget. The number of connections and
+/// [`ExtraStream::reserve_body`] bound their sum.
 const UNMETERED_BODY_BYTES: usize = 16 * 1024;
 
 /// What a body of unknown length reserves first. If it grows beyond this, it reserves the largest size it may have.
@@ -60,6 +69,7 @@ pub(super) struct BodyRules {
     pub(super) peer: HttpPeer,
     /// Bodies that wait for memory, at most [`WAITING_BODIES_MAX`].
     pub(super) waiting: Cell<u32>,
+    pub(super) multiplex: Rc<Multiplex>,
 }
 
 /// The body of a request that is being received.
@@ -69,11 +79,18 @@ pub struct IncomingBody {
     /// When reading began; time in which nobody reads does not count.
     began: Option<Instant>,
     received: usize,
+    started: Started,
+    extra: Option<Rc<ExtraStream>>,
 }
 
 impl IncomingBody {
-    pub(super) fn new(inner: hyper::body::Incoming, rules: Rc<BodyRules>) -> Self {
-        Self { inner, rules, began: None, received: 0 }
+    pub(super) fn new(
+        inner: hyper::body::Incoming,
+        rules: Rc<BodyRules>,
+        started: Started,
+        extra: Option<Rc<ExtraStream>>,
+    ) -> Self {
+        Self { inner, rules, began: None, received: 0, started, extra }
     }
 
     /// Where the request came from. As an extension of the request, this would cost three allocations.
@@ -131,9 +148,13 @@ impl IncomingBody {
                 };
                 alarm.get_or_insert_with(left).as_mut().poll(context).map(|()| Err(BodyError::Timeout))
             });
-            let Some(frame) = polled.await?.transpose()? else {
+            let frame = polled.await?.transpose().inspect_err(|_| monitor.cancelled(self.started))?;
+            let Some(frame) = frame else {
                 // hyper gives a body that was cut off by a reset without an error the same end as a whole one.
                 let is_cut_off = monitor.version == HttpVersion::Two && !self.inner.is_end_stream();
+                if is_cut_off {
+                    monitor.cancelled(self.started);
+                }
                 return if is_cut_off { Err(BodyError::Reset) } else { Ok(None) };
             };
             let Ok(data) = frame.into_data() else { continue };
@@ -142,6 +163,7 @@ impl IncomingBody {
             if self.received > bytes_max {
                 return Err(BodyError::TooLarge(bytes_max));
             }
+            self.reserve_unmetered(self.received)?;
             return Ok(Some(data));
         }
     }
@@ -173,6 +195,7 @@ impl IncomingBody {
         if announced > UNMETERED_BODY_BYTES {
             reservation = Some(self.reserve(announced).await?);
         }
+        self.reserve_unmetered(announced)?;
         let mut bytes = BytesMut::with_capacity(announced);
         while let Some(chunk) = self.chunk().await? {
             let length = bytes.len() + chunk.len();
@@ -190,6 +213,9 @@ impl IncomingBody {
                 }
             }
         }
+        if let Some(extra) = &self.extra {
+            Box::pin(extra.start(&self.rules.monitor)).await;
+        }
         Ok(match reservation {
             Some(mut reservation) => {
                 reservation.shrink_to(bytes.capacity());
@@ -197,6 +223,14 @@ impl IncomingBody {
             }
             None => bytes.freeze(),
         })
+    }
+
+    /// Charges an extra stream for the part of a body of this size that the core's budget does not cover.
+    fn reserve_unmetered(&self, bytes: usize) -> Result<(), BodyError> {
+        match self.extra.as_ref().is_none_or(|extra| extra.reserve_body(bytes.min(UNMETERED_BODY_BYTES))) {
+            true => Ok(()),
+            false => Err(BodyError::Overloaded),
+        }
     }
 
     /// Reserves memory for the body. The wait does not count against the sender.
@@ -246,7 +280,39 @@ pub struct OutgoingBody {
 /// Counts an answer towards its connection and its core until it has been sent or dropped.
 struct Watched {
     active: Active,
+    rules: Rc<BodyRules>,
     reserved: Option<(Reservation, ReadPace)>,
+}
+
+impl Watched {
+    /// Accounts for a piece that the connection takes from `content`.
+    fn take(&mut self, piece: Bytes, content: &Content) -> Result<Bytes, GivenUp> {
+        let monitor = &self.rules.monitor;
+        if matches!(content, Content::Channel(receiver) if receiver.state.borrow().may_pause()) {
+            monitor.body_moved();
+            // A slice in h2's buffer would keep the whole chunk in memory.
+            return Ok(Bytes::copy_from_slice(&piece));
+        }
+        monitor.taken(piece.len());
+        if let Some((reservation, pace)) = &mut self.reserved
+            && pace.is_too_slow(reservation, piece.len(), monitor.clock.now())
+        {
+            return Err(GivenUp);
+        }
+        if monitor.version == HttpVersion::One {
+            return Ok(piece);
+        }
+        match content {
+            Content::Whole { bytes, .. } => Ok(match self.reserved.take_if(|_| bytes.is_empty()) {
+                Some((reservation, _)) => reservation.attach(piece),
+                None => piece,
+            }),
+            Content::Channel(_) if piece.len() <= UNMETERED_HTTP2_BYTES => Ok(Bytes::copy_from_slice(&piece)),
+            Content::Channel(_) => {
+                Ok(self.rules.multiplex.reserve_response(piece.len()).ok_or(GivenUp)?.attach(piece.to_vec()))
+            }
+        }
+    }
 }
 
 enum Content {
@@ -289,17 +355,17 @@ impl OutgoingBody {
     }
 
     /// From now on the body counts towards the limits.
-    pub(super) fn watch(&mut self, active: Active, reservation: Option<Reservation>) {
-        active.monitor().waits(self.waiting_bytes());
+    pub(super) fn watch(&mut self, active: Active, rules: Rc<BodyRules>, reservation: Option<Reservation>) {
         if let Content::Channel(receiver) = &self.content {
             receiver.state.borrow_mut().monitor = Some(active.monitor().clone());
         }
+        active.monitor().waits(self.waiting_bytes());
         let reserved = reservation.map(|reservation| {
             let monitor = active.monitor();
             let pace = ReadPace::new(&reservation, monitor.clock.now() + monitor.options.body_timeout);
             (reservation, pace)
         });
-        self.watched = Some(Watched { active, reserved });
+        self.watched = Some(Watched { active, rules, reserved });
     }
 
     /// Whether it was created by [`Self::with_trailers`], and has not been sent yet.
@@ -307,11 +373,11 @@ impl OutgoingBody {
         matches!(self.content, Content::Whole { trailers: Some(_), .. })
     }
 
-    /// Bytes that the other side has not accepted yet.
+    /// Bytes that the other side has not accepted yet, unless it may pause.
     pub(super) fn waiting_bytes(&self) -> usize {
         match &self.content {
             Content::Whole { bytes, .. } => bytes.len(),
-            Content::Channel(receiver) => receiver.state.borrow().queue.iter().map(Bytes::len).sum(),
+            Content::Channel(receiver) => receiver.state.borrow().waiting_bytes(),
         }
     }
 }
@@ -330,7 +396,8 @@ impl http_body::Body for OutgoingBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, GivenUp>>> {
-        let polled = match &mut self.content {
+        let Self { content, watched } = &mut *self;
+        let polled = match content {
             Content::Whole { bytes, trailers } if bytes.is_empty() => {
                 Poll::Ready(trailers.take().map(|trailers| Ok(Frame::trailers(trailers))))
             }
@@ -340,16 +407,13 @@ impl http_body::Body for OutgoingBody {
             }
             Content::Channel(receiver) => receiver.state.borrow_mut().poll_frame(context),
         };
-        if let (Poll::Ready(Some(Ok(frame))), Some(watched)) = (&polled, &mut self.watched) {
-            let (monitor, bytes) = (watched.active.monitor(), frame.data_ref().map_or(0, Bytes::len));
-            monitor.taken(bytes);
-            if let Some((reservation, pace)) = &mut watched.reserved
-                && pace.is_too_slow(reservation, bytes, monitor.clock.now())
-            {
-                return Poll::Ready(Some(Err(GivenUp)));
-            }
-        }
-        polled
+        let Some(watched) = watched else { return polled };
+        watched.active.sending();
+        let Poll::Ready(Some(Ok(frame))) = polled else { return polled };
+        Poll::Ready(Some(match frame.into_data() {
+            Ok(piece) => watched.take(piece, content).map(Frame::data),
+            Err(trailers) => Ok(trailers),
+        }))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -383,6 +447,7 @@ struct Channel {
     ending: Option<Ending>,
     /// The connection has dropped the body.
     reader_gone: bool,
+    allows_pauses: bool,
     reader: Option<Waker>,
     sender: Option<Waker>,
 }
@@ -395,13 +460,24 @@ enum Ending {
 }
 
 impl Channel {
+    /// Over HTTP/1.1, a response that is not read stalls its whole connection.
+    fn may_pause(&self) -> bool {
+        self.allows_pauses && self.monitor.as_ref().is_some_and(|monitor| monitor.version == HttpVersion::Two)
+    }
+
+    /// The bytes that count toward the connection's limits.
+    fn waiting_bytes(&self) -> usize {
+        if self.may_pause() { 0 } else { self.queue.iter().map(Bytes::len).sum() }
+    }
+
     fn is_end(&self) -> bool {
         self.queue.is_empty() && matches!(self.ending, Some(Ending::Finished(None) | Ending::Taken))
     }
 
     fn poll_frame(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, GivenUp>>> {
+        let bytes_max = if self.may_pause() { PAUSABLE_PIECE_BYTES_MAX } else { PIECE_BYTES_MAX };
         if let Some(front) = self.queue.front_mut() {
-            let piece = front.split_to(front.len().min(PIECE_BYTES_MAX));
+            let piece = front.split_to(front.len().min(bytes_max));
             if front.is_empty() {
                 self.queue.pop_front();
                 wake(&mut self.sender);
@@ -456,6 +532,25 @@ pub struct BodySender {
 }
 
 impl BodySender {
+    /// Lets an HTTP/2 client stop reading this body for any time, without delaying or closing its connection. The
+    /// caller must bound the memory of what it sends, and call this before it sends anything.
+    pub fn allow_pauses(&mut self) {
+        let mut state = self.state.borrow_mut();
+        assert!(state.queue.is_empty(), "queued bytes already count toward the connection's limits");
+        state.allows_pauses = true;
+    }
+
+    /// Frees what is queued. The client sees that the body is incomplete when it reads on.
+    pub fn abort(&mut self) {
+        let mut state = self.state.borrow_mut();
+        if let Some(monitor) = &state.monitor {
+            monitor.taken(state.waiting_bytes());
+        }
+        state.queue.clear();
+        state.ending = Some(Ending::GivenUp);
+        wake(&mut state.reader);
+    }
+
     /// Queues a piece, and waits until the other side has started to read it.
     ///
     /// # Errors
@@ -466,7 +561,7 @@ impl BodySender {
             if state.reader_gone {
                 return Err(ReaderGone);
             }
-            if let Some(monitor) = &state.monitor {
+            if let Some(monitor) = state.monitor.as_ref().filter(|_| !state.may_pause()) {
                 monitor.waits(bytes.len());
             }
             state.queue.push_back(bytes);

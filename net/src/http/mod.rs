@@ -6,10 +6,12 @@
 //! nothing (resets, pings, settings, continuations); and answers that nobody reads.
 //!
 //! `server` runs hyper, which implements the protocols; `stream` connects it with our streams; `monitor` enforces the
-//! time limits of one connection; `body` has the two kinds of body, `options` the limits.
+//! time limits of one connection, and `multiplex` bounds its HTTP/2 streams; `body` has the two kinds of body,
+//! `options` the limits.
 
 mod body;
 mod monitor;
+mod multiplex;
 mod options;
 mod server;
 mod stream;
@@ -36,10 +38,16 @@ pub trait HttpService: 'static {
     /// Answers one request. The body need not be read; it is then refused, or read and discarded within limits.
     fn call(&self, request: Request<IncomingBody>) -> impl Future<Output = Response<OutgoingBody>> + 'static;
 
-    /// The answer to send when the real one was dropped because answers already take all the memory they may. It
-    /// tells that the request can be repeated, unless the real one was [`Done`], and must be small. `content_type` is
-    /// that of the request.
-    fn overloaded(&self, content_type: Option<&HeaderValue>, is_done: bool) -> Response<OutgoingBody>;
+    /// Whether an HTTP/2 request is idle for most of its life, and is normally ended by cancelling it. The service must
+    /// limit the number of such requests itself.
+    fn is_long_poll(&self, method: &Method, path: &str) -> bool;
+
+    /// The response to a request that is not executed because the core has too many open streams. It must be small.
+    fn too_many_streams(&self, uri: &Uri, headers: &HeaderMap) -> Response<OutgoingBody>;
+
+    /// The response to send instead of `dropped`, for which there is no memory. It says that the request can be
+    /// repeated, unless `dropped` is [`Done`], and must be small.
+    fn overloaded(&self, dropped: &Response<OutgoingBody>) -> Response<OutgoingBody>;
 }
 
 /// Among the extensions of an answer: its request may have changed something.

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use krita_runtime::{Clock, Instant};
 
+use super::multiplex::ExtraStream;
 use super::{HttpEnd, HttpOptions, HttpVersion};
 use crate::waiting::Waiters;
 
@@ -25,8 +26,15 @@ const CHATTER_BYTES_PER_SECOND: u64 = 64 << 10;
 /// How many bytes a connection reads before others get their turn; thousands of small frames fit into this.
 const TURN_BYTES: usize = 64 << 10;
 
-/// How many requests one connection may cancel each second once it has used up [`HttpOptions::resets_max`].
-const RESETS_PER_SECOND: u64 = 20;
+/// A stream that is cancelled at this age or later is not a rapid reset.
+const RAPID_RESET_AGE: Duration = Duration::from_millis(100);
+
+/// How many running requests one connection may reset rapidly each second once it has used up
+/// [`HttpOptions::resets_max`]. Their work continues after the reset, so the limit on concurrency does not bound it.
+const RESETS_PER_SECOND: u64 = 100;
+
+/// The same for all streams, including idle ones, which leave no work behind. The burst is one reset of every stream.
+const IDLE_RESETS_PER_SECOND: u64 = 10_000;
 
 /// A clock without its concrete type, so that bodies need no type parameter.
 pub(super) trait DynClock {
@@ -61,6 +69,10 @@ impl Allowance {
 
     fn renew(&self) {
         self.left.set(self.most);
+    }
+
+    fn refund(&self, amount: u64) {
+        self.left.set((self.left.get() + amount).min(self.most));
     }
 
     /// Uses up this much, or everything that is left.
@@ -99,8 +111,12 @@ pub(super) struct Monitor {
     room: Waiters,
     chatter: Allowance,
     resets: Allowance,
+    idle_resets: Allowance,
+    /// HTTP/2: when bytes last arrived.
+    received_at: Cell<Instant>,
     /// Bytes read since the connection's task was last polled.
     turn_bytes: Cell<usize>,
+    has_requested_turn: Cell<bool>,
     task: RefCell<Option<Waker>>,
     timer: RefCell<Option<(Instant, Timer)>>,
 }
@@ -108,7 +124,7 @@ pub(super) struct Monitor {
 impl Monitor {
     pub(super) fn new(clock: Rc<dyn DynClock>, options: Rc<HttpOptions>, version: HttpVersion) -> Self {
         let now = clock.now();
-        let resets_max = options.resets_max;
+        let (resets_max, streams_max) = (u64::from(options.resets_max), u64::from(options.streams_max));
         Self {
             clock,
             options,
@@ -122,8 +138,11 @@ impl Monitor {
             taken_at: Cell::new(now),
             room: Waiters::default(),
             chatter: Allowance::new(CHATTER_BYTES, CHATTER_BYTES_PER_SECOND, now),
-            resets: Allowance::new(u64::from(resets_max), RESETS_PER_SECOND, now),
+            resets: Allowance::new(resets_max, RESETS_PER_SECOND, now),
+            idle_resets: Allowance::new(streams_max + resets_max, IDLE_RESETS_PER_SECOND, now),
+            received_at: Cell::new(now),
             turn_bytes: Cell::new(0),
+            has_requested_turn: Cell::new(false),
             task: RefCell::default(),
             timer: RefCell::default(),
         }
@@ -132,6 +151,14 @@ impl Monitor {
     /// Starts a turn, since the connection is being polled.
     pub(super) fn begin_turn(&self) {
         self.turn_bytes.set(0);
+        self.has_requested_turn.set(false);
+    }
+
+    /// Schedules the connection's next turn, once: hyper tries to read again for each stream that it accepts.
+    pub(super) fn request_turn(&self, context: &Context<'_>) {
+        if !self.has_requested_turn.replace(true) {
+            context.waker().wake_by_ref();
+        }
     }
 
     /// Whether it has read as much as it may before the core's other tasks get their turn.
@@ -168,11 +195,35 @@ impl Monitor {
                 self.head_began.set(Some(self.clock.now()));
             }
             HttpVersion::One => {}
-            HttpVersion::Two => self.chatter.take(bytes as u64, self.clock.now()),
+            HttpVersion::Two => {
+                self.received_at.set(self.clock.now());
+                self.chatter.take(bytes as u64, self.received_at.get());
+            }
         }
     }
 
-    /// Notes that a part of a request's body has been read.
+    /// The start of a request that has just been received.
+    pub(super) fn start(&self, is_long_poll: bool) -> Started {
+        Started { at: self.received_at.get(), is_idle: is_long_poll }
+    }
+
+    /// Whether the next request would be an [`ExtraStream`].
+    pub(super) fn is_crowded(&self) -> bool {
+        self.active.get() >= self.options.requests_max
+    }
+
+    /// Records that the client has cancelled a request before its response.
+    pub(super) fn cancelled(&self, started: Started) {
+        // When the reset was read, so that the time that a busy core takes to notice it does not add to the age.
+        let now = self.received_at.get();
+        if self.version == HttpVersion::Two && now.since(started.at) < RAPID_RESET_AGE {
+            self.idle_resets.take(1, now);
+            self.resets.take(u64::from(!started.is_idle), now);
+            self.wake();
+        }
+    }
+
+    /// Records that a part of a request's body, or of a response that may pause, has been read.
     pub(super) fn body_moved(&self) {
         self.chatter.renew();
     }
@@ -221,7 +272,7 @@ impl Monitor {
         if self.chatter.is_used_up() {
             return Poll::Ready(HttpEnd::Chatter);
         }
-        if self.resets.is_used_up() {
+        if self.resets.is_used_up() || self.idle_resets.is_used_up() {
             return Poll::Ready(HttpEnd::Resets);
         }
         loop {
@@ -269,41 +320,61 @@ impl Monitor {
     }
 }
 
+/// What decides whether the cancellation of a request is a rapid reset.
+#[derive(Clone, Copy)]
+pub(super) struct Started {
+    pub(super) at: Instant,
+    /// It is a long poll, or waits to be executed.
+    pub(super) is_idle: bool,
+}
+
 /// Marks a request as under way until its answer has been sent or dropped.
 pub(super) struct Active {
     monitor: Rc<Monitor>,
-    is_answered: bool,
+    /// `None` once the response is being sent: from then on, a reset is not one that costs the client nothing.
+    started: Option<Started>,
+    extra: Option<Rc<ExtraStream>>,
 }
 
 impl Active {
-    pub(super) fn new(monitor: Rc<Monitor>) -> Self {
+    pub(super) fn new(monitor: Rc<Monitor>, started: Started, extra: Option<Rc<ExtraStream>>) -> Self {
         monitor.active.set(monitor.active.get() + 1);
         monitor.is_used.set(true);
         monitor.head_began.set(None);
         monitor.chatter.renew();
-        Self { monitor, is_answered: false }
+        Self { monitor, started: Some(started), extra }
     }
 
     pub(super) fn monitor(&self) -> &Rc<Monitor> {
         &self.monitor
     }
 
-    /// Notes that there is an answer. From here on, a reset is not one that costs the other side nothing.
-    pub(super) fn answered(&mut self) {
-        self.is_answered = true;
+    pub(super) fn extra(&self) -> Option<&ExtraStream> {
+        self.extra.as_deref()
+    }
+
+    /// Records that the response has no body. Whether such a response is delivered cannot be observed.
+    pub(super) fn answered_without_body(&mut self) {
+        self.started = None;
+    }
+
+    /// Records that the connection is sending the response's body, so the client has not cancelled the request.
+    pub(super) fn sending(&mut self) {
+        if self.started.take().is_some() {
+            self.monitor.resets.refund(1);
+        }
     }
 }
 
 impl Drop for Active {
     fn drop(&mut self) {
         let monitor = &self.monitor;
-        let now = monitor.clock.now();
-        if !self.is_answered {
-            monitor.resets.take(1, now);
+        if let Some(started) = self.started {
+            monitor.cancelled(self.extra().map_or(started, ExtraStream::started));
         }
         monitor.active.set(monitor.active.get() - 1);
         if monitor.active.get() == 0 {
-            monitor.idle_since.set(now);
+            monitor.idle_since.set(monitor.clock.now());
         }
         monitor.wake();
     }

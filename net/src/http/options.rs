@@ -25,11 +25,19 @@ pub struct HttpOptions {
     /// The same for HTTP/2 after its first request, whatever else it sends. This is longer because gRPC clients keep
     /// connections for their next call.
     pub idle_timeout_http2: Duration,
-    /// Closes a connection if answers are waiting and the other side reads nothing for this long.
+    /// Closes a connection if answers are waiting and the other side reads nothing for this long. This and
+    /// `outgoing_bytes_max` ignore HTTP/2 streams that [may pause](super::BodySender::allow_pauses).
     pub stall_timeout: Duration,
-    /// Most requests of one HTTP/2 connection that may run at the same time.
+    /// Most open streams of one HTTP/2 connection. It exceeds a node's limit on the long polls of one token, so those
+    /// cannot occupy all streams.
     pub streams_max: u32,
-    /// Closes a connection that cancels this many requests before they are answered, not counting a few each second.
+    /// How many streams of one connection are admitted without a reservation, and how many of its further requests
+    /// are executed at the same time, not counting long polls.
+    pub requests_max: u32,
+    /// The memory for the further streams of all connections.
+    pub stream_bytes_max: usize,
+    /// Closes a connection that cancels this many more requests, just after they have started, than it completes. Long
+    /// polls, and a few requests each second, do not count.
     pub resets_max: u32,
     /// While this many bytes of answers wait to be read by one connection, its further requests wait.
     pub outgoing_bytes_max: usize,
@@ -48,8 +56,10 @@ impl Default for HttpOptions {
             idle_timeout_http1: Duration::from_secs(75),
             idle_timeout_http2: Duration::from_secs(600),
             stall_timeout: Duration::from_secs(60),
-            streams_max: 128,
-            resets_max: 200,
+            streams_max: 20_000,
+            requests_max: 128,
+            stream_bytes_max: 384 << 20,
+            resets_max: 500,
             outgoing_bytes_max: 32 << 20,
             shutdown_timeout: Duration::from_secs(2),
         }

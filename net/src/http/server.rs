@@ -11,13 +11,15 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use ::http::{HeaderValue, Request, Response, header};
 use futures_util::io::{AsyncRead, AsyncWriteExt};
+use http_body::Body as _;
 use hyper::server::conn::{http1, http2};
 use krita_runtime::{Instant, Notify, TaskClass, timeout};
 
-use super::body::{BodyRules, IncomingBody, OutgoingBody};
+use super::body::{BodyRules, IncomingBody, OutgoingBody, UNMETERED_HTTP2_BYTES};
 use super::monitor::{Active, DynClock, Monitor};
+use super::multiplex::Multiplex;
 use super::stream::{HttpStream, RequestLine, SCRATCH_BYTES, Scratch};
-use super::{Done, HttpConnection, HttpEnd, HttpOptions, HttpPeer, HttpService, HttpVersion};
+use super::{HttpConnection, HttpEnd, HttpOptions, HttpPeer, HttpService, HttpVersion};
 use crate::NetRuntime;
 use crate::memory::{Lane, MemoryBudget, Reservation, UNMETERED_BYTES, WAIT_MAX};
 use crate::transport::{UPLOAD_LIMITS, linger_within};
@@ -28,9 +30,11 @@ const FAREWELL: Duration = Duration::from_secs(1);
 /// A response waits for memory only while fewer messages than this do, because its body is already in memory.
 const WAITING_RESPONSES_MAX: usize = 3;
 
-/// HTTP/2: how many bytes of one request's body, and of all bodies of a connection, may wait to be read.
+/// HTTP/2: how many bytes of one request's body, and of all bodies of a connection, may wait to be read. h2 closes a
+/// connection that has more than one small unread DATA frame per 512 bytes of its window, so the window must cover
+/// the calls that are read before their tasks run.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
-const CONNECTION_WINDOW_BYTES: u32 = 1024 * 1024;
+const CONNECTION_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 
 /// HTTP/2: how many bytes of one answer may wait for the socket.
 const SEND_BUFFER_BYTES: usize = 128 * 1024;
@@ -44,6 +48,8 @@ pub struct HttpServer<R: NetRuntime, S: HttpService> {
     service: Rc<S>,
     options: Rc<HttpOptions>,
     memory: MemoryBudget,
+    /// See [`HttpOptions::stream_bytes_max`].
+    stream_memory: MemoryBudget,
     scratch: Scratch,
     date: RefCell<(u64, HeaderValue)>,
     connections: RefCell<BTreeMap<u64, Rc<Monitor>>>,
@@ -72,6 +78,7 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
             runtime,
             service: Rc::new(service),
             memory,
+            stream_memory: MemoryBudget::new(options.stream_bytes_max),
             options: Rc::new(options),
             scratch: Rc::new(RefCell::new(vec![0; SCRATCH_BYTES].into_boxed_slice())),
             date: RefCell::new((u64::MAX, HeaderValue::from_static(""))),
@@ -128,6 +135,11 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
             budget: self.memory.clone(),
             peer: HttpPeer { address, is_encrypted, is_surplus },
             waiting: Cell::new(0),
+            multiplex: Rc::new(Multiplex::new(
+                &self.options,
+                self.stream_memory.clone(),
+                self.memory.clone(),
+            )),
         });
         let calls = Calls { server: self.clone(), rules };
         let stream = HttpStream {
@@ -208,7 +220,9 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
     ) -> Result<(), HttpEnd> {
         let mut builder = http2::Builder::new(Tasks(self.runtime.clone()));
         let header_bytes_max = u32::try_from(self.options.header_bytes_max).unwrap_or(u32::MAX);
-        let resets_max = usize::try_from(self.options.resets_max).unwrap_or(usize::MAX);
+        // h2's own limits cannot tell long polls from other requests, and the second counts over the connection's
+        // whole life. They only bound its memory; the monitor detects rapid resets.
+        let resets_max = self.options.streams_max as usize;
         builder
             .auto_date_header(false)
             .max_concurrent_streams(self.options.streams_max)
@@ -333,29 +347,51 @@ impl<R: NetRuntime, S: HttpService> hyper::service::Service<Request<hyper::body:
     type Future = Answer;
 
     fn call(&self, request: Request<hyper::body::Incoming>) -> Answer {
-        let server = self.server.clone();
-        let mut active = Active::new(self.rules.monitor.clone());
-        let content_type = request.headers().get(header::CONTENT_TYPE).cloned();
-        let request = request.map(|body| IncomingBody::new(body, self.rules.clone()));
+        let (server, rules) = (self.server.clone(), self.rules.clone());
+        let is_http2 = rules.monitor.version == HttpVersion::Two;
+        let started = rules
+            .monitor
+            .start(is_http2 && server.service.is_long_poll(request.method(), request.uri().path()));
+        let is_extra = rules.monitor.is_crowded();
+        let extra = if is_extra { rules.multiplex.admit(&request, started).map(Rc::new) } else { None };
+        let mut active = Active::new(rules.monitor.clone(), started, extra.clone());
+        let request = request.map(|body| IncomingBody::new(body, rules.clone(), started, extra));
         Box::pin(async move {
-            active.monitor().clone().room().await;
-            let mut response = server.service.call(request).await;
-            active.answered();
+            match active.extra() {
+                Some(extra) if request.body().is_end() => Box::pin(extra.start(&rules.monitor)).await,
+                // It starts once its body has been read.
+                Some(_) => {}
+                None => rules.monitor.room().await,
+            }
+            let mut response = match is_extra && active.extra().is_none() {
+                true => server.service.too_many_streams(request.uri(), request.headers()),
+                false => server.service.call(request).await,
+            };
             let bytes = response.body().waiting_bytes();
-            let is_metered = bytes > UNMETERED_BYTES;
-            let reservation = if is_metered { Box::pin(server.reserve_response(bytes)).await } else { None };
-            if is_metered && reservation.is_none() {
-                let is_done = response.extensions().get::<Done>().is_some();
-                response = server.service.overloaded(content_type.as_ref(), is_done);
+            let mut reservation = None;
+            if bytes > if is_http2 { UNMETERED_HTTP2_BYTES } else { UNMETERED_BYTES } {
+                reservation = match bytes > UNMETERED_BYTES {
+                    true => Box::pin(server.reserve_response(bytes)).await,
+                    false => rules.multiplex.reserve_response(bytes),
+                };
+                if reservation.is_none() {
+                    response = server.service.overloaded(&response);
+                }
+            }
+            if let Some(extra) = active.extra() {
+                extra.finish();
             }
             if !response.body().has_trailers() {
                 response.headers_mut().insert(header::DATE, server.date());
             }
-            if server.is_closing.get() && active.monitor().version == HttpVersion::One {
+            if server.is_closing.get() && !is_http2 {
                 // The connection itself may not have been told yet.
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
-            response.body_mut().watch(active, reservation);
+            if response.body().is_end_stream() {
+                active.answered_without_body();
+            }
+            response.body_mut().watch(active, rules, reservation);
             Ok(response)
         })
     }

@@ -70,7 +70,7 @@ impl<S: Stream> hyper::rt::Read for HttpStream<S> {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if this.monitor.is_turn_over() {
-            context.waker().wake_by_ref();
+            this.monitor.request_turn(context);
             return Poll::Pending;
         }
         if !this.received.is_empty() {

@@ -11,16 +11,20 @@ use bytes::Bytes;
 use futures_util::io::{AsyncReadExt, AsyncWriteExt};
 use krita_net::accept::accept;
 use krita_net::http::{
-    BodyError, BodySender, Done, HeaderValue, HttpEnd, HttpOptions, HttpServer, HttpService, IncomingBody,
-    OutgoingBody, Request, Response, StatusCode,
+    BodyError, BodySender, Done, HeaderMap, HttpEnd, HttpOptions, HttpServer, HttpService, IncomingBody,
+    Method, OutgoingBody, Request, Response, StatusCode, Uri,
 };
 use krita_net::{AcceptOptions, Accepted, Lane, MemoryBudget};
 use krita_runtime::{Clock, CoreId, Spawn, TaskClass, timeout};
+
+mod streams;
 
 /// Answers depending on the path.
 #[derive(Clone)]
 struct Echo {
     world: World,
+    /// Requests for `/slow` whose execution has begun.
+    started: Rc<Cell<u32>>,
     answered: Rc<Cell<u32>>,
     senders: Rc<RefCell<Vec<BodySender>>>,
 }
@@ -33,8 +37,19 @@ impl HttpService for Echo {
             let body = match path.as_str() {
                 "/large" | "/done" => OutgoingBody::full(Bytes::from(vec![b'x'; 1 << 20])),
                 "/slow" => {
+                    this.started.set(this.started.get() + 1);
                     this.world.sleep(Duration::from_secs(30)).await;
                     OutgoingBody::full("slow".into())
+                }
+                "/wait" => std::future::pending().await,
+                "/medium" => OutgoingBody::full(Bytes::from(vec![b'x'; 60_000])),
+                "/watch" => {
+                    let (mut sender, body) = OutgoingBody::channel();
+                    sender.allow_pauses();
+                    this.world.spawn(TaskClass::Foreground, "watch", async move {
+                        while sender.send(Bytes::from_static(&[b'w'; 100_000])).await.is_ok() {}
+                    });
+                    body
                 }
                 "/stream" => {
                     let (sender, body) = OutgoingBody::channel();
@@ -64,7 +79,16 @@ impl HttpService for Echo {
         }
     }
 
-    fn overloaded(&self, _: Option<&HeaderValue>, is_done: bool) -> Response<OutgoingBody> {
+    fn is_long_poll(&self, _: &Method, path: &str) -> bool {
+        matches!(path, "/wait" | "/watch")
+    }
+
+    fn too_many_streams(&self, _: &Uri, _: &HeaderMap) -> Response<OutgoingBody> {
+        Response::new(OutgoingBody::full("too many streams".into()))
+    }
+
+    fn overloaded(&self, dropped: &Response<OutgoingBody>) -> Response<OutgoingBody> {
+        let is_done = dropped.extensions().get::<Done>().is_some();
         let mut response = Response::new(OutgoingBody::empty());
         *response.status_mut() =
             if is_done { StatusCode::INTERNAL_SERVER_ERROR } else { StatusCode::TOO_MANY_REQUESTS };
@@ -89,7 +113,12 @@ impl Bench {
 
     fn with_memory(options: HttpOptions, memory: MemoryBudget) -> Self {
         let world = World::default();
-        let echo = Echo { world: world.clone(), answered: Rc::default(), senders: Rc::default() };
+        let echo = Echo {
+            world: world.clone(),
+            started: Rc::default(),
+            answered: Rc::default(),
+            senders: Rc::default(),
+        };
         let server = HttpServer::new(world.clone(), echo.clone(), options, memory.clone());
         Self { world, server, echo, memory }
     }

@@ -70,6 +70,11 @@ impl Authorizer {
         }
     }
 
+    /// Whether a client without a token is rejected.
+    pub(crate) fn requires_token(&self) -> bool {
+        self.admin.get().is_some()
+    }
+
     /// Replaces the admin token. The previous one stops working at once, also on open connections.
     pub(crate) fn replace_admin(&self, admin: Option<TokenDigest>) {
         self.admin.set(admin);

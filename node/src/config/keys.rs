@@ -145,8 +145,8 @@ pub const KEYS: [Key; 46] = [
     key("console", Kind::Boolean, Some("true"),
         "Serve the admin console at /ui. The REST API that it uses stays available either way."),
     key("cors_origins", Kind::Origins, Some(""),
-        "Origins of the web pages that may call the REST API (CORS), such as https://shop.example. Empty: none. In a \
-         variable or flag, separate the origins with commas."),
+        "Origins of the web pages that may call the REST API (CORS), such as https://shop.example or \
+         capacitor://localhost. Empty: none. In a variable or flag, separate the origins with commas."),
     key("cores", Kind::IntegerOrAuto { min: 1, max: 1024, unit: "cores" }, Some("auto"),
         "Number of CPU cores to use. auto: all cores available to the process."),
     key("shards", Kind::IntegerOrAuto { min: 1, max: 4096, unit: "shards" }, Some("auto"),
@@ -315,7 +315,7 @@ impl Key {
                 let list = split_addresses(text);
                 if let Some(other) = list.iter().find(|origin| !is_origin(origin)) {
                     return Err(format!(
-                        "each origin as http(s)://host[:port] in lower case, without a path, a wildcard or a default \
+                        "each origin as scheme://host[:port] in lower case, without a path, a wildcard or a default \
                          port, but found {other}"
                     ));
                 }

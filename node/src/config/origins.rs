@@ -10,7 +10,9 @@ pub(super) fn is_origin(text: &str) -> bool {
     let (authority, default_port) = match text.split_once("://") {
         Some(("http", authority)) => (authority, 80),
         Some(("https", authority)) => (authority, 443),
-        Some(_) | None => return false,
+        // No page has one of these schemes, or its origin is "null".
+        Some(("ws" | "wss" | "ftp" | "file", _)) | None => return false,
+        Some((scheme, authority)) => return is_app_origin(scheme, authority),
     };
     let is_canonical = match split_address(authority) {
         Some((_, port)) => port != default_port && authority.ends_with(&format!(":{port}")),
@@ -19,9 +21,30 @@ pub(super) fn is_origin(text: &str) -> bool {
     is_canonical && !text.bytes().any(|byte| byte.is_ascii_uppercase())
 }
 
+/// The origin of an app or a browser extension. Its host keeps its case, and its scheme has no default port.
+fn is_app_origin(scheme: &str, authority: &str) -> bool {
+    let is_scheme = scheme.starts_with(|letter: char| letter.is_ascii_lowercase())
+        && scheme
+            .bytes()
+            .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"+-.".contains(&byte));
+    is_scheme && (split_address(authority).is_some() || split_address(&format!("{authority}:1")).is_some())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn apps_and_extensions_have_schemes_of_their_own() {
+        for text in
+            ["capacitor://localhost", "app://.", "tauri://localhost:80", "safari-web-extension://0A1B-2C"]
+        {
+            assert!(is_origin(text), "{text}");
+        }
+        for text in ["file://", "HTTP://a", "App://a", "://a", "app://", "app://a/", "chrome-extension://*"] {
+            assert!(!is_origin(text), "{text}");
+        }
+    }
 
     #[test]
     fn only_what_a_browser_sends_is_an_origin() {

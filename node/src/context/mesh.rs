@@ -13,7 +13,8 @@ use crate::context::messages::CoreMessage;
 use crate::replica::responder::Responder;
 
 /// The maximum number of requests of one core that wait for other cores.
-const TICKETS_MAX: usize = 16 * 1024;
+/// Up to 32,768 of them are waits and acquires.
+const TICKETS_MAX: usize = 48 * 1024;
 
 /// How often a message is offered again to a full queue.
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_net::http::{HeaderMap, header};
+use krita_net::http::{HeaderMap, Uri, header};
 use krita_net::{Lane, MemoryBudget};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, RequestMessage};
@@ -18,7 +18,7 @@ use prost::Message as _;
 use crate::access::{Auditor, Authorizer, Caller, Origin};
 use crate::base::failure::Failure;
 use crate::base::shares::{ScanMemory, ScanShares, ScanSlot};
-use crate::context::{Lifecycle, LocalNode, MetaView};
+use crate::context::{Lifecycle, LocalNode, MetaView, RunningConfig};
 use crate::meta::Setting;
 use crate::metrics::{self, CoreMetrics, Limit};
 use crate::peers::Peers;
@@ -28,12 +28,13 @@ use crate::server::admission::Admission;
 use crate::server::backend::{Backend, Management};
 use crate::server::deadline::Deadline;
 use crate::server::executor::{Executor, RETRY_INTERVAL, decode_reply};
-use crate::server::idempotency;
 use crate::server::long_polls::{LongPolls, Received};
 use crate::server::monitoring::probes::Probes;
 use crate::server::rest::console::Console;
 use crate::server::rest::cors::Cors;
 use crate::server::survey::Listers;
+use crate::server::watch_memory::WatchMemory;
+use crate::server::{host_check, idempotency};
 
 /// The header (or gRPC metadata) that carries a token without `authorization: Bearer`.
 pub(super) const TOKEN_HEADER: &str = "token";
@@ -46,6 +47,7 @@ pub(crate) struct Gateway<R: Runtime> {
     runtime: R,
     node: Rc<LocalNode>,
     lifecycle: Rc<Lifecycle>,
+    running: Rc<RunningConfig>,
     meta: Rc<MetaView>,
     peers: Rc<Peers<R>>,
     admission: Rc<Admission<R>>,
@@ -55,6 +57,7 @@ pub(crate) struct Gateway<R: Runtime> {
     long_polls: Rc<LongPolls<R>>,
     metrics: Rc<CoreMetrics>,
     memory: MemoryBudget,
+    watch_memory: WatchMemory,
     listers: Rc<Listers<R>>,
     /// Each token's share of the scans in progress.
     scan_shares: ScanShares,
@@ -76,6 +79,7 @@ impl<R: Runtime> Gateway<R> {
             runtime: handles.runtime.clone(),
             node: handles.node.clone(),
             lifecycle: handles.lifecycle.clone(),
+            running: handles.running.clone(),
             meta: handles.meta.clone(),
             peers: handles.peers.clone(),
             admission,
@@ -85,6 +89,7 @@ impl<R: Runtime> Gateway<R> {
             long_polls: handles.long_polls.clone(),
             metrics: handles.metrics.clone(),
             memory: handles.memory.clone(),
+            watch_memory: WatchMemory::new(handles.memory.clone()),
             listers,
             scan_shares: ScanShares::default(),
             console: Console::new(handles.node.input().build.console, handles.running.clone()),
@@ -92,6 +97,15 @@ impl<R: Runtime> Gateway<R> {
             probes: Rc::new(Probes::new(handles.runtime.clone())),
             backend: Box::new(backend.clone()),
             management: Box::new(backend),
+        }
+    }
+
+    /// Protects a node that requires no token from DNS rebinding; see [`host_check`].
+    #[inline]
+    pub(super) fn check_host(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), Failure> {
+        match self.authorizer.requires_token() {
+            true => Ok(()),
+            false => host_check::check(&self.running, uri, headers),
         }
     }
 
@@ -263,6 +277,10 @@ impl<R: Runtime> Gateway<R> {
 
     pub(super) fn memory(&self) -> &MemoryBudget {
         &self.memory
+    }
+
+    pub(super) fn watch_memory(&self) -> &WatchMemory {
+        &self.watch_memory
     }
 
     pub(super) fn authorizer(&self) -> &Authorizer {

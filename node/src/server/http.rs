@@ -4,14 +4,15 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_net::http::{
-    HeaderValue, HttpConnection, HttpEnd, HttpOptions, HttpServer, HttpService, IncomingBody, OutgoingBody,
-    Request, Response, header,
+    Done, HeaderMap, HttpConnection, HttpEnd, HttpOptions, HttpServer, HttpService, IncomingBody, Method,
+    OutgoingBody, Request, Response, Uri, header,
 };
 use krita_runtime::{Runtime, timeout};
 
 use crate::access::Origin;
 use crate::base::failure::Failure;
 use crate::server::gateway::Gateway;
+use crate::server::rest::cors::Page;
 use crate::server::{grpc, rest};
 
 /// How long a core that shuts down waits for its last HTTP connections.
@@ -73,13 +74,37 @@ impl<R: Runtime> HttpService for Service<R> {
         }
     }
 
-    fn overloaded(&self, content_type: Option<&HeaderValue>, is_done: bool) -> Response<OutgoingBody> {
+    fn is_long_poll(&self, method: &Method, path: &str) -> bool {
+        grpc::is_long_poll(path) || rest::is_long_poll(method, path)
+    }
+
+    fn too_many_streams(&self, uri: &Uri, headers: &HeaderMap) -> Response<OutgoingBody> {
+        let failure = Failure::overloaded(
+            "cannot accept the request: the core has too many open HTTP/2 streams; end some, or spread them over \
+             more nodes",
+        );
+        self.refuse(failure, headers, self.0.cors().page(uri, headers))
+    }
+
+    fn overloaded(&self, dropped: &Response<OutgoingBody>) -> Response<OutgoingBody> {
         let reason = "cannot send the response: the node's memory for responses in flight is full";
-        let failure = match is_done {
-            true => Failure::unknown_outcome(reason),
-            false => Failure::overloaded(reason),
+        let failure = match dropped.extensions().get::<Done>() {
+            Some(Done) => Failure::unknown_outcome(reason),
+            None => Failure::overloaded(reason),
         };
-        if grpc::is_grpc(content_type) { grpc::refused(failure) } else { rest::refused(failure) }
+        self.refuse(failure, dropped.headers(), Page::of_response(dropped.headers()))
+    }
+}
+
+impl<R: Runtime> Service<R> {
+    /// An error response, in the protocol of the request or the response that has these headers.
+    fn refuse(&self, failure: Failure, headers: &HeaderMap, page: Page<'_>) -> Response<OutgoingBody> {
+        if grpc::is_grpc(headers.get(header::CONTENT_TYPE)) {
+            return grpc::refused(failure);
+        }
+        let mut response = rest::refused(failure);
+        self.0.cors().add_headers(page, response.headers_mut());
+        response
     }
 }
 
@@ -88,8 +113,49 @@ mod tests {
     use krita_proto::frame::FrameKind;
     use krita_proto::v1;
 
-    use crate::base::failure::Failure;
+    use super::*;
+    use crate::replica::long_poll::LONG_POLL_LIMITS;
     use crate::server::testing::{ADMIN_TOKEN, READER_TOKEN, run};
+
+    #[test]
+    fn long_polls_of_one_token_cannot_occupy_every_stream() {
+        let options = HttpOptions::default();
+        assert!(LONG_POLL_LIMITS.per_token + options.requests_max as usize <= options.streams_max as usize);
+    }
+
+    #[test]
+    fn only_waits_acquires_and_watches_are_long_polls() {
+        run("", async |server| {
+            let service = Service(Rc::new(server.gateway()));
+            let is_long_poll = |request: &str| {
+                let (method, path) = request.split_once(' ').unwrap();
+                service.is_long_poll(&method.parse().unwrap(), path)
+            };
+            for method in ["Wait", "Acquire", "Watch"] {
+                assert!(is_long_poll(&format!("POST /krita.v1.Krita/{method}")), "{method}");
+            }
+            assert!(["GET /v1/wait/a", "GET /v1/watch", "POST /v1/leases/a"].into_iter().all(is_long_poll));
+            assert!(
+                !["POST /krita.v1.Krita/Renew", "PUT /v1/leases/a", "GET /v1/kv/a"]
+                    .into_iter()
+                    .any(is_long_poll)
+            );
+        });
+    }
+
+    #[test]
+    fn allowed_page_can_read_overload_errors() {
+        run("cors_origins: [https://shop.example]\n", async |server| {
+            let service = Service(Rc::new(server.gateway()));
+            let request = HeaderMap::from_iter([(header::ORIGIN, "https://shop.example".parse().unwrap())]);
+            let rejected = service.too_many_streams(&Uri::from_static("/v1/watch"), &request);
+            for response in [service.overloaded(&rejected), rejected] {
+                assert_eq!(response.status(), 429);
+                assert_eq!(response.headers()[header::ACCESS_CONTROL_ALLOW_ORIGIN], "https://shop.example");
+                assert_eq!(response.headers()[header::VARY], "Origin");
+            }
+        });
+    }
 
     #[test]
     fn rest_get_returns_the_value_from_the_backend() {

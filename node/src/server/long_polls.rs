@@ -84,14 +84,15 @@ impl<R: Runtime> LongPolls<R> {
         })
     }
 
-    /// Authorizes, executes and audits a long poll. Its response goes to `sink`, under `ticket`.
+    /// Authorizes, executes and audits a long poll. Its response goes to `sink`, under `ticket`. Returns its number if
+    /// it was admitted.
     pub(super) fn begin(
         self: &Rc<Self>,
         backend: &dyn Backend,
         received: Received<'_>,
         sink: Rc<dyn ReplySink>,
         ticket: u64,
-    ) {
+    ) -> Option<u64> {
         let operation = OperationKind::of_frame(received.kind).expect("a long poll is a client request");
         self.metrics.long_polls.begin(operation);
         let (poll, slot) = match self.admit(backend, &received) {
@@ -99,7 +100,8 @@ impl<R: Runtime> LongPolls<R> {
             Err(failure) => {
                 self.metrics.long_polls.end(operation, Some(failure.code));
                 self.auditor.record_request(&received.caller, received.kind, received.body, Some(&failure));
-                return Responder::new(sink, ticket, false).fail(&failure);
+                Responder::new(sink, ticket, false).fail(&failure);
+                return None;
             }
         };
         self.last_number.update(|number| number + 1);
@@ -115,12 +117,14 @@ impl<R: Runtime> LongPolls<R> {
             slot: RefCell::new(Some(slot)),
             abandonment: Notify::new(),
         });
-        self.open.borrow_mut().insert(open.number, Rc::downgrade(&open));
+        let number = open.number;
+        self.open.borrow_mut().insert(number, Rc::downgrade(&open));
         if !self.is_supervising.replace(true) {
             self.runtime.spawn(TaskClass::Foreground, "long-polls", self.clone().supervise());
         }
         let responder = Responder::new(open, ticket, poll.changes_data()).until(deadline);
         backend.execute_long_poll(poll, tenant, responder);
+        Some(number)
     }
 
     /// As [`Self::begin`], and awaits the response. Dropping the future abandons the poll.
@@ -130,8 +134,9 @@ impl<R: Runtime> LongPolls<R> {
         received: Received<'_>,
     ) -> Result<Bytes, Failure> {
         let (sender, receiver) = oneshot::channel();
-        self.begin(backend, received, Rc::new(TaskSink(RefCell::new(Some(sender)))), 0);
-        match receiver.await.expect("a responder responds even when it is dropped") {
+        let number = self.begin(backend, received, Rc::new(TaskSink(RefCell::new(Some(sender)))), 0);
+        let mut awaited = Awaited { polls: self, number, receiver };
+        match (&mut awaited.receiver).await.expect("a responder responds even when it is dropped") {
             (FrameKind::Error, body) => Err(decode_failure(&body)),
             (_, body) => Ok(body),
         }
@@ -274,6 +279,24 @@ impl<R: Runtime> ReplySink for OpenPoll<R> {
 
     fn admit(&self, _ticket: u64, bytes: usize) -> bool {
         self.is_answered() || self.sink.admit(self.ticket, bytes)
+    }
+}
+
+/// Abandons a task's poll as soon as the task is cancelled, so that cancelled polls do not fill the quota until the
+/// next check.
+struct Awaited<'a, R: Runtime> {
+    polls: &'a LongPolls<R>,
+    number: Option<u64>,
+    receiver: oneshot::Receiver<(FrameKind, Bytes)>,
+}
+
+impl<R: Runtime> Drop for Awaited<'_, R> {
+    fn drop(&mut self) {
+        self.receiver.close();
+        let poll = self.number.and_then(|number| self.polls.open.borrow().get(&number)?.upgrade());
+        if let Some(poll) = poll {
+            poll.check();
+        }
     }
 }
 

@@ -18,6 +18,7 @@ mod deadline;
 pub(crate) mod executor;
 mod gateway;
 mod grpc;
+mod host_check;
 pub(crate) mod http;
 mod idempotency;
 mod in_flight;
@@ -39,6 +40,7 @@ mod snapshots;
 mod survey;
 #[cfg(test)]
 mod testing;
+mod watch_memory;
 mod watching;
 
 use std::rc::Rc;

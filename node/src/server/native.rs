@@ -406,8 +406,13 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
     /// The responder of a frame. It holds the memory of a large request, and audits the response if that is required.
     fn responder(&self, session: &Session, frame: &Frame, changes_data: bool) -> Responder {
         let (bytes, is_client) = (frame.body.len(), session.peer.is_none());
-        session.in_flight.begin();
         let mut sink = session.sink.clone();
+        if !is_client && LongPoll::has_kind(frame.kind) {
+            // The leader limits these itself. They must not get the node's other forwarded requests rejected.
+            sink = Rc::new(LongPollSink { inner: sink, in_flight: session.in_flight.clone() });
+        } else {
+            session.in_flight.begin();
+        }
         if let Some(adaptation) = session.adaptation.take() {
             sink = Rc::new(AdaptingSink { inner: sink, meta: self.meta.clone(), adaptation });
         }

@@ -15,7 +15,7 @@ use crate::base::quota::{Quota, QuotaLimits, QuotaSlot};
 use crate::base::tenant::Tenant;
 use crate::machine::command::receipt::Receipt;
 use crate::meta::EXPIRY_SINCE;
-use crate::replica::long_poll::{reject, to_milliseconds};
+use crate::replica::long_poll::{LONG_POLL_LIMITS, reject, to_milliseconds};
 use crate::replica::receipts::prepend;
 use crate::replica::request::ShardRequest;
 use crate::replica::responder::Responder;
@@ -28,17 +28,20 @@ pub(super) const ROUND_MAX: Duration = Duration::from_secs(5);
 pub(super) const RETRY_DURATION_MAX: Duration = Duration::from_millis(1_500);
 const RETRY_INTERVAL: Duration = Duration::from_millis(25);
 
-/// How many rounds may wait on other cores: half of the requests that a core may pass to them.
-const OTHER_CORE_LIMITS: QuotaLimits = QuotaLimits { per_token: 4 * 1024, total: 8 * 1024 };
+/// From this feature version on, no node counts forwarded rounds among the requests in flight on a link.
+const UNCOUNTED_ROUNDS_SINCE: u32 = 16;
 
-/// How many may wait on other nodes: half of the requests that one link between nodes carries.
-const FORWARDED_LIMITS: QuotaLimits = QuotaLimits { per_token: 1024, total: 2 * 1024 };
+/// How many rounds may wait on other nodes until then: half of the requests that a node accepts from one link.
+const COUNTED_ROUND_LIMITS: QuotaLimits = QuotaLimits { per_token: 1024, total: 2 * 1024 };
 
 /// The polls of one core's clients.
 pub(crate) struct Relay<H> {
     host: H,
+    /// The rounds that wait on other cores, and on other nodes. They can outlast the polls that started them.
     on_other_cores: Quota,
     forwarded: Quota,
+    /// Replaces `forwarded` before [`UNCOUNTED_ROUNDS_SINCE`].
+    forwarded_counted: Quota,
 }
 
 /// One poll in progress.
@@ -53,7 +56,12 @@ struct Poll {
 
 impl<H: Host> Relay<H> {
     pub(crate) fn new(host: H) -> Self {
-        Self { host, on_other_cores: Quota::new(OTHER_CORE_LIMITS), forwarded: Quota::new(FORWARDED_LIMITS) }
+        Self {
+            host,
+            on_other_cores: Quota::new(LONG_POLL_LIMITS),
+            forwarded: Quota::new(LONG_POLL_LIMITS),
+            forwarded_counted: Quota::new(COUNTED_ROUND_LIMITS),
+        }
     }
 
     /// Serves a valid, authorized `Wait`.
@@ -79,7 +87,11 @@ impl<H: Host> Relay<H> {
     /// Admits a request that the router is about to forward to another node. The result must be held until the response
     /// arrives, so that waiting rounds leave capacity on the link for other requests.
     pub(crate) fn admit_forwarded(&self, request: &ShardRequest) -> Result<Option<QuotaSlot>, Failure> {
-        let slot = request.may_park().then(|| self.forwarded.take(request.tenant)).transpose();
+        let quota = || match self.host.feature() >= UNCOUNTED_ROUNDS_SINCE {
+            true => &self.forwarded,
+            false => &self.forwarded_counted,
+        };
+        let slot = request.may_park().then(|| quota().take(request.tenant)).transpose();
         slot.map_err(|exceeded| reject(self.host.metrics(), exceeded, "one core forwards to other nodes"))
     }
 

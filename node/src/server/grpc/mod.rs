@@ -63,8 +63,11 @@ impl<R: Runtime> Call<R> {
         if self.origin.is_surplus {
             return Err(too_many_connections().into());
         }
-        let admitted = self.gateway.authenticate(&self.headers, self.origin).await;
         let (anonymous, event) = (Caller::Anonymous.at(self.origin), || AuditEvent::new(self.uri.path(), ""));
+        let admitted = match self.gateway.check_host(&self.uri, &self.headers) {
+            Ok(()) => self.gateway.authenticate(&self.headers, self.origin).await,
+            Err(failure) => Err(failure),
+        };
         let caller = self.gateway.auditor().record_if_denied(&anonymous, event, admitted)?.at(self.origin);
         Ok(idempotency::attach_key(&self.gateway, caller, &self.headers)?)
     }
@@ -84,6 +87,17 @@ pub(crate) fn is_grpc(content_type: Option<&HeaderValue>) -> bool {
         return false;
     };
     matches!(rest.first(), None | Some(b'+' | b';'))
+}
+
+/// Whether the method waits for a change.
+pub(crate) fn is_long_poll(path: &str) -> bool {
+    matches!(
+        path,
+        "/krita.v1.Krita/Wait"
+            | "/krita.v1.Krita/Acquire"
+            | "/krita.v1.Krita/Watch"
+            | "/grpc.health.v1.Health/Watch"
+    )
 }
 
 /// The answer to a call that failed.

@@ -52,6 +52,17 @@ fn parked_polls_do_not_block_their_connection_and_are_limited() {
 }
 
 #[test]
+fn cancelled_polls_free_their_slots_at_once() {
+    run("", async |server| {
+        let (gateway, caller) = (server.gateway(), server.admin());
+        for _ in 0..=LONG_POLL_LIMITS.per_token {
+            assert!(gateway.execute(&caller, &wait()).now_or_never().is_none());
+        }
+        assert!(server.backend.take_parked().iter().all(|responder| !responder.is_wanted()));
+    });
+}
+
+#[test]
 fn long_wait_is_not_a_slow_request() {
     run("", async |server| {
         let mut connection = send(&server, READER_TOKEN, &wait()).await;

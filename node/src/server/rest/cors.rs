@@ -12,6 +12,7 @@ use krita_proto::error::ErrorCode;
 use super::answer;
 use crate::base::failure::Failure;
 use crate::context::RunningConfig;
+use crate::server::host_check::{requested_authority, web_authority};
 
 /// How long a browser may reuse the response to a preflight request.
 const PREFLIGHT_TTL_SECONDS: u32 = 600;
@@ -26,7 +27,7 @@ pub(crate) struct Cors {
 
 /// The web page that has sent a request.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Page<'a> {
+pub(crate) enum Page<'a> {
     /// There is none, or it is the node's own console.
     Own,
     /// Its origin is in `cors_origins`.
@@ -40,19 +41,21 @@ impl Cors {
     }
 
     /// Classifies a request by its `Origin` header.
-    pub(super) fn page<'a>(&self, uri: &Uri, headers: &'a HeaderMap) -> Page<'a> {
+    pub(crate) fn page<'a>(&self, uri: &Uri, headers: &'a HeaderMap) -> Page<'a> {
         let Some(origin) = headers.get(header::ORIGIN) else { return Page::Own };
         if self.running.config().cors_origins.iter().any(|allowed| allowed.as_bytes() == origin.as_bytes()) {
             return Page::Allowed(origin);
         }
-        let from = origin.to_str().ok().and_then(|origin| Some(origin.split_once("://")?.1));
-        let host = uri.authority().map(|authority| authority.as_str());
-        let host = host.or_else(|| headers.get(header::HOST)?.to_str().ok());
-        if from.is_some() && from == host { Page::Own } else { Page::Foreign(origin) }
+        let from = origin.to_str().ok().and_then(web_authority);
+        if from.is_some() && from == requested_authority(uri, headers) {
+            Page::Own
+        } else {
+            Page::Foreign(origin)
+        }
     }
 
     /// Lets an allowed page read a response and all its headers.
-    pub(super) fn add_headers(&self, page: Page<'_>, headers: &mut HeaderMap) {
+    pub(crate) fn add_headers(&self, page: Page<'_>, headers: &mut HeaderMap) {
         if let Page::Allowed(origin) = page {
             let names: Vec<&str> = headers.keys().map(|name| name.as_str()).collect();
             let names = HeaderValue::try_from(names.join(", ")).expect("header names are ASCII");
@@ -66,7 +69,12 @@ impl Cors {
     }
 }
 
-impl Page<'_> {
+impl<'a> Page<'a> {
+    /// The allowed page for which a response has its CORS headers, if any.
+    pub(crate) fn of_response(headers: &'a HeaderMap) -> Self {
+        headers.get(header::ACCESS_CONTROL_ALLOW_ORIGIN).map_or(Self::Own, Self::Allowed)
+    }
+
     /// Rejects a foreign page's request, unless it is a read.
     pub(super) fn authorize(self, method: &Method) -> Result<(), Failure> {
         let Self::Foreign(origin) = self else { return Ok(()) };
@@ -161,6 +169,18 @@ mod tests {
         run(SETTING, async |server| {
             let response = server.http_with_headers("PUT /v1/kv/a", "origin: https://shop.example\r\n").await;
             assert!(response.starts_with("HTTP/1.1 401") && response.contains(ALLOWED), "{response}");
+        });
+    }
+
+    #[test]
+    fn app_may_write_only_if_its_origin_is_listed() {
+        run("cors_origins: [\"capacitor://localhost\"]\n", async |server| {
+            server.backend.respond(&v1::WriteReply::default());
+            for (origin, status) in [("tauri://node1", 403), ("capacitor://localhost", 200)] {
+                let headers = format!("token: {ADMIN_TOKEN}\r\norigin: {origin}\r\n");
+                let response = server.http_with_headers("DELETE /v1/kv/a", &headers).await;
+                assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{origin}: {response}");
+            }
         });
     }
 

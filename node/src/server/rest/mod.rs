@@ -197,6 +197,13 @@ fn drain_beside<R: Runtime>(gateway: &Rc<Gateway<R>>, body: IncomingBody) {
     });
 }
 
+/// Whether the route waits for a change.
+pub(crate) fn is_long_poll(method: &Method, path: &str) -> bool {
+    path == "/v1/watch"
+        || path.starts_with("/v1/wait/")
+        || (path.starts_with("/v1/leases/") && method == Method::POST)
+}
+
 /// The answer to a request that is not looked at any closer.
 pub(crate) fn refused(failure: Failure) -> Response<OutgoingBody> {
     Refusal::from(failure).response()
@@ -225,6 +232,13 @@ async fn answer_request<R: Runtime>(
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let Asked { method, uri, headers, origin, page } = asked;
+    if let Err(failure) = gateway.check_host(uri, headers) {
+        let anonymous = Caller::Anonymous.at(origin);
+        return gateway
+            .auditor()
+            .record_if_denied(&anonymous, || asked.event(), Err(failure))
+            .map_err(Refusal::origin);
+    }
     if let Some(path) = console::file_path(uri.path()) {
         return match origin.is_surplus {
             true => Err(too_many_connections().into()),

@@ -1,0 +1,163 @@
+//! Bounds what the streams of one HTTP/2 connection cost.
+//!
+//! A connection may have thousands of streams, because long polls are idle and a client queues every call beyond the
+//! stream limit. Its first [`HttpOptions::requests_max`] streams are admitted as they are. Each further one is an
+//! [`ExtraStream`]: it reserves memory that all connections of the core share and, unless it is a long poll, waits for
+//! one of another `requests_max` permits before it is executed.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::task::Poll;
+
+use ::http::Request;
+use futures_channel::oneshot;
+
+use super::HttpOptions;
+use super::monitor::{Monitor, Started};
+use crate::memory::{Lane, MemoryBudget, Reservation};
+
+/// What a stream is charged for its task and its state, besides its headers and its body.
+const STREAM_BYTES: usize = 8 << 10;
+
+/// What a header field is charged besides its name and its value.
+const FIELD_BYTES: usize = 128;
+
+/// The bytes of small responses that one connection may have unsent before they count toward the core's budget.
+const RESPONSE_ALLOWANCE_BYTES: usize = 16 << 20;
+
+/// The shared state of one connection's streams.
+pub(super) struct Multiplex {
+    /// The memory of the core's extra streams.
+    stream_memory: MemoryBudget,
+    /// The core's budget for requests and responses.
+    memory: MemoryBudget,
+    response_allowance: MemoryBudget,
+    /// While it is not 0, `queue` has no live entry.
+    free_permits: Cell<u32>,
+    /// At most `queue_max` entries, including those of cancelled streams.
+    queue: RefCell<VecDeque<oneshot::Sender<Permit>>>,
+    queue_max: usize,
+}
+
+/// A stream beyond the first [`HttpOptions::requests_max`] of its connection.
+pub(super) struct ExtraStream {
+    multiplex: Rc<Multiplex>,
+    memory: RefCell<Reservation>,
+    head_bytes: usize,
+    needs_permit: Cell<bool>,
+    permit: Cell<Option<Permit>>,
+    started: Cell<Started>,
+}
+
+/// Lets one extra stream execute, until it is dropped.
+struct Permit(Rc<Multiplex>);
+
+impl Multiplex {
+    pub(super) fn new(options: &HttpOptions, stream_memory: MemoryBudget, memory: MemoryBudget) -> Self {
+        Self {
+            stream_memory,
+            memory,
+            response_allowance: MemoryBudget::new(RESPONSE_ALLOWANCE_BYTES),
+            free_permits: Cell::new(options.requests_max),
+            queue: RefCell::default(),
+            queue_max: 2 * options.streams_max as usize,
+        }
+    }
+
+    /// Admits an extra stream. `None`: the core has no memory for it.
+    pub(super) fn admit<B>(self: &Rc<Self>, request: &Request<B>, started: Started) -> Option<ExtraStream> {
+        let fields =
+            request.headers().iter().map(|(name, value)| FIELD_BYTES + name.as_str().len() + value.len());
+        let target = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
+        let authority = request.uri().authority().map_or(0, |authority| authority.as_str().len());
+        let head_bytes = STREAM_BYTES + target + authority + fields.sum::<usize>();
+        Some(ExtraStream {
+            memory: RefCell::new(self.stream_memory.try_reserve(Lane::SmallRequests, head_bytes)?),
+            multiplex: self.clone(),
+            head_bytes,
+            needs_permit: Cell::new(!started.is_idle),
+            permit: Cell::new(None),
+            started: Cell::new(started),
+        })
+    }
+
+    /// Reserves memory for a small response, or for one piece of a streamed one.
+    pub(super) fn reserve_response(&self, bytes: usize) -> Option<Reservation> {
+        let reserve = |budget: &MemoryBudget| budget.try_reserve(Lane::SmallResponses, bytes);
+        reserve(&self.response_allowance).or_else(|| reserve(&self.memory))
+    }
+
+    /// Waits for a permit, in the order of arrival.
+    async fn permit(self: &Rc<Self>) -> Permit {
+        if let Some(free) = self.free_permits.get().checked_sub(1) {
+            self.free_permits.set(free);
+            return Permit(self.clone());
+        }
+        let permit = self.enqueue().await.expect("a waiting stream stays in the queue");
+        // hyper checks for a reset only when the request is pending. Otherwise cancelling a whole queue would pass
+        // the permit along it, and start every request.
+        let mut has_yielded = false;
+        poll_fn(|context| {
+            if std::mem::replace(&mut has_yielded, true) {
+                return Poll::Ready(());
+            }
+            context.waker().wake_by_ref();
+            Poll::Pending
+        })
+        .await;
+        permit
+    }
+
+    fn enqueue(&self) -> oneshot::Receiver<Permit> {
+        let (sender, receiver) = oneshot::channel();
+        let mut queue = self.queue.borrow_mut();
+        if queue.len() >= self.queue_max {
+            queue.retain(|sender| !sender.is_canceled());
+        }
+        queue.push_back(sender);
+        receiver
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let multiplex = &self.0;
+        let next = std::iter::from_fn(|| multiplex.queue.borrow_mut().pop_front())
+            .find(|sender| !sender.is_canceled());
+        match next {
+            Some(sender) => drop(sender.send(Self(multiplex.clone()))),
+            None => multiplex.free_permits.update(|free| free + 1),
+        }
+    }
+}
+
+impl ExtraStream {
+    /// Makes the reservation cover a body of this size. Returns whether the core has the memory.
+    pub(super) fn reserve_body(&self, bytes: usize) -> bool {
+        self.memory.borrow_mut().try_resize(self.head_bytes + bytes)
+    }
+
+    /// Waits until the request may be executed. Its body must have been read: an unread one would occupy the
+    /// connection's window, which the other requests need.
+    pub(super) async fn start(&self, monitor: &Monitor) {
+        if !self.needs_permit.take() {
+            return;
+        }
+        self.started.update(|started| Started { is_idle: true, ..started });
+        self.permit.set(Some(self.multiplex.permit().await));
+        monitor.room().await;
+        self.started.set(Started { at: monitor.clock.now(), is_idle: false });
+    }
+
+    /// Lets the next request start.
+    pub(super) fn finish(&self) {
+        self.permit.set(None);
+    }
+
+    /// When the request arrived or, if it has had to wait, when its execution began.
+    pub(super) fn started(&self) -> Started {
+        self.started.get()
+    }
+}

@@ -1,0 +1,197 @@
+//! Thousands of streams on one HTTP/2 connection: what they may cost, and which cancellations end the connection.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use futures_util::io::WriteHalf;
+
+use super::*;
+
+const WINDOW_UPDATE: u8 = 8;
+const MILLISECOND: Duration = Duration::from_millis(1);
+
+/// A client that always reads its socket, but never extends the window of a stream.
+struct Client {
+    world: World,
+    writer: WriteHalf<MemoryStream>,
+    received: Rc<RefCell<Vec<u8>>>,
+    end: End,
+    /// The number of requests so far. Request `n` has stream `2n + 1`.
+    requests: u32,
+}
+
+impl Client {
+    async fn connect(bench: &Bench, stream_window: u32) -> Self {
+        let (stream, end) = bench.connect();
+        let ((mut reader, writer), received) = (stream.split(), Rc::<RefCell<Vec<u8>>>::default());
+        let all = received.clone();
+        bench.world.spawn(TaskClass::Foreground, "reader", async move {
+            let mut scratch = [0; 4096];
+            while let Ok(read @ 1..) = reader.read(&mut scratch).await {
+                all.borrow_mut().extend_from_slice(&scratch[..read]);
+            }
+        });
+        let mut client = Self { world: bench.world.clone(), writer, received, end, requests: 0 };
+        let settings = h2::frame(h2::SETTINGS, 0, 0, &[&[0, 4][..], &stream_window.to_be_bytes()].concat());
+        let window = h2::frame(WINDOW_UPDATE, 0, 0, &(1_u32 << 30).to_be_bytes());
+        client.send(&[h2::PREFACE, &settings, &window].concat()).await;
+        client
+    }
+
+    /// Writes the bytes, unless the connection has ended, and lets the server process them.
+    async fn send(&mut self, bytes: &[u8]) {
+        let _ = self.writer.write_all(bytes).await;
+        self.world.sleep(MILLISECOND).await;
+    }
+
+    /// Sends the frames that `frames` returns for each of `count` new streams.
+    async fn start(&mut self, count: u32, frames: impl Fn(u32) -> Vec<u8>) -> Range<u32> {
+        let requests = self.requests..self.requests + count;
+        self.requests = requests.end;
+        self.send(&Vec::from_iter(requests.clone().flat_map(|number| frames(2 * number + 1)))).await;
+        requests
+    }
+
+    async fn get(&mut self, count: u32, path: &str) -> Range<u32> {
+        self.start(count, |stream| h2::get(stream, path)).await
+    }
+
+    async fn cancel(&mut self, requests: Range<u32>) {
+        self.send(&Vec::from_iter(requests.flat_map(|number| reset(2 * number + 1)))).await;
+    }
+
+    /// The response bodies so far, by request.
+    fn bodies(&self) -> BTreeMap<u32, Vec<u8>> {
+        let mut bodies = BTreeMap::<u32, Vec<u8>>::new();
+        for (_, _, stream, payload) in
+            h2::frames(&self.received.borrow()).into_iter().filter(|frame| frame.0 == h2::DATA)
+        {
+            bodies.entry(stream / 2).or_default().extend(payload);
+        }
+        bodies
+    }
+
+    async fn assert_served(&mut self) {
+        let request = self.start(1, |stream| echo(stream, b"hello")).await.start;
+        assert!(self.end.borrow().is_none(), "{:?}", self.end.borrow());
+        assert_eq!(self.bodies()[&request], b"hello");
+    }
+}
+
+fn reset(stream: u32) -> Vec<u8> {
+    h2::frame(h2::RESET, 0, stream, &[0, 0, 0, 8])
+}
+
+/// A request whose stream ends with a frame of its own, as some gRPC libraries send it.
+fn echo(stream: u32, body: &[u8]) -> Vec<u8> {
+    let data = [h2::frame(h2::DATA, 0, stream, body), h2::frame(h2::DATA, h2::END_STREAM, stream, &[])];
+    [h2::post(stream, "/e"), data.concat()].concat()
+}
+
+fn run(bench: &Bench, stream_window: u32, test: impl AsyncFnOnce(Client)) {
+    bench.world.block_on(async { test(Client::connect(bench, stream_window).await).await });
+}
+
+#[test]
+fn long_polls_block_nothing_and_may_be_cancelled_at_any_time() {
+    let bench = Bench::new(HttpOptions::default());
+    run(&bench, 100, async |mut client| {
+        let staying = client.get(5_000, "/wait").await;
+        client.assert_served().await;
+        let young = client.get(5_000, "/wait").await;
+        client.cancel(young).await;
+        // Each is cancelled before the server has seen it, at 8,000 per second.
+        for _ in 0..10 {
+            client.start(4_000, |stream| [h2::get(stream, "/wait"), reset(stream)].concat()).await;
+            bench.world.sleep(500 * MILLISECOND).await;
+        }
+        client.cancel(staying).await;
+        client.assert_served().await;
+    });
+}
+
+#[test]
+fn rapid_resets_end_the_connection_whatever_the_request() {
+    type Request = fn(u32) -> Vec<u8>;
+    let floods: [(Request, u32); 4] = [
+        (|stream| h2::get(stream, "/slow"), 600),
+        (|stream| h2::get(stream, "/medium"), 600),
+        (|stream| h2::post(stream, "/e"), 600),
+        (|stream| h2::get(stream, "/wait"), 21_000),
+    ];
+    for (request, count) in floods {
+        run(&Bench::new(HttpOptions::default()), 100, async |mut client| {
+            client.start(count, |stream| [request(stream), reset(stream)].concat()).await;
+            ended(&client.end, |end| matches!(end, HttpEnd::Resets));
+        });
+    }
+}
+
+#[test]
+fn requests_that_time_out_are_not_rapid_resets() {
+    let bench = Bench::new(HttpOptions::default());
+    run(&bench, 100, async |mut client| {
+        for _ in 0..20 {
+            let requests = client.get(200, "/slow").await;
+            bench.world.sleep(100 * MILLISECOND).await;
+            client.cancel(requests).await;
+        }
+        client.assert_served().await;
+    });
+}
+
+#[test]
+fn burst_of_requests_is_queued_and_may_be_cancelled() {
+    let bench = Bench::new(HttpOptions::default());
+    run(&bench, 100, async |mut client| {
+        let requests = client.get(5_000, "/slow").await;
+        assert_eq!(bench.echo.started.get(), 256);
+        client.cancel(requests).await;
+        assert!(bench.echo.started.get() <= 512, "cancelled requests leave the queue without being executed");
+
+        let before = bench.echo.answered.get();
+        client.get(256, "/slow").await;
+        client.start(5_000, |stream| echo(stream, b"x")).await;
+        assert_eq!(bench.echo.answered.get(), before);
+        bench.world.sleep(Duration::from_secs(31)).await;
+        assert_eq!(bench.echo.answered.get(), before + 5_256, "{:?}", client.end.borrow());
+        client.assert_served().await;
+    });
+}
+
+#[test]
+fn paused_watches_neither_block_nor_close_their_connection() {
+    let bench = Bench::new(HttpOptions::default());
+    run(&bench, 100, async |mut client| {
+        let watch = client.get(1_000, "/watch").await.start;
+        bench.world.sleep(Duration::from_secs(3_600)).await;
+        client.assert_served().await;
+        client.send(&h2::frame(WINDOW_UPDATE, 0, 2 * watch + 1, &200_000_u32.to_be_bytes())).await;
+        assert_eq!(client.bodies()[&watch].len(), 200_100);
+    });
+}
+
+#[test]
+fn extra_streams_of_all_connections_share_their_memory() {
+    let bench = Bench::new(HttpOptions { stream_bytes_max: 1 << 20, ..HttpOptions::default() });
+    run(&bench, 100, async |mut client| {
+        let requests = client.get(400, "/wait").await;
+        let rejected = client.bodies().into_values().filter(|body| body == b"too many streams").count();
+        assert!((144..272).contains(&rejected), "{rejected}");
+        Client::connect(&bench, 100).await.assert_served().await;
+        client.cancel(requests.start + 200..requests.end).await;
+        client.assert_served().await;
+    });
+}
+
+#[test]
+fn unread_responses_count_until_their_streams_end() {
+    let bench = Bench::with_memory(HttpOptions::default(), MemoryBudget::new(4 << 20));
+    run(&bench, 1, async |mut client| {
+        let requests = client.get(1_000, "/medium").await;
+        assert!(client.bodies().len() * 60_000 <= 20 << 20, "{}", client.bodies().len());
+        assert!(bench.memory.used_bytes(Lane::SmallResponses) > 3 << 20);
+        client.cancel(requests).await;
+        assert_eq!(bench.memory.used_bytes(Lane::SmallResponses), 0);
+    });
+}

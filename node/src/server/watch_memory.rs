@@ -1,0 +1,97 @@
+//! Limits the memory that the unsent replies of one core's gRPC and REST watches take, so that clients that stop
+//! reading delay neither other requests nor other watches.
+//!
+//! Replies with several changes may fill a quarter of the core's budget. Beyond that, watches read so few changes at a
+//! time that they need no reservation. A single large change may use up to half of the budget. Only if that is full
+//! too, the watches that hold memory and are not being read are ended.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_net::{Lane, MemoryBudget};
+use krita_proto::routing::PAGE_BYTES_MAX;
+use krita_runtime::Instant;
+
+/// A chunk up to this size needs no reservation.
+pub(super) const SMALL_CHUNK_BYTES: usize = 8 << 10;
+
+/// For how long a watch counts as waiting for memory after its last attempt.
+const SHORTAGE_DURATION: Duration = Duration::from_secs(2);
+
+/// The watches' part of a core's memory budget.
+pub(super) struct WatchMemory {
+    budget: MemoryBudget,
+    /// When a single change last found no memory.
+    short_at: Cell<Option<Instant>>,
+}
+
+impl WatchMemory {
+    pub(super) fn new(budget: MemoryBudget) -> Self {
+        Self { budget, short_at: Cell::new(None) }
+    }
+
+    /// Reserves memory for a chunk with this many changes, for as long as the result lives. `None`: there is none.
+    pub(super) fn reserve(&self, chunk: Bytes, changes: usize, now: Instant) -> Option<Bytes> {
+        if chunk.len() <= SMALL_CHUNK_BYTES {
+            return Some(chunk);
+        }
+        let lane = Lane::of_response(chunk.len());
+        let (used, limit) = (self.budget.used_bytes(lane), self.budget.statistics().limit_bytes);
+        let fits = match changes {
+            0 | 1 => used == 0 || used + chunk.len() <= limit / 2,
+            _ => used + chunk.len() <= limit / 4,
+        };
+        let reservation = fits.then(|| self.budget.try_reserve(lane, chunk.len())).flatten();
+        if reservation.is_none() && changes <= 1 {
+            self.short_at.set(Some(now));
+        }
+        Some(reservation?.attach(chunk))
+    }
+
+    /// Whether a full reply would fit.
+    pub(super) fn has_capacity(&self) -> bool {
+        self.budget.used_bytes(Lane::SmallResponses) + PAGE_BYTES_MAX
+            <= self.budget.statistics().limit_bytes / 4
+    }
+
+    /// Whether a watch cannot continue until memory is freed.
+    pub(super) fn is_short(&self, now: Instant) -> bool {
+        self.short_at.get().is_some_and(|at| now.since(at) <= SHORTAGE_DURATION)
+    }
+}
+
+/// How many changes probably fit into a small chunk, if `changes` took `bytes`. At least 1.
+pub(super) fn changes_per_small_chunk(changes: usize, bytes: usize) -> u32 {
+    u32::try_from(changes * (SMALL_CHUNK_BYTES * 3 / 4) / bytes.max(1)).unwrap_or(u32::MAX).max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    #[test]
+    fn unsent_replies_leave_half_of_the_budget_to_other_responses() {
+        let (budget, now) = (MemoryBudget::new(32 * MIB), Instant::from_nanoseconds(0));
+        let (memory, chunk) = (WatchMemory::new(budget.clone()), Bytes::from(vec![0; MIB]));
+        let fill =
+            |changes| Vec::from_iter(std::iter::from_fn(|| memory.reserve(chunk.clone(), changes, now)));
+        let full_replies = fill(100);
+        assert_eq!((full_replies.len(), memory.has_capacity(), memory.is_short(now)), (8, false, false));
+        let single_changes = fill(1);
+        assert_eq!((single_changes.len(), memory.is_short(now)), (8, true));
+        assert!(memory.reserve(chunk.slice(..SMALL_CHUNK_BYTES), 100, now).is_some());
+        assert!(budget.has_capacity(Lane::SmallResponses, 8 * MIB));
+        drop((full_replies, single_changes));
+        assert!(memory.has_capacity() && !memory.is_short(now + 2 * SHORTAGE_DURATION));
+    }
+
+    #[test]
+    fn a_reply_without_memory_is_read_again_in_smaller_parts() {
+        assert_eq!(changes_per_small_chunk(1_000, 512 << 10), 11);
+        assert_eq!(changes_per_small_chunk(2, SMALL_CHUNK_BYTES + 1), 1);
+        assert_eq!(changes_per_small_chunk(8, 512 << 10), 1);
+    }
+}
