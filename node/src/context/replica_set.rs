@@ -40,6 +40,8 @@ pub(crate) struct Serving<R: Runtime> {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) logs: Vec<LogWriter<R>>,
     pub(crate) replicas: ByShard<Replica<R>>,
+    /// Removed replicas whose data is retained for open snapshots. They only serve pinned views and take checkpoints.
+    pub(crate) retained: ByShard<Replica<R>>,
     /// Which replicas of this core's shards exist here, and which were removed permanently.
     pub(crate) notes: ReplicaNotes,
     /// By shard: the nodes of the other replicas when the local one was removed.
@@ -54,6 +56,13 @@ pub(crate) struct ServingStatus {
     pub(crate) problems: Vec<String>,
     /// The cluster has removed this node.
     pub(crate) is_removed: bool,
+}
+
+impl<R: Runtime> Serving<R> {
+    /// The replica whose data this core stores for a shard, even if it has been removed.
+    pub(crate) fn stored(&self, shard: u32) -> Option<&Replica<R>> {
+        self.replicas.get(shard).or_else(|| self.retained.get(shard))
+    }
 }
 
 impl<R: Runtime> ReplicaSet<R> {
@@ -103,6 +112,11 @@ impl<R: Runtime> ReplicaSet<R> {
     /// Reads the replica of a shard, if this core has one.
     pub(crate) fn inspect<T>(&self, shard: u32, read: impl FnOnce(&Replica<R>) -> T) -> Option<T> {
         self.serving.borrow().as_ref()?.replicas.get(shard).map(read)
+    }
+
+    /// Like [`Self::inspect`], but also finds a removed replica whose data is retained.
+    pub(crate) fn inspect_stored<T>(&self, shard: u32, read: impl FnOnce(&Replica<R>) -> T) -> Option<T> {
+        self.serving.borrow().as_ref()?.stored(shard).map(read)
     }
 
     /// Changes the replica of a shard, if this core has one, and marks it dirty.

@@ -209,6 +209,10 @@ impl<R: Runtime> QueryService<R> {
     ) -> Result<(Rc<Source<R>>, Pinned<R>), Failure> {
         let (now, mut guard) = (self.runtime.now(), self.replicas.serving_mut());
         let serving = guard.as_mut().expect("a core that serves continues to");
+        if let Some((id, replica)) = request.snapshot_id.zip(serving.stored(position.shard)) {
+            let view = replica.snapshot_view(now, id, position.applied_index, part)?;
+            return Ok((replica.source().clone(), Pinned::Now(view)));
+        }
         let here =
             serving.replicas.get_mut(position.shard).filter(|replica| !replica.lifecycle().is_removing());
         let Some(replica) = here else {
@@ -219,9 +223,7 @@ impl<R: Runtime> QueryService<R> {
                 Some(_) | None => Failure::new(ErrorCode::NotLeader, "this core has no replica of the shard"),
             });
         };
-        let pinned = if let Some(id) = request.snapshot_id {
-            Pinned::Now(replica.snapshot_view(now, id, position.applied_index, part)?)
-        } else if request.query.consistency == v1::Consistency::Any {
+        let pinned = if request.query.consistency == v1::Consistency::Any {
             Pinned::Now(Rc::new(replica.pin_applied()?))
         } else {
             let mut view = replica.pin_confirmed(now, keys.clone(), request.deadline);
@@ -265,7 +267,7 @@ impl<R: Runtime> QueryService<R> {
         view: &ShardView<R>,
     ) -> Result<Option<IndexAccess<'a>>, Failure> {
         let terms_at = |log_index| {
-            self.replicas.inspect(shard, |replica| {
+            self.replicas.inspect_stored(shard, |replica| {
                 let indexes = replica.machine().data()?.indexes();
                 let index = indexes
                     .get(request.index_id)

@@ -87,6 +87,11 @@ impl ReplicaLifecycle {
         self.may_apply()
     }
 
+    /// Whether pinned views may be read. They need no advancing state, so they outlast the replica's removal.
+    pub(crate) fn may_serve_views(&self) -> bool {
+        !self.is_stopped() && self.has_valid_state()
+    }
+
     /// Whether a checkpoint may be written. What a stopped replica has applied is still correct.
     pub(crate) fn may_checkpoint(&self) -> bool {
         !self.is_replacing_state()

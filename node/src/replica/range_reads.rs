@@ -63,7 +63,8 @@ impl<R: Runtime> Replica<R> {
     ) -> Result<Rc<ShardView<R>>, Failure> {
         let scan = Scan { part, scan_id, applied_index: version, ..Scan::default() };
         let view = self.source.views.find(self.shard, &scan, ViewKind::Confirmed, now);
-        view.filter(|view| view.version == version && self.unreadable().is_none()).ok_or_else(moment_ended)
+        view.filter(|view| view.version == version && self.lifecycle.may_serve_views())
+            .ok_or_else(moment_ended)
     }
 }
 

@@ -47,7 +47,7 @@ impl<R: Runtime> Replica<R> {
             // A resumed scan may have seen a newer state on the leader than the view that is pinned here.
             let is_known = scan.applied_index != RESUMED;
             let is_held = is_known && self.source.views.has(request.shard, scan, ViewKind::Confirmed);
-            if is_held && !takes_any && self.unreadable().is_none() {
+            if is_held && !takes_any && self.lifecycle.may_serve_views() {
                 return Unconfirmed::Held(scan.clone());
             }
             if scan.held_by == self.served_by.node_number {

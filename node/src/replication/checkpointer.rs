@@ -145,12 +145,12 @@ impl<R: Runtime> Checkpointer<R> {
     }
 
     fn may_checkpoint(&self, shard: ShardId) -> bool {
-        self.replicas.inspect(shard.0, |replica| replica.lifecycle().may_checkpoint()) == Some(true)
+        self.replicas.inspect_stored(shard.0, |replica| replica.lifecycle().may_checkpoint()) == Some(true)
     }
 
     /// Checkpoints a shard at its applied index. A failure is logged here.
     async fn checkpoint_shard(&self, store: &Store<R>, shard: ShardId) -> Result<(), LogError> {
-        let meta = self.replicas.inspect(shard.0, Replica::checkpoint_meta);
+        let meta = self.replicas.inspect_stored(shard.0, Replica::checkpoint_meta);
         let meta = meta.ok_or(LogError::UnknownShard(shard))?;
         if let Err(error) = store.checkpoint(shard, meta).await {
             // The log retains what the checkpoint would have freed. A poisoned log ends the node.

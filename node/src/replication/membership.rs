@@ -13,6 +13,9 @@
 //!
 //! All replicas of a shard are removed once the shard map says that the shard is.
 //!
+//! A removed replica's data is **retained** while a snapshot has a view of it, unless the node needs a new replica of
+//! the shard. Views have a limited lifetime, which bounds the delay.
+//!
 //! **Safety.** A confirmation cannot remove a member by mistake. The responder has applied the log at least up to the
 //! entry that made the replica a member, and its committed configuration excludes the replica. So that entry was either
 //! truncated or followed by a removal, and replica IDs are never reused. If the entry was truncated, the job that adds
@@ -55,6 +58,9 @@ const RETRY: Duration = Duration::from_millis(200);
 /// How often a task checks whether the writes that it waits for have completed.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// How often a task checks whether the snapshots of a removed replica have ended.
+const RETAINED_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// How often replicas without contact to a leader ask whether they were removed.
 const QUERY_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -80,7 +86,7 @@ pub(crate) struct ReplicaMembership<R: Runtime> {
     opener: Rc<ReplicaOpener<R>>,
     timing: Rc<RaftTiming<R>>,
     snapshot_receiver: Rc<SnapshotReceiver<R>>,
-    /// The shards whose replica is being opened or removed.
+    /// The shards whose replica is being opened, removed or retained.
     changing: RefCell<BTreeSet<u32>>,
     /// A task is writing a log's list of replicas.
     is_saving: Cell<bool>,
@@ -133,21 +139,25 @@ impl<R: Runtime> ReplicaMembership<R> {
         if let Some(older) = serving.replicas.get_mut(message.shard) {
             return self.remove(older, "this node has a newer replica of the shard");
         }
-        self.spawn_creation(to, Membership::default());
+        self.spawn_creation(serving, to, Membership::default());
     }
 
     /// Creates the first replica of a new shard, as the only voter of its group, unless this node has had it before.
     pub(crate) fn create_first(self: &Rc<Self>, serving: &Serving<R>, id: ReplicaId) {
         if serving.notes.may_open(id) {
-            self.spawn_creation(id, Membership::first(Configuration::new([id], [])));
+            self.spawn_creation(serving, id, Membership::first(Configuration::new([id], [])));
         }
     }
 
     /// Does nothing while too many replicas are changing; the caller retries.
-    fn spawn_creation(self: &Rc<Self>, id: ReplicaId, members: Membership) {
+    fn spawn_creation(self: &Rc<Self>, serving: &Serving<R>, id: ReplicaId, members: Membership) {
         let shard = shard_of(id).0;
+        if serving.retained.get(shard).is_some() {
+            // The group's redundancy matters more than a snapshot.
+            return self.views.release_shard(shard);
+        }
         let mut changing = self.changing.borrow_mut();
-        if changing.len() < CHANGING_MAX && changing.insert(shard) {
+        if changing.len() < CHANGING_MAX + serving.retained.len() && changing.insert(shard) {
             let membership = self.clone();
             self.runtime.spawn(TaskClass::Foreground, "open-replica", async move {
                 if let Err(reason) = membership.create(id, &members).await {
@@ -268,15 +278,22 @@ impl<R: Runtime> ReplicaMembership<R> {
             }
             self.runtime.sleep(POLL_INTERVAL).await;
         }
-        let store = {
+        {
             let mut guard = self.replicas.serving_mut();
             let serving = guard.as_mut()?;
             let mut replica = serving.replicas.remove(shard)?;
             replica.fail_all(&Failure::unavailable("the replica was removed from its Raft group"));
-            self.views.release_shard(shard);
             serving.departed.insert(shard, replica.source().others.borrow().clone());
-            replica.store().clone()
-        };
+            serving.retained.insert(shard, replica);
+        }
+        while self.views.has_snapshot_of(shard) {
+            if self.lifecycle.is_ending() {
+                return None;
+            }
+            self.runtime.sleep(RETAINED_POLL_INTERVAL).await;
+        }
+        self.views.release_shard(shard);
+        let store = self.replicas.serving_mut().as_mut()?.retained.remove(shard)?.store().clone();
         loop {
             match store.remove_shard(krita_engine::ShardId(shard)).await {
                 Ok(()) | Err(LogError::UnknownShard(_)) => return Some(()),

@@ -25,7 +25,7 @@ use crate::meta::{MetaState, NodeNumber, ShardNumber, replica_id};
 use crate::peers::cluster::Cluster;
 use crate::peers::room::Room;
 use crate::replica::applying::Applied;
-use crate::replica::request::{Action, KeyOperation};
+use crate::replica::request::{Action, KeyOperation, Scan};
 use crate::replica::{Replica, raft_time};
 use crate::replication::metadata::MetadataObserver;
 use crate::replication::node_removal::REMOVED_FILE;
@@ -362,6 +362,27 @@ fn newer_replica_replaces_the_older_one() {
         assert!(!node.context.store().shards().contains(&ShardId(SHARD)));
         assert_eq!(node.contact(2, id(1, 1)).await, Some(id(1, 1)));
         assert!(node.replica(|replica| replica.raft().configuration().members().is_empty()));
+    });
+}
+
+#[test]
+fn removed_replica_is_retained_for_a_snapshot_until_the_node_needs_a_new_one() {
+    run(3, async |node| {
+        let source = node.replica(|replica| replica.source().clone());
+        let view = Rc::new(source.pinned(Default::default()).unwrap());
+        source
+            .views
+            .hold(&source, &Scan { scan_id: 9, of_moment: true, ..Scan::default() }, view, true)
+            .unwrap();
+        assert_eq!(node.contact(2, id(1, 1)).await, None);
+        assert_eq!(node.context.replicas.inspect_stored(SHARD, Replica::id), Some(id(1, 0)));
+        assert!(node.context.store().shards().contains(&ShardId(SHARD)));
+
+        assert_eq!(node.contact(2, id(1, 1)).await, None);
+        assert!(
+            !source.views.has_snapshot_of(SHARD) && !node.context.store().shards().contains(&ShardId(SHARD))
+        );
+        assert_eq!(node.contact(2, id(1, 1)).await, Some(id(1, 1)));
     });
 }
 

@@ -120,7 +120,7 @@ impl<R: Runtime> Core<R> {
             serving.replicas.get_mut(request.shard).filter(|replica| !replica.lifecycle().is_removing());
         let Some(replica) = here else {
             drop(guard);
-            return self.pass_to_holder(request, responder);
+            return self.submit_without_replica(request, responder);
         };
         let may_skip_quorum = request.consistency == v1::Consistency::Any
             || matches!(request.operation, ShardOperation::Scan(_));
@@ -181,6 +181,24 @@ impl<R: Runtime> Core<R> {
             }
             other => self.begin_task(request.tenant, replica.shard(), other, deadline, responder),
         }
+    }
+
+    /// Serves a snapshot's view from a removed replica, and forwards any other request.
+    #[cold]
+    fn submit_without_replica(self: &Rc<Self>, request: ShardRequest, responder: Responder) {
+        let guard = self.replicas.serving();
+        let removed = guard.as_ref().and_then(|serving| serving.stored(request.shard));
+        let request = match removed.filter(|_| request.view_holder().is_some()) {
+            None => request,
+            Some(replica) => match replica.answer_unconfirmed(request) {
+                Unconfirmed::No(request) => request,
+                Unconfirmed::Held(scan) => return replica.serve_held(scan, responder),
+                Unconfirmed::Released => return responder.message(&v1::ScanReply::default()),
+                Unconfirmed::Ended | Unconfirmed::Any(_) => return responder.fail(&reads::moment_ended()),
+            },
+        };
+        drop(guard);
+        self.pass_to_holder(request, responder);
     }
 
     /// What concerns no single keys takes a task of its own.

@@ -140,7 +140,7 @@ impl<R: Runtime> ReplicaOpener<R> {
             logs.push(LogWriter::new(opened));
         }
         let notes = cluster.noted.of(|shard| cluster.core_of(shard) == Some(here));
-        Ok(Serving { cluster, logs, replicas, notes, departed: BTreeMap::new() })
+        Ok(Serving { cluster, logs, replicas, retained: ByShard::default(), notes, departed: BTreeMap::new() })
     }
 
     /// Opens one log, creates the shards that it should own but lacks, and removes those that it does not own.
