@@ -3,6 +3,7 @@
 //! Each [`Queue`] has its own task, which the core's tick wakes once a replica has an item that may be due. A round on
 //! one shard reads the front of the queue, looks the keys up, and proposes one small [`Sweep`]. A shard has at most one
 //! sweep of each queue in flight, and the task pauses after each, so other requests are delayed by one sweep at most.
+//! A round on the queue of leases also proposes the shard's lease checkpoint, unless it finds the queue empty.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,6 +20,7 @@ use crate::expiry::stamp;
 use crate::machine::Outcome;
 use crate::machine::command::{DueKey, SWEEP_KEYS_MAX, Sweep};
 use crate::machine::expiry::{Queue, parse_queue_item, queue_item};
+use crate::machine::lease_clock::LEASE_CLOCK_SINCE;
 use crate::metrics::CoreMetrics;
 use crate::replica::Replica;
 use crate::replica::reads::AsOf;
@@ -99,6 +101,9 @@ impl<R: Runtime> Sweeper<R> {
         for replica in self.replicas.serving().iter().flat_map(|serving| serving.replicas.values()) {
             inserted += replica.take_queue_inserts();
             for queue in Queue::ALL {
+                if self.needs_checkpoint(replica, queue, now) {
+                    self.wake[queue as usize].notify();
+                }
                 let Some(since_ms) = replica.due_since_ms(queue, now) else { continue };
                 self.wake[queue as usize].notify();
                 lag_ms = lag_ms.max(lag_of(replica, since_ms, now));
@@ -128,8 +133,16 @@ impl<R: Runtime> Sweeper<R> {
         });
         let serving = self.replicas.serving();
         let replicas = serving.iter().flat_map(|serving| serving.replicas.values());
-        let due = replicas.filter(|replica| replica.due_since_ms(queue, now).is_some()).map(Replica::shard);
-        due.filter(|shard| !unavailable.contains_key(&(*shard, queue))).collect()
+        let due = replicas.filter(|replica| {
+            replica.due_since_ms(queue, now).is_some() || self.needs_checkpoint(replica, queue, now)
+        });
+        due.map(Replica::shard).filter(|shard| !unavailable.contains_key(&(*shard, queue))).collect()
+    }
+
+    fn needs_checkpoint(&self, replica: &Replica<R>, queue: Queue, now: Instant) -> bool {
+        queue == Queue::Leases
+            && replica.is_lease_checkpoint_due(now)
+            && self.meta.feature() >= LEASE_CLOCK_SINCE
     }
 
     /// Runs one round on a shard. Returns how long to pause.
@@ -149,6 +162,9 @@ impl<R: Runtime> Sweeper<R> {
         let rest = if front.is_truncated || front.items == 0 { Duration::ZERO } else { REST };
         let propose = |replica: &mut Replica<R>| {
             replica.end_reading_queue(queue, front.first_ms);
+            if self.needs_checkpoint(replica, queue, stamp.now) {
+                replica.propose_lease_checkpoint(stamp);
+            }
             let lag_ms = lag_of(replica, replica.due_since_ms(queue, stamp.now)?, stamp.now);
             let keys = front.keys.into_iter().map(|(key, deadline)| DueKey {
                 remaining_ms: replica.lease_remaining_ms(&key, deadline, stamp.now),

@@ -25,6 +25,7 @@ use crate::machine::command::{Operation, WriteCommand};
 use crate::machine::evaluate::Evaluation;
 use crate::machine::history::{HISTORY_BYTES_MAX, History};
 use crate::machine::indexes::{INDEXES_BYTES_MAX, Indexes};
+use crate::machine::lease_clock::{LEASE_CLOCK_BYTES_MAX, LeaseClock};
 use crate::machine::ownership::{OWNERSHIP_BYTES_MAX, Ownership, Stage, journal};
 use crate::machine::receipts::{Ledger, Record, RecordKey};
 use crate::machine::sections::{SECTIONS_OVERHEAD_BYTES_MAX, Sections};
@@ -37,6 +38,7 @@ mod evaluate;
 pub mod expiry;
 pub mod history;
 pub mod indexes;
+pub mod lease_clock;
 pub mod ownership;
 mod patches;
 pub mod ranks;
@@ -68,6 +70,7 @@ const CLOCK_BYTES: usize = 8;
 pub const MACHINE_BYTES_MAX: usize = HEADER_BYTES
     + CLOCK_BYTES
     + SECTIONS_OVERHEAD_BYTES_MAX
+    + LEASE_CLOCK_BYTES_MAX
     + HISTORY_BYTES_MAX
     + INDEXES_BYTES_MAX
     + OWNERSHIP_BYTES_MAX
@@ -123,6 +126,7 @@ pub struct Machine {
     has_deadlines: bool,
     /// Counts the records in [`spaces::RECEIPTS`].
     ledger: Ledger,
+    lease_clock: LeaseClock,
 }
 
 /// What applying a command did.
@@ -363,7 +367,7 @@ impl Machine {
     /// format 2 on the transactions. The caller adds the checksum.
     pub fn encode(&self) -> Bytes {
         let sections = Sections {
-            expiry: self.has_deadlines.then(Bytes::new),
+            expiry: self.has_deadlines.then(|| self.lease_clock.encode()),
             history: self.history.encode(),
             indexes: self.indexes.encode(),
             ownership: self.ownership.encode(),
@@ -447,6 +451,7 @@ impl Machine {
             ownership: Ownership::decode(sections.ownership.as_ref())?,
             has_deadlines,
             ledger: Ledger::decode(sections.receipts.as_ref())?,
+            lease_clock: LeaseClock::decode(sections.expiry.as_deref().unwrap_or_default())?,
         })
     }
 

@@ -4,7 +4,7 @@
 //! [`super::read_ahead`] has it. Other shards continue meanwhile.
 
 use krita_engine::Change;
-use krita_raft::{Entry, EntryKind, Index};
+use krita_raft::{Entry, EntryKind, Index, Position};
 use krita_runtime::Runtime;
 
 use crate::base::wire::Payload;
@@ -13,6 +13,7 @@ use crate::machine::command::step::Step;
 use crate::machine::history::History;
 use crate::meta::replicated::command_of;
 use crate::replica::Replica;
+use crate::replica::expiry::LeaseTracker;
 use crate::replica::proposals::Answer;
 use crate::replica::read_ahead::{Fetched, Wanted};
 use crate::replica::shard_machine::ShardMachine;
@@ -151,10 +152,27 @@ impl<R: Runtime> Replica<R> {
                 self.read_ahead.command_applied(&command);
                 self.has_freed_keys |= frees;
                 if machine.has_deadlines() {
-                    let now = || self.source.runtime.now();
-                    match command.transfer() {
-                        None => self.deadlines.observe(&applied.changes, now),
-                        Some(_) => self.deadlines.observe_transfer(&applied.changes, machine, now()),
+                    let (now, leases) = (|| self.source.runtime.now(), &self.source.leases);
+                    match command.step() {
+                        Some(Step::Transfer(step)) => {
+                            self.deadlines.observe_transfer(
+                                &step.action,
+                                &applied.changes,
+                                machine,
+                                leases,
+                                now(),
+                            );
+                        }
+                        Some(Step::CheckpointLeases { .. }) => {
+                            let position = Position { index: entry.index, term: entry.term };
+                            let proposed_by = self.startup.opened_after(position).unwrap_or_else(now);
+                            leases.borrow_mut().observe_checkpoint(
+                                machine.lease_clock(),
+                                entry.term,
+                                proposed_by,
+                            );
+                        }
+                        _ => self.deadlines.observe(&applied.changes, leases, now),
                     }
                 }
                 if command.transfer().is_some() {
@@ -199,6 +217,11 @@ impl<R: Runtime> Replica<R> {
                         machine.start_term();
                         if entry.term.follows_recovery(self.applied_term) {
                             machine.start_after_recovery();
+                            // The recovery may have discarded renewals.
+                            machine.forget_lease_ages();
+                            self.source
+                                .leases
+                                .replace(LeaseTracker::new(Some(machine), self.source.runtime.now()));
                         }
                         self.source.machine_version.set(machine.version());
                     }

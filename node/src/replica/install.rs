@@ -5,7 +5,7 @@ use krita_raft::{Index, ReplicaId, SnapshotMeta, Time};
 use krita_runtime::Runtime;
 
 use crate::replica::Replica;
-use crate::replica::expiry::Deadlines;
+use crate::replica::expiry::{Deadlines, LeaseTracker};
 use crate::replica::shard_machine::ShardMachine;
 
 /// A replica's answer to the offer of a snapshot.
@@ -62,7 +62,8 @@ impl<R: Runtime> Replica<R> {
         );
         self.source.machine_version.set(machine.version());
         self.source.set_ownership(machine.data().map(|data| data.ownership()));
-        self.deadlines = Deadlines::new(machine.log_time_ms(), self.source.runtime.now());
+        self.deadlines = Deadlines::new();
+        self.source.leases.replace(LeaseTracker::new(machine.data(), self.source.runtime.now()));
         self.machine = machine;
         self.applied = meta.position.index;
         self.applied_term = meta.position.term;

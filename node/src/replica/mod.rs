@@ -193,7 +193,7 @@ impl<R: Runtime> Replica<R> {
         let replica = Self {
             lifecycle: ReplicaLifecycle::new(suspect_mark),
             removal_watch: RemovalWatch::new(raft.applied_membership(), id, now),
-            deadlines: Deadlines::new(machine.log_time_ms(), now),
+            deadlines: Deadlines::new(),
             startup: Startup::new(&raft.status(), now),
             cleaning: Cleaning::new(machine.data(), now),
             shard,

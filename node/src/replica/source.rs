@@ -17,7 +17,7 @@ use crate::base::clock::Clock;
 use crate::machine::command::step::KeyRange;
 use crate::machine::ownership::Ownership;
 use crate::peers::Peers;
-use crate::replica::expiry::{PostponedReads, ReadTime};
+use crate::replica::expiry::{LeaseTracker, PostponedReads, ReadTime};
 use crate::replica::load::Load;
 use crate::replica::owned::Owned;
 use crate::replica::views::Views;
@@ -27,6 +27,9 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Pause before a read looks again for a damaged value that no peer could send.
 const FETCH_PAUSE: Duration = Duration::from_millis(50);
+
+/// A read reports a lease's deadline as stored, unless the lease lasts longer by more than this.
+const LEASE_DELAY_IGNORED_MS: u64 = 100;
 
 /// Most losses that the status lists; the log has all.
 const LOSSES_MAX: usize = 16;
@@ -75,6 +78,8 @@ pub(crate) struct Source<R: Runtime> {
     pub(crate) owned: Owned,
     /// The core's clock for the log.
     pub(crate) clock: Rc<Cell<Clock>>,
+    /// How long the leases in `store` have left.
+    pub(crate) leases: RefCell<LeaseTracker>,
     /// Takes the reads that must wait because a key is expiring.
     pub(crate) postponed: Rc<PostponedReads>,
     pub(crate) load: Load,
@@ -136,9 +141,16 @@ impl<R: Runtime> Source<R> {
     #[inline]
     pub(crate) fn deadline_to_wire(&self, deadline: Deadline, time: &ReadTime) -> Option<v1::Deadline> {
         (!deadline.is_none()).then(|| {
-            let now_ms = self.clock.get().tell(self.runtime.now()).max(time.reached_ms());
-            let remaining_ms = deadline.at_ms.saturating_sub(now_ms);
-            v1::Deadline { at_ms: deadline.at_ms, remaining_ms, lease: deadline.is_lease() }
+            let now = self.runtime.now();
+            let (now_ms, mut at_ms) = (self.clock.get().tell(now).max(time.reached_ms()), deadline.at_ms);
+            if deadline.is_lease() {
+                // After a restart or a clock jump, a lease outlasts its deadline.
+                let left_ms = u64::from(self.leases.borrow().remaining_ms(deadline, now));
+                if left_ms > at_ms.saturating_sub(now_ms).saturating_add(LEASE_DELAY_IGNORED_MS) {
+                    at_ms = now_ms.saturating_add(left_ms);
+                }
+            }
+            v1::Deadline { at_ms, remaining_ms: at_ms.saturating_sub(now_ms), lease: deadline.is_lease() }
         })
     }
 

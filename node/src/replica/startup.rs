@@ -24,6 +24,12 @@ impl Startup {
         Self { log_end: Position { index: status.last, term: status.last_term }, opened_at }
     }
 
+    /// When the replica was opened, if the entry was certainly proposed before that.
+    pub(super) fn opened_after(&self, entry: Position) -> Option<Instant> {
+        // The leader of an earlier term may have appended entries since, which replaced those in this log.
+        (entry.term == self.log_end.term && entry.index <= self.log_end.index).then_some(self.opened_at)
+    }
+
     /// Whether entries from before the start remain to be applied. Entries after `committable` are ignored: without a
     /// quorum they may never commit.
     fn is_replaying(&self, applied: Position, committable: Index) -> bool {
@@ -72,6 +78,12 @@ mod tests {
         assert!(startup().is_replaying(at(2, 10), Index(100)));
         assert!(startup().is_replaying(at(3, 99), Index(500)));
         assert!(!startup().is_replaying(at(3, 100), Index(500)), "newer entries are ordinary load");
+    }
+
+    #[test]
+    fn only_entries_of_the_last_term_on_disk_are_known_to_precede_the_start() {
+        let entries = [at(3, 100), at(3, 101), at(2, 90), at(4, 90)];
+        assert_eq!(entries.map(|entry| startup().opened_after(entry).is_some()), [true, false, false, false]);
     }
 
     #[test]

@@ -25,7 +25,7 @@ use crate::machine::command;
 use crate::meta::{META_SHARD, shard_of};
 use crate::peers::Peers;
 use crate::peers::cluster::{Cluster, META_LOG};
-use crate::replica::expiry::PostponedReads;
+use crate::replica::expiry::{LeaseTracker, PostponedReads};
 use crate::replica::owned::Owned;
 use crate::replica::reads::READING_BYTES_MAX;
 use crate::replica::shard_machine::ShardMachine;
@@ -140,7 +140,14 @@ impl<R: Runtime> ReplicaOpener<R> {
             logs.push(LogWriter::new(opened));
         }
         let notes = cluster.noted.of(|shard| cluster.core_of(shard) == Some(here));
-        Ok(Serving { cluster, logs, replicas, retained: ByShard::default(), notes, departed: BTreeMap::new() })
+        Ok(Serving {
+            cluster,
+            logs,
+            replicas,
+            retained: ByShard::default(),
+            notes,
+            departed: BTreeMap::new(),
+        })
     }
 
     /// Opens one log, creates the shards that it should own but lacks, and removes those that it does not own.
@@ -267,6 +274,7 @@ impl<R: Runtime> ReplicaOpener<R> {
             .map_err(|error| NodeFailure(format!("cannot start shard {shard}: {error}")))?;
         let machine_version = machine.version().into();
         let owned = Owned::new(shard, cluster.slice_count(), machine.data().map(|data| data.ownership()));
+        let leases = RefCell::new(LeaseTracker::new(machine.data(), self.runtime.now()));
         Ok(Replica::new(ReplicaParts {
             shard,
             log,
@@ -284,6 +292,7 @@ impl<R: Runtime> ReplicaOpener<R> {
                 machine_version,
                 owned,
                 clock: self.clock.shared(),
+                leases,
                 postponed: self.postponed.clone(),
                 load: Default::default(),
             },

@@ -5,14 +5,14 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
-use krita_engine::{Direction, PinnedView, ReadError, ScanPage, ScanRange, Slot};
+use krita_engine::{Deadline, Direction, PinnedView, ReadError, ScanPage, ScanRange, Slot};
 use krita_proto::keys::successor;
 use krita_proto::ring::HashRange;
 use krita_runtime::Runtime;
 
 use crate::base::failure::Failure;
 use crate::history::export as history;
-use crate::machine::command::transfer::{ImportBatch, KeyState, TRANSFER_ITEMS_MAX};
+use crate::machine::command::transfer::{ImportBatch, KeyState, LeaseTtls, TRANSFER_ITEMS_MAX};
 use crate::machine::ownership::journal::{JournalPosition, Journaled, parse_item};
 use crate::machine::receipts::{RECORD_PAGE_BYTES_MAX, RECORD_PAGE_ITEMS_MAX, Record, RecordKey, RecordPage};
 use crate::machine::spaces::{JOURNAL, RECEIPTS};
@@ -40,6 +40,7 @@ pub(super) struct Exporter<R: Runtime> {
     source: Rc<Source<R>>,
     view: PinnedView<R>,
     range: HashRange,
+    lease_ttls: LeaseTtls,
     batch: ImportBatch,
     /// The number of keys in `batch`.
     keys: u64,
@@ -62,8 +63,15 @@ pub(super) async fn page_from<R: Runtime>(
 }
 
 impl<R: Runtime> Exporter<R> {
-    pub(super) fn new(source: Rc<Source<R>>, view: PinnedView<R>, range: HashRange) -> Self {
-        Self { source, view, range, batch: ImportBatch::default(), keys: 0 }
+    pub(super) fn new(
+        source: Rc<Source<R>>,
+        view: PinnedView<R>,
+        range: HashRange,
+        lease_ttls: LeaseTtls,
+    ) -> Self {
+        let mut batch = ImportBatch::default();
+        batch.set_lease_ttls(lease_ttls);
+        Self { source, view, range, lease_ttls, batch, keys: 0 }
     }
 
     /// The import, and its number of keys. Releases the view.
@@ -169,11 +177,20 @@ impl<R: Runtime> Exporter<R> {
         let reads = stream::iter(&keys).map(|(key, slot)| self.source.value(key, slot));
         let values: Vec<_> = reads.buffered(READS_AT_ONCE).collect().await;
         for ((key, slot), value) in keys.into_iter().zip(values) {
-            let state = KeyState { version: slot.version.0, deadline: slot.deadline };
+            let state = KeyState { version: slot.version.0, deadline: self.exported(slot.deadline) };
             self.batch.put(key, value.map_err(failure)?, slot.checksum, state);
             self.keys += 1;
         }
         Ok(())
+    }
+
+    /// A later renewal is in the journal, so a later import replaces the remaining TTL of a lease.
+    fn exported(&self, deadline: Deadline) -> Deadline {
+        if !deadline.is_lease() || self.lease_ttls == LeaseTtls::Full {
+            return deadline;
+        }
+        let remaining_ms = self.source.leases.borrow().remaining_ms(deadline, self.source.runtime.now());
+        Deadline { lease_ms: remaining_ms.max(1), ..deadline }
     }
 }
 

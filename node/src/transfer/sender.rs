@@ -13,7 +13,8 @@ use krita_runtime::{Instant, Runtime};
 use crate::base::failure::Failure;
 use crate::cluster::host::ShardRequests;
 use crate::machine::Outcome;
-use crate::machine::command::transfer::{ImportBatch, Outgoing, TransferAction, TransferId};
+use crate::machine::command::transfer::{ImportBatch, LeaseTtls, Outgoing, TransferAction, TransferId};
+use crate::machine::lease_clock::LEASE_CLOCK_SINCE;
 use crate::machine::ownership::{Incoming, Stage};
 use crate::machine::sessions::SessionCursor;
 use crate::machine::spaces::JOURNAL;
@@ -377,8 +378,11 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
     }
 
     fn exporter(&self) -> Result<Exporter<R>, Failure> {
-        self.leader
-            .inspect(|replica, _| Ok(Exporter::new(replica.source().clone(), pin(replica)?, self.range)))?
+        let has_lease_clock = self.leader.transfers.meta.feature() >= LEASE_CLOCK_SINCE;
+        let lease_ttls = if has_lease_clock { LeaseTtls::Remaining } else { LeaseTtls::Full };
+        self.leader.inspect(|replica, _| {
+            Ok(Exporter::new(replica.source().clone(), pin(replica)?, self.range, lease_ttls))
+        })?
     }
 
     fn set_progress(&self, phase: Phase, cursor: &Cursor) -> Result<(), Failure> {

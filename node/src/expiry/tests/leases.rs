@@ -56,7 +56,11 @@ fn clock_jump_does_not_end_a_lease_early() {
         shard.start_sweeper();
         let version = shard.write(grant(5_000)).await.version;
         shard.set_clock(shard.now_ms() + HOUR_MS);
-        shard.pass(4_900).await;
+        shard.pass(3_000).await;
+        let deadline = shard.get("lock").await.deadline.unwrap();
+        assert!((1_900..=2_030).contains(&deadline.remaining_ms), "{deadline:?}");
+        assert!(deadline.at_ms.abs_diff(shard.now_ms() + deadline.remaining_ms) < 10, "{deadline:?}");
+        shard.pass(1_900).await;
         assert_eq!(
             (shard.get("lock").await.version, shard.fail_condition(grant(100)).await),
             (version, version)

@@ -6,7 +6,7 @@ use krita_proto::routing::value_checksum;
 
 use super::*;
 use crate::machine::command::transfer::{
-    ImportBatch, KeyState, Purge, TakeOver, TransferAction, TransferId, TransferStep,
+    ImportBatch, KeyState, LeaseTtls, Purge, TakeOver, TransferAction, TransferId, TransferStep,
 };
 
 async fn transfer(shard: &Fixture, id: u64, action: TransferAction, puts: Vec<Operation>) {
@@ -15,12 +15,14 @@ async fn transfer(shard: &Fixture, id: u64, action: TransferAction, puts: Vec<Op
 }
 
 /// Makes the shard release the whole ring, and import it again with these keys.
-async fn import(shard: &Fixture, keys: &[(&'static str, Bytes, KeyState)]) {
+async fn import(shard: &Fixture, keys: &[(&'static str, Bytes, KeyState)], lease_ttls: LeaseTtls) {
     transfer(shard, 1, TransferAction::Reset(None), Vec::new()).await;
     let purge = Purge { round: shard.applied(), next: Bytes::new(), keys: Vec::new() };
     transfer(shard, 1, TransferAction::Purge(purge), Vec::new()).await;
     transfer(shard, 2, TransferAction::Accept(HashRange::ALL), Vec::new()).await;
+    shard.step(Vec::new(), Step::CheckpointLeases { after: 0, elapsed_ms: 0 }).await;
     let mut batch = ImportBatch::default();
+    batch.set_lease_ttls(lease_ttls);
     for (key, value, state) in keys {
         batch.put(Bytes::from(*key), value.clone(), value_checksum(key.as_bytes(), value), *state);
     }
@@ -38,7 +40,7 @@ fn imported_keys_keep_their_versions_and_count_once_they_are_owned() {
     run(async |shard| {
         let state = |version| KeyState { version, deadline: Deadline::NONE };
         let keys = [("large", vec![7; 1 << 20].into(), state(9)), ("small", "1".into(), state(4))];
-        import(&shard, &keys).await;
+        import(&shard, &keys, LeaseTtls::Full).await;
         assert_eq!(shard.replica(|replica| replica.owned_keys_estimate()), 0);
         take_over(&shard).await;
         shard.checkpoint().await;
@@ -50,20 +52,40 @@ fn imported_keys_keep_their_versions_and_count_once_they_are_owned() {
     });
 }
 
+/// The state of a lease of 1 s whose deadline has passed in the source's log time.
+fn overdue_lease(shard: &Fixture) -> [(&'static str, Bytes, KeyState); 1] {
+    let deadline = Deadline { at_ms: shard.now_ms(), lease_ms: 1_000 };
+    [("lock", "1".into(), KeyState { version: 9, deadline })]
+}
+
 #[test]
 fn imported_lease_gets_its_full_ttl_from_the_take_over() {
     run(async |shard| {
-        shard.start_sweeper();
-        // The timers cover the log time of the imported lease, and have run out by the take-over.
-        let deadline = Deadline { at_ms: shard.now_ms(), lease_ms: 1_000 };
+        // The timers and the lease clock cover the log time of the imported lease, and have run out by the take-over.
+        let lease = overdue_lease(&shard);
         shard.write(put_with("earlier", Expiry::Lease { ttl_ms: 100 })).await;
-        shard.pass(500).await;
-        import(&shard, &[("lock", "1".into(), KeyState { version: 9, deadline })]).await;
+        import(&shard, &lease, LeaseTtls::Full).await;
         shard.pass(3_500).await;
         take_over(&shard).await;
+        shard.start_sweeper();
         shard.pass(950).await;
-        assert_eq!(shard.stored().await, 1);
+        assert!(shard.get("lock").await.found);
         shard.pass(300).await;
         assert_eq!(shard.stored().await, 0);
+    });
+}
+
+#[test]
+fn remaining_ttl_counts_from_the_import() {
+    run(async |shard| {
+        import(&shard, &overdue_lease(&shard), LeaseTtls::Remaining).await;
+        shard.start_sweeper();
+        shard.pass(600).await;
+        take_over(&shard).await;
+        shard.set_clock(shard.now_ms() + HOUR_MS);
+        shard.pass(350).await;
+        assert_eq!(shard.get("lock").await.version, 9);
+        shard.pass(250).await;
+        assert!(!shard.get("lock").await.found);
     });
 }

@@ -8,7 +8,7 @@
 //!               11 = decide above a version, 12 = advance the clock; since feature version 11:
 //!               13 = refuse an add; since feature version 12: 20 = expire (see `sweep`); 30 to 35: see `history`;
 //!               40 to 45: see `index`; 60 and 61: see `patch`; since feature version 15: 70 to 80: see `transfer`;
-//!               90 and 91: see `receipt`
+//!               90 and 91: see `receipt`; since feature version 16: 21 = checkpoint leases; 82: see `transfer`
 //!  10, 11 and 12:
 //!      1     8  the version, not 0; then 10 continues like commit and 11 like decide, eight bytes further on
 //!  prepare, commit, give up, decide, settle, freeze, prepare with ranges:
@@ -25,6 +25,9 @@
 //!  refuse an add:
 //!      1     2  the add, by its position in the client's request
 //!      3     1  its error code
+//!  checkpoint leases:
+//!      1     8  the number of earlier checkpoints
+//!      9     4  the milliseconds that have passed since the last of them
 //!  forget:
 //!      1     2  number of transactions, then 28 for each
 //!
@@ -64,6 +67,7 @@ const DECIDE_ABOVE: u8 = 11;
 const ADVANCE_CLOCK: u8 = 12;
 const REFUSE_ADD: u8 = 13;
 const EXPIRE: u8 = 20;
+const CHECKPOINT_LEASES: u8 = 21;
 
 const VERSION_BYTES: usize = 8;
 
@@ -238,6 +242,13 @@ pub enum Step {
     AdvanceClock(u64),
     /// Deletes expired keys. Belongs to no transaction.
     Expire(Sweep),
+    /// Advances the shard's [lease clock](crate::machine::lease_clock). Belongs to no transaction.
+    CheckpointLeases {
+        /// The number of checkpoints that the leader had applied.
+        after: u64,
+        /// Monotonic time that has certainly passed since the last of them was proposed.
+        elapsed_ms: u32,
+    },
     /// Maintains the secondary indexes. Belongs to no transaction.
     Index(IndexStep),
     /// Completes a batch with merge patches. Belongs to no transaction.
@@ -263,6 +274,7 @@ impl Step {
             | Self::Index(_)
             | Self::Freeze(_)
             | Self::Expire(_)
+            | Self::CheckpointLeases { .. }
             | Self::Patch(_)
             | Self::Transfer(_)
             | Self::Receipt(_)
@@ -302,6 +314,7 @@ impl Step {
             Self::Receipt(step) => step.fields_bytes(),
             Self::Transfer(step) => step.fields_bytes(),
             Self::Expire(sweep) => sweep.encoded_bytes(),
+            Self::CheckpointLeases { .. } => 8 + 4,
             Self::Prepare(_) | Self::Finish { .. } | Self::Settle(_) | Self::Freeze(_) => TRANSACTION_BYTES,
             Self::Decide { others, .. } => TRANSACTION_BYTES + 2 + 4 * others.len(),
             Self::Refuse { .. } => 2 + 8,
@@ -325,6 +338,11 @@ impl Step {
             Self::Expire(sweep) => {
                 out.put_u8(EXPIRE);
                 sweep.encode(out);
+            }
+            Self::CheckpointLeases { after, elapsed_ms } => {
+                out.put_u8(CHECKPOINT_LEASES);
+                out.put_u64_le(*after);
+                out.put_u32_le(*elapsed_ms);
             }
             Self::Patch(step) => step.encode(out),
             Self::Receipt(step) => step.encode(out),
@@ -393,6 +411,10 @@ impl Step {
         Ok(match step {
             ADVANCE_CLOCK => Self::AdvanceClock(version),
             EXPIRE => Self::Expire(Sweep::decode(reader)?),
+            CHECKPOINT_LEASES => Self::CheckpointLeases {
+                after: reader.u64("number of checkpoints")?,
+                elapsed_ms: reader.u32("elapsed time")?,
+            },
             _ if patch::STEPS.contains(&step) => Self::Patch(PatchStep::decode(step, reader)?),
             _ if transfer::STEPS.contains(&step) => Self::Transfer(TransferStep::decode(step, reader)?),
             _ if receipt::STEPS.contains(&step) => Self::Receipt(ReceiptStep::decode(step, reader)?),

@@ -6,7 +6,8 @@
 //! ```text
 //! offset  size  field, little-endian; a string has a 2-byte length, a block a 4-byte one; a range is two u64
 //!      0     1  step: 70 = accept, 71 = offer, 72 = import, 73 = trim the journal, 74 = seal, 75 = cancel,
-//!               76 = take over, 77 = release, 78 = abandon, 79 = purge, 80 = reset, 81 = reopen
+//!               76 = take over, 77 = release, 78 = abandon, 79 = purge, 80 = reset, 81 = reopen; since feature
+//!               version 16: 82 = import in which the TTL of each lease is what remains of it
 //!      1     8  transfer id, not 0
 //!      9     4  the shard whose log this is
 //!     13     4  number of slices
@@ -48,7 +49,7 @@ pub const TRANSFER_ITEMS_MAX: usize = OPERATIONS_MAX;
 /// The longest cursor of an import, and the longest position of a purge.
 pub const CURSOR_BYTES_MAX: usize = KEY_BYTES_MAX + 128;
 
-pub(super) const STEPS: RangeInclusive<u8> = ACCEPT..=REOPEN;
+pub(super) const STEPS: RangeInclusive<u8> = ACCEPT..=TIMED_IMPORT;
 
 const ACCEPT: u8 = 70;
 const OFFER: u8 = 71;
@@ -62,6 +63,7 @@ const ABANDON: u8 = 78;
 const PURGE: u8 = 79;
 const RESET: u8 = 80;
 const REOPEN: u8 = 81;
+const TIMED_IMPORT: u8 = 82;
 
 pub(in crate::machine) const RANGE_BYTES: usize = 2 * 8;
 const KEY_STATE_BYTES: usize = 8 + 8 + 4;
@@ -130,6 +132,8 @@ pub struct Import {
     pub cursor: Bytes,
     /// One for each put, in the same order.
     pub states: Vec<KeyState>,
+    /// What the TTLs of the leases among them mean.
+    pub lease_ttls: LeaseTtls,
     /// The keys that no longer exist on the source.
     pub deleted: Vec<Bytes>,
     /// Recorded changes of keys in the range.
@@ -138,6 +142,16 @@ pub struct Import {
     pub sessions: Option<SessionChunk>,
     /// Idempotency records of the range, by rising key.
     pub records: Vec<Record>,
+}
+
+/// The meaning of the lease TTLs in an import.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum LeaseTtls {
+    /// Each is the whole TTL. The target cannot know when the lease was renewed.
+    #[default]
+    Full,
+    /// Each is what remained on the source's monotonic clock. The target grants the lease again for that long.
+    Remaining,
 }
 
 /// What an imported key keeps besides its value.
@@ -189,6 +203,11 @@ impl ImportBatch {
         self.items_bytes += put.encoded_bytes() + KEY_STATE_BYTES;
         self.puts.push(put);
         self.import.states.push(state);
+    }
+
+    /// Declares what the TTLs of all leases in the import mean.
+    pub fn set_lease_ttls(&mut self, lease_ttls: LeaseTtls) {
+        self.import.lease_ttls = lease_ttls;
     }
 
     /// Adds a key that does not exist.
@@ -375,7 +394,8 @@ impl TransferStep {
         let action = match kind {
             ACCEPT => TransferAction::Accept(take_range(reader)?),
             OFFER => TransferAction::Offer(Outgoing::decode(reader)?),
-            IMPORT => TransferAction::Import(Import::decode(reader)?),
+            IMPORT => TransferAction::Import(Import::decode(reader, LeaseTtls::Full)?),
+            TIMED_IMPORT => TransferAction::Import(Import::decode(reader, LeaseTtls::Remaining)?),
             TRIM_JOURNAL => TransferAction::TrimJournal(JournalPosition {
                 index: reader.u64("log index")?,
                 ordinal: reader.u32("ordinal")?,
@@ -417,7 +437,8 @@ impl TransferAction {
         match self {
             Self::Accept(_) => ACCEPT,
             Self::Offer(_) => OFFER,
-            Self::Import(_) => IMPORT,
+            Self::Import(Import { lease_ttls: LeaseTtls::Full, .. }) => IMPORT,
+            Self::Import(Import { lease_ttls: LeaseTtls::Remaining, .. }) => TIMED_IMPORT,
             Self::TrimJournal(_) => TRIM_JOURNAL,
             Self::Seal => SEAL,
             Self::Cancel => CANCEL,
@@ -466,7 +487,7 @@ impl Import {
         }
     }
 
-    fn decode(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
+    fn decode(reader: &mut Reader<'_>, lease_ttls: LeaseTtls) -> Result<Self, CommandError> {
         let (sequence, cursor) = (reader.u64("sequence")?, take_string(reader, "cursor")?);
         let states = (0..reader.u16("number of puts")?).map(|_| {
             let version = reader.u64("key's version")?;
@@ -487,7 +508,7 @@ impl Import {
             Record::decode(key, take_block(reader)?).ok_or(CommandError::InvalidTransferStep)
         });
         let records = records.collect::<Result<_, CommandError>>()?;
-        Ok(Self { sequence, cursor, states, deleted, history, sessions, records })
+        Ok(Self { sequence, cursor, states, lease_ttls, deleted, history, sessions, records })
     }
 }
 

@@ -73,6 +73,7 @@ impl Machine {
                 | Step::AdvanceClock(_)
                 | Step::Index(_)
                 | Step::Expire(_)
+                | Step::CheckpointLeases { .. }
                 | Step::Receipt(_),
             ) => owns_scope,
             // A range does not leave while it is locked, and decisions stay with their coordinator.

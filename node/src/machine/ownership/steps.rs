@@ -16,13 +16,13 @@ use krita_proto::ring::HashRange;
 
 use super::journal::{self, JournalPosition};
 use super::{Incoming, Leftovers, Ownership, Stage, State};
-use crate::machine::command::Operation;
 use crate::machine::command::step::Step;
 use crate::machine::command::transfer::{
-    Import, Outgoing, Purge, TakeOver, TransferAction, TransferId, TransferStep,
+    Import, KeyState, LeaseTtls, Outgoing, Purge, TakeOver, TransferAction, TransferId, TransferStep,
 };
+use crate::machine::command::{Expiry, Operation};
 use crate::machine::evaluate::put;
-use crate::machine::expiry::requeue;
+use crate::machine::expiry::{deadline_after, requeue};
 use crate::machine::{Applied, Changes, Machine, Outcome};
 
 /// `Err` holds the outcome of a step that changed nothing.
@@ -151,14 +151,25 @@ impl Machine {
             let owned = self.state().owned_slices();
             self.sessions.import(chunk, owned, self.log_time_ms).map_err(|_| Outcome::NoRoom)?;
         }
+        if import.lease_ttls == LeaseTtls::Full && import.states.iter().any(|state| state.deadline.is_lease())
+        {
+            self.forget_lease_ages();
+        }
+        let now_ms = self.log_time_ms;
+        let deadline_of = |KeyState { deadline, .. }: &KeyState| match import.lease_ttls {
+            LeaseTtls::Remaining if deadline.is_lease() => {
+                deadline_after(Expiry::Lease { ttl_ms: deadline.lease_ms }, Deadline::NONE, now_ms)
+            }
+            LeaseTtls::Remaining | LeaseTtls::Full => *deadline,
+        };
         for (Operation { key, action, .. }, state) in puts.iter().zip(&import.states) {
-            let change = put(key, action.value().expect("an import has only puts"), state.deadline);
+            let change = put(key, action.value().expect("an import has only puts"), deadline_of(state));
             self.clock.advance_to(state.version);
             self.record_change(state.version, &change);
             changes.push(change);
         }
         for (Operation { key, .. }, state) in puts.iter().zip(&import.states) {
-            requeue(changes, key, Deadline::NONE, state.deadline, self.log_time_ms);
+            requeue(changes, key, Deadline::NONE, deadline_of(state), now_ms);
         }
         self.delete_unrecorded(import.deleted.iter(), changes);
         import.history.iter().for_each(|record| self.import_history(record, changes));
@@ -206,6 +217,7 @@ impl Machine {
         let state = self.state();
         if state.owned == owned && state.stage.moving_range().is_none() {
             (state.last_transfer, state.stage) = (id, Stage::Reset);
+            self.forget_lease_ages();
             return Ok(());
         }
         // A later commit would otherwise write a foreign key, which the purge could miss.
@@ -215,6 +227,7 @@ impl Machine {
         self.end_with_leftovers(Stage::Reset);
         self.sessions.record_transfer(self.log_time_ms);
         self.end_recordings();
+        self.forget_lease_ages();
         changes.push(journal::trim(JournalPosition { index: self.applied_index, ordinal: 0 }));
         Ok(())
     }

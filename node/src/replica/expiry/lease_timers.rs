@@ -98,7 +98,7 @@ impl Segment {
 }
 
 /// The log time of the lease's last grant or renewal.
-fn renewed_ms(lease: Deadline) -> u64 {
+pub(super) fn renewed_ms(lease: Deadline) -> u64 {
     lease.at_ms.saturating_sub(lease.lease_ms.into())
 }
 

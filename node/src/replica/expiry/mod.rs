@@ -14,9 +14,8 @@ use krita_runtime::{Instant, Notify, Runtime};
 use crate::base::failure::Failure;
 use crate::machine::command::Sweep;
 use crate::machine::command::step::{KeyRange, Step};
-use crate::machine::command::transfer::TransferId;
+use crate::machine::command::transfer::TransferAction;
 use crate::machine::expiry::{Queue, parse_queue_item};
-use crate::machine::ownership::Stage;
 use crate::machine::transactions::Transactions;
 use crate::machine::{Machine, Outcome};
 use crate::replica::Replica;
@@ -26,12 +25,14 @@ use crate::replica::request::{ClientRequest, KeyOperation};
 
 mod ending_leases;
 mod lease_timers;
+mod lease_tracker;
 pub(super) mod live_keys;
 mod read_time;
 pub(super) mod request;
 
 use ending_leases::EndingLeases;
-use lease_timers::LeaseTimers;
+use lease_tracker::CHECKPOINT_TIMEOUT;
+pub(crate) use lease_tracker::LeaseTracker;
 use read_time::LockTimes;
 pub(crate) use read_time::{Basis, Obstacle, Postponed, ReadTime};
 
@@ -42,9 +43,6 @@ const SWEEP_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Deadlines {
     /// By [`Queue`].
     earliest: [Earliest; Queue::ALL.len()],
-    leases: LeaseTimers,
-    /// The last transfer that restarted `leases`.
-    timed_for: TransferId,
     ending: EndingLeases,
     /// A sweep with at least this log time is in the log of the current leadership.
     proposed_ms: u64,
@@ -84,11 +82,9 @@ impl PostponedReads {
 
 impl Deadlines {
     /// For a state that was restored from a checkpoint or a Raft snapshot: any key may be due.
-    pub(super) fn new(log_time_ms: u64, now: Instant) -> Self {
+    pub(super) fn new() -> Self {
         Self {
             earliest: Default::default(),
-            leases: LeaseTimers::new(log_time_ms, now),
-            timed_for: TransferId::default(),
             ending: EndingLeases::default(),
             proposed_ms: 0,
             inserts: Cell::new(0),
@@ -96,13 +92,18 @@ impl Deadlines {
     }
 
     /// Records the changes of a command that is being applied.
-    pub(super) fn observe(&mut self, changes: &[Change], now: impl Fn() -> Instant) {
+    pub(super) fn observe(
+        &mut self,
+        changes: &[Change],
+        leases: &RefCell<LeaseTracker>,
+        now: impl Fn() -> Instant,
+    ) {
         for change in changes {
             match change {
                 Change::Put { key, deadline, .. } | Change::Renew { key, deadline }
                     if deadline.is_lease() =>
                 {
-                    self.leases.record(*deadline, now());
+                    leases.borrow_mut().observe_renewal(*deadline, now());
                     self.ending.remove(key);
                 }
                 Change::Delete { key } => self.ending.remove(key),
@@ -117,21 +118,21 @@ impl Deadlines {
         }
     }
 
-    /// Like [`Self::observe`], for a transfer step that `machine` has applied. An imported lease may have been renewed
-    /// just before its source sealed it, so the timers start again at the take-over.
-    pub(super) fn observe_transfer(&mut self, changes: &[Change], machine: &Machine, now: Instant) {
+    /// Like [`Self::observe`], for a transfer step that `machine` has applied.
+    pub(super) fn observe_transfer(
+        &mut self,
+        action: &TransferAction,
+        changes: &[Change],
+        machine: &Machine,
+        leases: &RefCell<LeaseTracker>,
+        now: Instant,
+    ) {
         for change in changes {
             if let Change::Insert { space, key, .. } = change {
                 self.observe_insert(*space, key);
             }
         }
-        let ownership = machine.ownership();
-        if self.timed_for != ownership.last_transfer()
-            && matches!(ownership.stage(), Stage::TakenOver | Stage::Reset)
-        {
-            self.timed_for = ownership.last_transfer();
-            self.leases = LeaseTimers::new(machine.log_time_ms(), now);
-        }
+        leases.borrow_mut().observe_transfer(action, changes, machine, now);
     }
 
     fn observe_insert(&mut self, space: Space, key: &Bytes) {
@@ -182,14 +183,38 @@ impl<R: Runtime> Replica<R> {
         self.deadlines.earliest[queue as usize].read_ms = first_ms.unwrap_or(u64::MAX);
     }
 
-    /// What is left of a lease on the monotonic clock, in milliseconds; 0 for any other key. The timer of an incoming
-    /// lease has not started, although the shard may own it by the time that a sweep is applied.
+    /// What is left of a lease on the monotonic clock, in milliseconds; 0 for any other key. It is never 0 for an
+    /// incoming lease, which the source may renew and hand over before a sweep is applied.
     pub(crate) fn lease_remaining_ms(&self, key: &[u8], deadline: Deadline, now: Instant) -> u32 {
-        let is_timed = || self.machine.data().is_some_and(|machine| machine.ownership().owns_key(key));
-        match deadline.is_lease() && is_timed() {
-            true => self.deadlines.leases.remaining_ms(deadline, now),
-            false => deadline.lease_ms,
+        if !deadline.is_lease() {
+            return 0;
         }
+        let is_owned = self.machine.data().is_some_and(|machine| machine.ownership().owns_key(key));
+        let remaining_ms = self.source.leases.borrow().remaining_ms(deadline, now);
+        remaining_ms.max(u32::from(!is_owned))
+    }
+
+    /// Whether this replica leads a shard that may have leases, and should propose a lease checkpoint.
+    pub(crate) fn is_lease_checkpoint_due(&self, now: Instant) -> bool {
+        let earliest_ms = self.deadlines.earliest_ms(Queue::Leases);
+        let may_have_leases = self.machine.has_deadlines() && earliest_ms != u64::MAX;
+        if !(may_have_leases && self.is_leader() && self.is_current() && self.lifecycle.may_serve()) {
+            return false;
+        }
+        let until_first_due = Duration::from_millis(earliest_ms.saturating_sub(self.log_time_now(now)));
+        self.source.leases.borrow().is_checkpoint_due(self.raft.term(), until_first_due, now)
+    }
+
+    /// Proposes a lease checkpoint. If it is lost, the next one covers its time too.
+    pub(crate) fn propose_lease_checkpoint(&mut self, stamp: Stamp) {
+        let step = self.source.leases.borrow_mut().begin_checkpoint(self.raft.term(), stamp.now);
+        drop(self.propose_step(
+            stamp,
+            ClientRequest::default(),
+            Vec::new(),
+            step,
+            stamp.now + CHECKPOINT_TIMEOUT,
+        ));
     }
 
     /// Whether locking these keys and ranges would postpone the end of an overdue lease.

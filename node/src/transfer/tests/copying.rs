@@ -34,12 +34,28 @@ fn large_values_and_deadlines_are_copied() {
         let sizes = [10, VALUE_BYTES_MAX, 100 << 10, 100 << 10, 0];
         for (key, size) in moving_keys().zip(sizes) {
             let value = PutValue::new(&key, vec![7; size].into());
-            let action = Action::PutExpiring(value, Expiry::Lease { ttl_ms: 3_600_000 });
+            let action = Action::PutExpiring(value, Expiry::After { ttl_ms: 3_600_000 });
             fixture.write(Operation { key, condition: Condition::None, action }).await;
         }
         let before = fixture.stored(1).await;
         assert_eq!(fixture.end_of(fixture.shift(1, QUARTER)).await, JobState::Done);
         assert!(fixture.stored(2).await == before && before.len() == sizes.len());
+    });
+}
+
+#[test]
+fn lease_is_copied_with_its_version_and_its_remaining_ttl() {
+    run(async |fixture| {
+        let key = moving_key();
+        let action = Action::PutExpiring(PutValue::new(&key, "1".into()), Expiry::Lease { ttl_ms: 60_000 });
+        fixture.write(Operation { key: key.clone(), condition: Condition::None, action }).await;
+        let (_, version, before) = fixture.stored(1).await[&key].clone();
+        fixture.sleep(10 * SECOND).await;
+        assert_eq!(fixture.end_of(fixture.shift(1, QUARTER)).await, JobState::Done);
+        let (_, new_version, after) = fixture.stored(2).await[&key].clone();
+        assert_eq!(new_version, version);
+        assert!((before.at_ms..before.at_ms + 100).contains(&after.at_ms), "{before:?}, then {after:?}");
+        assert!((45_000..=50_100).contains(&after.lease_ms), "{after:?}");
     });
 }
 
