@@ -22,6 +22,15 @@ pub(super) const CONTENDERS: usize = 5;
 const LOCKS: usize = 2;
 const TTLS_MS: [u64; 5] = [100, 300, 800, 1_500, 3_500];
 
+/// The TTL of the leases that are never renewed.
+const ABANDONED_TTL: Duration = Duration::from_secs(4);
+
+/// The shard counts as available between two probes that are at most this far apart.
+const PROBE_GAP_MAX: Duration = Duration::from_millis(300);
+
+/// What the restarts and transfers during one abandoned lease may add to it.
+const EXTENSION_MAX: Duration = Duration::from_secs(2);
+
 /// The grants of all locks.
 #[derive(Default)]
 pub(super) struct Locks {
@@ -58,6 +67,40 @@ impl Locks {
                 self.record(holder);
             }
             client.pause(0, 200).await;
+        }
+    }
+
+    /// Abandons one lease after another during the faults. None may outlast its TTL by much, counting only the time in
+    /// which its shard commits writes.
+    pub(super) async fn abandon_leases(mut client: Client) {
+        let (key, limit) = (key(LOCKS), client.world.clocks.longest(ABANDONED_TTL) + EXTENSION_MAX);
+        while client.phase() == Phase::Faults {
+            let granted = Holder::acquire(&mut client, LOCKS, ABANDONED_TTL.as_millis() as u64, 0).await;
+            let fence = granted.map(|holder| holder.grant.fence);
+            let (mut available, mut probed) = (Duration::ZERO, client.now());
+            client.pause(100, 150).await;
+            while let Some(fence) = fence.filter(|_| client.phase() == Phase::Faults) {
+                // This delete goes through the log, and always fails.
+                let commits =
+                    matches!(client.delete(&key, money::condition(1)).await, Err(Failure::Condition(_)));
+                match client.get(&key).await {
+                    Ok(reply) if reply.version != fence => {
+                        client.count("abandoned leases");
+                        break;
+                    }
+                    Ok(_) if commits && client.now() - probed <= PROBE_GAP_MAX => {
+                        available += client.now() - probed
+                    }
+                    Ok(_) | Err(_) => {}
+                }
+                // A sweeper that cannot read its queue waits for the repair.
+                if available > limit && !client.world.has_bad_disk {
+                    return client
+                        .violation(format!("a lease of {ABANDONED_TTL:?} has lasted for {available:?}"));
+                }
+                probed = client.now();
+                client.pause(100, 150).await;
+            }
         }
     }
 

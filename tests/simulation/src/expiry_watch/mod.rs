@@ -110,6 +110,7 @@ impl Scenario {
             for _ in 0..keys::CLIENTS {
                 self.harness.spawn(writing, |client| self.keys.clone().work(client));
             }
+            self.harness.spawn(writing, Locks::abandon_leases);
             for index in 0..locks::CONTENDERS {
                 self.harness.spawn(writing, |client| {
                     self.locks.clone().work(client, index, self.harness.run.observed.clone())

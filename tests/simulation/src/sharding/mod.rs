@@ -3,8 +3,11 @@
 //! The seed selects the workload, and whether shards may end inside a slice. The clients address slices, as released
 //! clients do; a lane adds the hash ranges that a divided slice needs.
 
+pub mod leases;
 mod resharder;
+mod scripted;
 pub mod scripts;
+pub mod snapshots;
 
 use std::rc::Rc;
 

@@ -216,6 +216,18 @@ async fn await_transfers(lane: &mut Lane) -> v1::MetaSnapshot {
     }
 }
 
+/// Waits until no job runs.
+pub(super) async fn await_jobs(lane: &mut Lane) {
+    while read_state(lane).await.jobs.iter().any(is_running) {
+        pause(lane).await;
+    }
+}
+
+/// Whether the shard is in the map, even if it owns nothing.
+pub(super) async fn has_shard(lane: &mut Lane, shard: u32) -> bool {
+    data_shards(&read_state(lane).await).any(|(number, _)| number == shard)
+}
+
 async fn read_state(lane: &mut Lane) -> v1::MetaSnapshot {
     loop {
         match lane.run(CallKind::Read, 1, Request::ClusterRead(v1::ClusterRead::default())).await {
@@ -233,13 +245,13 @@ pub(crate) async fn set(lane: &mut Lane, setting: Setting, value: u64) {
 }
 
 /// Returns whether the change was acknowledged.
-async fn send(lane: &mut Lane, change: Change) -> bool {
+pub(super) async fn send(lane: &mut Lane, change: Change) -> bool {
     let request = Request::ClusterChange(v1::ClusterChange { change: Some(change.clone()), timeout_ms: 0 });
     let error = lane.run(CallKind::Read, 1, request).await.err();
     tracing::info!(?change, error = error.as_ref().map(ToString::to_string), "resharder");
     error.is_none()
 }
 
-async fn pause(lane: &Lane) {
+pub(super) async fn pause(lane: &Lane) {
     lane.runtime.sleep(Duration::from_millis(200)).await;
 }

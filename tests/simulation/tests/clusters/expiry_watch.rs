@@ -21,8 +21,14 @@ fn keys_expire_locks_exclude_and_watchers_miss_nothing() {
     let total: Counts = runs.into_iter().sum();
     println!("{} seeds: {total}", seeds.len());
     if workloads == Workloads::Both && seeds.len() >= 6 {
-        for event in ["expiries", "leases lost", "fenced commits", "resumes from a change", "initial changes"]
-        {
+        for event in [
+            "expiries",
+            "leases lost",
+            "abandoned leases",
+            "fenced commits",
+            "resumes from a change",
+            "initial changes",
+        ] {
             assert!(total.get(event) > 0, "the seeds had no {event}");
         }
     }

@@ -47,3 +47,28 @@ fn batch_with_gets_works_in_a_divided_slice() {
 fn wait_continues_across_a_merge() {
     sharding::scripts::wait_continues_across_a_merge();
 }
+
+#[test]
+fn snapshots_outlive_their_replicas() {
+    sharding::snapshots::snapshots_outlive_their_replicas();
+}
+
+#[test]
+fn lease_ends_despite_restarts_every_second() {
+    sharding::leases::lease_ends_despite_restarts_every_second();
+}
+
+#[test]
+fn transfers_extend_no_lease() {
+    sharding::leases::transfers_extend_no_lease();
+}
+
+#[test]
+fn lease_ends_despite_a_mix_of_events() {
+    sharding::leases::lease_ends_despite_a_mix_of_events();
+}
+
+#[test]
+fn checkpoints_end_with_the_last_lease() {
+    sharding::leases::checkpoints_end_with_the_last_lease();
+}
