@@ -12,13 +12,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
-use tokio::runtime::Runtime;
+use tokio::runtime::{Handle, Runtime};
 
 pub use self::expiry::Lock;
 pub use self::query::QueryResults;
 pub use self::watch::Watch;
 use crate::access::TokenRights;
 use crate::error::{Error, Result};
+use crate::lifetime::Lifetime;
 use crate::options::Options;
 use crate::snapshot::SnapshotPage;
 use crate::types::{
@@ -28,24 +29,35 @@ use crate::types::{
 };
 use crate::v1;
 
-/// The runtime, which nobody waits for when it ends: a name server may not answer.
+/// The runtime. When it ends, it waits briefly for the releases in flight, but not for other tasks: a name server may
+/// not answer.
 #[derive(Debug)]
-struct Threads(Option<Runtime>);
+struct Threads {
+    runtime: Option<Runtime>,
+    lifetime: Lifetime,
+}
 
 impl Deref for Threads {
     type Target = Runtime;
 
     fn deref(&self) -> &Runtime {
-        self.0.as_ref().expect("it is taken out when it ends")
+        self.runtime.as_ref().expect("it is taken out when it ends")
     }
 }
 
 impl Drop for Threads {
     fn drop(&mut self) {
-        if let Some(runtime) = self.0.take() {
-            runtime.shutdown_background();
+        let Some(runtime) = self.runtime.take() else { return };
+        if may_block() {
+            runtime.block_on(self.lifetime.wait_for_releases());
         }
+        runtime.shutdown_background();
     }
+}
+
+/// Whether a destructor may call `block_on`, which panics inside a runtime.
+fn may_block() -> bool {
+    Handle::try_current().is_err_and(|error| error.is_missing_context())
 }
 
 /// The synchronous version of [`crate::Client`]. It is cheap to clone, can be shared between threads, and runs one
@@ -203,20 +215,37 @@ impl Transaction {
 impl Client {
     /// See [`crate::Client::connect`].
     pub fn connect(options: Options) -> Result<Self> {
+        let client = Self::new(options)?;
+        client.greet()?;
+        Ok(client)
+    }
+
+    /// See [`crate::Client::new`].
+    pub fn new(options: Options) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("kritaclient")
             .enable_all()
             .build()
             .map_err(|error| Error::new(ErrorCode::Internal, format!("cannot start a thread: {error}")))?;
-        match runtime.block_on(crate::Client::connect(options)) {
-            Ok(client) => Ok(Self { client, runtime: Arc::new(Threads(Some(runtime))) }),
-            Err(error) => {
-                // Else it would wait for a name server that does not answer, however short the time-out.
-                runtime.shutdown_background();
-                Err(error)
-            }
-        }
+        let client = runtime.block_on(async { crate::Client::new(options) })?;
+        let threads = Threads { runtime: Some(runtime), lifetime: client.cluster().lifetime.clone() };
+        Ok(Self { client, runtime: Arc::new(threads) })
+    }
+
+    /// See [`crate::Client::greet`].
+    pub fn greet(&self) -> Result<()> {
+        self.runtime.block_on(self.client.greet())
+    }
+
+    /// See [`crate::Client::close`]. Dropping the last handle waits up to 2 s for the releases.
+    pub fn close(&self) {
+        self.client.close();
+    }
+
+    /// See [`crate::Client::is_closed`].
+    pub fn is_closed(&self) -> bool {
+        self.client.is_closed()
     }
 
     /// See [`crate::Client::with_timeout`].
@@ -520,9 +549,7 @@ mod tests {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let mut options = Options::new("test", [silent.local_addr().unwrap().to_string()]);
         options.security = crate::Security::Insecure;
-        let runtime = Runtime::new().unwrap();
-        let client = runtime.block_on(async { crate::Client::new(options) }).unwrap();
-        let client = Client { client, runtime: Arc::new(Threads(Some(runtime))) };
+        let client = Client::new(options).unwrap();
         assert_eq!(client.transact(|_| Ok(tokio::spawn(async {}))).map(drop), Ok(()));
     }
 }

@@ -23,7 +23,9 @@ use crate::core::retry::milliseconds;
 use crate::error::{Error, Result};
 use crate::expiry::{Record, RecordRead};
 use crate::options::Options;
+use crate::orders::ADMIN_TIMEOUT;
 use crate::scan::Scan;
+use crate::staggered::HEAD_START;
 use crate::types::{
     Add, Added, BatchOperation, BatchOutcome, Consistency, Deleted, Entry, MemberHealth, Operation,
     OperationOutcome, Read, ReadOptions, ScanOptions, WriteOptions, Written,
@@ -36,14 +38,11 @@ const BATCHES_AT_ONCE: usize = 128;
 /// How long a member may take to say how it is.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long one node may take for what concerns the cluster's own state.
-const ADMIN_TIMEOUT: Duration = Duration::from_secs(6);
-
 /// A client for one cluster. It is cheap to clone and can be shared between the tasks and threads of a tokio runtime.
 ///
 /// Every call returns within its timeout. If a call makes several requests, as [`Client::put_many`] and scans do, the
-/// timeout applies to each. Reads are linearizable by default; see [`crate::Consistency`]. A write that returns `Ok` is
-/// durable on a majority of replicas.
+/// timeout applies to each. Calls that wait, such as [`Client::lock`], have a limit of their own instead. Reads are
+/// linearizable by default; see [`crate::Consistency`]. A write that returns `Ok` is durable on a majority of replicas.
 #[derive(Clone)]
 pub struct Client {
     cluster: Arc<Cluster>,
@@ -81,7 +80,7 @@ impl Client {
 
     /// Checks that a node responds and accepts the token. Tries each configured node once, until one succeeds.
     pub async fn greet(&self) -> Result<()> {
-        self.cluster.greet().await
+        self.within_timeout(self.cluster.greet()).await
     }
 
     /// Returns the configured addresses, followed by the members that this client has discovered, except those that it
@@ -106,7 +105,26 @@ impl Client {
 
     /// The default timeout. Unlike that of a single request, it has no upper limit.
     pub(crate) fn timeout_ms(&self) -> u64 {
-        milliseconds(self.timeout.unwrap_or(self.cluster.options.timeout))
+        milliseconds(self.default_timeout())
+    }
+
+    fn default_timeout(&self) -> Duration {
+        self.timeout.unwrap_or(self.cluster.options.timeout)
+    }
+
+    /// Shortens the time that one node has for a request to the client's timeout.
+    fn node_timeout(&self, timeout: Duration) -> Duration {
+        timeout.min(self.default_timeout())
+    }
+
+    /// Bounds a request that tries the nodes in turn. The grace lets a node's more specific error arrive first.
+    async fn within_timeout<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
+        let limit = self.default_timeout().saturating_add(HEAD_START);
+        tokio::time::timeout(limit, request).await.unwrap_or_else(|_| {
+            let (nodes, timeout_ms) = (self.cluster.options.nodes.join(", "), self.timeout_ms());
+            let message = format!("cannot reach {nodes}: no node responded within {timeout_ms} ms");
+            Err(Error::new(ErrorCode::Unavailable, message))
+        })
     }
 
     /// A call that begins now.
@@ -336,7 +354,7 @@ impl Client {
 
     /// Returns the members and the shard map, as known to the first node that responds.
     pub async fn cluster_status(&self) -> Result<v1::ClusterStatusReply> {
-        self.cluster.fetch_status().await
+        self.within_timeout(self.cluster.fetch_status()).await
     }
 
     /// Returns the id that distinguishes this cluster from others with the same name. Like a data request, it waits for
@@ -344,12 +362,12 @@ impl Client {
     pub async fn cluster_id(&self) -> Result<Bytes> {
         let mut call = self.call(CallKind::Read, None);
         self.cluster.with_topology(&mut call, |_| ()).await?;
-        Ok(self.cluster.fetch_status().await?.cluster_id)
+        Ok(self.cluster_status().await?.cluster_id)
     }
 
     /// Returns the status of the node at `address`, including its shards.
     pub async fn node_status(&self, address: &str) -> Result<v1::NodeStatusReply> {
-        self.cluster.node_status(address, HEALTH_TIMEOUT).await
+        self.cluster.node_status(address, self.node_timeout(HEALTH_TIMEOUT)).await
     }
 
     /// Returns the status of a member of the cluster `cluster_id`, including its shards. Fails if a different node
@@ -359,7 +377,7 @@ impl Client {
         member: &v1::Member,
         cluster_id: &Bytes,
     ) -> Result<v1::NodeStatusReply> {
-        self.cluster.member_status(member, cluster_id, HEALTH_TIMEOUT).await
+        self.cluster.member_status(member, cluster_id, self.node_timeout(HEALTH_TIMEOUT)).await
     }
 
     /// Sends an admin command to a shard's leader: change the replica set, transfer leadership, or list the replicas.
@@ -399,14 +417,14 @@ impl Client {
     /// Reads the cluster metadata with a linearizable read: members, shard map, settings and jobs.
     pub async fn read_cluster(&self, without_shards: bool) -> Result<v1::MetaSnapshot> {
         let read = v1::ClusterRead { without_shards, ..v1::ClusterRead::default() };
-        self.cluster.read_cluster(read, ADMIN_TIMEOUT).await
+        self.cluster.read_cluster(read, self.default_timeout()).await
     }
 
     /// Like [`Client::read_cluster`] without the shard map, but with the digests of tokens, for a backup. Requires
     /// admin permission on all keys. Nodes of older releases leave the digests empty.
     pub async fn export_cluster(&self) -> Result<v1::MetaSnapshot> {
         let read = v1::ClusterRead { without_shards: true, with_digests: true, ..v1::ClusterRead::default() };
-        self.cluster.read_cluster(read, ADMIN_TIMEOUT).await
+        self.cluster.read_cluster(read, self.default_timeout()).await
     }
 
     /// Lists the oldest locks of all shards, at most `limit` (0 selects the node's default). With `involving_shard`,
@@ -414,7 +432,7 @@ impl Client {
     /// token may read it. Requires the same permission as the cluster status.
     pub async fn list_locks(&self, limit: u32, involving_shard: Option<u32>) -> Result<v1::ListLocksReply> {
         let request = v1::ListLocks { limit, involving_shard, timeout_ms: 0 };
-        match self.cluster.ask_any_node(Request::ListLocks(request), ADMIN_TIMEOUT).await? {
+        match self.cluster.ask_any_node(Request::ListLocks(request), self.default_timeout()).await? {
             Response::ListLocks(reply) => Ok(reply),
             other => Err(unexpected(&other)),
         }
@@ -423,31 +441,33 @@ impl Client {
     /// Changes the cluster metadata: sets a setting, starts or cancels a job, or chooses a leader. After an error
     /// nothing has changed, except after [`Error::UnknownOutcome`], when retrying is safe.
     pub async fn change_cluster(&self, change: v1::cluster_change::Change) -> Result<v1::ClusterChangeReply> {
-        self.cluster.change_cluster(change, ADMIN_TIMEOUT).await
+        self.cluster.change_cluster(change, self.default_timeout()).await
     }
 
     /// Starts a scrub on the node at `address`: it reads and verifies all of its data. The node's status shows the
     /// progress.
     pub async fn scrub(&self, address: &str) -> Result<()> {
-        self.cluster.scrub(address, HEALTH_TIMEOUT).await
+        self.cluster.scrub(address, self.node_timeout(HEALTH_TIMEOUT)).await
     }
 
     /// Starts a compaction of the node at `address`, or only of its replica of `shard`, and returns immediately.
     /// Requires the admin permission on all keys. Fails with [`Error::InvalidRequest`] if the node's version has no
     /// manual compaction.
     pub async fn start_compaction(&self, address: &str, shard: Option<u32>) -> Result<v1::CompactionStatus> {
-        self.cluster.compact(address, v1::NodeCompact { start: true, shard }, ADMIN_TIMEOUT).await
+        self.cluster
+            .compact(address, v1::NodeCompact { start: true, shard }, self.node_timeout(ADMIN_TIMEOUT))
+            .await
     }
 
     /// Returns the progress of the current or last compaction that [`Client::start_compaction`] started on a node.
     pub async fn compaction_status(&self, address: &str) -> Result<v1::CompactionStatus> {
-        self.cluster.compact(address, v1::NodeCompact::default(), ADMIN_TIMEOUT).await
+        self.cluster.compact(address, v1::NodeCompact::default(), self.node_timeout(ADMIN_TIMEOUT)).await
     }
 
     /// Instructs the node at `address` to create a cluster, join one, or erase itself. See `NodeOrder` in
     /// `docs/internals/wire_protocol.md`.
     pub async fn order_node(&self, address: &str, order: v1::node_order::Order) -> Result<()> {
-        self.cluster.order_node(address, order, HEALTH_TIMEOUT).await
+        self.cluster.order_node(address, order, self.node_timeout(HEALTH_TIMEOUT)).await
     }
 
     /// Returns the status of every member, sorted by node number. If a member does not respond, or a different node
@@ -456,13 +476,14 @@ impl Client {
     ///
     /// Fails only if the token or the configuration is rejected, or if this client has never reached a node.
     pub async fn health(&self) -> Result<Vec<MemberHealth>> {
-        self.cluster.greet_first().await?;
-        let (cluster_id, members) = match self.cluster.fetch_status().await {
+        self.within_timeout(self.cluster.greet_first()).await?;
+        let (cluster_id, members) = match self.cluster_status().await {
             Ok(status) => (status.cluster_id, status.members),
             Err(error @ (Error::Denied(_) | Error::Configuration(_))) => return Err(error),
             Err(_) => (Bytes::new(), self.named_nodes_and_peers().await?),
         };
-        let ask = |cluster, member| ask_health(cluster, member, cluster_id.clone());
+        let timeout = self.node_timeout(HEALTH_TIMEOUT);
+        let ask = |cluster, member| ask_health(cluster, member, cluster_id.clone(), timeout);
         let mut health = in_parallel(members, BATCHES_AT_ONCE, ask, &self.cluster).await;
         health.sort_by(|a, b| (a.node_number, &a.address).cmp(&(b.node_number, &b.address)));
         Ok(health)
@@ -471,8 +492,13 @@ impl Client {
     /// All nodes that can be found without a map, each address once.
     async fn named_nodes_and_peers(&self) -> Result<Vec<v1::Member>> {
         let mut found = BTreeMap::new();
-        for address in self.cluster.options.nodes.clone() {
-            match self.cluster.node_status(&address, HEALTH_TIMEOUT).await {
+        let (addresses, timeout) = (self.cluster.options.nodes.clone(), self.node_timeout(HEALTH_TIMEOUT));
+        let ask = |cluster: Arc<Cluster>, address: String| async move {
+            let status = cluster.node_status(&address, timeout).await;
+            (address, status)
+        };
+        for (address, status) in in_parallel(addresses, BATCHES_AT_ONCE, ask, &self.cluster).await {
+            match status {
                 Ok(status) => {
                     let node = status.node.unwrap_or_default();
                     // The node may be named by another address than it gives to others; one line is enough.
@@ -499,8 +525,13 @@ impl Client {
     }
 }
 
-async fn ask_health(cluster: Arc<Cluster>, member: v1::Member, cluster_id: Bytes) -> MemberHealth {
-    let status = cluster.member_status(&member, &cluster_id, HEALTH_TIMEOUT).await;
+async fn ask_health(
+    cluster: Arc<Cluster>,
+    member: v1::Member,
+    cluster_id: Bytes,
+    timeout: Duration,
+) -> MemberHealth {
+    let status = cluster.member_status(&member, &cluster_id, timeout).await;
     let v1::Member { node_number, node_id, address, .. } = member;
     MemberHealth { node_number, node_id, address, status }
 }

@@ -24,6 +24,7 @@ use crate::core::session::{SessionScope, Sessions, Ticket};
 use crate::core::topology::{Target, Topology};
 use crate::core::transaction::{Context, Exchange, HotKeys};
 use crate::error::{Error, Result};
+use crate::lifetime::Lifetime;
 use crate::options::{Options, node_address};
 use crate::pool::Pool;
 use crate::profile::DEFAULT_PORT;
@@ -48,6 +49,7 @@ const SETTLING_MS_MAX: u64 = 10_000;
 /// What is shared by all clones of a client.
 pub(crate) struct Cluster {
     pub(crate) options: Options,
+    pub(crate) lifetime: Lifetime,
     pool: Arc<Pool>,
     /// A named node has answered once.
     has_greeted: AtomicBool,
@@ -126,6 +128,7 @@ impl Cluster {
         };
         Ok(Self {
             options,
+            lifetime: Lifetime::default(),
             pool: Arc::new(Pool::new(connector)),
             has_greeted: AtomicBool::new(false),
             origin: Instant::now(),
@@ -135,6 +138,13 @@ impl Cluster {
             write_ended: Notify::new(),
             map_wanted: Arc::default(),
         })
+    }
+
+    /// See [`Client::close`](crate::Client::close).
+    pub(crate) fn close(&self) {
+        self.lifetime.close();
+        // The task that refreshes the map closes the connections.
+        self.map_wanted.notify_one();
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

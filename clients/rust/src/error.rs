@@ -182,6 +182,11 @@ impl Error {
         self.code() == ErrorCode::DeadlineExceeded && self.detail().retry_after == Some(Duration::ZERO)
     }
 
+    /// Whether a call that waits should repeat the request. An exhausted quota or disk needs an operator instead.
+    pub(crate) fn is_outage(&self) -> bool {
+        matches!(self, Self::Unavailable(_)) && self.code() != ErrorCode::ResourceExhausted
+    }
+
     /// The error's code and message.
     pub fn detail(&self) -> &Detail {
         match self {

@@ -31,6 +31,8 @@ mod client;
 #[cfg(feature = "tokio")]
 mod cluster;
 #[cfg(feature = "tokio")]
+mod lifetime;
+#[cfg(feature = "tokio")]
 mod lock;
 #[cfg(feature = "tokio")]
 mod orders;
@@ -58,6 +60,8 @@ mod transport;
 mod typed;
 #[cfg(feature = "tokio")]
 mod unsettled;
+#[cfg(feature = "tokio")]
+mod waiter;
 #[cfg(feature = "tokio")]
 mod watch;
 

@@ -1,15 +1,16 @@
 //! Distributed locks on tokio. The decisions are in [`crate::core::lock`].
 //!
-//! Each lock has one task, which acquires, renews and releases it. The task does not depend on the caller's future, so
-//! a grant that arrives after the caller was canceled is released instead of being left to expire.
+//! One task acquires a lock. It does not depend on the caller's future, so a grant that arrives after the caller was
+//! canceled or timed out is released instead of being left to expire. Further tasks renew and release the lock.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
-use tokio::task::JoinHandle;
+use tokio::task::{AbortHandle, JoinHandle};
 
 use crate::client::Client;
 use crate::core::Moment;
@@ -17,21 +18,32 @@ use crate::core::lock::{AcquireStep, Acquisition, Lease, LeaseStep, LockOptions,
 use crate::core::message::Response;
 use crate::core::topology::Topology;
 use crate::error::{Error, Result};
+use crate::lifetime::{Lifetime, joined, shutting_down};
+use crate::waiter::Outage;
 
 /// The longest sleep of a holder. Timers stop while the machine is suspended, but the lease does not.
 const SLEEP_MS_MAX: u64 = 1_000;
 
-/// A lock that was granted; see [`Client::lock`]. A background task renews it.
+/// The caller leaves this long after the end of its wait, so that the last request's own error normally arrives first.
+const END_GRACE_MS: u64 = 100;
+
+/// How long, and how often, the client tries to settle an acquire after its caller has left.
+const SETTLING_MS_MAX: u64 = 60_000;
+const SETTLING_PAUSE: Duration = Duration::from_secs(1);
+
+/// A lock that was granted; see [`Client::lock`]. A background task renews it, even if the [`Client`] is dropped.
 ///
 /// Dropping it releases the lock in the background. Call [`Lock::release`] before the runtime shuts down, or the lock
-/// stays held until its TTL has passed.
+/// stays held until its TTL has passed. Both log a warning if the lock had been lost.
 #[derive(Debug)]
 #[must_use = "dropping a lock releases it"]
 pub struct Lock {
     fence: Fence,
-    /// Dropping it makes the task release the lock.
-    holding: oneshot::Sender<()>,
-    task: JoinHandle<Result<bool>>,
+    client: Client,
+    /// The runtime that renews the lock. It also sends the release, even if another thread drops the lock.
+    runtime: Handle,
+    /// `None` once the release has begun.
+    renewal: Option<AbortHandle>,
 }
 
 /// A handle to a lock, for checking it and for fencing transactions. It is cheap to clone, and does not keep the lock.
@@ -45,6 +57,7 @@ struct Shared {
     lease: Mutex<Lease>,
     /// Notified when the lease has ended for any reason other than time.
     ended: Notify,
+    lifetime: Lifetime,
 }
 
 impl Client {
@@ -62,11 +75,11 @@ impl Client {
     /// # Ok(()) }
     /// ```
     ///
-    /// This method is cancel safe. Once it is in the lock's queue, it waits through outages of the cluster.
+    /// This method is cancel safe. It waits through any outage of the cluster.
     ///
     /// # Errors
-    /// [`Error::InvalidRequest`] unless `ttl` is between 100 ms and 24 hours. After [`Error::UnknownOutcome`] the
-    /// caller does not hold the lock, but other clients may have to wait for `ttl`.
+    /// [`Error::InvalidRequest`] unless `ttl` is between 100 ms and 24 hours. [`Error::Unavailable`] if the client is
+    /// closed, or the cluster does not support locks yet.
     pub async fn lock(&self, key: impl Into<Bytes>, ttl: Duration) -> Result<Lock> {
         let lock = self.lock_with(key, LockOptions::new(ttl)).await?;
         Ok(lock.expect("a wait without a limit does not time out"))
@@ -78,17 +91,35 @@ impl Client {
     }
 
     /// Like [`Client::lock`], with options. Returns `None` if the lock was not granted within [`LockOptions::wait`].
+    ///
+    /// # Errors
+    /// Those of [`Client::lock`]. If an outage lasts beyond the wait, also [`Error::Unavailable`] or
+    /// [`Error::UnknownOutcome`]. The caller does not hold the lock then: a late grant is released, or expires.
     pub async fn lock_with(&self, key: impl Into<Bytes>, options: LockOptions) -> Result<Option<Lock>> {
-        let acquisition = Acquisition::new(key.into(), &options, now(), self.timeout_ms())?;
-        let (grant, granted) = oneshot::channel();
-        let (holding, released) = oneshot::channel();
-        let task = tokio::spawn(run(self.clone(), acquisition, grant, released));
-        let fence = granted.await.map_err(|_| shutting_down())??;
-        Ok(fence.map(|fence| Lock { fence, holding, task }))
+        let key = key.into();
+        let acquisition = Acquisition::new(key.clone(), &options, now(), self.timeout_ms())?;
+        let limit = Duration::from_millis(acquisition.end().after(END_GRACE_MS).since(now()));
+        let wait = async {
+            let (caller, granted) = oneshot::channel();
+            tokio::spawn(run(self.clone(), key, acquisition, caller));
+            tokio::time::timeout(limit, granted)
+                .await
+                .map_err(|_| unconfirmed())?
+                .map_err(|_| shutting_down())?
+        };
+        self.cluster().lifetime.until_closed(wait).await
     }
 }
 
 impl Lock {
+    fn new(client: Client, lease: Lease) -> Self {
+        let lifetime = client.cluster().lifetime.clone();
+        let fence =
+            Fence { shared: Arc::new(Shared { lease: Mutex::new(lease), ended: Notify::new(), lifetime }) };
+        let renewal = tokio::spawn(renew(client.clone(), fence.clone())).abort_handle();
+        Self { fence, client, runtime: Handle::current(), renewal: Some(renewal) }
+    }
+
     /// The handle for [`Client::transact_fenced`] and for other tasks. It has the fencing number.
     pub fn fence(&self) -> &Fence {
         &self.fence
@@ -104,13 +135,43 @@ impl Lock {
         self.fence.lost().await
     }
 
-    /// Releases the lock and wakes the next waiter. Returns `false` if the cluster had already ended it.
+    /// Releases the lock and wakes the next waiter. Returns `false` if the lock had been lost, so that some of the work
+    /// may have run without it; [`Fence::loss`] says why.
     ///
     /// # Errors
     /// The cluster is unavailable. The lock is no longer renewed, and expires after its TTL.
-    pub async fn release(self) -> Result<bool> {
-        drop(self.holding);
-        self.task.await.map_err(|_| shutting_down())?
+    pub async fn release(mut self) -> Result<bool> {
+        joined(self.begin_release().expect("only this method and `drop` release the lock").await)
+    }
+
+    /// Stops renewing, and sends the release in the background. Returns `None` if that has already happened.
+    fn begin_release(&mut self) -> Option<JoinHandle<Result<bool>>> {
+        self.renewal.take()?.abort();
+        let (client, fence) = (self.client.clone(), self.fence.clone());
+        let (known_loss, request) = {
+            let mut lease = fence.lease();
+            (lease.loss(now()), lease.release(client.timeout_ms()))
+        };
+        fence.shared.ended.notify_waiters();
+        // Logged here, because the runtime may shut down before the task runs.
+        known_loss.iter().for_each(log_loss);
+        let release = async move {
+            let response = send(&client, request).await;
+            let result = fence.lease().released(response, now());
+            match &result {
+                Ok(false) if known_loss.is_none() => fence.loss().iter().for_each(log_loss),
+                Ok(_) => {}
+                Err(error) => tracing::warn!(%error, "cannot release a lock, so it expires after its TTL"),
+            }
+            result
+        };
+        Some(self.fence.shared.lifetime.spawn_release(&self.runtime, release))
+    }
+}
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        self.begin_release();
     }
 }
 
@@ -140,6 +201,12 @@ impl Fence {
         self.lease().remaining_ms(now()).map(Duration::from_millis)
     }
 
+    /// Returns the [`Error::LockLost`] that says why the lock was lost, or `None` if it is held or was held until its
+    /// release. A deleted key is noticed only by the next renewal, fenced commit or release.
+    pub fn loss(&self) -> Option<Error> {
+        self.lease().loss(now())
+    }
+
     /// Waits until the lock is lost or released, and returns the [`Error::LockLost`] that says why.
     pub async fn lost(&self) -> Error {
         loop {
@@ -161,41 +228,44 @@ impl Fence {
     }
 
     fn lease(&self) -> MutexGuard<'_, Lease> {
-        self.shared.lease.lock().unwrap_or_else(PoisonError::into_inner)
+        let mut lease = self.shared.lease.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.shared.lifetime.is_closed() {
+            let error = Error::lock_lost(lease.key(), "its client was closed");
+            lease.end(error);
+        }
+        lease
     }
 }
 
-/// The task of one lock. Returns whether it released a lease that the cluster still had.
+/// The task that acquires one lock.
 async fn run(
     client: Client,
-    acquisition: Acquisition,
-    grant: oneshot::Sender<Result<Option<Fence>>>,
-    released: oneshot::Receiver<()>,
-) -> Result<bool> {
-    let acquired = acquire(&client, acquisition, || grant.is_closed()).await;
-    let shared = |lease| Arc::new(Shared { lease: Mutex::new(lease), ended: Notify::new() });
-    let acquired = acquired.map(|lease| lease.map(|lease| Fence { shared: shared(lease) }));
-    // A caller that was canceled has also dropped the sender of `released`.
-    let _canceled = grant.send(acquired.clone());
-    let Some(fence) = acquired? else { return Ok(false) };
-    tokio::select! {
-        _dropped = released => {}
-        never = renew(&client, &fence) => match never {},
-    }
-    let request = fence.lease().release(client.timeout_ms());
-    fence.shared.ended.notify_waiters();
-    match send(&client, request).await {
-        Ok(_) => Ok(true),
-        Err(Error::ConditionFailed { .. }) => Ok(false),
-        Err(error) => Err(error),
+    key: Bytes,
+    mut acquisition: Acquisition,
+    caller: oneshot::Sender<Result<Option<Lock>>>,
+) {
+    match acquire(&client, key, &mut acquisition, || caller.is_closed()).await {
+        Ok(Some(lease)) if caller.is_closed() => {
+            let (sender, request) = (client.clone(), acquisition.release(lease.version()));
+            let release = async move { send(&sender, request).await };
+            client.cluster().lifetime.spawn_release(&Handle::current(), release);
+        }
+        // If the caller leaves without receiving the lock, dropping it releases it.
+        Ok(Some(lease)) => drop(caller.send(Ok(Some(Lock::new(client, lease))))),
+        result => {
+            drop(caller.send(result.map(|_| None)));
+            release_late_grants(&client, &acquisition).await;
+        }
     }
 }
 
 async fn acquire(
     client: &Client,
-    mut acquisition: Acquisition,
+    key: Bytes,
+    acquisition: &mut Acquisition,
     is_canceled: impl Fn() -> bool,
 ) -> Result<Option<Lease>> {
+    let (mut outage, mut failure) = (Outage::new(client, key), None);
     loop {
         if is_canceled() {
             acquisition.cancel();
@@ -203,38 +273,70 @@ async fn acquire(
         match acquisition.step(now()) {
             AcquireStep::Send(request) => {
                 let response = send(client, request).await;
+                failure = response.as_ref().err().cloned();
                 acquisition.received(response, now());
             }
             AcquireStep::Settle(error) => {
                 let outcome = client.settle(&error).await;
                 acquisition.settled(outcome, now());
             }
-            AcquireStep::Sleep(milliseconds) => tokio::time::sleep(Duration::from_millis(milliseconds)).await,
+            AcquireStep::Sleep(milliseconds) => {
+                let pause = Duration::from_millis(milliseconds);
+                match failure.take() {
+                    Some(error) => outage.pause(error, pause).await?,
+                    None => tokio::time::sleep(pause).await,
+                }
+            }
             AcquireStep::Done(result) => return result,
         }
     }
 }
 
-/// Renews the lease until it ends. It does not return then, because only the holder knows when its work has stopped and
-/// the key may be deleted.
-async fn renew(client: &Client, fence: &Fence) -> std::convert::Infallible {
-    loop {
-        let step = fence.lease().step(now());
-        match step {
-            LeaseStep::Sleep(milliseconds) => {
-                tokio::time::sleep(Duration::from_millis(milliseconds.min(SLEEP_MS_MAX))).await;
-            }
-            LeaseStep::Renew(request) => {
-                let response = send(client, request).await;
-                fence.lease().renewed(response, now());
-            }
-            LeaseStep::Lost(error) => {
-                tracing::debug!(%error, "lock lost");
-                fence.end(error);
-                return std::future::pending().await;
+/// Releases what the cluster grants, once an outage has ended, to the requests of a wait that failed during it.
+async fn release_late_grants(client: &Client, acquisition: &Acquisition) {
+    let until = now().after(SETTLING_MS_MAX);
+    for unknown in acquisition.unsettled() {
+        loop {
+            match client.settle(unknown).await {
+                Ok(Some(version)) => {
+                    let _expires_otherwise = send(client, acquisition.release(version)).await;
+                    break;
+                }
+                Ok(None) => break,
+                Err(_) if client.is_closed() || now() >= until => return,
+                Err(_) => tokio::time::sleep(SETTLING_PAUSE).await,
             }
         }
     }
+}
+
+/// Renews the lease until it ends. It does not delete the key then, because only the holder knows when its work has
+/// stopped.
+async fn renew(client: Client, fence: Fence) {
+    let renewals = async {
+        loop {
+            let step = fence.lease().step(now());
+            match step {
+                LeaseStep::Sleep(milliseconds) => {
+                    tokio::time::sleep(Duration::from_millis(milliseconds.min(SLEEP_MS_MAX))).await;
+                }
+                LeaseStep::Renew(request) => {
+                    let response = send(&client, request).await;
+                    fence.lease().renewed(response, now());
+                }
+                LeaseStep::Lost(error) => return tracing::debug!(%error, "lock lost"),
+            }
+        }
+    };
+    tokio::select! {
+        () = renewals => {}
+        () = fence.shared.lifetime.closed() => {}
+    }
+    fence.shared.ended.notify_waiters();
+}
+
+fn log_loss(error: &Error) {
+    tracing::warn!("{}; some work may have run without it", error.detail().message);
 }
 
 async fn send(client: &Client, request: LockRequest) -> Result<Response> {
@@ -245,8 +347,9 @@ async fn send(client: &Client, request: LockRequest) -> Result<Response> {
     cluster.run(call, kind, slice, request).await
 }
 
-fn shutting_down() -> Error {
-    Error::new(ErrorCode::Unavailable, "the tokio runtime is shutting down")
+fn unconfirmed() -> Error {
+    let message = "cannot acquire the lock: the cluster did not confirm it in time";
+    Error::new(ErrorCode::UnknownOutcome, message)
 }
 
 /// Reads a monotonic clock that keeps running while the machine is suspended.

@@ -10,6 +10,7 @@ use crate::cluster::routing::Recipient;
 use crate::cluster::{Cluster, Fate, Unanswered, more_telling, server_timeout_ms, unexpected};
 use crate::core::call::CallKind;
 use crate::core::message::{Request, Response};
+use crate::core::retry::milliseconds;
 use crate::core::topology::Target;
 use crate::error::{Error, Result};
 use crate::v1;
@@ -40,16 +41,35 @@ const ELECTION_MAX: Duration = Duration::from_secs(3);
 /// The pause before all of them are asked again.
 const ELECTION_PAUSE: Duration = Duration::from_millis(100);
 
+/// How long one node may take for a request that concerns the cluster's metadata.
+pub(crate) const ADMIN_TIMEOUT: Duration = Duration::from_secs(6);
+
 /// What the nodes said that were asked one after the other, and whether an election may be why.
 struct Round {
     began: Instant,
+    /// The caller's timeout for all nodes together.
+    timeout: Duration,
     told: Option<Error>,
     is_refused: bool,
 }
 
 impl Round {
-    fn begin() -> Self {
-        Self { began: Instant::now(), told: None, is_refused: false }
+    fn begin(timeout: Duration) -> Self {
+        Self { began: Instant::now(), timeout, told: None, is_refused: false }
+    }
+
+    /// Returns how long the next of `nodes` nodes may take, or `None` if the round has too little time left for it.
+    /// A node that hangs leaves a third of the timeout to the others.
+    fn node_limit(&self, nodes: usize) -> Option<Duration> {
+        let share = if nodes == 1 { self.timeout } else { self.timeout / 3 * 2 };
+        let remaining = self.timeout.saturating_sub(self.began.elapsed());
+        (self.told.is_none() || self.has_time(Duration::ZERO))
+            .then(|| remaining.min(share).min(ADMIN_TIMEOUT))
+    }
+
+    /// Whether a request after `pause` is worth sending. A change that times out has an unknown outcome.
+    fn has_time(&self, pause: Duration) -> bool {
+        self.timeout.saturating_sub(self.began.elapsed() + pause) > (self.timeout / 10).min(ELECTION_MAX)
     }
 
     fn note(&mut self, unanswered: Unanswered) {
@@ -61,7 +81,7 @@ impl Round {
     async fn next(&mut self) -> Result<()> {
         let told = self.told.take().expect("there is at least one node");
         let may_pass = self.is_refused && is_passing(&told) && self.began.elapsed() < ELECTION_MAX;
-        if !may_pass {
+        if !may_pass || !self.has_time(ELECTION_PAUSE) {
             return Err(told);
         }
         self.is_refused = false;
@@ -168,23 +188,23 @@ impl Cluster {
     pub(crate) async fn read_cluster(
         &self,
         read: v1::ClusterRead,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<v1::MetaSnapshot> {
-        match self.ask_any_node(Request::ClusterRead(read), limit).await? {
+        match self.ask_any_node(Request::ClusterRead(read), timeout).await? {
             Response::ClusterRead(reply) => Ok(reply.state.unwrap_or_default()),
             other => Err(unexpected(&other)),
         }
     }
 
-    /// Sends a read that any node can serve to one node after another, until one succeeds. `limit` applies to each.
-    pub(crate) async fn ask_any_node(&self, mut request: Request, limit: Duration) -> Result<Response> {
-        request.set_timeout_ms(server_timeout_ms(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX)));
-        let mut round = Round::begin();
+    /// Sends a read that any node can serve to one node after another, until one succeeds or `timeout` has passed.
+    pub(crate) async fn ask_any_node(&self, mut request: Request, timeout: Duration) -> Result<Response> {
+        let mut round = Round::begin(timeout);
         loop {
-            for target in self.informants() {
-                match self
-                    .ask_for_change(&target, &self.admin_recipient(&target), request.clone(), limit)
-                    .await
+            let targets = self.informants();
+            for target in &targets {
+                let Some(limit) = round.node_limit(targets.len()) else { break };
+                request.set_timeout_ms(server_timeout_ms(milliseconds(limit)));
+                match self.ask_for_change(target, &self.admin_recipient(target), request.clone(), limit).await
                 {
                     Ok(response) => return Ok(response),
                     Err(unanswered) => round.note(unanswered),
@@ -199,23 +219,25 @@ impl Cluster {
     pub(crate) async fn change_cluster(
         &self,
         change: Change,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<v1::ClusterChangeReply> {
-        let timeout_ms = server_timeout_ms(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));
         let makes_secret = match &change {
             Change::CreateToken(token) => token.digest.is_empty(),
             Change::RotateToken(rotation) => rotation.digest.is_empty(),
             _ => false,
         };
-        let request = v1::ClusterChange { change: Some(change), timeout_ms };
         let unknown = |message| Error::new(ErrorCode::UnknownOutcome, message);
-        let (mut round, mut may_be_done) = (Round::begin(), false);
+        let (mut round, mut may_be_done) = (Round::begin(timeout), false);
         let failure = loop {
             let mut failed = None;
-            for target in self.informants() {
-                let request = Request::ClusterChange(request.clone());
-                let recipient = self.admin_recipient(&target);
-                let unanswered = match self.ask_for_change(&target, &recipient, request, limit).await {
+            let targets = self.informants();
+            for target in &targets {
+                let Some(limit) = round.node_limit(targets.len()) else { break };
+                let timeout_ms = server_timeout_ms(milliseconds(limit));
+                let request =
+                    Request::ClusterChange(v1::ClusterChange { change: Some(change.clone()), timeout_ms });
+                let recipient = self.admin_recipient(target);
+                let unanswered = match self.ask_for_change(target, &recipient, request, limit).await {
                     Ok(Response::ClusterChange(reply)) => return Ok(reply),
                     Ok(other) => return Err(unexpected(&other)),
                     Err(unanswered) => unanswered,
@@ -288,6 +310,21 @@ impl Cluster {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn hung_nodes_share_the_callers_timeout() {
+        for (timeout_ms, nodes, expected) in
+            [(10_000, 5, vec![6_000, 4_000]), (900, 3, vec![600, 300]), (900, 1, vec![900])]
+        {
+            let (mut round, mut limits) = (Round::begin(Duration::from_millis(timeout_ms)), Vec::new());
+            while let Some(limit) = round.node_limit(nodes) {
+                limits.push(limit.as_millis());
+                tokio::time::advance(limit).await;
+                round.note(Unanswered { error: Error::new(ErrorCode::Unavailable, ""), fate: Fate::Refused });
+            }
+            assert_eq!((limits, round.next().await.is_err()), (expected, true));
+        }
+    }
 
     #[test]
     fn only_what_both_sides_know_tells_nodes_apart() {

@@ -10,6 +10,7 @@ use krita_proto::error::ErrorCode;
 use tokio::time::Instant;
 
 use crate::error::{Error, Result};
+use crate::lifetime::joined;
 use crate::transport::{Connector, Link, PollSlot};
 
 /// An address, a core and a lane: 0 for ordinary calls, and from 1 for long polls.
@@ -79,10 +80,7 @@ impl Pool {
             };
             connected
         });
-        connecting.await.unwrap_or_else(|failure| match failure.try_into_panic() {
-            Ok(panic) => std::panic::resume_unwind(panic),
-            Err(_) => Err(Error::new(ErrorCode::Unavailable, "the tokio runtime is shutting down")),
-        })
+        joined(connecting.await)
     }
 
     /// Whether there is a connection to the node that is not meant for one of its cores.

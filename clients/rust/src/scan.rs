@@ -150,6 +150,7 @@ impl Scan {
     }
 
     async fn advance(&mut self) -> Result<Option<v1::ScanItem>> {
+        self.snapshot.as_deref().map_or(Ok(()), Held::check_open)?;
         if self.merge.is_none() {
             let is_one_page =
                 self.options.limit.is_some_and(|limit| limit <= u64::from(items_max(&self.options)));

@@ -1,6 +1,7 @@
 //! Consistent, read-only snapshots across all shards.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use crate::core::message::{Request, Response, check_key};
 use crate::core::parts::{SnapshotPart, SnapshotViews};
 use crate::error::{Error, Result};
 use crate::expiry::Record;
+use crate::lifetime::{Resource, joined};
 use crate::scan::{Scan, read_pages, release};
 use crate::types::{Consistency, Entry, ScanOptions};
 
@@ -24,7 +26,7 @@ use crate::types::{Consistency, Entry, ScanOptions};
 const GETS_AT_ONCE: usize = 128;
 
 /// A consistent, read-only view of all shards; see [`Client::snapshot`]. It is cheap to clone, and is released when the
-/// last clone is dropped.
+/// last clone is dropped or its client is closed.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     held: Arc<Held>,
@@ -40,6 +42,7 @@ pub(crate) struct Held {
     range: ScanOptions,
     /// Where it is ended when it is dropped.
     runtime: Handle,
+    is_released: AtomicBool,
 }
 
 impl std::fmt::Debug for Held {
@@ -48,11 +51,20 @@ impl std::fmt::Debug for Held {
     }
 }
 
-impl Drop for Held {
-    fn drop(&mut self) {
+impl Resource for Held {
+    fn release(&self) {
+        if self.is_released.swap(true, Ordering::Relaxed) {
+            return;
+        }
         let requests =
             self.views.requests(HashRange::ALL, &v1::Scan { release: true, ..v1::Scan::default() });
-        self.runtime.spawn(release(self.cluster.clone(), requests, None));
+        self.cluster.lifetime.spawn_release(&self.runtime, release(self.cluster.clone(), requests, None));
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        self.release();
     }
 }
 
@@ -93,6 +105,19 @@ impl Client {
     /// # Errors
     /// The same as for [`Client::snapshot`].
     pub async fn snapshot_of(&self, range: ScanOptions) -> Result<Snapshot> {
+        let lifetime = &self.cluster().lifetime;
+        let snapshot = lifetime.until_closed(self.take_snapshot(range)).await?;
+        lifetime.register(Arc::<Held>::downgrade(&snapshot.held))?;
+        Ok(snapshot)
+    }
+
+    /// Takes a snapshot that outlasts [`Client::close`]. If the caller is canceled, the snapshot is released when it
+    /// arrives.
+    pub(crate) async fn take_snapshot(&self, range: ScanOptions) -> Result<Snapshot> {
+        joined(tokio::spawn(self.clone().request_snapshot(range)).await)
+    }
+
+    async fn request_snapshot(self, range: ScanOptions) -> Result<Snapshot> {
         let mut call = self.call(CallKind::Read, range.timeout).with_long_attempts();
         let cluster = self.cluster();
         // Any shard can decide; not always the same.
@@ -108,7 +133,8 @@ impl Client {
             Error::new(ErrorCode::Internal, "the snapshot's views do not cover the hash ring")
         })?;
         let reply = v1::MomentReply { served_by: None, ..reply };
-        let held = Held { cluster: cluster.clone(), views, reply, range, runtime: Handle::current() };
+        let (runtime, is_released) = (Handle::current(), AtomicBool::new(false));
+        let held = Held { cluster: cluster.clone(), views, reply, range, runtime, is_released };
         Ok(Snapshot { held: Arc::new(held), timeout: self.timeout() })
     }
 }
@@ -257,6 +283,14 @@ impl Snapshot {
 }
 
 impl Held {
+    /// Fails if the client has released the snapshot.
+    pub(crate) fn check_open(&self) -> Result<()> {
+        if self.is_released.load(Ordering::Relaxed) {
+            return Err(Error::new(ErrorCode::SnapshotEnded, "the snapshot's client was closed"));
+        }
+        Ok(())
+    }
+
     /// Reads one page of a hash range from the views.
     async fn read(
         &self,
@@ -264,6 +298,7 @@ impl Held {
         page: v1::Scan,
         timeout: Option<Duration>,
     ) -> Result<v1::ScanReply> {
+        self.check_open()?;
         let requests = self.views.requests(range, &v1::Scan { keep: true, ..page });
         let reply = read_pages(&self.cluster, requests, timeout).await?;
         match reply.held {

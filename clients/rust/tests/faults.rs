@@ -6,6 +6,7 @@ mod locks;
 mod querying;
 mod sharding;
 mod tunnel;
+mod waiting;
 mod watching;
 
 use std::time::{Duration, Instant};

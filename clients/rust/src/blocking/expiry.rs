@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Client, Scan, Snapshot, Threads, Transaction};
+use super::{Client, Scan, Snapshot, Threads, Transaction, may_block};
 use crate::core::lock::LockOptions;
 use crate::error::{Error, Result};
 use crate::expiry::{Expiry, Record, RecordRead, Touch};
@@ -14,7 +14,8 @@ use crate::types::{Condition, ReadOptions, WriteOptions, Written};
 
 /// The synchronous version of [`crate::Lock`]. The client's background thread renews it.
 ///
-/// Dropping it waits for the release, so that a program that exits next does not leave the lock held.
+/// Dropping it waits for the release, so that a program that exits next does not leave the lock held. It logs a
+/// warning if the lock had been lost.
 #[derive(Debug)]
 pub struct Lock {
     /// `None` once it is released.
@@ -51,11 +52,9 @@ impl Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // Inside a runtime, `block_on` would panic. The inner lock then releases itself in the background.
-        if tokio::runtime::Handle::try_current().is_err()
-            && let Err(error) = self.release_once()
-        {
-            tracing::debug!(%error, "cannot release a lock; it expires after its TTL");
+        // Otherwise the inner lock releases itself in the background.
+        if may_block() {
+            let _logged = self.release_once();
         }
     }
 }

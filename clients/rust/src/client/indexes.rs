@@ -6,7 +6,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_json::Path;
 use krita_proto::error::ErrorCode;
-use tokio::time::Instant;
 
 use super::Client;
 use crate::cluster::{Cluster, in_parallel, unexpected};
@@ -15,6 +14,7 @@ use crate::core::message::{Request, Response};
 use crate::error::{Error, Result};
 use crate::v1;
 use crate::v1::cluster_change::Change;
+use crate::waiter::Waiter;
 
 /// The first and the longest pause between two checks of a build.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
@@ -127,7 +127,7 @@ impl Client {
         self.change_cluster(Change::DropIndex(index)).await.map(drop)
     }
 
-    /// Waits until every shard has built an index. `Duration::MAX` waits indefinitely.
+    /// Waits until every shard has built an index. `Duration::MAX` waits indefinitely, through any outage.
     ///
     /// # Errors
     /// [`Error::InvalidRequest`] if it does not exist. [`Error::Unavailable`] after `timeout`; the build continues.
@@ -140,16 +140,32 @@ impl Client {
         &self,
         name: &str,
         timeout: Duration,
+        on_progress: impl FnMut(&Index),
+    ) -> Result<Index> {
+        self.cluster.lifetime.until_closed(self.poll_until_built(name, timeout, on_progress)).await
+    }
+
+    async fn poll_until_built(
+        &self,
+        name: &str,
+        timeout: Duration,
         mut on_progress: impl FnMut(&Index),
     ) -> Result<Index> {
-        let (began, mut interval) = (Instant::now(), POLL_INTERVAL_MIN);
+        let (mut waiter, mut interval) = (Waiter::new(self, Bytes::new(), timeout), POLL_INTERVAL_MIN);
         loop {
-            let index = self.existing_index(name).await?;
+            let client = self.with_timeout(waiter.request_timeout(0));
+            let index = match client.existing_index(name).await {
+                Ok(index) => index,
+                Err(error) => {
+                    waiter.pause_after(error).await?;
+                    continue;
+                }
+            };
             on_progress(&index);
             if index.is_ready {
                 return Ok(index);
             }
-            let left = timeout.saturating_sub(began.elapsed());
+            let left = waiter.remaining();
             if left.is_zero() {
                 let Index { shards_ready, shards_total, .. } = index;
                 let message = format!(

@@ -14,7 +14,7 @@ impl Client {
     /// numbers have gaps.
     pub async fn shards(&self) -> Result<Vec<Shard>> {
         self.cluster.with_topology(&mut self.call(CallKind::Read, None), |_| ()).await?;
-        let status = self.cluster.fetch_status().await?;
+        let status = self.cluster_status().await?;
         Shard::all_in(&status).map_err(|error| Error::new(ErrorCode::NotReady, error.to_string()))
     }
 

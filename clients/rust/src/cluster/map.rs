@@ -26,12 +26,16 @@ const MAP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a client at rest looks where the nodes are now: all of them may have moved before its next call.
 const MAP_AT_REST: Duration = Duration::from_secs(60);
 
-/// Fetches the map whenever it is wanted, and now and then, as long as there is a client.
+/// Fetches the map whenever it is wanted, and now and then, until the client is closed or dropped.
 pub(crate) async fn keep_map(cluster: Weak<Cluster>) {
     let Some(wanted) = cluster.upgrade().map(|cluster| cluster.map_wanted.clone()) else { return };
     loop {
         let _rested = tokio::time::timeout(MAP_AT_REST, wanted.notified()).await;
         let Some(cluster) = cluster.upgrade() else { return };
+        if cluster.lifetime.is_closed() {
+            cluster.lifetime.wait_for_releases().await;
+            return cluster.pool.retain(|_| false);
+        }
         // The first call connects, no sooner.
         if cluster.state().topology.is_none() && !cluster.has_greeted.load(Ordering::Relaxed) {
             continue;

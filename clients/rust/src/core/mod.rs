@@ -32,6 +32,7 @@ pub mod routing;
 pub mod session;
 pub mod topology;
 pub mod transaction;
+pub(crate) mod wait_limit;
 
 /// A point in time, in milliseconds since an origin chosen by the caller.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]

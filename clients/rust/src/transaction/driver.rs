@@ -170,8 +170,12 @@ impl TransactionAttempt {
                 }
                 Step::Snapshot { range: KeyRange { start, end }, timeout_ms } => {
                     let timeout = Some(Duration::from_millis(timeout_ms));
-                    let taken =
-                        shared.client.snapshot_of(ScanOptions { start, end, timeout, ..Default::default() });
+                    let taken = shared.client.take_snapshot(ScanOptions {
+                        start,
+                        end,
+                        timeout,
+                        ..Default::default()
+                    });
                     let result = taken.await.map(|taken| snapshot = Some(taken));
                     shared.decide(|transaction, context| transaction.snapshot_taken(result, context))
                 }
@@ -290,8 +294,9 @@ impl Shared {
         for release in transaction.take_releases() {
             // Without a runtime no request was sent, so no lock is held.
             let Some(runtime) = self.runtime.get() else { break };
-            let cluster = cluster.clone();
-            runtime.spawn(async move { cluster.exchange(release, Some(RELEASE_TIMEOUT)).await });
+            let sender = cluster.clone();
+            let release = async move { sender.exchange(release, Some(RELEASE_TIMEOUT)).await };
+            cluster.lifetime.spawn_release(runtime, release);
         }
         decision
     }

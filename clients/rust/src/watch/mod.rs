@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_core::Stream;
 use krita_proto::routing::WAIT_MS_MAX;
-use tokio::time::Instant;
+use tokio::task::JoinSet;
 
 pub use self::types::{Change, ChangeKind, Pause, WatchFrom, WatchOptions, WatchPage};
 use crate::client::Client;
@@ -26,8 +26,10 @@ use crate::core::message::{Request, Response, check_key};
 use crate::core::retry::milliseconds;
 use crate::error::{Error, Result};
 use crate::expiry::Record;
+use crate::lifetime::joined;
 use crate::random::unpredictable;
 use crate::v1;
+use crate::waiter::Waiter;
 
 /// The delay before the next request of a paused watch.
 const PAUSE_BACKOFF: Duration = Duration::from_millis(250);
@@ -38,6 +40,8 @@ const ACTIVE_WAIT_MAX: Duration = Duration::from_secs(2);
 
 impl Client {
     /// Starts to watch a prefix, a range or one key. Every write that starts after this returns is delivered.
+    ///
+    /// It waits through any outage, unless [`WatchOptions::timeout`] or [`Client::with_timeout`] sets a limit.
     ///
     /// # Errors
     /// [`Error::HistoryGone`] if the changes after the starting point are not stored; start again with
@@ -53,13 +57,13 @@ impl Client {
             WatchFrom::Cursor(cursor) => Some(cursor.clone()),
             WatchFrom::Now | WatchFrom::Initial | WatchFrom::AfterVersion(_) | WatchFrom::Since(_) => None,
         };
-        let poller = Poller {
+        let mut poller = Poller {
             cluster: self.cluster().clone(),
             options: WatchOptions { timeout: options.timeout.or(self.timeout()), ..options },
             first_choice: unpredictable()? as u32,
             moves: 0,
         };
-        let first = poller.fetch(poller.options.from.clone(), 0).await?;
+        let first = self.cluster().lifetime.until_closed(poller.fetch_first(self)).await?;
         let position = if first.changes.is_empty() { Some(first.cursor.clone()) } else { start_cursor };
         let mut watch =
             Watch { poller, position, latest: Progress::default(), unread: None, fetch: None, failure: None };
@@ -74,29 +78,42 @@ impl Client {
     /// The result is linearizable, but may skip intermediate versions. Use [`Client::watch`] to see all of them.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if the key's shard stays unavailable, as for a get.
+    /// [`Error::Unavailable`] if an outage lasts beyond `timeout`, or the client is closed.
     pub async fn wait(
         &self,
         key: impl Into<Bytes>,
         after_version: u64,
         timeout: Duration,
     ) -> Result<Option<Record>> {
-        let (key, began) = (key.into(), Instant::now());
+        let key = key.into();
         check_key(&key)?;
-        loop {
-            let mut call = self.call(CallKind::Read, None);
-            let slice = self.cluster().with_topology(&mut call, |topology| topology.slice_of(&key)).await?;
-            let wait_ms = long_poll_ms(timeout.saturating_sub(began.elapsed()));
-            let request = v1::Wait { key: key.clone(), version: after_version, wait_ms, timeout_ms: 0 };
-            let record = match self.cluster().run(call, CallKind::Read, slice, Request::Wait(request)).await?
-            {
-                Response::Get(reply) => Record::of_get(reply),
-                other => return Err(unexpected(&other)),
-            };
-            let version = record.as_ref().map_or(0, |record| record.version);
-            if version != after_version || began.elapsed() >= timeout {
-                return Ok(record);
+        let mut waiter = Waiter::new(self, key.clone(), timeout);
+        let wait = async {
+            loop {
+                match self.poll_key(&key, after_version, &waiter).await {
+                    Ok(record) => {
+                        let version = record.as_ref().map_or(0, |record| record.version);
+                        if version != after_version || waiter.remaining().is_zero() {
+                            return Ok(record);
+                        }
+                    }
+                    Err(error) => waiter.pause_after(error).await?,
+                }
             }
+        };
+        self.cluster().lifetime.until_closed(wait).await
+    }
+
+    /// Sends one long poll of [`Client::wait`].
+    async fn poll_key(&self, key: &Bytes, version: u64, waiter: &Waiter<'_>) -> Result<Option<Record>> {
+        let mut call = self.call(CallKind::Read, Some(waiter.request_timeout(0)));
+        let slice = self.cluster().with_topology(&mut call, |topology| topology.slice_of(key)).await?;
+        let wait_ms = long_poll_ms(waiter.remaining());
+        let call = self.call(CallKind::Read, Some(waiter.request_timeout(wait_ms)));
+        let request = v1::Wait { key: key.clone(), version, wait_ms, timeout_ms: 0 };
+        match self.cluster().run(call, CallKind::Read, slice, Request::Wait(request)).await? {
+            Response::Get(reply) => Ok(Record::of_get(reply)),
+            other => Err(unexpected(&other)),
         }
     }
 }
@@ -168,6 +185,10 @@ impl Watch {
         if let Some(error) = &self.failure {
             return Poll::Ready(Err(error.clone()));
         }
+        if let Err(closed) = self.poller.cluster.lifetime.check_open() {
+            self.fetch = None;
+            return Poll::Ready(Err(self.failure.insert(closed).clone()));
+        }
         if self.unread.is_some() {
             return Poll::Ready(Ok(()));
         }
@@ -176,12 +197,14 @@ impl Watch {
         self.fetch = None;
         match fetched {
             Ok(page) => self.accept(page),
-            Err(error @ Error::Unavailable(_)) => self.accept(WatchPage {
-                changes: Vec::new(),
-                cursor: self.latest.cursor.clone(),
-                resolved_version: self.latest.resolved_version,
-                pause: Some(Pause::Nodes(error)),
-            }),
+            Err(error @ Error::Unavailable(_)) if !self.poller.cluster.lifetime.is_closed() => {
+                self.accept(WatchPage {
+                    changes: Vec::new(),
+                    cursor: self.latest.cursor.clone(),
+                    resolved_version: self.latest.resolved_version,
+                    pause: Some(Pause::Nodes(error)),
+                })
+            }
             Err(error) => return Poll::Ready(Err(self.failure.insert(error).clone())),
         }
         Poll::Ready(Ok(()))
@@ -241,17 +264,33 @@ struct Poller {
 }
 
 impl Poller {
+    /// Establishes the watch.
+    async fn fetch_first(&mut self, client: &Client) -> Result<WatchPage> {
+        let mut waiter = Waiter::new(client, self.options.start.clone(), Duration::MAX);
+        loop {
+            match self.fetch(self.options.from.clone(), 0).await {
+                Err(error) if self.options.timeout.is_none() => waiter.pause_after(error).await?,
+                result => return result,
+            }
+            self.moves = self.moves.wrapping_add(1);
+        }
+    }
+
     fn fetch_after(&self, latest: &Progress) -> Fetch {
         let (poller, from) = (self.clone(), WatchFrom::Cursor(latest.cursor.clone()));
         let is_paused = latest.pause.is_some();
         let interval = self.options.progress_interval;
         let wait = if is_paused || latest.had_changes { interval.min(ACTIVE_WAIT_MAX) } else { interval };
-        Box::pin(async move {
+        // A request that the caller stops polling could block the client's other calls, for example in the middle of
+        // a refresh of the shard map. So it runs in a task, which is aborted when the set is dropped.
+        let mut task = JoinSet::new();
+        task.spawn(async move {
             if is_paused {
                 tokio::time::sleep(PAUSE_BACKOFF).await;
             }
-            poller.fetch(from, long_poll_ms(wait).max(1)).await
-        })
+            poller.cluster.lifetime.until_closed(poller.fetch(from, long_poll_ms(wait).max(1))).await
+        });
+        Box::pin(async move { joined(task.join_next().await.expect("the set has a task")) })
     }
 
     async fn fetch(&self, from: WatchFrom, wait_ms: u32) -> Result<WatchPage> {

@@ -61,8 +61,8 @@ pub struct WatchOptions {
     /// How often an idle watch reports its progress, from 1 ms to 60 s; 10 s by default. An idle watch needs this
     /// long to detect a node that stops responding without closing the connection.
     pub progress_interval: Duration,
-    /// How long to try to establish the watch, and later to reach a node before reporting a [`Pause`]. `None` means
-    /// the client's default.
+    /// How long to try to establish the watch, and later to reach a node before reporting a [`Pause`]. With `None`,
+    /// establishing it has no limit, and a pause is reported after the client's timeout.
     pub timeout: Option<Duration>,
 }
 

@@ -9,6 +9,7 @@ use super::lease::{Lease, release, renewal};
 use super::{LockOptions, LockRequest, WRITE};
 use crate::core::Moment;
 use crate::core::message::{Request, Response, check_key};
+use crate::core::wait_limit::{PAUSE_MS, WaitLimit};
 use crate::error::{Error, Result};
 use crate::expiry::rounded_up_ms;
 
@@ -17,8 +18,12 @@ use crate::expiry::rounded_up_ms;
 const POLL_MS_MIN: u64 = 1_000;
 const POLL_MS_MAX: u64 = 10_000;
 
-/// The pause after a request that failed despite its own retries.
-const PAUSE_MS: u64 = 250;
+/// A waiter that has not had to queue reports that the TTL is too short after this many slow renewals. An outage can
+/// cause one or two.
+const SLOW_RENEWALS_MAX: u32 = 3;
+
+/// How many acquires with an unknown outcome are remembered. Only the first ones of an outage reach a shard.
+const UNSETTLED_MAX: usize = 4;
 
 /// What the waiter's driver does next.
 #[derive(Clone, PartialEq, Debug)]
@@ -39,6 +44,8 @@ enum Phase {
     Queuing,
     /// An acquire has an unknown outcome.
     Unknown(Error),
+    /// The lock is taken, perhaps by this earlier acquire that could not be settled during an outage.
+    Recovering(Error),
     /// The lease with this version was granted too long ago to rely on it without a renewal.
     Confirming(u64),
     /// The lease with this version was granted, but cannot be used. The error ends the wait after the release.
@@ -54,10 +61,12 @@ pub struct Acquisition {
     ttl_ms: u64,
     /// The timeout of each request.
     timeout_ms: u64,
-    deadline: Moment,
-    /// The place in the queue. `None` until the shard has responded: an error before that ends the wait, so that a
-    /// wrong address or an old cluster is reported. After that, the wait outlasts outages.
+    limit: WaitLimit,
+    /// The place in the queue. `None` until the shard has responded.
     ticket: Option<u64>,
+    /// The errors of the acquires that may have been granted, oldest first.
+    unsettled: Vec<Error>,
+    slow_renewals: u32,
     /// When the last request was sent.
     sent_at: Moment,
     pause_until: Moment,
@@ -84,8 +93,10 @@ impl Acquisition {
             value: options.value.clone(),
             ttl_ms: ttl_ms.into(),
             timeout_ms,
-            deadline: now.after(options.wait.map_or(u64::MAX, rounded_up_ms)),
+            limit: WaitLimit::new(now, options.wait),
             ticket: None,
+            unsettled: Vec::new(),
+            slow_renewals: 0,
             sent_at: now,
             pause_until: now,
             phase: Phase::Queuing,
@@ -96,13 +107,13 @@ impl Acquisition {
     pub fn step(&mut self, now: Moment) -> AcquireStep {
         let request = match &self.phase {
             Phase::Done(result) => return AcquireStep::Done(result.clone()),
-            Phase::Unknown(error) => return AcquireStep::Settle(error.clone()),
-            Phase::Queuing if now < self.pause_until => {
+            Phase::Unknown(error) | Phase::Recovering(error) => return AcquireStep::Settle(error.clone()),
+            Phase::Queuing | Phase::Confirming(_) if now < self.pause_until => {
                 return AcquireStep::Sleep(self.pause_until.since(now));
             }
             Phase::Queuing => self.acquire(now),
             Phase::Confirming(version) => renewal(&self.key, *version, self.ttl_ms, self.timeout_ms),
-            Phase::Releasing(version, _) => release(&self.key, *version, self.timeout_ms),
+            Phase::Releasing(version, _) => self.release(*version),
         };
         self.sent_at = now;
         AcquireStep::Send(request)
@@ -114,30 +125,56 @@ impl Acquisition {
             (Phase::Queuing, response) => self.acquire_ended(response, now),
             (Phase::Confirming(version), Ok(_)) => self.granted(version, now),
             (Phase::Confirming(_), Err(Error::ConditionFailed { .. })) => self.not_granted(0, now),
+            (Phase::Confirming(version), Err(error)) if error.is_outage() && self.limit.allows_retry(now) => {
+                self.pause_until = now.after(PAUSE_MS);
+                Phase::Confirming(version)
+            }
             (Phase::Confirming(version), Err(error)) => Phase::Releasing(version, error),
             (Phase::Releasing(_, error), _) => self.failed(error, now),
-            (Phase::Unknown(_) | Phase::Done(_), _) => panic!("the acquisition has no request in flight"),
+            (Phase::Unknown(_) | Phase::Recovering(_) | Phase::Done(_), _) => {
+                panic!("the acquisition has no request in flight")
+            }
         };
     }
 
     /// Continues after [`AcquireStep::Settle`], with the version that the request wrote if it was applied.
     pub fn settled(&mut self, outcome: Result<Option<u64>>, now: Moment) {
-        let Phase::Unknown(unknown) = self.phase.clone() else { panic!("the acquisition is not settling") };
-        self.phase = match outcome {
-            Ok(Some(version)) => Phase::Confirming(version),
-            Ok(None) => {
+        self.phase = match (self.phase.clone(), outcome) {
+            (Phase::Unknown(_) | Phase::Recovering(_), Ok(Some(version))) => Phase::Confirming(version),
+            (Phase::Unknown(_), Ok(None)) => {
                 let message = "the request for the lock was interrupted, and was not granted";
                 self.failed(Error::new(ErrorCode::Unavailable, message), now)
             }
+            (Phase::Unknown(unknown), Err(_)) => self.left_unsettled(unknown, now),
             // If the lease was granted, it is never renewed and expires after its TTL.
-            Err(_) => self.failed(unknown, now),
+            (Phase::Recovering(_), Ok(None) | Err(_)) => self.keep_waiting(now),
+            (Phase::Queuing | Phase::Confirming(_) | Phase::Releasing(..) | Phase::Done(_), _) => {
+                panic!("the acquisition is not settling")
+            }
         };
+    }
+
+    /// The time by which the caller must have its result, shortly after [`LockOptions::wait`]. The steps after it only
+    /// clean up.
+    pub fn end(&self) -> Moment {
+        self.limit.end()
+    }
+
+    /// The errors of the acquires that may still have been granted. If the wait ends without a lease, settle them and
+    /// send [`Acquisition::release`] for each grant. Otherwise such a grant blocks the lock for its TTL.
+    pub fn unsettled(&self) -> &[Error] {
+        &self.unsettled
+    }
+
+    /// Returns the request that releases the grant with this version.
+    pub fn release(&self, version: u64) -> LockRequest {
+        release(&self.key, version, self.timeout_ms)
     }
 
     /// Stops waiting, because the caller was canceled. Call it between steps. The last request may have been granted,
     /// so keep driving the acquisition until it is done, and release the lease if there is one.
     pub fn cancel(&mut self) {
-        self.deadline = Moment(0);
+        self.limit.cancel();
         if self.phase == Phase::Queuing {
             self.phase = Phase::Done(Ok(None));
         }
@@ -145,17 +182,18 @@ impl Acquisition {
 
     /// The first request does not wait, so an uncontended lock needs no connection for long polls.
     fn acquire(&self, now: Moment) -> LockRequest {
-        let poll_ms = (self.ttl_ms / 3).clamp(POLL_MS_MIN, POLL_MS_MAX).min(self.deadline.since(now));
+        let poll_ms = (self.ttl_ms / 3).clamp(POLL_MS_MIN, POLL_MS_MAX).min(self.limit.remaining_ms(now));
+        let wait_ms = self.ticket.map_or(0, |_| poll_ms);
         let acquire = v1::Acquire {
             key: self.key.clone(),
             value: self.value.clone(),
             ttl_ms: self.ttl_ms,
-            wait_ms: self.ticket.map_or(0, |_| poll_ms as u32),
+            wait_ms: wait_ms as u32,
             ticket: self.ticket.unwrap_or(0),
             ..Default::default()
         };
-        let request = Request::Acquire(acquire);
-        LockRequest { kind: WRITE, timeout_ms: self.timeout_ms, key: self.key.clone(), request }
+        let timeout_ms = self.limit.request_timeout_ms(now, wait_ms, self.timeout_ms);
+        LockRequest { kind: WRITE, timeout_ms, key: self.key.clone(), request: Request::Acquire(acquire) }
     }
 
     fn acquire_ended(&mut self, response: Result<Response>, now: Moment) -> Phase {
@@ -163,7 +201,8 @@ impl Acquisition {
             Ok(Response::Acquire(reply)) if reply.acquired => self.granted(reply.version, now),
             Ok(Response::Acquire(reply)) => self.not_granted(reply.ticket, now),
             Ok(_) => self.failed(Error::new(ErrorCode::Internal, "unexpected response to an acquire"), now),
-            Err(error @ Error::UnknownOutcome(_)) => Phase::Unknown(error),
+            Err(error @ Error::UnknownOutcome(_)) if now < self.limit.end() => Phase::Unknown(error),
+            Err(error @ Error::UnknownOutcome(_)) => self.left_unsettled(error, now),
             // The request was validated here, so the node does not know its kind.
             Err(Error::InvalidRequest(detail)) => self.failed(
                 Error::invalid(format!(
@@ -184,21 +223,37 @@ impl Acquisition {
         if self.phase == Phase::Queuing {
             return Phase::Confirming(version);
         }
+        self.slow_renewals += 1;
         let message = "cannot keep the lock: a renewal took more than half of its TTL; use a longer TTL";
         Phase::Releasing(version, Error::new(ErrorCode::DeadlineExceeded, message))
     }
 
     fn not_granted(&mut self, ticket: u64, now: Moment) -> Phase {
         self.ticket = Some(ticket);
-        if now < self.deadline { Phase::Queuing } else { Phase::Done(Ok(None)) }
+        self.keep_waiting(now)
+    }
+
+    fn keep_waiting(&mut self, now: Moment) -> Phase {
+        if self.limit.remaining_ms(now) == 0 {
+            return Phase::Done(Ok(None));
+        }
+        self.unsettled.pop().map_or(Phase::Queuing, Phase::Recovering)
+    }
+
+    fn left_unsettled(&mut self, unknown: Error, now: Moment) -> Phase {
+        if self.unsettled.len() < UNSETTLED_MAX {
+            self.unsettled.push(unknown.clone());
+        }
+        self.failed(unknown, now)
     }
 
     fn failed(&mut self, error: Error, now: Moment) -> Phase {
-        let is_temporary = matches!(error, Error::Unavailable(_) | Error::UnknownOutcome(_));
+        let is_temporary = match &error {
+            Error::UnknownOutcome(_) => true,
+            Error::Unavailable(_) if self.ticket.is_some() => true,
+            _ => error.is_outage() && self.slow_renewals < SLOW_RENEWALS_MAX,
+        };
         self.pause_until = now.after(PAUSE_MS);
-        match is_temporary && self.ticket.is_some() && self.pause_until < self.deadline {
-            true => Phase::Queuing,
-            false => Phase::Done(Err(error)),
-        }
+        if is_temporary && self.limit.allows_retry(now) { Phase::Queuing } else { Phase::Done(Err(error)) }
     }
 }

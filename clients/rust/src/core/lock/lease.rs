@@ -23,6 +23,8 @@ const RENEWAL_TIMEOUT_MS_MIN: u64 = 500;
 /// The longest pause after a failed renewal.
 const RENEWAL_PAUSE_MS_MAX: u64 = 250;
 
+const DELETED: &str = "its key was deleted or overwritten";
+
 /// What the holder's driver does next.
 #[derive(Clone, PartialEq, Debug)]
 pub enum LeaseStep {
@@ -48,12 +50,24 @@ pub struct Lease {
     /// Why the last renewal failed, if it did.
     failure: Option<Error>,
     ended: Option<Error>,
+    /// It ended by its release, and is not known to have been lost before.
+    is_released: bool,
 }
 
 impl Lease {
     pub(super) fn new(key: Bytes, version: u64, ttl_ms: u64, sent_at: Moment) -> Self {
         let renew_at = sent_at.after(ttl_ms / RENEWALS_PER_TTL);
-        Self { key, version, ttl_ms, confirmed_at: sent_at, sent_at, renew_at, failure: None, ended: None }
+        Self {
+            key,
+            version,
+            ttl_ms,
+            confirmed_at: sent_at,
+            sent_at,
+            renew_at,
+            failure: None,
+            ended: None,
+            is_released: false,
+        }
     }
 
     /// The lock's key.
@@ -111,7 +125,7 @@ impl Lease {
         match response {
             Ok(_) => *self = Self::new(self.key.clone(), self.version, self.ttl_ms, self.sent_at),
             Err(Error::ConditionFailed { .. }) => {
-                self.end(Error::lock_lost(&self.key, "its key was deleted or overwritten"));
+                self.end(Error::lock_lost(&self.key, DELETED));
             }
             Err(error) => {
                 self.renew_at = now.after((self.ttl_ms / 20).min(RENEWAL_PAUSE_MS_MAX));
@@ -125,12 +139,37 @@ impl Lease {
         self.ended.get_or_insert(error);
     }
 
+    /// Returns why the lease was lost, or `None` if it is valid or was valid until its release. Call it just before
+    /// [`Lease::release`], which reads no clock.
+    pub fn loss(&mut self, now: Moment) -> Option<Error> {
+        self.remaining_ms(now).err().filter(|_| !self.is_released)
+    }
+
     /// Ends the lease, and returns the request that deletes its key. Send it even if the lease was lost, because a late
     /// renewal may have extended it. It fails with [`Error::ConditionFailed`] if the shard has ended the lease.
     pub fn release(&mut self, timeout_ms: u64) -> LockRequest {
+        self.is_released |= self.ended.is_none();
         self.end(Error::lock_lost(&self.key, "it was released"));
         // After one TTL the lease has expired anyway.
         release(&self.key, self.version, timeout_ms.min(self.ttl_ms.max(RENEWAL_TIMEOUT_MS_MIN)))
+    }
+
+    /// Continues after [`Lease::release`]. Returns whether the lease was valid until then; if not, see [`Lease::loss`].
+    ///
+    /// # Errors
+    /// The release of a lease that seemed valid has failed.
+    pub fn released(&mut self, response: Result<Response>, now: Moment) -> Result<bool> {
+        match response {
+            _lost if !self.is_released => Ok(false),
+            Ok(_) => Ok(true),
+            Err(Error::ConditionFailed { .. }) => {
+                let reason =
+                    if now < self.valid_until() { DELETED } else { "it ended before its release arrived" };
+                (self.ended, self.is_released) = (Some(Error::lock_lost(&self.key, reason)), false);
+                Ok(false)
+            }
+            Err(error) => Err(error),
+        }
     }
 }
 

@@ -11,8 +11,9 @@
 //! # Driving a lock
 //!
 //! Call [`Acquisition::step`] and perform each [`AcquireStep`] until it is done. Then do the same with [`Lease::step`]
-//! and [`LeaseStep`], and finally send [`Lease::release`]. Every `now` must come from one monotonic clock, which should
-//! keep running while the machine is suspended. Send a request only after the call that returned it.
+//! and [`LeaseStep`], and finally send [`Lease::release`] and call [`Lease::released`]. Every `now` must come from one
+//! monotonic clock, which should keep running while the machine is suspended. Send a request only after the call that
+//! returned it.
 
 mod acquisition;
 mod lease;
@@ -36,7 +37,8 @@ use crate::core::message::Request;
 pub struct LockOptions {
     /// How long the lock outlives a holder that has stopped renewing it: 100 ms to 24 hours.
     pub ttl: Duration,
-    /// How long to wait for the lock. `None` means no limit, and zero means one try.
+    /// How long to wait for the lock. `None` means no limit, and zero means one try. In an outage the wait fails about
+    /// a second after this limit.
     pub wait: Option<Duration>,
     /// The value of the lock's key, which describes the holder to readers. At most 512 bytes.
     pub value: Bytes,

@@ -53,6 +53,7 @@ fn queued(wait_ms: Option<u64>) -> Acquisition {
     waiter
 }
 
+const FIRST: &str = "acquire wait=0 ticket=0";
 const POLL: &str = "acquire wait=2000 ticket=3";
 
 fn busy() -> Result<Response> {
@@ -115,10 +116,12 @@ fn late_grant_that_has_expired_queues_again() {
 #[test]
 fn grant_that_cannot_be_renewed_in_time_is_released() {
     let mut waiter = waiter(None);
-    exchange(&mut waiter, 0, "acquire wait=0 ticket=0", 4_000, granted());
-    exchange(&mut waiter, 4_000, "renew", 8_000, renewed());
-    exchange(&mut waiter, 8_000, "release", 8_010, renewed());
-    assert_eq!(step(&mut waiter, 8_010), "DEADLINE_EXCEEDED");
+    for start in [0, 10_000, 20_000] {
+        exchange(&mut waiter, start, FIRST, start + 4_000, granted());
+        exchange(&mut waiter, start + 4_000, "renew", start + 8_000, renewed());
+        exchange(&mut waiter, start + 8_000, "release", start + 8_010, renewed());
+    }
+    assert_eq!(step(&mut waiter, 28_010), "DEADLINE_EXCEEDED");
 }
 
 #[test]
@@ -131,10 +134,37 @@ fn wait_ends_at_its_limit() {
 }
 
 #[test]
-fn only_a_queued_waiter_outlasts_an_outage() {
+fn limit_bounds_the_requests_of_an_outage() {
+    for (mut waiter, timeout_ms) in
+        [(waiter(Some(0)), 1_500), (waiter(Some(1_000)), 2_000), (queued(Some(1_000)), 1_000)]
+    {
+        let AcquireStep::Send(request) = waiter.step(Moment(0)) else { panic!("it sends an acquire") };
+        assert_eq!(request.timeout_ms, timeout_ms);
+        let end = waiter.end();
+        waiter.received(failed(ErrorCode::UnknownOutcome), end);
+        assert_eq!((step(&mut waiter, end.0), waiter.unsettled().len()), ("UNKNOWN_OUTCOME".to_owned(), 1));
+    }
+}
+
+#[test]
+fn grant_from_before_an_outage_is_recovered() {
+    let mut waiter = waiter(None);
+    exchange(&mut waiter, 0, FIRST, 10_000, failed(ErrorCode::UnknownOutcome));
+    waiter.settled(failed(ErrorCode::UnknownOutcome), Moment(20_000));
+    exchange(&mut waiter, 21_000, FIRST, 22_000, busy());
+    assert_eq!(step(&mut waiter, 22_000), "settle");
+    waiter.settled(Ok(Some(7)), Moment(22_000));
+    exchange(&mut waiter, 22_000, "renew", 23_000, failed(ErrorCode::Unavailable));
+    exchange(&mut waiter, 24_000, "renew", 24_010, renewed());
+    assert_eq!(step(&mut waiter, 24_010), "7 until 29399");
+}
+
+#[test]
+fn waiter_without_a_limit_outlasts_an_outage() {
     let mut new = waiter(None);
-    exchange(&mut new, 0, "acquire wait=0 ticket=0", 10_000, failed(ErrorCode::NotReady));
-    assert_eq!(step(&mut new, 10_000), "NOT_READY");
+    exchange(&mut new, 0, FIRST, 10_000, failed(ErrorCode::Unavailable));
+    exchange(&mut new, 10_250, FIRST, 10_260, failed(ErrorCode::ResourceExhausted));
+    assert_eq!(step(&mut new, 10_260), "RESOURCE_EXHAUSTED");
 
     let mut waiter = queued(None);
     exchange(&mut waiter, 0, POLL, 12_000, failed(ErrorCode::Unavailable));
@@ -198,6 +228,26 @@ fn deleted_lease_is_lost_at_once() {
     let mut lease = holder();
     renew(&mut lease, 2_000, 2_010, failed(ErrorCode::ConditionFailed));
     assert!(lease.remaining_ms(Moment(2_010)).is_err());
+}
+
+#[test]
+fn release_reports_a_loss() {
+    let release = |sent, received, response| {
+        let mut lease = holder();
+        lease.loss(Moment(sent));
+        lease.release(1_000);
+        let result = lease.released(response, Moment(received)).map_err(|error| error.code());
+        let loss = lease.loss(Moment(60_000)).map(|error| error.detail().message.clone());
+        (result, loss.unwrap_or_default().replace("the lock \"lock\" is no longer held: ", ""))
+    };
+    let (deleted, down) = (|| failed(ErrorCode::ConditionFailed), || failed(ErrorCode::Unavailable));
+    assert_eq!(release(100, 110, renewed()), (Ok(true), String::new()));
+    assert_eq!(release(100, 110, down()), (Err(ErrorCode::Unavailable), String::new()));
+    assert_eq!(release(100, 110, deleted()), (Ok(false), "its key was deleted or overwritten".into()));
+    assert_eq!(release(100, 6_000, deleted()), (Ok(false), "it ended before its release arrived".into()));
+    for response in [renewed(), deleted(), down()] {
+        assert_eq!(release(5_400, 5_410, response), (Ok(false), "it was not renewed within its TTL".into()));
+    }
 }
 
 proptest! {

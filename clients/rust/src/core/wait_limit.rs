@@ -1,0 +1,78 @@
+//! The caller's time limit on a call that waits: for a lock, a change to a key, or an index.
+//!
+//! Such a call sends many requests. This limit shortens their timeouts, so that an outage cannot prolong the call.
+
+use std::time::Duration;
+
+use crate::core::Moment;
+use crate::expiry::rounded_up_ms;
+
+/// How long after the limit a response may arrive. The last long poll is answered only at the limit.
+pub(crate) const RESPONSE_GRACE_MS: u64 = 1_000;
+
+/// The time that even a call with a limit of zero has to connect and to complete one request.
+const DURATION_MS_MIN: u64 = 1_500;
+
+/// The pause after a request that failed despite its own retries.
+pub(crate) const PAUSE_MS: u64 = 250;
+
+/// When a waiting call ends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct WaitLimit {
+    /// When the call stops waiting.
+    deadline: Moment,
+    /// When it fails for lack of a response; after `deadline`.
+    end: Moment,
+}
+
+impl WaitLimit {
+    /// Starts the limit. `None` means no limit.
+    pub(crate) fn new(now: Moment, limit: Option<Duration>) -> Self {
+        let deadline = now.after(limit.map_or(u64::MAX, rounded_up_ms));
+        Self { deadline, end: deadline.after(RESPONSE_GRACE_MS).max(now.after(DURATION_MS_MIN)) }
+    }
+
+    /// Returns how much longer the call may wait.
+    pub(crate) fn remaining_ms(self, now: Moment) -> u64 {
+        self.deadline.since(now)
+    }
+
+    /// The time by which the call returns, with or without a response.
+    pub(crate) fn end(self) -> Moment {
+        self.end
+    }
+
+    /// Shortens the timeout of a request, which applies after the `wait_ms` of its long poll.
+    pub(crate) fn request_timeout_ms(self, now: Moment, wait_ms: u64, timeout_ms: u64) -> u64 {
+        // A process that was paused beyond its limit still makes one proper try.
+        timeout_ms.min(self.end.since(now.after(wait_ms)).max(RESPONSE_GRACE_MS))
+    }
+
+    /// Whether there is time for a pause and another request.
+    pub(crate) fn allows_retry(self, now: Moment) -> bool {
+        self.remaining_ms(now) > PAUSE_MS
+    }
+
+    /// Stops waiting. A request in flight keeps its time.
+    pub(crate) fn cancel(&mut self) {
+        self.deadline = Moment(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_end_shortly_after_the_limit() {
+        let timeout_ms = |limit_ms: Option<u64>, now, wait_ms| {
+            let limit = WaitLimit::new(Moment(0), limit_ms.map(Duration::from_millis));
+            limit.request_timeout_ms(Moment(now), wait_ms, 10_000)
+        };
+        assert_eq!(timeout_ms(Some(0), 0, 0), 1_500);
+        assert_eq!(timeout_ms(Some(3_000), 0, 0), 4_000);
+        assert_eq!(timeout_ms(Some(3_000), 1_000, 2_000), 1_000);
+        assert_eq!(timeout_ms(Some(60_000), 0, 2_000), 10_000);
+        assert_eq!(timeout_ms(None, 1 << 40, 60_000), 10_000);
+    }
+}

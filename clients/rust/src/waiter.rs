@@ -1,0 +1,90 @@
+//! Carries a waiting call through an outage, until the caller's time limit if there is one.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_proto::error::ErrorCode;
+
+use crate::client::Client;
+use crate::core::wait_limit::{PAUSE_MS, RESPONSE_GRACE_MS, WaitLimit};
+use crate::error::{Error, Result};
+
+/// The time limit and the retries of one waiting call.
+pub(crate) struct Waiter<'a> {
+    client: &'a Client,
+    limit: WaitLimit,
+    outage: Outage<'a>,
+}
+
+impl<'a> Waiter<'a> {
+    /// Starts a wait. `key` is a key that the call depends on, and `Duration::MAX` means no limit.
+    pub(crate) fn new(client: &'a Client, key: Bytes, limit: Duration) -> Self {
+        // The clock truncates to milliseconds, and a wait must not end before its limit.
+        let start = client.cluster().now().after(u64::from(!limit.is_zero()));
+        Self { client, limit: WaitLimit::new(start, Some(limit)), outage: Outage::new(client, key) }
+    }
+
+    /// Returns how much longer the call may wait.
+    pub(crate) fn remaining(&self) -> Duration {
+        Duration::from_millis(self.limit.remaining_ms(self.client.cluster().now()))
+    }
+
+    /// Returns the timeout of a request whose long poll waits for `wait_ms`.
+    pub(crate) fn request_timeout(&self, wait_ms: u32) -> Duration {
+        let (now, timeout_ms) = (self.client.cluster().now(), self.client.timeout_ms());
+        Duration::from_millis(self.limit.request_timeout_ms(now, wait_ms.into(), timeout_ms))
+    }
+
+    /// Pauses after a failed request.
+    ///
+    /// # Errors
+    /// `error`, if the time is up or waiting does not help.
+    pub(crate) async fn pause_after(&mut self, error: Error) -> Result<()> {
+        if !error.is_outage() || !self.limit.allows_retry(self.client.cluster().now()) {
+            return Err(error);
+        }
+        self.outage.pause(error, Duration::from_millis(PAUSE_MS)).await
+    }
+}
+
+/// Logs an outage, and distinguishes it from a cluster that has not been upgraded.
+///
+/// Both a starting node and a cluster whose feature version is too low respond with `NOT_READY`. Only the latter serves
+/// reads meanwhile.
+pub(crate) struct Outage<'a> {
+    client: &'a Client,
+    /// The key of the read that tells the two apart.
+    key: Bytes,
+    is_logged: bool,
+    /// The cluster served that read just before the latest request.
+    serves_reads: bool,
+}
+
+impl<'a> Outage<'a> {
+    pub(crate) fn new(client: &'a Client, key: Bytes) -> Self {
+        let key = if key.is_empty() { Bytes::from_static(b"\0") } else { key };
+        Self { client, key, is_logged: false, serves_reads: false }
+    }
+
+    /// Waits for `pause` before a failed request is repeated.
+    ///
+    /// # Errors
+    /// `error`, if the cluster is up but does not support the request.
+    pub(crate) async fn pause(&mut self, error: Error, pause: Duration) -> Result<()> {
+        let is_not_ready = error.code() == ErrorCode::NotReady;
+        if is_not_ready && self.serves_reads {
+            return Err(error);
+        }
+        if !std::mem::replace(&mut self.is_logged, true) {
+            tracing::warn!(%error, "the cluster is unavailable; still waiting");
+        }
+        let probe = async {
+            let client = self.client.with_timeout(Duration::from_millis(RESPONSE_GRACE_MS));
+            is_not_ready && matches!(client.get(self.key.clone()).await, Ok(_) | Err(Error::Denied(_)))
+        };
+        // Boxed, so that the futures of successful calls stay small.
+        let (serves_reads, ()) = tokio::join!(Box::pin(probe), tokio::time::sleep(pause));
+        self.serves_reads = serves_reads;
+        Ok(())
+    }
+}
