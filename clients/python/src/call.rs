@@ -80,45 +80,65 @@ impl Call {
     /// interpreter is exiting, the loop is no longer woken, and must poll [`Completions::deliver`].
     fn start(&self, completions: &Bound<'_, Completions>, future: Py<PyAny>) -> PyResult<Task> {
         let (process, running) = self.take()?;
-        let mut promise =
-            Promise { process, waiting: completions.get().waiting.clone(), future: Some(future) };
+        let (waiting, slot) = (completions.get().waiting.clone(), Slot::default());
+        let mut promise = Promise { process, waiting, slot: slot.clone(), future: Some(future) };
         let task = process.runtime.spawn(async move {
             let answer = running.await;
             promise.keep(answer);
         });
-        Ok(Task { task: Owned::new(process, task.abort_handle()) })
+        Ok(Task { task: Owned::new(process, (task.abort_handle(), slot)) })
     }
 }
 
 /// A call in the background.
 #[pyclass(frozen, module = "kritaclient._native")]
 pub(crate) struct Task {
-    task: Owned<AbortHandle>,
+    task: Owned<(AbortHandle, Slot)>,
 }
 
 #[pymethods]
 impl Task {
-    /// Gives the call up: it sends nothing more.
+    /// Cancels the call, and drops an answer that has not been delivered. The loop may never run again, and the answer
+    /// may hold a lock or a snapshot.
     fn abort(&self) {
         if self.task.process().is_this_one() {
-            self.task.abort();
+            let (task, slot) = &*self.task;
+            task.abort();
+            slot.answer().replace(no_response());
         }
     }
+}
+
+/// The answer of a background call, from its arrival until its delivery.
+#[derive(Clone, Default)]
+struct Slot(Arc<Mutex<Option<Answer>>>);
+
+impl Slot {
+    fn answer(&self) -> MutexGuard<'_, Option<Answer>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn no_response() -> Answer {
+    Err(Error::new(ErrorCode::UnknownOutcome, "the call ended without a response"))
 }
 
 /// Sees to it that a future is answered, also if the call panics.
 struct Promise {
     process: &'static Process,
     waiting: Arc<Waiting>,
+    slot: Slot,
     future: Option<Py<PyAny>>,
 }
 
 impl Promise {
     fn keep(&mut self, answer: Answer) {
         let Some(future) = self.future.take() else { return };
+        // If the call was aborted, the slot is already filled.
+        self.slot.answer().get_or_insert(answer);
         let mut answers = self.waiting.answers();
         let is_first = answers.is_empty();
-        answers.push((future, answer));
+        answers.push((future, self.slot.clone()));
         drop(answers);
         // Who is not the first finds a loop that has been called and has not yet come.
         if is_first {
@@ -130,7 +150,9 @@ impl Promise {
 impl Drop for Promise {
     fn drop(&mut self) {
         // A call that was given up has a future that is done: the loop passes over it.
-        self.keep(Err(Error::new(ErrorCode::UnknownOutcome, "the call ended without a response")));
+        if self.future.is_some() {
+            self.keep(no_response());
+        }
     }
 }
 
@@ -139,11 +161,11 @@ pub(crate) struct Waiting {
     /// `loop.call_soon_threadsafe`.
     schedule: Py<PyAny>,
     /// Bounded by the calls that the loop has under way.
-    answers: Mutex<Vec<(Py<PyAny>, Answer)>>,
+    answers: Mutex<Vec<(Py<PyAny>, Slot)>>,
 }
 
 impl Waiting {
-    fn answers(&self) -> MutexGuard<'_, Vec<(Py<PyAny>, Answer)>> {
+    fn answers(&self) -> MutexGuard<'_, Vec<(Py<PyAny>, Slot)>> {
         self.answers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -151,9 +173,12 @@ impl Waiting {
 /// Has the loop take the answers that have come.
 pub(crate) fn wake(py: Python<'_>, waiting: Arc<Waiting>) -> PyResult<()> {
     let schedule = waiting.schedule.clone_ref(py);
-    let deliver = Bound::new(py, Completions { waiting })?.getattr("deliver")?;
-    // The loop may be closed: then nobody waits for the answers.
-    let _closed = schedule.call1(py, (deliver,));
+    let deliver = Bound::new(py, Completions { waiting: waiting.clone() })?.getattr("deliver")?;
+    if schedule.call1(py, (deliver,)).is_err() {
+        // The loop is closed. Dropping its answers releases the locks and snapshots among them.
+        let answers = std::mem::take(&mut *waiting.answers());
+        answers.iter().for_each(|(_, slot)| drop(slot.answer().take()));
+    }
     Ok(())
 }
 
@@ -174,7 +199,8 @@ impl Completions {
     /// Hands out all answers that have come. The loop is made to call it when there are some.
     fn deliver(&self, py: Python<'_>) -> PyResult<()> {
         let answers = std::mem::take(&mut *self.waiting.answers());
-        for (future, answer) in answers {
+        for (future, slot) in answers {
+            let answer = slot.answer().take().unwrap_or_else(no_response);
             if future.call_method0(py, "done")?.is_truthy(py)? {
                 continue;
             }

@@ -17,6 +17,7 @@ use pyo3::types::{PyByteArray, PyBytes, PyDict, PyList, PyMemoryView, PyString, 
 use crate::expiry::{ExpiryArguments, expiry, ttl};
 use crate::lock::Lock;
 use crate::query::index_fields;
+use crate::snapshot::Taken;
 use crate::transaction::Attempt;
 
 /// What a call returns when it succeeds.
@@ -45,6 +46,7 @@ pub(crate) enum Reply {
     Job(u64),
     Attempt(Attempt),
     Lock(Option<Lock>),
+    Snapshot(Taken),
 }
 
 /// Keys and values: text as UTF-8, and everything that is bytes.
@@ -301,6 +303,10 @@ impl Reply {
             }
             Self::Attempt(attempt) => Ok(Py::new(py, attempt)?.into_any()),
             Self::Lock(lock) => Ok(lock.into_pyobject(py)?.unbind()),
+            Self::Snapshot(taken) => {
+                taken.deliver();
+                Ok(py.None())
+            }
         }
     }
 }

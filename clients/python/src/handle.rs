@@ -22,13 +22,12 @@ use crate::query::{Query, direction, next_page, path};
 use crate::scan::Scan;
 use crate::snapshot::Snapshot;
 use crate::transaction::Attempt;
-use crate::watch::{Closed, Watch, waiting_time};
+use crate::watch::{Watch, waiting_time};
 
 /// What one process has of a client: connections, and sessions under which its writes count once.
 pub(crate) struct Connection {
     /// Or what is wrong with the options: the first call says so.
     client: Result<Client, Error>,
-    closed: Closed,
 }
 
 impl Connection {
@@ -81,7 +80,7 @@ impl Handle {
 fn new_connection(py: Python<'_>, options: Options) -> PyResult<Owned<Arc<Connection>>> {
     let process = Process::current(py)?;
     let _on_its_threads = process.runtime.enter();
-    Ok(Owned::new(process, Arc::new(Connection { client: Client::new(options), closed: Closed::default() })))
+    Ok(Owned::new(process, Arc::new(Connection { client: Client::new(options) })))
 }
 
 #[pymethods]
@@ -119,11 +118,27 @@ impl Handle {
         Ok(Self { options, current: Mutex::new(Some(connection)) })
     }
 
-    /// Closes the connections once the calls that are under way have ended. Ends watches and waits at once.
-    fn close(&self) {
-        let connection = self.current.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(connection) = connection.and_then(Owned::into_inner) {
-            connection.closed.set();
+    /// Ends locks, waits, watches and snapshots, and closes the connections once the other calls have ended. Returns
+    /// a call that waits for the releases, unless there is nothing to close.
+    fn close(&self) -> Option<Call> {
+        let connection = self.current.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+        let process = connection.process();
+        let client = connection.into_inner()?.client().ok()?.clone();
+        client.close();
+        process.finish_releases(client.clone());
+        Some(Call::new(process, async move {
+            client.wait_for_releases().await;
+            Ok(Reply::Nothing)
+        }))
+    }
+
+    /// Makes the program's exit wait for what this client is releasing now.
+    fn finish_releases(&self) {
+        let current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(connection) = current.as_ref().filter(|connection| connection.process().is_this_one())
+            && let Ok(client) = connection.client()
+        {
+            connection.process().finish_releases(client.clone());
         }
     }
 
@@ -538,7 +553,7 @@ impl Handle {
         options.timeout = duration(timeout)?;
         let watch = self.on_connection(py, |connection| {
             let client = connection.client()?.clone();
-            Ok(Watch::new(connection.process(), client, connection.closed.clone(), options))
+            Ok(Watch::new(connection.process(), client, options))
         });
         watch?.map_err(|error| failure(py, &error))
     }
@@ -546,14 +561,9 @@ impl Handle {
     /// Waits for a key's version to change. Returns the value, or `None`.
     fn wait(&self, key: &Bound<'_, PyAny>, after_version: u64, timeout: Option<f64>) -> PyResult<Call> {
         let (py, key, timeout) = (key.py(), data(key)?, waiting_time(timeout)?);
-        let closed = self.on_connection(py, |connection| connection.closed.clone())?;
         self.call(py, move |client| async move {
-            tokio::select! {
-                record = client.wait(key, after_version, timeout) => {
-                    Ok(Reply::Read(RecordRead { record: record?, stale_at: None }))
-                }
-                () = closed.wait() => Err(Error::new(ErrorCode::Unavailable, "the client was closed")),
-            }
+            let record = client.wait(key, after_version, timeout).await?;
+            Ok(Reply::Read(RecordRead { record, stale_at: None }))
         })
     }
 

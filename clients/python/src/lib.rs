@@ -35,7 +35,8 @@ mod watch;
 use pyo3::prelude::*;
 
 /// Private to the package `kritaclient`.
-#[pymodule(name = "_native")]
+// Fork safety depends on the GIL: a thread that forks holds it, so no other thread holds one of this module's mutexes.
+#[pymodule(name = "_native", gil_used = true)]
 mod native {
     use pyo3::prelude::*;
 
@@ -49,6 +50,8 @@ mod native {
     use crate::handle::Handle;
     #[pymodule_export]
     use crate::lock::Lock;
+    #[pymodule_export]
+    use crate::process::wait_for_releases;
     #[pymodule_export]
     use crate::query::{Query, merge_patch};
     #[pymodule_export]

@@ -45,6 +45,10 @@ impl Lock {
         })
     }
 
+    fn take(&self) -> Option<kritaclient::Lock> {
+        self.lock.lock().unwrap_or_else(PoisonError::into_inner).take().and_then(Owned::into_inner)
+    }
+
     fn own_fence(&self) -> Option<&Fence> {
         self.fence.process().is_this_one().then_some(&self.fence)
     }
@@ -52,6 +56,22 @@ impl Lock {
 
 #[pymethods]
 impl Lock {
+    /// The key, for messages.
+    #[getter]
+    fn name(&self) -> String {
+        String::from_utf8_lossy(&self.key).into_owned()
+    }
+
+    /// The message that says why the lock was lost, unless it is held or was held until its release.
+    fn loss(&self) -> Option<String> {
+        self.own_fence()?.loss().map(|error| error.detail().message.clone())
+    }
+
+    /// Releases the lock in the background.
+    fn discard(&self) {
+        drop(self.take());
+    }
+
     /// For how many seconds the lock is certain to last; 0 once it is lost or released.
     fn remaining(&self) -> f64 {
         self.own_fence().and_then(|fence| fence.remaining().ok()).unwrap_or_default().as_secs_f64()
@@ -67,11 +87,10 @@ impl Lock {
         }))
     }
 
-    /// Releases the lock. Returns whether the cluster still had it. A call that is dropped releases it in the
+    /// Releases the lock. Returns whether it was held until then. A call that is dropped releases it in the
     /// background.
     fn release(&self, py: Python<'_>) -> PyResult<Call> {
-        let lock =
-            self.lock.lock().unwrap_or_else(PoisonError::into_inner).take().and_then(Owned::into_inner);
+        let lock = self.take();
         Ok(Call::new(Process::current(py)?, async move {
             let Some(lock) = lock else { return Ok(Reply::Flag(false)) };
             lock.release().await.map(Reply::Flag)

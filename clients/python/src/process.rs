@@ -9,6 +9,7 @@ use std::ops::Deref;
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::thread::{self, JoinHandle};
 
+use kritaclient::Client;
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use tokio::runtime::Runtime;
@@ -26,6 +27,8 @@ pub(crate) struct Process {
     wakes: mpsc::Sender<Wake>,
     /// That thread, until it has been ended.
     waker: Mutex<Option<JoinHandle<()>>>,
+    /// The tasks that wait for the releases of clients that have ended. Only locked with the GIL held.
+    releases: Mutex<Vec<tokio::task::JoinHandle<()>>>,
 }
 
 /// What the thread is told that wakes asyncio loops.
@@ -59,8 +62,13 @@ impl Process {
         let waker = name.spawn(move || wake_loops(&wanted)).map_err(cannot)?;
         // Never dropped: Python offers no moment for it at which all of its objects are gone.
         let waker = Mutex::new(Some(waker));
-        let process: &'static Self =
-            Box::leak(Box::new(Self { id: std::process::id(), runtime, wakes, waker }));
+        let process: &'static Self = Box::leak(Box::new(Self {
+            id: std::process::id(),
+            runtime,
+            wakes,
+            waker,
+            releases: Mutex::default(),
+        }));
         *current = Some(process);
         Ok(process)
     }
@@ -70,11 +78,27 @@ impl Process {
         self.id == std::process::id()
     }
 
+    /// Makes [`wait_for_releases`] wait for what `client` is releasing now.
+    pub(crate) fn finish_releases(&self, client: Client) {
+        let mut releases = self.releases.lock().unwrap_or_else(PoisonError::into_inner);
+        releases.retain(|task| !task.is_finished());
+        releases.push(self.runtime.spawn(async move { client.wait_for_releases().await }));
+    }
+
     /// Has the loop of these calls be woken.
     pub(crate) fn wake(&self, waiting: Arc<Waiting>) {
         // The thread is gone only when the interpreter is about to be.
         let _gone = self.wakes.send(Wake::Loop(waiting));
     }
+}
+
+/// Waits up to 2 s for the releases of the clients that have ended. Python calls it when it exits.
+#[pyfunction]
+pub(crate) fn wait_for_releases(py: Python<'_>) {
+    let current = *CURRENT.lock().unwrap_or_else(PoisonError::into_inner);
+    let Some(process) = current.filter(|process| process.is_this_one()) else { return };
+    let tasks = std::mem::take(&mut *process.releases.lock().unwrap_or_else(PoisonError::into_inner));
+    py.detach(|| tasks.into_iter().for_each(|task| drop(process.runtime.block_on(task))));
 }
 
 /// Has [`end_wakes`] be called when Python exits. The last that was registered is called first: so this is done when

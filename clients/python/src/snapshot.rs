@@ -20,8 +20,21 @@ struct State {
     held: Mutex<Option<kritaclient::Snapshot>>,
 }
 
+/// A snapshot that has arrived, but has not been delivered to Python. Dropping it releases it.
+pub(crate) struct Taken {
+    state: Arc<State>,
+    snapshot: kritaclient::Snapshot,
+}
+
+impl Taken {
+    /// Makes the snapshot readable. This runs with the GIL held, so it cannot overtake an `end`.
+    pub(crate) fn deliver(self) {
+        *self.state.held.lock().unwrap_or_else(PoisonError::into_inner) = Some(self.snapshot);
+    }
+}
+
 /// A snapshot that was asked for. It is made by `begin`, and ended by `end` or when it is dropped.
-#[pyclass(frozen, module = "kritaclient._native")]
+#[pyclass(frozen, weakref, module = "kritaclient._native")]
 pub(crate) struct Snapshot {
     state: Owned<Arc<State>>,
 }
@@ -66,15 +79,15 @@ impl Snapshot {
     fn begin(&self) -> Call {
         let state = Arc::clone(&self.state);
         Call::new(self.state.process(), async move {
-            let made = state.connection.client()?.snapshot_of(state.range.clone()).await?;
-            *state.held.lock().unwrap_or_else(PoisonError::into_inner) = Some(made);
-            Ok(Reply::Nothing)
+            let snapshot = state.connection.client()?.snapshot_of(state.range.clone()).await?;
+            Ok(Reply::Snapshot(Taken { state, snapshot }))
         })
     }
 
-    /// Lets the shards go of it.
+    /// Releases the snapshot. A forked child leaves it to its parent.
     fn end(&self) {
-        drop(self.state.held.lock().unwrap_or_else(PoisonError::into_inner).take());
+        let held = self.state.held.lock().unwrap_or_else(PoisonError::into_inner).take();
+        drop(Owned::new(self.state.process(), held));
     }
 
     /// Reads a key. Gives the value, or `None`.

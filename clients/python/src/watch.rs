@@ -9,29 +9,11 @@ use pyo3::exceptions::{PyRuntimeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyTuple};
 use tokio::sync::watch::Sender;
+use tokio::task::JoinSet;
 
 use crate::call::Call;
 use crate::convert::{Reply, failure};
 use crate::process::{Owned, Process};
-
-/// Set once a client or a watch is closed, which ends the calls that could otherwise wait indefinitely.
-#[derive(Clone, Default)]
-pub(crate) struct Closed(Sender<bool>);
-
-impl Closed {
-    pub(crate) fn set(&self) {
-        self.0.send_replace(true);
-    }
-
-    fn is_set(&self) -> bool {
-        *self.0.borrow()
-    }
-
-    pub(crate) async fn wait(&self) {
-        let mut receiver = self.0.subscribe();
-        drop(receiver.wait_for(|is_closed| *is_closed).await.expect("self holds a sender"));
-    }
-}
 
 /// A watch. Its first step establishes it.
 #[pyclass(frozen, module = "kritaclient._native")]
@@ -43,25 +25,22 @@ struct Shared {
     state: tokio::sync::Mutex<State>,
     /// The page that Python has not taken yet.
     page: Mutex<Option<WatchPage>>,
-    closed: Closed,
-    client_closed: Closed,
+    is_closed: Sender<bool>,
+    client: Client,
+    options: WatchOptions,
 }
 
 enum State {
-    New(Client, WatchOptions),
+    /// The set has the task that establishes the watch, once a step has begun. It outlasts a step that times out.
+    New(JoinSet<Result<kritaclient::Watch, Error>>),
     Established(Box<kritaclient::Watch>),
     Closed,
 }
 
 impl Watch {
-    pub(crate) fn new(
-        process: &'static Process,
-        client: Client,
-        client_closed: Closed,
-        options: WatchOptions,
-    ) -> Self {
-        let state = tokio::sync::Mutex::new(State::New(client, options));
-        let shared = Shared { state, page: Mutex::default(), closed: Closed::default(), client_closed };
+    pub(crate) fn new(process: &'static Process, client: Client, options: WatchOptions) -> Self {
+        let state = tokio::sync::Mutex::new(State::New(JoinSet::new()));
+        let shared = Shared { state, page: Mutex::default(), is_closed: Sender::default(), client, options };
         Self { shared: Owned::new(process, Arc::new(shared)) }
     }
 
@@ -82,11 +61,14 @@ impl Watch {
     fn step(&self, timeout: Option<f64>) -> PyResult<Call> {
         let (shared, timeout) = (self.shared()?.clone(), waiting_time(timeout)?);
         Ok(Call::new(self.shared.process(), async move {
+            let mut is_closed = shared.is_closed.subscribe();
             tokio::select! {
                 biased;
-                () = shared.closed.wait() => {}
-                () = shared.client_closed.wait() => {}
-                fetched = shared.fetch() => fetched?,
+                _closed = async { is_closed.wait_for(|is_closed| *is_closed).await.is_ok() } => {}
+                // Closing the client ends the iteration without an error.
+                fetched = shared.fetch() => if !shared.client.is_closed() {
+                    fetched?;
+                },
                 () = tokio::time::sleep(timeout) => {}
             }
             Ok(Reply::Nothing)
@@ -117,14 +99,14 @@ impl Watch {
     /// Ends the watch, and any step that is waiting.
     fn close(&self) {
         let Ok(shared) = self.shared().cloned() else { return };
-        shared.closed.set();
+        shared.is_closed.send_replace(true);
         self.shared.process().runtime.spawn(async move { *shared.state.lock().await = State::Closed });
     }
 
     /// Whether the watch or its client has been closed.
     #[getter]
     fn is_closed(&self) -> PyResult<bool> {
-        self.shared().map(|shared| shared.closed.is_set() || shared.client_closed.is_set())
+        self.shared().map(|shared| *shared.is_closed.borrow() || shared.client.is_closed())
     }
 }
 
@@ -138,9 +120,14 @@ impl Shared {
         let mut state = self.state.lock().await;
         while self.page().is_none() {
             match &mut *state {
-                State::New(client, options) => {
-                    *state = State::Established(Box::new(client.watch(options.clone()).await?));
-                }
+                State::New(task) => match task.join_next().await {
+                    None => {
+                        let (client, options) = (self.client.clone(), self.options.clone());
+                        task.spawn(async move { client.watch(options).await });
+                    }
+                    Some(Ok(watch)) => *state = State::Established(Box::new(watch?)),
+                    Some(Err(failure)) => std::panic::resume_unwind(failure.into_panic()),
+                },
                 State::Established(watch) => {
                     let page = watch.next_page().await?;
                     *self.page() = Some(page);

@@ -7,6 +7,7 @@ it. The blocking classes have a ``_run`` that blocks instead of suspending, and 
 from __future__ import annotations
 
 import os
+import threading
 from abc import abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Generic, TypeVar
@@ -14,6 +15,7 @@ from typing import Any, Generic, TypeVar
 from . import _calls, _json, _native
 from ._documents import BaseQueries, QueriesMethods, RangeAndIndexMethods
 from ._query import Pager
+from ._resources import Resources
 from ._values import (
     Bytes,
     Consistency,
@@ -55,6 +57,7 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         timeout: float | None = None,
     ) -> None:
         self._handle = _calls.handle(host, port, cluster_name, profile, nodes, token, ca, insecure, timeout)
+        self._resources = Resources(self._handle)
         self._start()
 
     @abstractmethod
@@ -86,11 +89,25 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         return f"<{type(self).__name__} {self._handle.description}{' (closed)' if self._handle.is_closed else ''}>"
 
     def close(self) -> None:
-        """Closes the connections once the calls in flight have finished. Watches and waits end at once.
+        """Ends the client's locks, waits, watches and snapshots, also those of other threads and tasks. Other calls in
+        flight finish first, and later calls raise :class:`RuntimeError`. Closing twice has no effect.
 
-        Later calls raise :class:`RuntimeError`. Closing twice has no effect.
+        A lock that is in a ``with`` block, or that another running thread has acquired, is lost but not released: it
+        passes on when its holder releases it, or after its TTL.
+
+        The blocking client and ``async with`` wait up to 2 s for the releases.
         """
-        self._handle.close()
+        self._close()
+
+    @abstractmethod
+    def _close(self) -> None: ...
+
+    async def _close_and_wait(self) -> None:
+        releases, grants = self._resources.close()
+        if releases is not None:
+            await self._run(releases)
+        for grant in grants:
+            grant.report_loss()
 
     def scan(
         self,
@@ -149,7 +166,9 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         :param prefix: include only keys with this prefix. Use it with a token that may not read all keys.
         :param timeout: the timeout in seconds for taking the snapshot.
         """
-        return self._wrap_snapshot(self._handle.snapshot(prefix, timeout))
+        snapshot = self._handle.snapshot(prefix, timeout)
+        self._resources.snapshots[snapshot] = threading.current_thread()
+        return self._wrap_snapshot(snapshot)
 
     def watch(
         self,
@@ -183,8 +202,8 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         :param after_version: start with the first change whose version is greater than this. A version that the cluster
             has not reached raises :class:`~kritaclient.RequestError`.
         :param since: start with the changes of the last so many seconds.
-        :param timeout: the timeout for establishing the watch. To wait for a change with a timeout, use
-            :meth:`Watch.poll`.
+        :param timeout: the timeout for establishing the watch. ``None`` waits through any outage. To wait for a change
+            with a timeout, use :meth:`Watch.poll`.
         :raises kritaclient.HistoryGone: changes after the starting point are not stored. The iteration also raises it
             if the reader falls behind the retention period. Start again with ``initial=True``.
         """
@@ -306,7 +325,9 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         It may skip intermediate versions; :meth:`watch` does not.
 
         :param after_version: the version that the caller knows. 0 waits until the key exists.
-        :param timeout: return the unchanged key after this many seconds. ``None`` waits indefinitely.
+        :param timeout: return the unchanged key after this many seconds. ``None`` waits indefinitely, through any
+            outage.
+        :raises kritaclient.UnavailableError: an outage lasted beyond ``timeout``, or the client was closed.
         """
         return await self._run(self._handle.wait(key, after_version, _calls.seconds_of(timeout)))
 

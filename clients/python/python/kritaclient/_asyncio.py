@@ -18,7 +18,7 @@ from ._records import Namespace
 from ._transaction import AsyncTransaction
 from ._typed_asyncio import AsyncTyped
 from ._values import Bytes, Data, Duration, Item, ShardVersion, Value
-from ._waiting import is_exiting
+from ._waiting import discard, is_exiting
 from ._watch import AsyncWatch
 
 T = TypeVar("T")
@@ -48,7 +48,10 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self.close()
+        await self._close_and_wait()
+
+    def _close(self) -> None:
+        self._resources.close()
 
     def _wrap_scan(self, scan: _native.Scan) -> AsyncScan:
         return AsyncScan(self, scan)
@@ -80,8 +83,11 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
         future, task = self._begin(call)
         try:
             return await future
-        except asyncio.CancelledError:
+        except BaseException:
             task.abort()
+            # asyncio can cancel a task whose future already has its result.
+            if future.done() and not future.cancelled() and future.exception() is None:
+                discard(future.result())
             raise
 
     def typed(self, prefix: Bytes, codec: Codec[T]) -> AsyncTyped[T]:
@@ -123,7 +129,11 @@ class AsyncSnapshot(SnapshotMethods["AsyncScan", AsyncQuery[Item]]):
     """A consistent, read-only view of all shards; see :meth:`kritaclient.KritaClient.snapshot`."""
 
     async def __aenter__(self) -> AsyncSnapshot:
-        await self._run(self._snapshot.begin())
+        try:
+            await self._run(self._snapshot.begin())
+        except BaseException:
+            self._snapshot.end()
+            raise
         return self
 
     async def __aexit__(

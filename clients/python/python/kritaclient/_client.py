@@ -69,6 +69,8 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
     def _start(self) -> None:
         wait(self._handle.connect())
 
+    _close = blocking(BaseClient._close_and_wait)
+
     async def _run(self, call: _native.Call[T]) -> T:
         return self._wait(call)
 
@@ -90,12 +92,20 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
         return _Keys(scan)
 
     def _wrap_snapshot(self, snapshot: _native.Snapshot) -> Snapshot:
-        wait(snapshot.begin())
+        try:
+            wait(snapshot.begin())
+        except BaseException:
+            snapshot.end()
+            raise
         return Snapshot(self, snapshot)
 
     def _wrap_watch(self, watch: _native.Watch, cursor: str | None) -> Watch:
         established = Watch(self, watch, cursor)
-        established._blocking_establish()
+        try:
+            established._blocking_establish()
+        except BaseException:
+            watch.close()
+            raise
         return established
 
     def _wrap_query(self, pager: Pager) -> Query[Item]:
@@ -155,9 +165,9 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
                 while held:
                     client.transact(work, fence=held)
 
-        A lock can be lost at any time, for example during a long pause of the process. It is then false. Pass it as
-        ``fence`` to :meth:`transact` for writes that must happen only while it is held. Locks are not reentrant, and a
-        forked child does not hold its parent's.
+        A lock can be lost at any time, for example during a long pause of the process. It is then false, and the
+        ``kritaclient`` logger warns when the block ends. Pass it as ``fence`` to :meth:`transact` for writes that must
+        happen only while it is held. Locks are not reentrant, and a forked child does not hold its parent's.
 
         :param ttl: how long the lock outlives a holder that has died or is cut off: 0.1 seconds to 24 hours.
         :param timeout: how many seconds to wait for the lock. ``None`` means no limit, and 0 means one try. After it,

@@ -1,35 +1,25 @@
-"""Distributed locks. The Rust client acquires, renews and releases them; this module adds ``with`` and cleanup."""
+"""Distributed locks. The Rust client acquires, renews and releases them; this module adds ``with`` and warnings."""
 
 from __future__ import annotations
 
-import atexit
 import contextlib
+import logging
 import threading
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from . import _calls, _native
+from ._resources import Grant
 from ._running import Runner, blocking
 from ._values import Bytes, Data, Duration
-from .errors import KritaError, LockTimeout
+from .errors import KritaError, LockTimeout, Unavailable
 
 if TYPE_CHECKING:
     from ._api import BaseClient
 
 T = TypeVar("T")
 
-#: The locks that have not been released, and the threads that acquired them. The reference keeps a lock held when the
-#: caller drops its own, as in ``if client.lock(...).acquire():``.
-_unreleased: dict[_native.Lock, threading.Thread] = {}
-
-
-@atexit.register
-def _release_at_exit() -> None:
-    """Releases what the program has left. A daemon thread may still be working, so its locks expire instead."""
-    for grant, thread in _unreleased.copy().items():
-        if thread is threading.main_thread() or not thread.is_alive():
-            with contextlib.suppress(KritaError):
-                grant.release().wait()
+_logger = logging.getLogger("kritaclient")
 
 
 class BaseLock(Runner):
@@ -50,7 +40,9 @@ class BaseLock(Runner):
         self._timeout = timeout
         self._value = value
         #: The latest grant, also after its release.
-        self._grant: _native.Lock | None = None
+        self._grant: Grant | None = None
+        #: Holds the latest grant until ``release`` is called. Only one caller can remove it.
+        self._unreleased: list[Grant] = []
         #: Locked from the start of ``acquire`` until it fails or the lock is released.
         self._in_use = threading.Lock()
 
@@ -68,7 +60,7 @@ class BaseLock(Runner):
     @property
     def remaining(self) -> float:
         """For how many seconds the lock is certain to last without another renewal, or 0 if it is not held."""
-        return 0.0 if self._grant is None else self._grant.remaining()
+        return 0.0 if self._grant is None else self._grant.lock.remaining()
 
     @property
     def fencing_number(self) -> int:
@@ -76,15 +68,45 @@ class BaseLock(Runner):
 
         Pass it to other systems, so that they can reject an earlier holder. It is the version of the lock's key.
         """
-        return self._granted().number
+        return self._granted().lock.number
 
-    def _granted(self) -> _native.Lock:
+    def _granted(self) -> Grant:
         if self._grant is None:
             raise RuntimeError("the lock has not been acquired: use it in a with block, or call acquire()")
         return self._grant
 
     def _timed_out(self) -> LockTimeout:
         return LockTimeout(f"cannot acquire the lock {str(self.key)!r}: it is still held (timeout={self._timeout})")
+
+    async def _acquire(self) -> bool:
+        if not self._in_use.acquire(blocking=False):
+            raise RuntimeError(
+                "this lock object is already in use: release it first, or call client.lock() in each thread or task"
+            )
+        handle, lock = self._client._handle, None
+        try:
+            lock = await self._run(handle.lock(self.key, self._ttl, self._timeout, self._value))
+            if lock is not None:
+                self._hold(Grant(lock))
+                return True
+        except BaseException:
+            if lock is not None:
+                lock.discard()
+            self._in_use.release()
+            raise
+        self._in_use.release()
+        return False
+
+    def _hold(self, grant: Grant) -> None:
+        # The grant may have been waiting for delivery.
+        if self._client._handle.is_closed:
+            raise Unavailable("the client was closed")
+        self._client._resources.grants.add(grant)
+        self._grant, self._unreleased = grant, [grant]
+
+    def _warn_unreleased(self, error: KritaError) -> None:
+        """Reports a failed release at the end of a block. An exception would hide the block's own outcome."""
+        _logger.warning("cannot release the lock %r, so it expires after its TTL: %s", str(self.key), error)
 
 
 def grant_of(fence: BaseLock | None) -> _native.Lock | None:
@@ -93,7 +115,7 @@ def grant_of(fence: BaseLock | None) -> _native.Lock | None:
         return None
     if not isinstance(fence, BaseLock):
         raise TypeError(f"fence must be a lock from client.lock(), not {type(fence).__name__}")
-    return fence._granted()
+    return fence._granted().lock
 
 
 class LockMethods(BaseLock):
@@ -102,40 +124,35 @@ class LockMethods(BaseLock):
     async def acquire(self) -> bool:
         """Waits for the lock. Returns ``False`` if it was not granted within the lock's ``timeout``.
 
-        Once it is in the lock's queue, it waits through outages of the cluster. If the wait is interrupted or
-        cancelled, a grant that still arrives is released.
+        Without a ``timeout``, it waits through any outage of the cluster. If the wait is interrupted, is cancelled or
+        fails, a grant that still arrives is released.
 
         :raises RuntimeError: this object is already acquired or waiting. Each thread or task needs its own.
-        :raises kritaclient.OutcomeUnknown: the caller does not hold the lock, but others may have to wait for the TTL.
+        :raises kritaclient.UnavailableError: an outage lasted beyond the ``timeout``, or the client was closed.
+        :raises kritaclient.OutcomeUnknown: the same, but others may have to wait for the TTL.
         """
-        if not self._in_use.acquire(blocking=False):
-            raise RuntimeError(
-                "this lock object is already in use: release it first, or call client.lock() in each thread or task"
-            )
-        grant = None
-        try:
-            grant = await self._run(self._client._handle.lock(self.key, self._ttl, self._timeout, self._value))
-        finally:
-            if grant is None:
-                self._in_use.release()
-            else:
-                self._grant, _unreleased[grant] = grant, threading.current_thread()
-        return grant is not None
+        return await self._acquire()
 
     async def release(self) -> bool:
-        """Releases the lock and wakes the next waiter. Returns ``False`` if it had already ended.
+        """Releases the lock and wakes the next waiter. Returns ``False`` if it was already released, or had been lost.
+        The ``kritaclient`` logger reports a loss as a warning.
 
         :raises kritaclient.KritaError: the cluster is unavailable. The lock expires after its TTL.
         """
         grant = self._granted()
-        call = grant.release()
-        if _unreleased.pop(grant, None) is not None:
-            self._in_use.release()
-        return await self._run(call)
+        try:
+            call = grant.lock.release()
+            self._client._resources.grants.discard(grant)
+            with contextlib.suppress(ValueError):
+                self._unreleased.remove(grant)
+                self._in_use.release()
+            return await self._run(call)
+        finally:
+            grant.report_loss()
 
     async def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Waits until the lock is lost or released. Returns ``False`` if it is still held after ``timeout`` seconds."""
-        return await self._run(self._granted().wait_lost(timeout))
+        return await self._run(self._granted().lock.wait_lost(timeout))
 
 
 class DistributedLock(BaseLock):
@@ -148,6 +165,7 @@ class DistributedLock(BaseLock):
     def __enter__(self) -> DistributedLock:
         if not self.acquire():
             raise self._timed_out()
+        self._granted().is_in_block = True
         return self
 
     def __exit__(
@@ -156,9 +174,10 @@ class DistributedLock(BaseLock):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        # The block's work is done, and a lock that cannot be released expires.
-        with contextlib.suppress(KritaError):
+        try:
             self.release()
+        except KritaError as failure:
+            self._warn_unreleased(failure)
 
 
 class AsyncDistributedLock(LockMethods):
@@ -167,6 +186,7 @@ class AsyncDistributedLock(LockMethods):
     async def __aenter__(self) -> AsyncDistributedLock:
         if not await self.acquire():
             raise self._timed_out()
+        self._granted().is_in_block = True
         return self
 
     async def __aexit__(
@@ -175,5 +195,7 @@ class AsyncDistributedLock(LockMethods):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        with contextlib.suppress(KritaError):
+        try:
             await self.release()
+        except KritaError as failure:
+            self._warn_unreleased(failure)

@@ -42,6 +42,14 @@ def wait(call: _native.Call[T]) -> T:
     return background.result()
 
 
+def discard(result: object) -> None:
+    """Releases what a cancelled call has returned. The traceback of the cancellation would keep it alive."""
+    if isinstance(result, _native.Lock):
+        result.discard()
+    elif isinstance(result, _native.Attempt):
+        result.abort()
+
+
 def is_cooperative() -> bool:
     """Whether the caller runs under gevent and may switch to other greenlets."""
     gevent = sys.modules.get("gevent")
@@ -87,3 +95,4 @@ class BackgroundCall(Generic[T]):
     def abort(self) -> None:
         """Cancels the call. A write may or may not have been applied."""
         self._task.abort()
+        discard(self._result.value)

@@ -18,6 +18,9 @@ T = TypeVar("T")
 
 _logger = logging.getLogger("kritaclient")
 
+#: Seconds that the first wait has to establish a watch, so that even ``poll(0)`` does so on a healthy cluster.
+_ESTABLISH_SECONDS_MIN = 1.5
+
 
 class _Events:
     """The changes and progress reports that the caller has not received, and its position."""
@@ -82,10 +85,11 @@ class _Events:
         self._queue.extendleft(reversed(changes))
         self.cursor = cursor
 
-    def peek_cursor(self) -> None:
-        """Advances the cursor over a page without changes, which stays queued."""
+    def peek_cursor(self) -> bool:
+        """Advances the cursor over a page without changes, which stays queued. Returns whether a page has arrived."""
         if self._refill() and isinstance(event := self._queue[0], tuple) and event[0] == "progress":
             self.cursor = event[1]
+        return bool(self._queue)
 
     def _refill(self) -> bool:
         if not self._queue:
@@ -128,6 +132,7 @@ class BaseWatch(Runner):
         self._client = client
         self._watch = watch
         self._events = _Events(watch, cursor)
+        self._has_started = False
         self._is_established = False
 
     async def _run(self, call: _native.Call[T]) -> T:
@@ -150,16 +155,24 @@ class BaseWatch(Runner):
         """Ends the iteration, also while another thread or task waits for a change. Closing twice has no effect."""
         self._watch.close()
 
-    async def _establish(self) -> None:
-        if not self._is_established:
-            await self._run(self._watch.step(None))
-            self._events.peek_cursor()
-            self._is_established = True
+    async def _establish(self, timeout: float | None = None) -> None:
+        """Waits for the first page. After the timeout, the native watch keeps trying in the background."""
+        if self._is_established:
+            return
+        if timeout is not None and timeout >= 0 and not self._has_started:
+            timeout = max(timeout, _ESTABLISH_SECONDS_MIN)
+        self._has_started = True
+        await self._run(self._watch.step(timeout))
+        self._is_established = self._events.peek_cursor()
 
     async def _wait_for(self, pop: Callable[[], T | None], timeout: float | None) -> T | None:
         """Returns the first result of ``pop`` that is not ``None``; or ``None`` after the timeout or once closed."""
-        await self._establish()
         began, remaining, is_over = time.monotonic(), timeout, False
+        if not self._is_established:
+            await self._establish(timeout)
+            if not self._is_established:
+                return None
+            remaining = None if timeout is None else max(timeout - (time.monotonic() - began), 0)
         while not self._watch.is_closed:
             if (found := pop()) is not None or is_over:
                 return found

@@ -1,0 +1,158 @@
+"""A client's locks, waits and snapshots end with it or with a cancelled call, and a lost lock is reported."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from kritaclient import AsyncKritaClient, KritaClient, SnapshotEnded, UnavailableError
+
+#: Longer than any test waits, so that only a release can pass the lock on.
+LONG = 600
+
+
+def warnings(caplog: pytest.LogCaptureFixture) -> str:
+    return "\n".join(text for _, level, text in caplog.record_tuples if level == logging.WARNING)
+
+
+def wait_until_free(client: KritaClient, key: str) -> None:
+    with client.lock(key, ttl=LONG, timeout=60):
+        pass
+
+
+def test_close_releases_an_idle_lock(client: KritaClient, prefix: str, caplog: pytest.LogCaptureFixture) -> None:
+    with KritaClient() as closing:
+        lock = closing.lock(prefix, ttl=LONG)
+        assert lock.acquire()
+    wait_until_free(client, prefix)
+    assert (bool(lock), lock.release(), warnings(caplog)) == (False, False, "")
+
+
+def test_close_leaves_the_release_to_a_block(
+    client: KritaClient, prefix: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    closing = KritaClient()
+    with closing.lock(prefix, ttl=LONG) as held:
+        closing.close()
+        assert not held and held.wait_lost(0) and client.get(prefix) is not None
+    assert client.get(prefix) is None and "its client was closed" in warnings(caplog)
+
+
+def test_close_leaves_the_release_to_a_running_thread(client: KritaClient, prefix: str) -> None:
+    with ThreadPoolExecutor(1) as thread:
+        with KritaClient() as closing:
+            lock = closing.lock(prefix, ttl=LONG)
+            assert thread.submit(lock.acquire).result()
+        assert not lock and client.get(prefix) is not None
+        assert not thread.submit(lock.release).result() and client.get(prefix) is None
+
+
+def test_collected_client_releases_its_locks(
+    client: KritaClient, prefix: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    lock = KritaClient().lock(prefix, ttl=LONG)
+    assert lock.acquire() and lock
+    del lock
+    wait_until_free(client, prefix)
+    assert "garbage-collected" in warnings(caplog)
+
+
+def test_close_ends_the_waits_of_other_tasks(client: KritaClient, prefix: str) -> None:
+    async def main() -> None:
+        async with AsyncKritaClient() as closing:
+            waits = asyncio.gather(
+                closing.lock(prefix, ttl=LONG).acquire(), closing.wait(prefix + "absent"), return_exceptions=True
+            )
+            await closing.get(prefix)
+        for error in await waits:
+            assert isinstance(error, UnavailableError) and "closed" in str(error)
+
+    with client.lock(prefix, ttl=LONG):
+        asyncio.run(main())
+    wait_until_free(client, prefix)
+
+
+def test_close_ends_snapshots_but_not_scans(client: KritaClient, prefix: str) -> None:
+    client.put(prefix, "v")
+    with KritaClient() as closing:
+        snapshot = closing.snapshot(prefix, timeout=60)
+        of_snapshot, scan = snapshot.scan(), closing.scan(prefix)
+    with pytest.raises(SnapshotEnded, match="closed"):
+        snapshot.get(prefix)
+    with pytest.raises(SnapshotEnded, match="closed"):
+        next(of_snapshot)
+    assert [item.value for item in scan] == [b"v"]
+
+
+def test_cancellation_releases_a_delivered_grant(client: KritaClient, prefix: str) -> None:
+    async def main() -> None:
+        async with AsyncKritaClient() as waiter:
+            lock = waiter.lock(prefix, ttl=LONG)
+            # Driven by hand, to cancel it between the delivery and the wake-up.
+            acquire = lock.acquire()
+            await asyncio.wait([acquire.send(None)])
+            with pytest.raises(asyncio.CancelledError) as cancelled:
+                acquire.throw(asyncio.CancelledError())
+            wait_until_free(client, prefix)
+            assert cancelled.tb is not None and not lock
+
+    asyncio.run(main())
+
+
+def test_grant_for_a_closed_loop_is_released(client: KritaClient, prefix: str) -> None:
+    async def start() -> None:
+        acquire.send(None)
+
+    waiter = AsyncKritaClient()
+    acquire = waiter.lock(prefix, ttl=LONG).acquire()
+    with client.watch(key=prefix) as watch:
+        with client.lock(prefix, ttl=LONG):
+            asyncio.run(start())
+        assert [getattr(watch.poll(60), "kind", None) for _ in range(4)] == ["put", "delete", "put", "delete"]
+
+
+def test_block_reports_a_deleted_lock_once(client: KritaClient, prefix: str, caplog: pytest.LogCaptureFixture) -> None:
+    lock = client.lock(prefix, ttl=LONG)
+
+    def fail() -> None:
+        with lock:
+            client.delete(prefix)
+            raise OSError
+
+    with pytest.raises(OSError, match=r"^$"):
+        fail()
+    assert not lock.release() and warnings(caplog).count("deleted or overwritten") == 1
+
+
+def test_async_block_reports_an_overwritten_lock(prefix: str, caplog: pytest.LogCaptureFixture) -> None:
+    async def main() -> None:
+        async with AsyncKritaClient() as client, client.lock(prefix, ttl=LONG):
+            await client.put(prefix, "operator")
+
+    asyncio.run(main())
+    assert "deleted or overwritten" in warnings(caplog)
+
+
+def test_exit_reports_a_lost_lock(prefix: str) -> None:
+    program = f"""
+from kritaclient import KritaClient
+
+client = KritaClient()
+client.lock({prefix!r}, ttl={LONG}).acquire()
+client.delete({prefix!r})
+"""
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120)
+    assert ended.returncode == 0 and "deleted or overwritten" in ended.stderr
+
+
+def test_poll_is_limited_before_the_watch_is_established(silent_port: int) -> None:
+    async def main() -> None:
+        client = AsyncKritaClient(host="127.0.0.1", port=silent_port, timeout=LONG)
+        assert await asyncio.wait_for(client.watch("p/").poll(0), 60) is None
+        client.close()
+
+    asyncio.run(main())
