@@ -10,7 +10,7 @@ use clap::builder::TypedValueParser;
 use clap::parser::ValueSource;
 use clap::{Arg, Args, Command, ValueHint};
 use kritaclient::blocking::Client;
-use kritaclient::{Options, Profile};
+use kritaclient::{Error, Options, Profile};
 
 use crate::failure::Failure;
 use crate::note;
@@ -50,9 +50,9 @@ pub struct ConnectionArguments {
     /// Connect without TLS. Anyone on the network path can read and modify the traffic, including the token.
     #[arg(long, global = true, conflicts_with = "tls_cert_path")]
     pub insecure: bool,
-    /// Limit the time per request, including retries: seconds, or a duration such as 500ms, 10s or 2m.
-    #[arg(long, global = true, default_value = "10s", value_parser = parse_timeout)]
-    pub timeout: Duration,
+    /// Limit the time per request, including retries: seconds, or a duration such as 500ms, 10s or 2m [default: 10s].
+    #[arg(long, global = true, value_parser = parse_timeout)]
+    pub timeout: Option<Duration>,
     /// Print a per-node latency breakdown of each put, get and delete to stderr.
     #[arg(long, global = true)]
     pub trace: bool,
@@ -151,7 +151,7 @@ impl ConnectionArguments {
             token: self.token.clone(),
             certificates: self.tls_cert_path.clone(),
             insecure: self.insecure,
-            timeout: Some(self.timeout),
+            timeout: self.timeout,
         };
         let names_a_node = typed.host.is_some() || typed.port.is_some();
         let mut found = match profile::find(self.profile.as_deref(), here) {
@@ -262,6 +262,27 @@ impl Target {
         }
         let client = Client::connect(self.options()?)?;
         Ok(self.client.get_or_init(|| client))
+    }
+
+    /// The client of a command that waits. It does not connect first, so an outage counts against the command's own
+    /// time limit, if it has one. A note reports an outage, because the address may just be wrong.
+    pub(crate) fn waiting_client(&self) -> Result<&Client, Failure> {
+        if let Some(client) = self.client.get() {
+            return Ok(client);
+        }
+        let client = Client::new(self.options()?)?;
+        let greeter = client.clone();
+        let _no_note = std::thread::Builder::new().spawn(move || {
+            if let Err(Error::Unavailable(detail)) = greeter.greet() {
+                note::say(format_args!("note: {}; retrying", detail.message));
+            }
+        });
+        Ok(self.client.get_or_init(|| client))
+    }
+
+    /// The value of `--timeout`, if it was given.
+    pub(crate) fn explicit_timeout(&self) -> Option<Duration> {
+        self.known.timeout
     }
 }
 

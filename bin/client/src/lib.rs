@@ -26,6 +26,7 @@ pub mod control;
 pub mod data;
 pub mod documents;
 pub mod failure;
+mod hangup;
 pub mod health;
 pub mod note;
 pub mod output;

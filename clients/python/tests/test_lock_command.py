@@ -58,6 +58,12 @@ def test_deleted_lock_kills_the_group(client: KritaClient, prefix: str) -> None:
         assert (process.returncode, output) == (76, b"") and b"deleted or overwritten" in message
 
 
+def test_loss_is_reported_after_the_command_has_succeeded(prefix: str) -> None:
+    delete = [sys.executable, "-m", "kritaclient", "delete", prefix]
+    ended = subprocess.run(lock(prefix, "--ttl", "10m", "--", *delete), capture_output=True, timeout=60)
+    assert ended.returncode == 76 and b"exited with 0, but may have run without the lock" in ended.stderr
+
+
 def test_group_is_terminated_before_the_lock_expires(client: KritaClient, prefix: str) -> None:
     token = client.create_token(read=[prefix], write=[prefix])
     with running(prefix, STUBBORN, "--ttl", "3s", "--token", token) as process:

@@ -6,6 +6,8 @@ import asyncio
 import itertools
 import logging
 import signal
+import subprocess
+import sys
 import threading
 from collections import deque
 from datetime import timedelta
@@ -143,6 +145,18 @@ def test_asyncio_cancellation_loses_nothing(prefix: str) -> None:
             assert [page async for page in watch.pages() if page.changes] == []
 
     asyncio.run(main())
+
+
+def test_watch_command_ends_when_its_reader_does(client: KritaClient, prefix: str) -> None:
+    client.put(prefix, "v")
+    command = [sys.executable, "-m", "kritaclient", "watch", prefix, "--initial"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        try:
+            assert process.stdout is not None and process.stdout.readline().startswith(b"put")
+            process.stdout.close()
+            assert process.wait(60) == 0
+        finally:
+            process.kill()
 
 
 class Scripted:

@@ -13,6 +13,7 @@ use super::feeds::label;
 use crate::confirm;
 use crate::connection::Target;
 use crate::failure::Failure;
+use crate::hangup::until_hangup;
 use crate::output::{Printer, insert_bytes};
 use crate::progress::Progress;
 
@@ -115,13 +116,12 @@ fn wait(client: &Client, name: &str) -> Result<Index, Failure> {
         progress.at(index.progress_per_mille.into());
         progress.describe(format!("{} keys, {}", index.keys_built, shards(index)));
     };
-    client.wait_for_index_with(name, Duration::MAX, show).map_err(|error| {
-        if !matches!(error, Error::Unavailable(_)) {
-            return error.into();
-        }
-        let done = format!("the index was created; follow its build with `kritactl index show {name}`");
-        Failure::Interrupted { error, done }
-    })
+    let done = format!("the index was created; follow its build with `kritactl index show {name}`");
+    match until_hangup(client, || client.wait_for_index_with(name, Duration::MAX, show)) {
+        None => Err(Failure::Refused(format!("stdout was closed; {done}"))),
+        Some(Err(error @ Error::Unavailable(_))) => Err(Failure::Interrupted { error, done }),
+        Some(result) => Ok(result?),
+    }
 }
 
 fn existing(client: &Client, name: &str) -> Result<Index, Failure> {

@@ -13,13 +13,12 @@ use serde_json::{Value, json};
 use super::changes::begun;
 use crate::connection::Target;
 use crate::failure::Failure;
+use crate::hangup::until_hangup;
+use crate::note;
 use crate::output::{Output, Printer, Style};
 use crate::progress::Progress;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-
-/// How many polls in a row may find shard 0 unavailable: a job survives an election.
-const POLL_FAILURES_MAX: u32 = 10;
 
 /// What the leaders of the transfers' sources report, by job number. It is newer and finer than the metadata.
 type Transfers = BTreeMap<u64, v1::TransferProgress>;
@@ -139,28 +138,9 @@ pub(super) fn show(target: &Target, number: u64, print: &mut Printer<'_>) -> Res
 
 /// Shows a transfer's progress until it has ended, and then the job. Fails unless it is done.
 pub(super) fn wait(client: &Client, number: u64, print: &mut Printer<'_>) -> Result<(), Failure> {
-    let bar = Progress::of_per_mille("transferring");
-    let mut failures = 0;
-    let state = loop {
-        match client.read_cluster(true) {
-            Ok(state) if !is_active(find(&state, number)?) => break state,
-            Ok(state) => {
-                let transfers = transfers(client, &state);
-                let (phase, done, total) = progress(find(&state, number)?, &transfers);
-                bar.at(done.saturating_mul(1_000) / total.max(1));
-                bar.describe(format!("job {number}: {}", phase.unwrap_or_default()));
-                failures = 0;
-            }
-            Err(Error::Unavailable(_)) if failures < POLL_FAILURES_MAX => failures += 1,
-            Err(error) => {
-                let done = format!("job {number} continues; follow it with `kritactl job show {number}`");
-                return Err(Failure::Interrupted { error, done });
-            }
-        }
-        // A job has no long poll, and the progress bar needs its state regularly.
-        std::thread::sleep(POLL_INTERVAL);
-    };
-    drop(bar);
+    let state = until_hangup(client, || poll_until_ended(client, number));
+    let state =
+        state.ok_or_else(|| Failure::Refused(format!("stdout was closed; {}", continues(number))))??;
     let job = find(&state, number)?;
     print_job(&state, job, &Transfers::new(), print)?;
     match job_state(job) {
@@ -169,6 +149,36 @@ pub(super) fn wait(client: &Client, number: u64, print: &mut Printer<'_>) -> Res
             Err(Failure::Refused(format!("job {number} has ended as {other}; the shards are unchanged")))
         }
     }
+}
+
+/// Returns the first metadata in which the job has ended. A job survives any outage, and so does this wait.
+fn poll_until_ended(client: &Client, number: u64) -> Result<v1::MetaSnapshot, Failure> {
+    let bar = Progress::of_per_mille("transferring");
+    let mut is_outage_reported = false;
+    while !client.is_closed() {
+        match client.read_cluster(true) {
+            Ok(state) if !is_active(find(&state, number)?) => return Ok(state),
+            Ok(state) => {
+                let transfers = transfers(client, &state);
+                let (phase, done, total) = progress(find(&state, number)?, &transfers);
+                bar.at(done.saturating_mul(1_000) / total.max(1));
+                bar.describe(format!("job {number}: {}", phase.unwrap_or_default()));
+            }
+            Err(Error::Unavailable(detail)) => {
+                if !std::mem::replace(&mut is_outage_reported, true) {
+                    note::say(format_args!("note: {}; still waiting for job {number}", detail.message));
+                }
+            }
+            Err(error) => return Err(Failure::Interrupted { error, done: continues(number) }),
+        }
+        // A job has no long poll, and the progress bar needs its state regularly.
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Err(Failure::Refused(continues(number)))
+}
+
+fn continues(number: u64) -> String {
+    format!("job {number} continues; follow it with `kritactl job show {number}`")
 }
 
 fn find(state: &v1::MetaSnapshot, number: u64) -> Result<&v1::MetaJob, Failure> {

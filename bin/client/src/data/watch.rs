@@ -4,6 +4,7 @@ use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
 use clap::Args;
+use kritaclient::blocking::Watch;
 use kritaclient::{Change, Error, ErrorCode, Pause, WatchFrom, WatchOptions, WatchPage};
 use serde_json::{Map, Value, json};
 
@@ -12,6 +13,7 @@ use super::expiry::parse_duration;
 use super::keys;
 use crate::connection::Target;
 use crate::failure::Failure;
+use crate::hangup::until_hangup;
 use crate::note;
 use crate::output::{Output, Printer, insert_bytes};
 use crate::print;
@@ -21,7 +23,8 @@ Each change is printed once, in version order, until Ctrl-C. Text output has the
 and the value. A value above 64 KiB that has since been overwritten has the kind \"omitted\". JSON output also has the \
 version, the transaction, and a cursor for --after.
 
-The watch continues after node failures without a gap, and reports pauses on stderr.
+The watch continues after node failures without a gap, and reports pauses on stderr. It also waits for a cluster \
+that is unavailable at the start, unless --timeout is given. It ends when its output is closed.
 
 Examples:
   kritaclient watch flag/
@@ -30,7 +33,8 @@ Examples:
   kritaclient watch --key config --limit 1";
 
 pub(super) const WAIT_HELP: &str = "\
-The exit code is 3 if the key was deleted, and 5 if it has not changed within --timeout.
+The exit code is 3 if the key was deleted, and 5 if it has not changed within --timeout. With --forever, the command \
+waits through any outage.
 
 Examples:
   kritaclient wait job/17/result --timeout 5m
@@ -118,8 +122,18 @@ pub(super) fn watch(
     target: &Target,
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
-    let options = arguments.options()?;
-    let mut watch = target.client()?.watch(options).map_err(with_advice)?;
+    let mut options = arguments.options()?;
+    options.timeout = target.explicit_timeout();
+    let client = target.waiting_client()?;
+    let follow = || print_changes(client.watch(options).map_err(with_advice)?, arguments, print);
+    until_hangup(client, follow).ok_or_else(broken_pipe)?
+}
+
+fn print_changes(
+    mut watch: Watch,
+    arguments: &WatchArguments,
+    print: &mut Printer<'_>,
+) -> Result<(), Failure> {
     if io::stderr().is_terminal() && arguments.limit.is_none() {
         note::say("note: watching; press Ctrl-C to stop");
     }
@@ -153,7 +167,9 @@ pub(super) fn wait(
 ) -> Result<(), Failure> {
     let key = key_bytes(&arguments.key, arguments.base64)?;
     let timeout = if arguments.forever { Duration::MAX } else { target.options()?.timeout };
-    let record = target.client()?.wait(key, arguments.after_version, timeout)?;
+    let client = target.waiting_client()?;
+    let wait = || client.wait(key, arguments.after_version, timeout);
+    let record = until_hangup(client, wait).ok_or_else(broken_pipe)??;
     if record.as_ref().map_or(0, |record| record.version) == arguments.after_version {
         let message = format!("the key did not change within {}", humantime::format_duration(timeout));
         let error = Error::new(ErrorCode::DeadlineExceeded, message);
@@ -161,6 +177,10 @@ pub(super) fn wait(
     }
     let record = record.ok_or(Failure::Absent)?;
     Ok(print::entry(print, &record, print::ValueForm::Bytes)?)
+}
+
+fn broken_pipe() -> Failure {
+    Failure::Io(io::ErrorKind::BrokenPipe.into())
 }
 
 fn with_advice(error: Error) -> Failure {

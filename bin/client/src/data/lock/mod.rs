@@ -26,14 +26,16 @@ The command runs in its own process group, which receives the signals sent to kr
 renewed, the group gets SIGTERM after 80% of the TTL, and SIGKILL before the lock ends. The group is also \
 killed if the lock's key is deleted, if kritaclient is killed, and when the command exits.
 
-The exit code is the command's, or 128 plus the signal that ended it. It is 75 if the lock was not acquired in time, \
-76 if the lock was lost, 126 if the command cannot be run, and 127 if it was not found.
+The exit code is the command's, or 128 plus the signal that ended it. It is 75 if the lock was still held after \
+--wait, 5 or 6 if an outage lasted that long, 76 if the lock was lost before its release, 126 if the command cannot \
+be run, and 127 if it was not found.
 
 Examples:
   kritaclient lock nightly --ttl 30s -- ./report.sh
   kritaclient lock nightly --ttl 30s --wait 0 -- ./report.sh     # skip it if it is running elsewhere";
 
 const EXIT_NOT_ACQUIRED: u8 = 75;
+const EXIT_LOST: u8 = 76;
 
 /// The arguments of `lock`.
 #[derive(Args, Debug)]
@@ -63,28 +65,51 @@ pub(super) fn run(arguments: &LockArguments, target: &Target) -> Result<(), Fail
     let key = key_bytes(&arguments.name, arguments.base64)?;
     let mut options = LockOptions::new(arguments.ttl).value(arguments.value.clone());
     options.wait = arguments.wait;
-    let Some(lock) = target.client()?.lock_with(key, options)? else {
+    let Some(lock) = target.waiting_client()?.lock_with(key, options)? else {
         let message = format!("cannot acquire the lock {:?}: it is still held", arguments.name);
         return Err(Failure::Exit { code: EXIT_NOT_ACQUIRED, message: Some(message) });
     };
     let (program, words) = arguments.command.split_first().expect("the command is required");
     let mut command = Command::new(program);
     command.args(words).env("KRITA_FENCING_NUMBER", lock.fence().number().to_string());
-    let result = supervisor::run(command, lock.fence(), arguments.ttl);
-    let was_held = lock.is_held();
-    if let Err(error) = lock.release()
-        && was_held
-    {
+    let fence = lock.fence().clone();
+    let result = supervisor::run(command, &fence, arguments.ttl);
+    let released = lock.release();
+    let code = match result? {
+        Outcome::Exited(code) => code,
+        Outcome::Stopped(reason) => return Err(lost(format!("{reason}; the command was stopped"))),
+    };
+    // The release notices a key that was deleted since the last renewal.
+    if let Some(loss) = fence.loss() {
+        let reason = &loss.detail().message;
+        return Err(lost(format!(
+            "{reason}; the command exited with {code}, but may have run without the lock"
+        )));
+    }
+    if let Err(error) = released {
         note::say(format_args!("note: cannot release the lock, so it expires after its TTL: {error}"));
     }
-    result
+    if code == 0 { Ok(()) } else { Err(Failure::Exit { code, message: None }) }
+}
+
+/// How the command ended.
+#[cfg_attr(not(unix), expect(dead_code, reason = "commands run only on Unix"))]
+enum Outcome {
+    /// By itself, with this exit code.
+    Exited(u8),
+    /// It was stopped, because the lock was lost or about to be.
+    Stopped(String),
+}
+
+fn lost(message: String) -> Failure {
+    Failure::Exit { code: EXIT_LOST, message: Some(message) }
 }
 
 #[cfg(not(unix))]
 mod supervisor {
-    use super::{Command, Duration, Failure};
+    use super::{Command, Duration, Failure, Outcome};
 
-    pub(super) fn run(_: Command, _: &kritaclient::Fence, _: Duration) -> Result<(), Failure> {
+    pub(super) fn run(_: Command, _: &kritaclient::Fence, _: Duration) -> Result<Outcome, Failure> {
         Err(Failure::Refused("cannot run a command under a lock: it requires a Unix system".to_owned()))
     }
 }

@@ -8,10 +8,9 @@ use kritaclient::Fence;
 use nix::sys::signal::Signal;
 use tokio::signal::unix::{self, SignalKind};
 
+use super::Outcome;
 use super::job::Job;
 use crate::failure::Failure;
-
-const EXIT_LOST: u8 = 76;
 
 /// The command gets SIGTERM when the lock is valid for only this fraction of the TTL, and SIGKILL at the second.
 const TERMINATE_DIVISOR: u32 = 10;
@@ -27,28 +26,32 @@ const HANDLED: [Signal; 6] =
 const HANDLED_AFTER_START: [Signal; 3] = [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT];
 
 /// Runs the command to its end. When this returns, its process group has been killed.
-pub(super) fn run(command: Command, fence: &Fence, ttl: Duration) -> Result<(), Failure> {
+pub(super) fn run(command: Command, fence: &Fence, ttl: Duration) -> Result<Outcome, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(supervise(command, fence, ttl))
 }
 
-async fn supervise(command: Command, fence: &Fence, ttl: Duration) -> Result<(), Failure> {
+async fn supervise(command: Command, fence: &Fence, ttl: Duration) -> Result<Outcome, Failure> {
     let listen = |signal| unix::signal(SignalKind::from_raw(signal as i32)).map(|stream| (signal, stream));
     let mut signals = HANDLED.into_iter().map(listen).collect::<Result<Vec<_>, _>>()?;
-    fence.remaining().map_err(|error| lost(&error.detail().message))?;
+    if let Some(loss) = fence.loss() {
+        return Ok(stopped(&loss.detail().message));
+    }
     let mut job = Job::start(command)?;
     for signal in HANDLED_AFTER_START {
         signals.push(listen(signal)?);
     }
     let mut stage = Stage::Running;
     loop {
-        let remaining = fence.remaining().map_err(|error| lost(&error.detail().message))?;
         match (job.poll()?, stage) {
             (None, Stage::Running | Stage::Terminating) => {}
-            (Some(0), Stage::Running) => return Ok(()),
-            (Some(code), Stage::Running) => return Err(Failure::Exit { code, message: None }),
-            (Some(_), Stage::Terminating) => return Err(lost(NOT_RENEWED)),
+            (Some(code), Stage::Running) => return Ok(Outcome::Exited(code)),
+            (Some(_), Stage::Terminating) => return Ok(stopped(NOT_RENEWED)),
         }
+        let remaining = match fence.remaining() {
+            Ok(remaining) => remaining,
+            Err(loss) => return Ok(stopped(&loss.detail().message)),
+        };
         let pause = match (remaining.checked_sub(stage.ends_with_remaining(ttl)), stage) {
             (Some(pause), Stage::Running | Stage::Terminating) => pause,
             (None, Stage::Running) => {
@@ -56,7 +59,7 @@ async fn supervise(command: Command, fence: &Fence, ttl: Duration) -> Result<(),
                 stage = Stage::Terminating;
                 continue;
             }
-            (None, Stage::Terminating) => return Err(lost(NOT_RENEWED)),
+            (None, Stage::Terminating) => return Ok(stopped(NOT_RENEWED)),
         };
         tokio::select! {
             _lost = fence.lost() => {}
@@ -98,6 +101,6 @@ async fn next_signal(signals: &mut [(Signal, unix::Signal)]) -> Signal {
     .await
 }
 
-fn lost(reason: &str) -> Failure {
-    Failure::Exit { code: EXIT_LOST, message: Some(format!("{reason}; the command was stopped")) }
+fn stopped(reason: &str) -> Outcome {
+    Outcome::Stopped(reason.to_owned())
 }

@@ -1,0 +1,47 @@
+//! Notices that the reader of stdout has gone, as in `kritaclient watch p/ | head -1`.
+//!
+//! A command that prints gets an error from its next write. A command that waits may have nothing to write for hours.
+
+use kritaclient::blocking::Client;
+
+/// Runs `wait`, and closes `client` if stdout loses its reader meanwhile. That ends the client's waits and watches.
+/// Returns `None` in that case.
+#[cfg(unix)]
+pub(crate) fn until_hangup<T, E>(
+    client: &Client,
+    wait: impl FnOnce() -> Result<T, E>,
+) -> Option<Result<T, E>> {
+    use std::os::fd::AsFd;
+
+    use nix::errno::Errno;
+    use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+
+    // Without a pipe to stop the thread, the command still ends at its next write.
+    let Ok((stopped, stop)) = std::io::pipe() else { return Some(wait()) };
+    let monitor = || {
+        let stdout = std::io::stdout();
+        // Errors and hangups are reported without being requested.
+        let mut files = [
+            PollFd::new(stdout.as_fd(), PollFlags::empty()),
+            PollFd::new(stopped.as_fd(), PollFlags::POLLIN),
+        ];
+        while poll(&mut files, PollTimeout::NONE) == Err(Errno::EINTR) {}
+        if files[0].revents().is_some_and(|events| events.intersects(PollFlags::POLLERR | PollFlags::POLLHUP))
+        {
+            client.close();
+        }
+    };
+    let result = std::thread::scope(|scope| {
+        // Moved here, so that a panic stops the thread too.
+        let _stop = stop;
+        let _unmonitored = std::thread::Builder::new().spawn_scoped(scope, monitor);
+        wait()
+    });
+    (result.is_ok() || !client.is_closed()).then_some(result)
+}
+
+/// Runs `wait`. On this system a command notices a hangup only at its next write.
+#[cfg(not(unix))]
+pub(crate) fn until_hangup<T, E>(_: &Client, wait: impl FnOnce() -> Result<T, E>) -> Option<Result<T, E>> {
+    Some(wait())
+}
