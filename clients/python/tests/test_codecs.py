@@ -134,6 +134,16 @@ def test_a_typed_dict_is_checked() -> None:
         Json(Payment).decode(b'{"amount": 5}')
 
 
+@dataclass
+class Note:
+    text: str | None
+
+
+def test_a_union_prefers_the_class_whose_members_are_present() -> None:
+    codec = Json(list[Note | Address])
+    assert codec.decode(b'[{"city": "Oslo"}, {"text": null}, {}]') == [Address("Oslo"), Note(None), Note(None)]
+
+
 def test_a_union_keeps_a_large_integer() -> None:
     assert Json(list[float | int]).decode(b"[9007199254740993, 0.5]") == [2**53 + 1, 0.5]
 

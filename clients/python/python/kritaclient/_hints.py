@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import types
 import typing
@@ -37,8 +38,10 @@ _JSON_TYPES = {type(None): "null", bool: "a boolean", int: "an integer", Decimal
 _JSON_TYPES |= {list: "an array", dict: "an object"}
 
 
-def build(hint: Any, value: Any, path: str = "value") -> Any:  # noqa: ANN401
+def build(hint: Any, value: Any, path: str = "value", *, exact: bool = False) -> Any:  # noqa: ANN401
     """Converts ``value``, whose fractions are ``Decimal``, to the type ``hint``. ``path`` names it in errors.
+
+    A patch clears a field by removing it, so a missing member that may be ``None`` is ``None``, unless ``exact`` is set.
 
     :raises kritaclient.DecodeError: the value does not fit the type.
     :raises TypeError: the type is not supported.
@@ -47,11 +50,11 @@ def build(hint: Any, value: Any, path: str = "value") -> Any:  # noqa: ANN401
     if hint is Any or hint is object:
         return value
     if isinstance(hint, typing.NewType):
-        return build(hint.__supertype__, value, path)
+        return build(hint.__supertype__, value, path, exact=exact)
     if _qualifier_of(hint):
-        return build(arguments[0], value, path)
+        return build(arguments[0], value, path, exact=exact)
     if origin in (Union, types.UnionType):
-        return _first_that_fits(arguments, value, path)
+        return _first_that_fits(arguments, value, path, exact)
     if origin is Literal:
         return _one_of(arguments, value, path)
     if origin in _SCALARS:
@@ -59,17 +62,17 @@ def build(hint: Any, value: Any, path: str = "value") -> Any:  # noqa: ANN401
         _require(type(value) in accepted, origin.__name__, value, path)
         return _checked(lambda: convert(value), path)
     if origin in _ARRAYS:
-        return _array(_ARRAYS[origin], arguments, value, path)
+        return _array(_ARRAYS[origin], arguments, value, path, exact)
     if origin in (dict, Mapping) and arguments[:1] in [(), (str,)]:
         _require(isinstance(value, dict), "an object", value, path)
         member_hint = arguments[1] if arguments else Any
-        return {name: build(member_hint, member, f"{path}.{name}") for name, member in value.items()}
+        return {name: build(member_hint, member, f"{path}.{name}", exact=exact) for name, member in value.items()}
     if isinstance(origin, type) and issubclass(origin, Enum):
         return _one_of(list(origin), value, path)
     if is_pydantic_model(origin):
         return _checked(lambda: hint.model_validate(value, strict=False), path)
     if dataclasses.is_dataclass(origin) or hasattr(origin, "__required_keys__"):
-        return _record(origin, value, path)
+        return _record(origin, value, path, exact)
     raise TypeError(f"cannot decode {path} from JSON: the type {hint} is not supported; write a codec for it")
 
 
@@ -128,17 +131,21 @@ def _allows_none(hint: object) -> bool:
     )
 
 
-def _first_that_fits(hints: Sequence[object], value: object, path: str) -> object:
+def _first_that_fits(hints: Sequence[object], value: object, path: str, exact: bool) -> object:
     if value is None and type(None) in hints:
         return None
-    problems = []
     # The value's own type comes first, so that ``float | int`` does not round an integer.
-    for hint in sorted(hints, key=lambda hint: hint is not type(value)):
-        if hint is not type(None):
-            try:
-                return build(hint, value, path)
-            except DecodeError as error:
-                problems.append(error.message)
+    kinds = sorted((hint for hint in hints if hint is not type(None)), key=lambda hint: hint is not type(value))
+    if len(kinds) > 1 and not exact:
+        # Otherwise a class whose fields may all be None would match the values of every other class.
+        with contextlib.suppress(DecodeError):
+            return _first_that_fits(kinds, value, path, exact=True)
+    problems = []
+    for kind in kinds:
+        try:
+            return build(kind, value, path, exact=exact)
+        except DecodeError as error:
+            problems.append(error.message)
     raise DecodeError("; or ".join(problems))
 
 
@@ -152,24 +159,26 @@ def _one_of(choices: Sequence[object], value: object, path: str) -> object:
     raise DecodeError(f"{path} must be one of {stored}")
 
 
-def _array(kind: type, hints: Sequence[object], value: Any, path: str) -> object:  # noqa: ANN401
+def _array(kind: type, hints: Sequence[object], value: Any, path: str, exact: bool) -> object:  # noqa: ANN401
     _require(isinstance(value, list), "an array", value, path)
     if kind is not tuple or not hints or hints[-1] is ...:
         hints = [hints[0] if hints else Any] * len(value)
     if len(hints) != len(value):
         raise DecodeError(f"{path} must have {len(hints)} elements, not {len(value)}")
-    return kind(build(hints[position], element, f"{path}[{position}]") for position, element in enumerate(value))
+    return kind(build(hints[index], element, f"{path}[{index}]", exact=exact) for index, element in enumerate(value))
 
 
-def _record(kind: Any, value: Any, path: str) -> object:  # noqa: ANN401
+def _record(kind: Any, value: Any, path: str, exact: bool) -> object:  # noqa: ANN401
     """Builds a dataclass or a TypedDict. Members that it does not declare are ignored."""
     _require(isinstance(value, dict), "an object", value, path)
     hints, required = _members_of(kind)
-    # A patch clears a field by removing it.
-    members: dict[str, object] = {name: None for name in required - value.keys() if _allows_none(hints[name])}
+    cleared = [] if exact else [name for name in required - value.keys() if _allows_none(hints[name])]
+    members: dict[str, object] = dict.fromkeys(cleared)
     if missing := sorted(required - value.keys() - members.keys()):
         raise DecodeError(f"{path}.{missing[0]} is missing")
-    members |= {name: build(hint, value[name], f"{path}.{name}") for name, hint in hints.items() if name in value}
+    for name, hint in hints.items():
+        if name in value:
+            members[name] = build(hint, value[name], f"{path}.{name}", exact=exact)
     return _checked(lambda: kind(**members), path)
 
 
