@@ -129,6 +129,60 @@ def test_concurrent_patches_all_apply(client: KritaClient, prefix: str) -> None:
     assert counts.get("k") == {str(number): number for number in range(12)}
 
 
+@dataclass
+class Span:
+    low: int
+    high: int
+
+    def __post_init__(self) -> None:
+        if self.low > self.high:
+            raise ValueError("low is above high")
+
+
+def after_each_read(monkeypatch: pytest.MonkeyPatch, interfere: Callable[[], object]) -> None:
+    """Makes ``interfere`` run between a patch's read and its write."""
+    get = KritaClient.get
+
+    def get_and_interfere(client: KritaClient, key: bytes, timeout: float | None) -> object:
+        value = get(client, key, timeout=timeout)
+        interfere()
+        return value
+
+    monkeypatch.setattr(KritaClient, "get", get_and_interfere)
+
+
+def test_a_complete_patch_does_not_read(accounts: Typed[Account], monkeypatch: pytest.MonkeyPatch) -> None:
+    after_each_read(monkeypatch, lambda: pytest.fail("the patch has read the key"))
+    accounts.patch("cy", {"email": BOB.email, "balance": BOB.balance}, if_version=0)
+    assert accounts.get_many(["cy"]) == [BOB]
+
+
+def test_a_patch_does_not_starve(client: KritaClient, prefix: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    orders = client.typed(prefix, Json(Order))
+    orders.put("1", Order(1, "a"), ttl=600)
+    after_each_read(monkeypatch, lambda: client.patch(prefix + "1", {"quantity": 2}))
+    version = orders.patch("1", {"note": None}, timeout=60)
+    [record] = orders.scan()
+    assert (record.value, record.version) == (Order(2, None), version) and record.expires_in is not None
+    with pytest.raises(ConditionFailed):
+        orders.patch("1", {"note": "b"}, if_version=version)
+
+
+def test_a_patch_does_not_recreate_a_deleted_key(accounts: Typed[Account], monkeypatch: pytest.MonkeyPatch) -> None:
+    after_each_read(monkeypatch, lambda: accounts.delete("ann"))
+    with pytest.raises(RequestError, match="email is missing"):
+        accounts.patch("ann", {"balance": 1})
+    assert accounts.get_many(["ann"]) == [None]
+
+
+def test_a_validator_sees_concurrent_changes(client: KritaClient, prefix: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    spans, highs = client.typed(prefix, Json(Span)), iter([8, 7, 4, 4])
+    spans.put("1", Span(0, 9))
+    after_each_read(monkeypatch, lambda: spans.put("1", Span(0, next(highs))))
+    with pytest.raises(RequestError, match="low is above high"):
+        spans.patch("1", {"low": 5})
+
+
 def test_half_an_emoji_is_written_and_found(client: KritaClient, prefix: str) -> None:
     client.put_json(prefix + "half", {"\ud83d": 1})
     client.patch(prefix + "half", {"text": "great \ud83d"})

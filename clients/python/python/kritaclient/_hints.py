@@ -41,7 +41,7 @@ _JSON_TYPES |= {list: "an array", dict: "an object"}
 def build(hint: Any, value: Any, path: str = "value", *, exact: bool = False) -> Any:  # noqa: ANN401
     """Converts ``value``, whose fractions are ``Decimal``, to the type ``hint``. ``path`` names it in errors.
 
-    A patch clears a field by removing it, so a missing member that may be ``None`` is ``None``, unless ``exact`` is set.
+    A patch clears a field by removing it, so a missing optional member is ``None``, unless ``exact`` is set.
 
     :raises kritaclient.DecodeError: the value does not fit the type.
     :raises TypeError: the type is not supported.
@@ -89,6 +89,30 @@ def mark_nulls(hint: object, patch: object, marker: str) -> bool:
                 patch[name], found = marker, True
             found |= mark_nulls(member_hint, patch.get(name), marker)
     return found
+
+
+def has_independent_members(hint: object, patch: object) -> bool:
+    """Whether each member that a parsed merge patch changes is valid or not regardless of the other members."""
+    if not isinstance(patch, dict):
+        return True
+    kind, *others = [kind for kind in _alternatives(hint) if kind is not type(None)] or [Any]
+    if others or _may_compare_members(typing.get_origin(kind) or kind, patch):
+        return False
+    members = _patched_members(kind, patch)
+    return all(has_independent_members(members[name][0], patch[name]) for name in patch.keys() & members.keys())
+
+
+def _may_compare_members(kind: Any, patch: Mapping[str, object]) -> bool:  # noqa: ANN401
+    """Whether decoding runs a validator of the class, or checks a constraint on an object that the patch merges."""
+    if not is_pydantic_model(kind):
+        return hasattr(kind, "__post_init__") or hasattr(kind, "__pydantic_decorators__")
+    found = kind.__pydantic_decorators__
+    if found.model_validators or found.field_validators or found.root_validators or found.validators:
+        return True
+    merges = any(isinstance(member, dict) for member in patch.values())
+    constraints = [constraint for field in kind.model_fields.values() for constraint in field.metadata]
+    has_hook = kind.__pydantic_post_init__ or kind.__pydantic_custom_init__
+    return bool(has_hook) or any(merges or hasattr(constraint, "func") for constraint in constraints)
 
 
 def _patched_members(kind: Any, names: Iterable[str]) -> dict[str, tuple[object, bool]]:  # noqa: ANN401

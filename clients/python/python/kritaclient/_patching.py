@@ -1,7 +1,13 @@
-"""Typed patches, which never store a value that their codec cannot decode.
+"""Typed patches, which check that their codec can decode the result. The servers do not know the codec's type.
 
-The servers do not know the codec's type. The client therefore reads the key, applies the patch, decodes the result, and
-writes it on the condition that the key is unchanged.
+A patch is *independent* if the type checks each patched member on its own, and the patch need not store a null.
+
+- An independent patch that is a valid value by itself keeps every valid value valid. The client just sends it.
+- For any other patch, the client reads the key, applies the patch, decodes the result, and writes it on the condition
+  that the key is unchanged.
+- On a contended key that could starve. So after a few conflicts, the client sends an independent patch as it is. Only a
+  concurrent removal of the key, or of an object that the patch merges into, can then leave an incomplete value: no
+  condition says "if it exists".
 """
 
 from __future__ import annotations
@@ -17,17 +23,15 @@ from . import _hints, _json, _native
 from ._codecs import Json
 from ._records import ChangeOptions, Namespace
 from ._values import Data, Value
-from .errors import ConditionFailed, DeadlineExceeded
+from .errors import ConditionFailed, DeadlineExceeded, RequestError
 
 _ATTEMPTS_MAX = 1000
 
+#: After this many conflicts, the servers apply an independent patch.
+_INDEPENDENT_CONFLICTS_MAX = 2
+
 #: The longest pause between attempts, in seconds.
 _PAUSE_MAX = 2.0
-
-
-def needs_check(namespace: Namespace[Any]) -> bool:
-    """Whether the codec rejects some JSON. If not, the servers can apply a patch alone."""
-    return type(namespace.codec) is not Json or namespace.codec._kind is not Any
 
 
 def patched(namespace: Namespace[Any], key: bytes, current: Value | None, patch: Mapping[str, object]) -> bytes:
@@ -43,10 +47,28 @@ def patched(namespace: Namespace[Any], key: bytes, current: Value | None, patch:
     return namespace.checked(key, merged)
 
 
+def _is_independent(namespace: Namespace[Any], patch: Mapping[str, object]) -> bool:
+    if type(namespace.codec) is not Json:
+        return False
+    kind, members = namespace.codec._kind, _json.loads(_json.dumps_patch(patch))
+    return _hints.has_independent_members(kind, members) and not _hints.mark_nulls(kind, members, "")
+
+
+def _is_complete(namespace: Namespace[Any], key: bytes, patch: Mapping[str, object]) -> bool:
+    """Whether the patch makes a valid value of a missing key."""
+    try:
+        patched(namespace, key, None, patch)
+    except RequestError:
+        return False
+    return True
+
+
 class Attempts:
     """The attempts of one patch outside a transaction. The caller makes the requests."""
 
-    def __init__(self, key: bytes, options: ChangeOptions) -> None:
+    def __init__(
+        self, namespace: Namespace[Any], key: bytes, patch: Mapping[str, object], options: ChangeOptions
+    ) -> None:
         if unknown := options.keys() - {"if_version", "if_value", "timeout"}:
             raise TypeError(f"patch() got an unexpected keyword argument {min(unknown)!r}")
         self._key = Data(key)
@@ -54,6 +76,13 @@ class Attempts:
         self._started = time.monotonic()
         self._attempt_started = self._started
         self._conflicts = 0
+        self._is_independent = _is_independent(namespace, patch)
+        #: Whether the next attempt reads and writes conditionally. If not, it sends the patch.
+        self.must_read = not (self._is_independent and _is_complete(namespace, key, patch))
+
+    def options(self) -> dict[str, Any]:
+        """Returns the options for sending the patch."""
+        return {**self._options, "timeout": self.timeout()} if self._conflicts else dict(self._options)
 
     def timeout(self) -> float | None:
         """Returns the timeout of the next request."""
@@ -75,9 +104,12 @@ class Attempts:
             raise ConditionFailed(message, current_version=version)
         return version
 
-    def pause(self) -> float:
-        """Returns the seconds to wait after another client has changed the key."""
+    def record_conflict(self, conflict: ConditionFailed) -> float:
+        """Records that another client has changed the key. Returns the seconds to wait before the next attempt."""
         self._conflicts += 1
+        if self._is_independent:
+            self.must_read = self._conflicts < _INDEPENDENT_CONFLICTS_MAX or not conflict.current_version
+            return 0
         if self._conflicts == _ATTEMPTS_MAX:
             raise DeadlineExceeded(f"cannot patch {self._key}: it changed during each of {_ATTEMPTS_MAX} attempts")
         now = time.monotonic()

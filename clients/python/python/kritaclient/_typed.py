@@ -97,22 +97,21 @@ class Typed(TypedReader[T]):
     def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[ChangeOptions]) -> int:
         """See :meth:`kritaclient.KritaClient.patch`. An optional field that is set to ``None`` is read as ``None``.
 
-        It reads the key and writes the result, and starts again if the key has changed meanwhile.
+        Unless the patch alone shows that the result fits the type, it first reads the key to check that.
 
         :raises kritaclient.RequestError: the result does not fit the codec's type, and nothing was written.
         """
         stored = self._namespace.key(key)
-        if not _patching.needs_check(self._namespace):
-            return self._client.patch(stored, patch, **options)
-        attempts = _patching.Attempts(stored, options)
-        while True:
+        attempts = _patching.Attempts(self._namespace, stored, patch, options)
+        while attempts.must_read:
             current = self._client.get(stored, timeout=attempts.timeout())
             version = attempts.version_of(current)
             value = _patching.patched(self._namespace, stored, current, patch)
             try:
                 return self._client.put(stored, value, if_version=version, keep_ttl=True, timeout=attempts.timeout())
-            except ConditionFailed:
-                time.sleep(attempts.pause())
+            except ConditionFailed as conflict:
+                time.sleep(attempts.record_conflict(conflict))
+        return self._client.patch(stored, patch, **attempts.options())
 
     def delete(self, key: Bytes, **options: Unpack[ChangeOptions]) -> bool:
         """See :meth:`kritaclient.KritaClient.delete`."""

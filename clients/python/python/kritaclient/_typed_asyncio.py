@@ -93,10 +93,8 @@ class AsyncTyped(AsyncTypedReader[T]):
     async def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[ChangeOptions]) -> int:
         """See :meth:`kritaclient.Typed.patch`."""
         stored = self._namespace.key(key)
-        if not _patching.needs_check(self._namespace):
-            return await self._client.patch(stored, patch, **options)
-        attempts = _patching.Attempts(stored, options)
-        while True:
+        attempts = _patching.Attempts(self._namespace, stored, patch, options)
+        while attempts.must_read:
             current = await self._client.get(stored, timeout=attempts.timeout())
             version = attempts.version_of(current)
             value = _patching.patched(self._namespace, stored, current, patch)
@@ -104,8 +102,9 @@ class AsyncTyped(AsyncTypedReader[T]):
                 return await self._client.put(
                     stored, value, if_version=version, keep_ttl=True, timeout=attempts.timeout()
                 )
-            except ConditionFailed:
-                await asyncio.sleep(attempts.pause())
+            except ConditionFailed as conflict:
+                await asyncio.sleep(attempts.record_conflict(conflict))
+        return await self._client.patch(stored, patch, **attempts.options())
 
     async def delete(self, key: Bytes, **options: Unpack[ChangeOptions]) -> bool:
         """See :meth:`kritaclient.KritaClient.delete`."""
