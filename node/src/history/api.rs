@@ -1,7 +1,5 @@
 //! The interface through which watches start recordings and read the changes of many shards in order.
 
-use std::time::Duration;
-
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_runtime::Instant;
@@ -28,10 +26,12 @@ pub(crate) trait History {
         deadline: Instant,
     ) -> Result<u64, HistoryError>;
 
-    /// Checks a version from a client against the clocks of all shards, and returns the highest clock that it has seen.
-    /// If that is at least `version`, every later write in `part` gets a greater version. Otherwise no shard has issued
-    /// `version`, and no clock is advanced. Each of its two rounds takes at most `limit`.
-    async fn reach(&self, part: HashRange, version: u64, limit: Duration) -> Result<u64, HistoryError>;
+    /// The highest clock of all shards, or the first one that is at least `enough`. It advances no clock.
+    async fn latest_version(&self, enough: u64, deadline: Instant) -> Result<u64, HistoryError>;
+
+    /// Makes every later write in `part` get a greater version. This advances the shards' clocks, so the version must
+    /// be below the log time, or one that a shard has reached.
+    async fn promise(&self, part: HashRange, version: u64, deadline: Instant) -> Result<(), HistoryError>;
 
     /// A reader of 1 to [`RANGES_MAX`] ranges, which may overlap. It sends nothing until it is polled.
     fn reader(&self, part: HashRange, ranges: Vec<RangeAfter>) -> Self::Reader;

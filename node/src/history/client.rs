@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use krita_proto::ring::HashRange;
@@ -102,16 +101,15 @@ impl<H: Host> History for HistoryClient<H> {
         Ok(version)
     }
 
-    async fn reach(&self, part: HashRange, version: u64, limit: Duration) -> Result<u64, HistoryError> {
-        let deadline = || self.router.host().runtime().now() + limit;
+    async fn latest_version(&self, enough: u64, deadline: Instant) -> Result<u64, HistoryError> {
         // Without ranges, it starts no recording.
         let start = request(HistoryMode::Start);
-        let latest = highest(&self.send_to_all(vec![HashRange::ALL], start, version, deadline()).await?);
-        if version <= latest {
-            let resolve = v1::ReadHistory { resolve: version, ..request(HistoryMode::Resolve) };
-            self.send_to_all(vec![part], resolve, u64::MAX, deadline()).await?;
-        }
-        Ok(latest)
+        Ok(highest(&self.send_to_all(vec![HashRange::ALL], start, enough, deadline).await?))
+    }
+
+    async fn promise(&self, part: HashRange, version: u64, deadline: Instant) -> Result<(), HistoryError> {
+        let resolve = v1::ReadHistory { resolve: version, ..request(HistoryMode::Resolve) };
+        self.send_to_all(vec![part], resolve, u64::MAX, deadline).await.map(drop)
     }
 
     fn reader(&self, part: HashRange, ranges: Vec<RangeAfter>) -> Reader<H> {

@@ -240,20 +240,20 @@ fn recordings_stop_as_in_the_previous_release_until_the_feature_version_rises() 
 }
 
 #[test]
-fn only_a_version_that_some_shard_has_reached_advances_a_clock() {
+fn the_latest_version_advances_no_clock_until_it_is_promised() {
     run(async |fixture| {
         let ahead = fixture.write_ahead(1, HOUR_MS, vec![put("a/1", "x")]).await;
-        let reach = async |version| fixture.client.reach(HashRange::of_slice(2, 2), version, SECOND).await;
-        assert_eq!(reach(ahead + 1).await.unwrap(), ahead);
+        let latest = async |enough| fixture.client.latest_version(enough, fixture.now() + SECOND).await;
+        assert_eq!(latest(ahead + 1).await.unwrap(), ahead);
         assert!(fixture.write(2, put("a/2", "y")).await < ahead);
-        assert_eq!(reach(ahead).await.unwrap(), ahead);
+        fixture.client.promise(HashRange::of_slice(2, 2), ahead, fixture.now() + SECOND).await.unwrap();
         assert!(fixture.write(2, put("a/2", "y")).await > ahead);
         assert!(fixture.history(1).recordings().is_empty());
 
         fixture.node.unreachable.set(Some(1));
-        assert!(reach(ahead).await.unwrap() > ahead, "one shard is proof enough");
+        assert!(latest(ahead).await.unwrap() > ahead, "one shard is proof enough");
         assert!(
-            matches!(reach(2 * ahead).await, Err(HistoryError::Unavailable { shards, .. }) if shards == [1])
+            matches!(latest(2 * ahead).await, Err(HistoryError::Unavailable { shards, .. }) if shards == [1])
         );
     });
 }

@@ -54,7 +54,7 @@ pub(super) struct Poll<'a, R: Runtime, H: History, S> {
     codec: CursorCodec,
     limit: PageLimit,
     began: Instant,
-    /// The log time at `began`, as a version. All shards have passed the lower versions, even if they are idle.
+    /// The log time at `began`, as a version. A lower version is not in the future, even if no shard has issued it.
     present: u64,
     /// When the request stops waiting for changes. If this is `began`, it returns what has been acknowledged.
     wait_until: Instant,
@@ -138,7 +138,7 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
             Start::Now => Ok(self.reply(Vec::new(), &Phase::Following(Position::after(version)))),
             Start::Initial => self.resume(Phase::Scanning { version, next_key: Bytes::new() }).await,
             Start::AfterVersion(after) => {
-                match self.latest_below(after, version).await.map_err(start_failure)? {
+                match self.promise_unless_future(after, version).await.map_err(start_failure)? {
                     None => self.resume(Phase::Following(Position::after(after))).await,
                     Some(latest) => Err(Failure::invalid(format!(
                         "cannot watch after version {after}: the cluster has only reached version {latest}; \
@@ -154,14 +154,23 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
         }
     }
 
-    /// The cluster's latest version, if it is below one from the client. `current` is that of the watched shards.
-    async fn latest_below(&self, version: u64, current: u64) -> Result<Option<u64>, HistoryError> {
-        if version <= current || version < self.present {
+    /// Makes the watched shards, which are at `current`, promise a version from a client. If that version is in the
+    /// future, it returns the cluster's latest one instead.
+    async fn promise_unless_future(&self, version: u64, current: u64) -> Result<Option<u64>, HistoryError> {
+        if version <= current {
             return Ok(None);
         }
-        // Another shard may be ahead of time, for example after an election.
-        let latest = self.hub.history.reach(self.range.part(self.scope), version, VERSION_TIMEOUT).await?;
-        Ok((latest < version).then_some(latest))
+        let (history, deadline) = (&self.hub.history, || self.hub.runtime.now() + VERSION_TIMEOUT);
+        if version >= self.present {
+            // Another shard may be ahead of time, for example after an election.
+            let latest = history.latest_version(version, deadline()).await?;
+            if latest < version {
+                return Ok(Some(latest));
+            }
+        }
+        // This is needed for a past version too, because a leader's clock may be behind this node's.
+        history.promise(self.range.part(self.scope), version, deadline()).await?;
+        Ok(None)
     }
 
     /// Rejects the version of a cursor that the cluster has not reached, because the watch would skip changes.
@@ -173,7 +182,7 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
             return Err(Interrupt::Paused(tail.unavailable()));
         }
         let current = tail.current_version(&self.hub.runtime, &self.hub.history).await?;
-        let Some(latest) = self.latest_below(version, current).await? else { return Ok(()) };
+        let Some(latest) = self.promise_unless_future(version, current).await? else { return Ok(()) };
         let message = format!(
             "cannot resume the watch: the cursor is at version {version}, but the cluster has only reached version \
              {latest}; start a new watch with the initial state"

@@ -114,12 +114,13 @@ impl History for Fake {
         Ok(version)
     }
 
-    async fn reach(&self, _: HashRange, version: u64, _: Duration) -> Result<u64, HistoryError> {
-        let latest = self.0.clock.get().max(self.0.other_clock.get());
-        if version <= latest {
-            self.0.clock.update(|clock| clock.max(version));
-        }
-        Ok(latest)
+    async fn latest_version(&self, _: u64, _: Instant) -> Result<u64, HistoryError> {
+        Ok(self.0.clock.get().max(self.0.other_clock.get()))
+    }
+
+    async fn promise(&self, _: HashRange, version: u64, _: Instant) -> Result<(), HistoryError> {
+        self.0.clock.update(|clock| clock.max(version));
+        Ok(())
     }
 
     fn reader(&self, part: HashRange, mut ranges: Vec<RangeAfter>) -> FakeReader {
@@ -437,14 +438,22 @@ fn version_of_another_shard_that_is_ahead_of_time_is_accepted() {
 }
 
 #[test]
-fn version_between_an_idle_shard_and_the_present_waits_and_advances_no_clock() {
+fn past_version_skips_no_write_of_a_shard_whose_clock_is_behind() {
     run(async |world| {
-        let next = world.start(watch_from("a", From::AfterVersion(101))).await;
-        let reply = world.poll_during(next, || _ = ["a1", "a2"].map(|key| world.fake.put(key))).await;
-        assert_eq!(keys(&reply), ["a2"]);
+        let next = world.start(watch_from("a", From::AfterVersion(500))).await;
+        let reply = world.poll_during(next, || _ = world.fake.put("a1")).await;
+        assert_eq!(keys(&reply), ["a1"]);
+        assert_eq!(reply.changes[0].version, 501);
+    });
+}
+
+#[test]
+fn forged_end_of_the_initial_state_is_rejected() {
+    run(async |world| {
         let forged = Phase::Completing { position: Position::after(100), until: 999 };
         let forged = CursorCodec::new(CLUSTER.id, &prefix("a")).encode(&forged);
         assert_eq!(world.poll_on(0, after(&watch("a"), &forged)).await, Err(ErrorCode::InvalidArgument));
+        assert_eq!(world.fake.0.clock.get(), 100);
     });
 }
 

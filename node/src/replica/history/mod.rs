@@ -71,7 +71,7 @@ impl<R: Runtime> Replica<R> {
     }
 
     /// Promises `target` as far as the ceiling allows, reserves a higher ceiling if necessary, and returns how far the
-    /// history of the ranges is complete. The target advances the shard's clock, so it must not come from a client.
+    /// history of the ranges is complete. The target advances the shard's clock, so it must not be in the future.
     pub(crate) fn resolve_history<'a>(
         &mut self,
         stamp: Stamp,
