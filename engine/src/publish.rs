@@ -183,9 +183,14 @@ pub(crate) async fn new_run<R: Runtime>(
     let target = RunTarget { runtime: &inner.runtime, directory, identity, below, floor };
     let made = match write_run(target, input).await {
         Ok(None) => return Ok(NewRun::new(None)),
-        Ok(Some(record)) => {
+        Ok(Some((record, sample))) => {
             inner.statistics.borrow_mut().run_bytes_written += record.length;
             let opened = Run::open(&inner.runtime, directory, identity, record, &inner.run_caches).await;
+            let opened = opened.inspect(|run| {
+                if space == Space::DATA {
+                    run.set_sample(sample);
+                }
+            });
             // What is wrong with it is not wrong with what it was made of, and the next attempt writes another file.
             opened.map_err(|error| WriteError::Io(io::Error::other(error)))
         }

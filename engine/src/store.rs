@@ -371,7 +371,8 @@ impl<R: Runtime> Store<R> {
         self.with(shard, |shard| shard.index.items_estimate_within(start, end)).unwrap_or(0)
     }
 
-    /// About how many bytes a shard's keys and values take, counted like [`Store::keys_estimate`]. No I/O.
+    /// About how many bytes a shard's live keys and values take. No I/O. It errs low during a checkpoint, and until
+    /// [`Store::sample_runs`] has completed.
     pub fn data_bytes(&self, shard: ShardId) -> u64 {
         self.with(shard, |shard| shard.index.bytes_estimate()).unwrap_or(0)
     }

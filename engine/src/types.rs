@@ -523,6 +523,15 @@ pub enum Held {
 }
 
 impl Held {
+    /// The length of the value, with its checksum if it is in the log.
+    #[inline]
+    pub(crate) fn bytes(&self) -> u64 {
+        match self {
+            Self::Here(value) => value.len() as u64,
+            Self::InLog(region) => region.length(),
+        }
+    }
+
     #[inline]
     pub(crate) fn extents(&self) -> &[Extent] {
         match self {

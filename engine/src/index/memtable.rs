@@ -89,6 +89,8 @@ struct State {
     /// Versions whose keeper is gone, by the keeper's moment.
     released: VecDeque<(Moment, Key)>,
     bytes: usize,
+    /// Of the keys and values in `newest`, without tombstones.
+    data_bytes: u64,
     tombstones: usize,
     /// The keys whose newest value has several extents.
     large: BTreeSet<Key>,
@@ -107,6 +109,7 @@ impl Memtable {
                 watches: BTreeMap::new(),
                 released: VecDeque::new(),
                 bytes: 0,
+                data_bytes: 0,
                 tombstones: 0,
                 large: BTreeSet::new(),
                 segments: BTreeMap::new(),
@@ -145,6 +148,17 @@ impl Memtable {
         // Short keys compare faster than slices.
         let newest = Key::short(key).map_or_else(|| state.newest.get(key), |short| state.newest.get(&short));
         newest.map(|newest| newest.entry.to_entry())
+    }
+
+    /// Whether the key has a value or a tombstone here.
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        let newest = &self.state.borrow().newest;
+        Key::short(key).map_or_else(|| newest.contains_key(key), |short| newest.contains_key(&short))
+    }
+
+    /// The bytes of the current keys and values, also of those in the log.
+    pub(super) fn data_bytes(&self) -> u64 {
+        self.state.borrow().data_bytes
     }
 
     /// Looks at the next keys: what they mapped to at `moment`, or what they map to now if there is none.
@@ -229,6 +243,8 @@ impl Memtable {
         assert_eq!((state.bytes, &state.segments), (bytes, &segments));
         let tombstones = state.newest.values().filter(|newest| is_tombstone(&newest.entry)).count();
         assert_eq!(state.tombstones, tombstones);
+        let data = state.newest.iter().map(|(key, newest)| data_bytes(key.as_slice(), &newest.entry));
+        assert_eq!(state.data_bytes, data.sum::<u64>());
         let large = state.newest.iter().filter(|(_, newest)| is_large(&newest.entry)).map(|(key, _)| key);
         assert!(large.eq(&state.large));
         let kept: usize = state.watches.values().map(|watch| watch.keeps.len()).sum();
@@ -265,6 +281,7 @@ impl State {
         self.written = true;
         self.count(key, &entry);
         self.tombstones += usize::from(is_tombstone(&entry));
+        self.data_bytes += data_bytes(key, &entry);
         let is_large = is_large(&entry);
         let present = match self.newest.entry(Key::new(key)) {
             btree_map::Entry::Occupied(present) => present.into_mut(),
@@ -280,6 +297,7 @@ impl State {
         self.bytes += heap_bytes(&entry);
         let old = std::mem::replace(present, Newest { since: now, entry });
         self.tombstones -= usize::from(is_tombstone(&old.entry));
+        self.data_bytes -= data_bytes(key, &old.entry);
         if is_large {
             self.large.insert(Key::new(key));
         } else if !self.large.is_empty() {
@@ -426,6 +444,10 @@ impl Drop for MemtableView {
 
 fn is_tombstone(entry: &Stored) -> bool {
     matches!(entry, Stored::Tombstone(_))
+}
+
+fn data_bytes(key: &[u8], entry: &Stored) -> u64 {
+    entry.held().map_or(0, |held| key.len() as u64 + held.bytes())
 }
 
 /// Whether the entry's value has several extents.

@@ -25,7 +25,9 @@ use krita_runtime::Runtime;
 use super::memtable::{Memtable, MemtableView, Slice, Walk};
 use crate::error::ReadError;
 use crate::range::Direction;
-use crate::run::{Entry, ReverseRunCursor, Run, RunCursor, RunIdentity, RunRecord, RunWriter, Use};
+use crate::run::{
+    Entry, ReverseRunCursor, Run, RunCursor, RunIdentity, RunRecord, RunWriter, Sample, Sampler, Use,
+};
 
 /// Most young runs at rest.
 pub(crate) const YOUNG_MAX: usize = 7;
@@ -293,12 +295,12 @@ pub(crate) enum WriteError {
     Read(#[from] ReadError),
 }
 
-/// Writes a run durably, in slices. If nothing is left to write, there is no run and no file. The future must not be
+/// Writes a run durably, in slices, and samples it. If nothing is left to write, there is no run and no file. The future must not be
 /// dropped before it ends.
 pub(crate) async fn write_run<R: Runtime>(
     target: RunTarget<'_, R>,
     input: RunInput<'_, R>,
-) -> Result<Option<RunRecord>, WriteError> {
+) -> Result<Option<(RunRecord, Sample)>, WriteError> {
     let (mut cursor, items) = match input {
         RunInput::Memtable(memtable) => {
             let source = Source::memtable(memtable, Bound::Included(target.floor), Direction::Forward);
@@ -309,7 +311,7 @@ pub(crate) async fn write_run<R: Runtime>(
             (MergeCursor::over_runs(target.runtime, runs, target.floor), items)
         }
     };
-    let mut writer = None;
+    let (mut writer, mut sampler) = (None, Sampler::default());
     while let Some((key, entry)) = cursor.next().await? {
         if matches!(entry, Entry::Tombstone(_)) && !target.below.iter().any(|run| run.may_hold(&key)) {
             continue;
@@ -320,9 +322,10 @@ pub(crate) async fn write_run<R: Runtime>(
                 .insert(RunWriter::create(target.runtime, target.directory, target.identity, items).await?),
         };
         writer.add(&key, &entry).await?;
+        sampler.add(&key, &entry);
     }
     match writer {
-        Some(writer) => Ok(Some(writer.finish().await?)),
+        Some(writer) => Ok(Some((writer.finish().await?, sampler.finish()))),
         None => Ok(None),
     }
 }

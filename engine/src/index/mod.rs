@@ -19,6 +19,7 @@ mod key;
 mod known;
 mod memtable;
 mod merge;
+mod size;
 mod stored;
 #[cfg(test)]
 mod tests;
@@ -260,6 +261,8 @@ impl<R: Runtime> ShardIndex<R> {
         let (last, rest) = self.frozen.split_last().expect("what is flushed was frozen");
         assert!(Rc::ptr_eq(last, memtable), "memtables are flushed in the order in which they were frozen");
         self.known.flushed(memtable);
+        self.runs.iter().for_each(|older| older.hide_sampled(|key| memtable.contains(key)));
+        run.iter().for_each(|run| run.set_sample_checked());
         self.frozen = rest.into();
         self.runs = run.iter().chain(self.runs.iter()).cloned().collect();
         self.generation.flushes += 1;
@@ -276,6 +279,9 @@ impl<R: Runtime> ShardIndex<R> {
         let (newer, rest) = self.runs.split_at(start);
         let (merged, older) = rest.split_at(old.len());
         assert!(merged.iter().zip(old).all(|(one, other)| Rc::ptr_eq(one, other)), "neighbours are merged");
+        if newer.is_empty() {
+            new.iter().for_each(|run| run.set_sample_checked());
+        }
         if older.len() <= 1 {
             self.skips.since_young_merge = 0;
         }
@@ -419,13 +425,6 @@ impl<R: Runtime> ShardIndex<R> {
             tombstones: run.share_within(run.tombstones(), range),
         });
         in_runs.sum::<Counts>().keys_estimate_below(in_memtables.sum())
-    }
-
-    /// About how many bytes the keys and values take, in all layers and in the log. Deleted keys are left out.
-    pub(crate) fn bytes_estimate(&self) -> u64 {
-        let in_log: u64 = self.memtables().map(|memtable| memtable.segments().values().sum::<u64>()).sum();
-        let stored = self.memtable_bytes() as u64 + in_log + self.run_bytes() + self.log_bytes_of_runs();
-        stored / self.counts().puts().max(1) * self.items_estimate()
     }
 
     /// Adds up the bytes (keys and regions) to which the slots of all layers point, by segment. This is an upper

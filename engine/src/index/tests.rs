@@ -148,7 +148,7 @@ impl<R: Runtime> Bench<R> {
         let identity = RunIdentity { log: LogId(0), shard: SHARD, space: Space::DATA, number, nonce: 77 };
         let (runtime, directory) = (&self.runtime, &self.directory);
         let target = RunTarget { runtime, directory, identity, below, floor: &[] };
-        let record = write_run(target, input).await.expect("the disk is well")?;
+        let (record, _) = write_run(target, input).await.expect("the disk is well")?;
         let run = Run::open(runtime, directory, identity, record, &self.caches).await;
         Some(run.expect("the run was just written"))
     }

@@ -41,6 +41,7 @@ mod footer;
 pub(crate) mod inspect;
 mod read_ahead;
 mod reverse;
+mod sample;
 mod source;
 #[cfg(test)]
 mod tests;
@@ -57,6 +58,7 @@ pub(crate) use envelope::{BlockKind, RUN_MAGIC};
 pub(crate) use footer::FOOTER_BYTES;
 pub(crate) use read_ahead::Use;
 pub(crate) use reverse::ReverseRunCursor;
+pub(crate) use sample::{Sample, Sampler};
 pub(crate) use writer::RunWriter;
 
 use block::{BlockCursor, Varints};
@@ -271,6 +273,7 @@ pub(crate) struct Run<R: Runtime> {
     opened: u32,
     retired: Cell<bool>,
     damaged: Cell<bool>,
+    sample: RefCell<Option<Sample>>,
 }
 
 impl<R: Runtime> Run<R> {
@@ -344,6 +347,7 @@ impl<R: Runtime> Run<R> {
             opened,
             retired,
             damaged,
+            sample: RefCell::new(None),
         }))
     }
 

@@ -16,6 +16,7 @@ mod model;
 mod pages;
 mod pinned;
 mod points;
+mod sizes;
 mod spaces;
 mod tables;
 mod unsure;

@@ -147,25 +147,6 @@ fn manual_compaction_drops_the_tombstones_of_an_index() {
 }
 
 #[test]
-fn data_size_follows_puts_and_deletes() {
-    for value_bytes in [300, 3_000] {
-        let shard = Shard::new(roomy());
-        let check = |keys: u64| {
-            let (bytes, live) = (shard.store.data_bytes(SHARD), keys * value_bytes as u64);
-            assert!((live..=live * 3 / 2).contains(&bytes), "{bytes} bytes for {keys} keys of {value_bytes}");
-        };
-        shard.put("k", 0..1_000, value_bytes);
-        check(1_000);
-        shard.checkpoint();
-        check(1_000);
-        shard.delete("k", 0..500);
-        check(500);
-        shard.delete("k", 500..1_000);
-        check(0);
-    }
-}
-
-#[test]
 fn deleting_half_of_the_keys_of_a_memtable_halves_the_estimates() {
     let shard = Shard::with_keys(roomy(), 0, 100);
     shard.put("m", 0..200, 100);

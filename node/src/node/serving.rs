@@ -16,6 +16,7 @@ use crate::context::messages::Serve;
 use crate::core::Core;
 use crate::expiry::return_postponed_reads;
 use crate::peers::cluster::Cluster;
+use crate::storage::size_sampler::sample_sizes;
 
 impl<R: Runtime> Startup for Rc<Core<R>> {
     fn start_serving(&self, serve: Arc<Serve>) {
@@ -118,6 +119,8 @@ impl<R: Runtime> Core<R> {
                     "damages",
                     self.repair.repairer.clone().run(log.store.clone()),
                 );
+                let sample = sample_sizes(self.runtime.clone(), self.lifecycle.clone(), log.store.clone());
+                self.runtime.spawn(TaskClass::Background, "sample-sizes", sample);
                 self.repair.scrubber.start(log.store.clone(), serving.cluster.logs_total);
             }
         }

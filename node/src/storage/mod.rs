@@ -3,3 +3,4 @@
 pub(crate) mod lost_logs;
 pub(crate) mod open;
 pub(crate) mod ownership;
+pub(crate) mod size_sampler;

@@ -1,0 +1,70 @@
+//! Estimates the size of an index's live keys and values, which decides whether its shard is split.
+//!
+//! A key that was overwritten, touched, or moved by log garbage collection is in several layers until they are merged,
+//! and an idle shard may never merge them. So each run counts only with the share of its [`crate::run::Sample`] that
+//! no newer layer hides. A flush removes its keys from the samples, and the memtables are checked for each estimate.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use krita_runtime::Runtime;
+
+use super::ShardIndex;
+use crate::run::Run;
+use crate::store::Store;
+
+impl<R: Runtime> ShardIndex<R> {
+    /// About how many bytes the live keys and values take. No I/O.
+    ///
+    /// A layer without a sample counts as if all newer bytes had replaced its own, so that the estimate errs low. That
+    /// lasts until a frozen memtable is flushed, or until [`Store::sample_runs`] reaches a run.
+    pub(crate) fn bytes_estimate(&self) -> u64 {
+        let in_memtables = self.memtables().map(|memtable| memtable.data_bytes()).max().unwrap_or(0);
+        let is_hidden = |key: &[u8]| self.memtables().any(|memtable| memtable.contains(key));
+        self.runs.iter().fold(in_memtables, |newer, run| match run.live_bytes(is_hidden) {
+            Some(live) => newer + live,
+            None => newer.max(run.data_bytes()),
+        })
+    }
+
+    /// The newest run without a checked sample, after all runs that are newer.
+    fn unchecked_run(&self) -> Option<&[Rc<Run<R>>]> {
+        let position = self.runs.iter().position(|run| !run.has_checked_sample())?;
+        Some(&self.runs[..=position])
+    }
+}
+
+impl<R: Runtime> Store<R> {
+    /// Completes the samples on which [`Store::data_bytes`] is based: those of runs that were opened at the start,
+    /// installed, or merged during a checkpoint. Call it regularly. It reads nothing if no sample is missing.
+    pub async fn sample_runs(&self) {
+        let shards: Vec<_> = self.inner.shards.borrow().keys().copied().collect();
+        for shard in shards {
+            let unchecked = || self.with(shard, |state| state.index.unchecked_run().map(<[_]>::to_vec));
+            while let Some(mut runs) = unchecked().flatten().filter(|_| !self.inner.closed.get()) {
+                let run = runs.pop().expect("the unchecked run is the last");
+                let keys = run.sampled_keys().await;
+                // From here on, flushes update the sample. Earlier ones have added runs meanwhile.
+                let Some(mut newer) = unchecked().flatten() else { break };
+                if newer.pop().is_some_and(|last| Rc::ptr_eq(&last, &run)) {
+                    check_sample(&run, keys, &newer).await;
+                }
+            }
+        }
+    }
+}
+
+/// Removes the keys that `newer` runs hide from the sample of `run`. A key that cannot be read counts as live.
+async fn check_sample<R: Runtime>(run: &Run<R>, keys: Vec<Box<[u8]>>, newer: &[Rc<Run<R>>]) {
+    let mut hidden = BTreeSet::new();
+    for key in keys {
+        for other in newer {
+            if matches!(other.get(&key).await, Ok(Some(_))) {
+                hidden.insert(key);
+                break;
+            }
+        }
+    }
+    run.hide_sampled(|key| hidden.contains(key));
+    run.set_sample_checked();
+}

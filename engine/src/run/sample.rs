@@ -1,0 +1,205 @@
+//! A sample of a run's keys, weighted by their bytes, from which the index estimates how much of the run is live.
+//!
+//! Writes do not look up what they replace, so a run does not know which of its values newer layers hide. Its sample
+//! is stratified: the run's keys and values are laid end to end and divided into equal strata, and each stratum
+//! contributes the key at a random byte. A value that fills a tenth of the run thus has a tenth of the points.
+//!
+//! Samples are not stored. A run gets its sample while it is written, or from [`Run::read_sample`] after a restart.
+
+use bytes::Bytes;
+use krita_runtime::{Runtime, TaskClass};
+
+use super::block::{BlockCursor, Malformed};
+use super::{Entry, Run};
+use crate::error::ReadError;
+use crate::types::Slot;
+
+/// A sample has fewer points than this, and at least half as many unless its run is small.
+const POINTS_MAX: usize = 512;
+
+/// Keeps the sample small compared to a small run.
+const STRATUM_BYTES_MIN: u64 = 1 << 10;
+
+/// How many blocks of a run are read at most to sample it.
+const BLOCKS_READ_MAX: u32 = 2_048;
+
+/// The sample of one run.
+#[derive(Clone, Debug)]
+pub(crate) struct Sample {
+    /// Of all keys and values of the run.
+    bytes: u64,
+    points: u64,
+    /// The sampled keys that no newer run is known to hide, each with its number of points.
+    live: Vec<(Box<[u8]>, u64)>,
+    /// The keys have been looked up in the runs that were flushed before the run had this sample.
+    is_checked: bool,
+}
+
+/// Builds a [`Sample`] from entries in key order.
+pub(crate) struct Sampler {
+    bytes: u64,
+    stratum_bytes: u64,
+    /// The key of each stratum so far.
+    points: Vec<Bytes>,
+    /// The offset of the next stratum's point.
+    next_point: u64,
+    random: u64,
+}
+
+impl Default for Sampler {
+    fn default() -> Self {
+        let next_point = STRATUM_BYTES_MIN / 2;
+        Self { bytes: 0, stratum_bytes: STRATUM_BYTES_MIN, points: Vec::new(), next_point, random: 0 }
+    }
+}
+
+impl Sampler {
+    /// Adds the next entry of the run.
+    #[inline]
+    pub(crate) fn add(&mut self, key: &[u8], entry: &Entry) {
+        if let Entry::Put(Slot { held, .. }) = entry {
+            self.bytes += key.len() as u64 + held.bytes();
+            if self.next_point < self.bytes {
+                self.add_points(Bytes::copy_from_slice(key));
+            }
+        }
+    }
+
+    /// The sample, which has yet to be checked against newer runs.
+    pub(crate) fn finish(self) -> Sample {
+        let keys = self.points.chunk_by(|one, other| one == other);
+        let live = keys.map(|points| (Box::from(&points[0][..]), points.len() as u64)).collect();
+        Sample { bytes: self.bytes, points: self.points.len() as u64, live, is_checked: false }
+    }
+
+    fn add_points(&mut self, key: Bytes) {
+        while self.next_point < self.bytes {
+            self.points.push(key.clone());
+            if self.points.len() == POINTS_MAX {
+                let points = std::mem::take(&mut self.points);
+                self.points = points.chunks(2).map(|pair| pair[self.below(2) as usize].clone()).collect();
+                self.stratum_bytes *= 2;
+            }
+            self.next_point = self.points.len() as u64 * self.stratum_bytes + self.below(self.stratum_bytes);
+        }
+    }
+
+    /// A pseudo-random number, from Knuth's linear congruential generator for MMIX.
+    fn below(&mut self, bound: u64) -> u64 {
+        self.random =
+            self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        ((u128::from(self.random) * u128::from(bound)) >> 64) as u64
+    }
+}
+
+impl Sample {
+    /// The estimated bytes of the keys and values that neither a newer run nor `is_hidden` hides.
+    fn live_bytes(&self, is_hidden: impl Fn(&[u8]) -> bool) -> u64 {
+        let live: u64 = self.live.iter().filter(|(key, _)| !is_hidden(key)).map(|(_, points)| points).sum();
+        let bytes = (u128::from(self.bytes) * u128::from(live)).checked_div(u128::from(self.points));
+        bytes.map_or(self.bytes, |bytes| bytes as u64)
+    }
+}
+
+impl<R: Runtime> Run<R> {
+    /// Gives the run the sample that was taken while it was written.
+    pub(crate) fn set_sample(&self, sample: Sample) {
+        self.sample.replace(Some(sample));
+    }
+
+    /// Records that the sample accounts for all newer runs.
+    pub(crate) fn set_sample_checked(&self) {
+        if let Some(sample) = self.sample.borrow_mut().as_mut() {
+            sample.is_checked = true;
+        }
+    }
+
+    pub(crate) fn has_checked_sample(&self) -> bool {
+        self.sample.borrow().as_ref().is_some_and(|sample| sample.is_checked)
+    }
+
+    /// Removes the sampled keys that a newer run hides.
+    pub(crate) fn hide_sampled(&self, is_hidden: impl Fn(&[u8]) -> bool) {
+        if let Some(sample) = self.sample.borrow_mut().as_mut() {
+            sample.live.retain(|(key, _)| !is_hidden(key));
+        }
+    }
+
+    /// The estimated bytes of the live keys and values; `None` without a checked sample. `is_hidden` returns whether
+    /// a memtable has a key.
+    pub(crate) fn live_bytes(&self, is_hidden: impl Fn(&[u8]) -> bool) -> Option<u64> {
+        let sample = self.sample.borrow();
+        sample.as_ref().filter(|sample| sample.is_checked).map(|sample| sample.live_bytes(is_hidden))
+    }
+
+    /// The bytes of all keys and values, hidden or not. Without a sample, this includes the file's overhead.
+    pub(crate) fn data_bytes(&self) -> u64 {
+        let stored = || self.footer.data_bytes + self.segments.values().sum::<u64>();
+        self.sample.borrow().as_ref().map_or_else(stored, |sample| sample.bytes)
+    }
+
+    /// The sampled keys that may be live. Reads the sample if the run has none, without using the block cache. A run
+    /// that cannot be read counts as entirely live; reporting it is left to the scrubber.
+    pub(crate) async fn sampled_keys(&self) -> Vec<Box<[u8]>> {
+        if self.sample.borrow().is_none() {
+            let unreadable = |_| Sample { bytes: self.data_bytes(), ..Sampler::default().finish() };
+            self.set_sample(self.read_sample().await.unwrap_or_else(unreadable));
+        }
+        self.sample.borrow().iter().flat_map(|sample| &sample.live).map(|(key, _)| key.clone()).collect()
+    }
+
+    /// Samples evenly spaced blocks.
+    async fn read_sample(&self) -> Result<Sample, ReadError> {
+        let (mut sampler, mut read_bytes, mut log_bytes) = (Sampler::default(), 0, 0);
+        let step = self.blocks.count().div_ceil(BLOCKS_READ_MAX).max(1);
+        for block in (0..self.blocks.count()).step_by(step as usize) {
+            let (position, length) = self.place(block)?;
+            let bytes = self.source.read(TaskClass::Background, position, length).await?;
+            self.check_data(block, &bytes)?;
+            read_bytes += length as u64;
+            let mut cursor = BlockCursor::new(bytes);
+            while let Some(entry) = cursor.next().map_err(|Malformed| self.malformed(block))? {
+                sampler.add(cursor.key(), &entry);
+                if let Some(slot) = entry.into_slot().filter(|slot| !slot.extents().is_empty()) {
+                    log_bytes += cursor.key().len() as u64 + slot.held.bytes();
+                }
+            }
+        }
+        // The run knows its bytes in the log exactly, so only the inline values are extrapolated.
+        let inline = u128::from(sampler.bytes - log_bytes) * u128::from(self.footer.data_bytes);
+        let bytes = (inline / u128::from(read_bytes.max(1))) as u64 + self.segments.values().sum::<u64>();
+        Ok(Sample { bytes, ..sampler.finish() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{Deadline, Held, Index};
+
+    /// The sample of keys of 8 bytes with values of these sizes.
+    fn sample_of(value_bytes: impl Iterator<Item = usize>) -> Sample {
+        let mut sampler = Sampler::default();
+        for (key, bytes) in (0_u64..).zip(value_bytes) {
+            let held = Held::Here(vec![0; bytes].into());
+            let slot = Slot { version: Index(1), checksum: 0, held, deadline: Deadline::NONE };
+            sampler.add(&key.to_be_bytes(), &Entry::Put(slot));
+        }
+        sampler.finish()
+    }
+
+    #[test]
+    fn periodic_overwrites_do_not_bias_the_sample() {
+        let sample = sample_of(std::iter::repeat_n(120, 32_768));
+        assert!(sample.live.len() < POINTS_MAX);
+        let percent = sample.live_bytes(|key| key[7] % 2 == 0) * 100 / sample.bytes;
+        assert!((42..=58).contains(&percent), "{percent}");
+    }
+
+    #[test]
+    fn a_large_value_has_its_share_of_the_points() {
+        let sample = sample_of((0..10_001).map(|number| if number == 77 { 3_000_000 } else { 92 }));
+        let live = sample.live_bytes(|key| key == 77_u64.to_be_bytes());
+        assert!(live.abs_diff(1_000_000) < 30_000, "{live}");
+    }
+}

@@ -1,0 +1,20 @@
+//! Has each log of a core sample the sorted runs that lack a sample, so that the sizes of its shards are accurate.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_engine::Store;
+use krita_runtime::Runtime;
+
+use crate::context::Lifecycle;
+
+/// A shard's size may be too low for about this long after a Raft snapshot or a merge of runs.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// Runs until the core ends.
+pub(crate) async fn sample_sizes<R: Runtime>(runtime: R, lifecycle: Rc<Lifecycle>, store: Store<R>) {
+    while !lifecycle.is_ending() {
+        store.sample_runs().await;
+        runtime.sleep(INTERVAL).await;
+    }
+}
