@@ -17,7 +17,7 @@ use crate::planner::table::Table;
 use crate::planner::{Finding, factor};
 
 /// How long a shard must have been too large, overloaded or mergeable, as far as its current range was measured.
-const SIZE_MEASURED_MS: u64 = 10_000;
+const OVERSIZED_MS: u64 = 10_000;
 const OVERLOADED_MS: u64 = 60_000;
 const MERGE_MEASURED_MS: u64 = 60_000;
 
@@ -108,7 +108,7 @@ impl<'a> Policy<'_, 'a> {
     fn split_large(&mut self, owners: &[(usize, HashRange)]) {
         let bytes_max = self.table.state.settings().get(Setting::ShardBytesMax);
         let mut large = self.measured(owners);
-        large.retain(|(_, _, known)| known.bytes > bytes_max && known.measured_ms() >= SIZE_MEASURED_MS);
+        large.retain(|(_, _, known)| known.bytes > bytes_max && known.oversized_ms() >= OVERSIZED_MS);
         large.sort_by_key(|(_, _, known)| Reverse(known.bytes));
         // Halving never shrinks a shard that holds one huge value, so this ends far below the average width.
         let width_min = HashRange::ALL.width() / (NARROWEST_DIVISOR * owners.len() as u128);
@@ -122,6 +122,9 @@ impl<'a> Policy<'_, 'a> {
         let mut shards = self.measured(owners);
         // A shard uses at most one core, and a core serves about `shard_load_max`.
         let used: u64 = shards.iter().map(|(_, _, known)| known.load.min(load_max)).sum();
+        // A shard has no statistics while it splits. If that is for its load, each half will use a core.
+        let running = self.table.state.transfers().filter(|(_, it)| it.reason.cause == TransferCause::Load);
+        let used = used + 2 * load_max * running.count() as u64;
         let cores = self.table.nodes.iter().filter(|node| node.holds && node.live).map(|node| node.cores);
         let mut idle_cores = cores.sum::<u64>().saturating_sub(used.div_ceil(load_max));
         shards.retain(|(_, _, known)| known.overloaded_ms() >= OVERLOADED_MS);
@@ -130,10 +133,9 @@ impl<'a> Policy<'_, 'a> {
             let Some(median) = dividing_position(known, load_max).filter(|_| idle_cores > 0) else {
                 continue;
             };
-            idle_cores -= 1;
             let cuts = slice_cuts(self.table, range, median).into_iter().filter(|cut| divides(known, *cut));
             let cut = cuts.min_by_key(|cut| cut.abs_diff(median)).unwrap_or(median);
-            self.split(place, range, cut, TransferCause::Load);
+            idle_cores -= u64::from(self.split(place, range, cut, TransferCause::Load));
         }
     }
 
@@ -219,25 +221,29 @@ impl<'a> Policy<'_, 'a> {
         self.split(place, range, position, cause);
     }
 
-    fn split(&mut self, place: usize, range: HashRange, position: u64, cause: TransferCause) {
+    /// Returns whether the split was planned.
+    fn split(&mut self, place: usize, range: HashRange, position: u64, cause: TransferCause) -> bool {
         let (Some(known), Some((_, upper))) = (self.table.statistics(place), range.split_at(position)) else {
-            return;
+            return false;
         };
         let state = self.table.state;
         if !state.may_divide_slices() && !upper.is_whole_slices(state.map().ring().slice_count()) {
-            return report_waiting(self.table, place);
+            report_waiting(self.table, place);
+            return false;
         }
         if self.slots == 0 || !self.table.may_move(place) {
-            return;
+            return false;
         }
         let takers = self.table.nodes.iter().filter(|node| node.receives);
         let bytes = portion(known.bytes, upper, range);
         let first =
             takers.min_by_key(|node| (!node.has_space_for(bytes), node.is_recovering, node.surplus()));
-        let Some(node) = first.map(|node| node.number) else { return };
-        if self.table.transfer(place, TransferPlan::Split { position, node }, cause, bytes) {
+        let Some(node) = first.map(|node| node.number) else { return false };
+        let is_planned = self.table.transfer(place, TransferPlan::Split { position, node }, cause, bytes);
+        if is_planned {
             (self.count, self.slots) = (self.count + 1, self.slots - 1);
         }
+        is_planned
     }
 }
 

@@ -50,6 +50,7 @@ pub(super) struct ShardStatistics {
     first_reported_ms: u64,
     reported_ms: u64,
     overloaded_since_ms: Option<u64>,
+    oversized_since_ms: Option<u64>,
 }
 
 impl Statistics {
@@ -73,10 +74,11 @@ impl Statistics {
             state.map().range_of(*number) == Some(known.range) && now_ms < known.reported_ms + expiry_ms
         });
         let load_max = state.settings().get(Setting::ShardLoadMax);
+        let bytes_max = state.settings().get(Setting::ShardBytesMax);
         for (number, report) in reports {
             let Some(range) = state.map().range_of(*number) else { continue };
             let known = self.shards.entry(*number).or_insert_with(|| ShardStatistics::new(range, now_ms));
-            known.record(report, load_max, now_ms);
+            known.record(report, bytes_max, load_max, now_ms);
         }
         // The median means little until most shards have reported.
         if !reports.is_empty() && 2 * self.shards.len() > state.map().ring().shard_count() {
@@ -115,6 +117,11 @@ impl ShardStatistics {
         self.overloaded_since_ms.map_or(0, |since_ms| self.reported_ms - since_ms)
     }
 
+    /// For how long the size has been above `shard_bytes_max`.
+    pub(super) fn oversized_ms(&self) -> u64 {
+        self.oversized_since_ms.map_or(0, |since_ms| self.reported_ms - since_ms)
+    }
+
     fn new(range: HashRange, now_ms: u64) -> Self {
         Self {
             range,
@@ -127,10 +134,11 @@ impl ShardStatistics {
             first_reported_ms: now_ms,
             reported_ms: now_ms,
             overloaded_since_ms: None,
+            oversized_since_ms: None,
         }
     }
 
-    fn record(&mut self, report: &v1::ShardStatistics, load_max: u64, now_ms: u64) {
+    fn record(&mut self, report: &v1::ShardStatistics, bytes_max: u64, load_max: u64, now_ms: u64) {
         // The limits keep sums and products of a peer's figures from overflowing.
         (self.bytes, self.load) = (report.bytes.min(1 << 50), report.load.min(1 << 32));
         let elapsed_ms = (now_ms - self.reported_ms).min(PEAK_DECAY_MS);
@@ -140,6 +148,7 @@ impl ShardStatistics {
         self.positions = positions.filter(|position| self.range.contains(*position)).collect();
         self.positions.sort_unstable();
         self.overloaded_since_ms = (self.load > load_max).then(|| self.overloaded_since_ms.unwrap_or(now_ms));
+        self.oversized_since_ms = (self.bytes > bytes_max).then(|| self.oversized_since_ms.unwrap_or(now_ms));
         self.reported_ms = now_ms;
     }
 }

@@ -345,6 +345,47 @@ fn load_causes_no_split_without_an_idle_core() {
     assert_eq!(model.causes, []);
 }
 
+/// Three shards on three cores. The first two are overloaded by 30 keys each, which leaves one core idle. The keys of
+/// the busier first shard are spread over this part of its range.
+fn with_one_idle_core(divisor: u64) -> Model {
+    let mut model = Model::new(3, 1);
+    let ranges: Vec<HashRange> = model.cluster.state.map().ring().shards().map(|(_, range)| range).collect();
+    for (range, divisor, load) in [(ranges[0], divisor, 2_000), (ranges[1], 1, 1_000)] {
+        let gap = range.width() as u64 / divisor / 30;
+        model.keys.extend((0..30).map(|key| (range.first() + gap * key + 1, (0, load))));
+    }
+    model.causes.clear();
+    while model.count(TransferCause::Load) == 0 && model.cluster.now_ms < 60 * MINUTE_MS {
+        model.tick();
+    }
+    model
+}
+
+#[test]
+fn a_shard_that_cannot_split_leaves_the_idle_core_to_another() {
+    let model = with_one_idle_core(1_000);
+    assert_eq!(model.findings.iter().filter_map(Finding::waiting_shard).count(), 1);
+    assert_eq!(model.count(TransferCause::Load), 1);
+}
+
+#[test]
+fn a_running_split_uses_the_idle_core() {
+    let mut model = with_one_idle_core(1);
+    model.cluster.settle();
+    model.measure();
+    assert_eq!(model.cluster.state.transfers().count(), 1);
+    assert!(!model.cluster.plan().steps.iter().any(|step| matches!(step, Step::Transfer(_))));
+}
+
+#[test]
+fn one_report_above_the_size_limit_causes_no_split() {
+    let mut model = Model::new(3, 1);
+    for bytes in [30 * GIB, GIB].repeat(3) {
+        model.bytes = bytes;
+        assert_eq!(model.tick(), []);
+    }
+}
+
 #[test]
 fn no_transfer_starts_during_a_repair_or_without_statistics_or_space() {
     let transfers = |prepare: fn(&mut Model)| {
