@@ -47,6 +47,26 @@ impl MetaState {
         Ok(Effect::Changed)
     }
 
+    pub(crate) fn fail_transfer(
+        &mut self,
+        at: Version,
+        number: JobNumber,
+        expected: Version,
+        failure: &str,
+    ) -> Outcome {
+        if !matches!(self.expect_running(number, expected)?.kind, JobKind::Transfer(_)) {
+            return Err(Refusal::Job { job: number, why: "it does not move a hash range" });
+        }
+        if failure.is_empty() || failure.len() > FAILURE_BYTES_MAX {
+            return Err(Refusal::Invalid("a failed job must have a reason of at most 256 bytes"));
+        }
+        let effect = self.cancel_job(at, number, expected)?;
+        if effect == Effect::Changed {
+            self.jobs.get_mut(&number).expect("it was found above").failure = failure.to_owned();
+        }
+        Ok(effect)
+    }
+
     fn call_back(&mut self, at: Version, job: JobNumber, node: NodeNumber) -> Result<(), Refusal> {
         let follows = self.map.meta_group().replica_on(node).is_some();
         let member = self.members.get_mut(&node).ok_or(Refusal::UnknownMember(node))?;

@@ -102,6 +102,7 @@ impl MetaState {
         job.kind = JobKind::Transfer(transfer);
         // The source sealed the range before a cancellation reached it.
         job.state = JobState::Running;
+        job.failure.clear();
         job.version = at;
         if self.recent_transfers.len() == RECENT_TRANSFERS_MAX {
             self.recent_transfers.remove(0);

@@ -112,6 +112,15 @@ pub enum Command {
         /// Its version.
         expected: Version,
     },
+    /// Cancels a split or merge that cannot continue, and records why, so that any leader ends it as failed.
+    FailTransfer {
+        /// Which job.
+        job: JobNumber,
+        /// Its version.
+        expected: Version,
+        /// The reason; not empty.
+        failure: String,
+    },
     /// Ends a job. That it really has ended is checked against the map.
     FinishJob {
         /// Which job.
@@ -203,6 +212,9 @@ pub enum Command {
 /// The feature version at which all members know [`Command::RecordBackup`].
 pub(crate) const BACKUP_TIME_SINCE: u32 = 10;
 
+/// The feature version at which all members know [`Command::FailTransfer`].
+pub(crate) const FAIL_TRANSFER_SINCE: u32 = 16;
+
 /// What a node that wants to join says.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Join {
@@ -271,6 +283,7 @@ impl Command {
             | Self::DeleteToken { .. } => 2,
             Self::UseToken { .. } => 4,
             Self::RecordBackup { .. } => BACKUP_TIME_SINCE,
+            Self::FailTransfer { .. } => FAIL_TRANSFER_SINCE,
             Self::PutFeed(_) | Self::DeleteFeed { .. } => WATCH_SINCE,
             Self::CreateIndex(_) | Self::DropIndex(_) => QUERY_SINCE,
             Self::StartTransfer(_) | Self::SwitchRing { .. } | Self::RemoveShard { .. } => SHARDING_SINCE,

@@ -161,6 +161,9 @@ impl MetaState {
                 self.report_progress(at, *job, *expected, *done)
             }
             Command::CancelJob { job, expected } => self.cancel_job(at, *job, *expected),
+            Command::FailTransfer { job, expected, failure } => {
+                self.fail_transfer(at, *job, *expected, failure)
+            }
             Command::FinishJob { job, expected, state, failure } => {
                 self.finish_job(at, *job, *expected, (*state, failure))
             }

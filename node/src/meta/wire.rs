@@ -123,7 +123,10 @@ fn to_wire(command: &Command) -> Wire {
             Wire::ReportProgress(v1::MetaReportProgress { job: job.0, expected: expected.0, done })
         }
         Command::CancelJob { job, expected } => {
-            Wire::CancelJob(v1::MetaCancelJob { job: job.0, expected: expected.0 })
+            Wire::CancelJob(v1::MetaCancelJob { job: job.0, expected: expected.0, failure: String::new() })
+        }
+        Command::FailTransfer { job, expected, failure } => {
+            Wire::CancelJob(v1::MetaCancelJob { job: job.0, expected: expected.0, failure: failure.clone() })
         }
         Command::FinishJob { job, expected, state, failure } => Wire::FinishJob(v1::MetaFinishJob {
             job: job.0,
@@ -231,7 +234,12 @@ fn from_wire(wire: Wire) -> Result<Command, CommandError> {
         Wire::ReportProgress(m) => {
             Command::ReportProgress { job: job(m.job), expected: version(m.expected), done: m.done }
         }
-        Wire::CancelJob(m) => Command::CancelJob { job: job(m.job), expected: version(m.expected) },
+        Wire::CancelJob(m) if m.failure.is_empty() => {
+            Command::CancelJob { job: job(m.job), expected: version(m.expected) }
+        }
+        Wire::CancelJob(m) => {
+            Command::FailTransfer { job: job(m.job), expected: version(m.expected), failure: m.failure }
+        }
         Wire::FinishJob(m) => Command::FinishJob {
             job: job(m.job),
             expected: version(m.expected),

@@ -1,8 +1,7 @@
 //! Executes the jobs that split and merge shards, and removes emptied shards. It acts only on the leader of shard 0.
 //!
 //! Each job has its own task, so that no other work delays the change of the map. [`super::plan`] derives every step
-//! from replicated state. A new leader loses only the reason why a job is being cancelled, and for how long a target
-//! has been unavailable.
+//! from replicated state. A new leader loses only for how long a target has been unavailable.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -58,6 +57,7 @@ struct JobDriver<'a, R: Runtime, H> {
 
 /// What a job's task remembers between rounds.
 struct Memory {
+    /// Why this task has cancelled the job. Only the newer feature versions store that with the job.
     failure: Option<&'static str>,
     /// The last obstacle to a reset that was logged.
     conflict: Option<Conflict>,
@@ -175,10 +175,15 @@ impl<'a, R: Runtime, H: MetaGroup + ShardRequests> JobDriver<'a, R, H> {
             Next::Fail(reason) => {
                 tracing::warn!(job = job.0, reason, "cancelling a split or merge");
                 memory.failure = Some(reason);
-                self.host.try_command(&Command::CancelJob { job, expected }).await
+                let mut command = Command::FailTransfer { job, expected, failure: reason.to_owned() };
+                if command.feature() > situation.state.feature().0 {
+                    command = Command::CancelJob { job, expected };
+                }
+                self.host.try_command(&command).await
             }
             Next::Finish => {
-                let (state, failure) = match (situation.transfer.phase, memory.failure) {
+                let stored = Some(situation.job.failure.as_str()).filter(|reason| !reason.is_empty());
+                let (state, failure) = match (situation.transfer.phase, stored.or(memory.failure)) {
                     (TransferPhase::Switched, _) => (JobState::Done, ""),
                     (TransferPhase::Copying, Some(reason)) => (JobState::Failed, reason),
                     (TransferPhase::Copying, None) => (JobState::Cancelled, ""),

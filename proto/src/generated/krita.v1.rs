@@ -1786,7 +1786,7 @@ pub struct MetricsInterval {
     /// The log time at which the interval ended, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "1")]
     pub at_ms: u64,
-    /// Requests from clients that were answered, and those of them that failed through no fault of the client.
+    /// Requests from clients that were served, and those that failed through no fault of the client.
     #[prost(uint64, tag = "2")]
     pub reads: u64,
     #[prost(uint64, tag = "3")]
@@ -2677,12 +2677,15 @@ pub struct MetaReportProgress {
     #[prost(uint64, tag = "3")]
     pub done: u64,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaCancelJob {
     #[prost(uint64, tag = "1")]
     pub job: u64,
     #[prost(uint64, tag = "2")]
     pub expected: u64,
+    /// If set, the job is a split or merge that has failed for this reason. Feature version 16.
+    #[prost(string, tag = "3")]
+    pub failure: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaFinishJob {

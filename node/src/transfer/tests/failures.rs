@@ -7,6 +7,7 @@ use krita_raft::Index;
 use super::*;
 use crate::machine::command::transfer::{ImportBatch, TransferAction, TransferId, TransferStep};
 use crate::peers::room::Room;
+use crate::planner::admission::NO_SPACE;
 use crate::transfer::cursor::Cursor;
 use crate::transfer::remote::Remote;
 
@@ -26,6 +27,18 @@ impl Fixture {
         let job = self.shift(1, QUARTER);
         self.force(2, job, TransferAction::Accept(HashRange::new(QUARTER, HALF - 1).unwrap())).await;
         self.force(2, job, ImportBatch::default().finish(0, cursor.encode()).0).await;
+        job
+    }
+
+    /// Starts a merge that lacks disk space, and returns as soon as it is being cancelled.
+    async fn merge_without_space(&self) -> JobNumber {
+        let free_bytes = self.context.node.config().disk_reserve_bytes;
+        self.context.peers.set_own_room(Room { free_bytes, ..Room::default() });
+        let job = self.merge(1);
+        while self.job(job).state == JobState::Running {
+            self.sleep(MILLISECOND / 10).await;
+        }
+        assert_eq!(self.job(job).state, JobState::Cancelling);
         job
     }
 
@@ -124,6 +137,28 @@ fn a_sealed_range_is_handed_over_to_a_full_target() {
         fixture.fault.set(Fault::None);
         assert_eq!(fixture.end_of(job).await, JobState::Done);
         fixture.assert_intact(2).await;
+    });
+}
+
+#[test]
+fn a_failed_transfer_keeps_its_reason_when_shard_0_changes_leader() {
+    run(async |fixture| {
+        fixture.fill(100).await;
+        let job = fixture.merge_without_space().await;
+        fixture.depose_all();
+        assert_eq!(fixture.end_of(job).await, JobState::Failed);
+        assert_eq!(fixture.job(job).failure, NO_SPACE);
+    });
+}
+
+#[test]
+fn a_transfer_fails_with_its_reason_before_the_upgrade() {
+    run(async |fixture| {
+        fixture.change_metadata(|state| state.feature = SHARDING_SINCE);
+        let job = fixture.merge_without_space().await;
+        assert_eq!(fixture.job(job).failure, "", "older nodes would not store it");
+        assert_eq!(fixture.end_of(job).await, JobState::Failed);
+        assert_eq!(fixture.job(job).failure, NO_SPACE);
     });
 }
 
