@@ -37,7 +37,7 @@ const SHARDS_MAX: usize = 4096;
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Verdict {
     Equal,
-    /// These replicas differ from `hash`, is_selected a majority has.
+    /// These replicas differ from `hash`, which a majority has.
     Minority {
         hash: u64,
         replicas: Vec<ReplicaId>,
@@ -241,27 +241,42 @@ impl<R: Runtime> DivergenceChecker<R> {
         responder.message(&v1::CompareHashesReply { hashes });
     }
 
-    /// Compares the replicas of one shard that this core leads, at the index that most of them have a hash for.
+    /// Compares the replicas of one shard that this core leads, in a state that includes every write that was
+    /// acknowledged before the call.
     pub(crate) async fn verify(self: Rc<Self>, shard: u32, deadline: Instant, responder: Responder) {
+        responder.result(self.compare_current_state(shard, deadline).await);
+    }
+
+    /// Of the recent enough indexes, chooses the one for which most replicas have a hash.
+    async fn compare_current_state(&self, shard: u32, deadline: Instant) -> Result<v1::VerifyReply, Failure> {
+        let deposed = || Failure::unavailable("the shard's leader has changed");
+        let current = |replica: &Replica<R>| {
+            let index = replica.applied().0;
+            let hash = replica.hashes().at(index).filter(|_| replica.is_leader())?;
+            Some((index, vec![(replica.id(), hash)]))
+        };
+        self.replicas.inspect(shard, current).flatten().ok_or_else(deposed)?;
+        // A new leader may not have applied its log yet.
+        self.replicas.barrier(shard, self.runtime.now(), deadline).await?;
+        let (start, own) = self.replicas.inspect(shard, current).flatten().ok_or_else(deposed)?;
         let others = self.other_nodes(shard).len();
-        let mut best: Option<(u64, Vec<(ReplicaId, u64)>)> = None;
+        let mut best = (start, own.clone());
         loop {
-            let reported = self.collect_hashes(self.leader_hashes(|led| led == shard)).await.remove(&shard);
-            let Some(reported) = reported else {
-                return responder.fail(&Failure::unavailable("the shard's leader has changed"));
-            };
+            let mut led = self.leader_hashes(|led| led == shard);
+            let points = led.get_mut(&shard).ok_or_else(deposed)?;
+            points.retain(|index, _| *index > start);
+            // Under load, the followers are always a little behind the leader's newest index.
+            points.insert(start, own.clone());
+            let reported = self.collect_hashes(led).await.remove(&shard).unwrap_or_default();
             self.handle_divergence(shard, &reported).await;
             let common = reported.into_iter().max_by_key(|(index, hashes)| (hashes.len(), *index));
-            if common.as_ref().map(|common| common.1.len()) > best.as_ref().map(|best| best.1.len()) {
-                best = common;
-            }
-            let is_complete = best.as_ref().is_some_and(|(_, hashes)| hashes.len() > others);
-            if is_complete || self.runtime.now() + VERIFY_RETRY >= deadline {
+            best = common.filter(|common| common.1.len() > best.1.len()).unwrap_or(best);
+            if best.1.len() > others || self.runtime.now() + VERIFY_RETRY >= deadline {
                 break;
             }
             self.runtime.sleep(VERIFY_RETRY).await;
         }
-        let (index, hashes) = best.unwrap_or_default();
+        let (index, hashes) = best;
         let members = self.replicas.inspect(shard, |replica| replica.raft().configuration().members());
         let members = members.unwrap_or_default();
         let replicas: Vec<v1::ReplicaHash> = members
@@ -276,7 +291,7 @@ impl<R: Runtime> DivergenceChecker<R> {
             })
             .collect();
         let equal = compare(&hashes, &[]) == Verdict::Equal;
-        responder.message(&v1::VerifyReply { shard, index, replicas, equal });
+        Ok(v1::VerifyReply { shard, index, replicas, equal })
     }
 }
 
@@ -288,11 +303,16 @@ mod tests {
 
     use super::*;
     use crate::context::testing::{self, Responses, TestContext};
+    use crate::replication::Replication;
 
     /// A checker whose replica of shard 1 is a follower with the hash 5 at index 1.
     async fn checker(context: &TestContext) -> Rc<DivergenceChecker<SimRuntime>> {
         context.serve(3).await;
         context.replicas.with_replica(1, |replica| replica.hashes_mut().reset(1, 5));
+        new_checker(context)
+    }
+
+    fn new_checker(context: &TestContext) -> Rc<DivergenceChecker<SimRuntime>> {
         Rc::new(DivergenceChecker::new(
             context.runtime.clone(),
             context.lifecycle.clone(),
@@ -342,6 +362,21 @@ mod tests {
                 responses.take::<v1::Error>().expect("a response").code,
                 ErrorCode::Unavailable as u32
             );
+        });
+    }
+
+    #[test]
+    fn a_new_leader_applies_its_log_before_it_verifies() {
+        testing::run(async |context| {
+            context.serve(1).await;
+            context.drive_data_shards(Replication::new(&context.handles(), context.opener.clone()));
+            while context.replicas.inspect(1, Replica::is_leader) != Some(true) {
+                context.runtime.sleep(Duration::from_micros(10)).await;
+            }
+            assert_eq!(context.replicas.inspect(1, |replica| replica.applied().0), Some(0));
+            let deadline = context.runtime.now() + Duration::from_secs(5);
+            let reply = new_checker(&context).compare_current_state(1, deadline).await.unwrap();
+            assert_eq!((reply.index, reply.equal), (1, true));
         });
     }
 
