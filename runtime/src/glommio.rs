@@ -70,6 +70,9 @@ struct CoreState {
     names: RefCell<BTreeMap<&'static str, u32>>,
     node: Arc<NodeState>,
     ephemeral_listens: std::cell::Cell<u32>,
+    /// The sums of the executor's statistics, which glommio resets each time they are read.
+    busy: std::cell::Cell<Duration>,
+    task_polls: std::cell::Cell<u64>,
 }
 
 /// What the cores of a node share.
@@ -102,6 +105,8 @@ impl GlommioRuntime {
                 names: RefCell::new(BTreeMap::new()),
                 node,
                 ephemeral_listens: std::cell::Cell::new(0),
+                busy: Default::default(),
+                task_polls: Default::default(),
             }),
         };
         ::glommio::spawn_local(watchdog::answer(beat)).detach();
@@ -149,10 +154,13 @@ impl Runtime for GlommioRuntime {
 
     fn core_figures(&self) -> CoreFigures {
         let executor = ::glommio::executor().executor_stats();
+        let CoreState { busy, task_polls, .. } = &*self.inner;
+        busy.set(busy.get() + executor.total_runtime());
+        task_polls.set(task_polls.get() + executor.tasks_executed());
         let health = self.beat().health();
         CoreFigures {
-            busy: executor.total_runtime(),
-            task_polls: executor.tasks_executed(),
+            busy: busy.get(),
+            task_polls: task_polls.get(),
             stalls: health.stalls,
             stall_longest: health.stall_longest,
         }

@@ -51,6 +51,16 @@ fn two_cores() -> NodeOptions {
 }
 
 #[test]
+fn reading_the_core_statistics_does_not_reset_them() {
+    run(async |runtime| {
+        runtime.pause().await;
+        let (first, second) = (runtime.core_figures(), runtime.core_figures());
+        assert!(first.task_polls > 0);
+        assert_eq!((second.task_polls, second.busy), (first.task_polls, first.busy));
+    });
+}
+
+#[test]
 fn file_error_keeps_its_error_number() {
     let directory = Directory::new("error-number");
     run(async |runtime| {
