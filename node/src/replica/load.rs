@@ -9,6 +9,7 @@ use krita_proto::v1;
 use krita_raft::Index;
 use krita_runtime::Instant;
 
+use crate::machine::command::Operation;
 use crate::planner::statistics::SAMPLES_MAX;
 
 /// The time constant with which the rate of requests for keys is smoothed.
@@ -58,6 +59,12 @@ impl Load {
             Some(skip) => self.skip.set(skip),
             None => self.sample_key(key),
         }
+    }
+
+    /// Counts the keys of a proposal that Raft has accepted. A rejected one would count again with each retry.
+    #[inline]
+    pub(crate) fn count_writes(&self, operations: &[Operation]) {
+        operations.iter().for_each(|operation| self.count_key(&operation.key));
     }
 
     #[cold]

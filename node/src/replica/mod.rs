@@ -298,7 +298,8 @@ impl<R: Runtime> Replica<R> {
         }
         let now = stamp.now;
         let log_time_ms = self.log_time.next(now, self.machine.log_time_ms(), stamp.clock_ms);
-        write.operations.iter().for_each(|operation| self.source.load.count_key(&operation.key));
+        let gets = write.operations.iter().filter(|operation| matches!(operation.action, Action::Get));
+        gets.for_each(|get| self.source.load.count_key(&get.key));
         let (command, shape) = match build_command(write, log_time_ms, stamp.feature) {
             Ok(built) => built,
             Err(failure) => return responder.fail(&failure),
@@ -306,6 +307,7 @@ impl<R: Runtime> Replica<R> {
         match self.propose_command(now, Payload(command.encode())) {
             Ok(at) => {
                 self.log_time.proposed(now, log_time_ms);
+                self.source.load.count_writes(command.operations());
                 self.proposals.push(now, at, deadline, Waiter::Write { responder, shape });
             }
             Err(error) => responder.fail(&self.propose_failure(error)),
@@ -340,7 +342,8 @@ impl<R: Runtime> Replica<R> {
         }
         let now = stamp.now;
         let log_time_ms = self.log_time.next(now, self.machine.log_time_ms(), stamp.clock_ms);
-        operations.iter().for_each(|operation| self.source.load.count_key(&operation.key));
+        // The keys of a commit were counted when they were prepared, and no client has requested imported keys.
+        let is_load = !matches!(step, Step::Finish { .. } | Step::Transfer(_));
         let tells_digest = stamp.feature >= STEP_DIGESTS_SINCE && request.digest != 0;
         let command = WriteCommand::of_step(log_time_ms, request.id, operations, step);
         let command = command.map(|command| match tells_digest {
@@ -362,6 +365,9 @@ impl<R: Runtime> Replica<R> {
         match self.propose_command(now, Payload(command.encode())) {
             Ok(at) => {
                 self.log_time.proposed(now, log_time_ms);
+                if is_load {
+                    self.source.load.count_writes(command.operations());
+                }
                 self.proposals.push(now, at, deadline, waiter);
             }
             Err(error) => waiter.fail(self.propose_failure(error)),
@@ -591,6 +597,8 @@ impl<R: Runtime> Replica<R> {
     /// Answers a batch of gets whose read is confirmed.
     pub(crate) fn answer_reads(&mut self, write: Write, responder: Responder) {
         let basis = if write.transaction == 0 { Basis::Now } else { Basis::Lock(write.transaction) };
+        self.source.load.count_read();
+        write.operations.iter().for_each(|get| self.source.load.count_key(&get.key));
         self.serve_gets(gets_of(&write, responder), basis);
     }
 
