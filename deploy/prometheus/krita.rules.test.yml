@@ -22,6 +22,25 @@ tests:
               summary: a is down
               action: "Start the node. Before you stop any other node, run kritactl node may-stop NODE."
 
+  - name: a stalled core pages although some scrapes fail, a short stall does not
+    interval: 15s
+    input_series:
+      - series: 'krita_core_responsive{job="krita", instance="a", core="0"}'
+        values: "1 0 stale 0 0 stale _ 0 stale 0 stale 0 0"
+      - series: 'krita_core_responsive{job="krita", instance="a", core="1"}'
+        values: "1 1 1 1 0 0 0 1 1 1 1 0 0"
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: KritaCoreStalled
+        exp_alerts: []
+      - eval_time: 3m
+        alertname: KritaCoreStalled
+        exp_alerts:
+          - exp_labels: { severity: page, job: krita, instance: a, core: "0" }
+            exp_annotations:
+              summary: Core 0 of a does not respond
+              action: "Its connections and replicas make no progress. Check the machine's CPU, swap and kernel log, then restart the node."
+
   - name: an election does not page, a shard without a leader does
     interval: 15s
     input_series:
@@ -277,13 +296,15 @@ tests:
               summary: a has dropped audit log records
               action: "Check the node's log for the cause: the audit log's disk is full, or too slow for the request rate."
 
-  - name: server errors count towards the error rate; client errors and forwarded requests do not
+  - name: server errors count towards the error rate; client errors, redirects and forwarded requests do not
     interval: 1m
     input_series:
       - series: 'krita_requests_total{job="krita", instance="a", operation="put", door="native", code="OK"}'
         values: "0+540x20"
       - series: 'krita_requests_total{job="krita", instance="a", operation="put", door="http", code="UNAVAILABLE"}'
         values: "0+60x20"
+      - series: 'krita_requests_total{job="krita", instance="a", operation="put", door="native", code="NOT_LEADER"}'
+        values: "0+6000x20"
       - series: 'krita_requests_total{job="krita", instance="b", operation="put", door="native", code="CONDITION_FAILED"}'
         values: "0+600x20"
       - series: 'krita_requests_total{job="krita", instance="b", operation="put", door="native", code="OVERLOADED"}'

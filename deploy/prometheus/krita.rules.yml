@@ -13,6 +13,16 @@ groups:
           summary: "{{ $labels.instance }} is down"
           action: "Start the node. Before you stop any other node, run kritactl node may-stop NODE."
 
+      # A scrape that the stalled core itself should serve fails, so the series may have gaps.
+      - alert: KritaCoreStalled
+        expr: max_over_time(krita_core_responsive[1m]) == 0
+        for: 1m
+        labels:
+          severity: page
+        annotations:
+          summary: "Core {{ $labels.core }} of {{ $labels.instance }} does not respond"
+          action: "Its connections and replicas make no progress. Check the machine's CPU, swap and kernel log, then restart the node."
+
       - alert: KritaShardWithoutLeader
         expr: krita_shards_without_leader > 0
         for: 30s
@@ -146,10 +156,11 @@ groups:
           action: "Check the node's log for the cause: the audit log's disk is full, or too slow for the request rate."
 
       # Counts server-side errors only. A forwarded request is counted where the client sent it, not again as "peer".
+      # A redirect is neither a failure nor a served request.
       - alert: KritaHighErrorRate
         expr: |
           sum by (job, instance) (rate(krita_requests_total{door!="peer", code=~"UNAVAILABLE|OVERLOADED|RESOURCE_EXHAUSTED|DEADLINE_EXCEEDED|UNKNOWN_OUTCOME|CORRUPTION|NOT_READY|INTERNAL"}[5m]))
-          / sum by (job, instance) (rate(krita_requests_total{door!="peer"}[5m])) > 0.05
+          / sum by (job, instance) (rate(krita_requests_total{door!="peer", code!~"NOT_LEADER|RANGE_MOVED"}[5m])) > 0.05
         for: 10m
         labels:
           severity: page

@@ -33,7 +33,7 @@ export function activityPage({ signal }) {
 
 /** @param {Activity['hot_keys']} keys */
 function hotKeys(keys) {
-  if (keys.length === 0) return empty('No hot keys', 'The most requested keys appear here while there is load.');
+  if (keys.length === 0) return empty('No hot keys', 'Keys appear here while they get far more requests than others.');
   const highest = Math.max(...keys.map((key) => key.per_second), 1);
   return table({
     name: 'Hot keys',

@@ -78,6 +78,14 @@ impl Auditor {
             }
     }
 
+    /// Whether access was denied, as opposed to a request that failed.
+    pub(crate) fn is_denial(failure: &Failure) -> bool {
+        matches!(
+            failure.code,
+            ErrorCode::Unauthenticated | ErrorCode::PermissionDenied | ErrorCode::WrongCluster
+        )
+    }
+
     /// Describes an encoded request, for a later [`Self::record`].
     pub(crate) fn describe(&self, kind: FrameKind, body: &Bytes) -> Described {
         describe(kind, body, self.meta.state().as_deref())
@@ -91,7 +99,7 @@ impl Auditor {
         body: &Bytes,
         failure: Option<&Failure>,
     ) {
-        if (self.is_enabled() && failure.is_some_and(is_denial)) || self.records_all(kind) {
+        if (self.is_enabled() && failure.is_some_and(Self::is_denial)) || self.records_all(kind) {
             self.record(caller, self.describe(kind, body), failure);
         }
     }
@@ -121,7 +129,7 @@ impl Auditor {
     /// Writes a record, unless the request neither changes anything nor was denied.
     pub(crate) fn record(&self, caller: &Caller, described: Described, failure: Option<&Failure>) {
         let Described { event, changes } = described;
-        let denial = failure.filter(|failure| is_denial(failure));
+        let denial = failure.filter(|failure| Self::is_denial(failure));
         // The node's own requests have no origin, and are not audited.
         let Caller::Remote(remote) = caller else { return };
         if !changes && denial.is_none() {
@@ -161,15 +169,10 @@ impl Auditor {
     }
 
     fn record_denial(&self, caller: &Caller, event: impl FnOnce() -> AuditEvent, failure: &Failure) {
-        if self.is_enabled() && is_denial(failure) {
+        if self.is_enabled() && Self::is_denial(failure) {
             self.record(caller, Described { event: event(), changes: false }, Some(failure));
         }
     }
-}
-
-/// Whether access was denied, as opposed to a request that failed.
-fn is_denial(failure: &Failure) -> bool {
-    matches!(failure.code, ErrorCode::Unauthenticated | ErrorCode::PermissionDenied | ErrorCode::WrongCluster)
 }
 
 #[cfg(test)]

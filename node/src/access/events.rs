@@ -53,7 +53,12 @@ fn decode(kind: OperationKind, body: &Bytes, state: Option<&MetaState>) -> Resul
 
 /// The event of a batch.
 pub(crate) fn of_batch(operations: &[v1::Operation]) -> AuditEvent {
-    of_operations(OperationKind::Batch.event_name(), operations).event
+    describe_batch(operations).event
+}
+
+/// Describes a batch by its operations.
+pub(crate) fn describe_batch(operations: &[v1::Operation]) -> Described {
+    of_operations(OperationKind::Batch.event_name(), operations)
 }
 
 /// The event of an operation on one key, or on the range that starts there.

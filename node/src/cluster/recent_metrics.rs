@@ -3,13 +3,14 @@
 //! At the end of each interval, core 0 collects what every core has counted since the previous one and stores the sum.
 //! Status requests, which core 0 serves, return the stored intervals. Nothing is persisted or replicated.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use krita_proto::v1::MetricsInterval;
-use krita_runtime::{CoreId, Runtime};
+use krita_runtime::{CoreId, Instant, Runtime};
 
 use crate::cluster::host::CoreRequests;
 use crate::cluster::status::StatusReporter;
@@ -34,6 +35,8 @@ pub(crate) struct RecentMetrics<R: Runtime> {
     status: Rc<StatusReporter<R>>,
     /// This core's running totals at the end of the previous interval.
     totals: RefCell<MetricsInterval>,
+    /// When that interval ended.
+    ended_at: Cell<Option<Instant>>,
     /// Only on core 0. Sorted by time; at most [`INTERVALS_MAX`].
     intervals: RefCell<VecDeque<MetricsInterval>>,
 }
@@ -49,6 +52,7 @@ impl<R: Runtime> RecentMetrics<R> {
             metrics: handles.metrics.clone(),
             status,
             totals: RefCell::default(),
+            ended_at: Cell::new(None),
             intervals: RefCell::default(),
         }
     }
@@ -68,12 +72,23 @@ impl<R: Runtime> RecentMetrics<R> {
     /// Ends the interval on this core, and returns what the core has counted in it.
     pub(crate) fn end_interval(&self) -> MetricsInterval {
         let now = self.runtime.now();
+        let period_ms = self.ended_at.get().map_or(INTERVAL_MS, |at| now.since(at).as_millis() as u64);
+        // After a stall, this core finds several requests in its queue. Rates over so short a time would be noise.
+        if period_ms < EARLY_MS_MAX {
+            return MetricsInterval::default();
+        }
+        self.ended_at.set(Some(now));
         for replica in self.replicas.serving().iter().flat_map(|serving| serving.replicas.values()) {
             replica.source().load.sample(now, replica.applied());
         }
         let busy_us = self.runtime.core_figures().busy.as_micros() as u64;
         let earlier = self.totals.replace(MetricsInterval { busy_us, ..self.metrics.totals() });
-        interval::difference(&self.totals.borrow(), &earlier)
+        let mut counted = interval::difference(&self.totals.borrow(), &earlier);
+        // Core 0 has stalled, and has not ended the intervals in between.
+        if period_ms > INTERVAL_MS + EARLY_MS_MAX {
+            interval::shorten(&mut counted, period_ms);
+        }
+        counted
     }
 
     /// The intervals that ended after a log time, oldest first.
@@ -84,10 +99,14 @@ impl<R: Runtime> RecentMetrics<R> {
 
     async fn collect(&self, cores: &impl CoreRequests, at_ms: u64) -> MetricsInterval {
         let mut sum = MetricsInterval { at_ms, ..MetricsInterval::default() };
-        for core in (0..self.cores).map(CoreId) {
-            if let Some(part) = cores.query_core(core, NodeRequest::EndMetricsInterval).await {
-                interval::add(&mut sum, &part);
-            }
+        let query = |core| cores.query_core(CoreId(core), NodeRequest::EndMetricsInterval);
+        let parts: Vec<Option<MetricsInterval>> = join_all((0..self.cores).map(query)).await;
+        parts.iter().flatten().for_each(|part| interval::add(&mut sum, part));
+        if parts.contains(&None)
+            && let Some(last) = self.intervals.borrow().back()
+        {
+            // The status would lack the logs of the core that does not respond.
+            return MetricsInterval { stored_bytes: last.stored_bytes, free_bytes: last.free_bytes, ..sum };
         }
         let storage = self.status.node_status(cores, false).await.storage;
         sum.stored_bytes = storage.map_or(0, |storage| storage.stored_bytes);

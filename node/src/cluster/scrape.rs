@@ -1,9 +1,12 @@
 //! Renders `/metrics`. Every core returns its own sample, and the core that serves the request adds the metrics of the
-//! node and the process.
+//! node and the process. For a core that does not respond, it repeats the last sample.
 
+use std::cell::{Cell, RefCell};
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::Arc;
 
+use futures_util::future::join_all;
 use krita_engine::Statistics;
 use krita_net::MemoryBudget;
 use krita_raft::RoleKind;
@@ -11,11 +14,12 @@ use krita_runtime::{CoreId, Runtime};
 
 use crate::base::clock::median_ahead_ms;
 use crate::cluster::host::CoreRequests;
-use crate::context::messages::NodeRequest;
-use crate::context::{Handles, LocalNode, LogClock, MetaView, ReplicaSet, RunningConfig, Serving};
+use crate::context::messages::{CoreMessage, NodeRequest};
+use crate::context::{CoreMesh, Handles, LocalNode, LogClock, MetaView, ReplicaSet, RunningConfig, Serving};
+use crate::metrics::last_samples::LastSamples;
 use crate::metrics::sample::CoreSample;
 use crate::metrics::table::Id;
-use crate::metrics::{CoreMetrics, text};
+use crate::metrics::{CoreMetrics, count, text};
 use crate::peers::Peers;
 use crate::replica::Replica;
 use crate::replica::receipts::record_bytes;
@@ -42,6 +46,9 @@ pub(crate) struct Scraper<R: Runtime> {
     metrics: Rc<CoreMetrics>,
     views: Rc<Views<R>>,
     memory: MemoryBudget,
+    mesh: Rc<CoreMesh<R>>,
+    samples_taken: Cell<u64>,
+    last_samples: RefCell<LastSamples>,
 }
 
 impl<R: Runtime> Scraper<R> {
@@ -59,17 +66,16 @@ impl<R: Runtime> Scraper<R> {
             metrics: handles.metrics.clone(),
             views: handles.views.clone(),
             memory,
+            mesh: handles.mesh.clone(),
+            samples_taken: Cell::new(0),
+            last_samples: RefCell::new(LastSamples::new(handles.mesh.cores())),
         }
     }
 
     /// All metrics of the node in the Prometheus text format. `shards` adds series for each replica.
     pub(crate) async fn render(&self, cores: &impl CoreRequests, shards: bool) -> String {
-        let mut total = CoreSample::default();
-        for core in (0..self.cores).map(CoreId) {
-            let part: Option<CoreSample> = cores.query_core(core, NodeRequest::CoreMetrics { shards }).await;
-            // The series of a core that does not respond are absent, which an alert can detect.
-            total.merge(part.unwrap_or_default());
-        }
+        let query = |core| cores.query_core(CoreId(core), NodeRequest::CoreMetrics { shards });
+        let mut total = self.sum_cores(join_all((0..self.cores).map(query)).await);
         let mut node = CoreSample::default();
         self.sample_node(&mut node);
         self.sample_process(&mut node).await;
@@ -77,9 +83,32 @@ impl<R: Runtime> Scraper<R> {
         text::render(&total)
     }
 
+    /// Records the samples that another core has reported.
+    pub(crate) fn on_scraped(&self, samples: LastSamples) {
+        self.last_samples.borrow_mut().merge(samples);
+    }
+
+    /// Sums the cores' responses, with the last sample for each that is missing, and shares them with the other cores.
+    fn sum_cores(&self, responses: Vec<Option<CoreSample>>) -> CoreSample {
+        let (mut total, mut last_samples) = (CoreSample::default(), self.last_samples.borrow_mut());
+        for (core, response) in responses.into_iter().enumerate() {
+            total.add(Id::CoreResponsive, &[&core.to_string()], u64::from(response.is_some()));
+            if let Some(sample) = &response {
+                last_samples.update(core, Arc::new(sample.without_shards()));
+            }
+            total.merge(response.unwrap_or_else(|| last_samples.of(core)));
+        }
+        for core in (0..self.cores).map(CoreId).filter(|core| *core != self.runtime.core()) {
+            // A full queue belongs to a stalled core, which the next scrape updates.
+            drop(self.mesh.try_send(core, CoreMessage::Scraped(last_samples.clone())));
+        }
+        total
+    }
+
     /// This core's part of [`Self::render`].
     pub(crate) fn core_sample(&self, shards: bool) -> CoreSample {
-        let mut sample = CoreSample::default();
+        count(&self.samples_taken);
+        let mut sample = CoreSample::numbered(self.samples_taken.get());
         self.metrics.sample(&mut sample);
         self.sample_core(&mut sample);
         if let Some(serving) = self.replicas.serving().as_ref() {
@@ -120,9 +149,13 @@ impl<R: Runtime> Scraper<R> {
         sample.add(Id::Repaired, &[], self.counters.values_repaired.get());
         sample.add(Id::Divergences, &[], self.counters.divergences.get());
         for member in self.replicas.cluster().iter().flat_map(|cluster| cluster.others()) {
-            let state = self.peers.link_state(member.number);
-            sample.add(Id::PeerConnections, &[&member.node_id], state.connections);
-            sample.add(Id::PeerBurstsDropped, &[&member.node_id], state.bursts_dropped);
+            let totals = self.peers.link_totals(member.number);
+            sample.add(Id::PeerConnections, &[&member.node_id], totals.connections);
+            sample.add(Id::PeerBurstsDropped, &[&member.node_id], totals.bursts_dropped);
+        }
+        // The cores start at slightly different times, and a change of this value means a restart.
+        if self.node.is_first_core() {
+            sample.add_fraction(Id::ProcessStart, &[], self.node.started_wall().0 as f64 / 1e3);
         }
     }
 
@@ -183,7 +216,6 @@ impl<R: Runtime> Scraper<R> {
         sample.add(Id::Cores, &[], u64::from(self.cores));
         sample.add_fraction(Id::Uptime, &[], uptime.as_secs_f64());
         sample.add(Id::BuildInfo, &[self.node.input().build.version], 1);
-        sample.add_fraction(Id::ProcessStart, &[], self.node.started_wall().0 as f64 / 1e3);
     }
 
     /// Adds the kernel's statistics of this process, if `/proc` is available.

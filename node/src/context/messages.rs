@@ -12,6 +12,7 @@ use crate::base::wire::GroupMessage;
 use crate::config::input::Reload;
 use crate::identity::Identity;
 use crate::meta::MetaState;
+use crate::metrics::last_samples::LastSamples;
 use crate::peers::cluster::Cluster;
 use crate::peers::view::View;
 use crate::replica::request::ShardRequest;
@@ -69,6 +70,8 @@ pub enum CoreMessage<H> {
         /// The positions.
         remembered: Box<v1::RememberedLogs>,
     },
+    /// The samples that another core has reported in a scrape.
+    Scraped(LastSamples),
     /// The current gossip view.
     GossipView(Arc<View>),
     /// The cluster is formed and this node's shards have their logs: open them and serve.

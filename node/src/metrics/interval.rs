@@ -43,6 +43,13 @@ pub(crate) fn difference(later: &MetricsInterval, earlier: &MetricsInterval) -> 
     }
 }
 
+/// Scales the counts of a longer period down to one interval, so that their rates stay true.
+pub(crate) fn shorten(interval: &mut MetricsInterval, period_ms: u64) {
+    for count in [&mut interval.reads, &mut interval.writes, &mut interval.errors, &mut interval.busy_us] {
+        *count = count.saturating_mul(INTERVAL_MS).div_ceil(period_ms);
+    }
+}
+
 /// Adds the same interval of another core or node. Sums saturate, so an unknown `free_bytes` stays unknown.
 pub(crate) fn add(sum: &mut MetricsInterval, other: &MetricsInterval) {
     for (sum, other) in [

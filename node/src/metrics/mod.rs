@@ -3,7 +3,7 @@
 //! - [`table`]: every metric with its type, labels and help. Nothing else may be exposed.
 //! - `CoreMetrics`, here: what a core counts itself, in plain cells: recording takes no lock and no allocation. Times
 //!   go into histograms of fine resolution, which are cut into the fixed buckets of the table when they are read.
-//! - [`noteworthy`]: the last slow requests, and hot keys.
+//! - [`request_meter`]: counts a REST or gRPC request once. [`noteworthy`]: the last slow requests, and [`hot_keys`].
 //! - [`sample`]: one core's figures as they cross the mesh, and their sum. [`scrape`]: asks all cores, and reads what
 //!   the engine, Raft and the runtime count for themselves: they know nothing of metrics.
 //! - [`interval`]: the few metrics of which a node keeps the last hour.
@@ -25,15 +25,18 @@ use krita_proto::v1;
 use krita_runtime::Instant;
 use prost::Message as _;
 
+use self::hot_keys::RequestSampler;
 use self::noteworthy::{Asked, Noteworthy, Slow};
 use self::sample::CoreSample;
 use self::table::{BUCKETS_US, Id};
 use crate::operation::{Audit, OperationKind};
 
 pub(crate) mod expiry;
+mod hot_keys;
 pub(crate) mod idempotency;
 pub(crate) mod indexes;
 pub(crate) mod interval;
+pub(crate) mod last_samples;
 mod long_polls;
 mod noteworthy;
 mod queries;
@@ -41,6 +44,7 @@ mod queries;
 mod reference_tests;
 #[cfg(test)]
 mod released_tests;
+mod request_meter;
 pub(crate) mod sample;
 pub(crate) mod table;
 pub(crate) mod text;
@@ -49,6 +53,7 @@ pub(crate) mod transfers;
 mod watches;
 
 pub(crate) use noteworthy::KEY_BYTES_KEPT;
+pub(crate) use request_meter::RequestMeter;
 pub(crate) use text::CONTENT_TYPE;
 
 /// Slowest time that is told apart, in microseconds; slower ones count as this.
@@ -202,6 +207,9 @@ pub(crate) struct CoreMetrics {
     write_stages: [Times; stages::OF_WRITES.len()],
     read_stages: [Times; stages::OF_READS.len()],
     noteworthy: RefCell<Noteworthy>,
+    sampler: RequestSampler,
+    /// The responses to anything but queries.
+    activity: Cell<u64>,
     in_flight: Cell<u64>,
     log_writes: Times,
     pub(crate) connections_open: Cell<u32>,
@@ -240,6 +248,8 @@ impl CoreMetrics {
             write_stages: std::array::from_fn(|_| Times::new()),
             read_stages: std::array::from_fn(|_| Times::new()),
             noteworthy: RefCell::default(),
+            sampler: RequestSampler::default(),
+            activity: Cell::new(0),
             in_flight: Cell::new(0),
             log_writes: Times::new(),
             connections_open: Cell::new(0),
@@ -271,19 +281,40 @@ impl CoreMetrics {
         body: &Bytes,
     ) -> Option<Measured> {
         let operation = measured_operation(kind)?;
+        Some(self.begin_request(front_end, operation, |is_sampled| Asked::new(operation, body, is_sampled)))
+    }
+
+    /// `asked` receives whether the request is sampled for hot keys.
+    #[inline]
+    fn begin_request(
+        self: &Rc<Self>,
+        front_end: FrontEnd,
+        operation: OperationKind,
+        asked: impl FnOnce(bool) -> Asked,
+    ) -> Measured {
         count(&self.in_flight);
-        Some(Measured::new(self.clone(), Some(front_end), operation, Asked::new(operation, body)))
+        let is_sampled =
+            front_end != FrontEnd::Peer && operation.has_single_keys() && self.sampler.sample_next();
+        let mut measured =
+            Measured::new(self.clone(), Role::Request(front_end), operation, asked(is_sampled));
+        measured.is_sampled = is_sampled;
+        measured
+    }
+
+    /// Starts one attempt of a request that a [`RequestMeter`] counts, or of the node's own request. Only its stages are
+    /// recorded.
+    pub(crate) fn attempt(self: &Rc<Self>, kind: FrameKind) -> Option<Measured> {
+        Some(Measured::new(self.clone(), Role::Attempt, measured_operation(kind)?, Asked::Key(None)))
     }
 
     /// Another core of this node has passed on a request that it counts itself: only its time is of interest.
     pub(crate) fn follow(self: &Rc<Self>, kind: FrameKind) -> Option<Measured> {
-        Some(Measured::new(self.clone(), None, measured_operation(kind)?, Asked::Key(None)))
+        Some(Measured::new(self.clone(), Role::Trace, measured_operation(kind)?, Asked::Key(None)))
     }
 
     /// A number that changes whenever this core answers a request other than a query.
     pub(crate) fn activity_besides_queries(&self) -> u64 {
-        let others = OperationKind::MEASURED.iter().filter(|operation| **operation != OperationKind::Query);
-        others.map(|operation| self.times[*operation as usize].sum_us.get()).sum()
+        self.activity.get()
     }
 
     /// A client has reached a limit.
@@ -306,10 +337,10 @@ impl CoreMetrics {
         self.log_writes.record((self.now)().since(began));
     }
 
-    /// The requests and log writes since the start. A forwarded request is counted only where it first arrived, but
-    /// its time is recorded on both nodes.
+    /// The requests of this core's clients and its log writes since the start. Reads and writes are the requests that
+    /// were served, so clients that retry during an outage cause no throughput.
     pub(crate) fn totals(&self) -> v1::MetricsInterval {
-        let mut totals = v1::MetricsInterval { writes: self.transactions.commits(), ..Default::default() };
+        let mut totals = v1::MetricsInterval::default();
         for &operation in OperationKind::MEASURED {
             let (requests, times) = match operation.audit() {
                 Audit::Read => (&mut totals.reads, &mut totals.read_times),
@@ -318,9 +349,14 @@ impl CoreMetrics {
             self.times[operation as usize].add_to(times);
             for front_end in [FrontEnd::Native, FrontEnd::Http] {
                 let by_code = &self.requests[operation as usize][front_end as usize];
-                *requests += by_code.iter().map(Cell::get).sum::<u64>();
-                let failures = ERRORS.iter().filter(|row| is_server_failure(row.code));
-                totals.errors += failures.map(|row| by_code[place_of(row.code)].get()).sum::<u64>();
+                *requests += by_code[0].get();
+                for (row, cell) in ERRORS.iter().zip(&by_code[1..]) {
+                    if is_served(row.code) {
+                        *requests += cell.get();
+                    } else if front_end == FrontEnd::Http || !is_redirect(row.code) {
+                        totals.errors += cell.get();
+                    }
+                }
             }
         }
         self.log_writes.add_to(&mut totals.flush_times);
@@ -380,9 +416,14 @@ fn code_name(place: usize) -> &'static str {
     }
 }
 
-/// Whether an error is the cluster's fault. A redirect to the leader is routine.
-fn is_server_failure(code: ErrorCode) -> bool {
-    code != ErrorCode::NotLeader && (code.row().http >= 500 || code == ErrorCode::Overloaded)
+/// Whether a request with this error was served, as with a failed condition. Otherwise the cluster failed or redirected it.
+pub(crate) fn is_served(code: ErrorCode) -> bool {
+    code.row().http < 500 && code != ErrorCode::Overloaded
+}
+
+/// Native clients follow these routinely.
+fn is_redirect(code: ErrorCode) -> bool {
+    matches!(code, ErrorCode::NotLeader | ErrorCode::RangeMoved)
 }
 
 fn place_of(code: ErrorCode) -> usize {
@@ -404,16 +445,28 @@ pub(crate) struct Milestones {
 /// A request that is being worked on. It counts when it is answered.
 pub(crate) struct Measured {
     metrics: Rc<CoreMetrics>,
-    /// `None`: another core counts it.
-    front_end: Option<FrontEnd>,
+    role: Role,
     operation: OperationKind,
     asked: Asked,
+    /// Its keys count towards the hot keys, if it is served.
+    is_sampled: bool,
     began: Instant,
     stages: v1::Stages,
     /// Nothing is left but the answer.
     answering: Option<Answering>,
     /// The answer tells what happened here, on this core of this node.
     traced_at: Option<Place>,
+}
+
+/// What a [`Measured`] records.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Role {
+    /// The request, and its stages.
+    Request(FrontEnd),
+    /// Only the stages.
+    Attempt,
+    /// Nothing but the trace in its response: another core counts the request.
+    Trace,
 }
 
 /// What is being answered, and since when.
@@ -431,14 +484,25 @@ pub(crate) struct Place {
 }
 
 impl Measured {
-    fn new(
-        metrics: Rc<CoreMetrics>,
-        front_end: Option<FrontEnd>,
-        operation: OperationKind,
-        asked: Asked,
-    ) -> Self {
+    fn new(metrics: Rc<CoreMetrics>, role: Role, operation: OperationKind, asked: Asked) -> Self {
         let (began, stages) = ((metrics.now)(), v1::Stages::default());
-        Self { metrics, front_end, operation, asked, began, stages, answering: None, traced_at: None }
+        Self {
+            metrics,
+            role,
+            operation,
+            asked,
+            is_sampled: false,
+            began,
+            stages,
+            answering: None,
+            traced_at: None,
+        }
+    }
+
+    /// The stages so far, if this is an attempt.
+    #[inline]
+    pub(crate) fn stages_of_attempt(&self) -> Option<v1::Stages> {
+        (self.role == Role::Attempt).then_some(self.stages)
     }
 
     /// A write that has passed these is applied now.
@@ -451,7 +515,7 @@ impl Measured {
             from = until;
             took
         });
-        if self.front_end.is_some() {
+        if self.role != Role::Trace {
             self.metrics.write_stages.iter().zip(took).for_each(|(times, took)| times.record(took));
         }
         let [queue_us, append_us, flush_us, replicate_us, apply_us] = took.map(stage_us);
@@ -467,7 +531,7 @@ impl Measured {
         }
         let now = at.unwrap_or_else(&self.metrics.now);
         let took = now.since(self.began);
-        if self.front_end.is_some() {
+        if self.role != Role::Trace {
             self.metrics.read_stages[0].record(took);
         }
         self.stages.confirm_us = stage_us(took);
@@ -489,7 +553,10 @@ impl Measured {
             took_us: u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
             stages: Some(self.stages),
         });
-        if let Some(front_end) = self.front_end {
+        if self.role != Role::Trace {
+            if self.operation != OperationKind::Query {
+                count(&self.metrics.activity);
+            }
             match self.answering {
                 Some(Answering::Write(since)) => {
                     self.metrics.write_stages[stages::OF_WRITES.len() - 1].record(now.since(since));
@@ -499,27 +566,27 @@ impl Measured {
                 }
                 None => {}
             }
-            self.count(front_end, took, kind, body);
+        }
+        if let Role::Request(front_end) = self.role {
+            // Errors are few; their body says which one it is.
+            let error = (kind == FrameKind::Error)
+                .then(|| ErrorCode::from_number(v1::Error::decode(&body[..]).map_or(0, |error| error.code)));
+            self.count(front_end, took, error);
         }
         step
     }
 
-    fn count(self, front_end: FrontEnd, took: Duration, kind: FrameKind, body: &Bytes) {
+    fn count(self, front_end: FrontEnd, took: Duration, error: Option<ErrorCode>) {
         let metrics = &self.metrics;
-        let error = match kind {
-            // Errors are few; their body says which one it is.
-            FrameKind::Error => v1::Error::decode(&body[..]).map_or(0, |error| error.code),
-            _ => 0,
-        };
-        let place = if kind == FrameKind::Error { place_of(ErrorCode::from_number(error)) } else { 0 };
-        count(&metrics.requests[self.operation as usize][front_end as usize][place]);
-        metrics.times[self.operation as usize].record(took);
+        count(&metrics.requests[self.operation as usize][front_end as usize][error.map_or(0, place_of)]);
         metrics.in_flight.set(metrics.in_flight.get().saturating_sub(1));
-        // What another node forwards has its first arrival there.
+        // The node that forwarded a request records it, with the latency that its client saw.
         if front_end != FrontEnd::Peer {
-            let at = self.began + took;
+            metrics.times[self.operation as usize].record(took);
+            let is_sampled = self.is_sampled && error.is_none_or(is_served);
+            let (at, error) = (self.began + took, error.map_or(0, |code| code as u32));
             let slow = Slow { operation: self.operation, took, at, error, stages: self.stages };
-            metrics.noteworthy.borrow_mut().ended(slow, self.asked);
+            metrics.noteworthy.borrow_mut().ended(slow, self.asked, is_sampled);
         }
     }
 }
@@ -569,19 +636,40 @@ mod tests {
     }
 
     #[test]
-    fn totals_omit_forwarded_requests_and_errors_of_the_client() {
+    fn throughput_omits_forwarded_failed_and_redirected_requests() {
         let metrics = CoreMetrics::new(Instant::default);
         for (front_end, kind, code) in [
             (FrontEnd::Native, FrameKind::Get, ErrorCode::Unavailable),
             (FrontEnd::Peer, FrameKind::Get, ErrorCode::Unavailable),
             (FrontEnd::Http, FrameKind::Put, ErrorCode::ConditionFailed),
             (FrontEnd::Native, FrameKind::Put, ErrorCode::NotLeader),
+            (FrontEnd::Native, FrameKind::Batch, ErrorCode::RangeMoved),
+            (FrontEnd::Native, FrameKind::Transact, ErrorCode::UnknownOutcome),
         ] {
             let error = v1::Error { code: code as u32, ..Default::default() }.encode_to_vec();
             metrics.begin(front_end, kind, &Bytes::new()).unwrap().end(FrameKind::Error, &error.into());
         }
         let totals = metrics.totals();
-        assert_eq!((totals.reads, totals.writes, totals.errors), (1, 2, 1));
+        assert_eq!((totals.reads, totals.writes, totals.errors), (0, 1, 2));
+        assert_eq!(
+            totals.read_times.iter().sum::<u32>(),
+            1,
+            "the first node has the time of a forwarded request"
+        );
+    }
+
+    #[test]
+    fn only_served_requests_make_a_key_hot() {
+        let metrics = CoreMetrics::new(Instant::default);
+        let get = Bytes::from(v1::Get { key: "a".into(), ..Default::default() }.encode_to_vec());
+        let error = v1::Error { code: ErrorCode::Unavailable as u32, ..Default::default() }.encode_to_vec();
+        for (kind, body, hot) in [(FrameKind::Error, error.into(), 0), (FrameKind::GetReply, Bytes::new(), 1)]
+        {
+            for _ in 0..1_000 {
+                metrics.begin(FrontEnd::Native, FrameKind::Get, &get).unwrap().end(kind, &body);
+            }
+            assert_eq!(metrics.noteworthy().1.len(), hot);
+        }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! One core's figures at one moment, as they cross the mesh, and how those of all cores become one.
 
 use super::Times;
-use super::table::{Id, Kind};
+use super::table::{Id, Kind, METRICS};
 
 /// A line of a metric: its labels' values, and its value or buckets.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -24,9 +24,24 @@ pub(crate) struct Series {
 pub(crate) struct CoreSample {
     #[prost(message, repeated, tag = "1")]
     series: Vec<Series>,
+    /// Orders the samples of one core.
+    #[prost(uint64, tag = "2")]
+    pub(super) sequence: u64,
 }
 
 impl CoreSample {
+    /// An empty sample that is newer than those with a lower number.
+    pub(crate) fn numbered(sequence: u64) -> Self {
+        Self { series: Vec::new(), sequence }
+    }
+
+    /// A copy without the series of single replicas.
+    pub(crate) fn without_shards(&self) -> Self {
+        let is_of_shard = |series: &Series| METRICS[series.metric as usize].labels.contains(&"shard");
+        let series = self.series.iter().filter(|series| !is_of_shard(series)).cloned().collect();
+        Self { series, sequence: self.sequence }
+    }
+
     /// Adds a line whose value is a whole number.
     pub(crate) fn add(&mut self, id: Id, labels: &[&str], value: u64) {
         // Exact up to 2^53, as Prometheus has it.

@@ -51,9 +51,10 @@ macro_rules! metrics {
 #[rustfmt::skip]
 metrics! {
     Requests, Counter, "krita_requests_total", ["operation", "door", "code"],
-        "Data requests completed. code is OK or the error name. \
-         door is the front end: native, http (REST and gRPC) or peer (forwarded by another node).";
-    RequestTimes, Histogram, "krita_request_duration_seconds", ["operation"], "Request latency on this node, from arrival to response.";
+        "Data requests completed. code is OK or the error name. door is the front end: http (REST and gRPC, once per request), \
+         native (once per attempt and shard) or peer (forwarded by another node, which also counts it).";
+    RequestTimes, Histogram, "krita_request_duration_seconds", ["operation"],
+        "Latency of the requests of this node's clients, from arrival to response, including the node's retries.";
     WriteStageTimes, Histogram, "krita_write_stage_duration_seconds", ["stage"], "Write latency by stage, measured on the shard's leader.";
     ReadStageTimes, Histogram, "krita_read_stage_duration_seconds", ["stage"], "Read latency by stage, measured on the shard's leader.";
     RequestsInFlight, Gauge, "krita_requests_in_flight", [], "Data requests in progress.";
@@ -189,6 +190,8 @@ metrics! {
         "Batches of Raft messages dropped because the connection to the peer was down or its queue was full.";
     CoreBusy, Counter, "krita_core_busy_seconds_total", ["core"], "Time the core's executor spent running tasks.";
     CoreTasks, Counter, "krita_core_task_polls_total", ["core"], "Task polls by the core's executor.";
+    CoreResponsive, Gauge, "krita_core_responsive", ["core"],
+        "1 if the core responded to this scrape within a second. Otherwise the scrape repeats the core's last values.";
     CoreStalls, Counter, "krita_core_stalls_total", ["core"], "Times the core did not respond to its watchdog in time.";
     CoreStallLongest, Gauge, "krita_core_stall_longest_seconds", ["core"], "Longest time the core did not respond to its watchdog.";
     Cores, Gauge, "krita_cores", [], "CPU cores used by this node.";

@@ -50,10 +50,6 @@ impl TransactionMetrics {
         count(&self.commits);
     }
 
-    pub(super) fn commits(&self) -> u64 {
-        self.commits.get()
-    }
-
     pub(crate) fn count_abort(&self, cause: AbortCause) {
         count(&self.aborts[cause as usize]);
     }

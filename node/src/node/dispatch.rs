@@ -83,6 +83,7 @@ impl<R: Runtime> Core<R> {
             CoreMessage::Remembered { from, remembered } => {
                 self.repair.lost_writes.on_report(from, &remembered)
             }
+            CoreMessage::Scraped(samples) => self.cluster.scraper.on_scraped(samples),
             CoreMessage::GossipView(view) => self.cluster.gossip.set_view(view),
             CoreMessage::Serve(serve) => self.begin_serving(serve),
             CoreMessage::Meta(state) => {

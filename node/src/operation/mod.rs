@@ -90,6 +90,8 @@ operations! {
     Verify:        frame Verify,        "verify",        Read,  ADMINISTER, Some("verify");
     Query:         frame Query,         "query",         Read,  READ,       Some("query");
     DeleteRange:   frame DeleteRange,   "delete range",  Write, WRITE,      Some("delete_range");
+    Transact:      frame Transact,      "atomic batch",  Write, None,       Some("transaction");
+    Snapshot:      frame Moment,        "Moment",        Read,  READ,       Some("snapshot");
     Check:                              "check",         Read,  READ,       None;
     Add:                                "add",           Write, WRITE,      None;
     Touch:                              "touch",         Write, WRITE,      None;
@@ -99,9 +101,7 @@ operations! {
     Wait:          frame Wait,          "wait",          Read,  READ,       None;
     Watch:         frame Watch,         "watch",         Read,  READ,       None;
     Lock:                               "read for update", Write, WRITE,    None;
-    Transact:      frame Transact,      "atomic batch",  Write, None,       None;
     Settle:        frame Settle,        "settle",        Write, WRITE,      None;
-    Snapshot:      frame Moment,        "Moment",        Read,  READ,       None;
     // Every client needs the shard map.
     ClusterStatus: frame ClusterStatus, "ClusterStatus", Read,  None,       None;
     NodeStatus:    frame NodeStatus,    "node status",   Read,  MONITOR,    None;
@@ -130,6 +130,11 @@ impl OperationKind {
         }
         Self::ALL.split_at(count).0
     };
+
+    /// Whether its requests name single keys instead of a range.
+    pub(crate) fn has_single_keys(self) -> bool {
+        matches!(self, Self::Put | Self::Delete | Self::Get | Self::Batch | Self::Transact)
+    }
 
     /// The key that an encoded request of this kind names, or the start of its range. `None`: requests of this kind do
     /// not name a single key.

@@ -37,6 +37,7 @@ pub(crate) mod cluster;
 mod directory;
 mod express;
 mod handshake;
+mod link_totals;
 pub(crate) mod log_memory;
 pub(crate) mod replica_notes;
 pub(crate) mod room;
@@ -106,6 +107,8 @@ struct State<R: Runtime> {
     /// replicas may have moved.
     moved_to: BTreeMap<u32, String>,
     links: BTreeMap<PeerCore, PeerLink<R>>,
+    /// Of the links to members that have ended, by node number.
+    closed_links: BTreeMap<u32, link_totals::LinkTotals>,
     express: ExpressLinks<R>,
     /// Messages of this round, by peer core.
     outgoing: BTreeMap<PeerCore, Vec<Queued>>,
@@ -167,6 +170,7 @@ impl<R: Runtime> Peers<R> {
                 cluster: None,
                 moved_to: BTreeMap::new(),
                 links: BTreeMap::new(),
+                closed_links: BTreeMap::new(),
                 express: ExpressLinks::new(),
                 outgoing: BTreeMap::new(),
                 directory: BTreeMap::new(),
@@ -653,6 +657,11 @@ impl<R: Runtime> State<R> {
             |peer: &&PeerCore| before.get(&peer.node_number) != Some(&self.address_of(peer.node_number));
         let gone: Vec<PeerCore> = self.links.keys().filter(moves).copied().collect();
         self.express.retain(Instant::default(), |peer| gone.contains(&peer));
+        for peer in &gone {
+            self.closed_links.entry(peer.node_number).or_default().add(&self.links[peer].state());
+        }
+        self.closed_links
+            .retain(|node, _| self.cluster.as_ref().is_some_and(|cluster| cluster.has_member(*node)));
         gone.iter().filter_map(|peer| self.links.remove(peer)).collect()
     }
 

@@ -33,6 +33,9 @@ pub(crate) trait ReplySink {
     /// Queues one answer. Never blocks; an answer that no longer has a reader is dropped.
     fn reply(&self, ticket: u64, kind: FrameKind, body: Bytes);
 
+    /// Receives the stages of an attempt, just before its response.
+    fn record_stages(&self, _stages: v1::Stages) {}
+
     /// Whether anybody can still get the answer.
     fn is_open(&self) -> bool {
         true
@@ -202,6 +205,11 @@ impl Responder {
             && let Some(failure) = self.rejection(kind, body.len())
         {
             (kind, body) = (FrameKind::Error, failure.to_wire().encode_to_vec().into());
+        }
+        if let Some(stages) = self.measured.as_ref().and_then(Measured::stages_of_attempt)
+            && let Some(sink) = &self.sink
+        {
+            sink.record_stages(stages);
         }
         if let Some(step) = self.measured.take().and_then(|measured| measured.end(kind, &body)) {
             body = with_step(&body, step);

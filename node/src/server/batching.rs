@@ -10,6 +10,7 @@ use futures_util::stream::{self, Stream, StreamExt as _};
 use krita_proto::batch::Part;
 use krita_proto::counter::{self, COUNTER_BYTES_MAX};
 use krita_proto::error::ErrorCode;
+use krita_proto::frame::FrameKind;
 use krita_proto::ring::{HashRange, Ring, slice_of};
 use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, coordinator_key, ring_position};
 use krita_proto::v1;
@@ -22,8 +23,11 @@ use crate::access::Caller;
 use crate::access::events::of_batch;
 use crate::base::failure::Failure;
 use crate::machine::command::CONTENTION_SINCE;
+use crate::metrics::is_served;
+use crate::server::batch_audit::AuditedBatch;
 use crate::server::batch_plan::{self, Identity, Next, Plan, Record};
 use crate::server::deadline::Deadline;
+use crate::server::executor::Scope;
 use crate::server::gateway::Gateway;
 use crate::server::settling::{atomic_id, session_shard};
 use crate::server::{idempotency, locking};
@@ -38,6 +42,28 @@ const PARTS_WITH_GETS_AT_ONCE: usize = 8;
 /// Nothing was applied, unless the error is an unknown outcome. If the batch is split by shard, the errors of the
 /// shards are outcomes in the response instead.
 pub(super) async fn batch<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    request: v1::KeyBatch,
+    limit: Option<Duration>,
+) -> Result<v1::KeyBatchReply, Failure> {
+    let kind = if request.atomic { FrameKind::Transact } else { FrameKind::Batch };
+    let meter = gateway.meter(kind, request.operations.iter().filter_map(v1::Operation::key));
+    let reply = meter.observe(execute_batch(gateway, caller, request, limit).await)?;
+    meter.set_error(worst_error(&reply));
+    Ok(reply)
+}
+
+/// The error with which a batch is counted: a failure of the cluster if any operation had one.
+fn worst_error(reply: &v1::KeyBatchReply) -> Option<ErrorCode> {
+    let errors = reply.outcomes.iter().filter_map(|outcome| match outcome.outcome.as_ref()? {
+        Outcome::Error(error) => Some(ErrorCode::from_number(error.code)),
+        Outcome::Result(_) => None,
+    });
+    errors.min_by_key(|code| is_served(*code))
+}
+
+async fn execute_batch<R: Runtime>(
     gateway: &Gateway<R>,
     caller: &Caller,
     mut request: v1::KeyBatch,
@@ -132,7 +158,7 @@ async fn transact<R: Runtime>(
     let shard = coordinator(&operations, &coordinator_key, request_id.as_ref(), slice_count);
     let request =
         v1::Transact { shard, operations, request_id, timeout_ms, lock_owner, trace: false, position: None };
-    let results = gateway.execute_within(caller, &request, limit).await?.results;
+    let results = gateway.execute_part(caller, &request, limit, Scope::MainPart).await?.results;
     // Only a transaction of gets has results.
     let mut results = results.into_iter().chain(std::iter::repeat_with(v1::OperationResult::default));
     let outcomes = shards.into_iter().map(|shard| {
@@ -167,7 +193,12 @@ async fn execute_by_slice<R: Runtime>(
     let v1::KeyBatch { ref operations, request_id, timeout_ms, consistency, .. } = request;
     let at_once = if operations.iter().any(is_get) { PARTS_WITH_GETS_AT_ONCE } else { PARTS_AT_ONCE };
     let deadline = gateway.deadline(timeout_ms, limit);
-    let caller = &idempotency::claim_batch(gateway, caller, operations, request_id, deadline).await?;
+    let ring = gateway.ring()?;
+    let mut audited = AuditedBatch::new(gateway.auditor(), caller, operations);
+    let outcomes = &mut audited.outcomes;
+    let claimed = idempotency::claim_batch(gateway, caller, operations, request_id, deadline).await;
+    let caller = &claimed
+        .inspect_err(|failure| outcomes.insert_error(0, &Vec::from_iter(0..operations.len()), failure))?;
     let identity = match caller.idempotency() {
         Some(_) => Identity::IdempotencyKey,
         None if request_id.is_some_and(|id| id.session != 0) => Identity::RequestId,
@@ -182,10 +213,10 @@ async fn execute_by_slice<R: Runtime>(
             Record::None | Record::OfBatch => caller.clone(),
             Record::OfWrite => idempotency::for_one_write(caller, key_of(&batch.operations[0])),
         };
-        gateway.execute_within(&caller, &batch, Some(left)).await
+        gateway.execute_part(&caller, &batch, Some(left), Scope::Part).await
     };
-    let (plan, mut outcomes) = (Plan::new(operations, identity), Outcomes::new(operations.len()));
-    let mut parts = plan.parts(&*gateway.ring()?);
+    let plan = Plan::new(operations, identity);
+    let mut parts = plan.parts(&ring);
     while !parts.is_empty() {
         let batches = std::mem::take(&mut parts).into_iter().map(|part| {
             let batch = batch_for(&request, &part);
@@ -216,7 +247,7 @@ async fn execute_by_slice<R: Runtime>(
             }
         }
     }
-    Ok(outcomes.into_reply())
+    Ok(audited.into_reply())
 }
 
 fn batch_for(request: &v1::KeyBatch, part: &batch_plan::Part) -> v1::Batch {

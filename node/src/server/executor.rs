@@ -19,7 +19,7 @@ use crate::access::{Auditor, Authorizer, Caller};
 use crate::base::failure::Failure;
 use crate::context::RunningConfig;
 use crate::context::messages::NodeRequest;
-use crate::metrics::{CoreMetrics, FrontEnd};
+use crate::metrics::{CoreMetrics, RequestMeter};
 use crate::replica::request::ShardRequest;
 use crate::replica::responder::{ReplySink, Responder};
 use crate::server::backend::Backend;
@@ -36,6 +36,17 @@ const READ_GRACE: Duration = Duration::from_millis(500);
 
 /// The kind and the body of a response frame.
 type Response = (FrameKind, Bytes);
+
+/// What an executed message is to its client's request.
+#[derive(Clone, Copy)]
+pub(super) enum Scope<'a> {
+    /// All of the request. It is audited, and the meter receives its stages.
+    Whole(&'a RequestMeter),
+    /// The part that represents the request in the audit log.
+    MainPart,
+    /// Any other part, or a request of the node itself. It is audited only if it is denied.
+    Part,
+}
 
 /// Executes the requests of one core's tasks. The backend is an argument, so that the backend can own the executor.
 pub(crate) struct Executor<R: Runtime> {
@@ -80,7 +91,7 @@ impl<R: Runtime> Executor<R> {
         body: Bytes,
     ) -> Result<Bytes, Failure> {
         let request = self.authorize(backend, caller, kind, body, None)?;
-        self.attempt(backend, &request, self.timeout_of(&request)).await
+        self.attempt(backend, &request, self.timeout_of(&request), Scope::Part).await
     }
 
     /// Authorizes, executes and audits an encoded request, for a client that waits no longer than `limit`. Errors that
@@ -92,10 +103,13 @@ impl<R: Runtime> Executor<R> {
         kind: FrameKind,
         body: Bytes,
         limit: Option<Duration>,
+        scope: Scope<'_>,
     ) -> Result<Bytes, Failure> {
-        let mut audit = AuditGuard { auditor: &self.auditor, caller, kind, body: Some(body.clone()) };
+        let only_denial = matches!(scope, Scope::Part);
+        let mut audit =
+            AuditGuard { auditor: &self.auditor, caller, kind, body: Some(body.clone()), only_denial };
         let result = match self.authorize(backend, caller, kind, body, limit) {
-            Ok(request) => self.retry(backend, request).await,
+            Ok(request) => self.retry(backend, request, scope).await,
             Err(failure) => Err(failure),
         };
         audit.record(result.as_ref().err());
@@ -161,15 +175,21 @@ impl<R: Runtime> Executor<R> {
         }
     }
 
-    async fn retry(&self, backend: &dyn Backend, mut request: Authorized) -> Result<Bytes, Failure> {
+    async fn retry(
+        &self,
+        backend: &dyn Backend,
+        mut request: Authorized,
+        scope: Scope<'_>,
+    ) -> Result<Bytes, Failure> {
         let began = self.runtime.now();
         let deadline = began + self.timeout_of(&request);
         let mut leaderless_until = deadline.min(began + RETRY_DURATION_MAX);
         loop {
-            let failure = match self.attempt(backend, &request, deadline.since(self.runtime.now())).await {
-                Err(failure) if failure.is_passing() => failure,
-                result => return result,
-            };
+            let failure =
+                match self.attempt(backend, &request, deadline.since(self.runtime.now()), scope).await {
+                    Err(failure) if failure.is_passing() => failure,
+                    result => return result,
+                };
             let now = self.runtime.now();
             if failure.is_redirect() {
                 leaderless_until = deadline.min(now + RETRY_DURATION_MAX);
@@ -191,6 +211,7 @@ impl<R: Runtime> Executor<R> {
         backend: &dyn Backend,
         request: &Authorized,
         left: Duration,
+        scope: Scope<'_>,
     ) -> Result<Bytes, Failure> {
         let (kind, bytes) = match request {
             Authorized::Shard(ShardRequest { kind, body, .. })
@@ -204,21 +225,24 @@ impl<R: Runtime> Executor<R> {
         match request {
             Authorized::Shard(request) => {
                 let request = ShardRequest { timeout: left, ..request.clone() };
-                let measured = self.metrics.begin(FrontEnd::Http, request.kind, &request.body);
-                let responder = Responder::new(sink, 0, request.changes_data()).measured(measured);
+                let responder = Responder::new(sink.clone(), 0, request.changes_data());
+                let responder = responder.measured(self.metrics.attempt(kind));
                 backend.execute(request, responder);
             }
-            Authorized::Range { request, body, .. } => {
-                let measured = self.metrics.begin(FrontEnd::Http, kind, body);
-                let responder = Responder::new(sink, 0, request.changes_data()).measured(measured);
+            Authorized::Range { request, .. } => {
+                let responder = Responder::new(sink.clone(), 0, request.changes_data());
                 backend.execute_on_range(request.clone(), left, responder);
             }
             Authorized::Node { kind, body, sees_keys } => {
-                execute_on_node(backend, *kind, body, *sees_keys, Responder::new(sink, 0, false));
+                execute_on_node(backend, *kind, body, *sees_keys, Responder::new(sink.clone(), 0, false));
             }
         }
         let is_read = matches!(request, Authorized::Shard(request) if request.is_read());
-        match self.await_response(receiver, is_read.then_some(left)).await? {
+        let response = self.await_response(receiver, is_read.then_some(left)).await?;
+        if let Scope::Whole(meter) = scope {
+            meter.set_stages(sink.stages.get());
+        }
+        match response {
             (FrameKind::Error, body) => Err(decode_failure(&body)),
             (_, body) => Ok(body),
         }
@@ -286,6 +310,7 @@ fn execute_on_node(
 /// Delivers a response to a waiting task.
 struct TaskSink {
     sender: Cell<Option<oneshot::Sender<Response>>>,
+    stages: Cell<v1::Stages>,
     /// Charged for scan pages for as long as a scan buffers them.
     scan_memory: Option<MemoryBudget>,
     /// The memory of a large write, which continues even if its HTTP client disconnects.
@@ -298,10 +323,8 @@ impl TaskSink {
         request_memory: Option<Reservation>,
     ) -> (Rc<Self>, oneshot::Receiver<Response>) {
         let (sender, receiver) = oneshot::channel();
-        (
-            Rc::new(Self { sender: Cell::new(Some(sender)), scan_memory, _request_memory: request_memory }),
-            receiver,
-        )
+        let (sender, stages) = (Cell::new(Some(sender)), Cell::default());
+        (Rc::new(Self { sender, stages, scan_memory, _request_memory: request_memory }), receiver)
     }
 }
 
@@ -316,6 +339,10 @@ impl ReplySink for TaskSink {
             let _ = sender.send((kind, body));
         }
     }
+
+    fn record_stages(&self, stages: v1::Stages) {
+        self.stages.set(stages);
+    }
 }
 
 /// Audits a request even if its client disconnects first, since the request may still be applied.
@@ -325,11 +352,14 @@ struct AuditGuard<'a> {
     kind: FrameKind,
     /// `None` once the request has been audited.
     body: Option<Bytes>,
+    only_denial: bool,
 }
 
 impl AuditGuard<'_> {
     fn record(&mut self, failure: Option<&Failure>) {
-        if let Some(body) = self.body.take() {
+        if let Some(body) = self.body.take()
+            && (!self.only_denial || failure.is_some_and(Auditor::is_denial))
+        {
             self.auditor.record_request(self.caller, self.kind, &body, failure);
         }
     }
@@ -358,7 +388,14 @@ mod tests {
         let body = encode(&v1::Put { key: "a".into(), ..Default::default() });
         server
             .executor
-            .execute_with_retries(&server.backend, &server.admin(), FrameKind::Put, body, None)
+            .execute_with_retries(
+                &server.backend,
+                &server.admin(),
+                FrameKind::Put,
+                body,
+                None,
+                Scope::MainPart,
+            )
             .await
     }
 

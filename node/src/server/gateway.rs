@@ -20,14 +20,14 @@ use crate::base::failure::Failure;
 use crate::base::shares::{ScanMemory, ScanShares, ScanSlot};
 use crate::context::{Lifecycle, LocalNode, MetaView, RunningConfig};
 use crate::meta::Setting;
-use crate::metrics::{self, CoreMetrics, Limit};
+use crate::metrics::{self, CoreMetrics, Limit, RequestMeter};
 use crate::peers::Peers;
 use crate::replica::long_poll::LongPoll;
 use crate::server::Handles;
 use crate::server::admission::Admission;
 use crate::server::backend::{Backend, Management};
 use crate::server::deadline::Deadline;
-use crate::server::executor::{Executor, RETRY_INTERVAL, decode_reply};
+use crate::server::executor::{Executor, RETRY_INTERVAL, Scope, decode_reply};
 use crate::server::long_polls::{LongPolls, Received};
 use crate::server::monitoring::probes::Probes;
 use crate::server::rest::console::Console;
@@ -117,7 +117,7 @@ impl<R: Runtime> Gateway<R> {
         self.admission.authenticate(token(headers).unwrap_or_default(), origin.address).await
     }
 
-    /// Authorizes, executes and audits a request; see [`Executor::execute_with_retries`].
+    /// Authorizes, executes, audits and counts a client's request; see [`Executor::execute_with_retries`].
     pub(super) async fn execute<M: RequestMessage>(
         &self,
         caller: &Caller,
@@ -144,6 +144,41 @@ impl<R: Runtime> Gateway<R> {
         body: Bytes,
         limit: Option<Duration>,
     ) -> Result<Bytes, Failure> {
+        let meter = self.metrics.meter_message(kind, &body);
+        meter.observe(self.execute_in_scope(caller, kind, body, limit, Scope::Whole(&meter)).await)
+    }
+
+    /// Starts to measure a request that takes several calls of [`Self::execute_part`]. It is counted like a message of
+    /// this kind. `keys` are its keys, or the start of its range.
+    pub(super) fn meter<'a>(
+        &self,
+        kind: FrameKind,
+        keys: impl IntoIterator<Item = &'a Bytes>,
+    ) -> RequestMeter {
+        self.metrics.meter(kind, keys.into_iter())
+    }
+
+    /// Authorizes and executes a part of a client's request, without counting it.
+    pub(super) async fn execute_part<M: RequestMessage>(
+        &self,
+        caller: &Caller,
+        request: &M,
+        limit: Option<Duration>,
+        scope: Scope<'_>,
+    ) -> Result<M::Reply, Failure> {
+        decode_reply(
+            self.execute_in_scope(caller, M::KIND, request.encode_to_vec().into(), limit, scope).await?,
+        )
+    }
+
+    async fn execute_in_scope(
+        &self,
+        caller: &Caller,
+        kind: FrameKind,
+        body: Bytes,
+        limit: Option<Duration>,
+        scope: Scope<'_>,
+    ) -> Result<Bytes, Failure> {
         if kind == FrameKind::ListLocks {
             let allowed = self.authorizer.authorize_node_request(caller, kind);
             self.auditor.record_if_denied(caller, || self.auditor.describe(kind, &body).event, allowed)?;
@@ -168,13 +203,13 @@ impl<R: Runtime> Gateway<R> {
             let received = Received { caller: caller.clone(), kind, body: &body, limit };
             return self.long_polls.execute(self.backend(), received).await;
         }
-        self.executor.execute_with_retries(self.backend(), caller, kind, body, limit).await
+        self.executor.execute_with_retries(self.backend(), caller, kind, body, limit, scope).await
     }
 
     /// Executes the encoded claim of an idempotency key. The handler must have authorized its client's write.
     pub(super) async fn execute_claim(&self, body: Bytes) -> Result<(), Failure> {
         self.executor
-            .execute_with_retries(self.backend(), &Caller::Node, FrameKind::Batch, body, None)
+            .execute_with_retries(self.backend(), &Caller::Node, FrameKind::Batch, body, None, Scope::Part)
             .await
             .map(drop)
     }

@@ -13,6 +13,7 @@ use crate::access::Caller;
 use crate::base::failure::Failure;
 use crate::server::batching::{Outcomes, PARTS_AT_ONCE, divide, key_of};
 use crate::server::deadline::Deadline;
+use crate::server::executor::Scope;
 use crate::server::gateway::Gateway;
 
 /// Executes a validated batch of gets that has `lock`.
@@ -120,7 +121,7 @@ async fn execute<R: Runtime>(
     batch: &v1::Batch,
     deadline: Deadline,
 ) -> Result<v1::BatchReply, Failure> {
-    gateway.execute_within(caller, batch, Some(deadline.left(gateway.runtime())?)).await
+    gateway.execute_part(caller, batch, Some(deadline.left(gateway.runtime())?), Scope::Part).await
 }
 
 /// Divides a request into one part for each shard.

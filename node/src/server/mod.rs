@@ -12,8 +12,11 @@
 
 mod admission;
 pub(crate) mod backend;
+mod batch_audit;
 mod batch_plan;
 mod batching;
+#[cfg(test)]
+mod counting_tests;
 mod deadline;
 pub(crate) mod executor;
 mod gateway;

@@ -17,7 +17,7 @@ use crate::context::MetaView;
 use crate::server::Handles;
 use crate::server::backend::Backend;
 use crate::server::deadline::Deadline;
-use crate::server::executor::{Executor, decode_reply};
+use crate::server::executor::{Executor, Scope, decode_reply};
 use crate::server::index_listing::IndexLister;
 use crate::server::lock_listing::LockLister;
 
@@ -110,7 +110,8 @@ impl<R: Runtime> Survey<'_, R> {
         let Surveyor { runtime, executor, backend, .. } = self.surveyor;
         let left = self.deadline.left(runtime)?.min(limit);
         let body = request(u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1)).encode_to_vec().into();
-        let response = executor.execute_with_retries(&**backend, &Caller::Node, M::KIND, body, None);
+        let response =
+            executor.execute_with_retries(&**backend, &Caller::Node, M::KIND, body, None, Scope::Part);
         decode_reply(timeout(runtime, left, response).await.map_err(|_| Failure::deadline())??)
     }
 

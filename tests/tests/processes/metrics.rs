@@ -127,7 +127,8 @@ fn what_is_done_is_counted(cluster: &Cluster, nodes: &[Rest]) {
     assert_eq!(grown(requests, &["operation=\"put\"", "door=\"native\"", "code=\"OK\""]), 1.0);
     for operation in ["operation=\"put\"", "operation=\"get\"", "operation=\"delete\""] {
         let times = grown("krita_request_duration_seconds_count", &[operation]);
-        assert_eq!(times, grown(requests, &[operation]), "every answer has its time: {operation}");
+        let of_clients = grown(requests, &[operation]) - grown(requests, &[operation, "door=\"peer\""]);
+        assert_eq!(times, of_clients, "each request of a client has one time: {operation}");
         assert_eq!(times, grown("krita_request_duration_seconds_bucket", &[operation, "le=\"+Inf\""]));
     }
     assert_eq!(after.sum("krita_requests_in_flight", &[]), 0.0);

@@ -73,7 +73,7 @@ pub(super) fn top(target: &Target, print: &mut Printer<'_>) -> Result<(), Failur
     rates.truncate(TOP_MAX);
     if rates.is_empty() {
         check_reads_all_keys(target)?;
-        let nothing = "no hot keys: no key appeared in the sample of recent requests";
+        let nothing = "no hot keys: no key stands out in the sample of recent requests";
         print.result(|out| writeln!(out, "{nothing}"), || json!({ "keys": 0, "reason": nothing }))?;
         return Ok(());
     }

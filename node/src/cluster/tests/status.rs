@@ -5,6 +5,7 @@ use std::rc::Rc;
 use krita_engine::ShardId;
 use krita_net::MemoryBudget;
 use krita_proto::error::ErrorCode;
+use krita_proto::frame::FrameKind;
 use krita_proto::{condition, v1};
 use krita_runtime::CoreId;
 use krita_runtime::sim::SimRuntime;
@@ -106,6 +107,31 @@ fn a_scrape_has_the_series_of_the_cores_that_respond() {
 }
 
 #[test]
+fn a_scrape_repeats_the_last_sample_of_a_stalled_core() {
+    run(async |fixture| {
+        serve_isolated(&fixture).await;
+        let scraper = Scraper::new(&fixture.handles(), MemoryBudget::new(1 << 20));
+        fixture.metrics.transactions.count_commit();
+        (0..2).for_each(|core| fixture.host.set_core_reply(core, &scraper.core_sample(true)));
+        let text = scraper.render(&fixture.host, true).await;
+        assert!(text.contains("krita_core_responsive{core=\"0\"} 1\n"), "{text}");
+
+        fixture.host.core_replies.borrow_mut().remove(&0);
+        fixture.metrics.transactions.count_commit();
+        fixture.host.set_core_reply(1, &scraper.core_sample(false));
+        let text = scraper.render(&fixture.host, false).await;
+        for line in [
+            "krita_transaction_commits_total 3",
+            "krita_core_responsive{core=\"0\"} 0",
+            "krita_core_responsive{core=\"1\"} 1",
+        ] {
+            assert!(text.lines().any(|found| found == line), "{line}: {text}");
+        }
+        assert!(!text.contains("krita_shard_term{"), "the series of single replicas are not repeated");
+    });
+}
+
+#[test]
 fn recent_metrics_keep_one_hour_of_aligned_intervals() {
     run(async |fixture| {
         let recent = Rc::new(RecentMetrics::new(&fixture.handles(), Rc::new(reporter(&fixture))));
@@ -124,8 +150,16 @@ fn recent_metrics_keep_one_hour_of_aligned_intervals() {
 fn an_interval_has_only_what_was_counted_since_the_previous_one() {
     run(async |fixture| {
         let recent = RecentMetrics::new(&fixture.handles(), Rc::new(reporter(&fixture)));
-        fixture.metrics.transactions.count_commit();
-        assert_eq!([recent.end_interval().writes, recent.end_interval().writes], [1, 0]);
+        let mut rates = Vec::new();
+        // The third interval ends late, because core 0 has stalled.
+        for (seconds, puts) in [(5, 50), (5, 0), (30, 300)] {
+            for _ in 0..puts {
+                fixture.metrics.meter(FrameKind::Put, [].into_iter()).set_error(None);
+            }
+            fixture.pass_seconds(seconds).await;
+            rates.push(recent.end_interval().writes);
+        }
+        assert_eq!(rates, [50, 0, 50]);
     });
 }
 

@@ -1,6 +1,7 @@
 //! Queries, counts and range deletes. Each is the request that a native client sends. A count or a delete is repeated
 //! here while time is left, so that most callers need one request.
 
+use bytes::Bytes;
 use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
 use krita_proto::frame::RequestMessage;
 use krita_proto::v1;
@@ -11,6 +12,7 @@ use super::kv::parse_json;
 use super::refusal::Refusal;
 use super::{Call, answer, snapshots};
 use crate::base::failure::Failure;
+use crate::server::executor::Scope;
 use crate::server::gateway::Gateway;
 
 /// The longest filter fits, in either form.
@@ -79,6 +81,9 @@ pub(super) async fn delete<R: Runtime>(
 
 /// A request that covers its range in steps.
 trait Stepwise: RequestMessage {
+    /// Where the range starts.
+    fn start(&self) -> &Bytes;
+
     /// Moves the request past the steps that `total` sums up. Returns whether the range has more.
     fn advance(&mut self, total: &Self::Reply) -> bool;
 
@@ -87,6 +92,10 @@ trait Stepwise: RequestMessage {
 }
 
 impl Stepwise for v1::Query {
+    fn start(&self) -> &Bytes {
+        (&self.start).max(&self.prefix)
+    }
+
     fn advance(&mut self, total: &v1::QueryReply) -> bool {
         self.cursor.clone_from(&total.cursor);
         !self.cursor.is_empty()
@@ -105,6 +114,10 @@ impl Stepwise for v1::Query {
 }
 
 impl Stepwise for v1::DeleteRange {
+    fn start(&self) -> &Bytes {
+        (&self.start).max(&self.prefix)
+    }
+
     fn advance(&mut self, total: &v1::DeleteRangeReply) -> bool {
         self.cursor.clone_from(&total.cursor);
         !self.cursor.is_empty()
@@ -126,11 +139,13 @@ async fn execute_steps<R: Runtime, M: Stepwise>(
 ) -> Result<M::Reply, Refusal> {
     let (deadline, clock) = (gateway.deadline(call.query.timeout_ms()?, None), gateway.runtime());
     let half = deadline.left(clock)? / 2;
-    let mut total = gateway.execute(&call.caller, &request).await?;
+    let meter = gateway.meter(M::KIND, [request.start()]);
+    let mut total =
+        meter.observe(gateway.execute_part(&call.caller, &request, None, Scope::MainPart).await)?;
     while request.advance(&total) {
         let Some(left) = deadline.left(clock).ok().filter(|left| *left > half) else { break };
         let next: Result<M::Reply, Failure> =
-            gateway.execute_within(&call.caller, &request, Some(left)).await;
+            gateway.execute_part(&call.caller, &request, Some(left), Scope::Part).await;
         let Ok(next) = next else { break };
         total = M::add(total, next);
     }

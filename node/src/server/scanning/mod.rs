@@ -21,6 +21,7 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use krita_proto::error::ErrorCode;
+use krita_proto::frame::FrameKind;
 use krita_proto::keys::successor;
 use krita_proto::merge::{Fetch, Merge, MergeOptions, Merged};
 use krita_proto::ring::Ring;
@@ -32,9 +33,11 @@ pub(crate) use self::queries::QueryScanner;
 use crate::access::{Caller, events};
 use crate::base::failure::Failure;
 use crate::base::shares::{ScanMemory, ScanSlot};
+use crate::metrics::RequestMeter;
 use crate::operation::{KeyAccess, OperationKind};
 use crate::replica::request::{RESUMED, RESUMED_SINCE};
 use crate::server::deadline::Deadline;
+use crate::server::executor::Scope;
 use crate::server::gateway::Gateway;
 
 /// What the pages of one scan may hold in memory. Beyond it those that are needed last are dropped, and fetched again.
@@ -127,6 +130,8 @@ pub(crate) struct Scanner<R: Runtime> {
     next: Option<v1::ScanItem>,
     /// As of the last page. While memory is exhausted, one page is fetched at a time.
     memory: ScanMemory,
+    /// Counts the request that owns the scanner, however many pages it takes.
+    meter: RequestMeter,
     _slot: ScanSlot,
 }
 
@@ -145,10 +150,11 @@ impl<R: Runtime> Scanner<R> {
         let access = KeyAccess::range(OperationKind::Scan, &range.start, &range.end);
         let allowed = gateway.authorizer().authorize_access(&caller, access);
         let scan = || events::of_key(access.kind, access.key);
-        gateway.auditor().record_if_denied(&caller, scan, allowed)?;
-        let ring = gateway.ring()?;
+        let meter = gateway.meter(FrameKind::Scan, [&range.start]);
+        meter.observe(gateway.auditor().record_if_denied(&caller, scan, allowed))?;
+        let ring = meter.observe(gateway.ring())?;
         let memory = gateway.scan_memory();
-        let slot = gateway.admit_scan(&caller, memory)?;
+        let slot = meter.observe(gateway.admit_scan(&caller, memory))?;
         let is_empty = !range.end.is_empty() && range.start >= range.end;
         let options = MergeOptions {
             start: range.start.clone(),
@@ -168,6 +174,7 @@ impl<R: Runtime> Scanner<R> {
             fetching: FuturesUnordered::new(),
             next: None,
             memory,
+            meter,
             _slot: slot,
         })
     }
@@ -177,6 +184,12 @@ impl<R: Runtime> Scanner<R> {
     /// # Errors
     /// A shard that could not be read within the time limit. The scan has ended then; it can be resumed by another.
     pub(crate) async fn next_page(&mut self, size: PageSize) -> Result<Page, Failure> {
+        self.meter.resume();
+        let page = self.read_page(size).await;
+        self.meter.observe(page)
+    }
+
+    async fn read_page(&mut self, size: PageSize) -> Result<Page, Failure> {
         let mut items = Vec::new();
         let mut bytes = 0;
         loop {
@@ -277,7 +290,7 @@ impl<R: Runtime> Scanner<R> {
             let deadline =
                 self.replans_until.unwrap_or_else(|| gateway.deadline(self.range.timeout_ms, None));
             self.fetching.push(Box::pin(async move {
-                let fetched = match gateway.execute(&caller, &request).await {
+                let fetched = match gateway.execute_part(&caller, &request, None, Scope::Part).await {
                     Ok(page) => Ok(Fetched::Page(page)),
                     Err(failure) => {
                         gateway.ring_after(failure, deadline).await.map(|ring| Fetched::Moved(ring, deadline))

@@ -3,12 +3,15 @@
 
 use std::rc::Rc;
 
+use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
 use super::{Page, PageSize, ScanRange};
 use crate::access::Caller;
 use crate::base::failure::Failure;
+use crate::metrics::RequestMeter;
+use crate::server::executor::Scope;
 use crate::server::gateway::Gateway;
 
 /// A running scan by queries.
@@ -18,6 +21,8 @@ pub(crate) struct QueryScanner<R: Runtime> {
     /// The next request.
     query: v1::Query,
     is_stale: bool,
+    /// Counts the request that owns the scanner, however many pages it takes.
+    meter: RequestMeter,
 }
 
 impl ScanRange {
@@ -38,18 +43,27 @@ impl ScanRange {
 impl<R: Runtime> QueryScanner<R> {
     /// Begins a scan. Its first page authorizes it.
     pub(crate) fn new(gateway: &Rc<Gateway<R>>, caller: Caller, query: v1::Query) -> Self {
-        Self { gateway: gateway.clone(), caller, query, is_stale: false }
+        let meter = gateway.meter(FrameKind::Scan, [&query.start]);
+        Self { gateway: gateway.clone(), caller, query, is_stale: false, meter }
     }
 
     /// The next items. A page that has more after it is never empty. Must not be called after the last page.
     pub(crate) async fn next_page(&mut self, size: PageSize) -> Result<Page, Failure> {
+        self.meter.resume();
+        let page = self.read_page(size).await;
+        self.meter.observe(page)
+    }
+
+    async fn read_page(&mut self, size: PageSize) -> Result<Page, Failure> {
         let deadline = self.gateway.deadline(self.query.timeout_ms, None);
         let mut page = Page { items: Vec::new(), more: true, versions: Vec::new() };
         let mut bytes = 0;
         while page.more && page.items.len() < size.items_max && bytes < size.bytes_max {
             self.query.items_max = u32::try_from(size.items_max - page.items.len()).unwrap_or(u32::MAX);
             let reply = match deadline.left(self.gateway.runtime()) {
-                Ok(left) => self.gateway.execute_within(&self.caller, &self.query, Some(left)).await,
+                Ok(left) => {
+                    self.gateway.execute_part(&self.caller, &self.query, Some(left), Scope::Part).await
+                }
                 Err(failure) => Err(failure),
             };
             let reply = match reply {

@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use krita_proto::error::ErrorCode;
+use krita_proto::frame::FrameKind;
 use krita_proto::keys::successor;
 use krita_proto::ring::{HashRange, slice_at};
 use krita_proto::routing::{BATCH_OPERATIONS_MAX, KEY_BYTES_MAX, TIMEOUT_MS_MAX, VALUE_BYTES_MAX};
@@ -25,6 +26,7 @@ use crate::identity::ClusterId;
 use crate::machine::command::step::KeyRange;
 use crate::query::key_range;
 use crate::server::deadline::Deadline;
+use crate::server::executor::Scope;
 use crate::server::gateway::Gateway;
 
 /// The most shard requests that one get or close has in flight.
@@ -86,6 +88,17 @@ impl Snapshot {
         keys: &[Bytes],
         deadline: Deadline,
     ) -> Result<Vec<v1::OperationResult>, Failure> {
+        let meter = gateway.meter(if keys.len() == 1 { FrameKind::Get } else { FrameKind::Batch }, keys);
+        meter.observe(self.read_all(gateway, caller, keys, deadline).await)
+    }
+
+    async fn read_all<R: Runtime>(
+        &self,
+        gateway: &Gateway<R>,
+        caller: &Caller,
+        keys: &[Bytes],
+        deadline: Deadline,
+    ) -> Result<Vec<v1::OperationResult>, Failure> {
         self.check_keys(keys)?;
         let reads = keys.iter().map(|key| self.read(gateway, caller, key, deadline));
         let mut reads = stream::iter(reads).buffered(REQUESTS_AT_ONCE);
@@ -129,14 +142,14 @@ impl Snapshot {
 
     /// Releases the views. A view that cannot be reached expires by itself.
     pub(crate) async fn close<R: Runtime>(&self, gateway: &Gateway<R>, caller: &Caller, deadline: Deadline) {
+        let meter = gateway.meter(FrameKind::Moment, []);
         let releases = self.views.iter().map(|view| async move {
             let request = v1::Scan { release: true, ..self.request(view, view.hash_range) };
-            if let Ok(left) = deadline.left(gateway.runtime()) {
-                drop(gateway.execute_within(caller, &request, Some(left)).await);
-            }
+            gateway.execute_part(caller, &request, Some(deadline.left(gateway.runtime())?), Scope::Part).await
         });
         let mut releases = stream::iter(releases).buffer_unordered(REQUESTS_AT_ONCE);
         while releases.next().await.is_some() {}
+        meter.set_error(None);
     }
 
     fn check_keys(&self, keys: &[Bytes]) -> Result<(), Failure> {
@@ -171,8 +184,9 @@ impl Snapshot {
             keep: true,
             ..self.request(view, position)
         };
-        let mut page =
-            gateway.execute_within(caller, &request, Some(deadline.left(gateway.runtime())?)).await?;
+        let mut page = gateway
+            .execute_part(caller, &request, Some(deadline.left(gateway.runtime())?), Scope::Part)
+            .await?;
         if !page.held {
             return Err(Failure::new(
                 ErrorCode::SnapshotEnded,

@@ -37,6 +37,7 @@ pub(crate) struct RecentMetrics {
     at_ms: Vec<u64>,
     /// The number of members that contributed.
     nodes: Vec<u32>,
+    /// Reads and writes count the requests that were served, not those that failed or were redirected.
     reads_per_second: Vec<f64>,
     writes_per_second: Vec<f64>,
     /// Requests that failed through no fault of the client.
