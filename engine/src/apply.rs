@@ -1,4 +1,4 @@
-//! Applies the changes of committed entries to a shard's indexes, and tells the state machine what it must know first.
+//! Applies the changes of committed entries to a shard's indexes, and prefetches the key states that they depend on.
 //!
 //! Applying never waits. A put or a delete is blind. Anything that depends on a key's present state needs that state in
 //! memory, so the caller checks for it, prefetches what is missing, and checks again.
@@ -19,11 +19,11 @@ use crate::types::{
 };
 
 impl<R: Runtime> Store<R> {
-    /// Applies the changes of entry `index` to the keys. The entry must be durable here and follow the last applied
-    /// one. For an entry that changes no key, pass no changes. Held in memory until a checkpoint.
+    /// Applies the changes of entry `index`, which must be durable locally and follow the last applied entry. Call it
+    /// also for an entry without changes. The changes stay in memory until the next checkpoint.
     ///
-    /// Panics if the entry is not durable, not the next one, or shorter than a change says, and if a [`Change`] breaks
-    /// its own rules.
+    /// Panics if the entry is not durable or not the next one, if a change's region exceeds the payload, or if a
+    /// [`Change`] violates its preconditions.
     pub fn apply(&self, shard: ShardId, index: Index, changes: impl IntoIterator<Item = Change>) {
         self.apply_at(shard, index, index, changes);
     }
@@ -92,10 +92,11 @@ impl<R: Runtime> Store<R> {
         remember: fn(&mut ShardIndex<R>, Prefetched<T>) -> bool,
     ) -> Result<(), ReadError> {
         loop {
-            let prefetched = self.noting(shard, self.view(shard)?.prefetch(keys.clone(), keep).await)?;
+            let prefetched =
+                self.report_corruption(shard, self.view(shard)?.prefetch(keys.clone(), keep).await)?;
             let mut shards = self.inner.shards.borrow_mut();
             let state = shards.get_mut(&shard).ok_or(ReadError::UnknownShard(shard))?;
-            // A checkpoint was published meanwhile, which is rare: its run may hold the keys.
+            // Retry if a checkpoint was published meanwhile, because its run may hold the keys. This is rare.
             if remember(&mut state.index, prefetched) {
                 return Ok(());
             }
@@ -109,11 +110,11 @@ impl<R: Runtime> Inner<R> {
         match change {
             Change::Put { key, payload_offset, payload_length, checksum, value, is_wanted, deadline } => {
                 assert!(key.len() <= KEY_BYTES_MAX && payload_length >= VALUE_CHECKSUM_BYTES);
-                let held = if self.is_beside(value.len()) {
+                let held = if self.is_inline_length(value.len()) {
                     Held::Here(value[..].into())
                 } else {
                     let region = payload.part(payload_offset, payload_length);
-                    let region = region.expect("a value lies inside the entry that carried it");
+                    let region = region.expect("a value's region is inside its entry");
                     self.point_to(&region);
                     if is_wanted {
                         self.cache.borrow_mut().insert_copy(region.as_slice()[0], &value);

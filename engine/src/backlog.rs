@@ -1,8 +1,8 @@
-//! Estimates the work that a restart would have: the entries that were applied since each shard's last checkpoint.
+//! Estimates the replay work of a restart: the entries that were applied since each shard's last checkpoint.
 //!
 //! Thresholds in bytes bound the replay of puts, but not of deletes: a delete is a few bytes long, and replaying it
-//! needs a lookup in the runs. So work is also counted, and asks for a checkpoint above
-//! [`crate::Options::replay_work_max`]. Before a clean shutdown, nearly all of it is checkpointed.
+//! needs a lookup in the runs. So the store also counts work, and requests a checkpoint above
+//! [`crate::Options::replay_work_max`]. A clean shutdown checkpoints nearly all of it.
 
 use std::cmp::Reverse;
 
@@ -35,7 +35,9 @@ impl<R: Runtime> Shard<R> {
 
     /// All replay work, including inserts and the bytes to read.
     fn total_replay_work(&self) -> u64 {
-        self.replay_work() + self.index.memtable_counts().puts() + self.bytes_behind / BYTES_PER_WORK
+        self.replay_work()
+            + self.index.memtable_counts().puts()
+            + self.bytes_since_checkpoint / BYTES_PER_WORK
     }
 }
 

@@ -1,8 +1,8 @@
 //! The codec of batches. A batch is one write to the log: a header, then records, then zeros up to the next block.
 //!
-//! Batches are numbered without gaps over the log's whole life, and each names the checksum of the one before it. Old
-//! bytes in a recycled segment have a smaller number and name another segment, so they are never mistaken for new
-//! ones.
+//! Batch sequence numbers are consecutive over the log's lifetime, and each batch stores the checksum of its
+//! predecessor. Stale bytes in a recycled segment have a lower sequence number and another segment ID, so they are
+//! never mistaken for a new batch.
 
 use crate::format::{FORMAT_VERSION, Reader, checksum};
 use crate::types::{LogId, SegmentId};
@@ -11,7 +11,7 @@ use crate::types::{LogId, SegmentId};
 pub(crate) const BATCH_HEADER_BYTES: usize = 64;
 /// The magic number at the start of a batch: "KBAT".
 pub(crate) const BATCH_MAGIC: u32 = u32::from_le_bytes(*b"KBAT");
-/// This batch only proves that the one before it is durable.
+/// Marks a batch whose only purpose is to prove that its predecessor is durable.
 pub(crate) const FLAG_SEAL: u32 = 1;
 
 /// A batch's header, without its checksums.
@@ -30,8 +30,8 @@ pub(crate) struct BatchHeader {
     pub(crate) flags: u32,
 }
 
-/// Fills in the header of a batch whose records are in place. Returns the header's checksum, which the next batch
-/// names.
+/// Fills in the header of a batch whose records are in place. Returns the header's checksum, for the next batch's
+/// `previous`.
 pub(crate) fn seal_header(buffer: &mut [u8], header: &BatchHeader, nonce: u64) -> u64 {
     let length = usize::try_from(header.length).expect("a batch fits into memory");
     assert!(BATCH_HEADER_BYTES <= length && length <= buffer.len());
@@ -67,7 +67,7 @@ pub(crate) fn decode_header(bytes: &[u8], nonce: u64) -> Option<CheckedHeader> {
     let sum = reader.u64()?;
     let body_checksum = reader.u64()?;
     let (magic, version) = (reader.u32()?, reader.u16()?);
-    // Most blocks are no headers, so do the cheap check first.
+    // Most blocks are not headers, so do the cheap check first.
     if magic != BATCH_MAGIC || checksum(nonce, bytes.get(8..BATCH_HEADER_BYTES)?) != sum {
         return None;
     }
@@ -86,7 +86,7 @@ pub(crate) fn decode_header(bytes: &[u8], nonce: u64) -> Option<CheckedHeader> {
     valid.then_some(CheckedHeader { header, checksum: sum, body_checksum })
 }
 
-/// Whether `body` (the batch without header and padding) is what the header was written for.
+/// Whether `body` (the batch without header and padding) matches the checksum in the header.
 pub(crate) fn body_matches(checked: &CheckedHeader, body: &[u8], nonce: u64) -> bool {
     checksum(nonce, body) == checked.body_checksum
 }

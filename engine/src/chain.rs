@@ -1,9 +1,9 @@
-//! Follows the chain of batches over a log's segments at start, even across missing parts.
+//! Follows the chain of batches through a log's segments during recovery, also across missing parts.
 //!
-//! One batch is in flight at a time, so only the last can be torn. An invalid batch with nothing valid after it, in
-//! this segment or a later one, was never acknowledged, and the chain ends before it. Anything else that is missing
-//! is a *gap*: an invalid batch with a valid one after it, a segment without its file, or an end that comes before
-//! what the manifest knows to have been durable. The walk reports each gap and goes on after it.
+//! Only one batch is in flight at a time, so only the last can be torn. An invalid batch with no valid batch after it,
+//! in this segment or a later one, was never acknowledged, and the chain ends before it. Anything else that is missing
+//! is a *gap*: an invalid batch followed by a valid one, a segment without its file, or an end before the position that
+//! the manifest records as durable. The walk reports each gap and continues after it.
 //!
 //! ```text
 //!   segment 4  │h│ 17 │ 18 │ ?? │ 21 │    segment 5 has no file    segment 6  │h│ 30 │ 31 │ torn
@@ -27,11 +27,11 @@ use crate::types::{LogId, SegmentId};
 /// How many bytes are read at once.
 const WINDOW_BYTES: usize = 1 << 20;
 
-/// Batches that are missing or damaged.
+/// A range of missing or corrupt batches.
 #[derive(Clone, Debug)]
 pub(crate) struct Gap {
     pub(crate) first: u64,
-    /// The last of them; `u64::MAX` if everything after `first` is missing.
+    /// The last missing sequence number; `u64::MAX` if everything after `first` is missing.
     pub(crate) last: u64,
     pub(crate) corruption: Corruption,
 }
@@ -41,7 +41,7 @@ pub(crate) struct Gap {
 pub(crate) struct Chain {
     pub(crate) segment: SegmentId,
     pub(crate) offset: u32,
-    /// The next batch's number, and the checksum it must name.
+    /// The sequence number and the `previous` checksum that the next batch must have.
     pub(crate) sequence: u64,
     pub(crate) previous: u64,
 }
@@ -49,7 +49,7 @@ pub(crate) struct Chain {
 /// A segment file and the segment that it holds.
 pub(crate) struct UsedSegment<R: Runtime> {
     pub(crate) file: SegmentFile<R>,
-    /// `None` if the header is invalid; then the batches have told which segment it is.
+    /// `None` if the header is invalid. The segment ID then comes from the batch headers.
     pub(crate) header: Option<SegmentHeader>,
     /// The file's length in bytes.
     pub(crate) length: u64,
@@ -59,8 +59,8 @@ pub(crate) struct UsedSegment<R: Runtime> {
 type Records<'b> = Vec<(RecordHeader, &'b [u8])>;
 
 /// What the walk finds.
-pub(crate) enum Met<'a> {
-    /// A whole batch with its records, each with its offset in the batch.
+pub(crate) enum WalkItem<'a> {
+    /// An intact batch and its records.
     Batch(&'a CheckedHeader, &'a [(RecordHeader, &'a [u8])]),
     Gap(&'a Gap),
 }
@@ -70,16 +70,16 @@ pub(crate) enum Met<'a> {
 pub(crate) struct Expected {
     /// The first segment to read.
     pub(crate) oldest: SegmentId,
-    /// These were put to use and written durably, so the log must reach at least this far.
+    /// This segment and this batch are known to be durable, so the log must reach at least this far.
     pub(crate) newest: SegmentId,
     pub(crate) sequence: u64,
 }
 
 /// How the walk ended.
 pub(crate) struct End {
-    /// Where the log goes on. Segment 0 means that there are no segments.
+    /// Where the next batch will be written. Segment 0 means that there are no segments.
     pub(crate) chain: Chain,
-    /// The end of the log is lost, not only a part in the middle.
+    /// Whether the tail of the log is lost, as opposed to a part in the middle.
     pub(crate) open: bool,
     /// The highest batch number that was seen or is known to have existed.
     pub(crate) sequence_max: u64,
@@ -92,20 +92,20 @@ pub(crate) struct Walker<'a, R: Runtime> {
     pub(crate) log: LogId,
     pub(crate) nonce: u64,
     pub(crate) segment_bytes: u32,
-    /// A block that the device cannot read counts as damaged. Without this the log is not opened.
+    /// Whether to treat an unreadable block as corrupt. Otherwise it makes opening the log fail.
     pub(crate) unreadable_is_damage: bool,
 }
 
-/// What follows in a damaged segment.
+/// What follows the end of the chain in a segment.
 #[derive(Default)]
 struct Later {
-    /// The next whole batch: its place and its header.
-    whole: Option<(u32, CheckedHeader)>,
-    /// The highest number in any valid batch header.
+    /// The offset and header of the next intact batch.
+    intact: Option<(u32, CheckedHeader)>,
+    /// The highest sequence number in any valid batch header.
     sequence_max: u64,
 }
 
-/// Reads a segment piece by piece.
+/// A read buffer over a segment.
 struct Window<R: Runtime> {
     file: SegmentFile<R>,
     path: PathBuf,
@@ -115,8 +115,8 @@ struct Window<R: Runtime> {
 }
 
 impl<R: Runtime> Window<R> {
-    /// `length` bytes at `offset`, or fewer at the end of the file. Blocks that the device cannot read are returned
-    /// as zeros, if they count as damaged.
+    /// Returns `length` bytes at `offset`, or fewer at the end of the file. With `unreadable_is_damage`, unreadable
+    /// blocks are returned as zeros.
     async fn get(&mut self, offset: usize, length: usize) -> Result<Bytes, OpenError> {
         if offset < self.start || offset + length > self.start + self.bytes.len() {
             let want = length.max(WINDOW_BYTES);
@@ -170,12 +170,12 @@ impl<R: Runtime> Walker<'_, R> {
         &self,
         segments: &BTreeMap<SegmentId, UsedSegment<R>>,
         expected: Expected,
-        visit: &mut dyn FnMut(Met<'_>),
+        visit: &mut dyn FnMut(WalkItem<'_>),
     ) -> Result<End, OpenError> {
         let nothing = Chain { segment: SegmentId(0), offset: 0, sequence: 1, previous: 0 };
         let mut chain: Option<Chain> = None;
         let mut sequence_max = expected.sequence;
-        let mut is_cut = false;
+        let mut is_truncated = false;
         for (id, segment) in segments.range(expected.oldest..) {
             let Some(mut next) = self.enter(chain, *id, segment, expected.oldest, visit) else { continue };
             let after = segments
@@ -183,15 +183,15 @@ impl<R: Runtime> Walker<'_, R> {
                 .find_map(|(_, segment)| segment.header);
             let seen = self.walk_segment(&segment.file, &mut next, after, visit).await?;
             sequence_max = sequence_max.max(seen);
-            // If the newest segment was cut short, the missing part may have held batches, unless the chain ended
+            // If the newest segment's file is truncated, the missing part may have held batches, unless the chain ended
             // before it.
-            is_cut = segment.length < u64::from(self.segment_bytes)
+            is_truncated = segment.length < u64::from(self.segment_bytes)
                 && (seen >= next.sequence || u64::from(next.offset + BLOCK) > segment.length);
             chain = Some(next);
         }
         let chain = chain.unwrap_or(nothing);
         // The batch right after the end may be torn and still have a valid header. No later batch may exist.
-        let open = is_cut
+        let open = is_truncated
             || sequence_max > chain.sequence
             || expected.sequence >= chain.sequence
             || expected.newest > chain.segment;
@@ -206,7 +206,7 @@ impl<R: Runtime> Walker<'_, R> {
                 what,
                 (chain.sequence, sequence_max),
             );
-            visit(Met::Gap(&Gap { first: chain.sequence, last: u64::MAX, corruption }));
+            visit(WalkItem::Gap(&Gap { first: chain.sequence, last: u64::MAX, corruption }));
         }
         Ok(End { chain, open, sequence_max: sequence_max.max(chain.sequence - 1) })
     }
@@ -222,20 +222,20 @@ impl<R: Runtime> Walker<'_, R> {
         Corruption { file, offset: u64::from(offset), what, sequences: Some(sequences) }
     }
 
-    /// Where the chain goes on in a segment; `None` if the segment does not continue it.
+    /// The start of the chain in a segment; `None` if the segment does not continue the chain.
     fn enter(
         &self,
         chain: Option<Chain>,
         id: SegmentId,
         segment: &UsedSegment<R>,
         oldest: SegmentId,
-        visit: &mut dyn FnMut(Met<'_>),
+        visit: &mut dyn FnMut(WalkItem<'_>),
     ) -> Option<Chain> {
         let start =
             |sequence, previous| Some(Chain { segment: id, offset: SEGMENT_BODY, sequence, previous });
         let (sequence, previous) = chain.map_or((0, 0), |chain| (chain.sequence, chain.previous));
         let Some(header) = segment.header else {
-            // Its first batch continues the chain, or the walk finds the gap.
+            // Either its first batch continues the chain, or the walk reports a gap.
             return start(sequence, previous);
         };
         let follows = (sequence, previous) == (header.first_sequence, header.previous);
@@ -248,30 +248,30 @@ impl<R: Runtime> Walker<'_, R> {
             None => format!("the file of {oldest} is missing"),
         };
         let corruption = self.damaged(Some(segment), 0, what, (sequence, last));
-        visit(Met::Gap(&Gap { first: sequence, last, corruption }));
+        visit(WalkItem::Gap(&Gap { first: sequence, last, corruption }));
         (header.first_sequence >= sequence).then(|| start(header.first_sequence, header.previous)).flatten()
     }
 
-    /// Walks to the end of a segment, across gaps. `after` is the next segment's header: if the chain reaches it,
-    /// nothing is missing here. Returns the highest number of any batch that was seen but not reached.
+    /// Walks to the end of a segment, across gaps. `after` is the next segment's header: if the chain reaches it, this
+    /// segment is complete. Returns the highest sequence number that was seen but not reached.
     async fn walk_segment(
         &self,
         file: &SegmentFile<R>,
         chain: &mut Chain,
         after: Option<SegmentHeader>,
-        visit: &mut dyn FnMut(Met<'_>),
+        visit: &mut dyn FnMut(WalkItem<'_>),
     ) -> Result<u64, OpenError> {
         let mut window = self.window(file);
         loop {
             while let Some((checked, batch)) = self.next_batch(&mut window, chain).await? {
                 match self.records(&checked, &batch) {
-                    Ok(records) => visit(Met::Batch(&checked, &records)),
+                    Ok(records) => visit(WalkItem::Batch(&checked, &records)),
                     Err((position, what)) => {
                         let sequence = chain.sequence;
                         let offset = u64::from(chain.offset) + position as u64;
                         let sequences = Some((sequence, sequence));
                         let corruption = Corruption { file: window.path.clone(), offset, what, sequences };
-                        visit(Met::Gap(&Gap { first: sequence, last: sequence, corruption }));
+                        visit(WalkItem::Gap(&Gap { first: sequence, last: sequence, corruption }));
                     }
                 }
                 chain.offset += length_u32(padded(batch.len()));
@@ -285,7 +285,7 @@ impl<R: Runtime> Walker<'_, R> {
                 return Ok(0);
             }
             let later = self.later(&mut window, chain).await?;
-            let Some((offset, checked)) = later.whole else { return Ok(later.sequence_max) };
+            let Some((offset, checked)) = later.intact else { return Ok(later.sequence_max) };
             let (first, last) =
                 (chain.sequence, checked.header.sequence.saturating_sub(1).max(chain.sequence));
             let what =
@@ -293,26 +293,26 @@ impl<R: Runtime> Walker<'_, R> {
             let at = u64::from(chain.offset);
             let corruption =
                 Corruption { file: window.path.clone(), offset: at, what, sequences: Some((first, last)) };
-            visit(Met::Gap(&Gap { first, last, corruption }));
+            visit(WalkItem::Gap(&Gap { first, last, corruption }));
             let (sequence, previous) = (checked.header.sequence, checked.header.previous);
             *chain = Chain { offset, sequence, previous, ..*chain };
         }
     }
 
-    /// The next batch of the chain, if it is there and whole.
+    /// The next batch of the chain, if it exists and is intact.
     async fn next_batch(
         &self,
         window: &mut Window<R>,
         chain: &Chain,
     ) -> Result<Option<(CheckedHeader, Bytes)>, OpenError> {
-        let batch = self.whole_batch(window, chain.segment, chain.offset).await?;
+        let batch = self.intact_batch(window, chain.segment, chain.offset).await?;
         Ok(batch.filter(|(checked, _)| {
             (checked.header.sequence, checked.header.previous) == (chain.sequence, chain.previous)
         }))
     }
 
-    /// The batch at this place in this segment, if it is there and whole.
-    async fn whole_batch(
+    /// The batch at `offset` in `segment`, if it exists and is intact.
+    async fn intact_batch(
         &self,
         window: &mut Window<R>,
         segment: SegmentId,
@@ -329,9 +329,9 @@ impl<R: Runtime> Walker<'_, R> {
             return Ok(None);
         }
         let bytes = window.get(offset as usize, header.length as usize).await?;
-        let whole = bytes.len() == header.length as usize
+        let intact = bytes.len() == header.length as usize
             && batch::body_matches(&checked, &bytes[BATCH_HEADER_BYTES..], self.nonce);
-        Ok(whole.then_some((checked, bytes)))
+        Ok(intact.then_some((checked, bytes)))
     }
 
     fn header_at(&self, head: &[u8], offset: u32) -> Option<CheckedHeader> {
@@ -339,7 +339,7 @@ impl<R: Runtime> Walker<'_, R> {
         (checked.header.log == self.log && checked.header.offset == offset).then_some(checked)
     }
 
-    /// A batch's records, each checked to belong to this batch; or where it is damaged, and how.
+    /// Decodes a batch's records and checks that each belongs to it. An error has the offset and the reason.
     fn records<'b>(&self, checked: &CheckedHeader, batch: &'b [u8]) -> Result<Records<'b>, (usize, String)> {
         let header = &checked.header;
         let mut position = BATCH_HEADER_BYTES;
@@ -376,16 +376,16 @@ impl<R: Runtime> Walker<'_, R> {
                 continue;
             }
             later.sequence_max = later.sequence_max.max(checked.header.sequence);
-            if let Some((checked, _)) = self.whole_batch(window, chain.segment, offset).await? {
-                later.whole = Some((offset, checked));
+            if let Some((checked, _)) = self.intact_batch(window, chain.segment, offset).await? {
+                later.intact = Some((offset, checked));
                 break;
             }
         }
         Ok(later)
     }
 
-    /// Which segment a file with an invalid header holds, according to its batches: the newest that any of them
-    /// names. Also returns the header, if the first batch is whole.
+    /// Infers the segment ID of a file with an invalid header: the highest ID in any of its batches. Also reconstructs
+    /// the header, if the first batch is intact.
     pub(crate) async fn identify(
         &self,
         file: &SegmentFile<R>,
@@ -403,7 +403,7 @@ impl<R: Runtime> Walker<'_, R> {
             newest = newest.max(self.header_at(&head, offset).map(|checked| checked.header.segment));
         }
         let Some(segment) = newest else { return Ok(None) };
-        let first = self.whole_batch(&mut window, segment, SEGMENT_BODY).await?;
+        let first = self.intact_batch(&mut window, segment, SEGMENT_BODY).await?;
         let header = first.map(|(checked, _)| SegmentHeader {
             log: self.log,
             file: file.number,

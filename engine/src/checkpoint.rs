@@ -1,8 +1,8 @@
-//! Checkpoint files. They hold what a checkpoint has besides its runs, if that is too long for the manifest: the
-//! membership and the state machine's own part.
+//! Checkpoint files. They hold a checkpoint's membership and state machine metadata, if those are too large for the
+//! manifest.
 //!
-//! A file is written in full, flushed together with its name, and only then published in the manifest, which keeps a
-//! checksum over all of it. So neither a torn file nor blocks of another checkpoint can be mistaken for it.
+//! A file is written in full and flushed with its directory entry before it is published in the manifest. The manifest
+//! stores a checksum of the entire file, which detects a torn file and blocks from another checkpoint.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -40,7 +40,7 @@ impl BlockKind {
     }
 }
 
-/// Identifies a checkpoint file; every block names it.
+/// Identifies a checkpoint file. Every block's header repeats it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct CheckpointIdentity {
     pub(crate) log: LogId,
@@ -114,7 +114,7 @@ pub(crate) async fn write<R: Runtime>(
     Ok(MetaFileRecord { number: identity.number, length: blocks.len() as u64, root })
 }
 
-/// Reads a checkpoint file; fails unless it is complete and the one that the manifest names.
+/// Reads a checkpoint file. Fails unless it is complete and matches the manifest's record.
 pub(crate) async fn read<R: Runtime>(
     runtime: &R,
     directory: &Path,
@@ -168,12 +168,12 @@ fn parse<'a>(bytes: &'a [u8], identity: &CheckpointIdentity, expected: u64) -> O
     let (length, zero) = (reader.u32()?, reader.u32()?);
     let payload = reader.take(usize::try_from(length).ok()?)?;
     let covered = bytes.get(8..CHECKPOINT_HEADER_BYTES + payload.len())?;
-    let mine = magic == CHECKPOINT_MAGIC
+    let is_expected = magic == CHECKPOINT_MAGIC
         && version == FORMAT_VERSION
         && (log, shard, number) == (identity.log, identity.shard, identity.number)
         && [BlockKind::Meta, BlockKind::End].iter().any(|known| u32::from(known.code()) == kind)
         && (position, zero) == (expected, 0);
-    (mine && checksum(identity.nonce, covered) == sum).then_some((sum, kind, payload))
+    (is_expected && checksum(identity.nonce, covered) == sum).then_some((sum, kind, payload))
 }
 
 fn decode_meta(bytes: &[u8]) -> Option<CheckpointMeta> {

@@ -1,8 +1,8 @@
-//! Epochs: they tell when something that was replaced may be discarded.
+//! Epoch-based reclamation of segments.
 //!
-//! A view reads a state of the index that may be replaced in the meantime. It enters the current epoch and stays in
-//! it. A segment that the current state no longer needs may still be needed by such views: it is reused once all
-//! views are gone that entered before that.
+//! A view reads a state of the index that may since have been replaced, so it may need a segment that the current state
+//! does not. Each view stays in the epoch in which it was created. A dead segment closes the current epoch, and is
+//! reused once all views of that epoch and of earlier ones are dropped.
 //!
 //! ```text
 //!   epoch      0        1        2
@@ -35,21 +35,21 @@ impl Epochs {
         Epoch { epochs: self.clone(), number }
     }
 
-    /// Closes the current epoch. Whoever enters later sees the state as it is now.
+    /// Closes the current epoch and returns it. Later views enter the next one.
     pub(crate) fn close(&self) -> EpochNumber {
         let number = self.current.get();
         self.current.set(number + 1);
         EpochNumber(number)
     }
 
-    /// Whether everybody who entered in this closed epoch or earlier has left.
+    /// Whether all views of this closed epoch and of earlier ones have been dropped.
     pub(crate) fn has_passed(&self, epoch: EpochNumber) -> bool {
-        debug_assert!(epoch.0 < self.current.get(), "only what is closed passes");
+        debug_assert!(epoch.0 < self.current.get(), "the epoch must be closed");
         self.inside.borrow().keys().next().is_none_or(|oldest| *oldest > epoch.0)
     }
 }
 
-/// Keeps an epoch open while it exists.
+/// A guard that keeps an epoch from passing.
 pub(crate) struct Epoch {
     epochs: Rc<Epochs>,
     number: u64,
@@ -58,7 +58,7 @@ pub(crate) struct Epoch {
 impl Drop for Epoch {
     fn drop(&mut self) {
         let mut inside = self.epochs.inside.borrow_mut();
-        let count = inside.get_mut(&self.number).expect("everybody inside is counted");
+        let count = inside.get_mut(&self.number).expect("every guard is counted");
         *count -= 1;
         if *count == 0 {
             inside.remove(&self.number);
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_epoch_passes_once_all_who_entered_by_then_have_left() {
+    fn epoch_passes_once_its_guards_are_dropped() {
         let epochs = Rc::new(Epochs::default());
         let (first, second) = (epochs.enter(), epochs.enter());
         let closed = epochs.close();
@@ -80,7 +80,7 @@ mod tests {
         drop(first);
         assert!(!epochs.has_passed(closed));
         drop(second);
-        assert!(epochs.has_passed(closed), "those who entered later do not count");
+        assert!(epochs.has_passed(closed), "later guards do not count");
         drop(later);
         let empty = epochs.close();
         assert!(epochs.has_passed(empty));

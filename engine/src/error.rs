@@ -1,4 +1,4 @@
-//! What can go wrong, by what the caller does next: stop (poisoned, corruption), wait for space, or give up one
+//! The engine's errors, grouped by what the caller does next: stop (poisoned, corruption), wait for space, or fail one
 //! operation.
 
 use std::collections::BTreeMap;
@@ -10,27 +10,26 @@ use bytes::Bytes;
 
 use crate::types::{Index, ReplicaId, ShardId, Slot};
 
-/// Whether an operation failed for lack of space, and may work once there is some.
+/// Whether an operation failed for lack of disk space, and may succeed later.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     use io::ErrorKind::{FileTooLarge, QuotaExceeded, StorageFull, WriteZero};
-    // A write that ended early had no room for the rest.
+    // `WriteZero` is a short write, which means that the rest did not fit.
     matches!(error.kind(), StorageFull | QuotaExceeded | FileTooLarge | WriteZero)
 }
 
-/// Linux's numbers for a process, or a machine, that has too many files open: ENFILE and EMFILE.
+/// Linux's ENFILE and EMFILE.
 const TOO_MANY_FILES: [i32; 2] = [23, 24];
 
-/// Whether nothing was tried, since no more files could be opened.
+/// Whether an operation failed before it started, for lack of file descriptors.
 pub(crate) fn lacks_descriptors(error: &io::Error) -> bool {
     is_any_of(error, &TOO_MANY_FILES)
 }
 
-/// Linux's numbers for what does not come back from a device: EIO, and what drivers and file systems say instead of it,
-/// ENODATA, EBADMSG, EILSEQ, EUCLEAN and EREMOTEIO.
+/// Linux's errors for an unreadable block: EIO, and ENODATA, EBADMSG, EILSEQ, EUCLEAN and EREMOTEIO, which some drivers
+/// and file systems return instead.
 const UNREADABLE: [i32; 6] = [5, 61, 74, 84, 117, 121];
 
-/// Whether the device did not give back what it holds: a bad sector, which is damage like any other, unless it gets
-/// better by itself.
+/// Whether the device could not read a block. Krita treats a bad sector as corruption.
 pub fn is_unreadable(error: &io::Error) -> bool {
     is_any_of(error, &UNREADABLE)
 }
@@ -69,21 +68,21 @@ impl From<&io::Error> for IoFailure {
     }
 }
 
-/// Bytes on disk that are not what was written there.
+/// Bytes on disk that differ from what was written.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{}: corruption at byte {offset}: {what}", file.display())]
 pub struct Corruption {
     /// The file.
     pub file: PathBuf,
-    /// The first byte that is in doubt.
+    /// The offset of the first byte that may be corrupt.
     pub offset: u64,
-    /// What is wrong, for people to read.
+    /// A human-readable description.
     pub what: String,
-    /// The batches in doubt, as log sequence numbers (first, last known), if the log is damaged.
+    /// If the log is corrupt, the first and the last known sequence number of the affected batches.
     pub sequences: Option<(u64, u64)>,
 }
 
-/// Damage found by [`crate::Store::scrub`] or by a read, grouped by what repairs it.
+/// Corruption found by [`crate::Store::scrub`] or by a read, grouped by how it is repaired.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Damage {
     /// A value. [`crate::Store::repair_value`] repairs it with a copy from a peer.
@@ -94,48 +93,48 @@ pub enum Damage {
         key: Bytes,
         /// The key's slot in the index.
         slot: Slot,
-        /// Where the damage is.
+        /// Where the corruption is.
         corruption: Corruption,
     },
     /// The state of a shard's last checkpoint: a run of its index, or its metadata. The replica needs a new snapshot.
     State {
         /// The shard.
         shard: ShardId,
-        /// Where the damage is.
+        /// Where the corruption is.
         corruption: Corruption,
     },
-    /// A part of the log that the shard's next start would have to read. A checkpoint of the shard makes it
-    /// unnecessary, unless entries are damaged that are not applied yet: then the replica is suspect.
+    /// A part of the log that the shard's recovery needs. A checkpoint makes it unnecessary, unless the corrupt entries
+    /// are not yet applied; the replica is then suspect.
     Log {
         /// The shard.
         shard: ShardId,
-        /// The first and the last entry that can no longer be read; none if no entry of this shard is damaged.
+        /// The first and the last unreadable entry; `None` if no entry of this shard is affected.
         entries: Option<(Index, Index)>,
-        /// Where the damage is.
+        /// Where the corruption is.
         corruption: Corruption,
     },
 }
 
-/// A shard whose checkpoint was found damaged.
+/// A shard whose checkpoint is corrupt.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DamagedState {
     /// The shard.
     pub shard: ShardId,
-    /// Which replica of it is here.
+    /// The local replica.
     pub replica: ReplicaId,
     /// The membership as of the checkpoint; empty if it cannot be read.
     pub configuration: Bytes,
-    /// The newest entry of each kind behind the checkpoint: one of them may have changed the membership. Without its
-    /// payload if that is longer than any membership, or cannot be read again.
+    /// The newest entry of each kind after the checkpoint, since one of them may have changed the membership. The
+    /// payload is `None` if it is unreadable, or too long to be a membership change.
     pub newest_behind: BTreeMap<u8, Option<Bytes>>,
-    /// Where the damage is.
+    /// Where the corruption is.
     pub corruption: Corruption,
 }
 
 /// Why a store could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The operating system refused: retry, or repair the machine.
+    /// An I/O error: retry, or repair the machine.
     #[error("cannot open {}: {source}", path.display())]
     Io {
         /// The file or directory.
@@ -143,14 +142,14 @@ pub enum OpenError {
         /// The cause.
         source: io::Error,
     },
-    /// Acknowledged data is damaged. Nothing was changed on disk.
+    /// Acknowledged data is corrupt. Nothing was changed on disk.
     #[error(transparent)]
     Corruption(#[from] Corruption),
-    /// The manifest is damaged or missing, but there are segments: nobody can tell what the log holds. Nothing was
-    /// changed on disk. Put the directory aside and start all its replicas anew, as suspects.
+    /// Segments exist, but the manifest is corrupt or missing, so the log's contents are unknown. Nothing was changed
+    /// on disk. Move the directory aside and restart its replicas empty, as suspects.
     #[error("the manifest is missing or corrupt: {0}")]
     ManifestLost(Corruption),
-    /// Checkpoints are damaged, and [`crate::Options::refuses_damaged_state`] is set. Nothing was changed on disk.
+    /// Checkpoints are corrupt, and [`crate::Options::refuses_damaged_state`] is set. Nothing was changed on disk.
     #[error("corrupt checkpoints: {0:?}")]
     StateDamaged(Vec<DamagedState>),
     /// The directory holds something else: another log, or a format that this version does not know.
@@ -161,7 +160,7 @@ pub enum OpenError {
         /// What differs.
         what: String,
     },
-    /// There is no room for a segment: nothing could be written, and not even compaction could free space.
+    /// The disk has no space for a segment, so neither writes nor compaction could proceed.
     #[error("cannot open {}: {available} bytes are free, {needed} are needed; free some disk space", path.display())]
     NoRoom {
         /// The log's directory.
@@ -190,18 +189,18 @@ impl OpenError {
 /// Why something was not written.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LogError {
-    /// A write failed, now or earlier. Whether the data is on disk is unknown, and no later write to this log can
-    /// succeed: give up leadership and stop the node.
+    /// A write failed, now or earlier. Whether its data is on disk is unknown, and all later writes to this log fail.
+    /// Transfer leadership and stop the node.
     #[error("the log is unusable after a failed write: {0}")]
     Poisoned(String),
-    /// No space for another segment or file. Some entries of this write may be durable (a prefix per shard: ask
-    /// [`crate::Store::last_index`]); later writes may succeed.
+    /// There is no space for another segment or file. A prefix of each shard's entries in this write may be durable;
+    /// see [`crate::Store::last_index`]. Later writes may succeed.
     #[error("the disk is full: {0}")]
     DiskFull(String),
-    /// The operating system refused, but the log is intact: only this operation failed.
+    /// An I/O error that affects only this operation. The log is intact.
     #[error("{0}")]
     Io(String),
-    /// Bytes that the operation needed are damaged.
+    /// Data that the operation needed is corrupt.
     #[error(transparent)]
     Corruption(#[from] Corruption),
     /// The shard is not (or no longer) in this store.
@@ -214,8 +213,8 @@ pub enum LogError {
 }
 
 impl ReadError {
-    /// What is damaged, if anything is: bytes that the device cannot read are as good as lost. What the machine refuses
-    /// for another reason, such as too many open files, it may grant later.
+    /// Returns the corruption, if this error is one or a bad sector. Other errors, such as too many open files, may be
+    /// transient and are returned unchanged.
     pub fn damage(self) -> Result<Corruption, Self> {
         match self {
             Self::Corruption(corruption) => Ok(corruption),
@@ -232,10 +231,10 @@ impl ReadError {
 /// Why something was not read.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The bytes are not what was written. Such bytes are never returned.
+    /// The data is corrupt. Corrupt data is never returned.
     #[error(transparent)]
     Corruption(#[from] Corruption),
-    /// The device could not read them.
+    /// An I/O error.
     #[error("{}: {cause}", file.display())]
     Io {
         /// The file.
@@ -246,7 +245,7 @@ pub enum ReadError {
     /// The shard is not in this store.
     #[error("{0} is not in this log")]
     UnknownShard(ShardId),
-    /// These entries are older than the checkpoint and gone: send a snapshot.
+    /// The entries precede the checkpoint and have been discarded: send a snapshot.
     #[error("the requested entries were compacted: the log of {shard} starts at {first}")]
     Compacted {
         /// The shard.
@@ -254,7 +253,7 @@ pub enum ReadError {
         /// The first entry that can still be read.
         first: Index,
     },
-    /// Since the slot was looked up, it was replaced and its segment reused: look the key up again.
+    /// The slot was replaced after the lookup, and its segment was reused: look the key up again.
     #[error("the value has moved or was replaced")]
     Stale,
     /// The core is shutting down.
@@ -267,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bad_sector_has_many_names() {
+    fn all_bad_sector_errors_are_unreadable() {
         for number in UNREADABLE {
             let error = io::Error::from_raw_os_error(number);
             assert!(
@@ -293,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_that_the_machine_refuses_is_not_damage() {
+    fn lack_of_resources_is_not_corruption() {
         let damage = |number| {
             let cause = IoFailure::from(&io::Error::from_raw_os_error(number));
             ReadError::Io { file: PathBuf::from("run-1-2"), cause }.damage()

@@ -1,4 +1,4 @@
-//! What all files share: names, common constants, checksums, and a reader that never panics on bytes from a disk.
+//! What all file formats share: names, constants, checksums, and a reader that never panics on bytes from a disk.
 //! `docs/internals/disk_format.md` has the tables; a test compares them with the code.
 
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use krita_runtime::BLOCK_SIZE;
 use twox_hash::XxHash3_64;
 
-/// The version of every structure on disk, except for those of the later versions.
+/// The base format version. Every structure on disk has it, unless it needs one of the versions below.
 pub(crate) const FORMAT_VERSION: u16 = 3;
 /// The version of runs that hold values, and of the manifest of a log that may have such runs.
 pub(crate) const VALUES_VERSION: u16 = 4;
@@ -18,14 +18,14 @@ pub(crate) fn is_readable(version: u16) -> bool {
     (FORMAT_VERSION..=SPACES_VERSION).contains(&version)
 }
 
-/// For messages about other versions.
+/// The supported versions, for error messages.
 pub(crate) fn what_is_read() -> String {
     format!("this version of Krita reads formats {FORMAT_VERSION} to {SPACES_VERSION}")
 }
 
 /// Alignment of everything that is written, in bytes.
 pub(crate) const BLOCK: u32 = BLOCK_SIZE as u32;
-const _: () = assert!(BLOCK_SIZE == 4096, "the format's block does not follow the runtime's");
+const _: () = assert!(BLOCK_SIZE == 4096, "the disk format fixes the block size");
 
 /// The seed of the manifest's checksums; every other file uses the nonce that the manifest holds.
 pub(crate) const MANIFEST_SEED: u64 = 0x6b72_6974_616d_6631;
@@ -34,8 +34,8 @@ pub(crate) const SEGMENT_PREFIX: &str = "segment-";
 pub(crate) const CHECKPOINT_PREFIX: &str = "checkpoint-";
 pub(crate) const MANIFEST_PREFIX: &str = "manifest-";
 
-/// The checksum of everything on disk except values: xxh3, 64 bits. The seed is a random number of this log, so that
-/// nobody can craft a value that looks like a batch.
+/// The checksum of everything on disk except values: 64-bit xxh3. The seed is the log's random nonce, so that a client
+/// cannot craft a value that looks like a batch.
 pub(crate) fn checksum(seed: u64, bytes: &[u8]) -> u64 {
     XxHash3_64::oneshot_with_seed(seed, bytes)
 }
@@ -88,8 +88,8 @@ impl<'a> Reader<'a> {
         Some(u64::from_le_bytes(self.array()?))
     }
 
-    /// The number of something that is counted up, as segments and batches are. None comes near the end of its type, so
-    /// whatever says so is damaged, and the next number can be reckoned without fear.
+    /// Reads a counter, such as a segment ID or a sequence number. Rejects the upper half of the range as corrupt, so
+    /// that incrementing the result cannot overflow.
     pub(crate) fn counted(&mut self) -> Option<u64> {
         self.u64().filter(|number| *number < u64::MAX / 2)
     }

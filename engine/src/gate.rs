@@ -1,5 +1,4 @@
-//! A lock between tasks of one core that may be held across an await, and a way to run I/O whose caller may be
-//! dropped.
+//! An async mutex for the tasks of one core, and a way to shield I/O from cancellation.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -9,16 +8,16 @@ use std::rc::Rc;
 use futures_channel::oneshot;
 use krita_runtime::{Spawn, TaskClass};
 
-/// Has one holder at a time; waiters get it in the order in which they asked.
+/// A fair mutex that may be held across an await. Waiters acquire it in FIFO order.
 #[derive(Default)]
 pub(crate) struct Gate {
     held: Cell<bool>,
-    waiting: RefCell<VecDeque<oneshot::Sender<Pass>>>,
+    waiting: RefCell<VecDeque<oneshot::Sender<GateGuard>>>,
 }
 
 impl Gate {
-    /// Waits for the gate.
-    pub(crate) async fn enter(self: &Rc<Self>) -> Pass {
+    /// Acquires the gate.
+    pub(crate) async fn enter(self: &Rc<Self>) -> GateGuard {
         loop {
             if let Some(pass) = self.try_enter() {
                 return pass;
@@ -31,23 +30,23 @@ impl Gate {
         }
     }
 
-    /// Whether a task is inside the gate.
+    /// Whether a task holds the gate.
     pub(crate) fn is_held(&self) -> bool {
         self.held.get()
     }
 
-    /// Enters the gate if nobody holds it.
-    pub(crate) fn try_enter(self: &Rc<Self>) -> Option<Pass> {
-        (!self.held.replace(true)).then(|| Pass { gate: Some(self.clone()) })
+    /// Acquires the gate if it is free.
+    pub(crate) fn try_enter(self: &Rc<Self>) -> Option<GateGuard> {
+        (!self.held.replace(true)).then(|| GateGuard { gate: Some(self.clone()) })
     }
 }
 
-/// The right to be inside a gate, until it is dropped.
-pub(crate) struct Pass {
+/// Holds a gate until it is dropped.
+pub(crate) struct GateGuard {
     gate: Option<Rc<Gate>>,
 }
 
-impl Drop for Pass {
+impl Drop for GateGuard {
     fn drop(&mut self) {
         let Some(gate) = self.gate.take() else { return };
         loop {
@@ -56,9 +55,9 @@ impl Drop for Pass {
                 gate.held.set(false);
                 return;
             };
-            // Hand the gate over while it is still held. If the waiter is gone, this pass is returned and the next
-            // one gets it.
-            match next.send(Pass { gate: Some(gate.clone()) }) {
+            // Hand the gate over without releasing it. If the waiter was cancelled, disarm its guard and try the next
+            // one.
+            match next.send(GateGuard { gate: Some(gate.clone()) }) {
                 Ok(()) => return,
                 Err(mut refused) => refused.gate = None,
             }
@@ -66,8 +65,8 @@ impl Drop for Pass {
     }
 }
 
-/// Runs `future` in a task of its own and waits for it, so that dropping the wait does not drop I/O in flight. `None`
-/// if the core ends first.
+/// Runs `future` in its own task and waits for it, so that cancelling the caller does not drop in-flight I/O. Returns
+/// `None` if the core shuts down first.
 pub(crate) async fn detached<S, F>(
     runtime: &S,
     class: TaskClass,
@@ -81,7 +80,7 @@ where
 {
     let (sender, receiver) = oneshot::channel();
     runtime.spawn(class, name, async move {
-        // An error means that nobody waits any more.
+        // This fails only if the caller was cancelled.
         let _ = sender.send(future.await);
     });
     receiver.await.ok()

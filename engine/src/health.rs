@@ -1,5 +1,4 @@
-//! The health of the stored data: damage that was found, repair of single values, replicas that may have forgotten
-//! something, and free space.
+//! The health of the stored data: corruption reports, repair of single values, suspect replicas and free space.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -17,45 +16,45 @@ use crate::salvage::REASON_BYTES_MAX;
 use crate::store::Store;
 use crate::types::{Headroom, Held, Index, KEY_BYTES_MAX, PAYLOAD_BYTES_MAX, ShardId, Slot, value_checksum};
 
-/// How much damage is kept until somebody fetches it.
+/// The most corruption reports that are queued.
 pub(crate) const DAMAGES_MAX: usize = 256;
 
-/// Damage that was found and not fetched yet.
+/// The queue of corruption reports that the node has not fetched yet.
 #[derive(Default)]
 pub(crate) struct Damages {
     found: RefCell<Vec<Damage>>,
-    told: Notify,
+    added: Notify,
     taken: Notify,
-    /// Somebody waits for damage, and so will take it.
+    /// Whether a task has called `Store::damaged`, and so will drain the queue.
     is_watched: Cell<bool>,
 }
 
 impl Damages {
-    /// Adds damage. Returns false if it is known already, or if there is too much.
+    /// Queues a report. Returns false if it is a duplicate or the queue is full.
     pub(crate) fn add(&self, damage: Damage) -> bool {
         let mut found = self.found.borrow_mut();
         if found.len() >= DAMAGES_MAX || found.contains(&damage) {
             return false;
         }
         found.push(damage);
-        self.told.notify();
+        self.added.notify();
         true
     }
 
-    /// Whether somebody takes what is found.
+    /// Whether a task drains the queue.
     pub(crate) fn is_watched(&self) -> bool {
         self.is_watched.get()
     }
 
-    /// Waits until there is room for more damage, if somebody takes what there is. Only one task may wait.
-    pub(crate) async fn room(&self) {
+    /// Waits until the queue has capacity, unless no task drains it. Only one task may wait.
+    pub(crate) async fn wait_for_capacity(&self) {
         while self.is_watched() && self.found.borrow().len() >= DAMAGES_MAX {
             self.taken.notified().await;
         }
     }
 
-    /// Removes the damage of a value that was repaired.
-    fn mended(&self, shard: ShardId, key: &[u8], slot: &Slot) {
+    /// Removes the reports of a repaired value.
+    fn remove_repaired(&self, shard: ShardId, key: &[u8], slot: &Slot) {
         self.found.borrow_mut().retain(|damage| match damage {
             Damage::Value { shard: damaged, key: at, slot: was, .. } => {
                 (*damaged, &at[..]) != (shard, key) || !was.has_same_copy(slot)
@@ -66,14 +65,14 @@ impl Damages {
 }
 
 impl<R: Runtime> Inner<R> {
-    /// Keeps damage until it is fetched for repair.
+    /// Queues a corruption report for repair.
     pub(crate) fn report(&self, damage: Damage) {
         if self.damages.add(damage) {
             self.statistics.borrow_mut().damages += 1;
         }
     }
 
-    /// Reports a damaged entry, if the next start would need it.
+    /// Reports a corrupt entry, if recovery would need it.
     pub(crate) fn report_entry(&self, shard: ShardId, index: Index, corruption: &Corruption) {
         let checkpoint = self.shards.borrow().get(&shard).map(|state| state.checkpoint.applied);
         if checkpoint.is_some_and(|applied| index > applied) {
@@ -82,9 +81,9 @@ impl<R: Runtime> Inner<R> {
         }
     }
 
-    /// Reports a value that a walk over the runs, or over an older state of the index, could not read, if the index
-    /// still has it there. If a newer layer has the key nothing is lost, but the next snapshot would meet the same
-    /// place: a checkpoint is due then.
+    /// Reports a value that a walk over the runs or over an old view could not read, if the key still points to it. If
+    /// a newer layer has replaced the slot, nothing is lost. But the next Raft snapshot would read the same location,
+    /// so a checkpoint becomes due.
     pub(crate) async fn report_value(
         &self,
         shard: ShardId,
@@ -102,7 +101,7 @@ impl<R: Runtime> Inner<R> {
             }
             Ok(_) => {
                 if let Some(state) = self.shards.borrow().get(&shard) {
-                    state.index.note_hidden_damage(key);
+                    state.index.record_hidden_corruption(key);
                 }
             }
             Err(error) => self.report_index(shard, &error),
@@ -110,7 +109,7 @@ impl<R: Runtime> Inner<R> {
         None
     }
 
-    /// What is damaged if the value of a slot that still counts cannot be read.
+    /// The corruption, if any, that explains why the value of a live slot cannot be read.
     pub(crate) fn value_damage(&self, shard: ShardId, slot: &Slot, error: &ReadError) -> Option<Corruption> {
         match error.clone().damage() {
             Ok(corruption) => Some(corruption),
@@ -123,7 +122,7 @@ impl<R: Runtime> Inner<R> {
         }
     }
 
-    /// Reports index damage, if that is why a lookup failed. A block that the device cannot read counts as damaged.
+    /// Reports a corrupt index, if that is why a lookup failed. An unreadable block counts as corrupt.
     pub(crate) fn report_index(&self, shard: ShardId, error: &ReadError) {
         if let Ok(corruption) = error.clone().damage() {
             self.report(Damage::State { shard, corruption });
@@ -132,30 +131,30 @@ impl<R: Runtime> Inner<R> {
 }
 
 impl<R: Runtime> Store<R> {
-    /// Returns the damage that reads and scrubbing have found since the last call; at most some hundred places are
-    /// kept. What is not repaired will be found again.
+    /// Returns the corruption that reads and scrubbing have found since the last call, up to 256 reports. Anything that
+    /// is not repaired will be reported again.
     pub fn take_damages(&self) -> Vec<Damage> {
         let damages = &self.inner.damages;
         damages.taken.notify();
         damages.found.take()
     }
 
-    /// Waits until there is damage to take. Only one task may wait.
+    /// Waits until [`Store::take_damages`] has a report. Only one task may wait.
     pub async fn damaged(&self) {
         self.inner.damages.is_watched.set(true);
         while self.inner.damages.found.borrow().is_empty() {
-            self.inner.damages.told.notified().await;
+            self.inner.damages.added.notified().await;
         }
     }
 
-    /// Records durably that this replica may have forgotten what it acknowledged, until [`Store::clear_suspect`].
-    /// After a restart [`crate::RecoveredShard::suspect`] tells it.
+    /// Records durably that this replica may have lost acknowledged data, until [`Store::clear_suspect`]. After a
+    /// restart, [`crate::RecoveredShard::suspect`] has the reason.
     pub async fn mark_suspect(&self, shard: ShardId, reason: &str) -> Result<(), LogError> {
         let end = reason.floor_char_boundary(REASON_BYTES_MAX);
         self.set_suspect(shard, Some(reason[..end].to_owned())).await
     }
 
-    /// Records durably that this replica is sound again.
+    /// Records durably that this replica is no longer suspect.
     pub async fn clear_suspect(&self, shard: ShardId) -> Result<(), LogError> {
         self.set_suspect(shard, None).await
     }
@@ -173,7 +172,7 @@ impl<R: Runtime> Store<R> {
             let _pass = gate.enter().await;
             match inner.shards.borrow().get(&shard) {
                 None => return Err(LogError::UnknownShard(shard)),
-                Some(state) if reason.is_none() => state.check_whole()?,
+                Some(state) if reason.is_none() => state.check_intact()?,
                 Some(_) => {}
             }
             let changes = || vec![ManifestChange::Suspect(shard, reason.clone())];
@@ -192,9 +191,9 @@ impl<R: Runtime> Store<R> {
         self.inner.headroom()
     }
 
-    /// What takes room that is free now: about how much the next checkpoints write besides the log, and the most that a
-    /// merge may write. Of several logs on a disk the largest merge is enough to count: where two come together, they
-    /// take from the reserve, and one that finds no room is tried again.
+    /// Returns the free bytes that upcoming work will use: the estimated output of the next checkpoints, and the most
+    /// that one merge may write. For several logs on one disk, it suffices to count the largest merge. Concurrent
+    /// merges use the reserve, and one that runs out of space is retried.
     pub fn bytes_to_come(&self) -> (u64, u64) {
         (self.inner.unwritten_bytes(), self.inner.merge_bytes_to_come())
     }
@@ -206,7 +205,7 @@ impl<R: Runtime> Store<R> {
         let mut values = BTreeMap::new();
         state.index.add_segments(&mut values);
         let run_bytes: u64 = state.runs().map(|run| run.record().length).sum();
-        values.values().sum::<u64>() + run_bytes + state.bytes_behind
+        values.values().sum::<u64>() + run_bytes + state.bytes_since_checkpoint
     }
 
     /// Free bytes of the file system, reserve included, when last checked, which happens whenever segments or
@@ -215,14 +214,14 @@ impl<R: Runtime> Store<R> {
         self.inner.available.get()
     }
 
-    /// Tells how much is free now: nothing here notices when others take or free space.
+    /// Updates the free bytes. The store does not notice when other programs use or free space.
     pub fn set_available_bytes(&self, bytes: u64) {
         self.inner.available.set(bytes);
     }
 
-    /// Replaces the damaged value to which `slot` points with a copy from a peer. The version stays, so readers of
-    /// the key see no change. The repair is durable from the shard's next checkpoint on, which is due soon; a restart
-    /// before that finds the damage again. Returns false if the key has changed meanwhile and needs no repair.
+    /// Replaces the corrupt value that `slot` points to with a copy from a peer. The version does not change. The
+    /// repair becomes durable at the shard's next checkpoint, which is due soon; after an earlier restart, the
+    /// corruption is found again. Returns false if the key has changed meanwhile and needs no repair.
     ///
     /// The caller makes sure that the value belongs to this key and version.
     pub async fn repair_value(
@@ -234,10 +233,10 @@ impl<R: Runtime> Store<R> {
     ) -> Result<bool, LogError> {
         let (inner, key, slot) = (self.inner.clone(), Bytes::copy_from_slice(key), slot.clone());
         let done = Rc::new(Cell::new(false));
-        let told = done.clone();
+        let is_repaired = done.clone();
         let repair = async move { repair(&inner, shard, key, slot, value, &done).await };
         self.detached(TaskClass::Background, "repair", repair).await?;
-        Ok(told.get())
+        Ok(is_repaired.get())
     }
 }
 
@@ -260,9 +259,9 @@ async fn repair<R: Runtime>(
             "the replacement value does not match the checksum in the index".to_owned(),
         ));
     }
-    // What was moved within the log keeps its segment until a slot points there.
+    // `relocated` pins the copy's segment until a slot points to it.
     let mut relocated = None;
-    let to = if inner.is_beside(value.len()) {
+    let to = if inner.is_inline_length(value.len()) {
         Held::Here(value[..].into())
     } else {
         let mut packer = Packer::default();
@@ -283,13 +282,13 @@ async fn repair<R: Runtime>(
         let state = shards.get_mut(&shard).ok_or(LogError::UnknownShard(shard))?;
         match state.index.relocate(&key, &present, to.clone(), view.generation()) {
             Relocated::Done => {
-                state.index.note_hidden_damage(&key);
-                inner.damages.mended(shard, &key, &slot);
+                state.index.record_hidden_corruption(&key);
+                inner.damages.remove_repaired(shard, &key, &slot);
                 done.set(true);
                 return Ok(());
             }
             Relocated::Superseded => return Ok(()),
-            Relocated::Ask => {}
+            Relocated::LookUpAgain => {}
         }
     }
 }

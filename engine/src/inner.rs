@@ -1,4 +1,4 @@
-//! What all parts of an open store share, and the management of segments: which are dead, which are spare.
+//! The state that all parts of an open store share, and the preallocation of segments.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use crate::error::{IoFailure, LogError, is_full};
 use crate::format::FORMAT_VERSION;
 use crate::gate::Gate;
 use crate::health::Damages;
-use crate::log::{Log, Room};
+use crate::log::{Log, SpaceLimit};
 use crate::manifest::{AppendError, Manifest, ManifestChange, MetaFileRecord, ReplayRecord, Settled};
 use crate::publish::io_error;
 use crate::reclaim::Reclaiming;
@@ -26,10 +26,10 @@ use crate::run::{RunCaches, RunIdentity};
 use crate::segment::{self, Pins, SegmentHeader, Segments};
 use crate::shard::{CheckpointFile, Shard};
 use crate::statistics::Statistics;
-use crate::types::{Budgets, Headroom, Index, Options, Place, SegmentId, ShardId, Space};
+use crate::types::{Budgets, Headroom, Index, LogPosition, Options, SegmentId, ShardId, Space};
 
-/// How often to check for free space while there was none for the next segment.
-pub(crate) const ROOM_INTERVAL: Duration = Duration::from_millis(500);
+/// How often to check for free space while the next segment does not fit.
+pub(crate) const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// One open store. Belongs to one core.
 pub(crate) struct Inner<R: Runtime> {
@@ -46,12 +46,12 @@ pub(crate) struct Inner<R: Runtime> {
     pub(crate) making: Rc<Gate>,
     pub(crate) maintenance_wake: Notify,
     pub(crate) pins: Pins,
-    /// Segments with values whose slots are not in any index yet, so that compaction cannot know of them.
+    /// Segments with values that no index points to yet, and that compaction therefore cannot see.
     pub(crate) staged: Pins,
-    /// Segments to which slots of runs point, whether newer layers hide these or not.
-    pub(crate) lives: Pins,
+    /// Segments that slots in runs point to, including slots that newer layers hide.
+    pub(crate) run_pins: Pins,
     pub(crate) run_caches: Rc<RunCaches>,
-    /// Runs may have to be merged.
+    /// Wakes the merge task.
     pub(crate) merging_wake: Notify,
     /// Held during a merge: free space is only set aside for one at a time.
     pub(crate) merging: Rc<Gate>,
@@ -59,33 +59,33 @@ pub(crate) struct Inner<R: Runtime> {
     pub(crate) inline_copies: RefCell<BytesMut>,
     pub(crate) reclaiming: RefCell<Reclaiming>,
     pub(crate) compaction: RefCell<Compaction>,
-    /// Who is reading an index, and since when.
+    /// The epochs of the open index views.
     pub(crate) epochs: Rc<Epochs>,
     /// Installations with entries on disk, and snapshots being sent. Each needs the log from some segment on.
     pub(crate) floors: RefCell<BTreeMap<u64, Floor>>,
     pub(crate) cache: RefCell<ValueCache>,
-    /// What the caches and the memtables may take; the caches may still be on their way there.
+    /// The memory budgets. The caches may still be shrinking towards theirs.
     pub(crate) budgets: Cell<Budgets>,
     poison: RefCell<Option<IoFailure>>,
     /// The number for the next checkpoint file or floor.
     pub(crate) next_number: Cell<u64>,
     pub(crate) statistics: RefCell<Statistics>,
-    /// Damage that nobody has fetched yet.
+    /// Corruption reports that the node has not fetched yet.
     pub(crate) damages: Damages,
-    /// Bytes free on the file system when last asked.
+    /// The file system's free bytes at the last check.
     pub(crate) available: Cell<u64>,
-    /// What all memtables took when last asked, and when that was.
-    pub(crate) unwritten_lately: Cell<Option<(Instant, u64)>>,
-    /// The most that one merge may write, where runs hold values.
+    /// The last measurement of all memtables' size, with its time.
+    pub(crate) unwritten_cached: Cell<Option<(Instant, u64)>>,
+    /// The most bytes that one merge may write, if runs hold values.
     pub(crate) merge_bytes: Cell<u64>,
-    /// What was free when the merge under way began.
+    /// The free bytes when the current merge began.
     pub(crate) merge_began_with: Cell<Option<u64>>,
-    /// The shards that snapshots on their way in will replace, once for each. What the log keeps for them goes then at
-    /// the latest, so nobody is held up for it.
+    /// The shard of each snapshot installation in progress. The installation will free the log that the shard retains,
+    /// so writers are not throttled for it.
     pub(crate) installing: RefCell<Vec<ShardId>>,
     /// See `Store::want_room`.
-    pub(crate) wants_room: Cell<bool>,
-    /// Values up to this length are kept beside their keys; `None` if all go to the log.
+    pub(crate) is_disk_low: Cell<bool>,
+    /// The longest inline value; `None` if all values are stored in the log.
     beside_bytes: Cell<Option<usize>>,
     /// The format version that the applied changes need. The next checkpoint converts the log to it.
     pub(crate) format_needed: Cell<u16>,
@@ -96,14 +96,14 @@ pub(crate) struct Inner<R: Runtime> {
     task_ended: Notify,
 }
 
-/// Keeps the log from a given segment on.
+/// Retains the log from a given segment on.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Floor {
     pub(crate) segment: SegmentId,
-    /// The shard, if this is for a snapshot being sent: kept only while it does not cost too much.
+    /// The shard, if this is for an outgoing snapshot. Such a floor is dropped if it retains too much.
     pub(crate) snapshot_of: Option<ShardId>,
-    /// It may cost more, unless the disk is nearly full.
-    pub(crate) lasts: bool,
+    /// Whether the floor may exceed that limit, unless the disk is nearly full.
+    pub(crate) is_extended: bool,
 }
 
 /// The parts that recovery provides.
@@ -135,7 +135,7 @@ impl<R: Runtime> Inner<R> {
             maintenance_wake: Notify::new(),
             pins: Pins::default(),
             staged: Pins::default(),
-            lives: Pins::default(),
+            run_pins: Pins::default(),
             run_caches: parts.run_caches,
             merging_wake: Notify::new(),
             merging: Rc::new(Gate::default()),
@@ -151,11 +151,11 @@ impl<R: Runtime> Inner<R> {
             statistics: RefCell::default(),
             damages: Damages::default(),
             available: Cell::new(u64::MAX),
-            unwritten_lately: Cell::new(None),
+            unwritten_cached: Cell::new(None),
             merge_bytes: Cell::new(0),
             merge_began_with: Cell::new(None),
             installing: RefCell::default(),
-            wants_room: Cell::new(false),
+            is_disk_low: Cell::new(false),
             beside_bytes: Cell::new(beside_bytes),
             format_needed: Cell::new(FORMAT_VERSION),
             closed: Cell::new(false),
@@ -177,7 +177,7 @@ impl<R: Runtime> Inner<R> {
             task.await;
             inner.tasks.set(inner.tasks.get() - 1);
             inner.task_ended.notify();
-            // The writer ends last.
+            // The writer exits after all other tasks.
             inner.log_wake.notify();
         });
     }
@@ -194,17 +194,17 @@ impl<R: Runtime> Inner<R> {
         }
     }
 
-    /// Whether a value of this length is kept beside its key.
-    pub(crate) fn is_beside(&self, length: usize) -> bool {
+    /// Whether a value of this length is stored inline.
+    pub(crate) fn is_inline_length(&self, length: usize) -> bool {
         self.beside_bytes.get().is_some_and(|longest| length <= longest)
     }
 
-    /// Has the caches take what they may, giving other work its turn.
+    /// Resizes the caches to their budgets, yielding between steps.
     pub(crate) async fn follow_budgets(&self) {
         loop {
             let Budgets { value_cache, block_cache, memtable: _ } = self.budgets.get();
-            let is_there = self.cache.borrow_mut().approach(value_cache);
-            if self.run_caches.approach(block_cache) && is_there {
+            let is_resized = self.cache.borrow_mut().approach(value_cache);
+            if self.run_caches.approach(block_cache) && is_resized {
                 return;
             }
             self.runtime.pause().await;
@@ -246,12 +246,12 @@ impl<R: Runtime> Inner<R> {
         self.manifest.identity.segment_bytes
     }
 
-    /// Size of all segments that hold something, including evacuated ones.
+    /// The size of all segments in use, including evacuated ones.
     pub(crate) fn used_bytes(&self) -> u64 {
         self.segments.borrow().used.len() as u64 * u64::from(self.segment_bytes())
     }
 
-    /// How many segments to keep ready ahead of the writer now.
+    /// How many spare segments to preallocate now.
     pub(crate) fn spares_wanted(&self) -> usize {
         self.compaction.borrow().spares(self.options.segments_spare, self.used_bytes())
     }
@@ -274,7 +274,7 @@ impl<R: Runtime> Inner<R> {
         CheckpointIdentity { log: self.options.log, shard, number, nonce: self.nonce() }
     }
 
-    /// Marks the log as failed for good, and returns the error to answer with.
+    /// Marks the log as permanently failed, and returns the error for the caller.
     pub(crate) fn poison(&self, context: impl Display, error: &io::Error) -> LogError {
         let reason = IoFailure::from(error).context(context);
         let mut poison = self.poison.borrow_mut();
@@ -300,8 +300,7 @@ impl<R: Runtime> Inner<R> {
         self.poisoned().map_or(Ok(()), |reason| Err(LogError::Poisoned(reason)))
     }
 
-    /// Part of the queue was dropped: corrects each shard's last queued entry by what is durable and what is still
-    /// queued.
+    /// Recomputes each shard's last queued entry after part of the write queue was dropped.
     pub(crate) fn forget_failed(&self) {
         let log = self.log.borrow();
         for (id, shard) in self.shards.borrow_mut().iter_mut() {
@@ -309,32 +308,34 @@ impl<R: Runtime> Inner<R> {
         }
     }
 
-    /// Where replay takes over from a manifest frame that is written now.
+    /// The shard's replay record for a manifest frame that is written now.
     pub(crate) fn tail_now(&self, id: ShardId, shard: &Shard<R>) -> ReplayRecord {
-        self.tail_behind(id, shard, shard.checkpoint.applied)
+        self.tail_after(id, shard, shard.checkpoint.applied)
     }
 
-    /// The same for a frame that also publishes a checkpoint at `applied`.
-    pub(crate) fn tail_behind(&self, id: ShardId, shard: &Shard<R>, applied: Index) -> ReplayRecord {
-        let next = self.next_place();
+    /// Like [`Inner::tail_now`], for a frame that also publishes a checkpoint at `applied`.
+    pub(crate) fn tail_after(&self, id: ShardId, shard: &Shard<R>, applied: Index) -> ReplayRecord {
+        let next = self.next_position();
         let first = shard.entry(applied.next()).map(|entry| entry.place);
         let needed = [first, self.log.borrow().unfinished(id)].into_iter().flatten();
-        let replay = needed.fold(next, Place::min);
+        let replay = needed.fold(next, LogPosition::min);
         let behind = replay.sequence >= shard.settled.before;
         let settled = if behind { Settled::default() } else { shard.settled };
         ReplayRecord { hard_state: shard.hard_state, hard_state_sequence: next.sequence - 1, replay, settled }
     }
 
-    /// Where the next batch will be: everything durable lies before it.
-    pub(crate) fn next_place(&self) -> Place {
+    /// The position of the next batch. Everything durable precedes it.
+    pub(crate) fn next_position(&self) -> LogPosition {
         let log = self.log.borrow();
-        Place { sequence: log.durable_sequence() + 1, segment: log.head.segment }
+        LogPosition { sequence: log.durable_sequence() + 1, segment: log.head.segment }
     }
 
-    /// Appends a frame to the manifest. `changes` is called when it is this frame's turn, and `then` as soon as the
-    /// frame is durable, before any other. A failure poisons the log, since nobody knows what the manifest will say
-    /// after a restart; a lack of space or of descriptors does not. Without changes nothing is written, `then` is not
-    /// called, and the result is false.
+    /// Appends a frame to the manifest. `changes` is called once the manifest is locked, and `then` as soon as the
+    /// frame is durable, before the next frame. If there are no changes, it writes nothing, skips `then` and returns
+    /// false.
+    ///
+    /// A failed write poisons the log, because the manifest's contents are then unknown. A lack of space or of file
+    /// descriptors does not.
     pub(crate) async fn publish(
         &self,
         changes: impl FnOnce() -> Vec<ManifestChange>,
@@ -352,7 +353,7 @@ impl<R: Runtime> Inner<R> {
         Ok(true)
     }
 
-    /// A handle on a checkpoint file that is the shard's, or is about to be.
+    /// Creates the handle of a shard's current or new checkpoint file. It deletes the file once retired and dropped.
     pub(crate) fn checkpoint_file(
         self: &Rc<Self>,
         shard: ShardId,
@@ -364,7 +365,7 @@ impl<R: Runtime> Inner<R> {
             let task = inner.clone();
             inner.spawn(TaskClass::Background, "checkpoint removal", async move {
                 let path = task.checkpoint_identity(shard, number).path(&task.options.directory);
-                // A file that stays is removed when the store is next opened.
+                // If this fails, recovery deletes the file.
                 if let Err(error) = task.runtime.remove_file(&path).await {
                     tracing::warn!(path = %path.display(), %error, "cannot delete an old checkpoint file for now");
                 }
@@ -375,29 +376,32 @@ impl<R: Runtime> Inner<R> {
     }
 
     /// A segment for the writer: a spare one, a reused one, or a new one.
-    pub(crate) async fn take_spare(self: &Rc<Self>, room: Room) -> Result<segment::SegmentFile<R>, LogError> {
+    pub(crate) async fn take_spare(
+        self: &Rc<Self>,
+        space_limit: SpaceLimit,
+    ) -> Result<segment::SegmentFile<R>, LogError> {
         loop {
             self.check_poison()?;
-            self.check_reserve(room)?;
+            self.check_reserve(space_limit)?;
             if let Some(spare) = self.segments.borrow_mut().spare.pop_front() {
                 return Ok(spare);
             }
             self.advance().await?;
             self.reclaim().await?;
             if self.segments.borrow().spare.is_empty() {
-                self.make_spare(1, room).await?;
+                self.make_spare(1, space_limit).await?;
             }
         }
     }
 
-    /// Creates one segment, unless there are `enough` by now.
-    async fn make_spare(self: &Rc<Self>, enough: usize, room: Room) -> Result<(), LogError> {
+    /// Creates one spare segment, unless there are already `enough`.
+    async fn make_spare(self: &Rc<Self>, enough: usize, space_limit: SpaceLimit) -> Result<(), LogError> {
         let _pass = self.making.enter().await;
         if self.segments.borrow().spare.len() >= enough {
             return Ok(());
         }
         let (directory, length) = (&self.options.directory, self.segment_bytes());
-        self.check_room(length.into(), room).await?;
+        self.check_free_space(length.into(), space_limit).await?;
         let file = {
             let mut segments = self.segments.borrow_mut();
             segments.next_file += 1;
@@ -418,7 +422,7 @@ impl<R: Runtime> Inner<R> {
                 Ok(())
             }
             Err(error) => {
-                // If this fails, the next opening removes it.
+                // If this fails, recovery deletes the file.
                 let _ = self.runtime.remove_file(&Segments::<R>::path(directory, file)).await;
                 Err(match is_full(&error) {
                     true => LogError::DiskFull(error.to_string()),
@@ -428,9 +432,9 @@ impl<R: Runtime> Inner<R> {
         }
     }
 
-    /// After a slice of zeros that took `took`, leaves the device to the log for as long. Not if the writer may soon
-    /// wait for the new segment, of which `zeroed` bytes are written: if there is no other spare, it should be ready
-    /// by the time the current segment is half full.
+    /// Sleeps for as long as a slice of zeroing took, to leave the device to the log. It only yields if the writer may
+    /// soon need the new segment: without another spare, that should be ready when the head segment is half full.
+    /// `zeroed` is the number of bytes written so far.
     async fn rest_from_zeroing(&self, zeroed: u32, took: Duration) {
         let is_ahead = !self.segments.borrow().spare.is_empty() || self.log.borrow().head.offset < zeroed / 2;
         if is_ahead && !self.closed.get() {
@@ -440,8 +444,8 @@ impl<R: Runtime> Inner<R> {
         }
     }
 
-    /// Moves the start of replay forward for every shard that needlessly keeps a whole segment: its hard state is
-    /// carried over, and all records that it needs are later. Also records segments that were put to use.
+    /// Advances the replay position of every shard that needs no record of its oldest retained segment, and copies its
+    /// hard state into the manifest. Also records newly used segments.
     pub(crate) async fn advance(&self) -> Result<(), LogError> {
         self.publish(
             || {
@@ -452,7 +456,7 @@ impl<R: Runtime> Inner<R> {
                     let gains = now.replay.segment > recorded.replay.segment && !shard.closing;
                     gains.then_some(ManifestChange::Advance(*id, now))
                 });
-                self.lives_change(&[]).into_iter().chain(tails).collect()
+                self.segments_change(&[]).into_iter().chain(tails).collect()
             },
             || {},
         )
@@ -468,7 +472,7 @@ pub(crate) async fn maintain<R: Runtime>(inner: Rc<Inner<R>>) {
         if inner.closed.get() {
             return;
         }
-        inner.look_at_room().await;
+        inner.refresh_free_space().await;
         let head = inner.log.borrow().head.segment;
         let behind = inner.manifest.oldest_needed().is_some_and(|oldest| oldest < head);
         if inner.poisoned().is_none() && (behind || !inner.manifest.lists(head)) {
@@ -476,16 +480,15 @@ pub(crate) async fn maintain<R: Runtime>(inner: Rc<Inner<R>>) {
             let _ = inner.advance().await;
         }
         if inner.poisoned().is_none() {
-            // The same holds here.
+            // Likewise.
             let _ = inner.reclaim().await;
         }
         inner.compaction.borrow().wake.notify();
         let mut is_short = false;
         let spares = inner.spares_wanted();
         if inner.poisoned().is_none() && !inner.closed.get() && inner.segments.borrow().spare.len() < spares {
-            match inner.make_spare(spares, Room::Ordinary).await {
-                // One at a time: a busy writer may take each as soon as it is ready, and dead segments need attention
-                // too.
+            match inner.make_spare(spares, SpaceLimit::Ordinary).await {
+                // Create one per iteration: a busy writer may take each at once, and reclamation must still run.
                 Ok(()) => {
                     was_short = false;
                     continue;
@@ -500,8 +503,8 @@ pub(crate) async fn maintain<R: Runtime>(inner: Rc<Inner<R>>) {
         }
         was_short = is_short;
         if is_short || inner.headroom() == Headroom::Full {
-            // Nobody tells when the file system has space again: check from time to time.
-            let _ = timeout(&inner.runtime, ROOM_INTERVAL, inner.maintenance_wake.notified()).await;
+            // No event signals that the file system has space again, so poll.
+            let _ = timeout(&inner.runtime, SPACE_POLL_INTERVAL, inner.maintenance_wake.notified()).await;
         } else {
             inner.maintenance_wake.notified().await;
         }

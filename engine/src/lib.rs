@@ -1,18 +1,19 @@
-//! One core's storage: a group-committed log, and an index of it that holds the small values.
+//! One core's storage engine: a log with group commit, and an LSM tree per shard that indexes it.
 //!
-//! A large value is written once, as part of the Raft entry that carried it, and the index says where it lies. A small
-//! one is kept beside its key, and the log is only there to bring it back after a crash. The index is a memtable for
-//! what is new, and below it immutable sorted runs on disk. Segments that are mostly dead are emptied by moving their
-//! live values. The engine knows nothing of elections or clients: it stores entries, hard states and truncations for
-//! any number of shards, and keeps what their state machines applied. Besides its data, a shard can have secondary key
-//! spaces ([`Space`]) for queues such as deadlines and history.
+//! A large value is written once, as part of its Raft entry, and the index points to it. A small value is stored inline
+//! in the index, and the log is only its WAL. The index consists of a memtable and of immutable sorted runs on disk.
+//! Compaction empties mostly dead segments by moving their live values.
+//!
+//! The engine knows nothing of elections or clients. It stores entries, hard states and truncations for any number of
+//! shards, and the changes that their state machines apply. Besides its data, a shard can have secondary key spaces
+//! ([`Space`]) for queues such as deadlines and history.
 //!
 //! ```text
 //!    write(batch)      apply(index, changes)      get, scan           value(slot)      checkpoint(meta)
 //!        │                      │                     │                    │                  │
 //!        ▼                      ▼                     ▼                    ▼                  ▼
 //!   ┌─ log ───┐ durable ┌─ shard ──────────────────────────────────┐  ┌─ cache ─┐   ┌─ publish ───────┐
-//!   │ queue,  │────────▶│ entries: where each lies                 │  │ values, │   │ memtable ─▶ run,│
+//!   │ queue,  │────────▶│ entries: their locations                 │  │ values, │   │ memtable ─▶ run,│
 //!   │ batches │         │ index: key ─▶ slot (version, value)      │  │ blocks  │   │ then one frame  │
 //!   └────┬────┘         │   memtable ─ run-s-9 ─ run-s-7 ─ run-s-2 │  └────┬────┘   └────────┬────────┘
 //!        │              └──────────────────────────────────────────┘       │ miss            │
@@ -20,7 +21,7 @@
 //!   ┌─ segments ─────────────────────────────────────────────────────────────────┐  ┌─ manifest ──────┐
 //!   │ segment-1  │h│batch 1│batch 2│…│   segment-2 │h│batch 9│ … │    spare       │  │ shards, runs,   │
 //!   └───────▲────────────────────────────────────────────────────────────────────┘  │ replay          │
-//!           └ reclaim: used again once dead, or evacuated by compact                └─────────────────┘
+//!           └ reclaim: reused once it is dead or garbage-collected                  └─────────────────┘
 //! ```
 //!
 //! What is durable when:
@@ -29,10 +30,10 @@
 //! - [`Store::apply`] changes memory only. After a restart the index is that of the last checkpoint, and the node
 //!   applies the entries after it again. It does not look up what a key was before.
 //! - [`Store::checkpoint`], [`Store::create_shards`], [`Store::remove_shard`] and [`Installer::finish`] take effect
-//!   with one manifest frame, written once everything it refers to is durable: all or nothing.
+//!   atomically, with one manifest frame that is written once everything it refers to is durable.
 //!
-//! A failed write is final. The log is poisoned, everything after it fails with [`LogError::Poisoned`], and the node
-//! stops. Damaged data is never returned and never cut off: [`Corruption`] says where it is.
+//! A failed write is fatal: it poisons the log, all later writes fail with [`LogError::Poisoned`], and the node stops.
+//! Corrupt data is never returned or silently truncated; a [`Corruption`] error has its location.
 //!
 //! One store belongs to one core; nothing here is shared between cores. `docs/internals/disk_format.md` describes every
 //! byte, the rules of recovery and each crash.

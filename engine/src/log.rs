@@ -1,8 +1,8 @@
 //! The writer: one task that turns the queue into batches, with one write in flight at a time.
 //!
-//! While a write is in flight, the next batch collects, so group commit needs no timer. A batch takes whole records
-//! from the front of the queue, and at most one piece of one large payload. So a large entry takes only its share of
-//! each batch and holds up only its own shard.
+//! While a write is in flight, the next batch accumulates, so group commit needs no timer. A batch takes complete
+//! records from the front of the queue, and at most one piece of one large payload. A large entry therefore takes only
+//! a share of each batch, and delays only its own shard.
 //!
 //! ```text
 //!   queue   [a: 5][b: 9][a: 6][c: 3, 16 MiB][b: 10][c: 4] …          c: 4 waits for c: 3
@@ -24,33 +24,33 @@ use crate::format::{BLOCK, length_u32, padded};
 use crate::inner::Inner;
 use crate::record::{self, HARD_STATE_BYTES, RECORD_HEADER_BYTES, RecordHeader, RecordKind, record_bytes};
 use crate::segment::{SEGMENT_BODY, SegmentFile, SegmentHeader};
-use crate::shard::EntryPlace;
+use crate::shard::EntryLocation;
 use crate::types::{
-    EntryRecord, Extent, Extents, HardState, Index, Place, ReplicaId, SegmentId, ShardId, Term,
+    EntryRecord, Extent, Extents, HardState, Index, LogPosition, ReplicaId, SegmentId, ShardId, Term,
 };
 
-/// Pieces are not cut smaller than this to fit the end of a segment.
+/// The shortest piece that is cut to fill the end of a segment.
 pub(crate) const PIECE_BYTES_MIN: usize = 16 << 10;
 
-/// How often the writer checks whether entries still have to wait for compaction.
-const HOLD_SLICE: Duration = Duration::from_millis(8);
-/// Shorter delays are added up until they reach this.
-const HOLD_MIN: Duration = Duration::from_millis(1);
+/// How often the writer checks whether entries are still throttled.
+const THROTTLE_POLL_INTERVAL: Duration = Duration::from_millis(8);
+/// Shorter throttling delays accumulate until they reach this.
+const THROTTLE_DELAY_MIN: Duration = Duration::from_millis(1);
 
-/// What waits in the queue.
+/// An operation in the write queue.
 pub(crate) enum Work {
     HardState(HardState),
     TruncateAfter(Index),
     Entry(EntryRecord),
-    /// An entry of a shard that is not here yet. The installer is told where it lies.
-    StagedEntry(EntryRecord, Rc<dyn Fn(Index, EntryPlace)>),
-    /// Values that were moved, or came with a snapshot. Whoever sent them is told where they lie.
+    /// An entry of a shard that is being installed. The callback receives its location.
+    StagedEntry(EntryRecord, Rc<dyn Fn(Index, EntryLocation)>),
+    /// Relocated values, or values from a snapshot. `done` receives their location.
     Relocated {
         payload: Bytes,
-        room: Room,
+        space_limit: SpaceLimit,
         done: Rc<dyn Fn(Extents)>,
     },
-    /// Marks a point in the queue: once its turn comes, everything before it in its shard is durable.
+    /// Writes nothing, and completes once all earlier work of its shard is durable.
     Barrier,
 }
 
@@ -73,14 +73,14 @@ impl Work {
         }
     }
 
-    /// Whether anything is written for it. What needs no room must not wait for any: on a full disk a shard is removed
-    /// all the same.
-    fn takes_room(&self) -> bool {
+    /// Whether it writes any bytes. Work that writes none must not wait for space, so that a shard can be removed on a
+    /// full disk.
+    fn needs_space(&self) -> bool {
         !matches!(self, Self::Barrier)
     }
 
-    /// Whether it must not be written if earlier work of its shard failed.
-    fn has_order(&self) -> bool {
+    /// Whether it is an entry, which must not be written if an earlier entry of its shard failed.
+    fn is_entry(&self) -> bool {
         matches!(self, Self::Entry(_) | Self::StagedEntry(..))
     }
 
@@ -100,23 +100,23 @@ impl Work {
 
 /// Which part of the disk's space a write may use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Room {
+pub(crate) enum SpaceLimit {
     /// Everything except the reserve.
     Ordinary,
     /// The reserve too, for writes that free space or take next to none.
     Reserve,
 }
 
-/// What one call of `write` waits for.
+/// Tracks the completion of one call to `write`.
 pub(crate) struct Submission {
     remaining: Cell<usize>,
     done: RefCell<Option<oneshot::Sender<Result<(), LogError>>>>,
 }
 
 impl Submission {
-    fn answer(&self, result: Result<(), LogError>) {
+    fn complete(&self, result: Result<(), LogError>) {
         if let Some(done) = self.done.borrow_mut().take() {
-            // An error means that nobody waits for the answer any more.
+            // This fails only if the caller was cancelled.
             let _ = done.send(result);
         }
     }
@@ -124,14 +124,14 @@ impl Submission {
     fn one_done(&self) {
         self.remaining.set(self.remaining.get() - 1);
         if self.remaining.get() == 0 {
-            self.answer(Ok(()));
+            self.complete(Ok(()));
         }
     }
 }
 
 /// The work for one record in the queue.
 struct Item {
-    room: Room,
+    space_limit: SpaceLimit,
     shard: ShardId,
     replica: ReplicaId,
     work: Work,
@@ -139,17 +139,17 @@ struct Item {
     /// How many payload bytes are durable, where they are, and which batch holds the first.
     written: usize,
     extents: Vec<Extent>,
-    first: Option<Place>,
+    first: Option<LogPosition>,
 }
 
 impl Item {
-    /// Whether it is written although entries are being delayed. `behind` collects the shards whose entries wait,
-    /// since what follows these must wait too.
-    fn passes(&self, behind: &mut BTreeSet<ShardId>) -> bool {
+    /// Whether it is written while entries are throttled. `waiting_shards` collects the shards with a throttled entry,
+    /// whose later work must wait too.
+    fn bypasses_throttle(&self, waiting_shards: &mut BTreeSet<ShardId>) -> bool {
         let is_moved = matches!(self.work, Work::Relocated { .. });
-        let stays = self.work.has_order() || (!is_moved && behind.contains(&self.shard));
+        let stays = self.work.is_entry() || (!is_moved && waiting_shards.contains(&self.shard));
         if stays {
-            behind.insert(self.shard);
+            waiting_shards.insert(self.shard);
         }
         !stays
     }
@@ -160,11 +160,11 @@ pub(crate) struct Head<R: Runtime> {
     pub(crate) segment: SegmentId,
     pub(crate) file: SegmentFile<R>,
     pub(crate) offset: u32,
-    /// The number of the next batch.
+    /// The sequence number of the next batch.
     pub(crate) sequence: u64,
-    /// The checksum of the last one.
+    /// The header checksum of the last batch.
     pub(crate) previous: u64,
-    /// Something after the last batch proves that it was durable.
+    /// Whether a seal or a segment header follows the last batch, and so proves that it was durable.
     pub(crate) sealed: bool,
 }
 
@@ -175,24 +175,24 @@ pub(crate) struct Log<R: Runtime> {
     queue_bytes: usize,
     /// The payload that is being written in pieces.
     large: Option<Item>,
-    /// Since when the waiting entries have been delayed.
-    held_since: Option<Instant>,
-    /// Delays too short to wait for, added up.
+    /// When the current throttling delay began.
+    throttled_since: Option<Instant>,
+    /// The sum of the delays that were too short to sleep for.
     owed: Duration,
 }
 
-/// What is delayed so that compaction can catch up.
+/// Which work is throttled so that compaction can catch up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Held {
+enum Throttled {
     /// Entries, and work that must not overtake them.
     Entries,
     /// Everything in the queue, for this long.
     All(Duration),
 }
 
-/// A record and its place in the batch being made.
+/// A record and its position in the batch that is being built.
 struct Placed {
-    /// `None` stands for the next piece of `Log::large`.
+    /// `None` means the next piece of `Log::large`.
     item: Option<Item>,
     /// Which part of the payload it holds.
     from: usize,
@@ -208,12 +208,12 @@ impl<R: Runtime> Log<R> {
             queue: VecDeque::new(),
             queue_bytes: 0,
             large: None,
-            held_since: None,
+            throttled_since: None,
             owed: Duration::ZERO,
         }
     }
 
-    /// The last batch that is durable.
+    /// The sequence number of the last durable batch.
     pub(crate) fn durable_sequence(&self) -> u64 {
         self.head.sequence - 1
     }
@@ -223,7 +223,7 @@ impl<R: Runtime> Log<R> {
     }
 
     /// The first batch that holds a piece of an unfinished entry of `shard`.
-    pub(crate) fn unfinished(&self, shard: ShardId) -> Option<Place> {
+    pub(crate) fn unfinished(&self, shard: ShardId) -> Option<LogPosition> {
         self.large.as_ref().filter(|item| item.shard == shard).and_then(|item| item.first)
     }
 
@@ -233,56 +233,56 @@ impl<R: Runtime> Log<R> {
         extents.map(|extent| extent.segment).collect()
     }
 
-    /// Queues work; the receiver learns when all of it is durable. `room` is for its entries.
+    /// Queues work. The receiver completes once all of it is durable. `space_limit` applies to its entries.
     pub(crate) fn submit(
         &mut self,
         works: Vec<(ShardId, ReplicaId, Work)>,
-        room: Room,
+        space_limit: SpaceLimit,
     ) -> oneshot::Receiver<Result<(), LogError>> {
         let (sender, receiver) = oneshot::channel();
         let submission =
             Rc::new(Submission { remaining: Cell::new(works.len()), done: RefCell::new(Some(sender)) });
         if works.is_empty() {
-            submission.answer(Ok(()));
+            submission.complete(Ok(()));
         }
         for (shard, replica, work) in works {
             self.queue_bytes += work.payload_bytes() + RECORD_HEADER_BYTES;
             let submission = submission.clone();
-            let room = match &work {
-                Work::Entry(_) => room,
-                Work::StagedEntry(..) => Room::Ordinary,
-                Work::Relocated { room, .. } => *room,
-                Work::HardState(_) | Work::TruncateAfter(_) | Work::Barrier => Room::Reserve,
+            let space_limit = match &work {
+                Work::Entry(_) => space_limit,
+                Work::StagedEntry(..) => SpaceLimit::Ordinary,
+                Work::Relocated { space_limit, .. } => *space_limit,
+                Work::HardState(_) | Work::TruncateAfter(_) | Work::Barrier => SpaceLimit::Reserve,
             };
             let (extents, first) = (Vec::new(), None);
-            let item = Item { room, shard, replica, work, submission, written: 0, extents, first };
+            let item = Item { space_limit, shard, replica, work, submission, written: 0, extents, first };
             self.queue.push_back(item);
         }
         receiver
     }
 
-    /// Whether to delay entries now, so that compaction can catch up: those that have not yet waited for `hold_up`.
-    /// Delays too short to measure are added up.
-    fn hold(&mut self, now: Instant, hold_up: Duration) -> Option<Held> {
-        // A large payload that was begun goes on: its pieces must be in consecutive batches.
-        let grows = self.large.is_none() && self.queue.iter().any(|item| item.work.has_order());
-        if !grows || hold_up.is_zero() {
-            (self.held_since, self.owed) = (None, Duration::ZERO);
+    /// Decides what to throttle now, so that entries wait for `write_delay` in total. Delays below
+    /// [`THROTTLE_DELAY_MIN`] accumulate.
+    fn throttle(&mut self, now: Instant, write_delay: Duration) -> Option<Throttled> {
+        // A partly written payload is never throttled: its pieces must be in consecutive batches.
+        let grows = self.large.is_none() && self.queue.iter().any(|item| item.work.is_entry());
+        if !grows || write_delay.is_zero() {
+            (self.throttled_since, self.owed) = (None, Duration::ZERO);
             return None;
         }
-        let owed = self.owed + hold_up;
-        if self.held_since.is_none() && owed < HOLD_MIN {
+        let owed = self.owed + write_delay;
+        if self.throttled_since.is_none() && owed < THROTTLE_DELAY_MIN {
             self.owed = owed;
             return None;
         }
-        let until = *self.held_since.get_or_insert(now) + owed;
+        let until = *self.throttled_since.get_or_insert(now) + owed;
         if now >= until {
-            (self.held_since, self.owed) = (None, Duration::ZERO);
+            (self.throttled_since, self.owed) = (None, Duration::ZERO);
             return None;
         }
-        let mut behind: BTreeSet<ShardId> = BTreeSet::new();
-        let passes = self.queue.iter().any(|item| item.passes(&mut behind));
-        Some(if passes { Held::Entries } else { Held::All(until.since(now)) })
+        let mut waiting_shards: BTreeSet<ShardId> = BTreeSet::new();
+        let bypasses_throttle = self.queue.iter().any(|item| item.bypasses_throttle(&mut waiting_shards));
+        Some(if bypasses_throttle { Throttled::Entries } else { Throttled::All(until.since(now)) })
     }
 
     fn is_idle(&self) -> bool {
@@ -292,32 +292,32 @@ impl<R: Runtime> Log<R> {
     fn fail_all(&mut self, error: &LogError) {
         self.queue_bytes = 0;
         for item in self.large.take().into_iter().chain(self.queue.drain(..)) {
-            item.submission.answer(Err(error.clone()));
+            item.submission.complete(Err(error.clone()));
         }
     }
 
-    /// Fails the work that may not use the reserve, and later entries of the same shards. Returns false if nothing is
-    /// left that needs room.
+    /// Fails the work that may not use the reserve, and later entries of the same shards. Returns whether any remaining
+    /// work needs disk space.
     fn fail_ordinary(&mut self, error: &LogError) -> bool {
         let mut failed: BTreeSet<ShardId> = BTreeSet::new();
         let waiting: Vec<Item> = self.large.take().into_iter().chain(self.queue.drain(..)).collect();
         for item in waiting {
-            let follows = item.work.has_order() && failed.contains(&item.shard);
-            if item.room == Room::Reserve && !follows {
-                // A large payload that was begun comes first and starts again: its pieces must be in consecutive
+            let follows = item.work.is_entry() && failed.contains(&item.shard);
+            if item.space_limit == SpaceLimit::Reserve && !follows {
+                // A partly written payload restarts from its first piece, because its pieces must be in consecutive
                 // batches.
                 let item = Item { written: 0, extents: Vec::new(), first: None, ..item };
                 self.queue.push_back(item);
                 continue;
             }
-            if item.work.has_order() {
+            if item.work.is_entry() {
                 failed.insert(item.shard);
             }
             self.queue_bytes =
                 self.queue_bytes.saturating_sub(item.work.payload_bytes() + RECORD_HEADER_BYTES);
-            item.submission.answer(Err(error.clone()));
+            item.submission.complete(Err(error.clone()));
         }
-        self.queue.iter().any(|item| item.work.takes_room())
+        self.queue.iter().any(|item| item.work.needs_space())
     }
 
     /// The last entry of a shard once the queue is durable, given that it is `last` now.
@@ -330,20 +330,20 @@ impl<R: Runtime> Log<R> {
         })
     }
 
-    /// Takes the next batch's records off the queue; entries only if they are not `held`. Empty if nothing fits into
-    /// `capacity` bytes.
-    fn collect(&mut self, capacity: usize, piece_bytes: usize, held: bool) -> (Vec<Placed>, usize) {
+    /// Takes the next batch's records off the queue; entries only if they are not `throttled`. Empty if nothing fits
+    /// into `capacity` bytes.
+    fn collect(&mut self, capacity: usize, piece_bytes: usize, throttled: bool) -> (Vec<Placed>, usize) {
         let mut placed = Vec::with_capacity(self.queue.len());
         let mut used = BATCH_HEADER_BYTES;
         let mut blocked: BTreeSet<ShardId> = self.large.iter().map(|item| item.shard).collect();
-        let mut behind: BTreeSet<ShardId> = BTreeSet::new();
+        let mut waiting_shards: BTreeSet<ShardId> = BTreeSet::new();
         let is_large = |item: &Item| item.work.payload_bytes() > piece_bytes;
-        // Keep room for one piece, or small records could make a large one wait for ever.
+        // Reserve space for one piece, or small records could starve a large one.
         let has_large = self.large.is_some() || self.queue.iter().any(is_large);
-        let room = if has_large { capacity.saturating_sub(record_bytes(piece_bytes)) } else { capacity };
+        let limit = if has_large { capacity.saturating_sub(record_bytes(piece_bytes)) } else { capacity };
         let mut position = 0;
         while let Some(item) = self.queue.get(position) {
-            if (held && !item.passes(&mut behind)) || blocked.contains(&item.shard) {
+            if (throttled && !item.bypasses_throttle(&mut waiting_shards)) || blocked.contains(&item.shard) {
                 position += 1;
                 continue;
             }
@@ -357,8 +357,8 @@ impl<R: Runtime> Log<R> {
                 continue;
             }
             let length = item.work.payload_bytes();
-            let bytes = if item.work.takes_room() { record_bytes(length) } else { 0 };
-            if bytes > 0 && used + bytes > room {
+            let bytes = if item.work.needs_space() { record_bytes(length) } else { 0 };
+            if bytes > 0 && used + bytes > limit {
                 break;
             }
             let item = self.queue.remove(position);
@@ -410,19 +410,19 @@ fn capacity<R: Runtime>(inner: &Inner<R>) -> usize {
 
 async fn write_next<R: Runtime>(inner: &Rc<Inner<R>>) {
     let bytes = inner.log.borrow().queue_bytes().min(inner.options.batch_bytes_max as usize);
-    let hold_up = inner.compaction.borrow().hold_up(bytes, inner.used_bytes());
-    let held = inner.log.borrow_mut().hold(inner.runtime.now(), hold_up);
-    if let Some(Held::All(left)) = held {
-        // New work joins the batch meanwhile, and compaction may finish or have something to write.
-        let _ = timeout(&inner.runtime, left.min(HOLD_SLICE), inner.log_wake.notified()).await;
+    let write_delay = inner.compaction.borrow().write_delay(bytes, inner.used_bytes());
+    let throttled = inner.log.borrow_mut().throttle(inner.runtime.now(), write_delay);
+    if let Some(Throttled::All(left)) = throttled {
+        // Meanwhile, new work may join the batch, and compaction may finish or queue a write.
+        let _ = timeout(&inner.runtime, left.min(THROTTLE_POLL_INTERVAL), inner.log_wake.notified()).await;
         return;
     }
     let piece_bytes = inner.options.piece_bytes as usize;
     let capacity = capacity(inner);
-    let (placed, used) = inner.log.borrow_mut().collect(capacity, piece_bytes, held.is_some());
+    let (placed, used) = inner.log.borrow_mut().collect(capacity, piece_bytes, throttled.is_some());
     if placed.is_empty() {
-        if let Err(error) = next_segment(inner, Room::Ordinary).await {
-            no_segment(inner, error).await;
+        if let Err(error) = next_segment(inner, SpaceLimit::Ordinary).await {
+            handle_no_segment(inner, error).await;
         }
         return;
     }
@@ -431,19 +431,20 @@ async fn write_next<R: Runtime>(inner: &Rc<Inner<R>>) {
     {
         inner.log.borrow_mut().fail_all(&error);
         for item in placed.into_iter().filter_map(|placed| placed.item) {
-            item.submission.answer(Err(error.clone()));
+            item.submission.complete(Err(error.clone()));
         }
         return;
     }
-    durable(inner, placed);
+    finish_batch(inner, placed);
 }
 
-/// Answers work that finds no segment with space. Work that may use the reserve gets a segment from there.
-async fn no_segment<R: Runtime>(inner: &Rc<Inner<R>>, error: LogError) {
+/// Handles a failure to open the next segment. On a full disk, work that may use the reserve gets a segment from it;
+/// all other work fails.
+async fn handle_no_segment<R: Runtime>(inner: &Rc<Inner<R>>, error: LogError) {
     let is_full = matches!(error, LogError::DiskFull(_));
     let some_left = is_full && inner.log.borrow_mut().fail_ordinary(&error);
     let failed = match some_left {
-        true => next_segment(inner, Room::Reserve).await.err(),
+        true => next_segment(inner, SpaceLimit::Reserve).await.err(),
         false if is_full => None,
         false => Some(error),
     };
@@ -456,9 +457,9 @@ async fn no_segment<R: Runtime>(inner: &Rc<Inner<R>>, error: LogError) {
 /// Writes a batch whose only purpose is to prove that the one before it is durable.
 pub(crate) async fn seal<R: Runtime>(inner: &Rc<Inner<R>>) {
     if capacity(inner) < BLOCK as usize {
-        // The next segment's header proves the same. Without space for a segment the log stays unsealed, which costs
-        // nothing but the proof.
-        if next_segment(inner, Room::Ordinary).await.is_err() {
+        // The next segment's header is an equivalent proof. If there is no space for a segment, give up on the seal;
+        // only the proof is lost.
+        if next_segment(inner, SpaceLimit::Ordinary).await.is_err() {
             inner.log.borrow_mut().head.sealed = true;
         }
         return;
@@ -546,24 +547,24 @@ fn encode_records<R: Runtime>(inner: &Inner<R>, placed: &[Placed], batch: &Batch
     }
 }
 
-/// Takes a durable batch's records into memory, and answers those who wait for them.
-fn durable<R: Runtime>(inner: &Rc<Inner<R>>, placed: Vec<Placed>) {
-    let mut answers = Vec::new();
+/// Applies a durable batch's records to the in-memory state, and completes their submissions.
+fn finish_batch<R: Runtime>(inner: &Rc<Inner<R>>, placed: Vec<Placed>) {
+    let mut completed = Vec::new();
     {
         let mut log = inner.log.borrow_mut();
         let segment = log.head.segment;
         // The head has already passed the batch. A batch of barriers alone was never written.
         let wrote = placed.iter().any(|placed| placed.header_of(&log).is_some());
-        let place = Place { segment, sequence: log.head.sequence - u64::from(wrote) };
+        let place = LogPosition { segment, sequence: log.head.sequence - u64::from(wrote) };
         let batch_offset = inner.last_batch_offset(&log, &placed);
         for mut placed in placed {
-            let whole = placed.item.is_some();
+            let is_unsplit = placed.item.is_some();
             let Some(mut item) = placed.item.take().or_else(|| log.large.take()) else { continue };
             let offset = batch_offset + placed.offset + RECORD_HEADER_BYTES as u32;
             let extent = Extent { segment, offset, length: length_u32(placed.length) };
             item.first.get_or_insert(place);
             item.written += placed.length;
-            if !whole && item.written < item.work.payload_bytes() {
+            if !is_unsplit && item.written < item.work.payload_bytes() {
                 item.extents.push(extent);
                 log.large = Some(item);
                 continue;
@@ -578,11 +579,11 @@ fn durable<R: Runtime>(inner: &Rc<Inner<R>>, placed: Vec<Placed>) {
                     Extents::from_vec(item.extents)
                 }
             };
-            inner.taken(shard, item.work, payload, first);
-            answers.push(submission);
+            inner.apply_record(shard, item.work, payload, first);
+            completed.push(submission);
         }
     }
-    for submission in answers {
+    for submission in completed {
         submission.one_done();
     }
 }
@@ -595,13 +596,13 @@ impl<R: Runtime> Inner<R> {
         log.head.offset - used.map_or(0, |used| length_u32(padded(used)))
     }
 
-    /// Takes a whole, durable record into memory.
-    fn taken(&self, shard_id: ShardId, work: Work, payload: Extents, place: Place) {
+    /// Applies a complete, durable record to the in-memory state.
+    fn apply_record(&self, shard_id: ShardId, work: Work, payload: Extents, place: LogPosition) {
         match work {
             Work::Barrier => {}
             Work::Relocated { done, .. } => done(payload),
             Work::StagedEntry(entry, done) => {
-                done(entry.index, EntryPlace { term: entry.term, kind: entry.kind, payload, place });
+                done(entry.index, EntryLocation { term: entry.term, kind: entry.kind, payload, place });
             }
             Work::HardState(state) => {
                 if let Some(shard) = self.shards.borrow_mut().get_mut(&shard_id) {
@@ -615,7 +616,7 @@ impl<R: Runtime> Inner<R> {
             }
             Work::Entry(entry) => {
                 if let Some(shard) = self.shards.borrow_mut().get_mut(&shard_id) {
-                    let place = EntryPlace { term: entry.term, kind: entry.kind, payload, place };
+                    let place = EntryLocation { term: entry.term, kind: entry.kind, payload, place };
                     shard.append(entry.index, place);
                 }
             }
@@ -623,9 +624,12 @@ impl<R: Runtime> Inner<R> {
     }
 }
 
-/// Moves on to the next segment. Its header proves that the last batch of this one is durable.
-pub(crate) async fn next_segment<R: Runtime>(inner: &Rc<Inner<R>>, room: Room) -> Result<(), LogError> {
-    let spare = inner.take_spare(room).await?;
+/// Switches to the next segment. Its header proves that the last batch of this one is durable.
+pub(crate) async fn next_segment<R: Runtime>(
+    inner: &Rc<Inner<R>>,
+    space_limit: SpaceLimit,
+) -> Result<(), LogError> {
+    let spare = inner.take_spare(space_limit).await?;
     let (segment, header) = {
         let log = inner.log.borrow();
         let segment = SegmentId(log.head.segment.0 + 1);

@@ -1,17 +1,16 @@
 //! The manifest records which shards this log has, what each one's checkpoint consists of, and where its replay
 //! starts.
 //!
-//! It is a file of frames, each of whole blocks, chained like batches. The first frame of a file holds the whole
-//! state, the others hold changes. When a file is full, a new one is written with the current state and made durable,
-//! and only then is the old one removed. Everything that a frame refers to is durable before the frame is written, so
-//! publishing takes one write.
+//! It is a file of block-aligned frames, chained like batches. The first frame holds the full state, and the others
+//! hold changes. When a file is full, the current state is written to a new file, and the old one is deleted once that
+//! is durable. Everything that a frame refers to is durable before the frame is written, so publishing takes one write.
 //!
 //! ```text
-//!   | frame 1 | frame 2 | frame 3 | its copy |            frame 4 takes the copy's place, and has one in turn
+//!   | frame 1 | frame 2 | frame 3 | its copy |            frame 4 overwrites the copy, and adds its own
 //! ```
 //!
-//! The last frame is stored twice. Nothing after it proves that it was durable, so with one copy, damage to it would
-//! look like a write that a crash cut short, and what it published would be silently forgotten.
+//! The last frame is stored twice, because no later frame proves that it was durable. With one copy, corruption of it
+//! would look like a torn write, and its changes would be silently lost.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,11 +27,11 @@ use crate::format::{
     FORMAT_VERSION, MANIFEST_PREFIX, MANIFEST_SEED, Reader, VALUES_VERSION, checksum, is_readable,
     length_u32, number_after, padded,
 };
-use crate::gate::{Gate, Pass};
-use crate::manifest_file::{self, Found, Mending, lost};
+use crate::gate::{Gate, GateGuard};
+use crate::manifest_file::{self, FrameRepair, ParsedFile, lost};
 use crate::manifest_record::Contents;
 pub(crate) use crate::manifest_record::{
-    ManifestChange, MetaFileRecord, MetaPlace, ReplayRecord, Settled, ShardRecord,
+    ManifestChange, MetaFileRecord, MetaLocation, ReplayRecord, Settled, ShardRecord,
 };
 use crate::types::{LogId, SegmentId, ShardId};
 
@@ -40,15 +39,15 @@ use crate::types::{LogId, SegmentId, ShardId};
 pub(crate) const FRAME_HEADER_BYTES: usize = 64;
 /// "KMAN".
 pub(crate) const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"KMAN");
-/// This frame holds the whole state and starts its file.
+/// Marks the first frame of a file, which holds the full state.
 pub(crate) const FLAG_WHOLE: u32 = 1;
 /// Shortest manifest file.
 const FILE_BYTES_MIN: usize = 256 << 10;
-/// How often the next file asks for a descriptor while there is none, and the pause in between.
+/// How often to retry an operation that lacks a file descriptor, and the delay between attempts.
 const DESCRIPTOR_ATTEMPTS: u32 = 25;
 const DESCRIPTOR_RETRY: Duration = Duration::from_millis(200);
 
-/// What never changes in a log's life. Every frame repeats it.
+/// The immutable properties of a log. Every frame repeats them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct LogIdentity {
     pub(crate) log: LogId,
@@ -102,7 +101,7 @@ pub(crate) struct Frame {
     pub(crate) changes: Vec<ManifestChange>,
 }
 
-/// Reads the frame at the front of `bytes`; `None` if it is torn, damaged or never was one.
+/// Decodes the frame at the front of `bytes`; `None` if it is torn, corrupt or not a frame.
 pub(crate) fn decode_frame(bytes: &[u8]) -> Option<Frame> {
     let mut reader = Reader::new(bytes);
     let sum = reader.u64()?;
@@ -131,8 +130,8 @@ pub(crate) fn other_version(bytes: &[u8]) -> Option<u16> {
     let mut reader = Reader::new(bytes);
     let (sum, magic, version) = (reader.u64()?, reader.u32()?, reader.u16()?);
     let length = usize::try_from(Reader::new(bytes.get(52..)?).u32()?).ok()?;
-    let whole = checksum(MANIFEST_SEED, bytes.get(8..length)?) == sum;
-    (magic == FRAME_MAGIC && !is_readable(version) && whole).then_some(version)
+    let is_intact = checksum(MANIFEST_SEED, bytes.get(8..length)?) == sum;
+    (magic == FRAME_MAGIC && !is_readable(version) && is_intact).then_some(version)
 }
 
 /// The open manifest of a log.
@@ -152,9 +151,10 @@ struct State<R: Runtime> {
     offset: usize,
     sequence: u64,
     previous: u64,
-    /// Set if the last frame was read from its copy. Its own place must be repaired before anything else is done.
-    mending: Option<Mending>,
-    /// The file as it was read, and where its last frame starts, until all of it was written again.
+    /// Set if the last frame was read from its copy. The original must be repaired before any other write.
+    repair: Option<FrameRepair>,
+    /// The file's contents as read at startup, and the offset of its last frame, until [`Manifest::secure`] rewrites
+    /// it.
     image: Option<(Bytes, usize)>,
 }
 
@@ -173,10 +173,10 @@ impl<R: Runtime> State<R> {
     }
 }
 
-/// The right to append a frame. Its holder may build the frame from the current state.
+/// Exclusive access for appending a frame. The manifest's state does not change otherwise while it is held.
 pub(crate) struct Appender<'a, R: Runtime> {
     manifest: &'a Manifest<R>,
-    _pass: Pass,
+    _pass: GateGuard,
 }
 
 impl<R: Runtime> Manifest<R> {
@@ -195,7 +195,7 @@ impl<R: Runtime> Manifest<R> {
             offset: 0,
             flags: FLAG_WHOLE,
         };
-        let state = write_whole(runtime, directory, header, Contents::default()).await?;
+        let state = write_new_file(runtime, directory, header, Contents::default()).await?;
         Ok(Self::with(directory, identity, state))
     }
 
@@ -208,15 +208,15 @@ impl<R: Runtime> Manifest<R> {
         }
     }
 
-    /// Reads the manifest. `None` if there is none, or only the beginnings of a first one, and no other file of a
-    /// log. Changes nothing.
+    /// Reads the manifest without changing any file. Returns `None` for a new log: one with no files, or with only an
+    /// incomplete first manifest.
     pub(crate) async fn load(runtime: &R, directory: &Path) -> Result<Option<Self>, OpenError> {
         let names = runtime.list_directory(directory).await.map_err(|e| OpenError::io(directory, e))?;
         let mut numbers: Vec<u64> =
             names.iter().filter_map(|name| number_after(name, MANIFEST_PREFIX)).collect();
         numbers.sort_unstable();
-        // The first manifest is durable before any other file is made.
-        let made_more = numbers.last().is_some_and(|number| *number > 1)
+        // The first manifest is durable before any other file is created.
+        let has_later_files = numbers.last().is_some_and(|number| *number > 1)
             || names.iter().any(|name| {
                 number_after(name, crate::format::SEGMENT_PREFIX).is_some()
                     || crate::checkpoint::parse_name(name).is_some()
@@ -226,13 +226,15 @@ impl<R: Runtime> Manifest<R> {
             let path = Self::path(directory, number);
             match load_file(runtime, &path, number).await? {
                 Some((identity, state)) => return Ok(Some(Self::with(directory, identity, state))),
-                // A crash while this file was being written: the one before it is still there and valid.
+                // A crash interrupted the creation of this file, so the previous one is still valid.
                 None if !numbers.is_empty() => {}
-                None if made_more => return Err(lost(&path, 0, "the manifest's first frame is invalid")),
+                None if has_later_files => {
+                    return Err(lost(&path, 0, "the manifest's first frame is invalid"));
+                }
                 None => {}
             }
         }
-        if made_more {
+        if has_later_files {
             Err(lost(directory, 0, "the directory has log files but no manifest"))
         } else {
             Ok(None)
@@ -251,26 +253,27 @@ impl<R: Runtime> Manifest<R> {
         runtime.sync_directory(&self.directory).await
     }
 
-    /// Makes sure that what was read is durable and complete: a damaged last frame may have been read from its copy,
-    /// and after a kill all may be only in a cache. Flushing is not enough: what an earlier flush has failed to write
-    /// can still be read, but no later flush writes it. So all of it is written again, over the same bytes, and then
-    /// looked at: a disk that loses writes should be known before anything relies on it. What this file does not keep
-    /// goes into the next one.
+    /// Ensures that the manifest that was just loaded is durable and intact.
+    ///
+    /// Its last frame may have been read from the copy, and after a kill, any part may be only in a cache. A flush is
+    /// not enough: data that an earlier flush failed to write stays readable, but no later flush writes it. So this
+    /// rewrites the file in place, and reads it back to detect a disk that loses writes. If the check fails, it
+    /// switches to a new file.
     pub(crate) async fn secure(&self, runtime: &R) -> io::Result<()> {
-        let (file, image, mending, next) = {
+        let (file, image, repair, next) = {
             let mut state = self.state.borrow_mut();
-            (state.file.clone(), state.image.take(), state.mending.take(), state.next(self.identity))
+            (state.file.clone(), state.image.take(), state.repair.take(), state.next(self.identity))
         };
         let is_new = image.is_none();
         if let Some((image, last)) = image {
             let mut buffer = file.buffer(image.len());
             buffer.copy_from_slice(&image);
-            if let Some(Mending { offset, bytes }) = mending {
+            if let Some(FrameRepair { offset, bytes }) = repair {
                 let log = self.identity.log;
                 tracing::error!(%log, offset, "the manifest's last frame was corrupt; restoring it from its copy");
                 buffer[offset..offset + bytes.len()].copy_from_slice(&bytes);
             }
-            // A crash may have torn the copy alone.
+            // Rewrite the last frame's copy too, since a crash may have torn only that.
             let end = next.offset as usize;
             if 2 * end - last <= buffer.len() {
                 buffer.copy_within(last..end, end);
@@ -279,7 +282,7 @@ impl<R: Runtime> Manifest<R> {
             file.sync_data().await?;
         }
         let path = Self::path(&self.directory, next.number);
-        if takes_next(&file, &path, &next).await {
+        if can_append(&file, &path, &next).await {
             return Ok(());
         }
         if is_new {
@@ -328,7 +331,7 @@ impl<R: Runtime> Manifest<R> {
         self.state.borrow().version
     }
 
-    /// Waits for the right to append.
+    /// Locks the manifest for appending.
     pub(crate) async fn appender(&self) -> Appender<'_, R> {
         Appender { manifest: self, _pass: self.gate.enter().await }
     }
@@ -337,10 +340,10 @@ impl<R: Runtime> Manifest<R> {
 /// Why a frame was not appended.
 #[derive(Debug)]
 pub(crate) enum AppendError {
-    /// The file is full, and the next one could not be made, for want of space or of descriptors. Nothing was written,
-    /// and the frame may be tried again.
+    /// The next file could not be created, for lack of space or file descriptors. Nothing was written, and the frame
+    /// may be retried.
     NotWritten(io::Error),
-    /// The frame may be there or not; only the next opening will tell.
+    /// Whether the frame was written is unknown until the next recovery.
     Unknown(io::Error),
 }
 
@@ -353,7 +356,7 @@ impl From<AppendError> for io::Error {
 }
 
 impl<R: Runtime> Appender<'_, R> {
-    /// Appends one frame. Durable on return. After a crash, either all its changes are there or none.
+    /// Appends one frame, atomically. Durable on return.
     pub(crate) async fn append(&self, runtime: &R, changes: Vec<ManifestChange>) -> Result<(), AppendError> {
         let manifest = self.manifest;
         let (file, offset, header) = {
@@ -369,7 +372,7 @@ impl<R: Runtime> Appender<'_, R> {
         file.write_at(buffer, offset as u64).await.map_err(AppendError::Unknown)?;
         let mut state = manifest.state.borrow_mut();
         for change in changes {
-            assert!(state.contents.apply(change), "a manifest change refers to existing things");
+            assert!(state.contents.apply(change), "a change must fit the manifest's state");
         }
         state.offset += frame.len();
         state.sequence += 1;
@@ -377,15 +380,15 @@ impl<R: Runtime> Appender<'_, R> {
         Ok(())
     }
 
-    /// Reads the file back. If it is not what was written, writes the next file from memory and returns false. Of the
-    /// last frame's copy it matters only that it can be read: the next frame takes its place.
+    /// Reads the file back. If it is corrupt, writes a new file from memory and returns false. The last frame's copy
+    /// only needs to be readable, because the next frame overwrites it.
     pub(crate) async fn verify(&self, runtime: &R) -> Result<bool, AppendError> {
         let manifest = self.manifest;
         let next = manifest.state.borrow().next(manifest.identity);
         let path = Manifest::<R>::path(&manifest.directory, next.number);
-        // Whatever is wrong with the file, and whatever keeps it from being read: memory has all of it.
+        // Any error leads to a rewrite, which is safe because memory has the full state.
         if let Ok(file) = runtime.open(&path, OPEN).await
-            && takes_next(&file, &path, &next).await
+            && can_append(&file, &path, &next).await
         {
             return Ok(true);
         }
@@ -397,7 +400,7 @@ impl<R: Runtime> Appender<'_, R> {
     /// Converts the log to a later format version. Durable on return.
     pub(crate) async fn upgrade(&self, runtime: &R, version: u16) -> Result<(), AppendError> {
         let header = self.manifest.state.borrow().next(self.manifest.identity);
-        // Who opens a log looks at the first frame for its version, so this takes a new file.
+        // Recovery reads the version from the first frame, so an upgrade needs a new file.
         self.roll(runtime, FrameHeader { version, ..header }, Vec::new()).await
     }
 
@@ -411,14 +414,14 @@ impl<R: Runtime> Appender<'_, R> {
         let manifest = self.manifest;
         let mut contents = manifest.state.borrow().contents.clone();
         for change in changes {
-            assert!(contents.apply(change), "a manifest change refers to existing things");
+            assert!(contents.apply(change), "a change must fit the manifest's state");
         }
         let directory = &manifest.directory;
         let first = FrameHeader { number: header.number + 1, offset: 0, flags: FLAG_WHOLE, ..header };
-        let state = write_whole(runtime, directory, first, contents).await?;
+        let state = write_new_file(runtime, directory, first, contents).await?;
         let path = Manifest::<R>::path(directory, state.number);
-        if !takes_next(&state.file, &path, &state.next(manifest.identity)).await {
-            // So that the old one counts again. If this fails, the next opening decides.
+        if !can_append(&state.file, &path, &state.next(manifest.identity)).await {
+            // Fall back to the old file. If this fails, recovery chooses between the two.
             let _ = runtime.remove_file(&path).await;
             return Err(AppendError::Unknown(loses_writes()));
         }
@@ -435,12 +438,12 @@ impl<R: Runtime> Appender<'_, R> {
     }
 }
 
-/// Whether a file holds all frames before this one, each at its own place, and can take this one. That goes where the
-/// last frame's copy is, so nothing may rest on the copy any more.
-async fn takes_next<F: File>(file: &F, path: &Path, next: &FrameHeader) -> bool {
+/// Whether `next` can be appended to a file: all earlier frames are intact. None may depend on the last frame's copy,
+/// because `next` overwrites it.
+async fn can_append<F: File>(file: &F, path: &Path, next: &FrameHeader) -> bool {
     let end = (next.offset as usize, next.sequence, next.previous);
     let found = manifest_file::read(file, path, next.number).await.ok().flatten();
-    found.is_some_and(|found| found.end == end && found.mending.is_none() && found.is_readable)
+    found.is_some_and(|found| found.end == end && found.repair.is_none() && found.is_readable)
 }
 
 fn loses_writes() -> io::Error {
@@ -453,7 +456,7 @@ pub(crate) fn file_bytes(first_frame: usize) -> usize {
 }
 
 /// Writes a new file with its first frame.
-async fn write_whole<R: Runtime>(
+async fn write_new_file<R: Runtime>(
     runtime: &R,
     directory: &Path,
     header: FrameHeader,
@@ -464,7 +467,7 @@ async fn write_whole<R: Runtime>(
     let (frame, sum) = encode_frame(&header, &changes);
     let file_bytes = file_bytes(frame.len());
     let path = Manifest::<R>::path(directory, number);
-    let file = make_room(runtime, &path, file_bytes).await?;
+    let file = preallocate(runtime, &path, file_bytes).await?;
     let written = async {
         let mut buffer = file.buffer(2 * frame.len());
         write_twice(&mut buffer, &frame);
@@ -485,14 +488,13 @@ async fn write_whole<R: Runtime>(
         offset,
         sequence,
         previous: sum,
-        mending: None,
+        repair: None,
         image: None,
     })
 }
 
-/// Creates a file of zeros, so that all the space it will ever need is there before anything is written to it. Whatever
-/// keeps it from being made, no frame was written.
-async fn make_room<R: Runtime>(runtime: &R, path: &Path, bytes: usize) -> Result<R::File, AppendError> {
+/// Creates a zero-filled file, so that later writes need no more space. If it fails, no frame was written.
+async fn preallocate<R: Runtime>(runtime: &R, path: &Path, bytes: usize) -> Result<R::File, AppendError> {
     let options = OpenOptions { write: true, create: true, durable_writes: false };
     let made = async {
         let file = runtime.open(path, options).await?;
@@ -503,7 +505,7 @@ async fn make_room<R: Runtime>(runtime: &R, path: &Path, bytes: usize) -> Result
     };
     match made.await {
         Err(error) => {
-            // A file that stays is not a manifest, and the next attempt replaces it.
+            // A leftover file has no valid frame, and the next attempt replaces it.
             let _ = runtime.remove_file(path).await;
             Err(AppendError::NotWritten(error))
         }
@@ -511,8 +513,8 @@ async fn make_room<R: Runtime>(runtime: &R, path: &Path, bytes: usize) -> Result
     }
 }
 
-/// Does what takes another descriptor, and waits for one if there is none. A frame may be durable by then, so this must
-/// not fail lightly.
+/// Runs `work`, and retries while it lacks a file descriptor. A frame may already be durable, so a failure would poison
+/// the log.
 async fn with_descriptor<R: Runtime, T>(runtime: &R, work: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
     for _ in 0..DESCRIPTOR_ATTEMPTS {
         match work().await {
@@ -542,12 +544,12 @@ async fn load_file<R: Runtime>(
 ) -> Result<Option<(LogIdentity, State<R>)>, OpenError> {
     let file = runtime.open(path, OPEN).await.map_err(|error| OpenError::io(path, error))?;
     let found = manifest_file::read(&file, path, number).await?;
-    let state = |found: Found| {
-        let Found { identity, version, contents, last, end, mending, image, is_readable: _ } = found;
+    let state = |found: ParsedFile| {
+        let ParsedFile { identity, version, contents, last, end, repair, image, is_readable: _ } = found;
         let (offset, sequence, previous) = end;
         let (file_bytes, image) = (image.len(), Some((image, last)));
         let state =
-            State { version, contents, file, number, file_bytes, offset, sequence, previous, mending, image };
+            State { version, contents, file, number, file_bytes, offset, sequence, previous, repair, image };
         (identity, state)
     };
     Ok(found.map(state))
@@ -562,10 +564,10 @@ mod tests {
 
     use super::*;
     use crate::run::RunRecord;
-    use crate::types::{HardState, Index, Place, ReplicaId, Space, Term};
+    use crate::types::{HardState, Index, LogPosition, ReplicaId, Space, Term};
 
     #[test]
-    fn what_lacks_a_descriptor_waits_for_one() {
+    fn lack_of_descriptors_is_retried() {
         let simulation = Simulation::new(1, SimulationOptions::default());
         let host = simulation.add_host("node1");
         let attempts = |error: i32, failures: u32| {
@@ -581,17 +583,17 @@ mod tests {
             })
         };
         assert_eq!(attempts(24, 3), (true, 4));
-        assert_eq!(attempts(24, u32::MAX), (false, DESCRIPTOR_ATTEMPTS + 1), "it ends");
-        // A flush that has failed says nothing when it is tried again.
+        assert_eq!(attempts(24, u32::MAX), (false, DESCRIPTOR_ATTEMPTS + 1), "retries are bounded");
+        // A failed flush is not retried, because a later success would prove nothing.
         assert_eq!(attempts(5, 1), (false, 1));
     }
 
     #[test]
-    fn every_change_survives_its_codec() {
+    fn every_change_round_trips() {
         let tail = ReplayRecord {
             hard_state: HardState { term: Term(3), vote: Some(9), commit: Index(7) },
             hard_state_sequence: 12,
-            replay: Place { segment: SegmentId(4), sequence: 11 },
+            replay: LogPosition { segment: SegmentId(4), sequence: 11 },
             settled: Settled { from: 3, to: 5, before: 9 },
         };
         let run = |number| RunRecord { space: Space::DATA, number, length: 8192, root: 5, items: 6 };
@@ -610,9 +612,11 @@ mod tests {
             suspect: Some("why".to_owned()),
             damaged: true,
         };
-        let inline =
-            MetaPlace::Inline { configuration: Bytes::from_static(b"abc"), machine: Bytes::from_static(b"") };
-        let file = MetaPlace::File(MetaFileRecord { number: 1, length: 8192, root: 77 });
+        let inline = MetaLocation::Inline {
+            configuration: Bytes::from_static(b"abc"),
+            machine: Bytes::from_static(b""),
+        };
+        let file = MetaLocation::File(MetaFileRecord { number: 1, length: 8192, root: 77 });
         let changes = vec![
             ManifestChange::Put(Box::new(ShardRecord { floors, ..record(file.clone()) })),
             ManifestChange::Put(Box::new(ShardRecord { runs: with_space.clone(), ..record(file.clone()) })),

@@ -1,4 +1,4 @@
-//! Reads a file of the manifest: which of its frames count, and whether damage may hide others.
+//! Parses a manifest file: finds its valid frames, and detects corruption that may hide others.
 
 use std::io;
 use std::path::Path;
@@ -11,24 +11,24 @@ use crate::format::{BLOCK, padded};
 use crate::manifest::{FLAG_WHOLE, Frame, FrameHeader, LogIdentity, decode_frame, file_bytes, other_version};
 use crate::manifest_record::Contents;
 
-/// What a file says.
-pub(crate) struct Found {
+/// The result of parsing a file.
+pub(crate) struct ParsedFile {
     pub(crate) identity: LogIdentity,
     pub(crate) version: u16,
     pub(crate) contents: Contents,
     /// Where the last frame starts.
     pub(crate) last: usize,
-    /// Where the next frame goes, its number, and the checksum of the last one, which it names.
+    /// The next frame's offset, sequence number and `previous` checksum.
     pub(crate) end: (usize, u64, u64),
-    pub(crate) mending: Option<Mending>,
+    pub(crate) repair: Option<FrameRepair>,
     /// Whether every block could be read.
     pub(crate) is_readable: bool,
-    /// The whole file, with zeros for blocks that cannot be read.
+    /// The entire file, with zeros for unreadable blocks.
     pub(crate) image: Bytes,
 }
 
-/// How to repair a frame's own place.
-pub(crate) struct Mending {
+/// The bytes that restore a corrupt frame from its copy, and where to write them.
+pub(crate) struct FrameRepair {
     pub(crate) offset: usize,
     pub(crate) bytes: Vec<u8>,
 }
@@ -36,27 +36,31 @@ pub(crate) struct Mending {
 /// The content of a file.
 struct Image {
     bytes: Bytes,
-    /// The first error, and where the blocks are that cannot be read.
+    /// The first error, and the offsets of the unreadable blocks.
     unreadable: Option<(io::Error, Vec<usize>)>,
 }
 
 /// Reads a file. `None` if it has no valid frame.
-pub(crate) async fn read<F: File>(file: &F, path: &Path, number: u64) -> Result<Option<Found>, OpenError> {
+pub(crate) async fn read<F: File>(
+    file: &F,
+    path: &Path,
+    number: u64,
+) -> Result<Option<ParsedFile>, OpenError> {
     let image = image(file).await.map_err(|error| OpenError::io(path, error))?;
-    let found = judge(&image.bytes, path, number);
-    let Some((error, places)) = image.unreadable else { return found };
+    let found = parse(&image.bytes, path, number);
+    let Some((error, offsets)) = image.unreadable else { return found };
     match found {
-        // The last frame and its copy do not share a block, so one block cannot hide them. What comes before the last
-        // frame is there, since each frame names the one before it.
-        Ok(Some(found)) if places.iter().filter(|place| **place >= found.end.0).count() <= 1 => {
-            Ok(Some(Found { is_readable: places.is_empty(), ..found }))
+        // The last frame and its copy share no block, so one unreadable block cannot hide both. The checksum chain
+        // proves that no earlier frame is missing.
+        Ok(Some(found)) if offsets.iter().filter(|place| **place >= found.end.0).count() <= 1 => {
+            Ok(Some(ParsedFile { is_readable: offsets.is_empty(), ..found }))
         }
-        // What is missed may only be unreadable now.
+        // The unreadable blocks may hold frames, and the error may be transient.
         Ok(_) | Err(_) => Err(OpenError::io(path, error)),
     }
 }
 
-/// Reads all whole blocks; one by one if they cannot be read together.
+/// Reads all complete blocks, one by one if a single read fails.
 async fn image<F: File>(file: &F) -> io::Result<Image> {
     let length = usize::try_from(file.length().await?).unwrap_or(usize::MAX);
     let length = length - length % BLOCK as usize;
@@ -67,27 +71,27 @@ async fn image<F: File>(file: &F) -> io::Result<Image> {
         }
         Err(error) => error,
     };
-    let (mut bytes, mut places) = (vec![0; length], Vec::new());
+    let (mut bytes, mut offsets) = (vec![0; length], Vec::new());
     for (place, block) in (0..).step_by(BLOCK as usize).zip(bytes.chunks_mut(BLOCK as usize)) {
         match file.read_at(place as u64, block.len()).await {
             Ok(read) => block[..read.len()].copy_from_slice(&read),
-            Err(_) => places.push(place),
+            Err(_) => offsets.push(place),
         }
     }
-    Ok(Image { bytes: bytes.into(), unreadable: Some((error, places)) })
+    Ok(Image { bytes: bytes.into(), unreadable: Some((error, offsets)) })
 }
 
-/// The frame that belongs at `offset`, read from the copy after that place, if `follows` accepts the copy's header.
+/// Recovers the frame at `offset` from the copy that follows it, if `follows` accepts the copy's header.
 fn from_copy(
     bytes: &[u8],
     offset: usize,
     follows: impl Fn(&FrameHeader) -> bool,
-) -> Option<(Frame, Mending)> {
+) -> Option<(Frame, FrameRepair)> {
     (offset + BLOCK as usize..bytes.len()).step_by(BLOCK as usize).find_map(|place| {
         let frame = decode_frame(bytes.get(place..)?).filter(|frame| follows(&frame.header))?;
         let length = padded(frame.length);
         let copy = bytes.get(place..place + length).filter(|_| offset + length == place)?;
-        Some((frame, Mending { offset, bytes: copy.to_vec() }))
+        Some((frame, FrameRepair { offset, bytes: copy.to_vec() }))
     })
 }
 
@@ -96,7 +100,7 @@ pub(crate) fn lost(path: &Path, offset: usize, what: &str) -> OpenError {
     OpenError::ManifestLost(Corruption { file, offset, what: what.to_owned(), sequences: None })
 }
 
-fn judge(image: &Bytes, path: &Path, number: u64) -> Result<Option<Found>, OpenError> {
+fn parse(image: &Bytes, path: &Path, number: u64) -> Result<Option<ParsedFile>, OpenError> {
     let bytes = &image[..];
     let later_frame = |from: usize, sequence: u64| {
         (from..bytes.len()).step_by(BLOCK as usize).find(|offset| {
@@ -110,9 +114,9 @@ fn judge(image: &Bytes, path: &Path, number: u64) -> Result<Option<Found>, OpenE
     let is_first = |header: &FrameHeader| {
         header.number == number && header.offset == 0 && header.flags & FLAG_WHOLE != 0
     };
-    let mut mending = None;
-    let mut mended = |(frame, found): (Frame, Mending)| {
-        mending = Some(found);
+    let mut repair = None;
+    let mut use_copy = |(frame, found): (Frame, FrameRepair)| {
+        repair = Some(found);
         frame
     };
     let first = decode_frame(bytes).filter(|frame| is_first(&frame.header));
@@ -120,14 +124,14 @@ fn judge(image: &Bytes, path: &Path, number: u64) -> Result<Option<Found>, OpenE
         let what = OpenError::other_version(version);
         return Err(OpenError::Mismatch { path: path.to_owned(), what });
     }
-    let first = first.or_else(|| from_copy(bytes, 0, is_first).map(&mut mended));
+    let first = first.or_else(|| from_copy(bytes, 0, is_first).map(&mut use_copy));
     let Some(first) = first else {
         return match later_frame(0, 0) {
             Some(_) => Err(lost(path, 0, "the first frame is invalid, but later ones are valid")),
             None => Ok(None),
         };
     };
-    // A file is written in full before it counts.
+    // A file is valid only once it has its full length.
     if bytes.len() < file_bytes(padded(first.length)) {
         return Ok(None);
     }
@@ -158,12 +162,12 @@ fn judge(image: &Bytes, path: &Path, number: u64) -> Result<Option<Found>, OpenE
                 && header.previous == previous
         };
         next = bytes.get(offset..).and_then(decode_frame).filter(|frame| follows(&frame.header));
-        next = next.or_else(|| from_copy(bytes, offset, follows).map(&mut mended));
+        next = next.or_else(|| from_copy(bytes, offset, follows).map(&mut use_copy));
     }
     if let Some(later) = later_frame(offset, sequence) {
         let what = format!("an invalid frame, followed by a valid one at byte {later}");
         return Err(lost(path, offset, &what));
     }
     let (end, image) = ((offset, sequence, previous), image.clone());
-    Ok(Some(Found { identity, version, contents, last, end, mending, is_readable: true, image }))
+    Ok(Some(ParsedFile { identity, version, contents, last, end, repair, is_readable: true, image }))
 }

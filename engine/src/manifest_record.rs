@@ -1,4 +1,4 @@
-//! What the manifest records of each shard and of the log's segments, how that changes, and the codec.
+//! The manifest's records of shards and segments, the changes to them, and their codec.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,11 +6,13 @@ use bytes::Bytes;
 
 use crate::format::{Reader, length_u32, put_string};
 use crate::run::RunRecord;
-use crate::types::{CheckpointMeta, HardState, Index, Place, ReplicaId, SegmentId, ShardId, Space, Term};
+use crate::types::{
+    CheckpointMeta, HardState, Index, LogPosition, ReplicaId, SegmentId, ShardId, Space, Term,
+};
 
 /// Where a checkpoint's metadata is: the membership and the state machine's part.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum MetaPlace {
+pub(crate) enum MetaLocation {
     /// In the manifest itself.
     Inline {
         /// Membership.
@@ -41,25 +43,25 @@ pub(crate) struct ShardRecord {
     pub(crate) generation: u64,
     pub(crate) applied: Index,
     pub(crate) term: Term,
-    pub(crate) meta: MetaPlace,
+    pub(crate) meta: MetaLocation,
     /// The runs of all key spaces as of `applied`. Within a space, the newest comes first.
     pub(crate) runs: Vec<RunRecord>,
     /// The floors of the secondary spaces that were trimmed, as of `applied`.
     pub(crate) floors: BTreeMap<Space, Bytes>,
     pub(crate) tail: ReplayRecord,
-    /// Set if the replica may have forgotten what it acknowledged: the reason.
+    /// Why the replica is suspect, if it may have lost acknowledged data.
     pub(crate) suspect: Option<String>,
-    /// The checkpoint was found damaged. Its files are worthless, and stay until it is replaced.
+    /// Whether the checkpoint is corrupt. Its files are unusable, and stay until it is replaced.
     pub(crate) damaged: bool,
 }
 
-/// What was decided about a shard when its log was found damaged. `from <= to <= before`.
+/// Recovery's decision about a shard after it found the log corrupt. `from <= to <= before`.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Settled {
     /// Records in the batches `from..to` are ignored.
     pub(crate) from: u64,
     pub(crate) to: u64,
-    /// Missing records in batches before this one are known to be missing.
+    /// Gaps in the batches before this one have already been handled.
     pub(crate) before: u64,
 }
 
@@ -70,22 +72,22 @@ impl Settled {
     }
 }
 
-/// Where replay of the log takes over from the manifest. `replay.sequence <= hard_state_sequence + 1`.
+/// The state from which a shard's replay starts. `replay.sequence <= hard_state_sequence + 1`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ReplayRecord {
     pub(crate) hard_state: HardState,
     /// `hard_state` includes all hard states up to this batch, which was durable.
     pub(crate) hard_state_sequence: u64,
     /// The first batch that may hold a record which the shard still needs.
-    pub(crate) replay: Place,
-    /// Known damage in the log from there on.
+    pub(crate) replay: LogPosition,
+    /// Known corruption in the log after `replay`.
     pub(crate) settled: Settled,
 }
 
 /// One change to the manifest.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum ManifestChange {
-    /// The shard's record is now this one.
+    /// Inserts or replaces the shard's record.
     Put(Box<ShardRecord>),
     /// The shard's replay starts later.
     Advance(ShardId, ReplayRecord),
@@ -93,10 +95,9 @@ pub(crate) enum ManifestChange {
     Remove(ShardId),
     /// The shard's runs are now these, newest first. They hold the same state as before.
     Runs(ShardId, Vec<RunRecord>),
-    /// The shard's replica may have forgotten what it acknowledged, for this reason; without a reason, it is sound
-    /// again.
+    /// Marks the shard's replica as suspect for this reason; `None` clears the mark.
     Suspect(ShardId, Option<String>),
-    /// Segments were put to use, or are about to be reused.
+    /// Adds segments that are now in use, and removes those that are about to be reused.
     Lives {
         /// Newly in use, ascending, all with higher numbers than any segment named before.
         used: Vec<SegmentId>,
@@ -227,8 +228,8 @@ fn decode_floors(reader: &mut Reader<'_>) -> Option<BTreeMap<Space, Bytes>> {
 /// A list of segments: their number (u32), then each segment.
 fn put_lives(out: &mut Vec<u8>, lives: &[SegmentId]) {
     out.extend_from_slice(&length_u32(lives.len()).to_le_bytes());
-    for life in lives {
-        out.extend_from_slice(&life.0.to_le_bytes());
+    for segment in lives {
+        out.extend_from_slice(&segment.0.to_le_bytes());
     }
 }
 
@@ -244,9 +245,9 @@ fn put_reason(out: &mut Vec<u8>, reason: Option<&str>) {
 }
 
 fn decode_reason(reader: &mut Reader<'_>) -> Option<Option<String>> {
-    let there = reader.u8()? == 1;
+    let is_present = reader.u8()? == 1;
     let text = String::from_utf8_lossy(reader.string()?).into_owned();
-    Some(there.then_some(text))
+    Some(is_present.then_some(text))
 }
 
 impl ReplayRecord {
@@ -270,7 +271,7 @@ impl ReplayRecord {
         let hard_state = HardState { term, vote: voted.then_some(vote), commit: Index(reader.u64()?) };
         let hard_state_sequence = reader.u64()?;
         let sequence = reader.counted()?;
-        let replay = Place { segment: SegmentId(reader.counted()?), sequence };
+        let replay = LogPosition { segment: SegmentId(reader.counted()?), sequence };
         let (from, to) = (reader.u64()?, reader.u64()?);
         let settled = Settled { from, to, before: reader.u64()? };
         Some(Self { hard_state, hard_state_sequence, replay, settled })
@@ -288,12 +289,12 @@ impl ShardRecord {
         put_reason(out, self.suspect.as_deref());
         out.push(u8::from(self.damaged));
         match &self.meta {
-            MetaPlace::Inline { configuration, machine } => {
+            MetaLocation::Inline { configuration, machine } => {
                 out.push(0);
                 put_string(out, configuration);
                 put_string(out, machine);
             }
-            MetaPlace::File(file) => {
+            MetaLocation::File(file) => {
                 out.push(1);
                 out.extend_from_slice(&file.number.to_le_bytes());
                 out.extend_from_slice(&file.length.to_le_bytes());
@@ -313,13 +314,13 @@ impl ShardRecord {
         let suspect = decode_reason(reader)?;
         let damaged = reader.u8()? == 1;
         let meta = match reader.u8()? {
-            0 => MetaPlace::Inline {
+            0 => MetaLocation::Inline {
                 configuration: Bytes::copy_from_slice(reader.string()?),
                 machine: Bytes::copy_from_slice(reader.string()?),
             },
             1 => {
                 let (number, length) = (reader.u64()?, reader.u64()?);
-                MetaPlace::File(MetaFileRecord { number, length, root: reader.u64()? })
+                MetaLocation::File(MetaFileRecord { number, length, root: reader.u64()? })
             }
             _ => return None,
         };
@@ -329,7 +330,7 @@ impl ShardRecord {
 
     /// The checkpoint's metadata, if it is in the manifest itself.
     pub(crate) fn inline_meta(&self) -> Option<CheckpointMeta> {
-        let MetaPlace::Inline { configuration, machine } = &self.meta else { return None };
+        let MetaLocation::Inline { configuration, machine } = &self.meta else { return None };
         Some(CheckpointMeta {
             applied: self.applied,
             term: self.term,
@@ -340,17 +341,17 @@ impl ShardRecord {
     }
 }
 
-/// The manifest's whole content, as of some frame.
+/// The manifest's full state as of some frame.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Contents {
     pub(crate) shards: BTreeMap<ShardId, ShardRecord>,
-    /// Segments in use. The newest is never removed before a newer one is named. So a missing segment above the
-    /// newest is new, and a missing one below it is gone.
+    /// The segments in use. The newest is never removed before a newer one is added. So an unlisted segment above the
+    /// newest is new, and one below it has been reclaimed.
     pub(crate) lives: BTreeSet<SegmentId>,
 }
 
 impl Contents {
-    /// Makes a change. Returns false if it does not fit the present content.
+    /// Applies a change. Returns false if it is inconsistent with the current state.
     pub(crate) fn apply(&mut self, change: ManifestChange) -> bool {
         let shards = &mut self.shards;
         match change {
@@ -376,25 +377,24 @@ impl Contents {
     }
 
     fn change_lives(&mut self, used: Vec<SegmentId>, gone: &[SegmentId]) -> bool {
-        for life in used {
-            if self.lives.last().is_some_and(|newest| *newest >= life) {
+        for segment in used {
+            if self.lives.last().is_some_and(|newest| *newest >= segment) {
                 return false;
             }
-            self.lives.insert(life);
+            self.lives.insert(segment);
         }
         let newest = self.lives.last().copied();
-        gone.iter().all(|life| Some(*life) != newest && self.lives.remove(life))
+        gone.iter().all(|segment| Some(*segment) != newest && self.lives.remove(segment))
     }
 
-    /// The changes that build this content from nothing.
+    /// The changes that rebuild this state from an empty one.
     pub(crate) fn changes(&self) -> Vec<ManifestChange> {
         let lives = ManifestChange::Lives { used: self.lives.iter().copied().collect(), gone: Vec::new() };
         let shards = self.shards.values().map(|record| ManifestChange::Put(Box::new(record.clone())));
         std::iter::once(lives).chain(shards).collect()
     }
 
-    /// Whether a segment was in use and no longer is. Whoever still remembers a place in it must look the key up
-    /// again.
+    /// Whether a segment has been reclaimed. A reader with a slot that points into it must look the key up again.
     pub(crate) fn is_gone(&self, segment: SegmentId) -> bool {
         self.lives.last().is_some_and(|newest| segment < *newest) && !self.lives.contains(&segment)
     }

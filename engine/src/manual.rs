@@ -1,4 +1,4 @@
-//! Compaction on demand: what an operator's `kritactl compact` asks of one log.
+//! Manual compaction of one log, for `kritactl compact`.
 //!
 //! The caller checkpoints each shard and calls [`Store::merge_all_runs`], which drops tombstones and overwritten
 //! values. After that the index says exactly what is live in each segment, and [`Store::compact_log`] garbage-collects
@@ -54,7 +54,7 @@ impl<R: Runtime> Store<R> {
     pub async fn compact_log(&self) -> Result<(), LogError> {
         let inner = self.inner.clone();
         let compact = async move {
-            // Shards without new entries may still have an old start of replay.
+            // Idle shards may still have an old replay position.
             inner.advance().await?;
             inner.reclaim().await?;
             let end = inner.oldest_needed();
@@ -82,7 +82,7 @@ async fn wait_until_collected<R: Runtime>(inner: &Rc<Inner<R>>, end: SegmentId) 
             inner.compaction.borrow().is_requested() || inner.reclaiming.borrow().has_leaving(end);
         if !is_pending {
             // This deletes the segment files that are surplus now.
-            compact::look(inner).await;
+            compact::evaluate(inner).await;
             return inner.compaction.borrow().has_failed_before(end).then(failed).map_or(Ok(()), Err);
         }
         let now = inner.runtime.now();

@@ -1,28 +1,27 @@
-//! How far a log is durable, in a form that other nodes can remember. With it, a log that lost its end can be
-//! recognised even if it looks complete.
+//! A log's durable position, in a form that peers can remember. It detects a log that lost its tail but looks complete.
 
 use krita_runtime::Runtime;
 
 use crate::store::Store;
 
-/// How far a log was durable at some moment.
+/// A log's durable position at some point in time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogMark {
-    /// A random number chosen when the log was created. If the log is created again, it has another one.
+    /// A random number chosen when the log was created. It distinguishes a recreated log from its predecessor.
     pub nonce: u64,
-    /// The number of the last durable batch.
+    /// The sequence number of the last durable batch.
     pub sequence: u64,
 }
 
 impl<R: Runtime> Store<R> {
-    /// How far this log is durable now.
+    /// The log's current durable position.
     pub fn log_mark(&self) -> LogMark {
         LogMark { nonce: self.inner.nonce(), sequence: self.inner.log.borrow().durable_sequence() }
     }
 
-    /// How far this log was durable when it was opened. Ask before anything is written.
+    /// The log's durable position when it was opened. Call it before the first write.
     pub fn found_mark(&self) -> LogMark {
-        // Opening a log may write a seal after what it found.
+        // Opening a log may append a seal.
         let (mark, written) = (self.log_mark(), self.statistics().batches);
         LogMark { sequence: mark.sequence.saturating_sub(written), ..mark }
     }

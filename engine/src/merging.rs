@@ -1,8 +1,8 @@
 //! Merges runs in the background, so that a lookup has few to search and tombstones disappear.
 //!
-//! A merge changes no answer. Its run is written like that of a checkpoint, and published by a frame that lists the
-//! shard's runs. The list is made when it is the frame's turn, since checkpoints may have added newer runs meanwhile.
-//! Runs that a trim has made obsolete are dropped in the same way, by a merge that reads and writes nothing.
+//! A merge does not change the result of any lookup. Its run is written like a checkpoint's, and published by a frame
+//! that lists all of the shard's runs. The list is built under the manifest's lock, because checkpoints may have added
+//! runs meanwhile. Runs that a trim has made obsolete are dropped in the same way, by a merge without I/O.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -12,9 +12,9 @@ use krita_runtime::{Runtime, timeout};
 
 use crate::error::LogError;
 use crate::index::{RunInput, WriteError};
-use crate::inner::{Inner, ROOM_INTERVAL};
+use crate::inner::{Inner, SPACE_POLL_INTERVAL};
 use crate::manifest::ManifestChange;
-use crate::publish::{NewRun, RunPlace, new_run, write_error};
+use crate::publish::{NewRun, RunDestination, new_run, write_error};
 use crate::run::Run;
 use crate::shard::Shard;
 use crate::spaces::{self, Urgency};
@@ -22,24 +22,27 @@ use crate::types::{ShardId, Space};
 
 /// Merges runs as long as the plan demands it. Ends when the store is closed.
 pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
-    // A shard whose merge failed is left alone until the next wake, which comes with a checkpoint.
+    // A shard whose merge failed is skipped until the next wakeup, which a checkpoint causes.
     let mut failed: Vec<(ShardId, LogError)> = Vec::new();
     loop {
         if inner.closed.get() {
             return;
         }
         let pass = inner.merging.enter().await;
-        inner.look_at_room().await;
+        inner.refresh_free_space().await;
         let due = if inner.poisoned().is_some() { None } else { due(&inner, &failed) };
         let Some((shard, space, range)) = due else {
             drop(pass);
             if !inner.compaction.borrow().wants_merges() {
                 inner.merging_wake.notified().await;
                 failed.clear();
-            } else if timeout(&inner.runtime, ROOM_INTERVAL, inner.merging_wake.notified()).await.is_ok() {
+            } else if timeout(&inner.runtime, SPACE_POLL_INTERVAL, inner.merging_wake.notified())
+                .await
+                .is_ok()
+            {
                 failed.clear();
             } else {
-                // Nobody tells when there is room for a merge that lacked some.
+                // No event signals that the disk has space again, so retry on each timeout.
                 failed.retain(|(_, error)| !matches!(error, LogError::DiskFull(_)));
             }
             continue;
@@ -54,16 +57,16 @@ pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
 /// See `Store::merge_all_runs`.
 pub(crate) async fn merge_all<R: Runtime>(inner: &Rc<Inner<R>>, shard: ShardId) -> Result<(), LogError> {
     let _pass = inner.merging.enter().await;
-    // These go first, since they may free the disk space that the data needs.
+    // Drop trimmed runs first, because that may free the space that the other merges need.
     loop {
-        inner.look_at_room().await;
+        inner.refresh_free_space().await;
         inner.check_poison()?;
-        let room = inner.available.get();
+        let free_bytes = inner.available.get();
         let due = inner
             .shards
             .borrow()
             .get(&shard)
-            .and_then(|state| state.spaces.reclaim_due(Urgency::Manual, room));
+            .and_then(|state| state.spaces.reclaim_due(Urgency::Manual, free_bytes));
         let Some((space, range)) = due else { break };
         merge(inner, shard, space, range).await?;
     }
@@ -80,11 +83,11 @@ pub(crate) async fn merge_all<R: Runtime>(inner: &Rc<Inner<R>>, shard: ShardId) 
 
 /// Merges all runs of one key space, unless there is nothing to gain. The caller holds `Inner::merging`.
 async fn merge_space<R: Runtime>(inner: &Rc<Inner<R>>, shard: ShardId, space: Space) -> Result<(), LogError> {
-    inner.look_at_room().await;
+    inner.refresh_free_space().await;
     let (runs, needed) = {
         let shards = inner.shards.borrow();
         let state = shards.get(&shard).ok_or(LogError::UnknownShard(shard))?;
-        state.check_whole()?;
+        state.check_intact()?;
         let runs = state.runs_of(space);
         if runs.len() <= 1 && runs.iter().all(|run| run.tombstones() == 0) {
             return Ok(());
@@ -112,9 +115,9 @@ fn due<R: Runtime>(
         let has_failed = |id: &ShardId| failed.iter().any(|(failed, _)| failed == id);
         shards.iter().filter(move |(id, shard)| !shard.closing && shard.damaged.is_none() && !has_failed(id))
     };
-    let (room, is_short) = (inner.available.get(), inner.compaction.borrow().wants_merges());
+    let (free_bytes, is_short) = (inner.available.get(), inner.compaction.borrow().wants_merges());
     let trimmed = able().find_map(|(id, shard)| {
-        let (space, range) = shard.spaces.reclaim_due(inner.trim_urgency(), room)?;
+        let (space, range) = shard.spaces.reclaim_due(inner.trim_urgency(), free_bytes)?;
         Some((*id, space, range))
     });
     if trimmed.is_some() {
@@ -123,10 +126,10 @@ fn due<R: Runtime>(
     let indexes = able().flat_map(|(id, shard)| shard.indexes().map(|(space, index)| (*id, space, index)));
     let due = indexes.filter_map(|(id, space, index)| {
         let by_size = match space.is_queue() {
-            true => spaces::merge_due(index, room),
-            false => index.merge_due(room, is_short),
+            true => spaces::merge_due(index, free_bytes),
+            false => index.merge_due(free_bytes, is_short),
         };
-        // A merge for tombstones alone leaves the reserve alone; on a full disk, `hides_most` decides.
+        // A merge only for tombstones must not use the reserve; on a full disk, `hides_most` decides.
         let range = by_size.or_else(|| index.tombstone_merge_due(inner.bytes_above_reserve()))?;
         Some((index.runs().len(), id, space, range))
     });
@@ -136,7 +139,7 @@ fn due<R: Runtime>(
             if let Some((shard, space)) = inner.table_to_shrink(able()) {
                 return Some((shard, space, 0..shards.get(&shard)?.runs_of(space).len()));
             }
-            let fits = |shard: &Shard<R>| shard.index.is_whole() && shard.index.run_bytes() <= room;
+            let fits = |shard: &Shard<R>| shard.index.is_intact() && shard.index.run_bytes() <= free_bytes;
             let may = |id| able().any(|(able, shard)| *able == id && fits(shard));
             let shard = inner.hides_most(may, |layers| layers.young)?;
             Some((shard, Space::DATA, 0..shards.get(&shard)?.index.runs().len()))
@@ -159,13 +162,14 @@ async fn merge<R: Runtime>(
     let (runs, below) = present.split_at(range.len());
     let oldest = below.is_empty();
     inner.merge_began_with.set(Some(inner.available.get()));
-    let made = new_run(inner, RunPlace { shard, space, below, floor: &floor }, RunInput::Runs(runs)).await;
+    let made =
+        new_run(inner, RunDestination { shard, space, below, floor: &floor }, RunInput::Runs(runs)).await;
     inner.merge_began_with.set(None);
     let made = made.map_err(|error| {
         if let WriteError::Read(error) = &error {
             inner.report_index(shard, error);
             if let Ok(damage) = error.clone().damage() {
-                runs.iter().for_each(|run| run.note_damage(&damage));
+                runs.iter().for_each(|run| run.mark_corrupt(&damage));
             }
         }
         write_error("cannot write the merged run", error)
@@ -201,14 +205,14 @@ async fn merge<R: Runtime>(
         let Some(state) = shards.get_mut(&shard) else { return };
         let new = made.take().and_then(NewRun::keep);
         state.index_mut(space).expect("the merged runs are in it").merged(runs, new);
-        state.note_lives(&inner.lives);
+        state.update_segment_pins(&inner.run_pins);
         for run in runs {
             run.retire();
         }
     };
     let published = inner.publish(changes, then).await;
     if published.as_ref().is_err_and(|error| matches!(error, LogError::Poisoned(_))) {
-        // The manifest may name the run nonetheless: keep it, and let the next opening decide.
+        // The manifest may refer to the run, so keep it and let recovery decide.
         drop(made.take().and_then(NewRun::keep));
     }
     if published? {

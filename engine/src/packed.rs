@@ -16,13 +16,13 @@ use krita_runtime::Runtime;
 use crate::error::LogError;
 use crate::format::{Reader, length_u32};
 use crate::inner::Inner;
-use crate::log::{Room, Work};
+use crate::log::{SpaceLimit, Work};
 use crate::segment::Pin;
 use crate::types::{Deadline, Extents, Held, Index, KEY_BYTES_MAX, ReplicaId, ShardId, Slot};
 
-/// Length of what precedes the first value.
+/// The length of the payload's header.
 pub(crate) const PACKED_HEADER_BYTES: usize = 4;
-/// Length of what precedes each value's key.
+/// The length of each value's header, which precedes its key.
 pub(crate) const PACKED_ITEM_BYTES: usize = 14;
 
 /// A value's place inside the payload of a record.
@@ -63,7 +63,7 @@ impl Packer {
     /// Adds a value. Its region, checksum included, is given in parts.
     pub(crate) fn add(&mut self, key: &[u8], version: Index, region: &[&[u8]]) {
         let length = length_u32(region.iter().map(|part| part.len()).sum());
-        self.payload.put_u16_le(u16::try_from(key.len()).expect("keys are bounded at the front door"));
+        self.payload.put_u16_le(u16::try_from(key.len()).expect("request validation bounds a key's length"));
         self.payload.put_u32_le(length);
         self.payload.put_u64_le(version.0);
         self.payload.put_slice(key);
@@ -107,8 +107,8 @@ pub(crate) fn unpack(payload: &Bytes, total: u32) -> Option<Vec<PackedItem>> {
     (position == total as usize).then_some(items)
 }
 
-/// Values that are durable at a new place. Their segments are pinned until this is dropped: by then a slot points
-/// there, or nothing ever will.
+/// Values that are durable at a new location. Their segments are pinned until this is dropped, so the caller must point
+/// slots to them first.
 pub(crate) struct RelocatedValues {
     /// Without deadlines, which only the index stores.
     pub(crate) slots: Vec<(Bytes, Slot)>,
@@ -121,21 +121,21 @@ impl<R: Runtime> Inner<R> {
         self.options.piece_bytes as usize
     }
 
-    /// Queues one record of values that replace others; durable once the returned future is done. It may use the
-    /// reserve of a full disk. The future may be dropped; the copies are then dead bytes.
+    /// Queues one record of copies of existing values, which is durable once the future completes. It may use the disk
+    /// reserve. If the future is dropped, the copies become garbage.
     pub(crate) fn relocate(
         self: &Rc<Self>,
         shard: ShardId,
         replica: ReplicaId,
         packer: Packer,
     ) -> impl Future<Output = Result<RelocatedValues, LogError>> + use<R> {
-        self.relocate_in(Room::Reserve, shard, replica, packer)
+        self.relocate_in(SpaceLimit::Reserve, shard, replica, packer)
     }
 
-    /// The same for values that may be new.
+    /// Like [`Inner::relocate`], but `space_limit` decides whether the record may use the reserve.
     pub(crate) fn relocate_in(
         self: &Rc<Self>,
-        room: Room,
+        space_limit: SpaceLimit,
         shard: ShardId,
         replica: ReplicaId,
         packer: Packer,
@@ -145,16 +145,16 @@ impl<R: Runtime> Inner<R> {
         let checksums: Vec<u32> = items.iter().map(|item| sum_of(item).unwrap_or_default()).collect();
         assert!(items.len() < 2 || payload.len() <= self.packed_bytes_max(), "several values fit one piece");
         let placed: Rc<RefCell<Option<(Extents, Pin)>>> = Rc::default();
-        let (told, pins, inner) = (placed.clone(), self.staged.clone(), Rc::downgrade(self));
+        let (result, pins, inner) = (placed.clone(), self.staged.clone(), Rc::downgrade(self));
         let done = Rc::new(move |payload: Extents| {
             inner.upgrade().iter().for_each(|inner| inner.point_to(&payload));
             let pin = pins.pin(payload.as_slice().iter().map(|extent| extent.segment));
-            *told.borrow_mut() = Some((payload, pin));
+            *result.borrow_mut() = Some((payload, pin));
         });
         let submitted = match self.check_poison() {
             Ok(()) => {
-                let work = Work::Relocated { payload, room, done };
-                let submitted = self.log.borrow_mut().submit(vec![(shard, replica, work)], room);
+                let work = Work::Relocated { payload, space_limit, done };
+                let submitted = self.log.borrow_mut().submit(vec![(shard, replica, work)], space_limit);
                 self.log_wake.notify();
                 Ok(submitted)
             }
@@ -165,7 +165,8 @@ impl<R: Runtime> Inner<R> {
             submitted?.await.unwrap_or_else(|_| Err(ended()))?;
             let (payload, pin) = placed.borrow_mut().take().ok_or_else(ended)?;
             let slots = items.into_iter().zip(checksums).map(|(item, checksum)| {
-                let region = payload.part(item.offset, item.length).expect("it was written whole");
+                let region =
+                    payload.part(item.offset, item.length).expect("the region is inside the payload");
                 (
                     item.key,
                     Slot {
@@ -186,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_packed_is_unpacked() {
+    fn packed_values_round_trip() {
         let mut packer = Packer::default();
         packer.add(b"a", Index(7), &[b"sum1", b"value"]);
         packer.add(b"", Index(8), &[b"sum2"]);
@@ -202,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_value_is_known_from_its_first_piece() {
+    fn long_value_is_parsed_from_its_first_piece() {
         let mut packer = Packer::default();
         packer.add(b"key", Index(7), &[b"sum1", &[1; 5000]]);
         let (payload, items) = packer.finish();

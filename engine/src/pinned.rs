@@ -1,5 +1,4 @@
-//! A fixed view of a shard for a reader that comes back: a scan reads it page by page while the shard goes on
-//! changing.
+//! A long-lived, point-in-time view of a shard, which a scan reads page by page while the shard changes.
 
 use std::rc::Rc;
 
@@ -18,9 +17,9 @@ use crate::types::{Index, ShardId, Slot, Space};
 /// A shard's keys as of one applied entry; see [`Store::pinned`]. While it is held, [`Store::value`] can read the
 /// slots that it returns.
 ///
-/// Holding it costs space: overwritten versions stay in memory, a memtable that has become a run stays too
-/// ([`PinnedView::bytes_held`]), and no segment to which slots have pointed is reused if it dies meanwhile. So hold it
-/// only briefly, and drop it when [`Store::space_pressure`] says that space is short.
+/// A view costs space: it retains overwritten versions and flushed memtables ([`PinnedView::bytes_held`]), and delays
+/// the reuse of segments that slots have pointed to. So hold it briefly, and drop it when [`Store::space_pressure`] is
+/// high.
 pub struct PinnedView<R: Runtime> {
     inner: Rc<Inner<R>>,
     shard: ShardId,
@@ -30,7 +29,7 @@ pub struct PinnedView<R: Runtime> {
     spaces: Vec<SpaceView<R>>,
 }
 
-/// Identifies the memory that a view keeps. Views with equal values keep the same memory, except for versions that
+/// Identifies the memory that a view retains. Views with equal values retain the same memory, except for versions that
 /// one of them saw before the index began a new memtable.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct KeptMemory(Generation, u64);
@@ -44,15 +43,15 @@ impl<R: Runtime> Store<R> {
         Ok(PinnedView { inner: self.inner.clone(), shard, applied, view, spaces })
     }
 
-    /// How short the log is of space that views keep. Up to 1 it is not short; above, writers are slowed down; at 2 the
-    /// log has reached its allowed size.
+    /// [`Store::garbage_pressure`] while a view delays the reuse of a segment, and otherwise 0. Above 1, writers are
+    /// throttled; at 2, the log has reached its allowed size.
     pub fn space_pressure(&self) -> f64 {
         let waits_for_views = self.inner.reclaiming.borrow().waits_for_views(&self.inner.epochs);
         if waits_for_views { self.garbage_pressure() } else { 0.0 }
     }
 
-    /// How far the log's garbage collection is behind. At 0 and below it keeps up, and from 1 on it runs without rests
-    /// and writers are slowed down. A bulk delete should slow down before that.
+    /// How far the log's garbage collection is behind. At 0 or below it keeps up. From 1 on it runs at full speed and
+    /// writers are throttled, so a bulk delete should slow down before that.
     pub fn garbage_pressure(&self) -> f64 {
         self.inner.compaction.borrow().pressure(self.inner.used_bytes()).unwrap_or_default()
     }
@@ -131,14 +130,13 @@ impl<R: Runtime> PinnedView<R> {
         self.spaces.iter().find(|view| view.space() == space)
     }
 
-    /// Identifies the memory that it may keep.
+    /// Identifies the memory that this view may retain.
     pub fn kept_memory(&self) -> KeptMemory {
         let flushes = self.spaces.iter().map(|space| space.index().generation().flushes()).sum();
         KeptMemory(self.view.generation(), flushes)
     }
 
-    /// The most memory that is kept only for this view and others like it, in bytes: 0 while the shard still has the
-    /// memtables that the view sees.
+    /// An upper bound of the bytes that only this view and equal ones retain: 0 until its memtables are flushed.
     pub fn bytes_held(&self) -> usize {
         let shards = self.inner.shards.borrow();
         let is_current = |view: &IndexView<R>| {

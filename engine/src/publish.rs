@@ -1,5 +1,5 @@
-//! Says which checkpoint is due, writes and publishes them: the memtable becomes the newest run, and one manifest frame
-//! records it.
+//! Schedules, writes and publishes checkpoints. A checkpoint writes the memtable as the newest run, and records it in
+//! one manifest frame.
 //!
 //! ```text
 //!   freeze the memtable ──▶ write it as a run ──▶ one frame: runs, metadata, where  ──▶ swap in memory
@@ -20,64 +20,70 @@ use krita_runtime::{Instant, Runtime};
 
 use crate::checkpoint;
 use crate::error::{LogError, ReadError, is_full};
-use crate::gate::Pass;
+use crate::gate::GateGuard;
 use crate::index::{Memtable, RunInput, RunTarget, WriteError, write_run};
 use crate::inner::Inner;
-use crate::manifest::{ManifestChange, MetaPlace, ShardRecord};
+use crate::manifest::{ManifestChange, MetaLocation, ShardRecord};
 use crate::run::{self, Run};
 use crate::shard::CheckpointFile;
 use crate::store::{INLINE_BYTES_MAX, Store};
 use crate::types::{CheckpointMeta, SegmentId, ShardId, Space};
 
-/// From the first value that was mended to the checkpoint that makes it durable: where one is damaged, more may be, and
-/// one checkpoint does for all of them.
-const MENDING_REST: Duration = Duration::from_secs(1);
+/// The delay between a repair and the checkpoint that makes it durable. Corruption is often clustered, and one
+/// checkpoint then covers all repairs.
+const REPAIR_CHECKPOINT_DELAY: Duration = Duration::from_secs(1);
 
 impl<R: Runtime> Store<R> {
-    /// The shard to checkpoint now, if one is due: the one with the most log since its checkpoint, if that is above
-    /// the threshold; the one with the largest memtable if all memtables together are too large; the one that holds
-    /// the oldest segment if recovery would have to read too many; one whose runs have a damaged value that was mended
-    /// or written again since; one that keeps an evacuated segment from being reused; one whose runs a trim has made
-    /// obsolete; the one with the most replay work if the log has too much; or one whose tombstones are dense or slow
-    /// down scans. Considers only shards for which `may` is true.
+    /// The shard to checkpoint now, among those for which `may` returns true. In order of priority:
+    ///
+    /// 1. The one with the most log since its checkpoint, if that exceeds the threshold.
+    /// 2. The one with the largest memtable, if the memtables exceed their budget.
+    /// 3. The one that needs the oldest segment, if recovery would read too many.
+    /// 4. One whose runs point to a corrupt value that has since been repaired or overwritten.
+    /// 5. One that keeps an evacuated segment from being reused.
+    /// 6. One whose runs a trim has made obsolete.
+    /// 7. On a nearly full disk, the one whose memtable may hide the most dead bytes.
+    /// 8. The one with the most replay work, if the log has too much.
+    /// 9. One whose tombstones are dense or slow down scans.
     pub fn checkpoint_due(&self, may: impl Fn(ShardId) -> bool) -> Option<ShardId> {
         let inner = &self.inner;
         let head = inner.log.borrow().head.segment;
         let shards = inner.shards.borrow();
-        let whole = || shards.iter().filter(|(id, shard)| shard.damaged.is_none() && may(**id));
-        let able = || whole().filter(|(_, shard)| shard.can_checkpoint());
-        let largest = able().max_by_key(|(id, shard)| (shard.bytes_behind, std::cmp::Reverse(**id)));
+        let intact = || shards.iter().filter(|(id, shard)| shard.damaged.is_none() && may(**id));
+        let able = || intact().filter(|(_, shard)| shard.can_checkpoint());
+        let largest =
+            able().max_by_key(|(id, shard)| (shard.bytes_since_checkpoint, std::cmp::Reverse(**id)));
         if let Some((id, shard)) = largest
-            && shard.bytes_behind >= inner.options.checkpoint_after_bytes
+            && shard.bytes_since_checkpoint >= inner.options.checkpoint_after_bytes
         {
             return Some(*id);
         }
-        let sizes = || whole().map(|(id, shard)| (shard.memtable_bytes(), std::cmp::Reverse(*id)));
+        let sizes = || intact().map(|(id, shard)| (shard.memtable_bytes(), std::cmp::Reverse(*id)));
         if sizes().map(|(bytes, _)| bytes).sum::<usize>() > inner.budgets.get().memtable {
             return sizes().max().map(|(_, id)| id.0);
         }
         let oldest = able().filter_map(|(id, shard)| Some((shard.first_needed()?.segment, *id))).min();
-        // A log that is too large asks for checkpoints sooner.
+        // An oversized log lowers the limit.
         let is_over = inner.compaction.borrow().wants_checkpoint();
         let segments_max = if is_over { 1 } else { inner.options.replay_segments_max };
         let oldest = oldest.filter(|(segment, _)| head.0 - segment.0 >= segments_max);
         let now = inner.runtime.now();
-        let has_rested = |since: Instant| now.since(since) >= MENDING_REST;
-        let mended = || {
-            let mut mended =
-                whole().filter(|(_, shard)| shard.index.hides_damage_since().is_some_and(has_rested));
-            mended.next().map(|(id, _)| *id)
+        let is_delay_over = |since: Instant| now.since(since) >= REPAIR_CHECKPOINT_DELAY;
+        let repaired = || {
+            let mut repaired =
+                intact().filter(|(_, shard)| shard.index.hides_damage_since().is_some_and(is_delay_over));
+            repaired.next().map(|(id, _)| *id)
         };
-        let may = |id| whole().any(|(whole, _)| *whole == id);
+        let may = |id| intact().any(|(intact, _)| *intact == id);
         let evacuated = || inner.reclaiming.borrow().shard_due(may);
         let hiding = || inner.hides_most(may, |layers| layers.in_memory);
         let trimmed = || {
             let urgency = inner.trim_urgency();
             able().find(|(_, shard)| shard.spaces.is_checkpoint_due(now, urgency)).map(|(id, _)| *id)
         };
-        // These two only save time, so they leave the reserve of a full disk alone.
-        let room = inner.bytes_above_reserve();
-        let fitting = || able().filter(|(_, shard)| shard.memtable_bytes() as u64 <= room);
+        // These two are only optimizations, so they must not use the disk reserve.
+        let free_bytes = inner.bytes_above_reserve();
+        let fitting = || able().filter(|(_, shard)| shard.memtable_bytes() as u64 <= free_bytes);
         let slowest_to_replay = || {
             let work: u64 = able().map(|(_, shard)| shard.replay_work()).sum();
             let over = fitting().filter(|_| work > inner.options.replay_work_max);
@@ -86,7 +92,7 @@ impl<R: Runtime> Store<R> {
         let deleting = || {
             fitting().find(|(_, shard)| {
                 shard.indexes().any(|(space, index)| match space.is_queue() {
-                    // A queue's tombstones go when it is trimmed.
+                    // Trimming removes a queue's tombstones, so their density is ignored.
                     true => index.is_checkpoint_paid_for(),
                     false => index.is_tombstone_checkpoint_due(now),
                 })
@@ -94,12 +100,12 @@ impl<R: Runtime> Store<R> {
         };
         let optional = || slowest_to_replay().or_else(deleting).map(|(id, _)| *id);
         let oldest = oldest.map(|(_, id)| id);
-        oldest.or_else(mended).or_else(evacuated).or_else(trimmed).or_else(hiding).or_else(optional)
+        oldest.or_else(repaired).or_else(evacuated).or_else(trimmed).or_else(hiding).or_else(optional)
     }
 }
 
 /// A checkpoint whose state is fixed but not yet written.
-pub(crate) struct Started {
+pub(crate) struct StartedCheckpoint {
     shard: ShardId,
     meta: CheckpointMeta,
     /// What the checkpoint has to write as new runs: by key space, and oldest first.
@@ -107,7 +113,7 @@ pub(crate) struct Started {
     floors: BTreeMap<Space, Bytes>,
     /// Evacuated segments whose reuse waits for this checkpoint.
     evacuated: Vec<SegmentId>,
-    _pass: Pass,
+    _pass: GateGuard,
 }
 
 /// Fixes the state of a new checkpoint.
@@ -115,13 +121,13 @@ pub(crate) fn start<R: Runtime>(
     inner: &Rc<Inner<R>>,
     shard: ShardId,
     meta: CheckpointMeta,
-) -> Result<Started, LogError> {
+) -> Result<StartedCheckpoint, LogError> {
     inner.check_poison()?;
     let busy = || LogError::Refused(format!("{shard} is being checkpointed, replaced or removed"));
     let pass = inner.gate(shard).try_enter().ok_or_else(busy)?;
     let mut shards = inner.shards.borrow_mut();
     let state = shards.get_mut(&shard).ok_or(LogError::UnknownShard(shard))?;
-    state.check_whole()?;
+    state.check_intact()?;
     assert_eq!(meta.applied, state.applied, "a checkpoint is taken at the last applied entry");
     let mut memtables = Vec::new();
     for space in state.indexes().map(|(space, _)| space).collect::<Vec<_>>() {
@@ -130,7 +136,7 @@ pub(crate) fn start<R: Runtime>(
     }
     let floors = state.spaces.floors();
     let evacuated = inner.reclaiming.borrow().waiting_for(shard);
-    Ok(Started { shard, meta, memtables, floors, evacuated, _pass: pass })
+    Ok(StartedCheckpoint { shard, meta, memtables, floors, evacuated, _pass: pass })
 }
 
 /// A run that is durable but not yet published. Its file is removed on drop, unless it is kept.
@@ -162,7 +168,7 @@ impl<R: Runtime> Drop for NewRun<R> {
 }
 
 /// Where a new run belongs.
-pub(crate) struct RunPlace<'a, R: Runtime> {
+pub(crate) struct RunDestination<'a, R: Runtime> {
     pub(crate) shard: ShardId,
     pub(crate) space: Space,
     /// All runs of the space that are older than the input.
@@ -174,10 +180,10 @@ pub(crate) struct RunPlace<'a, R: Runtime> {
 /// Writes a run and opens it.
 pub(crate) async fn new_run<R: Runtime>(
     inner: &Rc<Inner<R>>,
-    place: RunPlace<'_, R>,
+    place: RunDestination<'_, R>,
     input: RunInput<'_, R>,
 ) -> Result<NewRun<R>, WriteError> {
-    let RunPlace { shard, space, below, floor } = place;
+    let RunDestination { shard, space, below, floor } = place;
     let identity = inner.run_identity(shard, space, inner.take_number());
     let directory = &inner.options.directory;
     let target = RunTarget { runtime: &inner.runtime, directory, identity, below, floor };
@@ -191,7 +197,7 @@ pub(crate) async fn new_run<R: Runtime>(
                     run.set_sample(sample);
                 }
             });
-            // What is wrong with it is not wrong with what it was made of, and the next attempt writes another file.
+            // A bad output does not mean that the input is corrupt, so report an I/O error. A retry writes a new file.
             opened.map_err(|error| WriteError::Io(io::Error::other(error)))
         }
         Err(error) => Err(error),
@@ -202,10 +208,9 @@ pub(crate) async fn new_run<R: Runtime>(
     made.map(|run| NewRun::new(Some(run)))
 }
 
-/// A checkpoint's metadata, durable where the manifest can name it. A file of its own is removed on drop, unless it
-/// is kept.
+/// A checkpoint's metadata, ready for the manifest. If it has a file, that is deleted on drop unless it is kept.
 pub(crate) struct NewMeta {
-    pub(crate) place: MetaPlace,
+    pub(crate) place: MetaLocation,
     file: Option<Rc<CheckpointFile>>,
 }
 
@@ -224,7 +229,7 @@ impl Drop for NewMeta {
     }
 }
 
-/// Stores a checkpoint's metadata where the manifest can name it.
+/// Prepares a checkpoint's metadata: inline if it is short, and otherwise in a durable file.
 pub(crate) async fn write_meta<R: Runtime>(
     inner: &Rc<Inner<R>>,
     shard: ShardId,
@@ -232,17 +237,17 @@ pub(crate) async fn write_meta<R: Runtime>(
 ) -> Result<NewMeta, LogError> {
     if meta.configuration.len() + meta.machine.len() <= INLINE_BYTES_MAX {
         let (configuration, machine) = (meta.configuration.clone(), meta.machine.clone());
-        return Ok(NewMeta { place: MetaPlace::Inline { configuration, machine }, file: None });
+        return Ok(NewMeta { place: MetaLocation::Inline { configuration, machine }, file: None });
     }
     let identity = inner.checkpoint_identity(shard, inner.take_number());
     let directory = &inner.options.directory;
     match checkpoint::write(&inner.runtime, directory, identity, meta).await {
         Ok(record) => {
             let file = Some(inner.checkpoint_file(shard, record));
-            Ok(NewMeta { place: MetaPlace::File(record), file })
+            Ok(NewMeta { place: MetaLocation::File(record), file })
         }
         Err(error) => {
-            // If this fails, the next opening removes it.
+            // If this fails, recovery deletes the file.
             let _ = inner.runtime.remove_file(&identity.path(directory)).await;
             Err(io_error("cannot write a checkpoint", &error))
         }
@@ -252,7 +257,7 @@ pub(crate) async fn write_meta<R: Runtime>(
 /// Writes a run for each of the checkpoint's memtables.
 async fn write_memtables<R: Runtime>(
     inner: &Rc<Inner<R>>,
-    started: &Started,
+    started: &StartedCheckpoint,
 ) -> Result<Vec<NewRun<R>>, LogError> {
     let shard = started.shard;
     let mut new_runs = Vec::new();
@@ -263,7 +268,7 @@ async fn write_memtables<R: Runtime>(
         let mut below =
             inner.shards.borrow().get(&shard).map_or(Vec::new(), |state| state.runs_of(space).to_vec());
         for (_, memtable) in memtables {
-            let place = RunPlace { shard, space, below: &below, floor };
+            let place = RunDestination { shard, space, below: &below, floor };
             let made = new_run(inner, place, RunInput::Memtable(memtable)).await;
             let made = made.map_err(|error| write_error("cannot write a checkpoint", error))?;
             below.extend(made.run().cloned());
@@ -274,13 +279,16 @@ async fn write_memtables<R: Runtime>(
 }
 
 /// Writes and publishes the checkpoint.
-pub(crate) async fn run<R: Runtime>(inner: &Rc<Inner<R>>, started: Started) -> Result<(), LogError> {
+pub(crate) async fn run<R: Runtime>(
+    inner: &Rc<Inner<R>>,
+    started: StartedCheckpoint,
+) -> Result<(), LogError> {
     let shard = started.shard;
     // A log is converted only when it must store something new, so that older releases can open it until then.
     inner.upgrade_format(inner.format_needed.get()).await?;
     let new_runs = write_memtables(inner, &started).await?;
     let meta = write_meta(inner, shard, &started.meta).await?;
-    // The first closure looks at it, the second takes it.
+    // `changes` borrows this, and `then` takes it.
     let made = RefCell::new(Some((new_runs, meta)));
     let changes = || {
         let (shards, made) = (inner.shards.borrow(), made.borrow());
@@ -298,7 +306,7 @@ pub(crate) async fn run<R: Runtime>(inner: &Rc<Inner<R>>, started: Started) -> R
             // The runs as they are now: they may have been merged meanwhile.
             runs: new.chain(state.run_records()).collect(),
             floors: started.floors.clone(),
-            tail: inner.tail_behind(shard, state, started.meta.applied),
+            tail: inner.tail_after(shard, state, started.meta.applied),
             suspect: state.suspect.clone(),
             damaged: false,
         }))]
@@ -310,7 +318,7 @@ pub(crate) async fn run<R: Runtime>(inner: &Rc<Inner<R>>, started: Started) -> R
             state.index_mut(*space).expect("a space stays in use").flushed(memtable, new_run.keep());
         }
         state.spaces.checkpointed(&started.floors, inner.runtime.now());
-        state.note_lives(&inner.lives);
+        state.update_segment_pins(&inner.run_pins);
         let kept = inner.options.entries_kept;
         if let Some(old) = state.checkpointed(started.meta.clone(), meta.keep(), kept) {
             old.retired.set(true);
@@ -328,8 +336,8 @@ pub(crate) async fn run<R: Runtime>(inner: &Rc<Inner<R>>, started: Started) -> R
     Ok(())
 }
 
-/// If writing the manifest poisoned the log, it may name the new files nonetheless: keep them, and let the next opening
-/// decide. After any other failure it does not, and they would only take space.
+/// Keeps the new files if the manifest write poisoned the log, because the manifest may refer to them; recovery
+/// decides. After any other failure, they are unreferenced and are deleted.
 pub(crate) fn keep_on_error<R: Runtime>(
     published: &Result<bool, LogError>,
     made: RefCell<Option<(Vec<NewRun<R>>, NewMeta)>>,

@@ -20,7 +20,7 @@ pub struct ScanRange<'a> {
     pub start: &'a [u8],
     /// `None` if there is no upper bound.
     pub end: Option<&'a [u8]>,
-    /// The end at which the scan begins.
+    /// The order of the scan.
     pub direction: Direction,
 }
 

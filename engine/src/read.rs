@@ -1,5 +1,4 @@
-//! Reads values and entries from the log. Everything is checked before it is returned. Segments that are being read
-//! cannot be reused.
+//! Reads values and entries from the log. All data is verified before it is returned, and a read pins its segments.
 
 use std::rc::Rc;
 
@@ -15,13 +14,13 @@ use crate::inner::Inner;
 use crate::range::{Direction, ScanPage, ScanRange};
 use crate::record::{self, RECORD_HEADER_BYTES, RecordHeader, RecordKind};
 use crate::segment::Segments;
-use crate::shard::EntryPlace;
+use crate::shard::EntryLocation;
 use crate::types::{
     EntryRecord, Extent, Held, Index, ReplicaId, SegmentId, ShardId, Slot, Space, VALUE_CHECKSUM_BYTES,
     value_checksum,
 };
 
-/// Records of one shard with no larger gap between them are read together.
+/// Reads of one shard's records are coalesced across gaps of up to this many bytes.
 const GAP_BYTES_MAX: u32 = 32 << 10;
 /// Most bytes in one read of several records.
 const RUN_BYTES_MAX: u32 = 1 << 20;
@@ -41,7 +40,7 @@ impl<R: Runtime> Inner<R> {
         }
     }
 
-    /// Reads exactly these bytes of a segment. The caller pins the segment, and must not be dropped meanwhile.
+    /// Reads exactly these bytes of a segment. The caller must pin the segment, and must not drop the future.
     pub(crate) async fn read_exact(
         &self,
         segment: SegmentId,
@@ -107,8 +106,14 @@ impl<R: Runtime> Inner<R> {
         }
     }
 
-    /// A value that is beside its key, checked.
-    fn value_here(&self, shard: ShardId, key: &[u8], slot: &Slot, value: &[u8]) -> Result<Bytes, ReadError> {
+    /// Verifies an inline value and returns a copy.
+    fn inline_value(
+        &self,
+        shard: ShardId,
+        key: &[u8],
+        slot: &Slot,
+        value: &[u8],
+    ) -> Result<Bytes, ReadError> {
         if value_checksum(key, value) == slot.checksum {
             let mut chunk = self.inline_copies.borrow_mut();
             if !chunk.try_reclaim(value.len()) {
@@ -117,13 +122,13 @@ impl<R: Runtime> Inner<R> {
             chunk.extend_from_slice(value);
             return Ok(chunk.split().freeze());
         }
-        // What came from a disk was checked there, so this is memory.
+        // Blocks are verified when they are read from disk, so this is memory corruption.
         let what = format!("{shard}: the inline value of a key at {} fails its checksum", slot.version);
         let file = self.options.directory.clone();
         Err(Corruption { file, offset: 0, what, sequences: None }.into())
     }
 
-    /// Reads a slot's value with its checksum: what is in the log from disk, not from the cache.
+    /// Reads a slot's value and checksum, bypassing the value cache.
     pub(crate) async fn read_value(
         &self,
         shard: ShardId,
@@ -131,7 +136,7 @@ impl<R: Runtime> Inner<R> {
         slot: &Slot,
     ) -> Result<(u32, Bytes), ReadError> {
         let extents = match &slot.held {
-            Held::Here(value) => return Ok((slot.checksum, self.value_here(shard, key, slot, value)?)),
+            Held::Here(value) => return Ok((slot.checksum, self.inline_value(shard, key, slot, value)?)),
             Held::InLog(region) => region.as_slice(),
         };
         let region = match extents {
@@ -165,7 +170,7 @@ pub(crate) async fn value<R: Runtime>(
     slot: &Slot,
 ) -> Result<Bytes, ReadError> {
     let place = match &slot.held {
-        Held::Here(value) => return inner.value_here(shard, key, slot, value),
+        Held::Here(value) => return inner.inline_value(shard, key, slot, value),
         Held::InLog(region) => region.as_slice()[0],
     };
     let cached = inner.cache.borrow_mut().get(place, key, slot.checksum);
@@ -182,7 +187,7 @@ pub(crate) async fn value<R: Runtime>(
     }
     let (task, slot, key) = (inner.clone(), slot.clone(), Bytes::copy_from_slice(key));
     let pin = inner.pins.pin(slot.extents().iter().map(|extent| extent.segment));
-    // In a box, since every read makes room for what it may have to wait for.
+    // Box the future, so that its size is not added to every read, including cache hits.
     let read = Box::pin(async move {
         let (_, value) = task.read_value(shard, &key, &slot).await?;
         task.cache.borrow_mut().insert(place, &value);
@@ -214,10 +219,10 @@ pub(crate) async fn uncached<R: Runtime>(
 }
 
 /// An entry to read.
-struct Wanted {
+struct EntryRead {
     index: Index,
-    entry: EntryPlace,
-    /// What is in memory already.
+    entry: EntryLocation,
+    /// The payload, if it is already in memory.
     payload: Option<Bytes>,
 }
 
@@ -236,24 +241,24 @@ pub(crate) async fn entries<R: Runtime>(
     through: Index,
     bytes_max: usize,
 ) -> Result<Vec<EntryRecord>, ReadError> {
-    wanted_entries(inner, shard, (from, through), bytes_max, true).await
+    load_entries(inner, shard, (from, through), bytes_max, true).await
 }
 
-/// Reads one entry from disk, even if memory has it.
+/// Reads one entry from disk, even if it is in memory.
 pub(crate) async fn entries_on_disk<R: Runtime>(
     inner: &Rc<Inner<R>>,
     shard: ShardId,
     index: Index,
 ) -> Result<Vec<EntryRecord>, ReadError> {
-    wanted_entries(inner, shard, (index, index), 1, false).await
+    load_entries(inner, shard, (index, index), 1, false).await
 }
 
-async fn wanted_entries<R: Runtime>(
+async fn load_entries<R: Runtime>(
     inner: &Rc<Inner<R>>,
     shard_id: ShardId,
     (from, through): (Index, Index),
     bytes_max: usize,
-    may_be_known: bool,
+    may_use_memory: bool,
 ) -> Result<Vec<EntryRecord>, ReadError> {
     let (replica, wanted) = {
         let shards = inner.shards.borrow();
@@ -268,15 +273,15 @@ async fn wanted_entries<R: Runtime>(
             if !wanted.is_empty() && bytes > bytes_max as u64 {
                 break;
             }
-            let payload = if may_be_known { shard.payload_now(index) } else { None };
-            wanted.push(Wanted { index, entry: entry.clone(), payload });
+            let payload = if may_use_memory { shard.payload_now(index) } else { None };
+            wanted.push(EntryRead { index, entry: entry.clone(), payload });
             index = index.next();
         }
         (shard.replica, wanted)
     };
     if wanted.iter().all(|wanted| wanted.payload.is_some()) {
         let known = wanted.into_iter().filter_map(|wanted| {
-            let Wanted { index, entry: EntryPlace { term, kind, .. }, payload } = wanted;
+            let EntryRead { index, entry: EntryLocation { term, kind, .. }, payload } = wanted;
             Some(EntryRecord { index, term, kind, payload: payload? })
         });
         return Ok(known.collect());
@@ -285,7 +290,7 @@ async fn wanted_entries<R: Runtime>(
     let pin = inner.pins.pin(extents.map(|extent| extent.segment));
     let task = inner.clone();
     let read = async move {
-        let result = read_wanted(&task, shard_id, replica, wanted).await;
+        let result = read_from_disk(&task, shard_id, replica, wanted).await;
         drop(pin);
         result
     };
@@ -294,11 +299,11 @@ async fn wanted_entries<R: Runtime>(
         .unwrap_or(Err(ReadError::Closed))
 }
 
-async fn read_wanted<R: Runtime>(
+async fn read_from_disk<R: Runtime>(
     inner: &Inner<R>,
     shard: ShardId,
     replica: ReplicaId,
-    wanted: Vec<Wanted>,
+    wanted: Vec<EntryRead>,
 ) -> Result<Vec<EntryRecord>, ReadError> {
     let mut pieces = Vec::new();
     for (position, wanted) in wanted.iter().enumerate() {

@@ -1,14 +1,14 @@
 //! Decides which segments are dead and may be reused.
 //!
-//! A segment holds entries that replay needs, values to which slots point, and dead bytes. It may be reused once
+//! A segment holds entries that replay needs, values that slots point to, and dead bytes. It may be reused once:
 //!
-//! 1. it is not being written, and nothing needs the log from it on: no shard's recorded replay, no installation with
-//!    entries on disk, and no snapshot being sent whose receiver will ask for later entries;
-//! 2. no slot in any layer of any index points to it; or it is *evacuated*: compaction has moved what was alive in
-//!    it, and every slot that still points to it is hidden by a newer one that is durable;
-//! 3. every view that entered an epoch before condition 2 was met is gone, unless no slot has ever pointed to the
-//!    segment: with small values only, a view keeps nothing of the log;
-//! 4. no read in flight, snapshot being sent, installation or unfinished payload needs it.
+//! 1. It is not the head, and precedes every position from which the log is retained: for a shard's replay, for an
+//!    installation with entries on disk, or for an outgoing snapshot whose receiver needs the later entries.
+//! 2. No slot in any index layer points to it, or it is *evacuated*: compaction has moved its live values, and every
+//!    slot that still points to it is hidden by a newer, durable slot.
+//! 3. All views that were created before condition 2 held have been dropped. This does not apply if no slot ever
+//!    pointed to the segment, so with only inline values, a view retains no part of the log.
+//! 4. No in-flight read, outgoing snapshot, installation or unfinished payload pins it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,10 +20,10 @@ use crate::inner::Inner;
 use crate::manifest::ManifestChange;
 use crate::types::{Extents, SegmentId, ShardId};
 
-/// So many times as much of the log is kept for a snapshot that is sent again since it was gone.
-const LASTING: u64 = 8;
+/// By this factor more log is retained for a snapshot whose previous attempt failed because the log was gone.
+const RETRY_RETENTION_FACTOR: u64 = 8;
 
-/// A segment from which everything alive has been moved.
+/// A segment whose live values have all been moved.
 struct Evacuation {
     /// Shards whose newer layers hide its slots but are not durable yet.
     waiting: BTreeSet<ShardId>,
@@ -36,22 +36,22 @@ struct Evacuation {
 /// Segments that will soon be reused.
 #[derive(Default)]
 pub(crate) struct Reclaiming {
-    /// Segments that no layer needs, each with the epoch that was closed when this was found.
+    /// Segments that no layer points to, each with the epoch that was closed when this was detected.
     dead: BTreeMap<SegmentId, EpochNumber>,
     evacuated: BTreeMap<SegmentId, Evacuation>,
-    /// Segments to which a slot points or has pointed: views may have seen it.
+    /// Segments that a slot points to or has pointed to, and that a view may therefore need.
     pointed: BTreeSet<SegmentId>,
 }
 
 impl Reclaiming {
-    /// Notes that a slot is about to point to a segment.
+    /// Records that a slot is about to point to a segment.
     pub(crate) fn point_to(&mut self, segment: SegmentId) {
         if self.pointed.last() != Some(&segment) {
             self.pointed.insert(segment);
         }
     }
 
-    /// Whether a segment would be free if some view were gone.
+    /// Whether an open view delays the reuse of a segment.
     pub(crate) fn waits_for_views(&self, epochs: &Epochs) -> bool {
         let evacuated = self.evacuated.values().filter_map(|evacuation| evacuation.since);
         self.dead.values().copied().chain(evacuated).any(|since| !epochs.has_passed(since))
@@ -63,7 +63,7 @@ impl Reclaiming {
         waiting.map(|(segment, _)| *segment).collect()
     }
 
-    /// A shard for whose checkpoint evacuated segments wait, among those that `may` be checkpointed.
+    /// A shard whose checkpoint an evacuated segment waits for, among the shards for which `may` returns true.
     pub(crate) fn shard_due(&self, may: impl Fn(ShardId) -> bool) -> Option<ShardId> {
         let mut waiting = self.evacuated.values().flat_map(|evacuation| &evacuation.waiting);
         waiting.find(|shard| may(**shard)).copied()
@@ -74,7 +74,7 @@ impl Reclaiming {
         !self.dead.is_empty() || self.evacuated.values().any(|evacuation| evacuation.since.is_some())
     }
 
-    /// Bytes of the copies from evacuated segments that cannot be reused yet, of those that `counts` picks.
+    /// The bytes copied out of the evacuated, not yet reusable segments for which `counts` returns true.
     pub(crate) fn copied_bytes(&self, counts: impl Fn(SegmentId) -> bool) -> u64 {
         let counted = self.evacuated.iter().filter(|(segment, _)| counts(**segment));
         counted.map(|(_, evacuation)| evacuation.copied_bytes).sum()
@@ -92,14 +92,14 @@ impl Reclaiming {
 }
 
 impl<R: Runtime> Inner<R> {
-    /// Notes that a slot is about to point to this region.
+    /// Records that a slot is about to point to this region.
     pub(crate) fn point_to(&self, region: &Extents) {
         let mut reclaiming = self.reclaiming.borrow_mut();
         region.as_slice().iter().for_each(|extent| reclaiming.point_to(extent.segment));
     }
 
-    /// Notes that everything alive in `segment` has been moved, and takes `copied_bytes` now: the newest layer points
-    /// elsewhere for each of its keys. The segment is reused once that is durable.
+    /// Records that all live values of `segment` were moved, into copies of `copied_bytes`. The segment is reused once
+    /// the new slots are durable.
     pub(crate) fn evacuated(&self, segment: SegmentId, copied_bytes: u64) {
         let shards = self.shards.borrow();
         let holders = shards.iter().filter(|(_, shard)| {
@@ -112,13 +112,12 @@ impl<R: Runtime> Inner<R> {
         self.maintenance_wake.notify();
     }
 
-    /// Whether everything alive in a segment has been moved.
+    /// Whether all live values of a segment have been moved.
     pub(crate) fn is_evacuated(&self, segment: SegmentId) -> bool {
         self.reclaiming.borrow().evacuated.contains_key(&segment)
     }
 
-    /// Notes that what a shard had in memory when `segments` were evacuated is now durable, or that the shard is
-    /// gone.
+    /// Records that a shard's new slots for the evacuated `segments` are durable, or that the shard was removed.
     pub(crate) fn settled(&self, shard: ShardId, segments: &[SegmentId]) {
         let mut reclaiming = self.reclaiming.borrow_mut();
         for segment in segments {
@@ -137,8 +136,8 @@ impl<R: Runtime> Inner<R> {
         self.floors.borrow().values().map(|floor| floor.segment).fold(oldest, SegmentId::min)
     }
 
-    /// How many segments neither a checkpoint nor a compaction pass will free: those kept for a snapshot being sent
-    /// or received, or for a replica whose entries are not applied; and those left behind that somebody still reads.
+    /// How many segments neither a checkpoint nor a compaction pass can free: those retained for a snapshot in transit
+    /// or for a replica's unapplied entries, and dead or evacuated ones that a reader has pinned.
     pub(crate) fn kept_segments(&self) -> u64 {
         let head = self.log.borrow().head.segment;
         let shards = self.shards.borrow();
@@ -162,20 +161,23 @@ impl<R: Runtime> Inner<R> {
         segments.used.keys().filter(|segment| is_kept(segment) || is_read(segment)).count() as u64
     }
 
-    /// Stops keeping the log for snapshots being sent, if that takes too much space.
-    fn give_up_floors(&self) {
+    /// Stops retaining the log for outgoing snapshots that retain too much of it.
+    fn drop_excessive_floors(&self) {
         let head = self.log.borrow().head.segment;
         let segments_max = (self.options.snapshot_floor_bytes / u64::from(self.segment_bytes())).max(1);
-        let given_up: Vec<(u64, ShardId)> = {
+        let dropped: Vec<(u64, ShardId)> = {
             let mut floors = self.floors.borrow_mut();
             let too_much = floors.extract_if(.., |_, floor| {
-                let most =
-                    if floor.lasts && !self.wants_room.get() { LASTING * segments_max } else { segments_max };
+                let most = if floor.is_extended && !self.is_disk_low.get() {
+                    RETRY_RETENTION_FACTOR * segments_max
+                } else {
+                    segments_max
+                };
                 floor.snapshot_of.is_some() && head.0 - floor.segment.0 > most
             });
             too_much.filter_map(|(number, floor)| Some((number, floor.snapshot_of?))).collect()
         };
-        for (number, shard) in given_up {
+        for (number, shard) in dropped {
             tracing::info!(log = %self.options.log, %shard, "no longer retaining the log for a slow snapshot");
             if let Some(state) = self.shards.borrow_mut().get_mut(&shard) {
                 state.release(number, self.options.entries_kept);
@@ -183,14 +185,14 @@ impl<R: Runtime> Inner<R> {
         }
     }
 
-    /// Turns dead segments into spare ones. The manifest first records that they are no longer in use, since a listed
-    /// segment without a file counts as damage.
+    /// Turns dead segments into spares. It first removes them from the manifest, because recovery treats a listed
+    /// segment without a file as corruption.
     pub(crate) async fn reclaim(&self) -> Result<(), LogError> {
-        self.give_up_floors();
+        self.drop_excessive_floors();
         if self.dead_segments().is_empty() {
             return Ok(());
         }
-        let gone = || self.lives_change(&self.dead_segments()).into_iter().collect();
+        let gone = || self.segments_change(&self.dead_segments()).into_iter().collect();
         self.publish(gone, || {}).await?;
         let dead = self.dead_segments();
         for segment in dead.into_iter().filter(|segment| self.manifest.is_gone(*segment)) {
@@ -199,14 +201,14 @@ impl<R: Runtime> Inner<R> {
         Ok(())
     }
 
-    /// The manifest change that adds segments put to use and removes those of `gone`; `None` if the manifest has it
-    /// all already.
-    pub(crate) fn lives_change(&self, gone: &[SegmentId]) -> Option<ManifestChange> {
+    /// The manifest change that adds newly used segments and removes those in `gone`; `None` if the manifest is up to
+    /// date.
+    pub(crate) fn segments_change(&self, gone: &[SegmentId]) -> Option<ManifestChange> {
         let listed = self.manifest.lives();
         let segments = self.segments.borrow();
-        let new = segments.used.keys().filter(|life| listed.last().is_none_or(|newest| *life > newest));
-        let used: Vec<SegmentId> = new.copied().filter(|life| !gone.contains(life)).collect();
-        let gone: Vec<SegmentId> = gone.iter().copied().filter(|life| listed.contains(life)).collect();
+        let new = segments.used.keys().filter(|segment| listed.last().is_none_or(|newest| *segment > newest));
+        let used: Vec<SegmentId> = new.copied().filter(|segment| !gone.contains(segment)).collect();
+        let gone: Vec<SegmentId> = gone.iter().copied().filter(|segment| listed.contains(segment)).collect();
         (!used.is_empty() || !gone.is_empty()).then_some(ManifestChange::Lives { used, gone })
     }
 
@@ -252,7 +254,7 @@ impl<R: Runtime> Inner<R> {
             }
             let since = match evacuated.get(&segment) {
                 Some(evacuation) => evacuation.since,
-                None if self.lives.is_pinned(segment) || in_memory.contains(&segment) => {
+                None if self.run_pins.is_pinned(segment) || in_memory.contains(&segment) => {
                     dead.remove(&segment);
                     None
                 }

@@ -1,5 +1,5 @@
-//! The codec of records, the units inside a batch. Every record names its own place, shard, replica, term and index,
-//! and has one checksum over these and its payload, so that it can be read and trusted alone.
+//! The codec of records, the units inside a batch. A record's header has its position, shard, replica, term and index,
+//! and one checksum covers header and payload. So a record can be read and verified without its batch.
 
 use crate::format::{Reader, checksum, length_u32};
 use crate::types::{HardState, Index, LogId, ReplicaId, SegmentId, ShardId, Term};
@@ -71,7 +71,7 @@ pub(crate) const fn record_bytes(payload: usize) -> usize {
 
 /// Writes a record to the front of `out`, which must be exactly [`record_bytes`] long.
 pub(crate) fn encode(out: &mut [u8], header: &RecordHeader, payload: &[u8], nonce: u64) {
-    assert_eq!(length_u32(payload.len()), header.length, "a record's header tells its length");
+    assert_eq!(length_u32(payload.len()), header.length, "the header must have the payload's length");
     assert_eq!(out.len(), record_bytes(payload.len()));
     out[8] = header.kind.code();
     out[9] = header.entry_kind;
@@ -92,8 +92,8 @@ pub(crate) fn encode(out: &mut [u8], header: &RecordHeader, payload: &[u8], nonc
     out[..8].copy_from_slice(&sum.to_le_bytes());
 }
 
-/// Reads the record at the front of `bytes`. `None` if it is incomplete or fails its checksum. The caller checks
-/// whether it is the record that it wants.
+/// Decodes the record at the front of `bytes`; `None` if it is incomplete or fails its checksum. The caller must check
+/// that it is the expected record.
 pub(crate) fn decode(bytes: &[u8], nonce: u64) -> Option<(RecordHeader, &[u8])> {
     let mut reader = Reader::new(bytes);
     let sum = reader.u64()?;

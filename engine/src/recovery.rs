@@ -1,9 +1,9 @@
-//! Opens a log: reads the manifest, the checkpoints that it names, then the log from each shard's start of replay.
+//! Opens a log: reads the manifest and its checkpoints, then replays the log from each shard's replay position.
 //!
-//! The time that this takes depends on how much was written since the checkpoints, not on how much data there is.
+//! Recovery time depends on how much was written since the checkpoints, not on the size of the data.
 //!
-//! Nothing on disk changes until everything was read and judged. Damage makes only those shards suspect that it
-//! affects (`salvage`). A log is refused only if its manifest is lost, or if it belongs to somebody else.
+//! Nothing on disk changes until everything has been read and evaluated. Corruption makes only the affected shards
+//! suspect (see `salvage`). A log is rejected if its manifest is lost, or if the directory holds something else.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -14,28 +14,28 @@ use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt};
 use krita_runtime::{File, OpenOptions, Runtime, takes_no_flush};
 
-use crate::chain::{End, Expected, Met, UsedSegment, Walker};
+use crate::chain::{End, Expected, UsedSegment, WalkItem, Walker};
 use crate::checkpoint::{self, CheckpointIdentity};
 use crate::epochs::Epochs;
 use crate::error::{Corruption, DamagedState, OpenError, ReadError, is_unreadable};
 use crate::format::{BLOCK, CHECKPOINT_PREFIX, MANIFEST_PREFIX, SEGMENT_PREFIX, number_after};
 use crate::log::Head;
-use crate::manifest::{LogIdentity, Manifest, MetaPlace, ShardRecord};
+use crate::manifest::{LogIdentity, Manifest, MetaLocation, ShardRecord};
 use crate::replay::Replaying;
 use crate::run::{self, RUN_PREFIX, Run, RunCaches, RunIdentity, RunRecord};
-use crate::salvage::{Judged, judge, write_header};
+use crate::salvage::{EvaluatedShard, evaluate, write_header};
 use crate::segment::{SEGMENT_OPEN, SegmentFile, SegmentHeader, Segments};
-use crate::shard::{EntryPlace, Shard};
+use crate::shard::{EntryLocation, Shard};
 use crate::spaces;
-use crate::types::{CheckpointMeta, Options, Place, SegmentId, ShardId};
+use crate::types::{CheckpointMeta, LogPosition, Options, SegmentId, ShardId};
 
-/// A shard's runs, newest first, or what is wrong with one of them.
+/// A shard's runs, newest first, or the corruption found in one of them.
 type Opened<R> = Result<Vec<Rc<Run<R>>>, Corruption>;
 
 /// How many runs are opened at the same time.
 const RUNS_AT_ONCE: usize = 16;
 
-/// Payloads up to this length are told of a shard that is damaged; a membership is far shorter.
+/// The longest payload that is reported in a [`DamagedState`]. A membership change is far shorter.
 const SHORT_BYTES_MAX: u64 = 64 << 10;
 
 /// What was found on disk.
@@ -86,12 +86,11 @@ pub(crate) async fn recover<R: Runtime>(runtime: &R, options: &Options) -> Resul
     recovery.run().await
 }
 
-/// A new log is only created in an empty directory. If there are files, they belong to somebody else, or to a log
-/// that lost its manifest.
+/// Fails unless the directory is empty. Existing files belong to another program, or to a log that lost its manifest.
 async fn refuse_foreign<R: Runtime>(runtime: &R, directory: &Path) -> Result<(), OpenError> {
     let names = runtime.list_directory(directory).await.map_err(|error| OpenError::io(directory, error))?;
     let harmless = |name: &PathBuf| {
-        // Allow the beginnings of a first manifest, and what a new file system contains.
+        // Allow an incomplete first manifest, and the contents of a new file system.
         number_after(name, MANIFEST_PREFIX).is_some() || name.file_name().is_some_and(|it| it == "lost+found")
     };
     let is_of_a_log = |name: &&PathBuf| {
@@ -127,15 +126,15 @@ pub(crate) struct Recovery<'a, R: Runtime> {
     newest_known: SegmentId,
 }
 
-/// Segment files, sorted by what they hold.
-struct Found<R: Runtime> {
+/// The segment files, classified by their state.
+struct SegmentFiles<R: Runtime> {
     used: BTreeMap<SegmentId, UsedSegment<R>>,
     spare: VecDeque<SegmentFile<R>>,
     /// Files whose header is invalid, and their lengths.
-    doubtful: Vec<(SegmentFile<R>, u64)>,
+    unidentified: Vec<(SegmentFile<R>, u64)>,
     /// Files in use that are too short.
     short: Vec<SegmentFile<R>>,
-    /// Valid headers, to be written over invalid ones.
+    /// Reconstructed headers, which will overwrite the invalid ones.
     headers: Vec<(SegmentFile<R>, SegmentHeader)>,
     orphans: Vec<PathBuf>,
     next_file: u32,
@@ -152,9 +151,9 @@ impl<R: Runtime> Recovery<'_, R> {
         if self.options.refuses_damaged_state {
             self.refuse_damaged(&found, &replaying).await?;
         }
-        let judged: Vec<Judged<R>> = replaying.into_values().map(judge).collect();
-        let orphans = self.orphans(&judged, &mut found).await?;
-        self.finish(found, end, judged, orphans).await
+        let evaluated: Vec<EvaluatedShard<R>> = replaying.into_values().map(evaluate).collect();
+        let orphans = self.orphans(&evaluated, &mut found).await?;
+        self.finish(found, end, evaluated, orphans).await
     }
 
     /// The newest segment to which anything durable can point.
@@ -173,13 +172,13 @@ impl<R: Runtime> Recovery<'_, R> {
         }
     }
 
-    async fn find_segments(&self) -> Result<Found<R>, OpenError> {
+    async fn find_segments(&self) -> Result<SegmentFiles<R>, OpenError> {
         let directory = &self.options.directory;
         let names = self.runtime.list_directory(directory).await.map_err(|e| OpenError::io(directory, e))?;
-        let mut found = Found {
+        let mut found = SegmentFiles {
             used: BTreeMap::new(),
             spare: VecDeque::new(),
-            doubtful: Vec::new(),
+            unidentified: Vec::new(),
             short: Vec::new(),
             headers: Vec::new(),
             orphans: Vec::new(),
@@ -195,7 +194,7 @@ impl<R: Runtime> Recovery<'_, R> {
         Ok(found)
     }
 
-    async fn find_segment(&self, number: u32, found: &mut Found<R>) -> Result<(), OpenError> {
+    async fn find_segment(&self, number: u32, found: &mut SegmentFiles<R>) -> Result<(), OpenError> {
         let path = Segments::<R>::path(&self.options.directory, number);
         let failed = |error| OpenError::io(&path, error);
         let file = self.runtime.open(&path, SEGMENT_OPEN).await.map_err(failed)?;
@@ -209,25 +208,25 @@ impl<R: Runtime> Recovery<'_, R> {
             let what = OpenError::other_version(version);
             return Err(OpenError::Mismatch { path, what });
         }
-        let whole = length >= u64::from(self.manifest.identity.segment_bytes);
-        // If a header names another file, or a segment that another file holds, it was written to the wrong place.
+        let has_full_length = length >= u64::from(self.manifest.identity.segment_bytes);
+        // A header that names another file, or a segment that another file holds, is a misdirected write.
         let header = SegmentHeader::decode(&block, self.nonce).filter(|header| {
             (header.log, header.file) == (self.options.log, number)
                 && !found.used.contains_key(&header.segment)
         });
         let Some(header) = header else {
-            found.doubtful.push((file, length));
+            found.unidentified.push((file, length));
             return Ok(());
         };
         if header.segment == SegmentId(0) || self.manifest.is_gone(header.segment) {
-            if whole {
+            if has_full_length {
                 found.spare.push_back(file);
             } else {
                 found.orphans.push(path);
             }
             return Ok(());
         }
-        if !whole {
+        if !has_full_length {
             tracing::error!(path = %path.display(), length, segment = %header.segment, "a segment file is too short");
             found.short.push(file.clone());
         }
@@ -235,13 +234,13 @@ impl<R: Runtime> Recovery<'_, R> {
         Ok(())
     }
 
-    /// Finds out what files with invalid headers are: segments in use, or leftovers of a crash while they were
-    /// created or put to use.
-    async fn identify(&self, found: &mut Found<R>) -> Result<(), OpenError> {
+    /// Classifies the files with invalid headers: each is a segment in use, or was left by a crash during its creation
+    /// or reuse.
+    async fn identify(&self, found: &mut SegmentFiles<R>) -> Result<(), OpenError> {
         let lives = self.manifest.lives();
         let mut unknown = Vec::new();
-        let is_whole = |length| length >= u64::from(self.manifest.identity.segment_bytes);
-        for (file, length) in std::mem::take(&mut found.doubtful) {
+        let has_full_length = |length| length >= u64::from(self.manifest.identity.segment_bytes);
+        for (file, length) in std::mem::take(&mut found.unidentified) {
             let identified = self.walker().identify(&file).await?;
             match identified {
                 Some((segment, header))
@@ -249,21 +248,21 @@ impl<R: Runtime> Recovery<'_, R> {
                 {
                     tracing::error!(log = %self.options.log, file = file.number, %segment, "corrupt segment header");
                     found.headers.extend(header.map(|header| (file.clone(), header)));
-                    if !is_whole(length) {
+                    if !has_full_length(length) {
                         found.short.push(file.clone());
                     }
                     found.used.insert(segment, UsedSegment { file, header, length });
                 }
-                Some(_) | None => unknown.push((file, is_whole(length))),
+                Some(_) | None => unknown.push((file, has_full_length(length))),
             }
         }
         let missing: Vec<SegmentId> =
-            lives.into_iter().filter(|life| !found.used.contains_key(life)).collect();
+            lives.into_iter().filter(|segment| !found.used.contains_key(segment)).collect();
         for segment in &missing {
             tracing::error!(log = %self.options.log, %segment, "the file of a segment in use is missing");
         }
-        for (file, whole) in unknown {
-            match (missing.is_empty(), whole) {
+        for (file, has_full_length) in unknown {
+            match (missing.is_empty(), has_full_length) {
                 (true, true) => found.spare.push_back(file),
                 (true, false) => {
                     found.orphans.push(Segments::<R>::path(&self.options.directory, file.number));
@@ -279,7 +278,7 @@ impl<R: Runtime> Recovery<'_, R> {
     async fn remove(&self, orphans: &[PathBuf]) -> io::Result<()> {
         for orphan in orphans {
             match self.runtime.remove_file(orphan).await {
-                // An earlier handle of this process may have removed it just now.
+                // A previous store in this process may have just deleted it.
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 Ok(()) | Err(_) => {}
             }
@@ -287,9 +286,9 @@ impl<R: Runtime> Recovery<'_, R> {
         self.runtime.sync_directory(&self.options.directory).await
     }
 
-    /// There must be room for a segment, counting spare ones: with less, not even compaction could free any. A log that
-    /// has used its reserve opens, as a full one.
-    async fn check_room(&self, found: &Found<R>) -> Result<(), OpenError> {
+    /// Fails unless there is space for one segment, counting spares; with less, even compaction could not run. A log
+    /// that has used its reserve still opens, and reports that it is full.
+    async fn check_free_space(&self, found: &SegmentFiles<R>) -> Result<(), OpenError> {
         let path = self.options.directory.clone();
         let free = self.runtime.available_bytes(&path).await.map_err(|error| OpenError::io(&path, error))?;
         let segment = u64::from(self.manifest.identity.segment_bytes);
@@ -301,8 +300,8 @@ impl<R: Runtime> Recovery<'_, R> {
         Ok(())
     }
 
-    /// Opens every shard's runs, several at a time, and reads the metadata. Reads no slots: the time that this takes
-    /// depends on the size of the runs' filters and block indexes.
+    /// Opens every shard's runs concurrently, and reads the metadata. It reads only the runs' filters and block
+    /// indexes, not their slots.
     async fn load_checkpoints(
         &self,
         records: BTreeMap<ShardId, ShardRecord>,
@@ -315,7 +314,7 @@ impl<R: Runtime> Recovery<'_, R> {
             let identity = RunIdentity { log, shard: *shard, space: run.space, number, nonce };
             Run::open(self.runtime, &self.options.directory, identity, *run, &self.run_caches).await
         });
-        // Even if one fails, all must finish: a read in flight is never dropped.
+        // Await all of them even if one fails, because in-flight I/O must not be dropped.
         let opened: Vec<_> = stream::iter(opening).buffered(RUNS_AT_ONCE).collect().await;
         let mut runs: BTreeMap<ShardId, Opened<R>> = BTreeMap::new();
         for ((shard, _), run) in all.iter().zip(opened) {
@@ -338,8 +337,8 @@ impl<R: Runtime> Recovery<'_, R> {
     async fn load_checkpoint(&self, record: ShardRecord, runs: Opened<R>) -> Result<Replaying<R>, OpenError> {
         let directory = &self.options.directory;
         let meta = match &record.meta {
-            MetaPlace::Inline { .. } => Ok(record.inline_meta().unwrap_or_default()),
-            MetaPlace::File(file) => {
+            MetaLocation::Inline { .. } => Ok(record.inline_meta().unwrap_or_default()),
+            MetaLocation::File(file) => {
                 let (log, shard, number, nonce) = (self.options.log, record.shard, file.number, self.nonce);
                 let identity = CheckpointIdentity { log, shard, number, nonce };
                 self.damage(checkpoint::read(self.runtime, directory, identity, *file).await)?
@@ -362,11 +361,11 @@ impl<R: Runtime> Recovery<'_, R> {
             (Ok(runs), Ok(meta)) => (runs, meta),
             (Err(found), meta) => {
                 damaged.get_or_insert(found);
-                (Vec::new(), meta.unwrap_or_else(|_| known_meta(&record)))
+                (Vec::new(), meta.unwrap_or_else(|_| meta_from_manifest(&record)))
             }
             (Ok(_), Err(found)) => {
                 damaged.get_or_insert(found);
-                (Vec::new(), known_meta(&record))
+                (Vec::new(), meta_from_manifest(&record))
             }
         };
         let indexes = spaces::restore(self.runtime, &self.epochs, runs, &record.floors);
@@ -380,10 +379,11 @@ impl<R: Runtime> Recovery<'_, R> {
         Ok(Replaying::new(shard, record))
     }
 
-    /// Fails if a checkpoint was just found damaged. One with a file that is gone was given up by somebody.
+    /// Fails if a checkpoint is newly found to be corrupt. A missing file is exempt: deleting it is taken as consent to
+    /// discard the replica.
     async fn refuse_damaged(
         &self,
-        found: &Found<R>,
+        found: &SegmentFiles<R>,
         shards: &BTreeMap<ShardId, Replaying<R>>,
     ) -> Result<(), OpenError> {
         let mut damaged = Vec::new();
@@ -409,8 +409,8 @@ impl<R: Runtime> Recovery<'_, R> {
         if damaged.is_empty() { Ok(()) } else { Err(OpenError::StateDamaged(damaged)) }
     }
 
-    /// What an entry holds that has just been replayed, if it is short. Memory need not have it any more.
-    async fn short_payload(&self, found: &Found<R>, entry: &EntryPlace) -> Option<Bytes> {
+    /// Reads a replayed entry's payload from disk, if it is short. It may not have been retained in memory.
+    async fn short_payload(&self, found: &SegmentFiles<R>, entry: &EntryLocation) -> Option<Bytes> {
         if entry.payload.length() > SHORT_BYTES_MAX {
             return None;
         }
@@ -423,7 +423,7 @@ impl<R: Runtime> Recovery<'_, R> {
         (payload.len() as u64 == entry.payload.length()).then(|| payload.freeze())
     }
 
-    /// Separates damage, which affects one shard, from a machine that refuses to read.
+    /// Separates corruption, which affects one shard, from I/O errors, which fail the recovery.
     fn damage<T>(&self, read: Result<T, ReadError>) -> Result<Result<T, Corruption>, OpenError> {
         match read {
             Ok(read) => Ok(Ok(read)),
@@ -456,7 +456,7 @@ impl<R: Runtime> Recovery<'_, R> {
     /// Follows the chain of batches from the first segment that a shard needs to the end of the log.
     async fn scan(
         &self,
-        found: &Found<R>,
+        found: &SegmentFiles<R>,
         shards: &mut BTreeMap<ShardId, Replaying<R>>,
     ) -> Result<End, OpenError> {
         let tails = || shards.values().map(|shard| shard.record.tail);
@@ -465,19 +465,20 @@ impl<R: Runtime> Recovery<'_, R> {
         let durable =
             tails().map(|tail| tail.hard_state_sequence.max(tail.replay.sequence.saturating_sub(1)));
         let expected = Expected { oldest, newest: self.newest_known, sequence: durable.max().unwrap_or(0) };
-        // Memtables and caches are still empty.
+        // Memtables and caches are still empty, so replayed payloads can use their budgets.
         let options = self.options;
-        let mut room = options.memtable_bytes + options.block_cache_bytes + options.value_cache_bytes;
-        let mut visit = |met: Met<'_>| match met {
-            Met::Gap(gap) => {
+        let mut budget = options.memtable_bytes + options.block_cache_bytes + options.value_cache_bytes;
+        let mut visit = |met: WalkItem<'_>| match met {
+            WalkItem::Gap(gap) => {
                 tracing::error!(log = %self.options.log, corruption = %gap.corruption, "a part of the log is missing");
                 shards.values_mut().for_each(|shard| shard.meet(gap));
             }
-            Met::Batch(checked, records) => {
-                let place = Place { sequence: checked.header.sequence, segment: checked.header.segment };
+            WalkItem::Batch(checked, records) => {
+                let place =
+                    LogPosition { sequence: checked.header.sequence, segment: checked.header.segment };
                 for (record, payload) in records {
                     if let Some(shard) = shards.get_mut(&record.shard) {
-                        shard.replay(record, payload, place, &mut room);
+                        shard.replay(record, payload, place, &mut budget);
                     }
                 }
             }
@@ -485,17 +486,21 @@ impl<R: Runtime> Recovery<'_, R> {
         self.walker().walk(&found.used, expected, &mut visit).await
     }
 
-    async fn orphans(&self, shards: &[Judged<R>], found: &mut Found<R>) -> Result<Vec<PathBuf>, OpenError> {
+    async fn orphans(
+        &self,
+        shards: &[EvaluatedShard<R>],
+        found: &mut SegmentFiles<R>,
+    ) -> Result<Vec<PathBuf>, OpenError> {
         let directory = &self.options.directory;
         let names = self.runtime.list_directory(directory).await.map_err(|e| OpenError::io(directory, e))?;
         let mut orphans = std::mem::take(&mut found.orphans);
         for name in names {
-            let judged = |shard| shards.iter().find(|judged| judged.record.shard == shard);
-            let record = |shard| judged(shard).map(|judged| &judged.record);
+            let evaluated = |shard| shards.iter().find(|evaluated| evaluated.record.shard == shard);
+            let record = |shard| evaluated(shard).map(|evaluated| &evaluated.record);
             let current = if let Some((shard, number)) = checkpoint::parse_name(&name) {
                 record(shard).is_some_and(|record| match record.meta {
-                    MetaPlace::File(file) => file.number == number,
-                    MetaPlace::Inline { .. } => false,
+                    MetaLocation::File(file) => file.number == number,
+                    MetaLocation::Inline { .. } => false,
                 })
             } else if let Some((shard, number)) = run::parse_name(&name) {
                 record(shard).is_some_and(|record| record.runs.iter().any(|run| run.number == number))
@@ -512,21 +517,21 @@ impl<R: Runtime> Recovery<'_, R> {
     /// Finishes opening the log. From here on the disk may be changed.
     async fn finish(
         self,
-        found: Found<R>,
+        found: SegmentFiles<R>,
         end: End,
-        mut judged: Vec<Judged<R>>,
+        mut evaluated: Vec<EvaluatedShard<R>>,
         orphans: Vec<PathBuf>,
     ) -> Result<Recovered<R>, OpenError> {
         let directory = &self.options.directory;
         let failed = |error| OpenError::io(directory, error);
-        // After a kill, the tail of the log may be only in the device's cache, and so may a new segment with its
-        // length and name. From now on we rely on them.
+        // After a kill, the log's tail and a new segment's length and name may be only in a cache. Make them durable
+        // before relying on them.
         self.runtime.sync_directory(directory).await.map_err(failed)?;
         self.manifest.secure(self.runtime).await.map_err(failed)?;
-        // Before anything below needs the room that they take.
+        // Delete unused files first, because the steps below may need their space.
         self.manifest.remove_others(self.runtime).await.map_err(failed)?;
         self.remove(&orphans).await.map_err(failed)?;
-        self.check_room(&found).await?;
+        self.check_free_space(&found).await?;
         let tail = found.used.values().rev().take(2).map(|segment| &segment.file);
         for segment in tail.chain(&found.spare) {
             segment.file.sync_data().await.map_err(failed)?;
@@ -540,7 +545,7 @@ impl<R: Runtime> Recovery<'_, R> {
             next_file: found.next_file,
         };
         let chain = end.chain;
-        let head = match self.salvage(&mut segments, &end, &mut judged).await.map_err(failed)? {
+        let head = match self.salvage(&mut segments, &end, &mut evaluated).await.map_err(failed)? {
             Some(head) => head,
             None => match segments.used.get(&chain.segment) {
                 Some(file) => Head {
@@ -551,19 +556,22 @@ impl<R: Runtime> Recovery<'_, R> {
                     previous: chain.previous,
                     sealed: false,
                 },
-                None => self.begin_life(&mut segments, SegmentId(1), 1, 0).await.map_err(failed)?,
+                None => self.begin_segment(&mut segments, SegmentId(1), 1, 0).await.map_err(failed)?,
             },
         };
-        // Only now: that a file is short may be all that shows what it has lost.
+        // Extend short files only now: until the verdict is durable, their length may be the only evidence of lost
+        // data.
         for file in &found.short {
             self.lengthen(file).await.map_err(failed)?;
         }
-        let shards: BTreeMap<_, _> =
-            judged.into_iter().map(|judged| (judged.record.shard, (judged.shard, judged.record))).collect();
+        let shards: BTreeMap<_, _> = evaluated
+            .into_iter()
+            .map(|evaluated| (evaluated.record.shard, (evaluated.shard, evaluated.record)))
+            .collect();
         let used_numbers = shards.values().flat_map(|(_, record)| {
             let meta = match record.meta {
-                MetaPlace::File(file) => file.number,
-                MetaPlace::Inline { .. } => 0,
+                MetaLocation::File(file) => file.number,
+                MetaLocation::Inline { .. } => 0,
             };
             record.runs.iter().map(|run| run.number).chain([meta])
         });
@@ -575,8 +583,8 @@ impl<R: Runtime> Recovery<'_, R> {
     }
 }
 
-/// What the manifest alone tells of a checkpoint.
-fn known_meta(record: &ShardRecord) -> CheckpointMeta {
+/// The part of a checkpoint's metadata that the manifest holds.
+fn meta_from_manifest(record: &ShardRecord) -> CheckpointMeta {
     let (applied, term, generation) = (record.applied, record.term, record.generation);
     record.inline_meta().unwrap_or(CheckpointMeta { applied, term, generation, ..CheckpointMeta::default() })
 }

@@ -1,5 +1,4 @@
-//! Replay at start: gives the log's records to their shards, one by one in log order, even where parts of the log are
-//! damaged.
+//! Replays a log's records into their shards in log order during recovery, also across corrupt parts.
 
 use krita_runtime::Runtime;
 
@@ -7,9 +6,9 @@ use crate::chain::Gap;
 use crate::error::Corruption;
 use crate::manifest::ShardRecord;
 use crate::record::{self, RecordHeader, RecordKind};
-use crate::salvage::{Doubt, Facts};
-use crate::shard::{EntryPlace, Shard};
-use crate::types::{Extent, Extents, Index, Place};
+use crate::salvage::{LogBounds, PossibleLoss};
+use crate::shard::{EntryLocation, Shard};
+use crate::types::{Extent, Extents, Index, LogPosition};
 
 /// A shard during replay.
 pub(crate) struct Replaying<R: Runtime> {
@@ -17,11 +16,11 @@ pub(crate) struct Replaying<R: Runtime> {
     pub(crate) record: ShardRecord,
     /// An entry whose last pieces are still to come.
     partial: Option<Partial>,
-    /// Batches were missing, so pieces may turn up without the first one.
+    /// Whether batches were missing, so that a later piece may appear without its first.
     is_lossy: bool,
     /// Set once records of the shard may be missing.
-    pub(crate) doubt: Option<Doubt>,
-    /// The batch since which entries are out of order, until a record truncates them; see `Shard::gap`.
+    pub(crate) loss: Option<PossibleLoss>,
+    /// The batch in which entries started to skip an index, until a later record truncates them; see `Shard::gap`.
     pub(crate) ahead_since: Option<u64>,
 }
 
@@ -30,19 +29,19 @@ struct Partial {
     header: RecordHeader,
     extents: Vec<Extent>,
     written: u32,
-    first: Place,
+    first: LogPosition,
 }
 
 impl<R: Runtime> Replaying<R> {
     pub(crate) fn new(shard: Shard<R>, record: ShardRecord) -> Self {
-        Self { shard, record, partial: None, is_lossy: false, doubt: None, ahead_since: None }
+        Self { shard, record, partial: None, is_lossy: false, loss: None, ahead_since: None }
     }
 
-    fn facts(&self) -> Facts {
-        Facts { applied: self.shard.checkpoint.applied, last: self.shard.last() }
+    fn bounds(&self) -> LogBounds {
+        LogBounds { applied: self.shard.checkpoint.applied, last: self.shard.last() }
     }
 
-    /// Notes that batches are missing or unreadable.
+    /// Records that batches are missing or unreadable.
     pub(crate) fn meet(&mut self, gap: &Gap) {
         let tail = &self.record.tail;
         if gap.last < tail.replay.sequence {
@@ -55,39 +54,50 @@ impl<R: Runtime> Replaying<R> {
         }
         let from = self.ahead_since.unwrap_or(gap.first).min(gap.first).max(tail.replay.sequence);
         let is_hard_state_known = gap.last <= tail.hard_state_sequence;
-        match &mut self.doubt {
-            Some(doubt) => doubt.again(from, is_hard_state_known, || self.shard.image()),
+        match &mut self.loss {
+            Some(loss) => loss.again(from, is_hard_state_known, || self.shard.image()),
             None => {
                 let (corruption, image) = (gap.corruption.clone(), self.shard.image());
-                self.doubt = Some(Doubt::new(corruption, from, is_hard_state_known, image));
+                self.loss = Some(PossibleLoss::new(corruption, from, is_hard_state_known, image));
             }
         }
     }
 
-    /// Replays one record. Call it in log order. `room`: how many bytes of payloads may still be kept in memory.
-    pub(crate) fn replay(&mut self, header: &RecordHeader, payload: &[u8], place: Place, room: &mut usize) {
+    /// Replays one record. Must be called in log order. `budget` is the remaining memory budget for payloads, in bytes.
+    pub(crate) fn replay(
+        &mut self,
+        header: &RecordHeader,
+        payload: &[u8],
+        place: LogPosition,
+        budget: &mut usize,
+    ) {
         let tail = &self.record.tail;
         if place.sequence < tail.replay.sequence || tail.settled.hides(place.sequence) {
             return;
         }
         if let Err(what) = self.take(header, payload, place) {
-            // Damage on disk cannot produce such a record. Whatever did, this shard's records cannot be trusted.
+            // The checksum is valid, so this is not disk corruption. None of this shard's records can be trusted.
             let (file, offset) = (std::path::PathBuf::new(), u64::from(header.offset));
             let what = format!("{}: {what} in {}", self.record.shard, header.segment);
             let sequences = Some((place.sequence, place.sequence));
             let corruption = Corruption { file, offset, what, sequences };
             let image = self.shard.image();
-            let doubt =
-                self.doubt.get_or_insert_with(|| Doubt::new(corruption, place.sequence, false, image));
-            doubt.is_hopeless = true;
+            let loss =
+                self.loss.get_or_insert_with(|| PossibleLoss::new(corruption, place.sequence, false, image));
+            loss.is_unprovable = true;
         }
         if header.kind == RecordKind::Entry && header.length == header.total {
-            self.shard.keep_payload(header.index, place, payload, room);
+            self.shard.keep_payload(header.index, place, payload, budget);
         }
         self.ahead_since = if self.shard.gap { self.ahead_since.or(Some(place.sequence)) } else { None };
     }
 
-    fn take(&mut self, header: &RecordHeader, payload: &[u8], place: Place) -> Result<(), &'static str> {
+    fn take(
+        &mut self,
+        header: &RecordHeader,
+        payload: &[u8],
+        place: LogPosition,
+    ) -> Result<(), &'static str> {
         if header.kind == RecordKind::Relocated {
             return Ok(());
         }
@@ -100,13 +110,13 @@ impl<R: Runtime> Replaying<R> {
                 let state = record::decode_hard_state(header.term, payload).ok_or("an invalid hard state")?;
                 if place.sequence > self.record.tail.hard_state_sequence {
                     self.shard.hard_state = state;
-                    self.doubt.iter_mut().for_each(|doubt| doubt.is_hard_state_known = true);
+                    self.loss.iter_mut().for_each(|loss| loss.is_hard_state_known = true);
                 }
             }
             RecordKind::Truncate => {
                 self.partial = None;
-                let facts = self.facts();
-                self.doubt.iter_mut().for_each(|doubt| doubt.truncated(header.index, facts));
+                let bounds = self.bounds();
+                self.loss.iter_mut().for_each(|loss| loss.truncated(header.index, bounds));
                 self.shard.replay_truncate(header.index);
             }
             RecordKind::Entry => self.take_entry(header, place)?,
@@ -114,7 +124,7 @@ impl<R: Runtime> Replaying<R> {
         Ok(())
     }
 
-    fn take_entry(&mut self, header: &RecordHeader, place: Place) -> Result<(), &'static str> {
+    fn take_entry(&mut self, header: &RecordHeader, place: LogPosition) -> Result<(), &'static str> {
         if header.index == Index(0) {
             return Err("an entry without an index");
         }
@@ -141,10 +151,11 @@ impl<R: Runtime> Replaying<R> {
         let Some(partial) = self.partial.take_if(|partial| partial.written == partial.header.total) else {
             return Ok(());
         };
-        let (facts, before) = (self.facts(), self.shard.term_at(header.index.previous()));
-        self.doubt.iter_mut().for_each(|doubt| doubt.entry(header.index, before == Some(header.term), facts));
+        let (bounds, before) = (self.bounds(), self.shard.term_at(header.index.previous()));
+        self.loss.iter_mut().for_each(|loss| loss.entry(header.index, before == Some(header.term), bounds));
         let payload = Extents::from_vec(partial.extents);
-        let entry = EntryPlace { term: header.term, kind: header.entry_kind, payload, place: partial.first };
+        let entry =
+            EntryLocation { term: header.term, kind: header.entry_kind, payload, place: partial.first };
         self.shard.replay(header.index, entry);
         Ok(())
     }

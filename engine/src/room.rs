@@ -1,17 +1,15 @@
-//! Frees space on a disk that is nearly full.
+//! Accounts for free disk space, and frees space on a nearly full disk.
 //!
-//! While there is enough space, a log may hold nearly as many dead bytes as live ones, and nobody hurries to find out
-//! which old slots newer layers hide: a deleted value counts as alive until a merge drops its slot. On a full disk
-//! that would keep new values out for ever. So while space is wanted,
+//! Normally a log may hold nearly as many dead bytes as live ones, and a deleted value counts as live until a merge
+//! drops its slot. On a full disk, that would block puts permanently. So while the disk is nearly full:
 //!
-//! 1. segments are evacuated as soon as there is anything to gain, however small the log is;
-//! 2. if that gains nothing, the memtables and young runs that may hide most are merged into their base. On a full disk
-//!    overwritten values beside their keys count as well: no more come that would make an ordinary merge due;
-//! 3. tables are merged as soon as their tombstones hide a segment's worth, before those use up the reserve.
+//! 1. Segments are evacuated as soon as that frees anything, however small the log is.
+//! 2. If that frees nothing, the memtables and young runs that may hide the most bytes are merged into their base. On a
+//!    full disk, overwritten inline values count too, because no new writes arrive to trigger a merge by size.
+//! 3. Tables are merged as soon as their tombstones hide a segment's worth, before those use up the reserve.
 //!
-//! Where values are kept beside their keys, what the log has ready is no room for them: they move on to the runs. What
-//! waits in memory for that is taken off what is free, and so is the largest merge: without it deletes would free
-//! nothing.
+//! With inline values, spare segments do not count as free space, because the values end up in runs. The memtables'
+//! size is subtracted from the free space, and so is the largest merge, without which deletes would free nothing.
 
 use std::time::Duration;
 
@@ -20,29 +18,29 @@ use krita_runtime::Runtime;
 use crate::compact::{Layers, Newer};
 use crate::error::LogError;
 use crate::inner::Inner;
-use crate::log::Room;
+use crate::log::SpaceLimit;
 use crate::shard::Shard;
 use crate::types::{Headroom, ShardId, Space};
 
-/// Least that a disk should keep free, however few logs are on it.
+/// The minimum reserve of a disk.
 const RESERVE_BYTES_MIN: u64 = 256 << 20;
 
-/// Segments that a new log begins with: the one being written, and the spare ones behind it.
+/// The segments of a new log: the head and its spares.
 const SEGMENTS_AT_START: u64 = 3;
 
-/// How many more a disk must have room for, or it would be full from the beginning.
+/// The further segments that must fit, or the disk would be full from the start.
 const SEGMENTS_FOR_VALUES: u64 = 2;
 
-/// For how long the sum over all memtables counts: near a full disk each write asks for it, and there may be thousands.
-const UNWRITTEN_COUNTS: Duration = Duration::from_millis(10);
+/// How long the memtables' total size is cached. Near a full disk every write needs it, and there may be thousands of
+/// memtables.
+const UNWRITTEN_CACHE_TTL: Duration = Duration::from_millis(10);
 
-/// What a disk with so many logs should keep free. A full log makes room by moving what is alive in one segment into
-/// another: so each needs one.
+/// The reserve for a disk with `logs` logs. Each needs one segment, into which compaction can copy live values.
 pub fn reserve_bytes_for(logs: u64, segment_bytes: u64) -> u64 {
     RESERVE_BYTES_MIN.max(logs * segment_bytes)
 }
 
-/// What so many new logs need beside the reserve.
+/// The space that `logs` new logs need, excluding the reserve.
 pub fn bytes_for_new_logs(logs: u64, segment_bytes: u64) -> u64 {
     (logs * SEGMENTS_AT_START + SEGMENTS_FOR_VALUES) * segment_bytes
 }
@@ -52,15 +50,15 @@ impl<R: Runtime> Inner<R> {
     pub(crate) fn headroom(&self) -> Headroom {
         let segment = u64::from(self.segment_bytes());
         let free = self.bytes_above_reserve();
-        let room = if !self.manifest.allows_values() {
+        let usable = if !self.manifest.allows_values() {
             free + self.segments.borrow().spare.len() as u64 * segment
         } else if free / 8 > self.budgets.get().memtable as u64 + self.merge_bytes.get() + segment {
-            // Far from full: this is asked for each write, and there may be many shards.
+            // Far from full, skip the sum over all shards, because every write calls this.
             free
         } else {
-            free.saturating_sub(self.unwritten_bytes_lately() + self.merge_bytes_to_come())
+            free.saturating_sub(self.unwritten_bytes_cached() + self.merge_bytes_to_come())
         };
-        match room / segment {
+        match usable / segment {
             0 => Headroom::Full,
             1..=3 => Headroom::Low,
             _ => Headroom::Ample,
@@ -72,7 +70,7 @@ impl<R: Runtime> Inner<R> {
         self.available.get().saturating_sub(self.options.reserve_bytes)
     }
 
-    /// About how much values that are in the log now will take in runs besides.
+    /// Estimates the bytes that flushing the memtables will add to the runs; 0 without inline values.
     pub(crate) fn unwritten_bytes(&self) -> u64 {
         if !self.manifest.allows_values() {
             return 0;
@@ -82,44 +80,43 @@ impl<R: Runtime> Inner<R> {
         self.shards.borrow().values().map(unwritten).sum::<usize>() as u64
     }
 
-    /// The same, as of a moment ago.
-    fn unwritten_bytes_lately(&self) -> u64 {
+    /// Like [`Inner::unwritten_bytes`], but cached.
+    fn unwritten_bytes_cached(&self) -> u64 {
         let now = self.runtime.now();
-        let lately = self.unwritten_lately.get().filter(|(at, _)| now.since(*at) < UNWRITTEN_COUNTS);
-        let (at, bytes) = lately.unwrap_or_else(|| (now, self.unwritten_bytes()));
-        self.unwritten_lately.set(Some((at, bytes)));
+        let cached = self.unwritten_cached.get().filter(|(at, _)| now.since(*at) < UNWRITTEN_CACHE_TTL);
+        let (at, bytes) = cached.unwrap_or_else(|| (now, self.unwritten_bytes()));
+        self.unwritten_cached.set(Some((at, bytes)));
         bytes
     }
 
-    /// What the largest merge may still write. One that is under way has taken a part of that already.
+    /// The bytes that the largest merge may still write, less what a running merge has already written.
     pub(crate) fn merge_bytes_to_come(&self) -> u64 {
         let taken = self.merge_began_with.get().map_or(0, |free| free.saturating_sub(self.available.get()));
         self.merge_bytes.get().saturating_sub(taken)
     }
 
-    /// Asks the file system how much is free, and the shards how much their merges take. If the file system does not
-    /// say, its last answer counts.
-    pub(crate) async fn look_at_room(&self) {
+    /// Refreshes the free space and the size of the largest merge. If the query fails, the previous free space stays.
+    pub(crate) async fn refresh_free_space(&self) {
         let largest_of = |shard: &Shard<R>| {
             shard.spaces.tables().map(|(_, table)| table.run_bytes()).fold(shard.index.run_bytes(), u64::max)
         };
         let largest = self.shards.borrow().values().map(largest_of).max();
         self.merge_bytes.set(largest.filter(|_| self.manifest.allows_values()).unwrap_or(0));
-        self.unwritten_lately.set(None);
+        self.unwritten_cached.set(None);
         if let Ok(available) = self.runtime.available_bytes(&self.options.directory).await {
             self.available.set(available);
         }
     }
 
-    /// Fails if the file system has no room for so many bytes.
-    pub(crate) async fn check_room(&self, bytes: u64, room: Room) -> Result<(), LogError> {
+    /// Fails unless `bytes` fit into the part of the disk that `space_limit` allows.
+    pub(crate) async fn check_free_space(&self, bytes: u64, space_limit: SpaceLimit) -> Result<(), LogError> {
         let directory = &self.options.directory;
         let available = self.runtime.available_bytes(directory).await;
         let available = available.map_err(|error| LogError::Io(error.to_string()))?;
         self.available.set(available);
-        let reserve = match room {
-            Room::Ordinary => self.options.reserve_bytes + self.unwritten_bytes(),
-            Room::Reserve => 0,
+        let reserve = match space_limit {
+            SpaceLimit::Ordinary => self.options.reserve_bytes + self.unwritten_bytes(),
+            SpaceLimit::Reserve => 0,
         };
         if available < bytes + reserve {
             return Err(LogError::DiskFull(format!("{available} bytes are free in {}", directory.display())));
@@ -127,20 +124,20 @@ impl<R: Runtime> Inner<R> {
         Ok(())
     }
 
-    /// Fails if nothing was left beyond the reserve at the last look at the disk, and this write may not use that.
-    /// Where small values move on to runs, a segment that is ready is no room for them.
-    pub(crate) fn check_reserve(&self, room: Room) -> Result<(), LogError> {
+    /// Fails if the last check found no space beyond the reserve, and this write may not use the reserve. With inline
+    /// values, a spare segment is not enough, because the values end up in runs.
+    pub(crate) fn check_reserve(&self, space_limit: SpaceLimit) -> Result<(), LogError> {
         let available = self.available.get();
-        let is_kept = room == Room::Ordinary && self.manifest.allows_values();
-        if is_kept && available < self.options.reserve_bytes + self.unwritten_bytes() {
+        let must_keep_reserve = space_limit == SpaceLimit::Ordinary && self.manifest.allows_values();
+        if must_keep_reserve && available < self.options.reserve_bytes + self.unwritten_bytes() {
             let directory = self.options.directory.display();
             return Err(LogError::DiskFull(format!("{available} bytes are free in {directory}")));
         }
         Ok(())
     }
 
-    /// The shard for which merging those newer layers that `which` picks may free most. `None` unless space is wanted,
-    /// compaction cannot give any, and what all merges may free adds up to a segment.
+    /// The shard for which merging the layers that `which` selects may free the most. `None` unless the disk is nearly
+    /// full, compaction can free nothing, and all merges together may free a segment.
     pub(crate) fn hides_most(
         &self,
         may: impl Fn(ShardId) -> bool,
@@ -176,7 +173,7 @@ impl<R: Runtime> Inner<R> {
         }
         let (mut total, mut freed_total, mut best) = (0, 0, None);
         for (id, shard) in shards {
-            for (space, table) in shard.spaces.tables().filter(|(_, table)| table.is_whole()) {
+            for (space, table) in shard.spaces.tables().filter(|(_, table)| table.is_intact()) {
                 let (bytes, merged) = (table.run_bytes(), table.merged_bytes_estimate());
                 total += bytes;
                 freed_total += bytes - merged;

@@ -1,9 +1,9 @@
-//! Opening a damaged log: decides what is still certain about each shard, and how the log goes on.
+//! Recovery of a corrupt log: decides which of each shard's records can be trusted, and where the log continues.
 //!
-//! After "Protocol-Aware Recovery for Consensus-Based Storage" (Alagappan and others, FAST '18): damage never ends a
-//! log early in silence, and never takes a whole node down. A shard that cannot have lost anything stays sound. Any
-//! other is *suspect*: it may have forgotten entries or a vote that it acknowledged. It keeps its entries up to the
-//! damage, and does not count until a leader has healed it.
+//! This follows "Protocol-Aware Recovery for Consensus-Based Storage" (Alagappan et al., FAST '18): corruption never
+//! silently truncates a log, and never takes down an entire node. A shard that cannot have lost anything stays sound.
+//! Any other is *suspect*: it may have lost entries or a vote that it acknowledged. It retains its entries up to the
+//! corruption, and does not count towards a quorum until a leader has repaired it.
 //!
 //! When the chain of batches has a gap in the part that a shard replays, the shard is sound if, after the last gap,
 //!
@@ -13,15 +13,14 @@
 //!   (Raft, Log Matching), so the entry continues what was there before the gap. It also replaces any entries with
 //!   its own or a higher index that the gap may have held.
 //!
-//! The verdict is one manifest frame, written before anything else in the log may change. It makes the suspicion
-//! durable, and records which batches are ignored, so that the next opening, which finds the same damage, does not
-//! judge again. The log goes on in a new segment with a higher number than all that were seen. Nothing that is there
-//! is overwritten.
+//! The verdict is one manifest frame, written before anything else in the log may change. It persists the suspect marks
+//! and records which batches are ignored, so that the next recovery does not evaluate the same corruption again. The
+//! log continues in a new segment with a higher ID than any seen, and no existing data is overwritten.
 //!
 //! ```text
 //!   entries of a shard      5  6  7 ░░░░ 9 10            term of 8 unknown: 9 and 10 are not proven
 //!                           └──┬──┘ from          to     next segment
-//!                           kept    └── does not count ──┘
+//!                           kept    └───── ignored ──────┘
 //! ```
 
 use std::collections::VecDeque;
@@ -37,87 +36,90 @@ use crate::manifest::{ManifestChange, Settled, ShardRecord};
 use crate::recovery::Recovery;
 use crate::replay::Replaying;
 use crate::segment::{self, SEGMENT_BODY, SegmentFile, SegmentHeader, Segments};
-use crate::shard::{EntryPlace, Shard};
-use crate::types::{Index, Place, SegmentId};
+use crate::shard::{EntryLocation, Shard};
+use crate::types::{Index, LogPosition, SegmentId};
 
-/// How far batch numbers jump when the end of a log is lost: past any batch that may have been there.
+/// How far the sequence number jumps when a log's tail is lost, in order to pass any batch that may have existed.
 const SEQUENCE_JUMP: u64 = 1 << 20;
-/// Reasons for a suspicion are cut to this length.
+/// The reason for a suspect mark is truncated to this length.
 pub(crate) const REASON_BYTES_MAX: usize = 512;
 
-/// How far a shard's log reaches.
+/// A shard's checkpointed index and last index at some point of replay.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Facts {
+pub(crate) struct LogBounds {
     pub(crate) applied: Index,
     pub(crate) last: Index,
 }
 
-/// Records of a shard may be missing.
-pub(crate) struct Doubt {
+/// Tracks whether a shard has recovered from a gap that may have held its records.
+pub(crate) struct PossibleLoss {
     corruption: Corruption,
-    /// Unless the entries are proven, nothing counts from this batch on.
+    /// Unless the entries are proven, records from this batch on are ignored.
     from: u64,
     /// The entries before that batch.
-    kept: VecDeque<EntryPlace>,
-    /// The hard state is newer than the last gap.
+    kept: VecDeque<EntryLocation>,
+    /// Whether the hard state is newer than the last gap.
     pub(crate) is_hard_state_known: bool,
     is_proven: bool,
-    /// The first entry that is there and not proven.
-    behind: Option<Index>,
-    /// No later record can prove anything.
-    pub(crate) is_hopeless: bool,
+    /// The lowest unproven entry after the gap.
+    first_unproven: Option<Index>,
+    /// Set after an invalid record. No later record can prove the entries.
+    pub(crate) is_unprovable: bool,
 }
 
-impl Doubt {
+impl PossibleLoss {
     pub(crate) fn new(
         corruption: Corruption,
         from: u64,
         is_hard_state_known: bool,
-        kept: VecDeque<EntryPlace>,
+        kept: VecDeque<EntryLocation>,
     ) -> Self {
-        let (is_proven, behind, is_hopeless) = (false, None, false);
-        Self { corruption, from, kept, is_hard_state_known, is_proven, behind, is_hopeless }
+        let (is_proven, first_unproven, is_unprovable) = (false, None, false);
+        Self { corruption, from, kept, is_hard_state_known, is_proven, first_unproven, is_unprovable }
     }
 
-    /// Notes another gap.
+    /// Records another gap.
     pub(crate) fn again(
         &mut self,
         from: u64,
         is_hard_state_known: bool,
-        image: impl FnOnce() -> VecDeque<EntryPlace>,
+        image: impl FnOnce() -> VecDeque<EntryLocation>,
     ) {
-        // What was not proven behind an earlier gap proves nothing behind this one: `behind` stays.
+        // An entry that was unproven after an earlier gap cannot prove anything after this one, so `first_unproven`
+        // stays.
         if self.is_proven {
-            (self.from, self.kept, self.behind) = (from, image(), None);
+            (self.from, self.kept, self.first_unproven) = (from, image(), None);
         }
         self.is_proven = false;
         self.is_hard_state_known = is_hard_state_known;
     }
 
-    /// Notes a whole entry. `continues` says that the one before it has the same term.
-    pub(crate) fn entry(&mut self, index: Index, continues: bool, facts: Facts) {
-        if self.is_proven || index > facts.last.next() {
+    /// Records a complete entry. `continues` is true if its predecessor has the same term.
+    pub(crate) fn entry(&mut self, index: Index, continues: bool, bounds: LogBounds) {
+        if self.is_proven || index > bounds.last.next() {
             return;
         }
-        let replaces_all = index <= facts.applied.next();
-        let follows_kept = self.behind.is_none_or(|behind| index <= behind) && continues;
+        let replaces_all = index <= bounds.applied.next();
+        let follows_kept =
+            self.first_unproven.is_none_or(|first_unproven| index <= first_unproven) && continues;
         self.is_proven = replaces_all || follows_kept;
-        self.behind = Some(self.behind.map_or(index, |behind| behind.min(index)));
+        self.first_unproven =
+            Some(self.first_unproven.map_or(index, |first_unproven| first_unproven.min(index)));
     }
 
-    /// Notes that all entries after `index` were removed.
-    pub(crate) fn truncated(&mut self, index: Index, facts: Facts) {
-        self.is_proven |= index <= facts.applied;
-        self.behind = self.behind.filter(|behind| *behind <= index);
+    /// Records that all entries after `index` were removed.
+    pub(crate) fn truncated(&mut self, index: Index, bounds: LogBounds) {
+        self.is_proven |= index <= bounds.applied;
+        self.first_unproven = self.first_unproven.filter(|first_unproven| *first_unproven <= index);
     }
 }
 
 /// Which records of a shard are ignored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Cut {
-    /// There was no damage.
+    /// There was no corruption.
     None,
-    /// All records count. What is missing among them is known not to matter, or made the shard suspect.
+    /// No record is ignored. The missing ones either do not matter or have made the shard suspect.
     Nothing,
     /// Records from this batch on are ignored.
     From(u64),
@@ -125,31 +127,31 @@ enum Cut {
     All,
 }
 
-/// A shard after replay, with the verdict on it.
-pub(crate) struct Judged<R: Runtime> {
+/// A shard after replay, with its verdict.
+pub(crate) struct EvaluatedShard<R: Runtime> {
     pub(crate) shard: Shard<R>,
     pub(crate) record: ShardRecord,
     cut: Cut,
-    /// The manifest's record must be changed.
+    /// Whether the manifest's record must be updated.
     is_changed: bool,
 }
 
-/// Decides which records of a shard count.
-pub(crate) fn judge<R: Runtime>(replaying: Replaying<R>) -> Judged<R> {
-    let Replaying { mut shard, record, doubt, ahead_since, .. } = replaying;
+/// Decides which of a shard's records are ignored, and whether it is suspect.
+pub(crate) fn evaluate<R: Runtime>(replaying: Replaying<R>) -> EvaluatedShard<R> {
+    let Replaying { mut shard, record, loss, ahead_since, .. } = replaying;
     let (mut cut, mut reason) = (Cut::None, None);
-    if let Some(doubt) = doubt {
-        let what = doubt.corruption.to_string();
-        let proven = doubt.is_proven && !doubt.is_hopeless;
+    if let Some(loss) = loss {
+        let what = loss.corruption.to_string();
+        let proven = loss.is_proven && !loss.is_unprovable;
         cut = match ahead_since {
             None if proven => Cut::Nothing,
             Some(since) if proven => Cut::From(since),
             None | Some(_) => {
-                shard.restore(doubt.kept);
-                Cut::From(doubt.from)
+                shard.restore(loss.kept);
+                Cut::From(loss.from)
             }
         };
-        reason = (cut != Cut::Nothing || !doubt.is_hard_state_known).then_some(what);
+        reason = (cut != Cut::Nothing || !loss.is_hard_state_known).then_some(what);
     } else if let Some(since) = ahead_since {
         cut = Cut::From(since);
         reason = Some(format!("{}: entries after {} are missing", record.shard, shard.last()));
@@ -176,12 +178,12 @@ pub(crate) fn judge<R: Runtime>(replaying: Replaying<R>) -> Judged<R> {
     let commit = shard.hard_state.commit.max(shard.checkpoint.applied);
     shard.hard_state.commit = commit.min(shard.last());
     shard.last_queued = shard.last();
-    Judged { shard, record, cut, is_changed }
+    EvaluatedShard { shard, record, cut, is_changed }
 }
 
-impl<R: Runtime> Judged<R> {
-    /// Updates the manifest's record of the shard, given that the log goes on at `next`.
-    fn settle(&mut self, next: Place) {
+impl<R: Runtime> EvaluatedShard<R> {
+    /// Updates the shard's manifest record for a log that continues at `next`.
+    fn settle(&mut self, next: LogPosition) {
         let (shard, record) = (&mut self.shard, &mut self.record);
         record.suspect.clone_from(&shard.suspect);
         record.damaged = shard.damaged.is_some();
@@ -201,29 +203,28 @@ impl<R: Runtime> Judged<R> {
 }
 
 impl<R: Runtime> Recovery<'_, R> {
-    /// Records the verdict, if there was anything to judge, so that the next opening finds it. Returns where the log
-    /// goes on.
+    /// Persists the verdicts, if there was corruption. Returns the new head if the log must continue in a new segment.
     pub(crate) async fn salvage(
         &self,
         segments: &mut Segments<R>,
         end: &End,
-        judged: &mut [Judged<R>],
+        evaluated: &mut [EvaluatedShard<R>],
     ) -> io::Result<Option<Head<R>>> {
-        let goes_on = end.open || judged.iter().any(|judged| judged.cut != Cut::None);
-        let head = if goes_on { Some(self.begin_behind(segments, end).await?) } else { None };
+        let needs_new_segment = end.open || evaluated.iter().any(|evaluated| evaluated.cut != Cut::None);
+        let head = if needs_new_segment { Some(self.begin_next_segment(segments, end).await?) } else { None };
         let mut changes = Vec::new();
         if let Some(head) = &head {
             let newest = self.manifest.lives().last().copied();
             let used =
-                segments.used.keys().copied().filter(|life| newest.is_none_or(|newest| *life > newest));
+                segments.used.keys().copied().filter(|segment| newest.is_none_or(|newest| *segment > newest));
             changes.push(ManifestChange::Lives { used: used.collect(), gone: Vec::new() });
-            let next = Place { sequence: head.sequence, segment: head.segment };
-            judged.iter_mut().for_each(|judged| judged.settle(next));
+            let next = LogPosition { sequence: head.sequence, segment: head.segment };
+            evaluated.iter_mut().for_each(|evaluated| evaluated.settle(next));
         }
-        for judged in judged.iter_mut().filter(|judged| judged.is_changed) {
-            judged.record.suspect.clone_from(&judged.shard.suspect);
-            judged.record.damaged = judged.shard.damaged.is_some();
-            changes.push(ManifestChange::Put(Box::new(judged.record.clone())));
+        for evaluated in evaluated.iter_mut().filter(|evaluated| evaluated.is_changed) {
+            evaluated.record.suspect.clone_from(&evaluated.shard.suspect);
+            evaluated.record.damaged = evaluated.shard.damaged.is_some();
+            changes.push(ManifestChange::Put(Box::new(evaluated.record.clone())));
         }
         if !changes.is_empty() {
             self.manifest.appender().await.append(self.runtime, changes).await?;
@@ -231,17 +232,17 @@ impl<R: Runtime> Recovery<'_, R> {
         Ok(head)
     }
 
-    /// Puts a new segment to use, with a higher number than all known ones.
-    async fn begin_behind(&self, segments: &mut Segments<R>, end: &End) -> io::Result<Head<R>> {
+    /// Opens a new segment with a higher ID than all known ones.
+    async fn begin_next_segment(&self, segments: &mut Segments<R>, end: &End) -> io::Result<Head<R>> {
         let newest = segments.used.keys().chain(&self.manifest.lives()).max().copied();
         let known = newest.unwrap_or_default().max(self.newest_known());
-        // After a lost end, the batch numbers jump as well; every shard's record takes that into account.
+        // After a lost tail, the sequence number jumps too. Every shard's record accounts for that.
         let first_sequence = if end.open { end.sequence_max + SEQUENCE_JUMP } else { end.chain.sequence };
-        self.begin_life(segments, SegmentId(known.0 + 1), first_sequence, end.chain.previous).await
+        self.begin_segment(segments, SegmentId(known.0 + 1), first_sequence, end.chain.previous).await
     }
 
-    /// Puts a spare segment to use, or a new one.
-    pub(crate) async fn begin_life(
+    /// Opens a spare or newly created file as `segment`.
+    pub(crate) async fn begin_segment(
         &self,
         segments: &mut Segments<R>,
         segment: SegmentId,
@@ -273,15 +274,15 @@ impl<R: Runtime> Recovery<'_, R> {
         Ok(Head { segment, file, offset, sequence, previous, sealed: true })
     }
 
-    /// Fills a segment file that was cut short with zeros, so that it can be reused once its old content is dead.
+    /// Extends a truncated segment file with zeros, so that it can be reused once its contents are dead.
     pub(crate) async fn lengthen(&self, file: &SegmentFile<R>) -> io::Result<()> {
         const SLICE: u64 = 1 << 20;
-        let (block, whole) = (u64::from(BLOCK), u64::from(self.manifest.identity.segment_bytes));
+        let (block, full_length) = (u64::from(BLOCK), u64::from(self.manifest.identity.segment_bytes));
         let length = file.file.length().await?;
         let mut position = length - length % block;
-        while position < whole {
+        while position < full_length {
             let rest = file.file.read_at(position, BLOCK as usize).await?;
-            let slice = usize::try_from(SLICE.min(whole - position)).unwrap_or(BLOCK as usize);
+            let slice = usize::try_from(SLICE.min(full_length - position)).unwrap_or(BLOCK as usize);
             let mut buffer = file.file.buffer(slice);
             buffer.fill(0);
             buffer[..rest.len()].copy_from_slice(&rest);
@@ -309,17 +310,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_proven_behind_one_gap_proves_nothing_behind_the_next() {
+    fn unproven_entry_proves_nothing_after_a_second_gap() {
         let corruption = Corruption { file: "log".into(), offset: 0, what: String::new(), sequences: None };
-        let last = |last| Facts { applied: Index(10), last: Index(last) };
-        let mut doubt = Doubt::new(corruption, 2, true, VecDeque::new());
-        // Of another term than entry 20, which the gap may have replaced.
-        doubt.entry(Index(21), false, last(20));
-        doubt.again(4, true, VecDeque::new);
-        doubt.entry(Index(22), true, last(21));
-        assert!(!doubt.is_proven && doubt.from == 2);
-        // Entry 20 is what it follows.
-        doubt.entry(Index(21), true, last(22));
-        assert!(doubt.is_proven);
+        let last = |last| LogBounds { applied: Index(10), last: Index(last) };
+        let mut loss = PossibleLoss::new(corruption, 2, true, VecDeque::new());
+        // Its term differs from that of entry 20, which the gap may have replaced.
+        loss.entry(Index(21), false, last(20));
+        loss.again(4, true, VecDeque::new);
+        loss.entry(Index(22), true, last(21));
+        assert!(!loss.is_proven && loss.from == 2);
+        // This one has the same term as entry 20.
+        loss.entry(Index(21), true, last(22));
+        assert!(loss.is_proven);
     }
 }

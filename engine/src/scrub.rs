@@ -1,15 +1,15 @@
-//! Scrubbing: reads everything that a log holds at a limited rate, and sorts damage by what it affects.
+//! Scrubbing: verifies everything that a log stores, and classifies corruption by what it affects.
 //!
 //! ```text
 //!   runs, metadata ───────▶ a shard's state
-//!   manifest ─────────────▶ written again from memory
-//!   segments: headers ────▶ written again
+//!   manifest ─────────────▶ rewritten from memory
+//!   segments: headers ────▶ rewritten
 //!             batches ──┬─▶ entries of replay: a checkpoint makes them unnecessary
 //!                       ├─▶ values that the index points to, each read once more: a peer has them
-//!                       └─▶ dead bytes: nobody misses them
+//!                       └─▶ dead bytes: ignored
 //! ```
 //!
-//! Everything is read in the background, slice by slice, with pauses to keep to the rate.
+//! All reads run in the background, in slices, with pauses that enforce a rate limit.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -36,11 +36,11 @@ use crate::types::{Extent, Index, SegmentId, ShardId, Slot};
 const SLICE_BYTES: usize = 256 << 10;
 /// How many keys are checked between two pauses.
 const PAGE: usize = 256;
-/// How many doubtful stretches of the log are told apart; beyond this, the rest of a segment counts as one.
-const STRETCHES_MAX: usize = 1024;
+/// The most corrupt ranges that are tracked separately. Beyond this, a segment's ranges are merged.
+const RANGES_MAX: usize = 1024;
 
-/// A part of the log that is damaged, or may be.
-struct Stretch {
+/// A byte range of a segment that is or may be corrupt.
+struct CorruptRange {
     segment: SegmentId,
     from: u32,
     to: u32,
@@ -48,29 +48,30 @@ struct Stretch {
     batches: Option<(u64, u64)>,
 }
 
-impl Stretch {
-    fn hits(&self, extent: &Extent, before: u32) -> bool {
+impl CorruptRange {
+    fn overlaps(&self, extent: &Extent, before: u32) -> bool {
         let start = extent.offset.saturating_sub(before);
         self.segment == extent.segment && start < self.to && extent.offset + extent.length > self.from
     }
 }
 
-struct Pass<R: Runtime> {
+struct ScrubPass<R: Runtime> {
     inner: Rc<Inner<R>>,
     bytes_per_second: u64,
-    /// The first of what was found.
+    /// The first [`DAMAGES_MAX`] reports.
     damages: Vec<Damage>,
-    stretches: Vec<Stretch>,
+    ranges: Vec<CorruptRange>,
 }
 
 impl<R: Runtime> Store<R> {
-    /// Reads everything in this log once, no faster than given: index, values, log, manifest. Damage that needs help
-    /// from outside is told on the way, by [`Store::take_damages`], and the first few hundred places are returned; what
-    /// memory still holds is repaired. With a lot of damage it waits until some was taken. Where nobody has ever waited
-    /// for damage ([`Store::damaged`]) it ends early instead.
+    /// Verifies the indexes, values, log and manifest once, at no more than `bytes_per_second`.
+    ///
+    /// It repairs what it can rebuild locally. It reports other corruption through [`Store::take_damages`] as it finds
+    /// it, and returns the first 256 reports. If the report queue is full, it waits for the queue to drain, or ends
+    /// early if no task has ever called [`Store::damaged`].
     pub async fn scrub(&self, bytes_per_second: u64) -> Vec<Damage> {
         let (bytes_per_second, inner) = (bytes_per_second.max(1), self.inner.clone());
-        let mut pass = Pass { inner, bytes_per_second, damages: Vec::new(), stretches: Vec::new() };
+        let mut pass = ScrubPass { inner, bytes_per_second, damages: Vec::new(), ranges: Vec::new() };
         pass.states().await;
         pass.manifest().await;
         pass.segments().await;
@@ -81,13 +82,13 @@ impl<R: Runtime> Store<R> {
     }
 }
 
-impl<R: Runtime> Pass<R> {
+impl<R: Runtime> ScrubPass<R> {
     fn shards(&self) -> Vec<ShardId> {
         self.inner.shards.borrow().keys().copied().collect()
     }
 
-    /// Whether to go on.
-    fn goes_on(&self) -> bool {
+    /// False once the store is closed, or the report queue is full and no task drains it.
+    fn should_continue(&self) -> bool {
         let is_taken = self.damages.len() < DAMAGES_MAX || self.inner.damages.is_watched();
         is_taken && !self.inner.closed.get()
     }
@@ -98,9 +99,9 @@ impl<R: Runtime> Pass<R> {
         }
     }
 
-    /// Reports damage, once there is room for it.
+    /// Reports corruption, once the queue has capacity.
     async fn found(&mut self, damage: Damage) {
-        self.inner.damages.room().await;
+        self.inner.damages.wait_for_capacity().await;
         self.inner.report(damage.clone());
         self.list(damage);
     }
@@ -125,14 +126,14 @@ impl<R: Runtime> Pass<R> {
         let (runs, file) = {
             let shards = inner.shards.borrow();
             let Some(state) = shards.get(&shard) else { return Ok(()) };
-            state.check_whole()?;
+            state.check_intact()?;
             (state.runs().cloned().collect::<Vec<_>>(), state.file.clone())
         };
         let directory = &inner.options.directory;
         let names = inner.runtime.list_directory(directory).await;
         for run in runs {
             run.verify(Some(self.bytes_per_second)).await?;
-            if run.note_whole() {
+            if run.mark_intact() {
                 inner.merging_wake.notify();
             }
             inner.statistics.borrow_mut().scrub_bytes += run.record().length;
@@ -165,7 +166,7 @@ impl<R: Runtime> Pass<R> {
         Ok(())
     }
 
-    /// Checks the manifest, and writes it again from memory if it is damaged.
+    /// Verifies the manifest, and rewrites it from memory if it is corrupt.
     async fn manifest(&self) {
         let inner = self.inner.clone();
         if inner.check_poison().is_err() {
@@ -173,7 +174,8 @@ impl<R: Runtime> Pass<R> {
         }
         let verify = async move {
             let appender = inner.manifest.appender().await;
-            // Whoever failed meanwhile may have left a newer file than memory knows, and that is the only one.
+            // An append that failed meanwhile may have left a newer file than memory knows of, which is now the only
+            // one.
             if inner.check_poison().is_err() {
                 return;
             }
@@ -195,11 +197,11 @@ impl<R: Runtime> Pass<R> {
     async fn segments(&mut self) {
         let inner = self.inner.clone();
         let lives: Vec<SegmentId> = inner.segments.borrow().used.keys().copied().collect();
-        for missing in inner.manifest.lives().into_iter().filter(|life| !lives.contains(life)) {
-            self.stretches.push(Stretch { segment: missing, from: 0, to: u32::MAX, batches: None });
+        for missing in inner.manifest.lives().into_iter().filter(|segment| !lives.contains(segment)) {
+            self.ranges.push(CorruptRange { segment: missing, from: 0, to: u32::MAX, batches: None });
         }
         for segment in lives {
-            if !self.goes_on() {
+            if !self.should_continue() {
                 return;
             }
             let Some(file) = inner.segments.borrow().used.get(&segment).cloned() else { continue };
@@ -213,7 +215,7 @@ impl<R: Runtime> Pass<R> {
             let after = match (end, next) {
                 (Some((_, sequence)), _) => Some(sequence),
                 (None, Some(next)) => {
-                    // Its file may have been used again by now.
+                    // Its file may have been reused meanwhile.
                     let header = self.header(&next).await.filter(|header| header.segment == follower);
                     header.map(|header| header.first_sequence)
                 }
@@ -221,8 +223,8 @@ impl<R: Runtime> Pass<R> {
             };
             let after = after.or_else(|| inner.compaction.borrow().end_of(segment));
             let end = end.map_or(inner.segment_bytes(), |(offset, _)| offset);
-            let reading = Reading { file, segment, buffer: BytesMut::new(), start: 0 };
-            self.segment(reading, end, after).await;
+            let reader = SegmentReader { file, segment, buffer: BytesMut::new(), start: 0 };
+            self.segment(reader, end, after).await;
             drop(pin);
         }
     }
@@ -234,23 +236,23 @@ impl<R: Runtime> Pass<R> {
         SegmentHeader::decode(&block, self.inner.nonce()).filter(|header| header.file == file.number)
     }
 
-    /// Checks one segment up to `end`. `after` is the number of the next segment's first batch.
-    async fn segment(&mut self, mut reading: Reading<R>, end: u32, after: Option<u64>) {
-        let header = self.header(&reading.file).await.filter(|header| header.segment == reading.segment);
+    /// Verifies one segment up to `end`. `after` is the next segment's first sequence number.
+    async fn segment(&mut self, mut reader: SegmentReader<R>, end: u32, after: Option<u64>) {
+        let header = self.header(&reader.file).await.filter(|header| header.segment == reader.segment);
         let mut expected = header.map(|header| header.first_sequence);
         let mut position = SEGMENT_BODY;
         while position < end {
-            let found = self.batch_at(&mut reading, position).await;
+            let found = self.batch_at(&mut reader, position).await;
             let found = found
                 .filter(|(checked, _)| expected.is_none_or(|expected| checked.header.sequence == expected));
-            if let Some((checked, is_whole)) = found {
-                if header.is_none() && position == SEGMENT_BODY && is_whole {
-                    self.restore_header(&reading, &checked).await;
+            if let Some((checked, is_intact)) = found {
+                if header.is_none() && position == SEGMENT_BODY && is_intact {
+                    self.restore_header(&reader, &checked).await;
                 }
                 let next = position + length_u32(padded(checked.header.length as usize));
                 let sequence = checked.header.sequence;
-                if !is_whole {
-                    self.doubt(reading.segment, position, next, Some((sequence, sequence)));
+                if !is_intact {
+                    self.add_range(reader.segment, position, next, Some((sequence, sequence)));
                 }
                 (position, expected) = (next, Some(sequence + 1));
                 continue;
@@ -262,18 +264,18 @@ impl<R: Runtime> Pass<R> {
             let mut later = None;
             while position + BLOCK < end && later.is_none() {
                 position += BLOCK;
-                later = self.batch_at(&mut reading, position).await.filter(|(checked, _)| {
+                later = self.batch_at(&mut reader, position).await.filter(|(checked, _)| {
                     expected.is_none_or(|expected| checked.header.sequence > expected)
                 });
             }
             let first = expected.unwrap_or(0);
             let Some((checked, _)) = later else {
                 let batches = after.filter(|after| *after > first).map(|after| (first, after - 1));
-                self.doubt(reading.segment, from, end, batches);
+                self.add_range(reader.segment, from, end, batches);
                 return;
             };
-            self.doubt(
-                reading.segment,
+            self.add_range(
+                reader.segment,
                 from,
                 position,
                 Some((first, checked.header.sequence.saturating_sub(1))),
@@ -282,64 +284,64 @@ impl<R: Runtime> Pass<R> {
         }
     }
 
-    /// This segment's batch at a given place, and whether its body is intact.
-    async fn batch_at(&self, reading: &mut Reading<R>, position: u32) -> Option<(CheckedHeader, bool)> {
+    /// The header of the batch at `position`, and whether its body is intact.
+    async fn batch_at(&self, reader: &mut SegmentReader<R>, position: u32) -> Option<(CheckedHeader, bool)> {
         let nonce = self.inner.nonce();
-        let head = self.read(reading, position, BATCH_HEADER_BYTES).await?;
+        let head = self.read(reader, position, BATCH_HEADER_BYTES).await?;
         let checked = batch::decode_header(&head, nonce)?;
         let header = checked.header;
         let here = (header.log, header.segment, header.offset);
         let fits = u64::from(position) + u64::from(header.length) <= u64::from(self.inner.segment_bytes());
-        if here != (self.inner.options.log, reading.segment, position) || !fits {
+        if here != (self.inner.options.log, reader.segment, position) || !fits {
             return None;
         }
-        let body = self.read(reading, position, header.length as usize).await;
-        let is_whole =
+        let body = self.read(reader, position, header.length as usize).await;
+        let is_intact =
             body.is_some_and(|body| batch::body_matches(&checked, &body[BATCH_HEADER_BYTES..], nonce));
-        Some((checked, is_whole))
+        Some((checked, is_intact))
     }
 
     /// Bytes of a segment, or `None` if they cannot be read. Earlier bytes are dropped from memory.
-    async fn read(&self, reading: &mut Reading<R>, position: u32, length: usize) -> Option<Bytes> {
+    async fn read(&self, reader: &mut SegmentReader<R>, position: u32, length: usize) -> Option<Bytes> {
         let position = position as usize;
-        if position < reading.start || position > reading.start + reading.buffer.len() {
-            reading.buffer.clear();
-            reading.start = position;
+        if position < reader.start || position > reader.start + reader.buffer.len() {
+            reader.buffer.clear();
+            reader.start = position;
         }
-        let passed = position - reading.start;
-        drop(reading.buffer.split_to(passed));
-        reading.start = position;
-        while reading.buffer.len() < length {
-            let at = (reading.start + reading.buffer.len()) as u64;
-            let file = reading.file.file.clone();
+        let passed = position - reader.start;
+        drop(reader.buffer.split_to(passed));
+        reader.start = position;
+        while reader.buffer.len() < length {
+            let at = (reader.start + reader.buffer.len()) as u64;
+            let file = reader.file.file.clone();
             let read = async move { file.read_at(at, SLICE_BYTES).await };
             let read = detached(&self.inner.runtime, TaskClass::Background, "segment scrub", read).await?;
             let bytes = read.ok().filter(|bytes| !bytes.is_empty())?;
             self.pause_for(bytes.len() as u64).await;
-            reading.buffer.extend_from_slice(&bytes);
+            reader.buffer.extend_from_slice(&bytes);
         }
-        Some(Bytes::copy_from_slice(&reading.buffer[..length]))
+        Some(Bytes::copy_from_slice(&reader.buffer[..length]))
     }
 
-    fn doubt(&mut self, segment: SegmentId, from: u32, to: u32, batches: Option<(u64, u64)>) {
+    fn add_range(&mut self, segment: SegmentId, from: u32, to: u32, batches: Option<(u64, u64)>) {
         if let Some((first, last)) = batches {
             tracing::error!(log = %self.inner.options.log, %segment, from, to, first, last, "corrupt batches");
         }
-        let is_full = self.stretches.len() >= STRETCHES_MAX;
-        match self.stretches.last_mut() {
+        let is_full = self.ranges.len() >= RANGES_MAX;
+        match self.ranges.last_mut() {
             Some(last) if is_full && last.segment == segment => last.to = to,
-            Some(_) | None => self.stretches.push(Stretch { segment, from, to, batches }),
+            Some(_) | None => self.ranges.push(CorruptRange { segment, from, to, batches }),
         }
     }
 
-    /// Writes a damaged segment header again, as its first batch proves it.
-    async fn restore_header(&self, reading: &Reading<R>, first: &CheckedHeader) {
-        let (log, file, segment) = (self.inner.options.log, reading.file.number, reading.segment);
+    /// Rebuilds a corrupt segment header from the segment's first batch.
+    async fn restore_header(&self, reader: &SegmentReader<R>, first: &CheckedHeader) {
+        let (log, file, segment) = (self.inner.options.log, reader.file.number, reader.segment);
         let (first_sequence, previous) = (first.header.sequence, first.header.previous);
         let header = SegmentHeader { log, file, segment, first_sequence, previous };
         tracing::error!(%log, %segment, file, "a segment header was corrupt; rewriting it");
         self.inner.statistics.borrow_mut().damages += 1;
-        let (task, file) = (self.inner.clone(), reading.file.clone());
+        let (task, file) = (self.inner.clone(), reader.file.clone());
         let write = async move {
             if let Err(error) = write_header(&file, &header, task.nonce()).await {
                 tracing::warn!(%segment, %error, "cannot rewrite a corrupt segment header");
@@ -348,55 +350,56 @@ impl<R: Runtime> Pass<R> {
         detached(&self.inner.runtime, TaskClass::Background, "segment mending", write).await;
     }
 
-    /// Reports what the next start would miss.
+    /// Reports corruption in the parts of the log that recovery would need.
     async fn entries(&mut self) {
         self.advance_past().await;
         for shard in self.shards() {
-            let (doubtful, behind) = self.doubtful_entries(shard);
+            let (affected, in_replay) = self.affected_entries(shard);
             let mut damaged: Option<(Index, Index)> = None;
             let mut found = None;
-            for index in doubtful {
+            for index in affected {
                 let read = crate::read::entries_on_disk(&self.inner, shard, index).await;
                 if let Err(Ok(corruption)) = read.map_err(ReadError::damage) {
                     damaged = Some((damaged.map_or(index, |(first, _)| first), index));
                     found = found.or(Some(corruption));
                 }
             }
-            if let Some(corruption) = found.or(behind) {
+            if let Some(corruption) = found.or(in_replay) {
                 self.found(Damage::Log { shard, entries: damaged, corruption }).await;
             }
         }
     }
 
-    /// Entries after the checkpoint that lie in doubtful stretches, and whether replay runs across missing batches.
-    fn doubtful_entries(&self, id: ShardId) -> (Vec<Index>, Option<Corruption>) {
+    /// The entries after the checkpoint that overlap corrupt ranges, and the corruption that replay would cross, if
+    /// any.
+    fn affected_entries(&self, id: ShardId) -> (Vec<Index>, Option<Corruption>) {
         let shards = self.inner.shards.borrow();
         let (Some(state), Some(tail)) = (shards.get(&id), self.inner.manifest.tail(id)) else {
             return (Vec::new(), None);
         };
-        let mut doubtful = Vec::new();
+        let mut affected = Vec::new();
         let mut index = state.checkpoint.applied.next();
         while let Some(entry) = state.entry(index) {
             let mut extents = entry.payload.as_slice().iter();
             let header_bytes = RECORD_HEADER_BYTES as u32;
-            if extents.any(|extent| self.stretches.iter().any(|stretch| stretch.hits(extent, header_bytes))) {
-                doubtful.push(index);
+            if extents.any(|extent| self.ranges.iter().any(|range| range.overlaps(extent, header_bytes))) {
+                affected.push(index);
             }
             index = index.next();
         }
-        let passes = self.stretches.iter().find_map(|stretch| {
-            let (first, last) = stretch.batches?;
+        let passes = self.ranges.iter().find_map(|range| {
+            let (first, last) = range.batches?;
             let needed = last >= tail.replay.sequence && last >= tail.settled.before;
             let what = || format!("batches {first} to {last} are corrupt");
-            let corruption = || self.inner.corruption(stretch.segment, stretch.from, what());
+            let corruption = || self.inner.corruption(range.segment, range.from, what());
             needed.then(|| Corruption { sequences: Some((first, last)), ..corruption() })
         });
-        (doubtful, passes)
+        (affected, passes)
     }
 
-    /// Records in the manifest which shards need nothing from the damaged batches.
+    /// Advances the replay position of the shards that need nothing from the corrupt batches.
     async fn advance_past(&self) {
-        let Some(last) = self.stretches.iter().filter_map(|stretch| Some(stretch.batches?.1)).max() else {
+        let Some(last) = self.ranges.iter().filter_map(|range| Some(range.batches?.1)).max() else {
             return;
         };
         let inner = self.inner.clone();
@@ -417,13 +420,13 @@ impl<R: Runtime> Pass<R> {
         detached(&self.inner.runtime, TaskClass::Background, "advance", advance).await;
     }
 
-    /// Checks the values in doubtful stretches.
+    /// Verifies the values that overlap corrupt ranges.
     async fn values(&mut self) {
-        if self.stretches.is_empty() {
+        if self.ranges.is_empty() {
             return;
         }
         for shard in self.shards() {
-            // Damage to the index was reported already.
+            // Index corruption has already been reported.
             let _ = self.values_of(shard).await;
         }
     }
@@ -436,7 +439,7 @@ impl<R: Runtime> Pass<R> {
                 let Some(state) = shards.get(&shard).filter(|state| state.damaged.is_none()) else {
                     return Ok(());
                 };
-                if !self.stretches.iter().any(|stretch| state.index.holds(stretch.segment)) {
+                if !self.ranges.iter().any(|range| state.index.holds(range.segment)) {
                     return Ok(());
                 }
                 state.index.view()
@@ -447,11 +450,11 @@ impl<R: Runtime> Pass<R> {
             from = last.to_vec();
             from.push(0);
             for (key, slot) in page {
-                if !self.goes_on() {
+                if !self.should_continue() {
                     return Ok(());
                 }
                 let mut extents = slot.extents().iter();
-                if extents.any(|extent| self.stretches.iter().any(|stretch| stretch.hits(extent, 0))) {
+                if extents.any(|extent| self.ranges.iter().any(|range| range.overlaps(extent, 0))) {
                     self.value(shard, key, slot).await?;
                 }
             }
@@ -464,7 +467,7 @@ impl<R: Runtime> Pass<R> {
         match crate::read::uncached(&self.inner, shard, &key, &slot).await {
             Ok(_) => {}
             Err(error @ (ReadError::Corruption(_) | ReadError::Io { .. } | ReadError::Stale)) => {
-                self.inner.damages.room().await;
+                self.inner.damages.wait_for_capacity().await;
                 let damage = self.inner.report_value(shard, &key, &slot, &error).await;
                 damage.into_iter().for_each(|damage| self.list(damage));
             }
@@ -476,7 +479,7 @@ impl<R: Runtime> Pass<R> {
 }
 
 /// A segment being read.
-struct Reading<R: Runtime> {
+struct SegmentReader<R: Runtime> {
     file: SegmentFile<R>,
     segment: SegmentId,
     buffer: BytesMut,

@@ -1,5 +1,4 @@
-//! Segment files: created once, full of zeros, then used over and over. Each use is a *life* with a number of its
-//! own.
+//! Segment files. A file is zero-filled once and then reused many times. Each use, or *life*, has a new `SegmentId`.
 //!
 //! ```text
 //!   made ──▶ spare ──▶ in use ──▶ dead ──┐      a life's number (SegmentId) is given when the file goes
@@ -33,7 +32,7 @@ pub(crate) struct SegmentHeader {
     pub(crate) file: u32,
     /// 0 for a spare that was never used.
     pub(crate) segment: SegmentId,
-    /// The number of the first batch, and the checksum of the one before it, which is in the previous segment.
+    /// The first batch's sequence number, and the checksum of its predecessor in the previous segment.
     pub(crate) first_sequence: u64,
     pub(crate) previous: u64,
 }
@@ -57,11 +56,11 @@ impl SegmentHeader {
     pub(crate) fn other_version(block: &[u8], nonce: u64) -> Option<u16> {
         let mut reader = Reader::new(block);
         let (sum, magic, version) = (reader.u64()?, reader.u64()?, reader.u16()?);
-        let whole = checksum(nonce, block.get(8..SEGMENT_HEADER_BYTES)?) == sum;
-        (magic == SEGMENT_MAGIC && version != FORMAT_VERSION && whole).then_some(version)
+        let is_intact = checksum(nonce, block.get(8..SEGMENT_HEADER_BYTES)?) == sum;
+        (magic == SEGMENT_MAGIC && version != FORMAT_VERSION && is_intact).then_some(version)
     }
 
-    /// Reads a header block; `None` if it is torn, damaged or never was one.
+    /// Decodes a header block; `None` if it is torn, corrupt or not a header.
     pub(crate) fn decode(block: &[u8], nonce: u64) -> Option<Self> {
         let mut reader = Reader::new(block);
         let sum = reader.u64()?;
@@ -114,8 +113,8 @@ pub(crate) const SEGMENT_OPEN: OpenOptions = OpenOptions { write: true, create: 
 /// Creates a segment file: all zeros, then the header of a spare. Durable on return, including its name. The header
 /// is written last, so a file with a valid header is complete.
 ///
-/// After each slice, `pause` is awaited with how far the zeros have come and how long the slice took. The log's
-/// writes wait behind a slice on the device, so slices are small.
+/// After each slice, it awaits `pause` with the bytes zeroed so far and the slice's duration. Slices are small, because
+/// the log's writes queue behind them on the device.
 pub(crate) async fn make<R: Runtime>(
     runtime: &R,
     directory: &Path,
@@ -147,7 +146,7 @@ pub(crate) async fn make<R: Runtime>(
     Ok(SegmentFile { number: header.file, file })
 }
 
-/// Counts, for each segment, who keeps it from being reused.
+/// Reference counts that keep segments from being reused.
 #[derive(Clone, Default)]
 pub(crate) struct Pins {
     counts: Rc<RefCell<BTreeMap<SegmentId, u64>>>,

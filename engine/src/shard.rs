@@ -23,23 +23,23 @@ use crate::segment::{Pin, Pins};
 use crate::spaces::Spaces;
 use crate::store::Store;
 use crate::types::{
-    CheckpointMeta, Extents, HardState, Index, Place, RecoveredShard, ReplicaId, SegmentId, ShardId, Space,
-    Term,
+    CheckpointMeta, Extents, HardState, Index, LogPosition, RecoveredShard, ReplicaId, SegmentId, ShardId,
+    Space, Term,
 };
 
-/// Where one durable entry is.
+/// The location of one durable entry.
 #[derive(Clone, Debug)]
-pub(crate) struct EntryPlace {
+pub(crate) struct EntryLocation {
     pub(crate) term: Term,
     pub(crate) kind: u8,
-    /// The payload. A single extent may be empty. Each extent has its record's header right before it.
+    /// The payload's extents, each directly preceded by its record header. A sole extent may be empty.
     pub(crate) payload: Extents,
     /// The batch with its first record.
-    pub(crate) place: Place,
+    pub(crate) place: LogPosition,
 }
 
-/// The last durable checkpoint's file. Once a newer checkpoint is published, it is removed when its last user lets
-/// go.
+/// The file of the last durable checkpoint. Once a newer checkpoint is published, the file is deleted with its last
+/// reference.
 pub(crate) struct CheckpointFile {
     pub(crate) record: MetaFileRecord,
     /// Set when the file is no longer needed.
@@ -65,33 +65,33 @@ pub(crate) struct Shard<R: Runtime> {
     first: Index,
     /// The term of entry `first - 1`.
     before_term: Term,
-    entries: VecDeque<EntryPlace>,
-    /// Payloads of entries that were there when the log was opened, until they are applied.
+    entries: VecDeque<EntryLocation>,
+    /// The payloads that recovery has read, until they are applied.
     replayed: Replayed,
     /// Payload bytes after the checkpoint.
-    pub(crate) bytes_behind: u64,
+    pub(crate) bytes_since_checkpoint: u64,
     pub(crate) applied: Index,
     /// The last entry, counting those still in the queue.
     pub(crate) last_queued: Index,
     /// Its runs belong to the durable checkpoint; newer changes are in the memtables above them.
     pub(crate) index: ShardIndex<R>,
-    /// The secondary key spaces, of which the same is true.
+    /// The secondary key spaces, each layered like `index`.
     pub(crate) spaces: Spaces<R>,
     /// For each run of the index, by number: the segments to which its slots point.
-    lives: BTreeMap<u64, Pin>,
-    /// For each snapshot being sent: entries after this one stay readable.
+    run_pins: BTreeMap<u64, Pin>,
+    /// For each outgoing snapshot, the index after which entries stay readable.
     holds: BTreeMap<u64, Index>,
-    /// Replay found an entry too far ahead. That is right only if a later record shows that it was truncated.
+    /// Set if replay found an entry that skips an index. That is valid only if a later record truncates it.
     pub(crate) gap: bool,
     /// The shard is being replaced or removed: no writes.
     pub(crate) closing: bool,
-    /// Why this replica may have forgotten what it acknowledged, as recorded durably.
+    /// Why this replica may have lost acknowledged data, as recorded in the manifest.
     pub(crate) suspect: Option<String>,
-    /// As recorded in the manifest.
+    /// Known corruption in the log, as recorded in the manifest.
     pub(crate) settled: Settled,
-    /// What is wrong with the durable checkpoint, if anything is. The index is then empty and says nothing.
+    /// The corruption of the durable checkpoint, if any. The index is then empty and must not be read.
     pub(crate) damaged: Option<Corruption>,
-    /// That checkpoint's runs, whose files go with the shard.
+    /// The runs of a corrupt checkpoint. Their files are deleted with the shard.
     pub(crate) runs_unread: Vec<RunRecord>,
 }
 
@@ -126,12 +126,12 @@ impl<R: Runtime> Shard<R> {
             file,
             entries: VecDeque::new(),
             replayed: Replayed::default(),
-            bytes_behind: 0,
+            bytes_since_checkpoint: 0,
             applied,
             last_queued: applied,
             index,
             spaces,
-            lives: BTreeMap::new(),
+            run_pins: BTreeMap::new(),
             holds: BTreeMap::new(),
             gap: false,
             closing: false,
@@ -142,12 +142,12 @@ impl<R: Runtime> Shard<R> {
         }
     }
 
-    /// Fails if the shard's checkpoint is damaged, since then nothing is known of its keys.
-    pub(crate) fn check_whole(&self) -> Result<(), Corruption> {
+    /// Fails if the shard's checkpoint is corrupt, because its keys are then unknown.
+    pub(crate) fn check_intact(&self) -> Result<(), Corruption> {
         self.damaged.clone().map_or(Ok(()), Err)
     }
 
-    /// What memory alone knows of a key.
+    /// Looks up a key without I/O.
     pub(crate) fn get_now(&self, key: &[u8]) -> Now {
         if self.damaged.is_some() { Now::Unknown } else { self.index.get_now(key) }
     }
@@ -185,7 +185,7 @@ impl<R: Runtime> Shard<R> {
         Index(self.first.0 + self.entries.len() as u64 - 1)
     }
 
-    pub(crate) fn entry(&self, index: Index) -> Option<&EntryPlace> {
+    pub(crate) fn entry(&self, index: Index) -> Option<&EntryLocation> {
         let position = index.0.checked_sub(self.first.0)?;
         self.entries.get(usize::try_from(position).ok()?)
     }
@@ -195,20 +195,20 @@ impl<R: Runtime> Shard<R> {
         self.replayed.get(index).cloned()
     }
 
-    /// The changes of the next entry are being applied.
+    /// Marks the entry `index` as applied.
     pub(crate) fn apply(&mut self, index: Index) {
         self.applied = index;
         self.replayed.applied(index);
     }
 
-    /// The entries of this kind that are still here.
+    /// The retained entries of this kind.
     pub(crate) fn entries_of_kind(&self, kind: u8) -> Vec<Index> {
         let numbered = (self.first.0..).zip(&self.entries);
         numbered.filter(|(_, entry)| entry.kind == kind).map(|(index, _)| Index(index)).collect()
     }
 
-    /// The newest entry of each kind behind the checkpoint.
-    pub(crate) fn newest_behind(&self) -> BTreeMap<u8, &EntryPlace> {
+    /// The newest entry of each kind after the checkpoint.
+    pub(crate) fn newest_behind(&self) -> BTreeMap<u8, &EntryLocation> {
         let numbered = (self.first.0..).zip(&self.entries);
         let behind = numbered.filter(|(index, _)| *index > self.checkpoint.applied.0);
         behind.map(|(_, entry)| (entry.kind, entry)).collect()
@@ -222,7 +222,7 @@ impl<R: Runtime> Shard<R> {
     }
 
     /// The batch with the first entry after the checkpoint.
-    pub(crate) fn first_needed(&self) -> Option<Place> {
+    pub(crate) fn first_needed(&self) -> Option<LogPosition> {
         self.entry(self.checkpoint.applied.next()).map(|entry| entry.place)
     }
 
@@ -236,36 +236,36 @@ impl<R: Runtime> Shard<R> {
         assert!(index >= self.applied, "an applied entry is committed, and never truncated");
         self.replayed.truncate_after(index);
         while self.last() > index {
-            let entry = self.entries.pop_back().expect("last is behind first");
-            self.bytes_behind -= entry.payload.length();
+            let entry = self.entries.pop_back().expect("the log has an entry after `index`");
+            self.bytes_since_checkpoint -= entry.payload.length();
         }
     }
 
     /// Adds a durable entry. If there is one with this index already, that one and all later ones are replaced.
-    pub(crate) fn append(&mut self, index: Index, entry: EntryPlace) {
+    pub(crate) fn append(&mut self, index: Index, entry: EntryLocation) {
         if index <= self.last() {
             self.truncate_after(index.previous());
         }
         assert_eq!(index, self.last().next(), "entries have no gaps");
-        self.bytes_behind += entry.payload.length();
+        self.bytes_since_checkpoint += entry.payload.length();
         self.entries.push_back(entry);
     }
 
-    /// A copy of the entries, taken at start for [`Shard::restore`].
-    pub(crate) fn image(&self) -> VecDeque<EntryPlace> {
+    /// A copy of the entries, which recovery takes for [`Shard::restore`].
+    pub(crate) fn image(&self) -> VecDeque<EntryLocation> {
         self.entries.clone()
     }
 
     /// Puts back an earlier copy of the entries.
-    pub(crate) fn restore(&mut self, entries: VecDeque<EntryPlace>) {
-        self.bytes_behind = entries.iter().map(|entry| entry.payload.length()).sum();
+    pub(crate) fn restore(&mut self, entries: VecDeque<EntryLocation>) {
+        self.bytes_since_checkpoint = entries.iter().map(|entry| entry.payload.length()).sum();
         self.entries = entries;
         self.replayed = Replayed::default();
     }
 
-    /// [`Shard::append`] at start, for an entry found in the log. Records from before the checkpoint, or truncated
-    /// later, still turn up then.
-    pub(crate) fn replay(&mut self, index: Index, entry: EntryPlace) {
+    /// Like [`Shard::append`], for recovery. It tolerates entries that precede the checkpoint or that a later record
+    /// truncates.
+    pub(crate) fn replay(&mut self, index: Index, entry: EntryLocation) {
         if index > self.last().next() {
             self.gap = true;
             return;
@@ -276,14 +276,20 @@ impl<R: Runtime> Shard<R> {
         }
     }
 
-    /// Keeps the payload of the entry that was just replayed, if it was taken and there is room.
-    pub(crate) fn keep_payload(&mut self, index: Index, place: Place, payload: &[u8], room: &mut usize) {
+    /// Caches the payload of the entry that was just replayed, if the entry was appended and fits into `budget`.
+    pub(crate) fn keep_payload(
+        &mut self,
+        index: Index,
+        place: LogPosition,
+        payload: &[u8],
+        budget: &mut usize,
+    ) {
         if index == self.last() && self.entry(index).is_some_and(|entry| entry.place == place) {
-            self.replayed.keep(index, payload, room);
+            self.replayed.keep(index, payload, budget);
         }
     }
 
-    /// [`Shard::truncate_after`] at start.
+    /// Like [`Shard::truncate_after`], for recovery.
     pub(crate) fn replay_truncate(&mut self, index: Index) {
         if index <= self.last() {
             self.gap = false;
@@ -302,7 +308,7 @@ impl<R: Runtime> Shard<R> {
         assert!(self.checkpoint.applied <= meta.applied && meta.applied <= self.applied);
         let mut index = self.checkpoint.applied.next();
         while index <= meta.applied {
-            self.bytes_behind -= self.entry(index).map_or(0, |entry| entry.payload.length());
+            self.bytes_since_checkpoint -= self.entry(index).map_or(0, |entry| entry.payload.length());
             index = index.next();
         }
         self.checkpoint = meta;
@@ -310,8 +316,7 @@ impl<R: Runtime> Shard<R> {
         std::mem::replace(&mut self.file, file)
     }
 
-    /// Forgets entries that the checkpoint covers, except the last `kept` and those that the receiver of a snapshot
-    /// will ask for.
+    /// Drops the entries that the checkpoint covers, except the last `kept` and those that a snapshot's receiver needs.
     fn drop_unkept(&mut self, kept: usize) {
         let held = self.holds.values().min().map_or(Index(u64::MAX), |after| after.next());
         while self.first.0 + (kept as u64) <= self.checkpoint.applied.0 && self.first < held {
@@ -336,24 +341,24 @@ impl<R: Runtime> Shard<R> {
     }
 
     /// Updates which segments the runs of the index point to, after the runs have changed.
-    pub(crate) fn note_lives(&mut self, lives: &Pins) {
+    pub(crate) fn update_segment_pins(&mut self, run_pins: &Pins) {
         let runs = self.index.runs();
-        self.lives.retain(|number, _| runs.iter().any(|run| run.record().number == *number));
+        self.run_pins.retain(|number, _| runs.iter().any(|run| run.record().number == *number));
         for run in runs {
-            let pin = || lives.pin(run.segments().keys().copied());
-            self.lives.entry(run.record().number).or_insert_with(pin);
+            let pin = || run_pins.pin(run.segments().keys().copied());
+            self.run_pins.entry(run.record().number).or_insert_with(pin);
         }
     }
 
     fn drop_first(&mut self) {
-        assert!(self.first <= self.checkpoint.applied, "only what the checkpoint covers may go");
+        assert!(self.first <= self.checkpoint.applied, "only checkpointed entries may be dropped");
         let entry = self.entries.pop_front().expect("entries reach beyond the checkpoint");
         self.before_term = entry.term;
         self.first = self.first.next();
     }
 
-    /// Forgets entries in segments up to `segment`, which is about to be reused. They were kept only as a
-    /// convenience.
+    /// Drops the checkpointed entries in segments up to `segment`, which is about to be reused. They were retained only
+    /// for lagging followers.
     pub(crate) fn forget_segment(&mut self, segment: SegmentId) {
         while self.first <= self.checkpoint.applied
             && self.entries.front().is_some_and(|entry| entry.place.segment <= segment)
@@ -362,7 +367,7 @@ impl<R: Runtime> Shard<R> {
         }
     }
 
-    /// What the node is told of the shard at start.
+    /// The shard's state as reported to the node after recovery.
     pub(crate) fn recovered(&self, shard: ShardId) -> RecoveredShard {
         let mut terms: Vec<(Index, Term)> = Vec::new();
         let mut index = self.first;

@@ -1,4 +1,4 @@
-//! Snapshots: reads them from the last durable checkpoint, and installs them.
+//! Raft snapshots: reads them from the last durable checkpoint, and installs them.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -13,34 +13,33 @@ use crate::format::{FORMAT_VERSION, SPACES_VERSION};
 use crate::gate::detached;
 use crate::index::MergeCursor;
 use crate::inner::{Floor, Inner};
-use crate::log::{Room, Work};
+use crate::log::{SpaceLimit, Work};
 use crate::manifest::{ManifestChange, ReplayRecord, Settled, ShardRecord};
 use crate::packed::Packer;
 use crate::publish::{NewRun, io_error, keep_on_error, write_meta};
 use crate::run::{self, Entry, Run, RunIdentity, RunWriter};
 use crate::segment::Pin;
-use crate::shard::{EntryPlace, Shard};
+use crate::shard::{EntryLocation, Shard};
 use crate::spaces;
 use crate::store::{close_shard, drain, reopen_on_error, retire_files};
 use crate::types::{
-    BESIDE_BYTES_MAX, CheckpointMeta, EntryRecord, HardState, Held, Index, KEY_BYTES_MAX, PAYLOAD_BYTES_MAX,
-    Place, ReplicaId, SPACE_KEY_BYTES_MAX, ShardId, Slot, SnapshotItem, Space, VALUE_CHECKSUM_BYTES,
-    value_checksum,
+    BESIDE_BYTES_MAX, CheckpointMeta, EntryRecord, HardState, Held, Index, KEY_BYTES_MAX, LogPosition,
+    PAYLOAD_BYTES_MAX, ReplicaId, SPACE_KEY_BYTES_MAX, ShardId, Slot, SnapshotItem, Space,
+    VALUE_CHECKSUM_BYTES, value_checksum,
 };
 
 /// How many values are read at the same time.
 const READS_MAX: usize = 16;
-/// An installation starts another run after this many keys: how many will come is not known, and a run's filter is
-/// made for a fixed number of keys.
+/// The default number of keys per installed run. A Bloom filter must be sized in advance, and the total may be unknown.
 const RUN_ITEMS_MAX: u64 = 1 << 20;
-/// An installation looks for room each time it has written this part of a segment beside the log. A shorter one may
-/// take it from the reserve: its group may need this replica to delete anything.
-const ROOM_SHARE: u64 = 16;
+/// An installation checks the free space each time it has written `1 / SPACE_CHECK_DIVISOR` of a segment to runs. A
+/// smaller snapshot may use the reserve, because its group may need this replica in order to delete data.
+const SPACE_CHECK_DIVISOR: u64 = 16;
 /// About what an item takes besides its key and value, if it has a deadline or is in a secondary space.
 const ITEM_OVERHEAD_BYTES: u64 = 24;
 
-/// A shard as of its last durable checkpoint, read item by item. While this exists, nothing that it needs is reused,
-/// and the entries after the checkpoint stay readable as long as there are not too many.
+/// Streams a shard's last durable checkpoint. It pins the segments that it needs, and retains the entries after the
+/// checkpoint, up to a limit.
 pub struct SnapshotSource<R: Runtime> {
     inner: Rc<Inner<R>>,
     shard: ShardId,
@@ -48,7 +47,7 @@ pub struct SnapshotSource<R: Runtime> {
     items_estimate: u64,
     /// The segments to which the slots of the checkpoint's runs point.
     _pin: Pin,
-    /// The key spaces that are not read completely. `None` after a read that failed or was dropped.
+    /// The key spaces that remain to be read. `None` after a read that failed or was dropped.
     sections: Option<VecDeque<Section<R>>>,
     floor: u64,
 }
@@ -59,7 +58,7 @@ struct Section<R: Runtime> {
     /// The space's floor, until it is returned; empty if there is none.
     floor: Bytes,
     cursor: MergeCursor<R>,
-    /// An item that did not fit into the last answer.
+    /// An item that did not fit into the previous chunk.
     waiting: Option<(Bytes, Slot)>,
 }
 
@@ -81,9 +80,8 @@ impl<R: Runtime> SnapshotSource<R> {
     pub(crate) fn open(inner: &Rc<Inner<R>>, shard: ShardId) -> Result<Self, ReadError> {
         let mut shards = inner.shards.borrow_mut();
         let state = shards.get_mut(&shard).ok_or(ReadError::UnknownShard(shard))?;
-        state.check_whole()?;
-        // Pins hold exactly the segments that these runs need. Sending may take hours, and an epoch would keep every
-        // segment that dies in the meantime.
+        state.check_intact()?;
+        // Use pins, not an epoch. Sending may take hours, and an epoch would retain every segment that dies meanwhile.
         let pin = inner.pins.pin(state.runs().flat_map(|run| run.segments().keys().copied()));
         let sections = state.indexes().map(|(space, index)| {
             let floor = state.spaces.durable_floor(space);
@@ -93,7 +91,10 @@ impl<R: Runtime> SnapshotSource<R> {
         let sections = Some(sections.collect());
         let floor = inner.take_number();
         let segment = state.first_needed().map_or(inner.log.borrow().head.segment, |place| place.segment);
-        inner.floors.borrow_mut().insert(floor, Floor { segment, snapshot_of: Some(shard), lasts: false });
+        inner
+            .floors
+            .borrow_mut()
+            .insert(floor, Floor { segment, snapshot_of: Some(shard), is_extended: false });
         state.hold(floor);
         Ok(Self {
             inner: inner.clone(),
@@ -106,15 +107,15 @@ impl<R: Runtime> SnapshotSource<R> {
         })
     }
 
-    /// Has more of the log behind it stay while it is sent: for a receiver whose last snapshot was in vain, since the
-    /// log was gone.
+    /// Raises the limit on the log that is retained during the transfer. Use it if the receiver's previous snapshot was
+    /// useless because the following entries were gone.
     pub fn keep_log(&self) {
         if let Some(floor) = self.inner.floors.borrow_mut().get_mut(&self.floor) {
-            floor.lasts = true;
+            floor.is_extended = true;
         }
     }
 
-    /// What belongs to the items: index, term, membership, sessions.
+    /// The snapshot's metadata: index, term, membership and sessions.
     pub fn meta(&self) -> &CheckpointMeta {
         &self.meta
     }
@@ -194,7 +195,7 @@ async fn read_items<R: Runtime>(
                     inner.report_index(shard, &error);
                     return Err(error);
                 }
-                // The others are read all the same: each damaged one that is not reported would cost another attempt.
+                // Continue with the other values: each unreported corrupt one would cost another attempt.
                 Err(error) => {
                     inner.report_value(shard, key, slot, &error).await;
                     failed = failed.or(Some(error));
@@ -212,11 +213,11 @@ pub struct Installer<R: Runtime> {
     inner: Rc<Inner<R>>,
     shard: ShardId,
     replica: ReplicaId,
-    /// `None` during a call, and for good after a call that failed or was dropped.
+    /// `None` during a call, and permanently after a call that failed or was dropped.
     staged: Option<Box<Staged<R>>>,
     /// Keeps the log from the first added entry on.
     floor: Option<u64>,
-    entries: Rc<RefCell<Vec<(Index, EntryPlace)>>>,
+    entries: Rc<RefCell<Vec<(Index, EntryLocation)>>>,
 }
 
 /// An unfinished installation.
@@ -229,12 +230,12 @@ struct Staged<R: Runtime> {
     /// The format version that the items need.
     format_needed: u16,
     items_expected: u64,
-    /// What was written beside the log since the last look for room.
+    /// The bytes written to runs since the last check of the free space.
     unchecked_bytes: u64,
     writing: Option<Writing<R>>,
     /// Finished runs, in key order.
     runs: Vec<NewRun<R>>,
-    /// Keeps the segments to which their slots point.
+    /// Pins the segments that their slots point to.
     pin: Pin,
 }
 
@@ -280,7 +281,7 @@ impl<R: Runtime> Staged<R> {
             if value_checksum(&item.key, &item.value) != item.checksum {
                 return Err(LogError::Refused(format!("a value of {} is corrupt", self.shard)));
             }
-            // Copy the key: the original may keep the whole frame alive in which it came.
+            // Copy the key, because the original may pin the entire network frame.
             let copy = Bytes::copy_from_slice(&item.key);
             if item.is_floor() {
                 self.floors.insert(item.space, copy.clone());
@@ -294,40 +295,40 @@ impl<R: Runtime> Staged<R> {
     }
 
     fn is_inline(&self, item: &SnapshotItem) -> bool {
-        item.space != Space::DATA || self.inner.is_beside(item.value.len())
+        item.space != Space::DATA || self.inner.is_inline_length(item.value.len())
     }
 
-    /// Looks now and then whether what goes to runs leaves the reserve alone. The log sees to that by itself.
-    async fn check_room(&mut self, items: &[SnapshotItem]) -> Result<(), LogError> {
-        let beside = items.iter().filter(|item| self.is_inline(item));
-        let bytes: u64 = beside.map(|item| (item.key.len() + item.value.len()) as u64).sum();
+    /// Periodically checks that the runs do not use the disk reserve. The log makes its own check.
+    async fn check_free_space(&mut self, items: &[SnapshotItem]) -> Result<(), LogError> {
+        let inline = items.iter().filter(|item| self.is_inline(item));
+        let bytes: u64 = inline.map(|item| (item.key.len() + item.value.len()) as u64).sum();
         self.unchecked_bytes += bytes;
-        let share = u64::from(self.inner.segment_bytes()) / ROOM_SHARE;
+        let share = u64::from(self.inner.segment_bytes()) / SPACE_CHECK_DIVISOR;
         if self.unchecked_bytes < share {
             return Ok(());
         }
         self.unchecked_bytes = 0;
-        self.inner.check_room(bytes + share, Room::Ordinary).await
+        self.inner.check_free_space(bytes + share, SpaceLimit::Ordinary).await
     }
 
     /// Writes the items to a run, and large values to the log.
     async fn add(&mut self, replica: ReplicaId, items: Vec<SnapshotItem>) -> Result<(), LogError> {
         self.check(&items)?;
-        self.check_room(&items).await?;
+        self.check_free_space(&items).await?;
         let inner = self.inner.clone();
         let (mut packer, mut written) = (Packer::default(), Vec::new());
         for item in items.iter().filter(|item| !self.is_inline(item)) {
             let region_bytes = u64::from(VALUE_CHECKSUM_BYTES) + item.value.len() as u64;
             if !packer.fits(&item.key, region_bytes, inner.packed_bytes_max()) {
                 let full = std::mem::take(&mut packer);
-                written.push(inner.relocate_in(Room::Ordinary, self.shard, replica, full));
+                written.push(inner.relocate_in(SpaceLimit::Ordinary, self.shard, replica, full));
             }
             packer.add(&item.key, item.version, &[&item.checksum.to_le_bytes(), &item.value]);
         }
         if !packer.is_empty() {
-            written.push(inner.relocate_in(Room::Ordinary, self.shard, replica, packer));
+            written.push(inner.relocate_in(SpaceLimit::Ordinary, self.shard, replica, packer));
         }
-        // They keep their segments until the slots below do.
+        // `in_log` pins the values' segments until `add_slot` does.
         let in_log = try_join_all(written).await?;
         let mut in_log = in_log.iter().flat_map(|values| &values.slots).peekable();
         for item in items.into_iter().filter(|item| !item.is_floor()) {
@@ -410,18 +411,18 @@ impl<R: Runtime> Installer<R> {
         Self { inner, shard, replica, staged: Some(Box::new(staged)), floor: None, entries: Rc::default() }
     }
 
-    /// Tells about how many items will come ([`SnapshotSource::items_estimate`]), if that is known.
+    /// Sets the expected number of items, from [`SnapshotSource::items_estimate`].
     pub fn expect_items(&mut self, items: u64) {
         if let Some(staged) = &mut self.staged {
             staged.items_expected = items.clamp(1024, 16 * RUN_ITEMS_MAX);
         }
     }
 
-    /// Writes items, in the order of [`SnapshotSource::next`] over all calls, to the log. Their checksums are checked
-    /// first. After an error, or if the future was dropped, the installation can only be abandoned.
+    /// Verifies and writes items, which must arrive in the order of [`SnapshotSource::next`] across all calls. After an
+    /// error, or if the future was dropped, the installation can only be abandoned.
     pub async fn add(&mut self, items: Vec<SnapshotItem>) -> Result<(), LogError> {
         self.inner.check_poison()?;
-        let mut staged = self.staged.take().ok_or_else(broken)?;
+        let mut staged = self.staged.take().ok_or_else(already_failed)?;
         let replica = self.replica;
         let add = async move { staged.add(replica, items).await.map(|()| staged) };
         let added = detached(&self.inner.runtime, TaskClass::Background, "snapshot items", add).await;
@@ -431,7 +432,7 @@ impl<R: Runtime> Installer<R> {
     }
 
     async fn submit(&self, works: Vec<(ShardId, ReplicaId, Work)>) -> Result<(), LogError> {
-        let done = self.inner.log.borrow_mut().submit(works, Room::Ordinary);
+        let done = self.inner.log.borrow_mut().submit(works, SpaceLimit::Ordinary);
         self.inner.log_wake.notify();
         done.await.unwrap_or_else(|_| Err(LogError::Poisoned("the node is shutting down".to_owned())))
     }
@@ -445,7 +446,10 @@ impl<R: Runtime> Installer<R> {
         if self.floor.is_none() {
             let floor = self.inner.take_number();
             let segment = self.inner.log.borrow().head.segment;
-            self.inner.floors.borrow_mut().insert(floor, Floor { segment, snapshot_of: None, lasts: false });
+            self.inner
+                .floors
+                .borrow_mut()
+                .insert(floor, Floor { segment, snapshot_of: None, is_extended: false });
             self.floor = Some(floor);
             // An abandoned installation may still have writes on their way to the disk.
             drain(&self.inner, self.shard, self.replica).await?;
@@ -453,7 +457,7 @@ impl<R: Runtime> Installer<R> {
         let mut works = Vec::with_capacity(entries.len());
         for entry in entries {
             let entries = self.entries.clone();
-            let done: Rc<dyn Fn(Index, EntryPlace)> =
+            let done: Rc<dyn Fn(Index, EntryLocation)> =
                 Rc::new(move |index, place| entries.borrow_mut().push((index, place)));
             works.push((self.shard, self.replica, Work::StagedEntry(entry, done)));
         }
@@ -466,7 +470,7 @@ impl<R: Runtime> Installer<R> {
     /// older term.
     pub async fn finish(mut self, meta: CheckpointMeta, hard_state: HardState) -> Result<(), LogError> {
         let runtime = self.inner.runtime.clone();
-        let staged = self.staged.take().ok_or_else(broken)?;
+        let staged = self.staged.take().ok_or_else(already_failed)?;
         let finish = async move { finish(&self, staged, meta, hard_state).await };
         detached(&runtime, TaskClass::Background, "snapshot installation", finish)
             .await
@@ -488,7 +492,7 @@ impl<R: Runtime> Drop for Installer<R> {
     }
 }
 
-fn broken() -> LogError {
+fn already_failed() -> LogError {
     LogError::Refused("an earlier chunk of the snapshot failed".to_owned())
 }
 
@@ -519,7 +523,7 @@ fn check<R: Runtime>(
 ) -> Result<(), LogError> {
     let shards = installer.inner.shards.borrow();
     if let Some(state) = shards.get(&installer.shard)
-        // A suspect's state may be damaged; then even an older state that is whole may replace it.
+        // A suspect's state may be corrupt, so even an older snapshot may replace it.
         && ((meta.applied <= state.applied && state.suspect.is_none())
             || hard_state.term < state.hard_state.term)
     {
@@ -555,11 +559,11 @@ async fn replace<R: Runtime>(
     let changes = || {
         let made = made.borrow();
         let Some((runs, new_meta)) = made.as_ref() else { return Vec::new() };
-        let next = inner.next_place();
+        let next = inner.next_position();
         let tail = ReplayRecord {
             hard_state,
             hard_state_sequence: next.sequence - 1,
-            replay: first_entry.into_iter().fold(next, Place::min),
+            replay: first_entry.into_iter().fold(next, LogPosition::min),
             settled: Settled::default(),
         };
         vec![ManifestChange::Put(Box::new(ShardRecord {
@@ -572,7 +576,7 @@ async fn replace<R: Runtime>(
             runs: runs.iter().filter_map(NewRun::run).map(|run| *run.record()).collect(),
             floors: staged.floors.clone(),
             tail,
-            // The node decides whether an installation makes the replica sound again; the mark stays until then.
+            // Preserve the suspect mark. The node decides when to clear it.
             suspect: suspect.clone(),
             damaged: false,
         }))]
@@ -587,7 +591,7 @@ async fn replace<R: Runtime>(
         }
         state.last_queued = state.last();
         state.suspect = suspect.clone();
-        state.note_lives(&inner.lives);
+        state.update_segment_pins(&inner.run_pins);
         let old = inner.shards.borrow_mut().insert(id, state);
         old.into_iter().for_each(|old| retire_files(inner, id, old));
     };

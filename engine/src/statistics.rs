@@ -17,7 +17,7 @@ pub struct Statistics {
     pub segments: u64,
     /// Bytes of zeros that new segment files were filled with before their first use.
     pub zeroed_bytes: u64,
-    /// Segments reused with old bytes in them.
+    /// Segment files that were reused.
     pub segments_recycled: u64,
     /// Segments ready for use.
     pub segments_spare: u64,
@@ -59,18 +59,18 @@ pub struct Statistics {
     pub block_cache_misses: u64,
     /// Evacuated segments that cannot be reused yet.
     pub segments_evacuated: u64,
-    /// Segments from which everything alive was moved.
+    /// Segments that garbage collection has emptied.
     pub segments_compacted: u64,
     /// Values moved by compaction.
     pub relocated_values: u64,
     /// Bytes of these values.
     pub relocated_bytes: u64,
-    /// At least so many bytes of the log, evacuated segments aside, hold nothing alive.
+    /// The estimated dead bytes in the log, excluding evacuated segments.
     pub dead_bytes: u64,
     /// Bytes read by scrubbing.
     pub scrub_bytes: u64,
     /// Scrubbing passes finished.
     pub scrub_passes: u64,
-    /// Damaged places found, by scrubbing and by reads.
+    /// Corrupt locations found by scrubbing and by reads.
     pub damages: u64,
 }

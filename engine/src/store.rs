@@ -11,11 +11,11 @@ use krita_runtime::{Runtime, TaskClass};
 use crate::compact;
 use crate::error::{Damage, LogError, OpenError, ReadError};
 use crate::format::VALUES_VERSION;
-use crate::gate::{Gate, Pass, detached};
+use crate::gate::{Gate, GateGuard, detached};
 use crate::index::IndexView;
 use crate::inner::{self, Inner, Parts};
-use crate::log::{self, Log, PIECE_BYTES_MIN, Room, Work};
-use crate::manifest::{ManifestChange, MetaPlace, ShardRecord};
+use crate::log::{self, Log, PIECE_BYTES_MIN, SpaceLimit, Work};
+use crate::manifest::{ManifestChange, MetaLocation, ShardRecord};
 use crate::merging;
 use crate::publish::write_meta;
 use crate::read;
@@ -53,12 +53,12 @@ pub async fn open<R: Runtime>(
     let mut shards = BTreeMap::new();
     let mut files = Vec::new();
     for (id, (shard, record)) in recovered.shards {
-        if let MetaPlace::File(file) = record.meta {
+        if let MetaLocation::File(file) = record.meta {
             files.push((id, file));
         }
         shards.insert(id, shard);
     }
-    let told = shards.iter().map(|(id, shard)| shard.recovered(*id)).collect();
+    let recovered_shards = shards.iter().map(|(id, shard)| shard.recovered(*id)).collect();
     let parts = Parts {
         shards,
         log: Log::new(recovered.head),
@@ -77,12 +77,12 @@ pub async fn open<R: Runtime>(
         }
     }
     for shard in inner.shards.borrow_mut().values_mut() {
-        shard.note_lives(&inner.lives);
+        shard.update_segment_pins(&inner.run_pins);
         let segments = shard.index.runs().iter().flat_map(|run| run.segments().keys());
         segments.for_each(|segment| inner.reclaiming.borrow_mut().point_to(*segment));
     }
     let failed = |error| OpenError::io(&directory, error);
-    // From here on, a damaged tail counts as corruption, not as a torn write.
+    // Seal the log, so that later corruption of its tail is not mistaken for a torn write.
     if !inner.log.borrow().head.sealed {
         log::seal(&inner).await;
         if let Some(cause) = inner.poison_cause() {
@@ -91,15 +91,15 @@ pub async fn open<R: Runtime>(
             )));
         }
     }
-    // Before the first write: otherwise a log that is restarted again and again would grow each time.
+    // Start throttling before the first write, or a log that restarts repeatedly would grow each time.
     if inner.poisoned().is_none() {
-        compact::look(&inner).await;
+        compact::evaluate(&inner).await;
     }
     inner.spawn(TaskClass::Foreground, "log writer", log::run(inner.clone()));
     inner.spawn(TaskClass::Background, "log maintenance", inner::maintain(inner.clone()));
     inner.spawn(TaskClass::Background, "run merging", merging::run(inner.clone()));
     inner.spawn(TaskClass::Background, "log compaction", compact::run(inner.clone()));
-    Ok((Store { _handle: Rc::new(Handle { inner: inner.clone() }), inner }, told))
+    Ok((Store { _handle: Rc::new(Handle { inner: inner.clone() }), inner }, recovered_shards))
 }
 
 fn check_options(options: &Options) -> Result<(), OpenError> {
@@ -123,7 +123,7 @@ fn check_options(options: &Options) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// The options for a log whose segments may be shorter than those that a new one would get: then so are its writes.
+/// Reduces the batch and piece sizes if an existing log has shorter segments than `options` assumes.
 fn fitted(options: Options, segment_bytes: u32) -> Options {
     if options.batch_bytes_max <= segment_bytes - SEGMENT_BODY {
         return options;
@@ -232,17 +232,17 @@ impl<R: Runtime> Store<R> {
         Batch::new()
     }
 
-    /// Writes a batch; durable on return. Calls may overlap: they queue, share disk writes where they fit, and keep
-    /// their order within each shard, which is that of the first polls. The future may be dropped; the write goes on.
+    /// Writes a batch; durable on return. Concurrent calls share disk writes, and each shard's changes are ordered by
+    /// the calls' first polls. Dropping the future does not cancel the write.
     ///
     /// Panics if an entry would leave a gap or replace an applied entry.
     pub async fn write(&self, batch: impl Borrow<Batch>) -> Result<(), LogError> {
         let inner = &self.inner;
         inner.check_poison()?;
         let batch = batch.borrow();
-        let room = if batch.may_use_reserve { Room::Reserve } else { Room::Ordinary };
-        let works = line_up(inner, batch)?;
-        let done = inner.log.borrow_mut().submit(works, room);
+        let space_limit = if batch.may_use_reserve { SpaceLimit::Reserve } else { SpaceLimit::Ordinary };
+        let works = to_work(inner, batch)?;
+        let done = inner.log.borrow_mut().submit(works, space_limit);
         inner.log_wake.notify();
         done.await.unwrap_or_else(|_| Err(LogError::Poisoned("the node is shutting down".to_owned())))
     }
@@ -259,8 +259,8 @@ impl<R: Runtime> Store<R> {
         read::entries(&self.inner, shard, from, through, bytes_max).await
     }
 
-    pub(crate) fn with<T>(&self, shard: ShardId, ask: impl FnOnce(&Shard<R>) -> T) -> Option<T> {
-        self.inner.shards.borrow().get(&shard).map(ask)
+    pub(crate) fn with<T>(&self, shard: ShardId, read: impl FnOnce(&Shard<R>) -> T) -> Option<T> {
+        self.inner.shards.borrow().get(&shard).map(read)
     }
 
     /// The first entry that can be read, or [`Store::last_index`] plus one if there is none.
@@ -298,12 +298,16 @@ impl<R: Runtime> Store<R> {
         let known = self.with(shard, |shard| known_slot(shard.get_now(key)));
         match known.ok_or(ReadError::UnknownShard(shard))? {
             Some(slot) => Ok(slot),
-            None => self.noting(shard, self.view(shard)?.get(key).await),
+            None => self.report_corruption(shard, self.view(shard)?.get(key).await),
         }
     }
 
-    /// Reports damage that an index lookup has found, so that it is repaired.
-    pub(crate) fn noting<T>(&self, shard: ShardId, outcome: Result<T, ReadError>) -> Result<T, ReadError> {
+    /// Reports corruption that an index lookup has found, and passes the result on.
+    pub(crate) fn report_corruption<T>(
+        &self,
+        shard: ShardId,
+        outcome: Result<T, ReadError>,
+    ) -> Result<T, ReadError> {
         if let Err(error) = &outcome {
             self.inner.report_index(shard, error);
         }
@@ -316,15 +320,15 @@ impl<R: Runtime> Store<R> {
         let known = self.with(shard, |shard| keys.iter().map(|key| known_slot(shard.get_now(key))).collect());
         match known.ok_or(ReadError::UnknownShard(shard))? {
             Some(slots) => Ok(slots),
-            // In a box, since every read makes room for what it may have to wait for.
-            None => self.noting(shard, Box::pin(self.view(shard)?.get_many(keys)).await),
+            // Box the future, so that its size is not added to every read, including those served from memory.
+            None => self.report_corruption(shard, Box::pin(self.view(shard)?.get_many(keys)).await),
         }
     }
 
     pub(crate) fn view(&self, shard: ShardId) -> Result<IndexView<R>, ReadError> {
         let shards = self.inner.shards.borrow();
         let state = shards.get(&shard).ok_or(ReadError::UnknownShard(shard))?;
-        state.check_whole()?;
+        state.check_intact()?;
         Ok(state.index.view())
     }
 
@@ -339,7 +343,7 @@ impl<R: Runtime> Store<R> {
             Ok(_) | Err(_) => None,
         };
         let Some(corruption) = corruption else { return read };
-        // An old slot is merely stale. If the index still refers to this very copy, the place is damaged.
+        // An outdated slot is only stale. If the index still points to this copy, it is corrupt.
         if let Some(slot) = Box::pin(self.get(shard, key)).await?.filter(|now| now.has_same_copy(slot)) {
             let key = Bytes::copy_from_slice(key);
             self.inner.report(Damage::Value { shard, key, slot, corruption: corruption.clone() });
@@ -377,9 +381,9 @@ impl<R: Runtime> Store<R> {
         self.with(shard, |shard| shard.index.bytes_estimate()).unwrap_or(0)
     }
 
-    /// Writes a checkpoint of the shard as it is at the first poll, when `meta.applied` must be the last
-    /// applied entry; then frees the log before it. Durable on return. Writes and applies go on meanwhile.
-    /// Refused while another checkpoint or an installation of the shard is under way.
+    /// Checkpoints the shard as of the first poll, at which `meta.applied` must be the last applied entry, and frees
+    /// the log before it. Durable on return. Writes and applies continue meanwhile. Refused during another checkpoint
+    /// or an installation of the shard.
     pub async fn checkpoint(&self, shard: ShardId, meta: CheckpointMeta) -> Result<(), LogError> {
         let started = crate::publish::start(&self.inner, shard, meta)?;
         let inner = self.inner.clone();
@@ -387,15 +391,15 @@ impl<R: Runtime> Store<R> {
         self.detached(TaskClass::Background, "checkpoint", write).await
     }
 
-    /// Tells the store whether the disk is nearly full, counting everybody who writes to it. While it is, the log
-    /// frees as much space as it can, sooner than its own size would demand.
+    /// Sets whether the disk is nearly full, counting all its users. While it is, the log frees as much space as it
+    /// can, regardless of its own size.
     pub fn want_room(&self, is_wanted: bool) {
-        if self.inner.wants_room.replace(is_wanted) != is_wanted {
+        if self.inner.is_disk_low.replace(is_wanted) != is_wanted {
             self.inner.maintenance_wake.notify();
         }
     }
 
-    /// Gives the store more memory or less. What its caches hold too much goes soon, the coldest first.
+    /// Changes the memory budgets. The caches shrink in the background, evicting the coldest items first.
     pub fn set_budgets(&self, budgets: Budgets) {
         if self.inner.budgets.replace(budgets) != budgets {
             let inner = self.inner.clone();
@@ -418,16 +422,16 @@ impl<R: Runtime> Store<R> {
         Ok(Installer::new(self.inner.clone(), shard, replica))
     }
 
-    /// Keeps small values ([`Options::beside_bytes`]) beside their keys from now on, where they take one read less and
-    /// nothing has to move them. Releases that do not know this refuse the log after it. Durable on return, also for
-    /// later openings; calling it again does nothing.
+    /// Enables inline values, up to [`Options::beside_bytes`]. They take one read less, and compaction never moves
+    /// them. This permanently converts the log to format 4, which older releases cannot open. Durable on return, and
+    /// idempotent.
     pub async fn keep_values_beside_keys(&self) -> Result<(), LogError> {
         let inner = self.inner.clone();
         let allow = async move { inner.upgrade_format(VALUES_VERSION).await };
         self.detached(TaskClass::Foreground, "new format", allow).await
     }
 
-    /// Whether small values are kept beside their keys.
+    /// Whether small values are stored inline.
     pub fn keeps_values_beside_keys(&self) -> bool {
         self.inner.manifest.allows_values()
     }
@@ -476,7 +480,7 @@ impl<R: Runtime> Store<R> {
     }
 }
 
-/// A key's slot, if memory knows it; `None` means that the disk must be read.
+/// Converts the result of a lookup without I/O. The outer `None` means that the disk must be read.
 fn known_slot(now: Now) -> Option<Option<Slot>> {
     match now {
         Now::Found(Entry::Put(slot)) => Some(Some(slot)),
@@ -486,7 +490,7 @@ fn known_slot(now: Now) -> Option<Option<Slot>> {
 }
 
 /// Checks a batch against the shards and turns it into work, in order.
-fn line_up<R: Runtime>(inner: &Inner<R>, batch: &Batch) -> Result<Vec<(ShardId, ReplicaId, Work)>, LogError> {
+fn to_work<R: Runtime>(inner: &Inner<R>, batch: &Batch) -> Result<Vec<(ShardId, ReplicaId, Work)>, LogError> {
     let mut shards = inner.shards.borrow_mut();
     for id in batch.hard_states.keys().chain(batch.changes.iter().map(|(id, _)| id)) {
         match shards.get(id) {
@@ -527,7 +531,7 @@ pub(crate) async fn drain<R: Runtime>(
     replica: ReplicaId,
 ) -> Result<(), LogError> {
     inner.check_poison()?;
-    let done = inner.log.borrow_mut().submit(vec![(shard, replica, Work::Barrier)], Room::Reserve);
+    let done = inner.log.borrow_mut().submit(vec![(shard, replica, Work::Barrier)], SpaceLimit::Reserve);
     inner.log_wake.notify();
     done.await.unwrap_or_else(|_| Err(LogError::Poisoned("the node is shutting down".to_owned())))
 }
@@ -536,7 +540,7 @@ pub(crate) async fn drain<R: Runtime>(
 pub(crate) async fn close_shard<R: Runtime>(
     inner: &Rc<Inner<R>>,
     shard: ShardId,
-) -> Result<(Rc<Gate>, Pass), LogError> {
+) -> Result<(Rc<Gate>, GateGuard), LogError> {
     let gate = inner.gate(shard);
     let pass = gate.enter().await;
     let replica = match inner.shards.borrow_mut().get_mut(&shard) {
@@ -610,7 +614,7 @@ async fn create_shards<R: Runtime>(inner: &Rc<Inner<R>>, shards: Vec<NewShard>) 
     };
     let published = inner.publish(changes, then).await;
     if published.as_ref().is_err_and(|error| matches!(error, LogError::Poisoned(_))) {
-        // The manifest may name them nonetheless: keep them, and let the next opening decide.
+        // The manifest may refer to the files, so keep them and let recovery decide.
         made.take().into_iter().flatten().for_each(|meta| drop(meta.keep()));
     }
     published?;
@@ -618,7 +622,7 @@ async fn create_shards<R: Runtime>(inner: &Rc<Inner<R>>, shards: Vec<NewShard>) 
     Ok(())
 }
 
-/// Marks the files of a removed or replaced shard: each is deleted once nobody uses it any more.
+/// Marks the files of a removed or replaced shard, so that each is deleted with its last reference.
 pub(crate) fn retire_files<R: Runtime>(inner: &Rc<Inner<R>>, id: ShardId, shard: Shard<R>) {
     if let Some(file) = &shard.file {
         file.retired.set(true);
@@ -634,5 +638,5 @@ pub(crate) fn retire_files<R: Runtime>(inner: &Rc<Inner<R>>, id: ShardId, shard:
     }
 }
 
-// A record of the largest undivided payload, its batch's header and a piece of another fit one batch.
+// One block holds a batch header and the headers of two records: an unsplit payload, and a piece of another.
 const _: () = assert!(crate::batch::BATCH_HEADER_BYTES + 2 * (RECORD_HEADER_BYTES + 8) <= 4096);

@@ -1,4 +1,4 @@
-//! What a caller gives to the log in one go: entries, truncations and hard states of any shards.
+//! The unit that a caller submits to the log: entries, truncations and hard states of any shards.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +11,10 @@ pub(crate) enum Change {
     Entry(EntryRecord),
 }
 
-/// Changes of any shards that are written together. Within a shard they keep their order, except that the last hard
-/// state goes first: where an entry is found on disk, the term in which it was accepted is found too.
+/// Changes of any shards that are written together. A shard's changes keep their order, except that its last hard state
+/// is written first. So an entry is never durable without the term in which it was accepted.
 ///
-/// After a crash each shard has a prefix of its changes. Only when [`crate::Store::write`] returns is it certain that
-/// all are there.
+/// After a crash, each shard has a prefix of its changes. All are durable once [`crate::Store::write`] returns.
 #[derive(Clone, Default, Debug)]
 pub struct Batch {
     pub(crate) hard_states: BTreeMap<ShardId, HardState>,
@@ -30,30 +29,29 @@ impl Batch {
         Self::default()
     }
 
-    /// Whether the entries of this batch may use the reserve of a full disk ([`crate::Options::reserve_bytes`]), as
-    /// entries may that free space or take next to none: deletes and configurations, for instance. By default they
-    /// may not.
+    /// Sets whether this batch's entries may use the disk reserve ([`crate::Options::reserve_bytes`]). Allow it for
+    /// entries that free space or take almost none, such as deletes and membership changes. The default is false.
     pub fn may_use_reserve(&mut self, may: bool) {
         self.may_use_reserve = may;
     }
 
-    /// Adds an entry. If the log has an entry with this index already, the log is cut off there first.
+    /// Adds an entry. If the log already has an entry with this index, that entry and all later ones are replaced.
     pub fn entry(&mut self, shard: ShardId, entry: EntryRecord) {
-        assert!(entry.payload.len() <= PAYLOAD_BYTES_MAX, "the front door bounds what an entry holds");
+        assert!(entry.payload.len() <= PAYLOAD_BYTES_MAX, "request validation bounds the payload");
         assert!(entry.index > Index(0), "entries start at index 1");
         self.bytes += entry.payload.len() + crate::record::RECORD_HEADER_BYTES;
         self.changes.push((shard, Change::Entry(entry)));
     }
 
-    /// Replaces the shard's hard state. The last one in a batch counts.
+    /// Sets the shard's hard state. The last call for a shard wins.
     pub fn hard_state(&mut self, shard: ShardId, state: HardState) {
         if self.hard_states.insert(shard, state).is_none() {
             self.bytes += crate::record::RECORD_HEADER_BYTES + crate::record::HARD_STATE_BYTES;
         }
     }
 
-    /// Removes all entries after `index`. Those of this batch are not written at all: a batch that failed halfway is
-    /// written again from its start, and they would leave a gap in a log that has been cut already.
+    /// Removes all entries after `index`. Those in this batch are never written: a partly failed batch is retried from
+    /// its start, and they would then leave a gap in the already truncated log.
     pub fn truncate_after(&mut self, shard: ShardId, index: Index) {
         self.changes.retain(|(of, change)| match change {
             Change::Entry(entry) if *of == shard && entry.index > index => {

@@ -1,4 +1,4 @@
-//! Checks `docs/internals/disk_format.md` against the code: constants, magic bytes, and the place of every field.
+//! Checks `docs/internals/disk_format.md` against the code: constants, magic bytes, and the offset of every field.
 
 use crate::batch::{BATCH_HEADER_BYTES, BATCH_MAGIC, BatchHeader, seal_header};
 use crate::checkpoint::{CHECKPOINT_BLOCK_MAX, CHECKPOINT_HEADER_BYTES, CHECKPOINT_MAGIC};
@@ -106,9 +106,9 @@ fn kinds_of_run_blocks() {
             BlockKind::Index => "index",
             BlockKind::Footer => "footer",
         };
-        let told = format!("{} {name}", kind.code());
+        let expected = format!("{} {name}", kind.code());
         let row = DOCUMENT.lines().find(|line| line.contains("| kind | 1 data"));
-        assert!(row.is_some_and(|row| row.contains(&told)), "{told}");
+        assert!(row.is_some_and(|row| row.contains(&expected)), "{expected}");
     }
 }
 

@@ -48,8 +48,8 @@ number!(
     LogId(u16), "log"
 );
 number!(
-    /// One use of a segment file: a number that rises with every segment put to use and is never reused, although
-    /// files are. A pointer into a recycled file therefore leads nowhere, not to new bytes.
+    /// One use of a segment file. Files are reused, but IDs only increase, so a stale pointer into a recycled file
+    /// cannot resolve to new data.
     SegmentId(u64), "segment"
 );
 number!(
@@ -101,16 +101,16 @@ pub struct Options {
     pub directory: PathBuf,
     /// The number of this log. A directory with another log's files is refused.
     pub log: LogId,
-    /// Length of a segment file in bytes: a multiple of 4 KiB, at least two batches of `batch_bytes_max`.
-    /// Fixed when the log is created; later openings take the recorded one.
+    /// The length of a segment file in bytes: a multiple of 4 KiB, and at least `batch_bytes_max` plus 4 KiB. It
+    /// applies only to a new log; an existing one keeps its length.
     pub segment_bytes: u32,
     /// How many ready (zero-filled or recycled) segments are kept ahead of the writer.
     pub segments_spare: usize,
-    /// Most bytes in one write to the log, a multiple of 4 KiB and larger than `piece_bytes`. Less where the log has
-    /// shorter segments.
+    /// Most bytes in one write to the log: a multiple of 4 KiB, and at least twice `piece_bytes` plus 4 KiB. It is
+    /// reduced for an existing log with shorter segments.
     pub batch_bytes_max: u32,
-    /// Longer payloads are written in pieces of this length, each in another batch, so that one large entry does not
-    /// hold up the other shards.
+    /// Longer payloads are split into pieces of this length, one per batch, so that a large entry does not delay other
+    /// shards.
     pub piece_bytes: u32,
     /// Budget of the value cache in bytes.
     pub value_cache_bytes: usize,
@@ -128,8 +128,8 @@ pub struct Options {
     /// How long the log must be idle before it is sealed: a seal after the last batch proves that the batch was
     /// durable.
     pub seal_after: Duration,
-    /// Bytes of the file system that ordinary growth must leave free; below that, growth fails with `DiskFull`. Work
-    /// that frees space may use them. A log is not opened if less is free.
+    /// The bytes of the file system that ordinary writes must leave free; they fail with `DiskFull` otherwise. Work
+    /// that frees space may use them. Opening a log needs this much free space, or one segment if that is less.
     pub reserve_bytes: u64,
     /// Budget of all memtables of the log together, in bytes. Beyond it a shard is due for a checkpoint.
     pub memtable_bytes: usize,
@@ -139,24 +139,23 @@ pub struct Options {
     pub filter_bytes: usize,
     /// While a snapshot is being sent, this many bytes of the log after it are kept for the receiver.
     pub snapshot_floor_bytes: u64,
-    /// Finds the values in an entry's payload. Without it live values are never moved: a segment is reused only once
-    /// everything in it is dead.
+    /// Finds the values in an entry's payload. Without it, compaction is off, and a segment is reused only once all its
+    /// values are dead.
     pub regions_of: Option<RegionsOf>,
-    /// How large the log may grow, as a multiple of what is surely alive in it, before live values are moved
-    /// together.
+    /// How large the log may grow before compaction, as a multiple of the bytes that are certainly live.
     pub compaction_factor: f32,
-    /// How compaction finds what is alive in a segment.
+    /// How compaction finds a segment's live values.
     pub compaction_finds: FindAlive,
     /// Most bytes per second that compaction may read, and most that it may write.
     pub compaction_bytes_per_second: u64,
-    /// Values up to this length are kept beside their keys, once [`crate::Store::keep_values_beside_keys`] was called:
-    /// at most [`BESIDE_BYTES_MAX`].
+    /// The longest inline value, once [`crate::Store::keep_values_beside_keys`] was called. At most
+    /// [`BESIDE_BYTES_MAX`].
     pub beside_bytes: usize,
-    /// Opening takes what the device cannot read for damaged: a run, a checkpoint, a block of the log. Without it the
-    /// log is not opened: what cannot be read now may be readable later.
+    /// Whether recovery treats an unreadable run, checkpoint or log block as corrupt. Otherwise it fails, because the
+    /// error may be transient.
     pub unreadable_is_damage: bool,
-    /// A log with a damaged checkpoint is not opened, and nothing is changed: [`crate::OpenError::StateDamaged`] says
-    /// whose it is. Without this such a shard waits for a snapshot, and what only it needs of the log is given up.
+    /// Whether a corrupt checkpoint makes recovery fail with [`crate::OpenError::StateDamaged`], without changing the
+    /// disk. Otherwise the shard waits for a Raft snapshot, and its values in the log may be discarded.
     pub refuses_damaged_state: bool,
 }
 
@@ -171,7 +170,7 @@ pub struct Budgets {
     pub memtable: usize,
 }
 
-/// The longest value that can be kept beside its key.
+/// The longest value that can be stored inline.
 pub const BESIDE_BYTES_MAX: usize = 4096;
 
 /// Finds the keys and values that an entry of this kind puts, by its payload.
@@ -202,7 +201,7 @@ pub enum FindAlive {
 }
 
 impl Options {
-    /// Those that may change later.
+    /// The budgets that may change while the store is open.
     pub fn budgets(&self) -> Budgets {
         Budgets {
             value_cache: self.value_cache_bytes,
@@ -307,11 +306,11 @@ pub struct RecoveredShard {
     pub terms: Vec<(Index, Term)>,
     /// The last entry, or `checkpoint.applied` if there is none after it.
     pub last_index: Index,
-    /// Set if this replica may have forgotten what it acknowledged: the reason. See [`crate::Store::mark_suspect`].
+    /// Why this replica is suspect, if it may have lost acknowledged data. See [`crate::Store::mark_suspect`].
     pub suspect: Option<String>,
-    /// The state as of the checkpoint is damaged or missing; `suspect` says how. Reads, checkpoints and snapshots of
-    /// the shard are refused until a snapshot, at any index, has been installed. `checkpoint` has the index and term;
-    /// its configuration and machine part may be empty. The entries after it are those that were found.
+    /// Whether the checkpoint is corrupt or missing; `suspect` has the reason. The shard refuses reads, checkpoints and
+    /// outgoing snapshots until a snapshot at any index is installed. `checkpoint` has the index and term, but its
+    /// configuration and machine state may be empty. The entries after it are recovered as usual.
     pub state_damaged: bool,
 }
 
@@ -348,7 +347,7 @@ pub struct KeyState {
     pub deadline: Deadline,
 }
 
-/// A key's state, as far as memory knows it.
+/// The result of looking up a key's state without I/O.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StateNow {
     /// The key's state, or none if the key is absent.
@@ -357,7 +356,7 @@ pub enum StateNow {
     Unknown,
 }
 
-/// How much room is left on the disk.
+/// How much disk space is left.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Headroom {
     /// Enough for several segments.
@@ -371,7 +370,7 @@ pub enum Headroom {
 /// What an entry did to one key, for [`crate::Store::apply`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Change {
-    /// The key now has a value, which lies in the entry's payload.
+    /// Sets the key to a value in the entry's payload.
     Put {
         /// The key.
         key: Bytes,
@@ -383,7 +382,7 @@ pub enum Change {
         checksum: u32,
         /// The value itself.
         value: Bytes,
-        /// It may soon be read here, so it should be in the cache.
+        /// Whether to add the value to the cache, because it may be read soon.
         is_wanted: bool,
         /// When the key expires.
         deadline: Deadline,
@@ -457,7 +456,7 @@ pub struct Extent {
     pub length: u32,
 }
 
-/// Where a region of bytes lies: in one extent, or in several if it was written in pieces.
+/// The location of a region of bytes: one extent, or several if it was written in pieces.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Extents {
     /// The usual case.
@@ -488,7 +487,7 @@ impl Extents {
         self.as_slice().iter().map(|extent| u64::from(extent.length)).sum()
     }
 
-    /// The part that starts `offset` bytes in and is `length` long, if it lies inside.
+    /// The `length` bytes at `offset` in the region; `None` if they are empty or out of bounds.
     pub fn part(&self, offset: u32, length: u32) -> Option<Self> {
         if let Self::One(whole) = self {
             let is_within = length > 0 && offset.checked_add(length).is_some_and(|end| end <= whole.length);
@@ -513,12 +512,12 @@ impl Extents {
     }
 }
 
-/// Where a value is.
+/// A value, or its location.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Held {
-    /// Here, beside its key: it is small.
+    /// An inline value.
     Here(Rc<[u8]>),
-    /// In the log: where the region `[crc32 u32 LE][value]` lies.
+    /// The location of the region `[crc32 u32 LE][value]` in the log.
     InLog(Extents),
 }
 
@@ -546,8 +545,8 @@ impl Held {
 pub struct Slot {
     /// The version with which the key was last changed; see [`crate::Store::apply_at`].
     pub version: Index,
-    /// The value's checksum ([`value_checksum`]). In the log it also stands in front of the value; but after a lost or
-    /// misplaced write, an older value of the same key may lie there, whole and with a valid checksum of its own.
+    /// The value's checksum ([`value_checksum`]). The log also stores it before the value, but that copy cannot detect
+    /// a lost or misdirected write that leaves an intact older value of the same key.
     pub checksum: u32,
     /// The value, or where it is.
     pub held: Held,
@@ -583,7 +582,7 @@ impl Slot {
         }
     }
 
-    /// The parts of the log where the value lies; none if it is beside its key.
+    /// The value's extents in the log; empty if it is inline.
     pub fn extents(&self) -> &[Extent] {
         self.held.extents()
     }
@@ -639,7 +638,7 @@ impl SnapshotItem {
 
 /// A batch, and a segment in or before which it begins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Place {
+pub(crate) struct LogPosition {
     pub(crate) sequence: u64,
     pub(crate) segment: SegmentId,
 }

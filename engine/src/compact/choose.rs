@@ -1,187 +1,184 @@
-//! Decides which segment to evacuate next, and how fast. Pure: everything is an argument.
+//! The garbage collection policy: which segment to collect next, and how fast. All functions are pure.
 //!
-//! Only an upper bound is known of what is alive in a segment: newer layers of an index hide slots of older ones, and
-//! these count until runs are merged. How much is hidden in all is estimated from what earlier merges found
-//! ([`Hidden`]). How wrong the estimate may be is known too, by the number of newer keys. The log may grow to
-//! `factor` = 1.75 times what is surely alive, so that it stays below twice what is really alive; and in any case to
-//! 1.25 times the estimate. A log of a few segments may grow by one or two more.
+//! Only an upper bound of a segment's live bytes is known, because a slot that a newer layer hides is counted until the
+//! runs are merged. [`Hidden`] estimates the hidden bytes from earlier merges, and the number of newer keys bounds the
+//! error of that estimate. The log may grow to `factor` = 1.75 times the bytes that are certainly live, which keeps it
+//! below twice the true live size. It may always grow to 1.25 times the estimate, and a log of only a few segments by
+//! one or two more segments.
 //!
 //! ```text
 //!   used   ──────────┬───────────────┬───────────────┬──────────▶
-//!                  begin to        move values     factor x alive
-//!                  move values,    without rest    + two segments: writes
-//!                  with rests                      are delayed severely
+//!                  compaction      compaction      factor x live
+//!                  starts, with    runs at full    + two segments: writes
+//!                  pauses          speed           are throttled severely
 //!   urgency          0               1               2
 //! ```
 //!
-//! The victim is the segment with the least alive. The larger the log may grow, the less that is. If a log that is
-//! two thirds alive is overwritten uniformly, victims are about two fifths alive and every byte is written about 1.7
-//! times; if it is four fifths alive, nearly three times.
+//! The victim is the segment with the fewest live bytes. The larger the log may grow, the fewer those are. Under
+//! uniform overwrites, a log that is two thirds live has victims that are about two fifths live, and a write
+//! amplification of about 1.7. At four fifths live, the write amplification is nearly 3.
 
 use std::time::Duration;
 
 use crate::types::SegmentId;
 
-/// How large the log may grow in any case, as a multiple of what is estimated to be alive.
-const FACTOR_DOUBTFUL: f64 = 1.25;
+/// The log may always grow to this multiple of the estimated live bytes.
+const FACTOR_OF_ESTIMATE: f64 = 1.25;
 /// By how many segments the log may exceed its allowed size.
 const OVERSHOOT: f64 = 2.0;
-/// The promise is that files take at most twice what is alive, plus this many segments.
+/// The documented bound: the files take at most twice the live bytes, plus this many segments.
 const SEGMENTS_ABOVE: u64 = 4;
 /// Above this pressure no spare file is kept.
 const PRESSURE_WITH_SPARES: f64 = 4.0;
-/// A segment of which a larger share is alive is not worth moving.
-const ALIVE_SHARE_MAX: f64 = 0.9;
-/// The smallest share of its time for which compaction works while there is something to gain.
+/// A segment with a larger share of live bytes is not worth collecting.
+const LIVE_SHARE_MAX: f64 = 0.9;
+/// The minimum duty cycle of compaction while it has work.
 const URGENCY_MIN: f64 = 0.1;
-/// How fast others may make the log grow when delays begin, in bytes a second; how many times slower for each further
+/// Write throttling: the allowed rate when throttling starts, in bytes per second; the factor by which it falls per
 /// unit of pressure; and the longest delay of one write.
-const GROWTH: f64 = (256 << 20) as f64;
-const GROWTH_FALL: f64 = 4.0;
-const HOLD_UP_MAX: Duration = Duration::from_secs(4);
-/// How many copies may exist while their originals still take space: one segment, plus this share of what is alive.
+const THROTTLE_RATE: f64 = (256 << 20) as f64;
+const THROTTLE_FACTOR: f64 = 4.0;
+const WRITE_DELAY_MAX: Duration = Duration::from_secs(4);
+/// Limits the copied bytes whose source segments are not yet free: one segment, plus this share of the live bytes.
 const COPIES_SHARE: f64 = 1.0 / 32.0;
-/// The longest pause, since the store may be closed in the meantime.
+/// The longest pause, so that compaction notices soon when the store is closed.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// If an index has fewer items than this for each key to look up, walking it is cheaper than reading its blocks at
 /// random.
 pub(super) const WALK_ITEMS_PER_KEY: u64 = 128;
-/// Looking at one item of an index takes as long as reading this many bytes of a segment.
+/// Examining one index item takes as long as reading this many bytes of a segment.
 const ITEM_BYTES: u64 = 256;
-/// However much of a segment is alive, a walk should not take longer than reading this many segments: it may hold a
-/// few large values among many small ones.
+/// An index walk may cost at most as much as reading this many segments, however much of the victim is live. The index
+/// may have a few large values among many small ones.
 const WALK_SEGMENTS_MAX: u64 = 16;
 
 /// Sizes of a log, in bytes.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) struct Sizes {
     pub(crate) segment: u64,
-    /// Segments that hold something, including the one being written, but not the evacuated ones.
+    /// Segments in use, including the head but excluding the evacuated ones.
     pub(crate) used: u64,
     /// Evacuated segments that cannot be reused yet.
     pub(crate) leaving: u64,
-    /// The part of these that somebody still reads: it is kept, too.
+    /// The part of `leaving` that readers have pinned.
     pub(crate) read: u64,
-    /// The part of all these that neither moving nor checkpoints can free: it is kept for snapshots being sent or
-    /// received, and for replicas that wait for one.
+    /// The part of `used` and `leaving` that neither relocation nor checkpoints can free. It is retained for Raft
+    /// snapshots in transit, and for replicas that wait for one.
     pub(crate) kept: u64,
-    /// Copies of what was alive in the evacuated segments. Those of segments that are read count on a full disk only.
+    /// Live bytes that were copied out of the evacuated segments. Copies from pinned segments count only on a full
+    /// disk.
     pub(crate) copies: u64,
     /// Spare segment files.
     pub(crate) spare: u64,
-    /// Estimate of what is alive in the used segments.
-    pub(crate) alive: u64,
+    /// Estimated live bytes in the used segments.
+    pub(crate) live: u64,
     /// By how much the estimate may be too high.
-    pub(crate) doubt: u64,
-    /// How large the log may grow, as a multiple of what is surely alive.
+    pub(crate) uncertainty: u64,
+    /// How large the log may grow, as a multiple of the bytes that are certainly live.
     pub(crate) factor: f64,
     /// The disk is nearly full: free whatever can be freed.
-    pub(crate) wants_room: bool,
+    pub(crate) is_disk_low: bool,
     /// Small values are in runs, and in the log only until checkpoints cover their entries.
     pub(crate) has_runs_with_values: bool,
-    /// What all runs take. It is little as long as they hold no values.
+    /// The total size of all runs. It is small unless they hold inline values.
     pub(crate) runs: u64,
 }
 
 impl Sizes {
-    /// The allowed size of the log: the segment being written and one more, and `factor` times what is alive. What is
-    /// kept for others comes on top: delaying writers for its sake would not free it.
+    /// The allowed size of the log: the head segment and one more, plus `factor` times the live bytes. Retained bytes
+    /// are added on top, because throttling writers would not free them.
     fn allowed(&self) -> f64 {
-        let (segment, surely) = (self.segment as f64, self.alive.saturating_sub(self.doubt) as f64);
-        // Above the allowed size the log grows by a few more segments, whatever its size, before writers feel the
-        // delays.
-        let large = (surely * self.factor).min(2.0 * surely - OVERSHOOT * segment);
-        let doubtful = self.alive as f64 * self.factor.min(FACTOR_DOUBTFUL);
-        // With few segments, even the one with the least alive holds much, and each additional segment saves moving
-        // most of that again. From two live segments on there is room for one more; below that, whole segments would
-        // break the promise.
-        let small = surely + (surely - segment).clamp(0.0, segment) + segment;
-        let room = large.max(doubtful).max(small) + 2.0 * segment + self.uncovered() as f64;
-        room - self.taken_by_runs() as f64 + self.kept as f64
+        let (segment, live_min) = (self.segment as f64, self.live.saturating_sub(self.uncertainty) as f64);
+        // A log of any size overshoots its allowed size by a few segments before throttling takes effect.
+        let large = (live_min * self.factor).min(2.0 * live_min - OVERSHOOT * segment);
+        let by_estimate = self.live as f64 * self.factor.min(FACTOR_OF_ESTIMATE);
+        // In a log with few segments, even the best victim is mostly live, so one extra segment saves much copying. The
+        // bound leaves space for it only from two live segments on, because files come in whole segments.
+        let small = live_min + (live_min - segment).clamp(0.0, segment) + segment;
+        let base = large.max(by_estimate).max(small) + 2.0 * segment + self.uncovered() as f64;
+        base - self.taken_by_runs() as f64 + self.kept as f64
     }
 
-    /// What runs with values take of the room of a log that has large values too, up to a segment: twice their size,
-    /// since a merge writes them anew beside the old ones.
+    /// The part of a mixed log's allowed size that runs with inline values take, up to one segment. They count twice,
+    /// because a merge writes its output before it deletes its inputs.
     fn taken_by_runs(&self) -> u64 {
-        let surely = self.alive.saturating_sub(self.doubt);
-        let most = surely.saturating_sub(self.segment).min(self.segment);
+        let live_min = self.live.saturating_sub(self.uncertainty);
+        let most = live_min.saturating_sub(self.segment).min(self.segment);
         if self.has_runs_with_values { (2 * self.runs).min(most) } else { 0 }
     }
 
-    /// What a log with hardly anything but small values may have besides. Its segments are freed by checkpoints, and
-    /// one of a few entries writes a small run: so they may wait for one more segment.
+    /// Extra space for a log with almost only inline values. Checkpoints free its segments, and frequent ones would
+    /// write tiny runs, so they may wait for one more segment.
     fn uncovered(&self) -> u64 {
-        let surely = self.alive.saturating_sub(self.doubt);
-        if self.has_runs_with_values { self.segment.saturating_sub(surely) } else { 0 }
+        let live_min = self.live.saturating_sub(self.uncertainty);
+        if self.has_runs_with_values { self.segment.saturating_sub(live_min) } else { 0 }
     }
 
-    /// How urgent it is to free segments: at 0 and below, not at all; at 1, as fast as the disk can; at 2, the log
-    /// has reached its allowed size.
+    /// How urgent it is to free segments. At 0 or below there is nothing to do, at 1 compaction runs at full speed, and
+    /// at 2 the log has reached its allowed size.
     pub(crate) fn urgency(&self) -> f64 {
         let urgency = self.urgency_at(self.used + self.read);
-        if self.lacks_room() { urgency.max(1.0) } else { urgency }
+        if self.needs_disk_space() { urgency.max(1.0) } else { urgency }
     }
 
-    /// Whether the disk is nearly full and packing everything would free a segment. The segment being written counts
-    /// in full.
-    pub(crate) fn lacks_room(&self) -> bool {
-        self.wants_room && self.used + self.read >= self.alive + self.kept + 2 * self.segment
+    /// Whether the disk is nearly full and compacting everything would free a segment. The head segment counts in full.
+    pub(crate) fn needs_disk_space(&self) -> bool {
+        self.is_disk_low && self.used + self.read >= self.live + self.kept + 2 * self.segment
     }
 
-    /// The same for those who make the log grow: evacuated segments take space until they are reused.
+    /// Like [`Sizes::urgency`], but for throttling writers: evacuated segments count until they are reused.
     pub(crate) fn pressure(&self) -> f64 {
         self.urgency_at(self.used + self.leaving)
     }
 
     fn urgency_at(&self, used: u64) -> f64 {
-        // Space that may be used without moving anything is what makes moving cheap, so work begins only close to the
-        // allowed size.
-        let span = self.segment as f64 / 2.0 + self.alive as f64 / 32.0;
+        // Segments get cheaper to collect as they age, so start only close to the allowed size.
+        let span = self.segment as f64 / 2.0 + self.live as f64 / 32.0;
         2.0 + (used as f64 - self.allowed()) / span
     }
 
-    /// Whether checkpoints should free a part of the log now. Where they free most of it they begin early enough that
-    /// no writer waits for them.
+    /// Whether to checkpoint now in order to free segments. If checkpoints free most of the log, they start early
+    /// enough that no writer waits for them.
     pub(crate) fn wants_checkpoints(&self) -> bool {
         let is_large = if self.uncovered() > 0 { self.pressure() >= 0.0 } else { self.pressure() > 1.0 };
-        is_large || self.is_over() || self.lacks_room()
+        is_large || self.is_over() || self.needs_disk_space()
     }
 
-    /// Whether so many copies exist whose original segments cannot be reused yet that more would only make the log
-    /// larger: checkpoints come first. On a nearly full disk, copies from one segment are enough.
-    pub(crate) fn has_copies_enough(&self) -> bool {
-        if self.wants_room {
+    /// Whether compaction must wait for checkpoints to free the evacuated segments, because more copies would only grow
+    /// the log. On a nearly full disk, it waits after every segment.
+    pub(crate) fn has_enough_copies(&self) -> bool {
+        if self.is_disk_low {
             return self.copies > 0;
         }
-        self.copies as f64 >= self.segment as f64 + self.alive as f64 * COPIES_SHARE
+        self.copies as f64 >= self.segment as f64 + self.live as f64 * COPIES_SHARE
     }
 
-    /// How many spare segment files to keep. All files together stay below twice what is surely alive plus four
-    /// segments, minus something for manifests, for runs, and for what values take beyond their own length. Four
-    /// files always stay, or five: if next to nothing is alive, a file would otherwise be removed and created again for
-    /// each one that is filled. One spare is kept until writers are slowed down severely, because they would otherwise
-    /// wait for a new file to be filled with zeros.
+    /// How many spare segment files to keep.
+    ///
+    /// All files together stay below twice the certainly live bytes plus four segments, minus a margin for manifests,
+    /// runs and per-value overhead. Four files are always allowed, or five with inline values; otherwise a nearly empty
+    /// log would delete and create a file for every segment that it fills. One spare is kept until throttling is
+    /// severe, so that writers do not wait for a new file to be zeroed.
     pub(crate) fn spares_max(&self) -> usize {
-        let surely = self.alive.saturating_sub(self.doubt);
-        let others = (surely * 35 / 100 + self.segment * 3 / 10).min(2 * self.segment);
+        let live_min = self.live.saturating_sub(self.uncertainty);
+        let others = (live_min * 35 / 100 + self.segment * 3 / 10).min(2 * self.segment);
         let least = SEGMENTS_ABOVE * self.segment + self.uncovered();
-        let bound = (2 * surely + least - others).max(least);
-        // A small number: a disk has no room for many more.
+        let bound = (2 * live_min + least - others).max(least);
+        // The number of files on a disk fits into `usize`.
         let spares = (bound.saturating_sub(self.used + self.leaving) / self.segment) as usize;
         spares.max(usize::from(self.pressure() <= PRESSURE_WITH_SPARES))
     }
 
-    /// Whether there are so many files that spare ones are removed and replay must free segments too. Two more than
-    /// allowed are fine: segments come back in bursts, and a file that was removed too early has to be created again,
-    /// which writes all of it.
+    /// Whether the log has so many files that spares must be deleted and checkpoints must free segments. Two extra
+    /// segments are tolerated: segments are freed in bursts, and creating a file again means zeroing all of it.
     pub(crate) fn is_over(&self) -> bool {
         (self.used + self.leaving + self.spare) as f64 > self.allowed() + 2.0 * self.segment as f64
     }
 }
 
-/// What values take in the log beyond their keys and their own length, learned from moved values. For values of a few
-/// bytes it is more than the values themselves. A log of such values is larger than its limit however well it is
-/// packed, and moving them again and again would gain nothing.
+/// The ratio of the space that relocated values take in the log to the length of their keys and values. For values of a
+/// few bytes, the overhead exceeds the data. Without this correction, a log of such values would always be over its
+/// limit, and compaction would move them repeatedly for no gain.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) struct Overhead(f64);
 
@@ -194,45 +191,45 @@ impl Default for Overhead {
 impl Overhead {
     /// Overhead up to this factor is part of the allowed size anyway.
     const FREE: f64 = 1.1;
-    /// Samples smaller than this say little.
+    /// Smaller samples are ignored.
     const BYTES_MIN: u64 = 4096;
 
-    /// Learns that values counted as `alive` bytes took `packed` bytes.
-    pub(crate) fn learn(&mut self, alive: u64, packed: u64) {
-        if alive >= Self::BYTES_MIN {
-            let seen = (packed as f64 / alive as f64 / Self::FREE).max(1.0);
+    /// Records that `live` bytes took `packed` bytes in the log.
+    pub(crate) fn learn(&mut self, live: u64, packed: u64) {
+        if live >= Self::BYTES_MIN {
+            let seen = (packed as f64 / live as f64 / Self::FREE).max(1.0);
             self.0 += (seen - self.0) / 2.0;
         }
     }
 
-    /// The bytes that `alive` bytes take in the log.
-    pub(crate) fn apply(&self, alive: u64) -> u64 {
-        (alive as f64 * self.0) as u64
+    /// The bytes that `live` bytes take in the log.
+    pub(crate) fn apply(&self, live: u64) -> u64 {
+        (live as f64 * self.0) as u64
     }
 }
 
-/// Estimates how much of older index layers is hidden by newer ones, learned from merges of whole indexes. A key in a
-/// newer layer may be new or may hide an older slot; only a merge tells.
+/// Estimates how many bytes of older index layers are hidden by newer ones, from the results of full merges. Only a
+/// merge reveals whether a key in a newer layer is new or overwrites an older slot.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub(crate) struct Hidden {
-    /// `None` before the first such merge. Until then, each key is assumed to hide as much as an average key of the
-    /// oldest layer has, which at worst makes compaction look for dead bytes that are not there.
+    /// `None` before the first full merge. Until then, each key is assumed to hide an average value of the oldest
+    /// layer. At worst, compaction then searches for dead bytes that do not exist.
     bytes_per_item: Option<f64>,
 }
 
-/// Some newer layers of an index.
+/// Totals over some of the newer layers of an index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Newer {
     pub(crate) items: u64,
     /// How many of them are tombstones.
     pub(crate) tombstones: u64,
-    /// What they take in memory, or in files.
+    /// Their size in memory or on disk.
     pub(crate) bytes: u64,
     /// Bytes to which their slots point.
     pub(crate) points_to: u64,
 }
 
-/// What is known of one index: its oldest layer, and the newer ones.
+/// The sizes of one index's layers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Layers {
     pub(crate) in_memory: Newer,
@@ -242,7 +239,7 @@ pub(crate) struct Layers {
     /// Bytes to which its slots point.
     pub(crate) oldest_bytes: u64,
     /// Bytes of its file, if that holds values.
-    pub(crate) oldest_beside: u64,
+    pub(crate) oldest_inline_bytes: u64,
 }
 
 impl Layers {
@@ -250,28 +247,28 @@ impl Layers {
         self.in_memory.items + self.young.items
     }
 
-    /// The most that this many newer keys can hide, if each hides as much as an average key of the oldest layer has.
+    /// The most bytes that `items` newer keys can hide, if each hides an average value of the oldest layer.
     pub(crate) fn hidden_max(&self, items: u64) -> u64 {
         ((items as f64 * self.average()) as u64).min(self.oldest_bytes)
     }
 
-    /// About how much merging newer layers may free. What was overwritten beside its key usually goes with ordinary
-    /// merges; on a full disk no more comes that would make one due.
+    /// Estimates the bytes that merging the newer layers would free. Overwritten inline values count only on a full
+    /// disk: size-triggered merges normally remove them, but a full disk accepts no writes that would trigger one.
     pub(crate) fn freed_by(&self, newer: Newer, is_full: bool) -> u64 {
-        let overwritten = if is_full && self.oldest_beside > 0 { newer.bytes } else { 0 };
-        self.hidden_max(newer.items) + self.beside(newer.tombstones) + overwritten
+        let overwritten = if is_full && self.oldest_inline_bytes > 0 { newer.bytes } else { 0 };
+        self.hidden_max(newer.items) + self.inline_bytes_freed(newer.tombstones) + overwritten
     }
 
-    /// What the newer keys hide if none of them is new and each value is as long as the one that it replaces.
+    /// The bytes that the newer keys hide if each replaces a value of the same length.
     fn replaced(&self) -> u64 {
         let tombstones = self.in_memory.tombstones + self.young.tombstones;
         self.in_memory.points_to + self.young.points_to + self.hidden_max(tombstones)
     }
 
-    /// How much so many tombstones free of what lies beside the keys.
-    fn beside(&self, tombstones: u64) -> u64 {
-        let average = self.oldest_beside as f64 / self.oldest_items.max(1) as f64;
-        ((tombstones as f64 * average) as u64).min(self.oldest_beside)
+    /// Estimates the bytes of inline values that this many tombstones free.
+    fn inline_bytes_freed(&self, tombstones: u64) -> u64 {
+        let average = self.oldest_inline_bytes as f64 / self.oldest_items.max(1) as f64;
+        ((tombstones as f64 * average) as u64).min(self.oldest_inline_bytes)
     }
 
     /// Average bytes of a key in the oldest layer.
@@ -281,7 +278,7 @@ impl Layers {
 }
 
 impl Hidden {
-    /// Learns from a merge of `items` keys with the layer below them, which turned `before` bytes of slots into
+    /// Records a merge of `items` keys into the layer below, which reduced the referenced bytes from `before` to
     /// `after`.
     pub(crate) fn learn(&mut self, items: u64, before: u64, after: u64) {
         if items > 0 {
@@ -291,17 +288,16 @@ impl Hidden {
         }
     }
 
-    /// Estimates how much of an index's oldest layer the newer keys hide: as much as merges have shown, but no more
-    /// than [`Layers::replaced`]. Where most keys have small values, few large ones would else count for all.
+    /// Estimates the bytes of the oldest layer that newer keys hide: the learned amount per key, capped by
+    /// [`Layers::replaced`]. Without the cap, many small values would be charged with the size of a few large ones.
     pub(crate) fn estimate(&self, layers: Layers) -> u64 {
         let per_item = self.bytes_per_item.unwrap_or(layers.average());
         let shown = (layers.items_above() as f64 * per_item) as u64;
         shown.min(layers.replaced()).min(layers.oldest_bytes)
     }
 
-    /// How much more than the estimate they may hide, if each hides as much as an average key of the oldest layer
-    /// has.
-    pub(crate) fn doubt(&self, layers: Layers) -> u64 {
+    /// By how much the estimate may be too low, if each newer key hides an average value of the oldest layer.
+    pub(crate) fn uncertainty(&self, layers: Layers) -> u64 {
         layers.hidden_max(layers.items_above()).saturating_sub(self.estimate(layers))
     }
 }
@@ -310,54 +306,51 @@ impl Hidden {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Candidate {
     pub(crate) segment: SegmentId,
-    /// The most that may be alive in it, in bytes.
-    pub(crate) alive: u64,
+    /// An upper bound of its live bytes.
+    pub(crate) live: u64,
 }
 
-/// The segment to evacuate: the one with the least alive, and of equal ones the oldest. `None` if too much of each is
-/// alive.
+/// Chooses the segment with the fewest live bytes, and the oldest on a tie. `None` if no segment is worth collecting.
 pub(crate) fn victim(candidates: &[Candidate], segment_bytes: u64) -> Option<Candidate> {
-    let worth = |candidate: &&Candidate| (candidate.alive as f64) <= segment_bytes as f64 * ALIVE_SHARE_MAX;
-    candidates.iter().filter(worth).min_by_key(|candidate| (candidate.alive, candidate.segment)).copied()
+    let worth = |candidate: &&Candidate| (candidate.live as f64) <= segment_bytes as f64 * LIVE_SHARE_MAX;
+    candidates.iter().filter(worth).min_by_key(|candidate| (candidate.live, candidate.segment)).copied()
 }
 
-/// The same for a manual compaction, which is not short of space: it leaves a segment alone unless a quarter of it is
-/// dead. So repeating it moves nothing again.
+/// Like [`victim`], for a manual compaction. It requires a quarter of the segment to be dead, so that a repeated
+/// compaction moves nothing.
 pub(crate) fn requested_victim(candidates: &[Candidate], segment_bytes: u64) -> Option<Candidate> {
-    victim(candidates, segment_bytes).filter(|victim| victim.alive <= segment_bytes / 4 * 3)
+    victim(candidates, segment_bytes).filter(|victim| victim.live <= segment_bytes / 4 * 3)
 }
 
 /// Whether walking indexes with this many items is less work than reading the victim and looking up its keys. It is
 /// if the indexes are small, or if the victim holds such a large part of all live values that the lookups would
 /// amount to a walk.
-pub(crate) fn is_walking_cheaper(items: u64, alive: u64, victim: Candidate, segment_bytes: u64) -> bool {
+pub(crate) fn is_walking_cheaper(items: u64, live: u64, victim: Candidate, segment_bytes: u64) -> bool {
     let work = items.saturating_mul(ITEM_BYTES);
-    let is_much_here = alive <= victim.alive.saturating_mul(WALK_ITEMS_PER_KEY);
+    let is_much_here = live <= victim.live.saturating_mul(WALK_ITEMS_PER_KEY);
     work <= segment_bytes || (is_much_here && work <= segment_bytes * WALK_SEGMENTS_MAX)
 }
 
-/// How long to rest after a slice of work that took `took` and moved `bytes`. The more urgent, the shorter; and a
-/// slice that took long because others use the disk is followed by a long rest. Never faster than `bytes_per_second`,
-/// until the log is about to exceed its allowed size: then there is no rest, since dead bytes appear faster than they
-/// are cleared.
+/// How long to pause after a slice of work that took `took` and moved `bytes`. The pause is proportional to `took`, so
+/// compaction backs off on a busy disk, and shrinks as urgency grows. It also enforces `bytes_per_second`. From urgency
+/// 1 on there is no pause, because garbage accumulates faster than it is collected.
 pub(crate) fn pause(took: Duration, bytes: u64, urgency: f64, bytes_per_second: u64) -> Duration {
     if urgency >= 1.0 {
         return Duration::ZERO;
     }
     let urgency = urgency.max(URGENCY_MIN);
-    let polite = took.mul_f64((1.0 - urgency) / urgency);
+    let by_duty_cycle = took.mul_f64((1.0 - urgency) / urgency);
     let least = Duration::from_secs_f64(bytes as f64 / bytes_per_second.max(1) as f64);
-    polite.max(least.saturating_sub(took)).min(PAUSE_MAX)
+    by_duty_cycle.max(least.saturating_sub(took)).min(PAUSE_MAX)
 }
 
-/// How long to delay somebody's write of this many bytes while segments are evacuated, so that dead bytes do not
-/// appear faster than they are cleared.
-pub(crate) fn hold_up(pressure: f64, bytes: usize) -> Duration {
+/// How long to delay a write of `bytes`, so that garbage does not accumulate faster than it is collected.
+pub(crate) fn write_delay(pressure: f64, bytes: usize) -> Duration {
     if pressure <= 1.0 {
         return Duration::ZERO;
     }
-    let rate = GROWTH / GROWTH_FALL.powf((pressure - 1.0).min(10.0));
-    Duration::from_secs_f64(bytes as f64 / rate).min(HOLD_UP_MAX)
+    let rate = THROTTLE_RATE / THROTTLE_FACTOR.powf((pressure - 1.0).min(10.0));
+    Duration::from_secs_f64(bytes as f64 / rate).min(WRITE_DELAY_MAX)
 }
 
 #[cfg(test)]
@@ -366,32 +359,32 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn what_is_used_again_soon_is_not_given_away() {
-        // A log of few keys uses three segments, then two of them are freed.
-        let of = |used, alive| Sizes { used: used * SEGMENT, ..sizes(0, alive) };
-        for alive in [0, SEGMENT / 5, SEGMENT] {
-            assert!(of(1, alive).spares_max() >= 2, "{alive} alive");
-            assert!(of(2, alive).spares_max() >= 2, "{alive} alive");
-            assert!(of(3, alive).spares_max() >= 1, "{alive} alive");
+    fn spares_are_kept_for_reuse() {
+        // A log with few keys uses three segments, and then two of them are freed.
+        let of = |used, live| Sizes { used: used * SEGMENT, ..sizes(0, live) };
+        for live in [0, SEGMENT / 5, SEGMENT] {
+            assert!(of(1, live).spares_max() >= 2, "{live} live bytes");
+            assert!(of(2, live).spares_max() >= 2, "{live} live bytes");
+            assert!(of(3, live).spares_max() >= 1, "{live} live bytes");
         }
-        // Of small values nothing is alive there. The log grows until checkpoints begin, and while they are written.
+        // Inline values are not live in the log. It grows until checkpoints start, and while they are written.
         for used in 1..=4 {
             let sizes = Sizes { has_runs_with_values: true, ..of(used, 0) };
             assert_eq!(used + sizes.spares_max() as u64, 5, "{used} used");
             assert_eq!(sizes.wants_checkpoints(), used > 2, "{used} used");
         }
-        let (alive, has_runs_with_values) = (5 * SEGMENT, true);
-        let mixed = Sizes { has_runs_with_values, ..of(10, alive) };
-        assert_eq!(mixed.allowed(), of(10, alive).allowed(), "large values are what counts there");
+        let (live, has_runs_with_values) = (5 * SEGMENT, true);
+        let mixed = Sizes { has_runs_with_values, ..of(10, live) };
+        assert_eq!(mixed.allowed(), of(10, live).allowed(), "large values determine the allowed size");
         let with_runs = Sizes { runs: SEGMENT / 4, ..mixed };
-        assert_eq!(with_runs.allowed(), mixed.allowed() - SEGMENT as f64 / 2.0, "and all files");
+        assert_eq!(with_runs.allowed(), mixed.allowed() - SEGMENT as f64 / 2.0, "runs count twice");
         let full = of(12, 4 * SEGMENT + SEGMENT / 2);
-        assert_eq!(full.spares_max(), 0, "there is hardly room for what is used");
+        assert_eq!(full.spares_max(), 0, "the used segments reach the bound");
     }
 
     const SEGMENT: u64 = 1 << 20;
 
-    fn sizes(used: u64, alive: u64) -> Sizes {
+    fn sizes(used: u64, live: u64) -> Sizes {
         Sizes {
             segment: SEGMENT,
             used,
@@ -400,10 +393,10 @@ mod tests {
             kept: 0,
             copies: 0,
             spare: 2 * SEGMENT,
-            alive,
-            doubt: 0,
+            live,
+            uncertainty: 0,
             factor: 1.5,
-            wants_room: false,
+            is_disk_low: false,
             has_runs_with_values: false,
             runs: 0,
         }
@@ -411,16 +404,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_least_alive_goes_first(alive in proptest::collection::vec(0u64..SEGMENT + 1, 0..40)) {
-            let candidates: Vec<Candidate> = (1..).zip(&alive)
-                .map(|(segment, alive)| Candidate { segment: SegmentId(segment), alive: *alive })
+        fn victim_has_the_fewest_live_bytes(live in proptest::collection::vec(0u64..SEGMENT + 1, 0..40)) {
+            let candidates: Vec<Candidate> = (1..).zip(&live)
+                .map(|(segment, live)| Candidate { segment: SegmentId(segment), live: *live })
                 .collect();
             let chosen = victim(&candidates, SEGMENT);
-            let least = candidates.iter().map(|candidate| candidate.alive).min();
+            let least = candidates.iter().map(|candidate| candidate.live).min();
             match chosen {
                 None => prop_assert!(least.is_none_or(|least| least > SEGMENT * 9 / 10)),
                 Some(Candidate { segment, .. }) => {
-                    let position = candidates.iter().position(|candidate| Some(candidate.alive) == least);
+                    let position = candidates.iter().position(|candidate| Some(candidate.live) == least);
                     prop_assert_eq!(Some(segment), position.map(|position| candidates[position].segment));
                 }
             }
@@ -441,39 +434,39 @@ mod tests {
         }
 
         #[test]
-        fn more_use_is_more_urgent(used in 1u64..1000, alive in 0u64..1000) {
-            let (used, alive) = (used * SEGMENT, alive * SEGMENT);
-            let now = sizes(used, alive);
-            prop_assert!(now.urgency() < sizes(used + SEGMENT, alive).urgency());
-            prop_assert!(!now.is_over() || now.urgency() > 0.0, "what is over the bound is urgent");
-            prop_assert!(sizes(alive + SEGMENT, alive).urgency() <= 0.0, "a log that is all alive is left alone");
-            let bound = sizes(now.allowed() as u64, alive);
+        fn urgency_grows_with_used_space(used in 1u64..1000, live in 0u64..1000) {
+            let (used, live) = (used * SEGMENT, live * SEGMENT);
+            let now = sizes(used, live);
+            prop_assert!(now.urgency() < sizes(used + SEGMENT, live).urgency());
+            prop_assert!(!now.is_over() || now.urgency() > 0.0, "a log over its bound is urgent");
+            prop_assert!(sizes(live + SEGMENT, live).urgency() <= 0.0, "a fully live log is not compacted");
+            let bound = sizes(now.allowed() as u64, live);
             prop_assert!((bound.urgency() - 2.0).abs() < 1e-3);
-            prop_assert!(now.allowed() <= (2 * alive + 3 * SEGMENT) as f64, "with a spare one it is within the bound");
-            prop_assert!(alive > SEGMENT || now.allowed() <= (alive + 3 * SEGMENT) as f64, "whole segments, too");
-            prop_assert!(hold_up(now.urgency(), 4096).is_zero() == (now.urgency() <= 1.0));
-            prop_assert!(hold_up(now.urgency(), 4096) <= hold_up(now.urgency() + 0.1, 4096));
-            prop_assert!(hold_up(now.urgency(), 1 << 30) <= HOLD_UP_MAX);
+            prop_assert!(now.allowed() <= (2 * live + 3 * SEGMENT) as f64, "the bound leaves space for a spare");
+            prop_assert!(live > SEGMENT || now.allowed() <= (live + 3 * SEGMENT) as f64, "also in whole segments");
+            prop_assert!(write_delay(now.urgency(), 4096).is_zero() == (now.urgency() <= 1.0));
+            prop_assert!(write_delay(now.urgency(), 4096) <= write_delay(now.urgency() + 0.1, 4096));
+            prop_assert!(write_delay(now.urgency(), 1 << 30) <= WRITE_DELAY_MAX);
         }
     }
 
     #[test]
-    fn indexes_are_walked_where_that_is_less_work() {
+    fn indexes_are_walked_if_that_is_cheaper() {
         const SEGMENT: u64 = 64 << 20;
-        let is_walked = |items, alive, here| {
-            is_walking_cheaper(items, alive, Candidate { segment: SegmentId(1), alive: here }, SEGMENT)
+        let is_walked = |items, live, here| {
+            is_walking_cheaper(items, live, Candidate { segment: SegmentId(1), live: here }, SEGMENT)
         };
         assert!(is_walked(100_000, 1 << 40, 0), "a small index");
-        assert!(is_walked(1_000_000, 2 * SEGMENT, SEGMENT / 2), "a quarter of all keys lies there");
+        assert!(is_walked(1_000_000, 2 * SEGMENT, SEGMENT / 2), "the victim has a quarter of all keys");
         assert!(!is_walked(1_000_000, 1000 * SEGMENT, SEGMENT / 2), "a few keys of many");
         assert!(
             !is_walked(20_000_000, 40 * SEGMENT, SEGMENT / 2),
-            "a few large values beside many small ones"
+            "a few large values among many small ones"
         );
     }
 
     #[test]
-    fn what_newer_layers_hide_is_learnt_and_bounded() {
+    fn hidden_bytes_are_learned_and_bounded() {
         let above = |items| Layers {
             young: Newer { items, points_to: items * (1 << 20) / 10_000, ..Newer::default() },
             oldest_items: 10_000,
@@ -487,35 +480,34 @@ mod tests {
         assert_eq!(hidden.estimate(with_small), (1 << 20) / 10, "small values hide small ones");
         let deleted = Newer { tombstones: 9_000, ..small };
         let with_deleted = Layers { in_memory: deleted, ..above(1_000) };
-        assert!(hidden.estimate(with_deleted) > (1 << 20) * 99 / 100, "and tombstones may hide any");
+        assert!(hidden.estimate(with_deleted) > (1 << 20) * 99 / 100, "tombstones may hide any value");
         (0..10).for_each(|_| hidden.learn(100, 50_000, 45_000));
         assert_eq!(hidden.estimate(above(1_000)), 50_000, "every key hid fifty bytes");
-        assert_eq!(hidden.estimate(above(1_000_000)), 1 << 20, "no more than there is");
+        assert_eq!(hidden.estimate(above(1_000_000)), 1 << 20, "capped by the oldest layer");
         (0..20).for_each(|_| hidden.learn(100, 40_000, 40_000));
         assert!(hidden.estimate(above(1_000)) < 100, "keys are new now");
         hidden.learn(0, 10, 0);
     }
 
-    /// Simulates a log that is overwritten uniformly, with victims chosen as above. Returns how often a byte is
-    /// written, and the highest number of segments.
+    /// Simulates uniform overwrites under this policy. Returns the write amplification and the peak number of segments.
     fn overwrite(live_segments: u64, rounds: u64, shadowed: f64) -> (f64, u64) {
         const SLOTS: u64 = 64;
         let keys = live_segments * SLOTS;
         let mut place: Vec<u64> = (0..keys).map(|key| key / SLOTS).collect();
-        let mut alive: std::collections::BTreeMap<u64, u64> =
+        let mut live: std::collections::BTreeMap<u64, u64> =
             (0..live_segments).map(|id| (id, SLOTS)).collect();
         let (mut head, mut fill, mut seed) = (live_segments, 0u64, 88172645463325252u64);
         let (mut written, mut moved, mut used_max) = (0u64, 0u64, 0u64);
-        alive.insert(head, 0);
-        let mut put = |key: u64, place: &mut Vec<u64>, alive: &mut std::collections::BTreeMap<u64, u64>| {
-            *alive.get_mut(&place[key as usize]).expect("every place is counted") -= 1;
+        live.insert(head, 0);
+        let mut put = |key: u64, place: &mut Vec<u64>, live: &mut std::collections::BTreeMap<u64, u64>| {
+            *live.get_mut(&place[key as usize]).expect("every place is counted") -= 1;
             place[key as usize] = head;
-            *alive.get_mut(&head).expect("the head is counted") += 1;
+            *live.get_mut(&head).expect("the head is counted") += 1;
             fill += 1;
             if fill == SLOTS {
                 head += 1;
                 fill = 0;
-                alive.insert(head, 0);
+                live.insert(head, 0);
             }
             head
         };
@@ -523,41 +515,41 @@ mod tests {
             seed ^= seed << 13;
             seed ^= seed >> 7;
             seed ^= seed << 17;
-            let head = put(seed % keys, &mut place, &mut alive);
+            let head = put(seed % keys, &mut place, &mut live);
             written += 1;
             loop {
-                alive.retain(|id, count| *id == head || *count > 0);
+                live.retain(|id, count| *id == head || *count > 0);
                 let bytes = |slots: u64| slots * SEGMENT / SLOTS;
-                let used = alive.len() as u64 * SEGMENT;
-                // The index sees more as alive than really is.
+                let used = live.len() as u64 * SEGMENT;
+                // The index overestimates the live bytes.
                 let known = |slots: u64| ((bytes(slots) as f64) * shadowed) as u64;
                 let sizes = sizes(used, known(keys));
                 if sizes.urgency() <= 0.0 {
                     break;
                 }
-                let candidates: Vec<Candidate> = alive
+                let candidates: Vec<Candidate> = live
                     .range(..head)
-                    .map(|(id, count)| Candidate { segment: SegmentId(*id), alive: known(*count) })
+                    .map(|(id, count)| Candidate { segment: SegmentId(*id), live: known(*count) })
                     .collect();
                 let Some(victim) = victim(&candidates, SEGMENT) else { break };
                 for key in 0..keys {
                     if place[key as usize] == victim.segment.0 {
-                        put(key, &mut place, &mut alive);
+                        put(key, &mut place, &mut live);
                         moved += 1;
                     }
                 }
             }
-            used_max = used_max.max(alive.len() as u64);
+            used_max = used_max.max(live.len() as u64);
         }
         ((written + moved) as f64 / written as f64, used_max)
     }
 
     #[test]
-    fn a_uniform_overwrite_stays_within_twice_what_is_alive() {
+    fn uniform_overwrites_stay_within_twice_the_live_bytes() {
         for (live, shadowed) in [(4, 1.0), (20, 1.0), (20, 1.25), (40, 1.2)] {
             let (amplification, used_max) = overwrite(live, 8, shadowed);
             println!(
-                "{live} segments alive, known as {shadowed} times: written {amplification:.2} times, used {used_max}"
+                "{live} live segments, estimated as {shadowed} times: written {amplification:.2} times, used {used_max}"
             );
             // This does not count the two spare segments.
             assert!(used_max <= 2 * live + 2, "{used_max} segments for {live}");

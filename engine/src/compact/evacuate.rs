@@ -6,11 +6,13 @@
 //!   newest layer points elsewhere ◀── compare-and-set ◀── packed records, durable ◀── copy, in the segment's order
 //! ```
 //!
-//! Sometimes the segment cannot name all its keys (because of damage, or a payload whose other pieces are elsewhere),
-//! and sometimes a walk is less work. Then the indexes that have slots in the segment are walked instead. The segment
-//! is trusted only for the names of keys, so a pass that succeeds has moved everything alive. Keys can leave the
-//! segment meanwhile, but none can join it, since no segment is chosen that holds part of an installation or of an
-//! unfinished payload. A value that fails its checksum is not moved: the segment stays, and the damage is reported.
+//! The pass walks the indexes that point into the segment instead of reading it if that is cheaper, or if the segment
+//! cannot list all its keys (it is corrupt, or a payload spans segments).
+//!
+//! The segment only supplies key names, and the index decides what is live, so a successful pass has moved every live
+//! value. Keys can leave the segment during the pass, but none can join it: a segment with part of a snapshot
+//! installation or of an unfinished payload is never chosen. A value that fails its checksum is reported and not moved,
+//! and the segment stays.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -31,19 +33,19 @@ use crate::record::{RecordHeader, RecordKind};
 use crate::run::{Entry, Use};
 use crate::types::{Extent, FindAlive, Held, SegmentId, ShardId, Slot, VALUE_CHECKSUM_BYTES, value_checksum};
 
-/// How many keys are looked up together, and how many bytes of them: some 20 MB of memory for keys of 16 bytes. Each
-/// round may read the whole index once.
+/// The most keys and key bytes per round of lookups: about 20 MB of memory for 16-byte keys. Each round may read the
+/// entire index once.
 const ROUND_KEYS: usize = 256 << 10;
 const ROUND_BYTES: usize = 16 << 20;
-/// How many keys one call to an index gets.
+/// The most keys per call to an index.
 const LOOKUP_KEYS: usize = 256;
-/// About how much an item takes in an index besides its key.
+/// The approximate size of an index item without its key.
 const SLOT_BYTES: u64 = 32;
-/// Values with no larger gap between them are read together, up to this many bytes.
+/// Reads of values are coalesced across gaps of up to `GAP_BYTES_MAX`, into reads of up to `READ_BYTES_MAX`.
 const GAP_BYTES_MAX: u32 = 32 << 10;
 const READ_BYTES_MAX: u32 = 512 << 10;
-/// How many bytes of values are written together, and the longest record with several: the batch that holds one
-/// should not delay other writes by much.
+/// The bytes of values per write, and the longest record with several values. Both are small, so that compaction's
+/// batches delay other writes little.
 const SLICE_BYTES: u64 = 512 << 10;
 const RECORD_BYTES_MAX: usize = 128 << 10;
 /// How many bytes of batches are scanned between two pauses.
@@ -58,7 +60,7 @@ pub(super) enum Failure {
     Log(LogError),
     /// An index cannot be read.
     Index(ShardId, ReadError),
-    /// A value could not be read, for a reason that may pass.
+    /// A value could not be read because of a transient error.
     Value(ReadError),
 }
 
@@ -69,7 +71,7 @@ impl From<LogError> for Failure {
 }
 
 /// A value that is still in the segment.
-struct Alive {
+struct LiveValue {
     shard: ShardId,
     key: Bytes,
     slot: Slot,
@@ -81,12 +83,12 @@ struct Alive {
 pub(super) struct Outcome {
     pub(super) values: u64,
     pub(super) bytes: u64,
-    /// How much the moved values counted as alive, and how much their copies take in the log.
-    pub(super) alive_bytes: u64,
+    /// The live bytes that the moved values accounted for, and the size of their copies in the log.
+    pub(super) live_bytes: u64,
     pub(super) packed_bytes: u64,
-    /// How much all copies take, those beside their keys too.
+    /// The size of all copies, including those that became inline.
     pub(super) copied_bytes: u64,
-    /// Values that were not moved because they are damaged.
+    /// Corrupt values, which were not moved.
     pub(super) damages: Vec<Damage>,
 }
 
@@ -94,21 +96,21 @@ pub(super) struct Outcome {
 pub(super) struct Pass<R: Runtime> {
     inner: Rc<Inner<R>>,
     victim: Candidate,
-    /// The first batch of the next segment, if known: a scan that ends before it has met damage.
+    /// The next segment's first sequence number, if known. A scan that ends earlier has hit corruption.
     end_sequence: Option<u64>,
     /// Copies not yet written, with their originals.
-    packers: Vec<(ShardId, Packer, Vec<Alive>)>,
+    packers: Vec<(ShardId, Packer, Vec<LiveValue>)>,
     packed_bytes: u64,
     outcome: Outcome,
-    /// What is alive in the whole log, and how much of that is in doubt, as measured before the pass.
-    alive: (u64, u64),
-    /// When the present slice began, what it has read and written, and how much of that since the last pause.
+    /// The log's estimated live bytes and their uncertainty, measured before the pass.
+    live: (u64, u64),
+    /// When the current slice began, the bytes that it has read and written, and their count at the last pause.
     slice_began: Instant,
     slice_bytes: u64,
     bytes_at_pause: u64,
 }
 
-/// The keys of one round, and what could not be traced to a key.
+/// The keys to look up in one round.
 #[derive(Default)]
 struct Round {
     keys: BTreeMap<ShardId, Vec<Bytes>>,
@@ -132,13 +134,13 @@ impl Round {
 /// Values that walks have found but that are not copied yet.
 #[derive(Default)]
 struct Found {
-    alive: Vec<Alive>,
+    live: Vec<LiveValue>,
     key_bytes: usize,
 }
 
 impl Found {
     fn is_full(&self) -> bool {
-        self.alive.len() >= ROUND_KEYS || self.key_bytes >= ROUND_BYTES
+        self.live.len() >= ROUND_KEYS || self.key_bytes >= ROUND_BYTES
     }
 }
 
@@ -147,7 +149,7 @@ impl<R: Runtime> Pass<R> {
         inner: &Rc<Inner<R>>,
         victim: Candidate,
         end_sequence: Option<u64>,
-        alive: (u64, u64),
+        live: (u64, u64),
     ) -> Self {
         Self {
             inner: inner.clone(),
@@ -156,14 +158,14 @@ impl<R: Runtime> Pass<R> {
             packers: Vec::new(),
             packed_bytes: 0,
             outcome: Outcome::default(),
-            alive,
+            live,
             slice_began: inner.runtime.now(),
             slice_bytes: 0,
             bytes_at_pause: 0,
         }
     }
 
-    /// Moves everything alive, except damaged values. The future must not be dropped before it ends.
+    /// Moves all live values that are not corrupt. The future must not be dropped before it completes.
     pub(super) async fn run(mut self) -> Result<Outcome, Failure> {
         let _pin = self.inner.pins.pin([self.victim.segment]);
         let holders = holders(&self.inner, self.victim.segment);
@@ -172,7 +174,7 @@ impl<R: Runtime> Pass<R> {
         let is_walking = match self.inner.options.compaction_finds {
             FindAlive::Cheaper => {
                 let (items, segment_bytes) = (items(&self.inner, &holders), self.inner.segment_bytes());
-                choose::is_walking_cheaper(items, self.alive.0, self.victim, segment_bytes.into())
+                choose::is_walking_cheaper(items, self.live.0, self.victim, segment_bytes.into())
             }
             FindAlive::ByIndex => true,
             FindAlive::BySegment => false,
@@ -187,18 +189,17 @@ impl<R: Runtime> Pass<R> {
             drop(view);
             self.round(BTreeMap::from([(shard, keys.into_iter().collect())])).await?;
         }
-        // Values of all shards are collected in the order of the segment, so that it is read once each round, not
-        // once for each shard.
+        // Collect the values of all shards together, so that the segment is read once per round, not once per shard.
         let mut found = Found::default();
         for shard in walk {
             self.walk(shard, &mut found).await?;
         }
-        self.copy(found.alive).await?;
+        self.copy(found.live).await?;
         Ok(self.outcome)
     }
 
-    /// Scans the segment, and moves the values that the keys found there still have in it. Returns false if a part of
-    /// it could not be read.
+    /// Scans the segment for keys, and moves those of their values that are still in it. Returns false if part of the
+    /// segment could not be read.
     async fn scan(
         &mut self,
         holders: &BTreeSet<ShardId>,
@@ -242,26 +243,26 @@ impl<R: Runtime> Pass<R> {
             if round.is_full() {
                 self.round(std::mem::take(&mut round).keys).await?;
             }
-            self.rest(u64::from(READ_BYTES_MAX)).await?;
+            self.pace(u64::from(READ_BYTES_MAX)).await?;
         };
         walk.extend(assembly.unfinished().map(|header| header.shard));
         self.round(round.keys).await?;
         Ok(self.end_sequence == Some(ended_at))
     }
 
-    /// Looks up keys, and moves the values that they still have in the segment.
+    /// Looks up keys, and moves those of their values that are still in the segment.
     async fn round(&mut self, keys: BTreeMap<ShardId, Vec<Bytes>>) -> Result<(), Failure> {
-        let mut alive = Vec::new();
+        let mut live = Vec::new();
         for (shard, mut keys) in keys {
             keys.sort_unstable();
             keys.dedup();
             let Some(view) = view(&self.inner, shard) else { continue };
             let slots = self.look_up(&view, keys).await.map_err(|error| Failure::Index(shard, error))?;
             let generation = view.generation();
-            let here = slots.into_iter().filter(|(_, slot)| lies_in(slot, self.victim.segment));
-            alive.extend(here.map(|(key, slot)| Alive { shard, key, slot, generation }));
+            let here = slots.into_iter().filter(|(_, slot)| points_into(slot, self.victim.segment));
+            live.extend(here.map(|(key, slot)| LiveValue { shard, key, slot, generation }));
         }
-        self.copy(alive).await
+        self.copy(live).await
     }
 
     async fn look_up(&self, view: &IndexView<R>, keys: Vec<Bytes>) -> Result<Vec<(Bytes, Slot)>, ReadError> {
@@ -285,9 +286,8 @@ impl<R: Runtime> Pass<R> {
         Ok(found)
     }
 
-    /// Walks a shard's whole index for slots that point to the segment, and copies what it found whenever there is
-    /// enough for a round. It rests like all work here, and holds no view while resting, since a view would keep
-    /// segments.
+    /// Walks a shard's entire index for slots that point into the segment, and copies their values a round at a time.
+    /// It drops its view before each pause, because a view delays the reuse of segments.
     async fn walk(&mut self, shard: ShardId, found: &mut Found) -> Result<(), Failure> {
         let mut after: Option<Bytes> = None;
         loop {
@@ -304,9 +304,9 @@ impl<R: Runtime> Pass<R> {
                 self.slice_bytes += key.len() as u64 + SLOT_BYTES;
                 after = Some(key.clone());
                 match entry {
-                    Entry::Put(slot) if lies_in(&slot, self.victim.segment) => {
+                    Entry::Put(slot) if points_into(&slot, self.victim.segment) => {
                         found.key_bytes += key.len();
-                        found.alive.push(Alive { shard, key, slot, generation });
+                        found.live.push(LiveValue { shard, key, slot, generation });
                     }
                     Entry::Put(_) | Entry::Tombstone(_) => {}
                 }
@@ -316,16 +316,16 @@ impl<R: Runtime> Pass<R> {
                 return Ok(());
             }
             match found.is_full() {
-                true => self.copy(std::mem::take(found).alive).await?,
-                false => self.rest(SLICE_BYTES).await?,
+                true => self.copy(std::mem::take(found).live).await?,
+                false => self.pace(SLICE_BYTES).await?,
             }
         }
     }
 
     /// Copies values, and makes their keys point to the copies.
-    async fn copy(&mut self, mut alive: Vec<Alive>) -> Result<(), Failure> {
-        alive.sort_by_key(|alive| alive.slot.extents().first().map(|first| first.offset));
-        let mut rest = alive.into_iter().peekable();
+    async fn copy(&mut self, mut live: Vec<LiveValue>) -> Result<(), Failure> {
+        live.sort_by_key(|live| live.slot.extents().first().map(|first| first.offset));
+        let mut rest = live.into_iter().peekable();
         while let Some(first) = rest.next() {
             let &[extent] = first.slot.extents() else {
                 self.copy_alone(first).await?;
@@ -344,98 +344,103 @@ impl<R: Runtime> Pass<R> {
                 near.extend(rest.next().map(|next| (other, next)));
             }
             self.copy_near(extent.offset, end, near).await?;
-            self.rest(SLICE_BYTES).await?;
+            self.pace(SLICE_BYTES).await?;
         }
         self.write().await
     }
 
     /// Copies values that are close together.
-    async fn copy_near(&mut self, start: u32, end: u32, near: Vec<(Extent, Alive)>) -> Result<(), Failure> {
+    async fn copy_near(
+        &mut self,
+        start: u32,
+        end: u32,
+        near: Vec<(Extent, LiveValue)>,
+    ) -> Result<(), Failure> {
         self.slice_bytes += u64::from(end - start);
         let Ok(bytes) = self.inner.read_exact(self.victim.segment, start, end - start).await else {
-            // One of them may be the cause, so copy each alone.
-            for (_, alive) in near {
-                self.copy_alone(alive).await?;
+            // The failure may affect only one value, so copy each separately.
+            for (_, live) in near {
+                self.copy_alone(live).await?;
             }
             return Ok(());
         };
-        for (extent, alive) in near {
+        for (extent, live) in near {
             let at = (extent.offset - start) as usize;
             let region = bytes.slice(at..at + extent.length as usize);
             let value = region.get(VALUE_CHECKSUM_BYTES as usize..).unwrap_or_default();
-            let sum = alive.slot.checksum;
-            if Reader::new(&region).u32() == Some(sum) && value_checksum(&alive.key, value) == sum {
-                self.move_value(alive, value).await?;
+            let sum = live.slot.checksum;
+            if Reader::new(&region).u32() == Some(sum) && value_checksum(&live.key, value) == sum {
+                self.move_value(live, value).await?;
             } else {
-                // Read it again: it counts as damaged only if the disk returns wrong bytes twice.
-                self.copy_alone(alive).await?;
+                // Read it again: it is corrupt only if the disk returns wrong bytes twice.
+                self.copy_alone(live).await?;
             }
         }
         Ok(())
     }
 
-    async fn copy_alone(&mut self, alive: Alive) -> Result<(), Failure> {
-        self.slice_bytes += alive.slot.value_length();
-        match self.inner.read_value(alive.shard, &alive.key, &alive.slot).await {
-            Ok((_, value)) => self.move_value(alive, &value).await,
+    async fn copy_alone(&mut self, live: LiveValue) -> Result<(), Failure> {
+        self.slice_bytes += live.slot.value_length();
+        match self.inner.read_value(live.shard, &live.key, &live.slot).await {
+            Ok((_, value)) => self.move_value(live, &value).await,
             Err(error) => match error.damage() {
                 Ok(corruption) => {
-                    // What is moved lies in the log.
-                    let offset = u64::from(alive.slot.extents()[0].offset);
-                    self.damaged(alive, Corruption { offset, ..corruption });
+                    // Only values in the log are moved, so the slot has an extent.
+                    let offset = u64::from(live.slot.extents()[0].offset);
+                    self.damaged(live, Corruption { offset, ..corruption });
                     Ok(())
                 }
-                Err(error) if self.is_current(&alive).await? => Err(Failure::Value(error)),
-                // It was replaced meanwhile, and another of its segments reused.
+                Err(error) if self.is_current(&live).await? => Err(Failure::Value(error)),
+                // The value was overwritten meanwhile, and another of its segments was reused.
                 Err(_) => Ok(()),
             },
         }
     }
 
     /// Whether the key still refers to this copy of its value.
-    async fn is_current(&self, alive: &Alive) -> Result<bool, Failure> {
-        let Some(view) = view(&self.inner, alive.shard) else { return Ok(false) };
-        let slot = view.get(&alive.key).await.map_err(|error| Failure::Index(alive.shard, error))?;
-        Ok(slot.is_some_and(|slot| slot.has_same_copy(&alive.slot)))
+    async fn is_current(&self, live: &LiveValue) -> Result<bool, Failure> {
+        let Some(view) = view(&self.inner, live.shard) else { return Ok(false) };
+        let slot = view.get(&live.key).await.map_err(|error| Failure::Index(live.shard, error))?;
+        Ok(slot.is_some_and(|slot| slot.has_same_copy(&live.slot)))
     }
 
-    fn damaged(&mut self, alive: Alive, corruption: Corruption) {
-        let Alive { shard, key, slot, .. } = alive;
+    fn damaged(&mut self, live: LiveValue, corruption: Corruption) {
+        let LiveValue { shard, key, slot, .. } = live;
         self.outcome.damages.push(Damage::Value { shard, key, slot, corruption });
     }
 
-    /// Moves a value to where it belongs now: beside its key, or to the end of the log.
-    async fn move_value(&mut self, alive: Alive, value: &[u8]) -> Result<(), Failure> {
-        if !self.inner.is_beside(value.len()) {
-            return self.pack(alive, value).await;
+    /// Moves a value into the index if it is short enough to be inline, and otherwise to the head of the log.
+    async fn move_value(&mut self, live: LiveValue, value: &[u8]) -> Result<(), Failure> {
+        if !self.inner.is_inline_length(value.len()) {
+            return self.pack(live, value).await;
         }
-        if self.point_to(&alive, Held::Here(value.into())).await? {
+        if self.point_to(&live, Held::Here(value.into())).await? {
             self.outcome.values += 1;
             self.outcome.bytes += value.len() as u64;
-            self.outcome.copied_bytes += (value.len() + alive.key.len()) as u64;
+            self.outcome.copied_bytes += (value.len() + live.key.len()) as u64;
         }
         Ok(())
     }
 
     /// Adds a value to the copies to write.
-    async fn pack(&mut self, alive: Alive, value: &[u8]) -> Result<(), Failure> {
-        let region: &[&[u8]] = &[&alive.slot.checksum.to_le_bytes(), value];
-        let length = alive.slot.value_length() + u64::from(VALUE_CHECKSUM_BYTES);
+    async fn pack(&mut self, live: LiveValue, value: &[u8]) -> Result<(), Failure> {
+        let region: &[&[u8]] = &[&live.slot.checksum.to_le_bytes(), value];
+        let length = live.slot.value_length() + u64::from(VALUE_CHECKSUM_BYTES);
         let bytes_max = RECORD_BYTES_MAX.min(self.inner.packed_bytes_max());
-        let fits = |packer: &Packer| packer.fits(&alive.key, length, bytes_max);
-        let mut open = self.packers.iter_mut().rev().filter(|(shard, _, _)| *shard == alive.shard);
+        let fits = |packer: &Packer| packer.fits(&live.key, length, bytes_max);
+        let mut open = self.packers.iter_mut().rev().filter(|(shard, _, _)| *shard == live.shard);
         let position = match open.next() {
             Some((_, packer, list)) if fits(packer) => {
-                packer.add(&alive.key, alive.slot.version, region);
-                list.push(alive);
+                packer.add(&live.key, live.slot.version, region);
+                list.push(live);
                 None
             }
-            Some(_) | None => Some(alive),
+            Some(_) | None => Some(live),
         };
-        if let Some(alive) = position {
+        if let Some(live) = position {
             let mut packer = Packer::default();
-            packer.add(&alive.key, alive.slot.version, region);
-            self.packers.push((alive.shard, packer, vec![alive]));
+            packer.add(&live.key, live.slot.version, region);
+            self.packers.push((live.shard, packer, vec![live]));
         }
         self.packed_bytes += length;
         if self.packed_bytes >= SLICE_BYTES { self.write().await } else { Ok(()) }
@@ -456,13 +461,13 @@ impl<R: Runtime> Pass<R> {
         }
         for (list, copies) in lists.into_iter().zip(join_all(written).await) {
             let copies = copies?;
-            for (position, (alive, (_, to))) in list.iter().zip(&copies.slots).enumerate() {
-                if self.point_to(alive, to.held.clone()).await? {
+            for (position, (live, (_, to))) in list.iter().zip(&copies.slots).enumerate() {
+                if self.point_to(live, to.held.clone()).await? {
                     let bytes = to.value_length() + u64::from(VALUE_CHECKSUM_BYTES);
-                    let packed = bytes + (alive.key.len() + packed::PACKED_ITEM_BYTES) as u64;
+                    let packed = bytes + (live.key.len() + packed::PACKED_ITEM_BYTES) as u64;
                     self.outcome.values += 1;
                     self.outcome.bytes += bytes;
-                    self.outcome.alive_bytes += bytes + alive.key.len() as u64;
+                    self.outcome.live_bytes += bytes + live.key.len() as u64;
                     self.outcome.packed_bytes += packed;
                     self.outcome.copied_bytes += packed;
                 }
@@ -471,39 +476,39 @@ impl<R: Runtime> Pass<R> {
                 }
             }
         }
-        self.rest(SLICE_BYTES).await
+        self.pace(SLICE_BYTES).await
     }
 
-    /// Compare-and-set: returns false if the key has another value by now.
-    async fn point_to(&self, alive: &Alive, to: Held) -> Result<bool, Failure> {
-        let (mut from, mut generation) = (alive.slot.clone(), alive.generation);
+    /// Points the key to the copy with a compare-and-set. Returns false if the key has been overwritten or deleted.
+    async fn point_to(&self, live: &LiveValue, to: Held) -> Result<bool, Failure> {
+        let (mut from, mut generation) = (live.slot.clone(), live.generation);
         loop {
             let relocated = self
                 .inner
                 .shards
                 .borrow_mut()
-                .get_mut(&alive.shard)
-                .map(|state| state.index.relocate(&alive.key, &from, to.clone(), generation));
+                .get_mut(&live.shard)
+                .map(|state| state.index.relocate(&live.key, &from, to.clone(), generation));
             match relocated {
                 Some(Relocated::Done) => {
-                    if let (Some(from), Held::InLog(to)) = (alive.slot.extents().first(), &to) {
+                    if let (Some(from), Held::InLog(to)) = (live.slot.extents().first(), &to) {
                         self.inner.cache.borrow_mut().moved(*from, to.as_slice()[0]);
                     }
                     return Ok(true);
                 }
                 Some(Relocated::Superseded) | None => return Ok(false),
-                Some(Relocated::Ask) => {}
+                Some(Relocated::LookUpAgain) => {}
             }
-            let Some(view) = view(&self.inner, alive.shard) else { return Ok(false) };
-            let slot = view.get(&alive.key).await.map_err(|error| Failure::Index(alive.shard, error))?;
+            let Some(view) = view(&self.inner, live.shard) else { return Ok(false) };
+            let slot = view.get(&live.key).await.map_err(|error| Failure::Index(live.shard, error))?;
             // A touch or a renewal leaves the value where it is, so it must still be moved.
             let Some(slot) = slot.filter(|slot| slot.has_same_copy(&from)) else { return Ok(false) };
             (from, generation) = (slot, view.generation());
         }
     }
 
-    /// Rests once a slice of this many bytes is done.
-    async fn rest(&mut self, slice: u64) -> Result<(), Failure> {
+    /// Paces the pass: sleeps once `slice` bytes are done, and yields in between.
+    async fn pace(&mut self, slice: u64) -> Result<(), Failure> {
         if self.inner.closed.get() {
             return Err(Failure::Closed);
         }
@@ -516,12 +521,11 @@ impl<R: Runtime> Pass<R> {
         }
         let took = self.inner.runtime.now().since(self.slice_began);
         let rate = self.inner.options.compaction_bytes_per_second;
-        let sizes = super::sizes(&self.inner, self.alive);
+        let sizes = super::sizes(&self.inner, self.live);
         self.inner.compaction.borrow_mut().seen = Some(sizes);
-        // Segments come back in bursts, and a pass may take long.
+        // Delete surplus spares now, because segments are freed in bursts and a pass may take long.
         super::trim(&self.inner, sizes).await;
-        // Rest by the pressure that writers feel: if compaction rested while they wait, they would wait for its
-        // rests.
+        // Pace by pressure, not urgency, so that compaction never sleeps while writers are throttled.
         self.inner.runtime.sleep(choose::pause(took, self.slice_bytes, sizes.pressure(), rate)).await;
         (self.slice_bytes, self.bytes_at_pause) = (0, 0);
         self.slice_began = self.inner.runtime.now();
@@ -541,7 +545,7 @@ fn view<R: Runtime>(inner: &Inner<R>, shard: ShardId) -> Option<IndexView<R>> {
     inner.shards.borrow().get(&shard).map(|state| state.index.view())
 }
 
-fn lies_in(slot: &Slot, segment: SegmentId) -> bool {
+fn points_into(slot: &Slot, segment: SegmentId) -> bool {
     slot.extents().iter().any(|extent| extent.segment == segment)
 }
 

@@ -1,9 +1,8 @@
 //! Compaction of the log: moves live values out of segments that are mostly dead, so that the segments can be reused.
 //!
-//! Each store has one task for it. [`choose`] says which segment and how fast, [`evacuate`] moves what is alive in
-//! it, and `reclaim` knows when the segment may be reused: once the newer slots are durable, and nobody is left who
-//! may have seen an old one. A crash at any point loses only work: until a checkpoint names the new places, the old
-//! ones count, and they are still there.
+//! Each store runs one compaction task. [`choose`] selects the segment and the pace, and [`evacuate`] moves its live
+//! values. `reclaim` reuses the segment once the new slots are durable and no reader can still hold an old one. A crash
+//! at any point loses only work: the old locations stay valid until a checkpoint records the new ones.
 
 mod choose;
 mod evacuate;
@@ -23,29 +22,29 @@ use choose::{Candidate, Sizes};
 pub(crate) use choose::{Layers, Newer};
 use evacuate::{Failure, Outcome, Pass};
 
-/// How long a segment is left alone after a pass that failed, and after one that found damage.
-const AFTER_FAILURE: Duration = Duration::from_secs(5);
-const AFTER_DAMAGE: Duration = Duration::from_secs(60);
-/// How often the task checks for things that nobody announces: views that end, time that passes.
-const LOOK_AGAIN: Duration = Duration::from_millis(250);
-/// How many shards are asked between two pauses.
+/// The delay before a segment is retried after a failed pass, and after a pass that found corruption.
+const RETRY_AFTER_FAILURE: Duration = Duration::from_secs(5);
+const RETRY_AFTER_CORRUPTION: Duration = Duration::from_secs(60);
+/// The polling interval for events that send no notification: a view is dropped, or a retry delay ends.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How many shards are measured between two pauses.
 const SHARDS_AT_ONCE: usize = 8;
 
-/// What the compaction task remembers.
+/// The state of the compaction task.
 #[derive(Default)]
 pub(crate) struct Compaction {
-    /// Something may have changed.
+    /// Wakes the task when the log may have changed.
     pub(crate) wake: Notify,
-    /// Segments to leave alone until a given time.
+    /// The earliest retry time of each segment whose pass failed.
     not_before: BTreeMap<SegmentId, Instant>,
-    /// For each segment, the number of the batch that follows it: the next segment, which tells it, may be reused
-    /// first.
+    /// For each segment, the sequence number of the batch that follows it. It is cached because it comes from the next
+    /// segment's header, and that segment may be reused first.
     ends: BTreeMap<SegmentId, u64>,
     /// The log is too large, because recovery still needs old segments.
     wants_checkpoint: bool,
-    /// Space is wanted, and emptying segments will not give any.
+    /// The disk is nearly full, and evacuating segments would free nothing.
     wants_merges: bool,
-    /// How much room small values take in the log, as a multiple of the bytes counted as alive.
+    /// The space that small values take in the log, relative to their live bytes.
     overhead: choose::Overhead,
     /// Estimate of the old slots that newer layers of the indexes hide.
     pub(crate) hidden: choose::Hidden,
@@ -88,15 +87,14 @@ impl Compaction {
         self.wants_merges
     }
 
-    /// How near the log is to its size limit with `used` bytes in segments that hold something, evacuated ones
-    /// included; `None` while no space is being freed. The live bytes are those last measured, which on a slow disk
-    /// may be one slice of a pass old; `used` is current.
+    /// The log's [`Sizes::pressure`] with `used` bytes in segments, evacuated ones included; `None` while no space is
+    /// being freed. `used` is current, but the live bytes may be one slice of a pass old.
     pub(crate) fn pressure(&self, used: u64) -> Option<f64> {
         let seen = self.seen_with(used).filter(|_| self.is_freeing)?;
         Some(seen.pressure())
     }
 
-    /// The number of the batch that follows a segment, if it was learned.
+    /// The sequence number of the batch that follows a segment, if known.
     pub(crate) fn end_of(&self, segment: SegmentId) -> Option<u64> {
         self.ends.get(&segment).copied()
     }
@@ -105,17 +103,17 @@ impl Compaction {
         Some(Sizes { used, leaving: 0, ..self.seen? })
     }
 
-    /// How many of the `wanted` spare segments to keep ready ahead of the writer, with `used` bytes in segments:
-    /// spares count towards the size limit, and near the limit writers wait for compaction anyway.
+    /// How many of the `wanted` spare segments to preallocate, with `used` bytes in segments. Spares count towards the
+    /// size limit, and near the limit writers wait for compaction anyway.
     pub(crate) fn spares(&self, wanted: usize, used: u64) -> usize {
         let spares_max = self.seen_with(used).map_or(wanted, |seen| seen.spares_max());
         let is_pressed = self.pressure(used).is_some_and(|pressure| pressure > 1.0);
         wanted.min(spares_max).min(if is_pressed { 1 } else { wanted })
     }
 
-    /// How long to delay a write of this many bytes, unless it is compaction's own, with `used` bytes in segments.
-    pub(crate) fn hold_up(&self, bytes: usize, used: u64) -> Duration {
-        self.pressure(used).map_or(Duration::ZERO, |pressure| choose::hold_up(pressure, bytes))
+    /// How long to delay a write of `bytes`, with `used` bytes in segments. Compaction's own writes are exempt.
+    pub(crate) fn write_delay(&self, bytes: usize, used: u64) -> Duration {
+        self.pressure(used).map_or(Duration::ZERO, |pressure| choose::write_delay(pressure, bytes))
     }
 }
 
@@ -124,15 +122,15 @@ pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
     let wake = inner.compaction.borrow().wake.clone();
     while !inner.closed.get() {
         if inner.poisoned().is_none() {
-            let (victim, sizes) = look(&inner).await;
+            let (victim, sizes) = evaluate(&inner).await;
             if let Some(victim) = victim {
-                evacuate(&inner, victim, (sizes.alive, sizes.doubt)).await;
+                evacuate(&inner, victim, (sizes.live, sizes.uncertainty)).await;
                 continue;
             }
         }
         if is_waiting(&inner) {
-            // Woken or not, it is time to look again.
-            let _ = timeout(&inner.runtime, LOOK_AGAIN, wake.notified()).await;
+            // A notification and a timeout both lead to a new evaluation.
+            let _ = timeout(&inner.runtime, POLL_INTERVAL, wake.notified()).await;
             // If this fails, the log is poisoned.
             let _ = inner.reclaim().await;
         } else {
@@ -141,17 +139,16 @@ pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
     }
 }
 
-/// Measures how large the log is, which from then on decides how long writers are delayed. Returns the segment to
-/// evacuate, if one is due.
-pub(crate) async fn look<R: Runtime>(inner: &Rc<Inner<R>>) -> (Option<Candidate>, Sizes) {
-    // Read first: a request must not be judged by a survey that began before it.
+/// Measures the log and updates the write throttle. Returns the segment to evacuate, if one is due.
+pub(crate) async fn evaluate<R: Runtime>(inner: &Rc<Inner<R>>) -> (Option<Candidate>, Sizes) {
+    // Read this first, so that a survey that began before a request cannot finish it.
     let requested = inner.compaction.borrow().requested;
     learn_ends(inner).await;
     let (sizes, candidates) = survey(inner).await;
-    inner.statistics.borrow_mut().dead_bytes = sizes.used.saturating_sub(sizes.alive);
+    inner.statistics.borrow_mut().dead_bytes = sizes.used.saturating_sub(sizes.live);
     trim(inner, sizes).await;
     let is_urgent = inner.options.regions_of.is_some() && sizes.urgency() > 0.0;
-    let is_due = is_urgent && !sizes.has_copies_enough();
+    let is_due = is_urgent && !sizes.has_enough_copies();
     let worth = choose::victim(&candidates, sizes.segment);
     let victim = worth.filter(|_| is_due);
     let mut compaction = inner.compaction.borrow_mut();
@@ -162,58 +159,58 @@ pub(crate) async fn look<R: Runtime>(inner: &Rc<Inner<R>>) -> (Option<Candidate>
         if next.is_none() {
             compaction.finish_request(end);
         }
-        next.filter(|_| !sizes.has_copies_enough())
+        next.filter(|_| !sizes.has_enough_copies())
     });
-    // One old segment with a few large values may be worth emptying, and yet gain nothing on a full disk.
-    let wants_merges = sizes.wants_room && (worth.is_none() || !sizes.lacks_room());
+    // A segment with a few large values may be worth evacuating and still free no file on a full disk.
+    let wants_merges = sizes.is_disk_low && (worth.is_none() || !sizes.needs_disk_space());
     let wanted_merges = std::mem::replace(&mut compaction.wants_merges, wants_merges);
     if wants_merges && !wanted_merges {
         inner.merging_wake.notify();
     }
     compaction.wants_checkpoint = victim.is_none() && sizes.wants_checkpoints();
-    // Writers wait only for what will free space: a pass, or checkpoints.
+    // Throttle writers only while a pass or a checkpoint is going to free space.
     let is_held = inner.log.borrow().head.segment > inner.oldest_needed() || sizes.leaving > 0;
     compaction.is_freeing = victim.is_some() || (compaction.wants_checkpoint && is_held);
     compaction.seen = Some(sizes);
     (victim.or(on_request), sizes)
 }
 
-/// Whether something may happen that nobody announces.
+/// Whether the task must poll, because it waits for an event that sends no notification.
 fn is_waiting<R: Runtime>(inner: &Inner<R>) -> bool {
     !inner.compaction.borrow().not_before.is_empty() || inner.reclaiming.borrow().is_waiting()
 }
 
-/// The most bytes that may be alive in each segment, over all shards; about how many of these are hidden by newer
-/// slots, and how many more may be.
-async fn alive<R: Runtime>(inner: &Inner<R>) -> (BTreeMap<SegmentId, u64>, u64, u64) {
-    let (mut alive, mut hidden, mut doubt) = (BTreeMap::new(), 0, 0);
+/// Returns an upper bound of each segment's live bytes over all shards, an estimate of how many of those newer slots
+/// hide, and how many more they may hide.
+async fn live<R: Runtime>(inner: &Inner<R>) -> (BTreeMap<SegmentId, u64>, u64, u64) {
+    let (mut live, mut hidden, mut uncertainty) = (BTreeMap::new(), 0, 0);
     let shards: Vec<ShardId> = inner.shards.borrow().keys().copied().collect();
     for shards in shards.chunks(SHARDS_AT_ONCE) {
         for shard in shards {
             if let Some(shard) = inner.shards.borrow().get(shard) {
-                shard.index.add_segments(&mut alive);
+                shard.index.add_segments(&mut live);
                 let (layers, known) = (shard.index.layers(), inner.compaction.borrow().hidden);
                 hidden += known.estimate(layers);
-                doubt += known.doubt(layers);
+                uncertainty += known.uncertainty(layers);
             }
         }
         inner.runtime.pause().await;
     }
-    (alive, hidden, doubt)
+    (live, hidden, uncertainty)
 }
 
-/// How large the log is, with `alive` bytes in it, of which `doubt` may be dead.
-fn sizes<R: Runtime>(inner: &Inner<R>, (alive, doubt): (u64, u64)) -> Sizes {
+/// How large the log is, with `live` bytes in it, of which `uncertainty` may be dead.
+fn sizes<R: Runtime>(inner: &Inner<R>, (live, uncertainty): (u64, u64)) -> Sizes {
     let segment = u64::from(inner.segment_bytes());
     let kept = inner.kept_segments() * segment;
     let shards = inner.shards.borrow();
     let runs = shards.values().map(|shard| shard.index.run_bytes()).sum();
     let segments = inner.segments.borrow();
     let evacuated = || segments.used.keys().filter(|segment| inner.is_evacuated(**segment));
-    let (leaving, wants_room) = (evacuated().count() as u64, inner.wants_room.get());
+    let (leaving, is_disk_low) = (evacuated().count() as u64, inner.is_disk_low.get());
     let read = evacuated().filter(|segment| inner.pins.is_pinned(**segment)).count() as u64;
-    // Whatever is moved or not, a snapshot that is sent keeps its originals until it ends.
-    let counts = |segment| wants_room || !inner.pins.is_pinned(segment);
+    // An outgoing snapshot pins its segments until it ends, so waiting for checkpoints would not free them.
+    let counts = |segment| is_disk_low || !inner.pins.is_pinned(segment);
     Sizes {
         segment,
         used: (segments.used.len() as u64 - leaving) * segment,
@@ -222,10 +219,10 @@ fn sizes<R: Runtime>(inner: &Inner<R>, (alive, doubt): (u64, u64)) -> Sizes {
         kept,
         copies: inner.reclaiming.borrow().copied_bytes(counts),
         spare: segments.spare.len() as u64 * segment,
-        alive,
-        doubt,
+        live,
+        uncertainty,
         factor: f64::from(inner.options.compaction_factor),
-        wants_room,
+        is_disk_low,
         has_runs_with_values: inner.manifest.allows_values(),
         runs,
     }
@@ -233,32 +230,31 @@ fn sizes<R: Runtime>(inner: &Inner<R>, (alive, doubt): (u64, u64)) -> Sizes {
 
 /// Measures the log, and lists the segments that may be evacuated.
 async fn survey<R: Runtime>(inner: &Inner<R>) -> (Sizes, Vec<Candidate>) {
-    let (alive, hidden, doubt) = alive(inner).await;
+    let (live, hidden, uncertainty) = live(inner).await;
     let (oldest, now) = (inner.oldest_needed(), inner.runtime.now());
     let unfinished = inner.log.borrow().unfinished_segments();
     let mut compaction = inner.compaction.borrow_mut();
     compaction.not_before.retain(|_, until| *until > now);
     let segments = inner.segments.borrow();
-    // Everything that any layer points to, including places from which values were moved: those are hidden, and
-    // `hidden` counts them.
-    let everything: u64 = alive.values().map(|alive| compaction.overhead.apply(*alive)).sum();
+    // The bytes that any layer points to. This includes the old locations of moved values, which `hidden` also counts.
+    let everything: u64 = live.values().map(|live| compaction.overhead.apply(*live)).sum();
     let mut total = 0;
     let mut candidates = Vec::new();
     for segment in segments.used.keys().copied().filter(|segment| !inner.is_evacuated(*segment)) {
-        let alive = compaction.overhead.apply(alive.get(&segment).copied().unwrap_or(0));
-        total += alive;
-        // A segment with nothing alive is reused without a pass. One with parts of an unfinished installation or
-        // payload is left alone, since slots may point there soon.
+        let live = compaction.overhead.apply(live.get(&segment).copied().unwrap_or(0));
+        total += live;
+        // A segment without live bytes is reused without a pass. Skip one with part of an unfinished installation or
+        // payload, because slots may soon point into it.
         let is_open = inner.staged.is_pinned(segment) || unfinished.contains(&segment);
-        if segment < oldest && alive > 0 && !is_open && !compaction.not_before.contains_key(&segment) {
-            candidates.push(Candidate { segment, alive });
+        if segment < oldest && live > 0 && !is_open && !compaction.not_before.contains_key(&segment) {
+            candidates.push(Candidate { segment, live });
         }
     }
-    let (hidden, doubt) = (compaction.overhead.apply(hidden), compaction.overhead.apply(doubt));
-    (sizes(inner, (everything.saturating_sub(hidden).min(total), doubt)), candidates)
+    let (hidden, uncertainty) = (compaction.overhead.apply(hidden), compaction.overhead.apply(uncertainty));
+    (sizes(inner, (everything.saturating_sub(hidden).min(total), uncertainty)), candidates)
 }
 
-/// Notes which batch follows each segment, while the next segment's header, which tells it, is still there.
+/// Caches the sequence number that follows each segment, while the next segment's header still exists.
 async fn learn_ends<R: Runtime>(inner: &Inner<R>) {
     let unknown: Vec<(SegmentId, SegmentFile<R>)> = {
         let segments = inner.segments.borrow();
@@ -275,12 +271,12 @@ async fn learn_ends<R: Runtime>(inner: &Inner<R>) {
     }
 }
 
-async fn evacuate<R: Runtime>(inner: &Rc<Inner<R>>, victim: Candidate, alive: (u64, u64)) {
+async fn evacuate<R: Runtime>(inner: &Rc<Inner<R>>, victim: Candidate, live: (u64, u64)) {
     let segment = victim.segment;
     let end = inner.compaction.borrow().end_of(segment);
-    let (left_alone, why) = match Pass::new(inner, victim, end, alive).run().await {
-        Ok(Outcome { values, bytes, alive_bytes, packed_bytes, copied_bytes, damages }) => {
-            inner.compaction.borrow_mut().overhead.learn(alive_bytes, packed_bytes);
+    let (retry_after, why) = match Pass::new(inner, victim, end, live).run().await {
+        Ok(Outcome { values, bytes, live_bytes, packed_bytes, copied_bytes, damages }) => {
+            inner.compaction.borrow_mut().overhead.learn(live_bytes, packed_bytes);
             let mut statistics = inner.statistics.borrow_mut();
             statistics.relocated_values += values;
             statistics.relocated_bytes += bytes;
@@ -292,28 +288,31 @@ async fn evacuate<R: Runtime>(inner: &Rc<Inner<R>>, victim: Candidate, alive: (u
             }
             let why = format!("{} values are corrupt", damages.len());
             damages.into_iter().for_each(|damage| inner.report(damage));
-            (AFTER_DAMAGE, why)
+            (RETRY_AFTER_CORRUPTION, why)
         }
         Err(Failure::Closed) => return,
-        Err(Failure::Log(error)) => (AFTER_FAILURE, error.to_string()),
-        Err(Failure::Value(error)) => (AFTER_FAILURE, error.to_string()),
+        Err(Failure::Log(error)) => (RETRY_AFTER_FAILURE, error.to_string()),
+        Err(Failure::Value(error)) => (RETRY_AFTER_FAILURE, error.to_string()),
         Err(Failure::Index(shard, error)) => {
             inner.report_index(shard, &error);
-            let left_alone =
-                if matches!(error, ReadError::Corruption(_)) { AFTER_DAMAGE } else { AFTER_FAILURE };
-            (left_alone, error.to_string())
+            let retry_after = if matches!(error, ReadError::Corruption(_)) {
+                RETRY_AFTER_CORRUPTION
+            } else {
+                RETRY_AFTER_FAILURE
+            };
+            (retry_after, error.to_string())
         }
     };
     tracing::warn!(log = %inner.options.log, %segment, why, "cannot garbage-collect a segment; will retry");
-    inner.compaction.borrow_mut().not_before.insert(segment, inner.runtime.now() + left_alone);
+    inner.compaction.borrow_mut().not_before.insert(segment, inner.runtime.now() + retry_after);
 }
 
 /// Removes spare segment files beyond those needed soon.
 async fn trim<R: Runtime>(inner: &Rc<Inner<R>>, before: Sizes) {
     while inner.poisoned().is_none() {
-        let now = sizes(inner, (before.alive, before.doubt));
+        let now = sizes(inner, (before.live, before.uncertainty));
         // Another log on the same disk may need the space more.
-        let spares = if now.is_over() || now.wants_room { inner.spares_wanted() } else { usize::MAX };
+        let spares = if now.is_over() || now.is_disk_low { inner.spares_wanted() } else { usize::MAX };
         let spares = spares.min(now.spares_max());
         let file = {
             let mut segments = inner.segments.borrow_mut();
@@ -325,7 +324,7 @@ async fn trim<R: Runtime>(inner: &Rc<Inner<R>>, before: Sizes) {
         let Some(file) = file else { return };
         let path = Segments::<R>::path(&inner.options.directory, file.number);
         drop(file);
-        // A file that stays is a spare again when the log is next opened.
+        // If this fails, the file becomes a spare again when the log is next opened.
         if let Err(error) = inner.runtime.remove_file(&path).await {
             tracing::warn!(path = %path.display(), %error, "cannot delete an unused segment file");
             return;

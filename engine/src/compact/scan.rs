@@ -30,7 +30,7 @@ pub(super) struct SegmentScan<R: Runtime> {
 pub(super) enum Step {
     /// A batch's records, all checked.
     Records(Vec<(RecordHeader, Bytes)>),
-    /// No further batch follows. It would have had this number, and may be missing because of damage.
+    /// The end of the segment, or corruption. Holds the sequence number that the next batch would have.
     End(u64),
 }
 
@@ -45,7 +45,7 @@ pub(super) async fn header<R: Runtime>(
 }
 
 impl<R: Runtime> SegmentScan<R> {
-    /// None if the segment's header is damaged.
+    /// Returns `None` if the segment's header is corrupt.
     pub(super) async fn open(inner: &Inner<R>, segment: SegmentId) -> Option<Self> {
         let file = inner.segments.borrow().used.get(&segment).cloned()?;
         let header = header(inner, &file, segment).await?;
@@ -61,7 +61,7 @@ impl<R: Runtime> SegmentScan<R> {
         })
     }
 
-    /// Bytes of the segment from `position` on: at least `length` of them, if there are that many.
+    /// The segment's bytes from `position` on: at least `length`, unless the segment ends first.
     async fn bytes(&mut self, length: u32) -> Option<Bytes> {
         let length = length.min(self.end - self.position);
         let in_window = self.position.checked_sub(self.window_start).map(|skip| skip as usize);
@@ -115,7 +115,7 @@ impl<R: Runtime> SegmentScan<R> {
     }
 }
 
-/// Puts together a payload from the pieces in this segment.
+/// Reassembles a payload from its pieces in this segment.
 #[derive(Default)]
 pub(super) struct Assembly {
     begun: Option<(RecordHeader, BytesMut)>,
@@ -138,7 +138,7 @@ impl Assembly {
             return Assembled::Whole(piece.clone());
         }
         if header.piece_offset == 0 {
-            // An unfinished payload before this one was cut off by a crash; nothing points to it.
+            // If another payload is unfinished, a crash interrupted it, and no slot points to it.
             self.begun = Some((*header, BytesMut::from(&piece[..])));
             return Assembled::More;
         }

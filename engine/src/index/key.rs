@@ -9,7 +9,7 @@ use std::mem::size_of;
 
 use bytes::Bytes;
 
-/// The longest key that needs no memory of its own. With this limit a key is as large as a handle to shared bytes.
+/// The longest key that needs no allocation. With this limit, a `Key` is as large as a `Bytes`.
 const SHORT_BYTES_MAX: usize = 23;
 
 const _: () = assert!(size_of::<Key>() == size_of::<Bytes>());

@@ -1,8 +1,8 @@
-//! What the runs hold of a few keys, read ahead so that applying entries needs no I/O.
+//! Prefetched lookups in the runs, so that applying entries needs no I/O.
 //!
-//! For most keys only the version and the deadline are kept, in a bounded cache that drops the oldest first. A touch
-//! also needs the value or its location, so its whole slot is kept, until it is applied or the caller replaces the set.
-//! Both follow every flush: a slot that compaction has moved meanwhile never points to its old segment.
+//! Most keys need only their version and deadline, which a bounded FIFO cache holds. A touch also needs the value or
+//! its location, so its entire slot is held until it is applied or the caller replaces the set. Every flush updates
+//! both maps, so a slot that compaction has moved never points to its old segment.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,22 +18,22 @@ const BYTES_MAX: usize = 4 << 20;
 
 /// The keys read ahead; see the module. In both maps, `None` means that the key is absent.
 #[derive(Default)]
-pub(super) struct Known {
+pub(super) struct PrefetchCache {
     states: BTreeMap<Bytes, Option<KeyState>>,
-    /// The keys of `states`, in the order in which they came.
+    /// The keys of `states`, in insertion order.
     order: VecDeque<Bytes>,
     bytes: usize,
     slots: BTreeMap<Bytes, Option<Slot>>,
 }
 
-impl Known {
-    /// The state that the runs hold of a key, if it was read ahead.
+impl PrefetchCache {
+    /// A key's state in the runs, if it was prefetched.
     pub(super) fn state(&self, key: &[u8]) -> Option<Option<KeyState>> {
         let of_slot = || self.slots.get(key).map(|slot| slot.as_ref().map(Slot::state));
         self.states.get(key).copied().or_else(of_slot)
     }
 
-    /// The slot that the runs hold of a key, if it is kept.
+    /// A key's slot in the runs, if it was prefetched.
     pub(super) fn slot(&self, key: &[u8]) -> Option<Slot> {
         self.slots.get(key).cloned().flatten()
     }
@@ -61,7 +61,7 @@ impl Known {
         self.slots.remove(key);
     }
 
-    /// The memtable has become a run, which is newer than those from which the keys were read.
+    /// Updates the prefetched keys from a memtable that has just become the newest run.
     pub(super) fn flushed(&mut self, memtable: &Memtable) {
         for (key, state) in &mut self.states {
             if let Some(newer) = memtable.get(key) {

@@ -1,19 +1,18 @@
 //! The newest part of a shard's index: what was applied since the last freeze, in memory, sorted by key.
 //!
-//! It is multi-version. A reader that needs one fixed state for longer than one poll (a scan, a checkpoint, a batch
-//! of gets) takes a *view*, which is a number. A version that is overwritten while a view can still see it is put
-//! aside, and dropped when the last such view goes. Without views, every key has one version, however often it is
-//! written.
+//! It is multi-version. A reader that needs a fixed state across polls (a scan, a checkpoint, a batch of gets) takes a
+//! *view*, which is a sequence number. An overwritten version is retained while a view can see it. Without views, every
+//! key has one version, however often it is written.
 //!
 //! ```text
-//!   moment        0     1     2     3     4 = now        views alive: 1 and 2
-//!   key "a"       a0 ─────────────▶ a3 ────────▶         a0 is kept: views 1 and 2 see it. Its keeper is view 2
-//!   key "b"       b0 ─▶ (dropped)   b1 ────────▶         nobody can see b0
+//!   sequence      0     1     2     3     4 = now        open views: 1 and 2
+//!   key "a"       a0 ─────────────▶ a3 ────────▶         views 1 and 2 see a0, and view 2 owns it
+//!   key "b"       b0 ─▶ (dropped)   b1 ────────▶         no view sees b0
 //! ```
 //!
-//! Every version that was put aside has one *keeper*: the newest existing view that sees it. When a keeper goes, each
-//! of its versions gets an older view as keeper or is dropped: some at once, the rest a few with every write, so that
-//! no single call takes long.
+//! Every old version has one *owner*: the newest open view that sees it. When an owner is dropped, each of its versions
+//! passes to an older view or is freed. Some are handled at once and a few more with every write, so that no call takes
+//! long.
 
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
@@ -31,43 +30,42 @@ use crate::range::Direction;
 use crate::run::Entry;
 use crate::types::{Extent, Extents, Held, SegmentId};
 
-/// How many versions are handled at once when a view goes.
+/// How many old versions are handled immediately when a view is dropped.
 const RELEASED_AT_ONCE: usize = 256;
-/// How many released versions each write handles: more than a write can put aside.
+/// How many released versions each write handles. It exceeds the one version that a write can add.
 const RELEASED_PER_WRITE: usize = 8;
 
-/// Memory that a key takes, besides the bytes of a long one: itself, its newest version, and a sixth for the tree's
-/// nodes.
+/// A key's memory, excluding a long key's bytes: the key, its newest version, and a sixth for the tree's nodes.
 const KEY_COST: usize = (size_of::<Key>() + size_of::<Newest>()) * 7 / 6;
-/// Memory that a version put aside takes: itself, and the note with its keeper.
-const ASIDE_COST: usize = size_of::<Aside>() + size_of::<Key>();
+/// An old version's memory: the version, and its key in the owner's list.
+const OLD_VERSION_COST: usize = size_of::<OldVersion>() + size_of::<Key>();
 
-/// What shared memory takes besides what it holds.
+/// The size of an `Rc`'s reference counts.
 const COUNTS_BYTES: usize = 2 * size_of::<usize>();
 
 /// A point in the order of a memtable's writes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct Moment(u64);
+pub(super) struct Sequence(u64);
 
-/// What a key maps to now, and since when.
+/// A key's current entry, and when it was written.
 struct Newest {
-    since: Moment,
+    since: Sequence,
     entry: Stored,
 }
 
-/// What a key mapped to from `since` until just before `until`.
-struct Aside {
-    since: Moment,
-    until: Moment,
+/// An overwritten entry, which was current in `since..until`.
+struct OldVersion {
+    since: Sequence,
+    until: Sequence,
     entry: Stored,
 }
 
-/// The views of one moment.
+/// The open views of one sequence number.
 #[derive(Default)]
-struct Watch {
+struct ViewGroup {
     views: usize,
-    /// The keys of the versions that these views keep, once for each version.
-    keeps: Vec<Key>,
+    /// The keys of the old versions that these views own, once per version.
+    owned: Vec<Key>,
 }
 
 /// One memtable; see the module.
@@ -79,15 +77,15 @@ pub(crate) struct Memtable {
 
 struct State {
     newest: BTreeMap<Key, Newest>,
-    /// In ascending order for each key; never empty.
-    aside: BTreeMap<Key, Vec<Aside>>,
-    /// The moment of the next writes; later than that of any view.
-    now: Moment,
+    /// The old versions of each key, in ascending order. No list is empty.
+    old_versions: BTreeMap<Key, Vec<OldVersion>>,
+    /// The sequence number of the next writes, which is higher than that of any view.
+    now: Sequence,
     /// Whether something was written at `now`.
     written: bool,
-    watches: BTreeMap<Moment, Watch>,
-    /// Versions whose keeper is gone, by the keeper's moment.
-    released: VecDeque<(Moment, Key)>,
+    view_groups: BTreeMap<Sequence, ViewGroup>,
+    /// Old versions whose owner was dropped, with that owner's sequence number.
+    released: VecDeque<(Sequence, Key)>,
     bytes: usize,
     /// Of the keys and values in `newest`, without tombstones.
     data_bytes: u64,
@@ -103,10 +101,10 @@ impl Memtable {
         Self {
             state: RefCell::new(State {
                 newest: BTreeMap::new(),
-                aside: BTreeMap::new(),
-                now: Moment(1),
+                old_versions: BTreeMap::new(),
+                now: Sequence(1),
                 written: false,
-                watches: BTreeMap::new(),
+                view_groups: BTreeMap::new(),
                 released: VecDeque::new(),
                 bytes: 0,
                 data_bytes: 0,
@@ -118,12 +116,12 @@ impl Memtable {
         }
     }
 
-    /// Since when a key here is known to hide a damaged value of a run, if one does.
+    /// Since when a key in this memtable is known to hide a corrupt value in a run, if any does.
     pub(super) fn hides_damage_since(&self) -> Option<Instant> {
         self.hides_damage_since.get()
     }
 
-    pub(super) fn note_hidden_damage(&self, now: Instant) {
+    pub(super) fn record_hidden_corruption(&self, now: Instant) {
         self.hides_damage_since.set(Some(self.hides_damage_since.get().unwrap_or(now)));
     }
 
@@ -132,13 +130,13 @@ impl Memtable {
         self.state.borrow_mut().set(key, Stored::new(entry));
     }
 
-    /// Maps all keys here to what they map to now in `other`, too.
+    /// Copies the current entry of every key into `other`.
     pub(super) fn copy_into(&self, other: &Self) {
         for (key, newest) in &self.state.borrow().newest {
             other.set(key.as_slice(), newest.entry.to_entry());
         }
         if let Some(since) = self.hides_damage_since.get() {
-            other.note_hidden_damage(since);
+            other.record_hidden_corruption(since);
         }
     }
 
@@ -161,17 +159,17 @@ impl Memtable {
         self.state.borrow().data_bytes
     }
 
-    /// Looks at the next keys: what they mapped to at `moment`, or what they map to now if there is none.
-    pub(super) fn slice(&self, walk: Walk<'_>, moment: Option<Moment>) -> Slice {
+    /// The next keys of a walk, as of `sequence`, or their current entries if that is `None`.
+    pub(super) fn slice(&self, walk: Walk<'_>, sequence: Option<Sequence>) -> Slice {
         let state = self.state.borrow();
         match walk.direction {
             Direction::Forward => {
                 let keys = state.newest.range::<[u8], _>((walk.from, Bound::Unbounded));
-                state.slice(keys.take(walk.steps_max), moment)
+                state.slice(keys.take(walk.steps_max), sequence)
             }
             Direction::Backward => {
                 let keys = state.newest.range::<[u8], _>((Bound::Unbounded, walk.from));
-                state.slice(keys.rev().take(walk.steps_max), moment)
+                state.slice(keys.rev().take(walk.steps_max), sequence)
             }
         }
     }
@@ -219,11 +217,11 @@ impl Memtable {
 
     /// How many versions exist only for old views.
     #[cfg(test)]
-    pub(super) fn versions_aside(&self) -> usize {
-        self.state.borrow().aside.values().map(Vec::len).sum()
+    pub(super) fn old_version_count(&self) -> usize {
+        self.state.borrow().old_versions.values().map(Vec::len).sum()
     }
 
-    /// Counts everything again and compares.
+    /// Recomputes the counters and asserts that they match.
     #[cfg(test)]
     pub(super) fn check(&self) {
         let state = self.state.borrow();
@@ -232,9 +230,10 @@ impl Memtable {
             .newest
             .iter()
             .map(|(key, newest)| (key, &newest.entry, KEY_COST + Key::heap_bytes(key.as_slice())));
-        let aside = state.aside.iter().flat_map(|(key, list)| list.iter().map(move |version| (key, version)));
-        let aside = aside.map(|(key, version)| (key, &version.entry, ASIDE_COST));
-        for (key, entry, cost) in newest.chain(aside) {
+        let old_versions =
+            state.old_versions.iter().flat_map(|(key, list)| list.iter().map(move |version| (key, version)));
+        let old_versions = old_versions.map(|(key, version)| (key, &version.entry, OLD_VERSION_COST));
+        for (key, entry, cost) in newest.chain(old_versions) {
             bytes += cost + heap_bytes(entry);
             for (segment, length) in contributions(key.as_slice(), entry.extents()) {
                 *segments.entry(segment).or_default() += length;
@@ -247,9 +246,9 @@ impl Memtable {
         assert_eq!(state.data_bytes, data.sum::<u64>());
         let large = state.newest.iter().filter(|(_, newest)| is_large(&newest.entry)).map(|(key, _)| key);
         assert!(large.eq(&state.large));
-        let kept: usize = state.watches.values().map(|watch| watch.keeps.len()).sum();
-        let versions: usize = state.aside.values().map(Vec::len).sum();
-        assert_eq!(kept + state.released.len(), versions, "every version put aside has one keeper");
+        let kept: usize = state.view_groups.values().map(|group| group.owned.len()).sum();
+        let versions: usize = state.old_versions.values().map(Vec::len).sum();
+        assert_eq!(kept + state.released.len(), versions, "every old version has one owner");
     }
 
     /// Memory in use, including versions for old views, in bytes.
@@ -262,21 +261,21 @@ impl Memtable {
         Ref::map(self.state.borrow(), |state| &state.segments)
     }
 
-    fn release(&self, moment: Moment) {
+    fn release(&self, sequence: Sequence) {
         let mut state = self.state.borrow_mut();
-        let watch = state.watches.get_mut(&moment).expect("a living view is watched");
-        watch.views -= 1;
-        if watch.views == 0 {
-            let watch = state.watches.remove(&moment).unwrap_or_default();
-            state.released.extend(watch.keeps.into_iter().map(|key| (moment, key)));
-            state.look_after(RELEASED_AT_ONCE);
+        let group = state.view_groups.get_mut(&sequence).expect("an open view has a group");
+        group.views -= 1;
+        if group.views == 0 {
+            let group = state.view_groups.remove(&sequence).unwrap_or_default();
+            state.released.extend(group.owned.into_iter().map(|key| (sequence, key)));
+            state.handle_released(RELEASED_AT_ONCE);
         }
     }
 }
 
 impl State {
     fn set(&mut self, key: &[u8], entry: Stored) {
-        self.look_after(RELEASED_PER_WRITE);
+        self.handle_released(RELEASED_PER_WRITE);
         let now = self.now;
         self.written = true;
         self.count(key, &entry);
@@ -303,27 +302,27 @@ impl State {
         } else if !self.large.is_empty() {
             self.large.remove(key);
         }
-        let keeper = self.watches.last_entry().filter(|watch| *watch.key() >= old.since);
-        let Some(mut keeper) = keeper else {
+        let owner = self.view_groups.last_entry().filter(|group| *group.key() >= old.since);
+        let Some(mut owner) = owner else {
             self.bytes -= heap_bytes(&old.entry);
             self.uncount(key, &old.entry);
             return;
         };
-        let (shared, _) = self.newest.get_key_value(key).expect("the key was just there");
-        keeper.get_mut().keeps.push(shared.clone());
-        let aside = Aside { since: old.since, until: now, entry: old.entry };
-        self.aside.entry(shared.clone()).or_default().push(aside);
-        self.bytes += ASIDE_COST;
+        let (shared, _) = self.newest.get_key_value(key).expect("the key was just updated");
+        owner.get_mut().owned.push(shared.clone());
+        let version = OldVersion { since: old.since, until: now, entry: old.entry };
+        self.old_versions.entry(shared.clone()).or_default().push(version);
+        self.bytes += OLD_VERSION_COST;
     }
 
     fn slice<'a>(
         &'a self,
         keys: impl Iterator<Item = (&'a Key, &'a Newest)>,
-        moment: Option<Moment>,
+        sequence: Option<Sequence>,
     ) -> Slice {
         let (mut items, mut last) = (Vec::new(), None);
         for (key, newest) in keys {
-            if let Some(entry) = self.seen(key, newest, moment) {
+            if let Some(entry) = self.seen(key, newest, sequence) {
                 items.push((key.to_bytes(), entry.to_entry()));
             }
             last = Some(key);
@@ -331,33 +330,34 @@ impl State {
         Slice { items, last: last.map(Key::to_bytes) }
     }
 
-    /// What a view of `moment` sees of a key, or what the key maps to now if there is none.
-    fn seen<'a>(&'a self, key: &Key, newest: &'a Newest, moment: Option<Moment>) -> Option<&'a Stored> {
-        let Some(moment) = moment.filter(|moment| newest.since > *moment) else { return Some(&newest.entry) };
-        let aside = self.aside.get(key)?;
-        let position = aside.partition_point(|version| version.until <= moment);
-        aside.get(position).filter(|version| version.since <= moment).map(|version| &version.entry)
+    /// A key's entry as of `sequence`, or its current entry if that is `None`.
+    fn seen<'a>(&'a self, key: &Key, newest: &'a Newest, sequence: Option<Sequence>) -> Option<&'a Stored> {
+        let Some(sequence) = sequence.filter(|sequence| newest.since > *sequence) else {
+            return Some(&newest.entry);
+        };
+        let old_versions = self.old_versions.get(key)?;
+        let position = old_versions.partition_point(|version| version.until <= sequence);
+        old_versions.get(position).filter(|version| version.since <= sequence).map(|version| &version.entry)
     }
 
-    /// Takes up to `versions` of those that lost their keeper, and finds each a new one or drops it.
-    fn look_after(&mut self, versions: usize) {
+    /// Handles up to `versions` released versions: each passes to an older view or is freed.
+    fn handle_released(&mut self, versions: usize) {
         for _ in 0..versions {
             let Some((gone, key)) = self.released.pop_front() else { return };
-            let list = self.aside.get_mut(&key).expect("what has lost its keeper is still put aside");
+            let list = self.old_versions.get_mut(&key).expect("a released version is still stored");
             let position = list.partition_point(|version| version.until <= gone);
             let version = &list[position];
-            assert!(version.since <= gone, "the keeper of a version sees it");
-            // No view exists between `gone` and `until`: the keeper was the newest, and later views see later
-            // versions.
-            if let Some((_, watch)) = self.watches.range_mut(version.since..gone).next_back() {
-                watch.keeps.push(key);
+            assert!(version.since <= gone, "the owner of a version sees it");
+            // No view exists between `gone` and `until`: the owner was the newest, and later views see later versions.
+            if let Some((_, group)) = self.view_groups.range_mut(version.since..gone).next_back() {
+                group.owned.push(key);
                 continue;
             }
             let version = list.remove(position);
             if list.is_empty() {
-                self.aside.remove(&key);
+                self.old_versions.remove(&key);
             }
-            self.bytes -= ASIDE_COST + heap_bytes(&version.entry);
+            self.bytes -= OLD_VERSION_COST + heap_bytes(&version.entry);
             self.uncount(key.as_slice(), &version.entry);
         }
     }
@@ -391,14 +391,14 @@ pub(super) struct Walk<'a> {
 /// Part of a walk over a memtable.
 pub(super) struct Slice {
     pub(super) items: Vec<(Bytes, Entry)>,
-    /// The last key that was looked at; `None` at the end.
+    /// The last key that was examined; `None` at the end.
     pub(super) last: Option<Bytes>,
 }
 
 /// A memtable as it was when the view was taken.
 pub(super) struct MemtableView {
     memtable: Rc<Memtable>,
-    moment: Moment,
+    sequence: Sequence,
 }
 
 impl MemtableView {
@@ -406,11 +406,11 @@ impl MemtableView {
         let mut state = memtable.state.borrow_mut();
         if state.written {
             state.written = false;
-            state.now = Moment(state.now.0 + 1);
+            state.now = Sequence(state.now.0 + 1);
         }
-        let moment = Moment(state.now.0 - 1);
-        state.watches.entry(moment).or_default().views += 1;
-        Self { memtable: memtable.clone(), moment }
+        let sequence = Sequence(state.now.0 - 1);
+        state.view_groups.entry(sequence).or_default().views += 1;
+        Self { memtable: memtable.clone(), sequence }
     }
 
     pub(super) fn memtable(&self) -> &Rc<Memtable> {
@@ -420,25 +420,25 @@ impl MemtableView {
     pub(super) fn get(&self, key: &[u8]) -> Option<Entry> {
         let state = self.memtable.state.borrow();
         let (key, newest) = state.newest.get_key_value(key)?;
-        state.seen(key, newest, Some(self.moment)).map(Stored::to_entry)
+        state.seen(key, newest, Some(self.sequence)).map(Stored::to_entry)
     }
 
     pub(super) fn slice(&self, walk: Walk<'_>) -> Slice {
-        self.memtable.slice(walk, Some(self.moment))
+        self.memtable.slice(walk, Some(self.sequence))
     }
 }
 
 impl Clone for MemtableView {
     fn clone(&self) -> Self {
         let mut state = self.memtable.state.borrow_mut();
-        state.watches.get_mut(&self.moment).expect("a living view is watched").views += 1;
-        Self { memtable: self.memtable.clone(), moment: self.moment }
+        state.view_groups.get_mut(&self.sequence).expect("an open view has a group").views += 1;
+        Self { memtable: self.memtable.clone(), sequence: self.sequence }
     }
 }
 
 impl Drop for MemtableView {
     fn drop(&mut self) {
-        self.memtable.release(self.moment);
+        self.memtable.release(self.sequence);
     }
 }
 
@@ -455,8 +455,7 @@ fn is_large(entry: &Stored) -> bool {
     matches!(entry.held(), Some(Held::InLog(Extents::Many(_))))
 }
 
-/// Memory of an entry beyond its own size: its deadline, and its value; or its extents, and the key's place among the
-/// large ones.
+/// An entry's heap memory: its deadline, and either its inline value or its extent list and its key in `large`.
 fn heap_bytes(entry: &Stored) -> usize {
     let held_bytes = match entry.held() {
         Some(Held::Here(value)) => value.len() + COUNTS_BYTES,

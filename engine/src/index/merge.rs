@@ -2,16 +2,16 @@
 //!
 //! # Policy
 //!
-//! The oldest run is the *base*, all others are *young*. At rest there are at most [`YOUNG_MAX`] young runs. With one
-//! more, the newest ones are merged: only those before the first larger one. This is the binomial scheme of "Bigtable
-//! Merge Compaction" (Mathieu, Staelin, Young, Yousefi 2014) driven by sizes alone: with K runs an item of n equal
-//! flushes is rewritten at most d times where C(K + d, d) >= n. Once the young runs hold too many of the base's bytes
-//! ([`young_bytes_max`]), everything is merged into a new base. A tombstone counts as what it may hide.
-//! [`super::tombstones`] asks for further merges where tombstones are dense or slow down scans.
+//! The oldest run is the *base*, and all others are *young*. At rest there are at most [`YOUNG_MAX`] young runs. With
+//! one more, the newest runs are merged, up to the first one that is larger than their sum. This is the binomial scheme
+//! of "Bigtable Merge Compaction" (Mathieu, Staelin, Young, Yousefi 2014), driven by sizes alone: with K runs, an item
+//! of n equal flushes is rewritten at most d times, where C(K + d, d) >= n. Once the young runs exceed
+//! [`young_bytes_max`], all runs are merged into a new base. A tombstone counts with the size of the value that it may
+//! hide. [`super::tombstones`] triggers further merges where tombstones are dense or slow down scans.
 //!
-//! Write amplification, flush included, is about 1 + d + 4 for an index of places once it has reached its size, since
-//! every quarter of new data rewrites the whole base. A test measures 4.2 for an index of 16 flushes, 5.6 for 64, 7.7
-//! for 1024. With values, it is about 1 + d + 1.
+//! In the steady state, an index of pointers has a write amplification of about 1 + d + 4, flush included, because the
+//! base is rewritten whenever a quarter of its size has been added. A test measures 4.2 for an index of 16 flushes, 5.6
+//! for 64, and 7.7 for 1024. With inline values, it is about 1 + d + 1.
 
 use std::io;
 use std::ops::{Bound, Range};
@@ -31,36 +31,37 @@ use crate::run::{
 
 /// Most young runs at rest.
 pub(crate) const YOUNG_MAX: usize = 7;
-/// At rest, the young runs of an index of places hold at most one part in this many of the base's bytes.
+/// At rest, the young runs of an index of pointers take at most `1 / BASE_SHARE` of the base's size.
 const BASE_SHARE: u64 = 4;
-/// Where items are longer than this on average, most hold their values.
-const PLACE_BYTES: u64 = 96;
+/// A run whose average item is longer than this consists mostly of inline values.
+const POINTER_ITEM_BYTES_MAX: u64 = 96;
 /// How many keys a cursor takes between two pauses, and from a memtable at once.
 const STEPS: usize = 128;
 /// How many keys a cursor takes from a memtable at first. The number doubles, so a short scan copies few keys.
 const FIRST_STEPS: usize = 4;
-/// How many keys a cursor looks for between two pauses; it passes some ten others before each.
+/// How many keys [`MergeCursor::find`] looks up between two pauses. Each lookup skips about ten other keys.
 const FINDS: usize = 16;
 
 /// Whether most of a run is values.
 pub(crate) fn holds_values(run: &RunRecord) -> bool {
-    run.length > run.items * PLACE_BYTES
+    run.length > run.items * POINTER_ITEM_BYTES_MAX
 }
 
-/// How many bytes the runs above this base may hold. With places only, few: what they hide in the log is unknown until
-/// a merge. Runs with values are most of what is on the disk, and each merge writes all of it: they may double it.
+/// The size limit of the young runs above this base. It is low for an index of pointers, because only a merge reveals
+/// how much of the log is dead. Runs with inline values are most of the data and expensive to merge, so they may grow
+/// as large as the base.
 pub(crate) fn young_bytes_max(base: &RunRecord) -> u64 {
     if holds_values(base) { base.length } else { young_bytes_least(base) }
 }
 
-/// The same where space counts for more than what merges write.
+/// Like [`young_bytes_max`], for when disk space matters more than write amplification.
 pub(crate) fn young_bytes_least(base: &RunRecord) -> u64 {
     base.length / BASE_SHARE
 }
 
-/// What this base may hold for so many tombstones above it. These are short, and deletes alone would else never make a
-/// merge due that gives the room of values back, and spares scans the way over them.
-pub(crate) fn held_for(tombstones: u64, base: &RunRecord) -> u64 {
+/// Estimates the bytes of inline values in `base` that this many tombstones hide. Tombstones are short, so without
+/// this, deletes alone would never trigger the merge that frees the values and speeds up scans.
+pub(crate) fn hidden_inline_bytes(tombstones: u64, base: &RunRecord) -> u64 {
     if holds_values(base) { tombstones.saturating_mul(base.length / base.items.max(1)) } else { 0 }
 }
 
@@ -83,7 +84,7 @@ pub(crate) fn merge_plan(sizes: &[u64], young_bytes_max: u64) -> Option<Range<us
 }
 
 /// One layer of a merge.
-pub(super) struct Source<R: Runtime> {
+pub(super) struct LayerCursor<R: Runtime> {
     layer: Layer<R>,
     /// The next key of this layer, if it was read already.
     head: Option<(Bytes, Entry)>,
@@ -98,7 +99,7 @@ enum Layer<R: Runtime> {
     ReverseRun(Box<ReverseRunCursor<R>>),
 }
 
-/// How far a cursor has come in a memtable.
+/// A cursor's position in a memtable.
 struct MemtableWalk {
     from: Bound<Bytes>,
     direction: Direction,
@@ -135,7 +136,7 @@ impl MemtableWalk {
     }
 }
 
-impl<R: Runtime> Source<R> {
+impl<R: Runtime> LayerCursor<R> {
     pub(super) fn view(view: MemtableView, from: Bound<&[u8]>, direction: Direction) -> Self {
         Self::new(Layer::View(view, MemtableWalk::new(from, direction)))
     }
@@ -171,7 +172,7 @@ impl<R: Runtime> Source<R> {
         Ok(())
     }
 
-    /// What this layer has for a key. In a run, everything below the key is skipped for good.
+    /// Looks up a key in this layer. A run's cursor moves past all lower keys.
     async fn find(&mut self, key: &[u8]) -> Result<Option<Entry>, ReadError> {
         let cursor = match &mut self.layer {
             Layer::View(view, _) => return Ok(view.get(key)),
@@ -188,12 +189,12 @@ impl<R: Runtime> Source<R> {
     }
 }
 
-/// Walks several layers at once, in either key order; of several entries for a key it returns the newest layer's.
-/// Pauses now and then. After an error it cannot be used any more.
+/// A merging iterator over several layers, in either direction. For each key, it returns the newest layer's entry. It
+/// yields periodically, and must not be used after an error.
 pub(crate) struct MergeCursor<R: Runtime> {
     runtime: R,
     /// Newest first.
-    sources: Vec<Source<R>>,
+    sources: Vec<LayerCursor<R>>,
     /// The same as that of every source.
     direction: Direction,
     steps: usize,
@@ -202,14 +203,15 @@ pub(crate) struct MergeCursor<R: Runtime> {
 }
 
 impl<R: Runtime> MergeCursor<R> {
-    pub(super) fn new(runtime: &R, sources: Vec<Source<R>>, direction: Direction) -> Self {
+    pub(super) fn new(runtime: &R, sources: Vec<LayerCursor<R>>, direction: Direction) -> Self {
         Self { runtime: runtime.clone(), sources, direction, steps: 0, at: 0 }
     }
 
-    /// Walks these runs, given newest first, from `start` on and in the background. Those that end before are not read.
+    /// A background cursor over `runs`, ordered newest first, from `start` on. Runs that end before `start` are not
+    /// read.
     pub(crate) fn over_runs(runtime: &R, runs: &[Rc<Run<R>>], start: &[u8]) -> Self {
         let runs = runs.iter().filter(|run| run.last_key() >= start);
-        let sources = runs.map(|run| Source::run(run.cursor(Bound::Included(start), Use::Merge)));
+        let sources = runs.map(|run| LayerCursor::run(run.cursor(Bound::Included(start), Use::Merge)));
         Self::new(runtime, sources.collect(), Direction::Forward)
     }
 
@@ -218,8 +220,8 @@ impl<R: Runtime> MergeCursor<R> {
         matches!(self.sources[self.at].layer, Layer::Run(_) | Layer::ReverseRun(_))
     }
 
-    /// What a key maps to, including tombstones. Ask for keys in ascending order: those in between are skipped, which
-    /// is much cheaper than reading them. Use either this or [`MergeCursor::next`], not both.
+    /// Looks up a key's entry, which may be a tombstone. Keys must be passed in ascending order; those in between are
+    /// skipped without being decoded. Do not mix this with [`MergeCursor::next`].
     pub(crate) async fn find(&mut self, key: &[u8]) -> Result<Option<Entry>, ReadError> {
         if self.steps.is_multiple_of(FINDS) {
             self.runtime.pause().await;
@@ -237,7 +239,7 @@ impl<R: Runtime> MergeCursor<R> {
     pub(crate) async fn next(&mut self) -> Result<Option<(Bytes, Entry)>, ReadError> {
         if self.steps == 0 {
             // Read the first blocks of all layers at the same time.
-            try_join_all(self.sources.iter_mut().map(Source::fill)).await?;
+            try_join_all(self.sources.iter_mut().map(LayerCursor::fill)).await?;
         } else if self.steps.is_multiple_of(STEPS) {
             self.runtime.pause().await;
         }
@@ -284,7 +286,7 @@ pub(crate) enum RunInput<'a, R: Runtime> {
     Runs(&'a [Rc<Run<R>>]),
 }
 
-/// Why a run was not written. The caller removes what there is of its file.
+/// Why a run was not written. The caller deletes the partial file.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WriteError {
     /// Writing failed.
@@ -303,7 +305,7 @@ pub(crate) async fn write_run<R: Runtime>(
 ) -> Result<Option<(RunRecord, Sample)>, WriteError> {
     let (mut cursor, items) = match input {
         RunInput::Memtable(memtable) => {
-            let source = Source::memtable(memtable, Bound::Included(target.floor), Direction::Forward);
+            let source = LayerCursor::memtable(memtable, Bound::Included(target.floor), Direction::Forward);
             (MergeCursor::new(target.runtime, vec![source], Direction::Forward), memtable.len() as u64)
         }
         RunInput::Runs(runs) => {

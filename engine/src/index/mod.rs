@@ -1,19 +1,19 @@
-//! The index of one shard: an ordered map from key to slot, larger than memory. A slot holds the value or says where it
-//! lies in the log. The index is made of layers; the newest layer that holds a key decides.
+//! The index of one shard: an LSM tree that maps keys to slots. A slot holds an inline value or a pointer into the log.
+//! The newest layer that has a key decides.
 //!
 //! ```text
 //!   newest   active memtable     put, delete, relocate
 //!      │     frozen memtables    being written as runs
 //!      │     runs                immutable files, merged now and then
-//!   oldest   base run            no tombstones: nothing lies below that they could hide
+//!   oldest   base run            no tombstones, since there is nothing older to hide
 //! ```
 //!
-//! Applying does not look up what a key was before. The *layer* decides, never the version: a value that compaction
-//! moved keeps its version, and only its newer layer shows that its new place counts.
+//! Applying a change does not look up the key. Precedence depends on the *layer*, never on the version: a value that
+//! compaction has moved keeps its version, and only its newer layer makes the new location win.
 //!
-//! An [`IndexView`] is the whole index as of one moment, for as long as it is held. [`merge`] decides when runs are
-//! merged, and writes them. Nothing here publishes anything: before calling [`ShardIndex::flushed`] or
-//! [`ShardIndex::merged`], the caller has made the new run durable and named it in the manifest.
+//! An [`IndexView`] is a point-in-time view of all layers. [`merge`] decides when runs are merged, and writes them.
+//! This module publishes nothing: before calling [`ShardIndex::flushed`] or [`ShardIndex::merged`], the caller must
+//! have made the new run durable and recorded it in the manifest.
 
 mod key;
 mod known;
@@ -38,18 +38,18 @@ use crate::range::{Direction, ScanRange};
 use crate::run::{Entry, Now, Run};
 use crate::types::{Deadline, Held, Index, KeyState, SegmentId, Slot};
 
-use known::Known;
+use known::PrefetchCache;
 pub(crate) use memtable::Memtable;
 pub(crate) use merge::{MergeCursor, RunInput, RunTarget, WriteError, merge_plan, write_run};
 pub(crate) use tombstones::Skipped;
 use tombstones::{CHECKPOINT_DELAY, Counts, SkipTotals};
 pub(crate) use view::{IndexView, PageLimits, Prefetched};
 
-/// Most frozen memtables that are kept apart.
+/// With more frozen memtables than this, they are combined into one.
 const FROZEN_MAX: usize = 8;
 
-/// Changes whenever the runs' answer for some key may have changed: with each flush, but not with a merge, which
-/// changes no answer. No two indexes share one.
+/// Changes whenever a lookup in the runs may have a different result: with each flush, but not with a merge. It is
+/// unique across indexes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Generation {
     index: u64,
@@ -63,15 +63,15 @@ impl Generation {
     }
 }
 
-/// What became of a value's move.
+/// The result of [`ShardIndex::relocate`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Relocated {
-    /// The key now maps to the new place.
+    /// The key now points to the new location.
     Done,
-    /// The key no longer maps to the old place: the copy is dead.
+    /// The key no longer points to the old location, so the copy is garbage.
     Superseded,
-    /// The runs have changed since the lookup, and memory alone cannot decide: look the key up again.
-    Ask,
+    /// The runs have changed since the lookup, and deciding needs I/O: look the key up again.
+    LookUpAgain,
 }
 
 /// The index of one shard; see the module.
@@ -84,7 +84,7 @@ pub(crate) struct ShardIndex<R: Runtime> {
     /// Newest first.
     runs: Rc<[Rc<Run<R>>]>,
     generation: Generation,
-    known: Known,
+    known: PrefetchCache,
     skips: SkipTotals,
     /// Since when the memtables have held tombstones; `None` if no key was deleted since the last flush.
     deleting_since: Option<Instant>,
@@ -100,7 +100,7 @@ impl<R: Runtime> ShardIndex<R> {
             frozen: Rc::new([]),
             runs: runs.into(),
             generation: Generation { index: runtime.random_u64(), flushes: 0 },
-            known: Known::default(),
+            known: PrefetchCache::default(),
             skips: SkipTotals::default(),
             deleting_since: None,
         }
@@ -111,7 +111,7 @@ impl<R: Runtime> ShardIndex<R> {
         self.active.set(key, Entry::Put(slot));
     }
 
-    /// Notes that the entry `version` deleted the key.
+    /// Writes a tombstone for the key.
     pub(crate) fn delete(&mut self, key: &[u8], version: Index) {
         self.deleting_since.get_or_insert_with(|| self.runtime.now());
         self.active.set(key, Entry::Tombstone(version));
@@ -124,18 +124,17 @@ impl<R: Runtime> ShardIndex<R> {
         self.put(key, Slot { version: version.unwrap_or(slot.version), deadline, ..slot });
     }
 
-    /// Moves a key's value to another place, if the key still maps to that of `from`. The key keeps its present version
-    /// and deadline, which a touch may have changed since. `looked_up` is the generation at which a lookup returned
-    /// `from`.
+    /// Points a key to `to`, if it still points to the same copy as `from`. The key keeps its current version and
+    /// deadline, which a touch may have changed. `looked_up` is the generation in which a lookup returned `from`.
     pub(crate) fn relocate(&mut self, key: &[u8], from: &Slot, to: Held, looked_up: Generation) -> Relocated {
         let present = match self.in_memtables(key) {
             Some(entry) => entry.into_slot(),
-            // The runs' answer is the same as then.
+            // No flush has happened, so the runs still hold `from`.
             None if looked_up == self.generation => Some(from.clone()),
             None => match view::in_runs_now(&self.runs, key) {
                 Now::Found(entry) => entry.into_slot(),
                 Now::Absent => None,
-                Now::Unknown => return Relocated::Ask,
+                Now::Unknown => return Relocated::LookUpAgain,
             },
         };
         let Some(present) = present.filter(|slot| slot.has_same_copy(from)) else {
@@ -145,7 +144,7 @@ impl<R: Runtime> ShardIndex<R> {
         Relocated::Done
     }
 
-    /// What memory alone knows of a key; it may be a tombstone.
+    /// Looks up a key without I/O. The result may be a tombstone.
     pub(crate) fn get_now(&self, key: &[u8]) -> Now {
         match self.in_memtables(key) {
             Some(entry) => Now::Found(entry),
@@ -153,7 +152,7 @@ impl<R: Runtime> ShardIndex<R> {
         }
     }
 
-    /// A key's state, or that it is not there, if memory knows, including what was read ahead.
+    /// A key's state, if it is in memory or was prefetched. The inner `None` means that the key is absent.
     pub(crate) fn state_now(&self, key: &[u8]) -> Option<Option<KeyState>> {
         if let Some(entry) = self.in_memtables(key) {
             return Some(entry.state());
@@ -165,7 +164,7 @@ impl<R: Runtime> ShardIndex<R> {
         })
     }
 
-    /// A key's slot, if the key exists and memory has the slot, including what was read ahead.
+    /// A key's slot, if the key exists and is in memory or was prefetched.
     pub(crate) fn slot_now(&self, key: &[u8]) -> Option<Slot> {
         match self.get_now(key) {
             Now::Found(entry) => entry.into_slot(),
@@ -178,21 +177,20 @@ impl<R: Runtime> ShardIndex<R> {
         self.active.get(key).or_else(|| self.frozen.iter().find_map(|memtable| memtable.get(key)))
     }
 
-    /// A run has a damaged value for this key, and a newer layer another one. If that layer is in memory, it is to
-    /// become a run soon: snapshots read the runs alone.
-    pub(crate) fn note_hidden_damage(&self, key: &[u8]) {
+    /// Records that a newer layer hides a corrupt value of this key. If that layer is a memtable, a checkpoint becomes
+    /// due, because Raft snapshots read only the runs.
+    pub(crate) fn record_hidden_corruption(&self, key: &[u8]) {
         if let Some(memtable) = self.memtables().find(|memtable| memtable.get(key).is_some()) {
-            memtable.note_hidden_damage(self.runtime.now());
+            memtable.record_hidden_corruption(self.runtime.now());
         }
     }
 
-    /// Since when a value in memory hides a damaged one of the runs, if one does.
+    /// Since when a memtable has hidden a corrupt value in the runs, if any does.
     pub(crate) fn hides_damage_since(&self) -> Option<Instant> {
         self.memtables().filter_map(|memtable| memtable.hides_damage_since()).min()
     }
 
-    /// The index as of now, for as long as the view is held. Cheap; what is overwritten in the meantime stays in
-    /// memory.
+    /// A view of the current state. It is cheap, but retains overwritten versions in memory while it is held.
     pub(crate) fn view(&self) -> IndexView<R> {
         IndexView::new(
             &self.runtime,
@@ -209,8 +207,8 @@ impl<R: Runtime> ShardIndex<R> {
         self.generation
     }
 
-    /// Remembers what was fetched from the runs, so that [`ShardIndex::state_now`] knows it. Returns false if the
-    /// runs have changed since: then fetch it again. Keeps the latest [`known::KEYS_MAX`] keys at most.
+    /// Caches prefetched states for [`ShardIndex::state_now`], up to the latest [`known::KEYS_MAX`] keys. Returns false
+    /// if the runs have changed since the lookup, which must then be repeated.
     pub(crate) fn remember_states(&mut self, prefetched: Prefetched<KeyState>) -> bool {
         let fresh = prefetched.generation == self.generation;
         if fresh {
@@ -219,7 +217,8 @@ impl<R: Runtime> ShardIndex<R> {
         fresh
     }
 
-    /// The same for [`ShardIndex::slot_now`]. Keeps all of these keys, instead of those of the last call.
+    /// Like [`ShardIndex::remember_states`], for [`ShardIndex::slot_now`]. These keys replace those of the previous
+    /// call, and their number is not limited.
     pub(crate) fn remember_slots(&mut self, prefetched: Prefetched<Slot>) -> bool {
         let fresh = prefetched.generation == self.generation;
         if fresh {
@@ -245,8 +244,8 @@ impl<R: Runtime> ShardIndex<R> {
         frozen
     }
 
-    /// Joins the frozen memtables if there are many. They are left by checkpoints that have failed, and would make
-    /// every lookup longer, and a run of each.
+    /// Combines the frozen memtables if failed checkpoints have left too many. Each would slow down lookups and become
+    /// a separate run.
     pub(crate) fn join_frozen(&mut self) {
         if self.frozen.len() <= FROZEN_MAX {
             return;
@@ -256,9 +255,9 @@ impl<R: Runtime> ShardIndex<R> {
         self.frozen = Rc::new([Rc::new(joined)]);
     }
 
-    /// The oldest frozen memtable is now durable as the newest run, or without a run if there was nothing to write.
+    /// Replaces the oldest frozen memtable with its durable run, which is `None` if there was nothing to write.
     pub(crate) fn flushed(&mut self, memtable: &Rc<Memtable>, run: Option<Rc<Run<R>>>) {
-        let (last, rest) = self.frozen.split_last().expect("what is flushed was frozen");
+        let (last, rest) = self.frozen.split_last().expect("a flushed memtable was frozen");
         assert!(Rc::ptr_eq(last, memtable), "memtables are flushed in the order in which they were frozen");
         self.known.flushed(memtable);
         self.runs.iter().for_each(|older| older.hide_sampled(|key| memtable.contains(key)));
@@ -270,12 +269,11 @@ impl<R: Runtime> ShardIndex<R> {
         self.deleting_since = (self.memtable_counts().tombstones > 0).then(|| self.runtime.now());
     }
 
-    /// The neighbouring runs `old` are now durable as one run, or without one if nothing was left. Every key still
-    /// maps to what it did.
+    /// Replaces the adjacent runs `old` with their durable merge result, which is `None` if it was empty.
     pub(crate) fn merged(&mut self, old: &[Rc<Run<R>>], new: Option<Rc<Run<R>>>) {
         let first = old.first().expect("a merge has inputs");
         let start = self.runs.iter().position(|run| Rc::ptr_eq(run, first));
-        let start = start.expect("what was merged is part of the index");
+        let start = start.expect("merged runs belong to the index");
         let (newer, rest) = self.runs.split_at(start);
         let (merged, older) = rest.split_at(old.len());
         assert!(merged.iter().zip(old).all(|(one, other)| Rc::ptr_eq(one, other)), "neighbours are merged");
@@ -291,20 +289,23 @@ impl<R: Runtime> ShardIndex<R> {
         self.runs = newer.iter().chain(new.iter()).chain(older).cloned().collect();
     }
 
-    /// Which runs to merge now, if any: their places in [`ShardIndex::runs`]. The new run has `room` bytes: if all of
-    /// them do not fit, young ones may. Where space is short, overwritten values are not kept for long.
-    pub(crate) fn merge_due(&self, room: u64, is_short: bool) -> Option<Range<usize>> {
+    /// The positions in [`ShardIndex::runs`] of the runs to merge now, if any. The output must fit into `free_bytes`;
+    /// if a full merge does not, a merge of young runs may. With `is_short`, overwritten values are dropped sooner.
+    pub(crate) fn merge_due(&self, free_bytes: u64, is_short: bool) -> Option<Range<usize>> {
         let sizes: Vec<u64> = self.runs.iter().map(|run| run.record().length).collect();
-        let fits = |range: &Range<usize>| sizes[range.clone()].iter().sum::<u64>() <= room;
+        let fits = |range: &Range<usize>| sizes[range.clone()].iter().sum::<u64>() <= free_bytes;
         if let Some(damaged) = self.runs.iter().position(|run| run.is_damaged()) {
-            // It stays, and those above it are merged without it.
+            // Leave the corrupt run, and merge only newer ones.
             return merge::merge_plan(&sizes[..=damaged], u64::MAX).filter(fits);
         }
         let base = self.runs.last()?.record();
         let young_bytes_max =
             if is_short { merge::young_bytes_least(base) } else { merge::young_bytes_max(base) };
         let deleted: u64 = self.runs.iter().rev().skip(1).map(|run| run.tombstones()).sum();
-        let due = merge::merge_plan(&sizes, young_bytes_max.saturating_sub(merge::held_for(deleted, base)));
+        let due = merge::merge_plan(
+            &sizes,
+            young_bytes_max.saturating_sub(merge::hidden_inline_bytes(deleted, base)),
+        );
         due.filter(fits).or_else(|| merge::merge_plan(&sizes, u64::MAX).filter(fits))
     }
 
@@ -331,11 +332,11 @@ impl<R: Runtime> ShardIndex<R> {
         self.memtable_counts().is_paid_for_by(self.skips.since_checkpoint)
     }
 
-    /// Which runs to merge because of their tombstones, if they fit into `room` bytes; see [`tombstones`].
-    pub(crate) fn tombstone_merge_due(&self, room: u64) -> Option<Range<usize>> {
+    /// Which runs to merge because of their tombstones, if they fit into `free_bytes`; see [`tombstones`].
+    pub(crate) fn tombstone_merge_due(&self, free_bytes: u64) -> Option<Range<usize>> {
         let (_, young) = self.runs.split_last()?;
         let can_merge = |runs: &[Rc<Run<R>>]| {
-            runs.iter().map(|run| run.record().length).sum::<u64>() <= room
+            runs.iter().map(|run| run.record().length).sum::<u64>() <= free_bytes
                 && !runs.iter().any(|run| run.is_damaged())
         };
         let all = counts_of(&self.runs);
@@ -378,8 +379,8 @@ impl<R: Runtime> ShardIndex<R> {
             as u64
     }
 
-    /// Whether all runs can be merged, as far as is known.
-    pub(crate) fn is_whole(&self) -> bool {
+    /// Whether no run is known to be corrupt.
+    pub(crate) fn is_intact(&self) -> bool {
         !self.runs.iter().any(|run| run.is_damaged())
     }
 
@@ -427,9 +428,8 @@ impl<R: Runtime> ShardIndex<R> {
         in_runs.sum::<Counts>().keys_estimate_below(in_memtables.sum())
     }
 
-    /// Adds up the bytes (keys and regions) to which the slots of all layers point, by segment. This is an upper
-    /// bound of what is alive there, since newer layers may hide slots of older ones. A segment that is not named
-    /// holds nothing alive.
+    /// Adds the bytes (keys and regions) that the slots of all layers point to, by segment, to `total`. This is an
+    /// upper bound of the live bytes, because newer layers may hide slots of older ones.
     pub(crate) fn add_segments(&self, total: &mut BTreeMap<SegmentId, u64>) {
         for memtable in self.memtables() {
             for (segment, bytes) in memtable.segments().iter() {
@@ -441,7 +441,7 @@ impl<R: Runtime> ShardIndex<R> {
         }
     }
 
-    /// The oldest run, and how many keys lie in newer layers.
+    /// The sizes of the layers, for compaction's estimates.
     pub(crate) fn layers(&self) -> Layers {
         let Some((oldest, young)) = self.runs.split_last() else { return Layers::default() };
         let sum = |of: fn(&Memtable) -> usize| self.memtables().map(|memtable| of(memtable) as u64).sum();
@@ -460,7 +460,11 @@ impl<R: Runtime> ShardIndex<R> {
             },
             oldest_items: oldest.record().items,
             oldest_bytes: oldest.segments().values().sum(),
-            oldest_beside: if merge::holds_values(oldest.record()) { oldest.record().length } else { 0 },
+            oldest_inline_bytes: if merge::holds_values(oldest.record()) {
+                oldest.record().length
+            } else {
+                0
+            },
         }
     }
 

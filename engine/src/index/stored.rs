@@ -1,7 +1,7 @@
 //! Entries as memtables store them.
 //!
-//! Most keys have no deadline. Room for one in every entry would make a memtable of small values a tenth larger, and
-//! checkpoints that much more frequent. So only a slot that has a deadline pays for it, with an allocation.
+//! Most keys have no deadline. A deadline field in every entry would make a memtable of small values a tenth larger,
+//! and checkpoints that much more frequent. So only a slot with a deadline pays for it, with an allocation.
 
 use crate::run::Entry;
 use crate::types::{Deadline, Extent, Held, Index, Slot};

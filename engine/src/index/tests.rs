@@ -59,7 +59,7 @@ enum Step {
     Merge(usize, usize),
     MergeByPlan,
     View,
-    /// Walks the view in a task of its own while the steps go on.
+    /// Scans a view in a separate task, concurrently with the following steps.
     WalkInBackground(usize),
     DropView,
     Get(u8),
@@ -148,7 +148,7 @@ impl<R: Runtime> Bench<R> {
         let identity = RunIdentity { log: LogId(0), shard: SHARD, space: Space::DATA, number, nonce: 77 };
         let (runtime, directory) = (&self.runtime, &self.directory);
         let target = RunTarget { runtime, directory, identity, below, floor: &[] };
-        let (record, _) = write_run(target, input).await.expect("the disk is well")?;
+        let (record, _) = write_run(target, input).await.expect("the simulated disk does not fail")?;
         let run = Run::open(runtime, directory, identity, record, &self.caches).await;
         Some(run.expect("the run was just written"))
     }
@@ -193,9 +193,9 @@ impl<R: Runtime> Bench<R> {
         let alive = self.model.get(&key).filter(|slot| slot.has_same_copy(&from)).cloned();
         let outcome = loop {
             match self.index.relocate(&key, &from, to.clone(), generation) {
-                Relocated::Ask => {
+                Relocated::LookUpAgain => {
                     let view = self.index.view();
-                    let again = view.get(&key).await.expect("the disk is well");
+                    let again = view.get(&key).await.expect("the simulated disk does not fail");
                     let Some(again) = again.filter(|again| again.has_same_copy(&from)) else {
                         break Relocated::Superseded;
                     };
@@ -210,7 +210,7 @@ impl<R: Runtime> Bench<R> {
         }
     }
 
-    /// What memory answers must be right, if it answers at all.
+    /// Checks that lookups without I/O are correct whenever they have a result.
     fn check_now(&self, key: &[u8]) {
         match self.index.get_now(key) {
             Now::Found(Entry::Put(slot)) => assert_eq!(self.model.get(key), Some(&slot)),
@@ -228,7 +228,7 @@ impl<R: Runtime> Bench<R> {
             Step::Delete(number) => self.delete(&key(number)),
             Step::LookUp(number) => {
                 let (key, view) = (key(number), self.index.view());
-                if let Some(slot) = view.get(&key).await.expect("the disk is well") {
+                if let Some(slot) = view.get(&key).await.expect("the simulated disk does not fail") {
                     self.looked_up.push((key, slot, view.generation()));
                 }
             }
@@ -248,14 +248,15 @@ impl<R: Runtime> Bench<R> {
             Step::WalkInBackground(page) => self.walk_in_background(page),
             Step::DropView => drop(self.views.pop()),
             Step::Get(number) => {
-                let got = self.index.view().get(&key(number)).await.expect("the disk is well");
+                let got =
+                    self.index.view().get(&key(number)).await.expect("the simulated disk does not fail");
                 assert_eq!(got.as_ref(), self.model.get(&key(number)));
             }
             Step::GetMany(numbers) => {
                 let keys: Vec<Bytes> = numbers.into_iter().map(key).collect();
                 let states = self.views.iter().map(|(view, model)| (view.clone(), model));
                 for (view, model) in states.chain([(self.index.view(), &self.model)]) {
-                    let got = view.get_many(&keys).await.expect("the disk is well");
+                    let got = view.get_many(&keys).await.expect("the simulated disk does not fail");
                     let expected: Vec<_> = keys.iter().map(|key| model.get(key).cloned()).collect();
                     assert_eq!(got, expected);
                 }
@@ -264,7 +265,10 @@ impl<R: Runtime> Bench<R> {
                 let (start, end) = (key(start), end.map(key));
                 let states = self.views.iter().map(|(view, model)| (view.clone(), model));
                 for (view, model) in states.chain([(self.index.view(), &self.model)]) {
-                    let got = view.scan(&start, end.as_deref(), items).await.expect("the disk is well");
+                    let got = view
+                        .scan(&start, end.as_deref(), items)
+                        .await
+                        .expect("the simulated disk does not fail");
                     let inside = |key: &Bytes| *key >= start && end.as_ref().is_none_or(|end| key < end);
                     let expected = model.iter().filter(|(key, _)| inside(key)).take(items);
                     let expected: Vec<_> = expected.map(|(key, slot)| (key.clone(), slot.clone())).collect();
@@ -299,7 +303,7 @@ impl<R: Runtime> Bench<R> {
         self.runtime.spawn(TaskClass::Background, "walk", async move {
             let (mut from, mut seen) = (Vec::new(), Vec::new());
             loop {
-                let items = view.scan(&from, None, page).await.expect("the disk is well");
+                let items = view.scan(&from, None, page).await.expect("the simulated disk does not fail");
                 let Some((last, _)) = items.last() else { break };
                 from = last.to_vec();
                 from.push(0);
@@ -311,7 +315,7 @@ impl<R: Runtime> Bench<R> {
         });
     }
 
-    /// The bytes that each layer gives for a segment are those of its entries, and the index adds them up.
+    /// Checks each layer's bytes per segment against its entries, and their sum against the index.
     fn check_segments(&self) {
         let mut total: BTreeMap<SegmentId, u64> = BTreeMap::new();
         for memtable in self.index.memtables() {
@@ -349,7 +353,8 @@ async fn all_pages<R: Runtime>(
     let (mut start, mut end, mut items) = (range.start.to_vec(), range.end.map(<[u8]>::to_vec), Vec::new());
     loop {
         let rest = ScanRange { start: &start, end: end.as_deref(), ..range };
-        let (page, _) = view.page(rest, PageLimits::bounded(items_max)).await.expect("the disk is well");
+        let (page, _) =
+            view.page(rest, PageLimits::bounded(items_max)).await.expect("the simulated disk does not fail");
         assert!(page.items.len() <= items_max);
         items.extend(page.items);
         match (page.examined_to, range.direction) {
@@ -371,9 +376,9 @@ fn simulate<F: Future<Output = ()> + 'static>(
 proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
-    /// Whatever is done in whatever order, the index equals the map, and each view equals the map as it was.
+    /// After any sequence of steps, the index equals the model, and each view equals the model at its creation.
     #[test]
-    fn the_index_is_a_map(steps in proptest::collection::vec(step(), 1..160)) {
+    fn index_matches_a_map(steps in proptest::collection::vec(step(), 1..160)) {
         simulate(|runtime| async move {
             let mut bench = Bench::new(runtime.clone()).await;
             for step in steps {
@@ -387,21 +392,21 @@ proptest! {
                 runtime.pause().await;
             }
             while let Some((view, model)) = bench.views.pop() {
-                let got = view.scan(&[], None, usize::MAX).await.expect("the disk is well");
+                let got = view.scan(&[], None, usize::MAX).await.expect("the simulated disk does not fail");
                 assert_eq!(got, model.into_iter().collect::<Vec<_>>());
                 drop(view);
                 bench.check_segments();
             }
-            assert!(bench.index.memtables().all(|memtable| memtable.versions_aside() == 0));
-            assert!(bench.epochs.has_passed(bench.epochs.close()), "nobody is left inside");
+            assert!(bench.index.memtables().all(|memtable| memtable.old_version_count() == 0));
+            assert!(bench.epochs.has_passed(bench.epochs.close()), "all views are dropped");
         });
     }
 }
 
 proptest! {
-    /// A memtable alone: views of any moment, dropped in any order, with exact counts at every step.
+    /// Views of a memtable are created and dropped in any order, and its counters are exact after every step.
     #[test]
-    fn a_memtable_keeps_what_views_need_and_no_more(
+    fn memtable_retains_only_versions_that_views_need(
         steps in proptest::collection::vec((0u8..10, 0u8..8), 1..300),
     ) {
         let memtable = Rc::new(Memtable::new());
@@ -435,7 +440,7 @@ proptest! {
         }
         views.clear();
         memtable.check();
-        assert_eq!(memtable.versions_aside(), 0);
+        assert_eq!(memtable.old_version_count(), 0);
         assert_eq!(memtable.len(), model.len());
     }
 }
@@ -450,34 +455,34 @@ fn a_hot_key_has_one_version() {
         let number = 1 + number % 5;
         memtable.set(b"hot", Entry::Put(slot(number, number)));
     }
-    assert_eq!((memtable.len(), memtable.versions_aside(), memtable.bytes()), (1, 0, bytes));
+    assert_eq!((memtable.len(), memtable.old_version_count(), memtable.bytes()), (1, 0, bytes));
     assert_eq!(view.get(b"hot"), None);
     drop(view);
-    // A view for every write, gone before the next one: a single version remains, and there are never more than two.
+    // With a short-lived view around every write, the key never has more than two versions.
     for number in 1..100_000u64 {
         let view = MemtableView::new(&memtable);
         let number = 1 + number % 5;
         memtable.set(b"hot", Entry::Put(slot(number, number)));
-        assert!(memtable.versions_aside() <= 1);
+        assert!(memtable.old_version_count() <= 1);
         drop(view);
     }
-    assert_eq!((memtable.versions_aside(), memtable.bytes()), (0, bytes));
+    assert_eq!((memtable.old_version_count(), memtable.bytes()), (0, bytes));
     memtable.check();
 }
 
 #[test]
-fn what_a_view_held_goes_in_slices() {
+fn old_versions_are_freed_incrementally() {
     let memtable = Rc::new(Memtable::new());
     let name = |number: u32| number.to_be_bytes();
     (0..5000).for_each(|number| memtable.set(&name(number), Entry::Put(slot(1, 1))));
     let view = MemtableView::new(&memtable);
     (0..5000).for_each(|number| memtable.set(&name(number), Entry::Put(slot(2, 2))));
-    assert_eq!(memtable.versions_aside(), 5000);
+    assert_eq!(memtable.old_version_count(), 5000);
     drop(view);
-    let left = memtable.versions_aside();
+    let left = memtable.old_version_count();
     assert!(0 < left && left < 5000, "some at once, not all: {left}");
     (0..1000).for_each(|_| memtable.set(b"other", Entry::Put(slot(3, 3))));
-    assert_eq!(memtable.versions_aside(), 0);
+    assert_eq!(memtable.old_version_count(), 0);
     memtable.check();
 }
 
@@ -490,21 +495,21 @@ fn scanning_over_tombstones_lets_others_run() {
         }
         bench.put(b"\xff");
         let turns = Rc::new(Cell::new(0));
-        let (told, other) = (turns.clone(), runtime.clone());
+        let (counter, other) = (turns.clone(), runtime.clone());
         runtime.spawn(TaskClass::Foreground, "other", async move {
             loop {
-                told.set(told.get() + 1);
+                counter.set(counter.get() + 1);
                 other.pause().await;
             }
         });
-        let found = bench.index.view().scan(&[], None, 1).await.expect("there is no disk in it");
+        let found = bench.index.view().scan(&[], None, 1).await.expect("the scan needs no I/O");
         assert_eq!(found.len(), 1);
         assert!(turns.get() > 50, "others had {} turns", turns.get());
     });
 }
 
 #[test]
-fn relocation_asks_when_memory_cannot_tell() {
+fn relocation_after_a_flush_may_need_another_lookup() {
     simulate(|runtime| async move {
         let mut bench = Bench::new(runtime).await;
         bench.put(b"k");
@@ -514,21 +519,21 @@ fn relocation_asks_when_memory_cannot_tell() {
         bench.flush().await;
         let to = slot(99, 0).held;
         let outcome = bench.index.relocate(b"k", &from, to.clone(), generation);
-        // The block may be in memory. If it is not, only a lookup can tell.
+        // Unless the block is cached, the relocation needs another lookup.
         assert_ne!(outcome, Relocated::Superseded);
-        if outcome == Relocated::Ask {
+        if outcome == Relocated::LookUpAgain {
             let generation = bench.index.view().generation();
             assert_eq!(bench.index.relocate(b"k", &from, to.clone(), generation), Relocated::Done);
         }
-        let moved = bench.index.view().get(b"k").await.expect("the disk is well");
+        let moved = bench.index.view().get(b"k").await.expect("the simulated disk does not fail");
         assert_eq!(moved, Some(Slot { held: to.clone(), ..from.clone() }));
         let generation = bench.index.view().generation();
         assert_eq!(bench.index.relocate(b"k", &from, to, generation), Relocated::Superseded);
     });
 }
 
-/// Runs the policy over flushes and returns how often each byte was written, flushes included. `distinct` limits how
-/// large a merge of everything can become; the young runs may hold one part in `share` of the base's bytes.
+/// Simulates the merge policy, and returns the write amplification, flushes included, and the peak number of runs.
+/// `distinct` limits the size of a merge's output. The young runs may take `1 / share` of the base's size.
 fn write_amplification(flushes: u64, flush_bytes: u64, distinct: u64, share: u64) -> (f64, usize) {
     let mut runs: Vec<u64> = Vec::new();
     let (mut written, mut runs_max) = (0, 0);
@@ -546,11 +551,11 @@ fn write_amplification(flushes: u64, flush_bytes: u64, distinct: u64, share: u64
 }
 
 #[test]
-fn the_index_is_rewritten_seldom() {
+fn write_amplification_is_bounded() {
     // An index that has reached a size of this many flushes, and then receives 20 times as much again.
-    let places = [(1, 3.0), (16, 5.0), (64, 6.0), (256, 7.0), (1024, 8.0)].map(|case| (4, case));
+    let pointers = [(1, 3.0), (16, 5.0), (64, 6.0), (256, 7.0), (1024, 8.0)].map(|case| (4, case));
     let values = [(1, 3.0), (16, 4.0), (64, 4.0), (256, 5.0), (1024, 7.0)].map(|case| (1, case));
-    for (share, (size, at_most)) in places.into_iter().chain(values) {
+    for (share, (size, at_most)) in pointers.into_iter().chain(values) {
         let (amplification, runs) = write_amplification(size * 20 + 400, 4 << 20, size * (4 << 20), share);
         println!("{size} flushes, young runs up to 1/{share}: written {amplification:.2} times, {runs} runs");
         assert!(amplification <= at_most, "{size} flushes: {amplification}");
@@ -559,9 +564,9 @@ fn the_index_is_rewritten_seldom() {
 }
 
 proptest! {
-    /// Merging comes to rest, and then there are few runs and the young ones are small.
+    /// Merging terminates, and leaves few runs, of which the young ones are small.
     #[test]
-    fn merging_comes_to_rest(sizes in proptest::collection::vec(1u64..1 << 40, 0..40)) {
+    fn merging_terminates(sizes in proptest::collection::vec(1u64..1 << 40, 0..40)) {
         let mut runs = sizes;
         let mut merges = 0;
         let before = runs.len();

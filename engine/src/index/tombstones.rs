@@ -10,8 +10,8 @@
 //!   much on skipping tombstones as it costs to rewrite the layers that hold them. This catches a few tombstones in a
 //!   hot range of a large index, such as the head of a queue.
 //!
-//! Both triggers need tombstones, so a load without deletes never meets them. The work that they ask for removes its
-//! own cause, so an idle index settles.
+//! Both triggers require tombstones, so a workload without deletes never fires them. The triggered work removes the
+//! tombstones, so an idle index stops merging.
 
 use std::iter::Sum;
 use std::ops::Add;
@@ -62,8 +62,8 @@ impl Counts {
         self.keys_estimate().saturating_sub(newer.tombstones) + newer.puts()
     }
 
-    /// Whether these layers have so many tombstones that they should be merged. `log_bytes` returns how much of the log
-    /// their values take; it is only called where that decides.
+    /// Whether these layers have enough tombstones to be merged. `log_bytes` returns the size of their values in the
+    /// log, and is called only if the result depends on it.
     pub(super) fn is_dense(self, log_bytes: impl FnOnce() -> u64) -> bool {
         if self.tombstones == 0 || self.tombstones * PUTS_PER_TOMBSTONE < self.puts() {
             return false;

@@ -1,4 +1,4 @@
-//! A shard's index as it was at some moment.
+//! A read-only, point-in-time view of a shard's index.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -9,7 +9,7 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use krita_runtime::Runtime;
 
 use super::memtable::{Memtable, MemtableView};
-use super::merge::{MergeCursor, Source};
+use super::merge::{LayerCursor, MergeCursor};
 use super::tombstones::Skipped;
 use super::{Generation, Now};
 use crate::epochs::Epoch;
@@ -32,19 +32,19 @@ pub(crate) struct PageLimits {
 }
 
 impl PageLimits {
-    /// Only after this many items, so a shorter page is the last.
+    /// Ends a page only after `items_max` items, so a shorter page is the last.
     pub(crate) fn items(items_max: usize) -> Self {
         Self { items_max, tombstones_max: u64::MAX }
     }
 
-    /// Also after [`PAGE_TOMBSTONES_MAX`] tombstones, so the work for a page is bounded.
+    /// Also ends a page after [`PAGE_TOMBSTONES_MAX`] tombstones, which bounds its work.
     pub(crate) fn bounded(items_max: usize) -> Self {
         assert!(items_max > 0, "a page must make progress");
         Self { items_max, tombstones_max: PAGE_TOMBSTONES_MAX }
     }
 }
 
-/// What the runs hold of some keys; `None`: the key is not there.
+/// The results of looking up some keys in the runs; `None` means that the key is absent.
 pub(crate) struct Prefetched<T> {
     pub(super) generation: Generation,
     pub(super) items: Vec<(Bytes, Option<T>)>,
@@ -57,7 +57,7 @@ pub(crate) struct IndexView<R: Runtime> {
     frozen: Rc<[Rc<Memtable>]>,
     runs: Rc<[Rc<Run<R>>]>,
     generation: Generation,
-    /// Keeps the segments to which the slots seen here point.
+    /// Delays the reuse of the segments that this view's slots point to.
     _epoch: Rc<Epoch>,
 }
 
@@ -92,7 +92,7 @@ impl<R: Runtime> IndexView<R> {
         self.generation
     }
 
-    /// Memory of the memtables that it sees, in bytes.
+    /// The size of its memtables, in bytes.
     pub(crate) fn memtable_bytes(&self) -> usize {
         let frozen = self.frozen.iter().map(|memtable| memtable.bytes()).sum::<usize>();
         self.active.memtable().bytes() + frozen
@@ -119,7 +119,7 @@ impl<R: Runtime> IndexView<R> {
         self.active.get(key).or_else(|| self.frozen.iter().find_map(|memtable| memtable.get(key)))
     }
 
-    /// The key's slot. If memory has the answer, it comes without I/O at the first poll.
+    /// Looks up a key's slot. Completes at the first poll if that needs no I/O.
     pub(crate) async fn get(&self, key: &[u8]) -> Result<Option<Slot>, ReadError> {
         let entry = match self.in_memtables(key) {
             Some(entry) => Some(entry),
@@ -181,15 +181,15 @@ impl<R: Runtime> IndexView<R> {
         let all = self.run_items().max(1);
         let runs = self.runs.iter().filter(|run| range.overlaps(run.first_key(), run.last_key()));
         let runs = runs.map(|run| {
-            // Its part of what is wanted, if keys are spread over the runs alike.
+            // The run's expected share of the page, assuming that keys are spread evenly over the runs.
             let bytes = run.record().length.saturating_mul(items as u64) / all;
             match range.direction {
                 Direction::Forward => {
-                    Source::run(run.cursor(range.origin(), Use::Scan).expecting(bytes, range.end))
+                    LayerCursor::run(run.cursor(range.origin(), Use::Scan).expecting(bytes, range.end))
                 }
-                Direction::Backward => {
-                    Source::reverse_run(ReverseRunCursor::new(run, range.end).expecting(bytes, range.start))
-                }
+                Direction::Backward => LayerCursor::reverse_run(
+                    ReverseRunCursor::new(run, range.end).expecting(bytes, range.start),
+                ),
             }
         });
         self.merged(range.origin(), range.direction, runs)
@@ -197,7 +197,7 @@ impl<R: Runtime> IndexView<R> {
 
     /// Walks all keys from a given bound on, including tombstones.
     pub(crate) fn cursor(&self, from: Bound<&[u8]>, purpose: Use) -> MergeCursor<R> {
-        let runs = self.runs.iter().map(|run| Source::run(run.cursor(from, purpose)));
+        let runs = self.runs.iter().map(|run| LayerCursor::run(run.cursor(from, purpose)));
         self.merged(from, Direction::Forward, runs)
     }
 
@@ -209,19 +209,19 @@ impl<R: Runtime> IndexView<R> {
         let next = later.min().filter(|first| end.is_none_or(|end| *first < end));
         let from = Bound::Included(start);
         let runs = self.runs.iter().filter(|run| (run.first_key()..=run.last_key()).contains(&start));
-        let runs = runs.map(|run| Source::run(run.cursor(from, Use::Scan).expecting(0, next.or(end))));
+        let runs = runs.map(|run| LayerCursor::run(run.cursor(from, Use::Scan).expecting(0, next.or(end))));
         (self.merged(from, Direction::Forward, runs), next)
     }
 
-    /// The memtables above these cursors over the runs.
+    /// Merges the memtables with these run cursors.
     fn merged(
         &self,
         from: Bound<&[u8]>,
         direction: Direction,
-        runs: impl Iterator<Item = Source<R>>,
+        runs: impl Iterator<Item = LayerCursor<R>>,
     ) -> MergeCursor<R> {
-        let mut sources = vec![Source::view(self.active.clone(), from, direction)];
-        sources.extend(self.frozen.iter().map(|memtable| Source::memtable(memtable, from, direction)));
+        let mut sources = vec![LayerCursor::view(self.active.clone(), from, direction)];
+        sources.extend(self.frozen.iter().map(|memtable| LayerCursor::memtable(memtable, from, direction)));
         sources.extend(runs);
         MergeCursor::new(&self.runtime, sources, direction)
     }
@@ -241,7 +241,7 @@ impl<R: Runtime> IndexView<R> {
     }
 }
 
-/// What the runs hold for a key; they are given newest first.
+/// Looks up a key in `runs`, which are ordered newest first.
 async fn in_runs<R: Runtime>(runs: &[Rc<Run<R>>], key: &[u8]) -> Result<Option<Entry>, ReadError> {
     for run in runs {
         match run.get_now(key) {
@@ -257,7 +257,7 @@ async fn in_runs<R: Runtime>(runs: &[Rc<Run<R>>], key: &[u8]) -> Result<Option<E
     Ok(None)
 }
 
-/// What memory alone tells of a key in the runs, which are given newest first.
+/// Like [`in_runs`], but without I/O.
 pub(super) fn in_runs_now<R: Runtime>(runs: &[Rc<Run<R>>], key: &[u8]) -> Now {
     let answers = runs.iter().map(|run| run.get_now(key));
     answers.into_iter().find(|now| *now != Now::Absent).unwrap_or(Now::Absent)

@@ -1,4 +1,4 @@
-//! Inspects one checkpoint file: the part of a checkpoint that is too long for the manifest.
+//! Inspects one checkpoint file, which holds checkpoint metadata that is too large for the manifest.
 
 use std::io;
 
@@ -16,7 +16,7 @@ use crate::types::{Index, LogId, ShardId, Term};
 /// Longest content that is decoded; Krita writes nothing nearly as long.
 const CONTENT_BYTES_MAX: usize = 256 << 20;
 
-/// What one checkpoint file holds, and what is wrong with it.
+/// A checkpoint file's contents and problems.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CheckpointReport {
     /// The file's name.
@@ -33,7 +33,7 @@ pub struct CheckpointReport {
     pub root: u64,
     /// Its content, if it is complete.
     pub meta: Option<MetaSummary>,
-    /// What is wrong.
+    /// The problems found.
     pub findings: Findings,
 }
 
@@ -103,7 +103,7 @@ pub fn inspect_checkpoint(
     Ok(report)
 }
 
-/// To which shard the file should belong, by its name and log, or else by its first block.
+/// The file's expected identity, from its name and its log, or else from its first block.
 fn identity(head: &[u8], name: &str, context: LogContext) -> (LogId, ShardId, u64) {
     let mut reader = Reader::new(head.get(14..).unwrap_or(&[]));
     let log = LogId(reader.u16().unwrap_or(0));
@@ -124,30 +124,32 @@ fn block<'a>(
     let mut header = || {
         let (sum, magic) = (reader.u64()?, reader.u32()?);
         let (version, log, shard) = (reader.u16()?, LogId(reader.u16()?), ShardId(reader.u32()?));
-        let (kind, number, stands_at) = (reader.u32()?, reader.u64()?, reader.u64()?);
+        let (kind, number, stored_position) = (reader.u32()?, reader.u64()?, reader.u64()?);
         let length = usize::try_from(reader.u32()?).ok()?;
         reader.u32()?;
-        Some((sum, magic, version, kind, length, (log, shard, number, stands_at)))
+        Some((sum, magic, version, kind, length, (log, shard, number, stored_position)))
     };
     let Some((sum, magic, version, kind, length, identity)) = header() else {
         return Err("the file is truncated".to_owned());
     };
     let end = CHECKPOINT_HEADER_BYTES.saturating_add(length);
-    let whole = bytes.get(8..end).is_some_and(|covered| checksum(nonce, covered) == sum);
+    let is_intact = bytes.get(8..end).is_some_and(|covered| checksum(nonce, covered) == sum);
     if magic != CHECKPOINT_MAGIC {
         return Err("not a checkpoint block".to_owned());
     }
     if version != FORMAT_VERSION {
-        let doubt = if whole { "" } else { ", or corrupt" };
-        return Err(format!("format version {version}{doubt}; this version of Krita reads {FORMAT_VERSION}"));
+        let caveat = if is_intact { "" } else { ", or corrupt" };
+        return Err(format!(
+            "format version {version}{caveat}; this version of Krita reads {FORMAT_VERSION}"
+        ));
     }
-    if !whole {
+    if !is_intact {
         return Err("an invalid block".to_owned());
     }
     if identity != (report.log, report.shard, report.number, position) {
-        let (log, shard, number, stands_at) = identity;
+        let (log, shard, number, stored_position) = identity;
         return Err(format!(
-            "a misplaced block: it belongs to {log}, {shard}, file {number}, byte {stands_at}"
+            "a misplaced block: it belongs to {log}, {shard}, file {number}, byte {stored_position}"
         ));
     }
     let known = [BlockKind::Meta, BlockKind::End].iter().any(|known| u32::from(known.code()) == kind);

@@ -1,33 +1,33 @@
-//! What an inspection reports: damage, and notices that are not damage.
+//! The results of an inspection: corruption, and harmless notices.
 
-/// How bad it is.
+/// The severity of a finding.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Severity {
     /// Nothing is lost, and recovery ignores it: a torn tail, or bytes that nothing refers to.
     Notice,
-    /// Written bytes are missing or have changed: recovery or a read would refuse them.
+    /// Written bytes are missing or corrupt. Recovery or a read would fail on them.
     Damage,
 }
 
-/// Something that was found, and where.
+/// One problem and its location.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finding {
-    /// How bad it is.
+    /// Its severity.
     pub severity: Severity,
     /// The file's name, without its directory.
     pub file: String,
-    /// The first byte that is in doubt.
+    /// The offset of the first affected byte.
     pub offset: u64,
-    /// What it is, for people to read.
+    /// A human-readable description.
     pub what: String,
-    /// The batches in doubt, as log sequence numbers (first, last known).
+    /// The first and the last known sequence number of the affected batches.
     pub sequences: Option<(u64, u64)>,
 }
 
 /// Most findings of each severity that are kept; the others are only counted.
 pub const FINDINGS_MAX: usize = 1_000;
 
-/// Everything that was found, in the order in which it was found.
+/// The findings of an inspection, in the order of discovery.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Findings {
     kept: Vec<Finding>,
@@ -92,7 +92,7 @@ impl Findings {
         }
     }
 
-    /// Whether anything is damaged.
+    /// Whether any finding is corruption.
     pub fn damaged(&self) -> bool {
         self.damages > 0
     }

@@ -1,5 +1,4 @@
-//! Inspects a log's whole directory: the manifest, the chain of batches over all segments, and the files that the
-//! manifest names.
+//! Inspects a log's directory: the manifest, the files that it lists, and the chain of batches through all segments.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -26,11 +25,11 @@ pub struct ChainSummary {
     pub first_sequence: u64,
     /// The number of the last batch.
     pub last_sequence: u64,
-    /// The last batch is a seal, or a segment's header says the same.
+    /// Whether the last batch is a seal, or is followed by a segment header.
     pub sealed: bool,
 }
 
-/// What a log's directory holds, and what is wrong with it.
+/// A log directory's contents and problems.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LogReport {
     /// The manifest that recovery would use; `None` if there is no valid one.
@@ -49,12 +48,12 @@ pub struct LogReport {
     pub records: RecordCounts,
     /// The same by shard.
     pub shards: BTreeMap<ShardId, RecordCounts>,
-    /// What is wrong.
+    /// The problems found.
     pub findings: Findings,
 }
 
-/// Inspects a log's directory like recovery, but to the end: damage is noted, and what follows it is checked too.
-/// `nonce` replaces that of a lost manifest. `visit` is called with every valid batch and record in the log's order.
+/// Checks a log's directory by the rules of recovery, and continues past corruption. `nonce` overrides the manifest's,
+/// in case that is lost. `visit` is called with every valid batch and record in log order.
 ///
 /// # Errors
 /// If reading or `visit` fails.
@@ -117,8 +116,8 @@ fn find_manifest(
             }
             return Ok(Some(found));
         }
-        let made_more = number > 1 || names.iter().any(|name| is_of_a_log(name) && !is_manifest(name));
-        if numbered.is_empty() && made_more && !findings.damaged() {
+        let has_later_files = number > 1 || names.iter().any(|name| is_of_a_log(name) && !is_manifest(name));
+        if numbered.is_empty() && has_later_files && !findings.damaged() {
             findings.damage(name, 0, "the manifest's first frame is invalid");
         }
         damaged = damaged.or(Some(found).filter(|found| found.identity.is_some()));
@@ -173,8 +172,8 @@ impl LogReport {
         Ok(())
     }
 
-    /// Judges each segment's end by the next segment, and the newest end by all other files: recovery's rules 5 and
-    /// 6.
+    /// Checks each segment's end against the next segment, and the newest one's against all other files. These are
+    /// rules 5 and 6 of recovery.
     fn check_chain(&mut self) {
         let findings = &mut self.findings;
         let used: Vec<&SegmentSummary> =
@@ -214,8 +213,7 @@ impl LogReport {
         });
     }
 
-    /// Checks that every segment exists that the manifest names, and every one from the oldest that replay needs to
-    /// the newest.
+    /// Checks that each shard's replay segment exists, and every segment from the oldest of those to the newest.
     fn check_references(&mut self) {
         let Some(manifest) = &self.manifest else { return };
         let lives: BTreeMap<SegmentId, &SegmentSummary> = self
@@ -226,7 +224,7 @@ impl LogReport {
             .collect();
         let (findings, name) = (&mut self.findings, &manifest.file);
         for shard in &manifest.shards {
-            // Runs may hold hidden slots that point to segments long gone. Those segments need not exist.
+            // Runs may hold hidden slots that point to reclaimed segments, so their segments are not checked here.
             let replay = shard.replay_segment;
             if !lives.contains_key(&replay) {
                 findings.damage(name, 0, format!("{} needs {replay}, whose file is missing", shard.shard));
@@ -244,7 +242,7 @@ impl LogReport {
         let oldest = manifest.shards.iter().map(|shard| shard.replay_segment).min();
         if let (Some(oldest), Some(chain)) = (oldest, self.chain) {
             let mut expected = oldest;
-            // Go through the segments that exist, not through all numbers: a damaged number may be huge.
+            // Iterate over the existing segments, not over the range of IDs, because a corrupt ID may be huge.
             for life in lives.range(oldest..).map(|(life, _)| *life) {
                 if life > expected && expected > oldest {
                     let last = SegmentId(life.0 - 1);
@@ -259,27 +257,27 @@ impl LogReport {
         }
     }
 
-    /// Checks that the runs and checkpoint files exist which the manifest names, and that they match it.
+    /// Checks that the runs and checkpoint files in the manifest exist and match it.
     fn check_named_files(&mut self, directory: &dyn Directory, context: LogContext) -> io::Result<()> {
         let shards = self.manifest.as_ref().map_or(&[][..], |manifest| &manifest.shards);
         let findings = &mut self.findings;
         let used = self.segments.iter().filter(|segment| segment.state == SegmentState::Used);
         let ends: BTreeMap<SegmentId, u64> = used.map(|segment| (segment.segment, segment.end)).collect();
         for shard in shards {
-            let mut lost = Lost { ends: &ends, keys: BTreeMap::new(), passed_over: 0 };
+            let mut lost = LostKeys { ends: &ends, keys: BTreeMap::new(), omitted: 0 };
             let first = self.runs.len();
-            // From the oldest on: what a newer run has for a key hides what an older one has.
+            // Oldest first, so that a newer run's entry for a key replaces an older one's.
             for run in shard.runs.iter().rev() {
                 let Some(file) = open_named(directory, &run.file, shard.shard, findings)? else { continue };
                 let mut found = inspect_run(file.as_ref(), &run.file, context, &mut |item| {
                     // Only data keys point into the log, and a key of another space does not hide one.
                     if run.space == Space::DATA {
-                        lost.look_at(&item);
+                        lost.check(&item);
                     }
                     Ok(())
                 })?;
-                let told = (run.length, run.root, run.items);
-                if !found.findings.damaged() && (found.length, found.root, found.items) != told {
+                let recorded = (run.length, run.root, run.items);
+                if !found.findings.damaged() && (found.length, found.root, found.items) != recorded {
                     findings.damage(&run.file, 0, "the run file does not match the manifest");
                 }
                 findings.append(std::mem::take(&mut found.findings));
@@ -304,7 +302,7 @@ impl LogReport {
         Ok(())
     }
 
-    /// Files that the manifest does not name.
+    /// Reports the files that the manifest does not list.
     fn check_names(&mut self, names: &[String]) {
         let named: BTreeSet<&str> = self
             .runs
@@ -323,22 +321,22 @@ impl LogReport {
     }
 }
 
-/// Keys of a shard whose value would be where no batch is. Hidden slots do not count: they may point to segments long
-/// gone.
-struct Lost<'a> {
+/// Collects a shard's keys whose slots point outside every batch. Hidden slots are ignored, because they may point to
+/// reclaimed segments.
+struct LostKeys<'a> {
     /// Where the chain of batches ends in each segment that exists.
     ends: &'a BTreeMap<SegmentId, u64>,
     keys: BTreeMap<Vec<u8>, SegmentId>,
-    /// How many keys were left out for lack of room.
-    passed_over: u64,
+    /// How many keys were omitted because `keys` was full.
+    omitted: u64,
 }
 
 /// Most lost keys that are listed.
 const LOST_MAX: usize = 100_000;
 
-impl Lost<'_> {
-    /// Looks at an item. Runs must come from the oldest to the newest.
-    fn look_at(&mut self, item: &RunItem<'_>) {
+impl LostKeys<'_> {
+    /// Checks an item. Runs must be visited from the oldest to the newest.
+    fn check(&mut self, item: &RunItem<'_>) {
         self.keys.remove(item.key);
         let is_there = |extent: &&Extent| {
             let end = u64::from(extent.offset) + u64::from(extent.length);
@@ -348,25 +346,25 @@ impl Lost<'_> {
             if self.keys.len() < LOST_MAX {
                 self.keys.insert(item.key.to_vec(), gone.segment);
             } else {
-                self.passed_over += 1;
+                self.omitted += 1;
             }
         }
     }
 
     fn report(self, file: &str, shard: ShardId, findings: &mut Findings) {
-        let mut by_life: BTreeMap<SegmentId, (u64, &[u8])> = BTreeMap::new();
+        let mut by_segment: BTreeMap<SegmentId, (u64, &[u8])> = BTreeMap::new();
         for (key, segment) in &self.keys {
-            by_life.entry(*segment).or_insert((0, key)).0 += 1;
+            by_segment.entry(*segment).or_insert((0, key)).0 += 1;
         }
-        for (segment, (count, first)) in by_life {
+        for (segment, (count, first)) in by_segment {
             let first = first.escape_ascii();
             let what = format!(
                 "{count} keys of {shard} refer to parts of {segment} that hold no batch; the first is \"{first}\""
             );
             findings.damage(file, 0, what);
         }
-        if self.passed_over > 0 {
-            let what = format!("up to {} more keys of {shard} may have lost their values", self.passed_over);
+        if self.omitted > 0 {
+            let what = format!("up to {} more keys of {shard} may have lost their values", self.omitted);
             findings.notice(file, 0, what);
         }
     }
@@ -398,7 +396,7 @@ fn check_succession(before: &SegmentSummary, after: &SegmentSummary, findings: &
     }
     let torn = before.torn.clone();
     if before.segment.0.checked_add(1) != Some(after.segment.0) {
-        // The segments between them were reused, so nothing can tell any more where this one ended.
+        // The segments in between were reused, so this one's true end is unknown.
         if let Some(what) = torn {
             let what = format!("{what}: torn or corrupt; the next segment no longer exists");
             findings.notice(name, before.end, what);

@@ -12,7 +12,7 @@ use crate::inspect::finding::Findings;
 use crate::inspect::segment::LogContext;
 use crate::inspect::source::{ReadAt, Window};
 use crate::manifest::{
-    self, FLAG_WHOLE, FRAME_HEADER_BYTES, FRAME_MAGIC, Frame, LogIdentity, ManifestChange, MetaPlace,
+    self, FLAG_WHOLE, FRAME_HEADER_BYTES, FRAME_MAGIC, Frame, LogIdentity, ManifestChange, MetaLocation,
     ShardRecord,
 };
 use crate::manifest_record::Contents;
@@ -48,7 +48,7 @@ pub struct ShardSummary {
     pub runs: Vec<RunSummary>,
     /// The floors of the secondary key spaces that were trimmed.
     pub floors: BTreeMap<Space, Bytes>,
-    /// Set if the replica may have forgotten what it acknowledged: the reason.
+    /// Why the replica is suspect, if it may have lost acknowledged data.
     pub suspect: Option<String>,
 }
 
@@ -93,11 +93,11 @@ pub enum CheckpointSummary {
 impl From<&ShardRecord> for ShardSummary {
     fn from(record: &ShardRecord) -> Self {
         let checkpoint = match &record.meta {
-            MetaPlace::Inline { configuration, machine } => CheckpointSummary::Inline {
+            MetaLocation::Inline { configuration, machine } => CheckpointSummary::Inline {
                 configuration_bytes: configuration.len() as u64,
                 machine_bytes: machine.len() as u64,
             },
-            MetaPlace::File(file) => CheckpointSummary::File {
+            MetaLocation::File(file) => CheckpointSummary::File {
                 file: format!("{}{}-{}", crate::format::CHECKPOINT_PREFIX, record.shard.0, file.number),
                 length: file.length,
                 root: file.root,
@@ -163,17 +163,17 @@ pub struct FrameInfo {
     pub length: u64,
     /// Its number, counted over all files.
     pub sequence: u64,
-    /// Whether it holds the whole state.
+    /// Whether it holds the full state.
     pub is_whole: bool,
     /// Its changes to shards.
     pub changes: Vec<ChangeInfo>,
-    /// Segments that it lists as put to use.
+    /// The segments that it adds.
     pub used: Vec<SegmentId>,
-    /// Segments that it lists as no longer in use.
+    /// The segments that it removes.
     pub gone: Vec<SegmentId>,
 }
 
-/// What never changes in a log's life.
+/// The immutable properties of a log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogIdentityInfo {
     /// The log's number.
@@ -197,14 +197,14 @@ impl LogIdentityInfo {
     }
 }
 
-/// What one manifest file holds, and what is wrong with it.
+/// A manifest file's contents and problems.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ManifestReport {
     /// The file's name.
     pub file: String,
     /// Its length in bytes.
     pub length: u64,
-    /// The log's identity, from the first frame, or from the first valid one if that is damaged.
+    /// The log's identity, from the first valid frame.
     pub identity: Option<LogIdentityInfo>,
     /// The first frame is valid. Recovery uses such a file if it has the highest number.
     pub is_valid: bool,
@@ -218,7 +218,7 @@ pub struct ManifestReport {
     pub lives: Vec<SegmentId>,
     /// The shards as of the last valid frame.
     pub shards: Vec<ShardSummary>,
-    /// What is wrong.
+    /// The problems found.
     pub findings: Findings,
 }
 
@@ -254,7 +254,7 @@ pub fn inspect_manifest(
 struct FrameScan<'f> {
     window: Window<'f>,
     report: ManifestReport,
-    /// The number that the file should have; `None` if its name does not tell.
+    /// The number in the file's name, if it has one.
     number: Option<u64>,
     previous: u64,
 }
@@ -290,7 +290,7 @@ impl FrameScan<'_> {
         }
         self.report.lives = contents.lives.iter().copied().collect();
         self.report.shards = contents.shards.values().map(ShardSummary::from).collect();
-        self.behind_the_end()?;
+        self.check_after_end()?;
         Ok(self.report)
     }
 
@@ -393,7 +393,7 @@ impl FrameScan<'_> {
     }
 
     fn without_first_frame(&mut self) -> io::Result<()> {
-        let why = self.why(0)?;
+        let why = self.describe_invalid(0)?;
         match self.later_frame(0, None)? {
             Some((at, frame)) => {
                 self.report.identity = Some(frame.header.identity.into());
@@ -412,9 +412,9 @@ impl FrameScan<'_> {
         Ok(())
     }
 
-    fn behind_the_end(&mut self) -> io::Result<()> {
+    fn check_after_end(&mut self) -> io::Result<()> {
         let (end, sequence) = (self.report.end, self.report.next_sequence);
-        let why = if self.has_copy()? { None } else { self.why(end)? };
+        let why = if self.has_copy()? { None } else { self.describe_invalid(end)? };
         if let Some((at, _)) = self.later_frame(end, Some(sequence))? {
             let why = why.map_or("no valid frame".to_owned(), |(_, why)| why);
             let what = format!("{why}, followed by a valid frame at byte {at}");
@@ -430,9 +430,9 @@ impl FrameScan<'_> {
         Ok(())
     }
 
-    /// What is at `offset` instead of a valid frame, and whether it is certainly damage; `None` if nothing was ever
-    /// written there.
-    fn why(&mut self, offset: u64) -> io::Result<Option<(bool, String)>> {
+    /// Describes why `offset` has no valid frame, and whether that is certainly corruption; `None` if the header is all
+    /// zeros.
+    fn describe_invalid(&mut self, offset: u64) -> io::Result<Option<(bool, String)>> {
         let sequence = self.report.next_sequence;
         let head = self.window.get(offset, FRAME_HEADER_BYTES)?.to_vec();
         if head.iter().all(|byte| *byte == 0) {

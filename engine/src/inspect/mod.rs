@@ -1,11 +1,11 @@
-//! Looks into the files of a log without opening it: what `kritactl debug` prints.
+//! Offline inspection of a log's files, for `kritactl debug`.
 //!
-//! For people who look at a node that does not start, or that reported damage. Nothing here writes, needs a runtime
-//! or trusts a byte: the functions take bytes through [`ReadAt`] and [`Directory`], read them in pieces of bounded
-//! length with the engine's own codecs, and say what they found. Files may be larger than memory.
+//! It helps to diagnose a node that does not start or has reported corruption. It never writes, needs no runtime, and
+//! validates all input. It reads through [`ReadAt`] and [`Directory`] in bounded chunks with the engine's own codecs,
+//! so files may be larger than memory.
 //!
-//! Damage is a [`Finding`], never an error: errors come from the machine (a file that cannot be read). Whether an
-//! invalid batch is a torn tail or corruption is decided by recovery's rules (`docs/internals/disk_format.md`).
+//! Corruption is a [`Finding`]; only I/O failures are errors. The rules of recovery (`docs/internals/disk_format.md`)
+//! decide whether an invalid batch is a torn tail or corruption.
 //!
 //! ```
 //! use krita_engine::inspect::{LogContext, inspect_segment};

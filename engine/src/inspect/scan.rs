@@ -1,4 +1,4 @@
-//! Follows the chain of batches through one segment, and picks it up again after damage.
+//! Follows the chain of batches through one segment, and resumes after corruption.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,7 +21,7 @@ const BATCH_BYTES_MAX: u32 = 256 << 20;
 /// The batches of a file without a valid header are sorted into at most this many segments.
 const STRAYS_MAX: usize = 1_000;
 
-/// A walk through a segment in use. The summary's `end`, `next_sequence` and `last_checksum` say how far it has come.
+/// A walk through a segment in use. The summary's `end`, `next_sequence` and `last_checksum` hold its position.
 pub(super) struct Scan<'s, 'f, 'v> {
     pub(super) window: Window<'f>,
     pub(super) context: LogContext,
@@ -40,9 +40,9 @@ enum Next {
 
 /// Why there is no next batch.
 struct Fault {
-    /// The first byte that is in doubt.
+    /// The offset of the first affected byte.
     offset: u64,
-    /// What is there, if it was meant to be the next batch.
+    /// A description, if the bytes resemble the next batch.
     what: Option<String>,
 }
 
@@ -229,7 +229,7 @@ impl Scan<'_, '_, '_> {
         Ok(())
     }
 
-    /// Looks for a later batch after a fault. If there is one, the fault is damage, and the walk goes on there.
+    /// Searches for a later batch after a fault. If there is one, the fault is corruption, and the walk resumes there.
     fn resume(&mut self, fault: &Fault) -> io::Result<bool> {
         let summary = &*self.summary;
         let found = find_batch(&mut self.window, self.context.nonce, summary.end, |checked, position| {
@@ -253,7 +253,7 @@ impl Scan<'_, '_, '_> {
     }
 }
 
-/// The first batch header from `from` on that `accept` accepts, given the header and its place.
+/// The first batch header at or after `from` for which `accept`, given the header and its offset, returns true.
 fn find_batch(
     window: &mut Window<'_>,
     nonce: u64,

@@ -44,7 +44,7 @@ pub enum RecordName {
 }
 
 impl RecordName {
-    /// The name, for people and programs.
+    /// A stable, human-readable name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Entry => "entry",
@@ -79,13 +79,13 @@ pub struct BatchInfo {
     pub padding: u32,
     /// Its number.
     pub sequence: u64,
-    /// Its own checksum, which the next batch names.
+    /// Its header checksum, which the next batch stores as `previous`.
     pub checksum: u64,
     /// The checksum of the batch before it.
     pub previous: u64,
     /// The number of records.
     pub records: u32,
-    /// It only proves that the batch before it was durable.
+    /// Whether its only purpose is to prove that its predecessor was durable.
     pub is_seal: bool,
 }
 
@@ -183,7 +183,7 @@ pub enum SegmentState {
 }
 
 impl SegmentState {
-    /// The name, for people and programs.
+    /// A stable, human-readable name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Used => "used",
@@ -242,7 +242,7 @@ pub struct SegmentSummary {
     pub last_checksum: u64,
     /// The last batch is a seal, which proves that the one before it was durable.
     pub sealed: bool,
-    /// After the end of the chain there is something like the next batch, but it is torn or damaged.
+    /// Describes a torn or corrupt batch at the end of the chain, if there is one.
     pub torn: Option<String>,
     /// Batches that were found although the header is invalid.
     pub strays: Vec<Stray>,
@@ -273,7 +273,7 @@ impl SegmentSummary {
     }
 }
 
-/// One valid thing in a segment, in the order of the file.
+/// A valid batch or record of a segment.
 #[derive(Clone, Copy, Debug)]
 pub enum SegmentItem<'a> {
     /// A batch. Its records follow.
@@ -285,17 +285,17 @@ pub enum SegmentItem<'a> {
 /// Called with every valid batch and record. An error ends the inspection.
 pub type Visit<'v> = dyn FnMut(SegmentItem<'_>) -> io::Result<()> + 'v;
 
-/// What one segment file holds, and what is wrong with it.
+/// A segment file's contents and problems.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SegmentReport {
-    /// What it holds.
+    /// Its contents.
     pub summary: SegmentSummary,
-    /// What is wrong.
+    /// The problems found.
     pub findings: Findings,
 }
 
-/// Inspects one segment file on its own. Only the other files can tell whether a torn end was acknowledged, so here
-/// it is a notice.
+/// Inspects one segment file on its own. A torn tail is only a notice here, because the other files decide whether it
+/// was acknowledged.
 ///
 /// # Errors
 /// If reading or `visit` fails.
@@ -318,7 +318,7 @@ pub fn inspect_segment(
     Ok(SegmentReport { summary, findings })
 }
 
-/// Like [`inspect_segment`], but leaves it to the caller to judge a torn end and an invalid header.
+/// Like [`inspect_segment`], but the caller decides the severity of a torn tail and of an invalid header.
 pub(super) fn summarize(
     file: &dyn ReadAt,
     name: &str,
@@ -359,20 +359,20 @@ fn invalid_header(block: &[u8], name: &str, nonce: u64, findings: &mut Findings)
     let what = match (magic, version) {
         (Some(SEGMENT_MAGIC), Some(version)) if version != FORMAT_VERSION => {
             let whole = covered.is_some_and(|covered| Some(checksum(nonce, covered)) == sum);
-            let doubt = if whole { "" } else { " (or the header is corrupt)" };
-            format!("format version {version}; this version of Krita reads {FORMAT_VERSION}{doubt}")
+            let caveat = if whole { "" } else { " (or the header is corrupt)" };
+            format!("format version {version}; this version of Krita reads {FORMAT_VERSION}{caveat}")
         }
         (Some(SEGMENT_MAGIC), _) => {
             "the header fails its checksum, or the nonce belongs to another log".to_owned()
         }
         _ => "no segment header".to_owned(),
     };
-    // Whether it matters depends on what follows, which the caller judges.
+    // The caller decides the severity, from what follows the header.
     findings.notice(name, 0, what);
     SegmentState::Invalid
 }
 
-/// Checks that a valid header belongs in this place.
+/// Checks that a valid header belongs to this file.
 fn check_block(
     block: &[u8],
     header: &SegmentHeader,

@@ -1,4 +1,4 @@
-//! Where inspections get their bytes: from files, or from an image in memory, read in pieces.
+//! The input of an inspection: files, or a disk image in memory.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -6,19 +6,19 @@ use std::io;
 /// Bytes that are read at once, unless one structure needs more.
 const WINDOW_BYTES: usize = 256 << 10;
 
-/// A file's bytes, read in pieces. Nobody may change the file meanwhile.
+/// Random access to a file, which must not change during the inspection.
 pub trait ReadAt {
     /// Its length in bytes.
     ///
     /// # Errors
-    /// If the operating system refuses.
+    /// On an I/O error.
     fn length(&self) -> io::Result<u64>;
 
     /// Reads bytes at `offset` into the front of `buffer` and returns how many: at least one, unless the file ends
     /// there.
     ///
     /// # Errors
-    /// If the operating system refuses.
+    /// On an I/O error.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize>;
 }
 
@@ -27,13 +27,13 @@ pub trait Directory {
     /// The names in it, in any order.
     ///
     /// # Errors
-    /// If the operating system refuses.
+    /// On an I/O error.
     fn names(&self) -> io::Result<Vec<String>>;
 
     /// Opens one for reading.
     ///
     /// # Errors
-    /// If the operating system refuses; `NotFound` if there is no such file.
+    /// On an I/O error; `NotFound` if there is no such file.
     fn open(&self, name: &str) -> io::Result<Box<dyn ReadAt + '_>>;
 }
 
@@ -74,7 +74,7 @@ impl Directory for BTreeMap<String, Vec<u8>> {
     }
 }
 
-/// Reads a file piece by piece.
+/// A read buffer over a file.
 pub(crate) struct Window<'a> {
     file: &'a dyn ReadAt,
     bytes: Vec<u8>,
@@ -96,8 +96,9 @@ impl<'a> Window<'a> {
     pub(crate) fn get(&mut self, offset: u64, length: usize) -> io::Result<&[u8]> {
         let left = usize::try_from(self.length.saturating_sub(offset)).unwrap_or(usize::MAX);
         let length = length.min(left);
-        let held = offset >= self.start && offset + length as u64 <= self.start + self.bytes.len() as u64;
-        if !held {
+        let is_buffered =
+            offset >= self.start && offset + length as u64 <= self.start + self.bytes.len() as u64;
+        if !is_buffered {
             self.fill(offset, length.max(WINDOW_BYTES).min(left))?;
         }
         let from = usize::try_from(offset - self.start).unwrap_or(usize::MAX);
@@ -132,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_window_gives_what_the_file_holds() {
+    fn window_returns_the_bytes_of_the_file() {
         let bytes: Vec<u8> = (0..600_000_u32).map(|number| (number / 7) as u8).collect();
         let mut window = Window::new(&bytes).unwrap();
         for (offset, length) in

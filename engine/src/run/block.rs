@@ -1,7 +1,7 @@
 //! The codec of items in blocks.
 //!
-//! Keys share prefixes with the key before them, except at every sixteenth item, a *restart*. The places of restarts
-//! are listed at the end of the payload: a lookup bisects them and reads on from one.
+//! Keys are prefix-compressed against the previous key, except at every sixteenth item, a *restart*. The payload ends
+//! with the restarts' offsets. A lookup does a binary search on them and then scans one group.
 //!
 //! ```text
 //!   payload   item  item  …  item │ restart u16 │ … │ restart u16      one for every sixteen items begun
@@ -12,8 +12,7 @@
 //!   extent    segment │ offset │ length
 //! ```
 //!
-//! All numbers without a type are unsigned LEB128. Nothing here panics, whatever the bytes are; impossible ones are
-//! [`Malformed`].
+//! All numbers without a type are unsigned LEB128. Decoding never panics; invalid bytes yield [`Malformed`].
 
 use std::cmp::Ordering;
 use std::ops::{Bound, Range};
@@ -36,17 +35,17 @@ pub(super) const RESTART_ITEMS: u32 = 16;
 const FORM_TOMBSTONE: u64 = 0;
 const FORM_ONE: u64 = 1;
 const FORM_MANY: u64 = 2;
-const FORM_HERE: u64 = 3;
+const FORM_INLINE: u64 = 3;
 
 /// Added to an item's shared length if a deadline follows its version. So other items are encoded as in format 4.
 pub(crate) const HAS_DEADLINE: usize = 1 << 13;
 const _: () = assert!(SPACE_KEY_BYTES_MAX < HAS_DEADLINE);
 
-/// Bytes with a valid checksum that are still no items, so something other than this codec has written them.
+/// A block has a valid checksum but cannot be decoded, so this codec did not write it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Malformed;
 
-// A restart fits into its two bytes: no item is longer than a value in the smallest pieces with the longest key.
+// A restart offset fits into a u16: the longest item has the longest key and a value in the smallest pieces.
 const ITEM_BYTES_MAX: usize = 64 + SPACE_KEY_BYTES_MAX + 20 * (PAYLOAD_BYTES_MAX / PIECE_BYTES_MIN + 2);
 const _: () = assert!(ITEM_BYTES_MAX + BLOCK_SIZE <= u16::MAX as usize);
 const _: () = assert!(64 + SPACE_KEY_BYTES_MAX + BESIDE_BYTES_MAX <= ITEM_BYTES_MAX);
@@ -116,7 +115,7 @@ impl<'a> Varints<'a> {
         }
         let checksum = u32::from_le_bytes(self.take(4)?.try_into().ok()?);
         let region = match head.form {
-            FORM_HERE => {
+            FORM_INLINE => {
                 let length = self.length()?;
                 let held = Held::Here(self.take(length)?.into());
                 return Some(Entry::Put(Slot { version, checksum, held, deadline }));
@@ -132,11 +131,11 @@ impl<'a> Varints<'a> {
             }
             _ => return None,
         };
-        let whole = region.length() >= u64::from(VALUE_CHECKSUM_BYTES);
-        whole.then_some(Entry::Put(Slot { version, checksum, held: Held::InLog(region), deadline }))
+        let has_checksum = region.length() >= u64::from(VALUE_CHECKSUM_BYTES);
+        has_checksum.then_some(Entry::Put(Slot { version, checksum, held: Held::InLog(region), deadline }))
     }
 
-    /// Passes over an entry, which costs less than reading it.
+    /// Skips an entry, which is cheaper than decoding it.
     pub(super) fn skip_entry(&mut self, head: &Head<'_>) -> Option<()> {
         self.number()?;
         self.deadline(head)?;
@@ -145,7 +144,7 @@ impl<'a> Varints<'a> {
         }
         self.take(4)?;
         match head.form {
-            FORM_HERE => {
+            FORM_INLINE => {
                 let length = self.length()?;
                 self.take(length)?;
             }
@@ -187,7 +186,7 @@ fn encode(out: &mut Vec<u8>, shared: usize, key: &[u8], entry: &Entry) {
     let form = match entry {
         Entry::Tombstone(_) => FORM_TOMBSTONE,
         Entry::Put(slot) => match &slot.held {
-            Held::Here(_) => FORM_HERE,
+            Held::Here(_) => FORM_INLINE,
             Held::InLog(region) if region.as_slice().len() == 1 => FORM_ONE,
             Held::InLog(_) => FORM_MANY,
         },
@@ -256,7 +255,7 @@ impl BlockBuilder {
         &self.last
     }
 
-    /// Adds an item after the others, if the block has room for it; an empty block always has.
+    /// Appends an item if it fits. It always fits into an empty block.
     pub(super) fn add(&mut self, key: &[u8], entry: &Entry) -> bool {
         let restart = self.count.is_multiple_of(RESTART_ITEMS);
         let shared = if restart { 0 } else { shared_prefix(&self.last, key) };
@@ -283,7 +282,7 @@ impl BlockBuilder {
         true
     }
 
-    /// The block. The builder is empty afterwards.
+    /// Returns the block and resets the builder.
     pub(super) fn take(&mut self) -> Built {
         let mut payload = std::mem::take(&mut self.items);
         for restart in self.restarts.drain(..) {
@@ -366,7 +365,7 @@ impl<'a> Items<'a> {
     }
 }
 
-/// What a complete and checked block has for a key.
+/// Looks up a key in a complete, verified block.
 pub(super) fn search(block: &[u8], key: &[u8]) -> Result<Option<Entry>, Malformed> {
     let items = Items::of(block)?;
     if items.count == 0 {
@@ -375,14 +374,14 @@ pub(super) fn search(block: &[u8], key: &[u8]) -> Result<Option<Entry>, Malforme
     let restart = items.restart_before(key)?;
     let offset = items.restart(restart).ok_or(Malformed)?;
     let mut reader = items.reader_at(offset)?;
-    // How many bytes the last item, which is below the key, has in common with the key.
+    // The length of the prefix that `key` shares with the previous item, which sorts before it.
     let mut common = 0;
     while !reader.0.is_empty() {
         let head = reader.head().ok_or(Malformed)?;
         match head.shared.cmp(&common) {
-            // It differs from the key at the same place as the item before it, so it is below the key too.
+            // This item differs from the key at the same byte as the previous one, so it also sorts before the key.
             Ordering::Greater => {}
-            // It rises above the key where the item before it still matched.
+            // This item is greater at a byte where the previous one matched the key, so the key is absent.
             Ordering::Less => return Ok(None),
             Ordering::Equal => {
                 let rest = &key[common..];
@@ -425,7 +424,7 @@ impl BlockCursor {
         self.next_where(|_| true)
     }
 
-    /// The next entry with a wanted key. Those before it are passed over, which costs little.
+    /// The next entry whose key satisfies `is_wanted`. Earlier entries are skipped without being decoded.
     fn next_where(&mut self, is_wanted: impl Fn(&[u8]) -> bool) -> Result<Option<Entry>, Malformed> {
         if let Some(entry) = self.found.take()
             && is_wanted(&self.key)

@@ -1,4 +1,4 @@
-//! The block index of a run: tells which block holds a key, in as little memory as possible.
+//! A run's block index, which finds the block that holds a key. It is built to use little memory.
 //!
 //! Between the last key of one block and the first key of the next, the index keeps the shortest key that separates
 //! them: a prefix of the latter. Neighbouring separators begin alike, so in memory they are grouped: each group
@@ -207,7 +207,7 @@ impl Blocks {
         let last = (first + GROUP).min(self.ends.len());
         let prefix = self.prefix(&self.groups[group]);
         let Some(rest) = key.strip_prefix(prefix) else {
-            // It is not before the group and does not share its prefix, so it comes after the whole group.
+            // The key is not before the group and does not share its prefix, so it sorts after the entire group.
             return u32::try_from(last - 1).ok();
         };
         let (mut low, mut high) = (first + 1, last);

@@ -12,7 +12,7 @@ use super::{Entry, Run};
 use crate::error::ReadError;
 use crate::range::Direction;
 
-/// A position in a run. A cursor keeps its run, and so its file.
+/// A position in a run. The cursor keeps the run's file from being deleted.
 pub(crate) struct RunCursor<R: Runtime> {
     reader: ReadAhead<R>,
     /// The block to read next.
@@ -40,8 +40,8 @@ impl<R: Runtime> RunCursor<R> {
         self
     }
 
-    /// The next key and what the run has for it; `None` at the end, however often it is called. After an error it
-    /// fails again. The future may be dropped at any time.
+    /// The next key and its entry; always `None` after the end. After an error it fails again. The future may be
+    /// dropped at any time.
     pub(crate) async fn next(&mut self) -> Result<Option<(Bytes, Entry)>, ReadError> {
         let take = |block: &mut BlockCursor| {
             let entry = block.next()?;
@@ -55,14 +55,15 @@ impl<R: Runtime> RunCursor<R> {
         self.in_blocks(|block| Ok(block.skip_to(key)?.then_some(()))).await.map(drop)
     }
 
-    /// What `look` finds in the blocks from here on. It may have looked at the first one before.
+    /// Calls `find` on each block from the current one until it returns a result. The current block may be partly
+    /// consumed.
     async fn in_blocks<T>(
         &mut self,
-        look: impl Fn(&mut BlockCursor) -> Result<Option<T>, Malformed>,
+        find: impl Fn(&mut BlockCursor) -> Result<Option<T>, Malformed>,
     ) -> Result<Option<T>, ReadError> {
         loop {
             if let Some(block) = &mut self.block {
-                match look(block) {
+                match find(block) {
                     Ok(Some(found)) => return Ok(Some(found)),
                     Ok(None) => {
                         self.done = Some(block.key().to_vec());
@@ -84,7 +85,7 @@ impl<R: Runtime> RunCursor<R> {
     fn enter(&mut self, bytes: Bytes) -> Result<(), Malformed> {
         let mut block = BlockCursor::new(bytes);
         if let Some(done) = &self.done {
-            // Blocks ascend. Starting after the last key reveals it if they do not.
+            // Verify that keys ascend across blocks.
             let first = block.peek_key()?;
             if first.is_none_or(|first| first <= done.as_slice()) {
                 return Err(Malformed);

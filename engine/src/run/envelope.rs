@@ -5,9 +5,9 @@
 //!   48 payload, then zeros to the next 4096
 //! ```
 //!
-//! The checksum covers everything after it, including the zeros. Its seed is the file's own, made from the log's
-//! nonce and a random *salt* that the writer chose. So a block left in this place by an earlier attempt at a file of
-//! this name does not pass. Only the footer, which holds the salt, uses the log's nonce as its seed.
+//! The checksum covers everything after it, including the padding. Its seed is unique to the file, derived from the
+//! log's nonce and a random *salt*. So a stale block from an earlier attempt to write the same file fails the check.
+//! The footer, which holds the salt, uses only the log's nonce as its seed.
 
 use krita_runtime::BLOCK_SIZE;
 
@@ -65,7 +65,7 @@ pub(super) fn content_seed(nonce: u64, salt: u64) -> u64 {
     checksum(nonce, &salt.to_le_bytes())
 }
 
-/// The next value of the fold that ends as the root.
+/// Folds a block's checksum into the file's root checksum.
 pub(super) fn fold(root: u64, sum: u64) -> u64 {
     checksum(root, &sum.to_le_bytes())
 }
@@ -116,7 +116,7 @@ impl<'a> Envelope<'a> {
     }
 }
 
-/// A block that was found complete and in its place.
+/// A block that passed [`check`].
 pub(super) struct Checked<'a> {
     pub(super) content: Envelope<'a>,
     pub(super) sum: u64,
@@ -130,8 +130,7 @@ pub(super) fn claimed_bytes(bytes: &[u8]) -> Option<usize> {
     Some(padded(RUN_HEADER_BYTES + usize::try_from(length).ok()?))
 }
 
-/// The block at `position` in the file, which `bytes` start with, if it is complete, undamaged and belongs to this
-/// run.
+/// Verifies the block at the front of `bytes`: it is complete and intact, and belongs at `position` in this run.
 pub(super) fn check<'a>(
     bytes: &'a [u8],
     position: u64,
@@ -146,15 +145,15 @@ pub(super) fn check<'a>(
     let (version, log) = (reader.u16()?, LogId(reader.u16()?));
     let shard = ShardId(reader.u32()?);
     let kind = reader.u32()?;
-    let (number, stands_at) = (reader.u64()?, reader.u64()?);
+    let (number, stored_position) = (reader.u64()?, reader.u64()?);
     let (payload, count) = (reader.u32()?, reader.u32()?);
     let payload = reader.take(usize::try_from(payload).ok()?)?;
-    let mine = magic == RUN_MAGIC
+    let is_valid = magic == RUN_MAGIC
         && is_readable(version)
         && (log, shard, number) == (identity.log, identity.shard, identity.number)
-        && stands_at == position
+        && stored_position == position
         && checksum(seed, &bytes[8..]) == sum;
-    let kind = BlockKind::from_code(kind).filter(|_| mine)?;
+    let kind = BlockKind::from_code(kind).filter(|_| is_valid)?;
     Some(Checked { content: Envelope { kind, count, version, payload }, sum, bytes })
 }
 

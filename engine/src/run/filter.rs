@@ -1,9 +1,9 @@
-//! Filters: they tell from memory, for most keys that a run does not hold, that it does not.
+//! A run's Bloom filter, which rules out most absent keys without I/O.
 //!
-//! A Bloom filter in lines of 64 bytes (Putze, Sanders, Singler: "Cache-, hash- and space-efficient Bloom filters",
-//! WEA 2007). One hash of the key chooses a line and some bits in it, so that a lookup touches a single line of the
-//! processor's cache. With ten bits a key, about one absent key in a hundred passes. The hash is seeded with the
-//! log's nonce, so nobody can prepare keys that all pass.
+//! It is a blocked Bloom filter with 64-byte lines (Putze, Sanders, Singler: "Cache-, hash- and space-efficient Bloom
+//! filters", WEA 2007). One hash selects a line and the bits in it, so a lookup touches a single CPU cache line. With
+//! ten bits per key, the false positive rate is about 1%. The hash is seeded with the log's nonce, so a client cannot
+//! craft false positives.
 
 use std::ops::Range;
 
@@ -16,7 +16,7 @@ const LINE_BITS: u64 = 8 * LINE_BYTES as u64;
 const KEY_BITS: u64 = 10;
 /// How many bits are set for a key; each takes nine bits of a hash.
 const PROBES: u32 = 6;
-/// How many times a filter can be folded in half if fewer keys came than it was made for.
+/// How many times a filter can be folded in half if it got fewer keys than expected.
 const FOLDS: u32 = 4;
 
 #[derive(Clone, Copy, Default)]
@@ -73,7 +73,7 @@ impl Filter {
         probes(hash).all(|(word, mask)| line.0[word] & mask != 0)
     }
 
-    /// Frees the space that is not needed, given that only `items` keys came.
+    /// Folds the filter to the size that `items` keys need.
     pub(super) fn shrink(&mut self, items: u64) {
         while self.lines.len().is_multiple_of(2) && lines_for(items.max(1)) <= self.lines.len() as u64 / 2 {
             self.lines = self
@@ -133,17 +133,17 @@ mod tests {
     }
 
     #[test]
-    fn one_in_a_hundred_is_let_through() {
+    fn false_positive_rate_is_about_one_percent() {
         let mut filter = Filter::new(7, 100_000);
         keys(0, 100_000).for_each(|key| filter.add(&key));
-        assert!(keys(0, 100_000).all(|key| filter.may_hold(&key)), "nothing that is there is denied");
+        assert!(keys(0, 100_000).all(|key| filter.may_hold(&key)), "no false negatives");
         assert!(filter.bytes() <= 100_000 * 10 / 8 + 64 * 16, "{}", filter.bytes());
         let passed = false_positives(&filter);
         assert!((300..1_300).contains(&passed), "{passed} of 100,000");
     }
 
     #[test]
-    fn a_filter_made_too_large_is_folded() {
+    fn oversized_filter_is_folded() {
         let mut filter = Filter::new(7, 1_000_000);
         keys(0, 100_000).for_each(|key| filter.add(&key));
         filter.shrink(100_000);
@@ -158,10 +158,10 @@ mod tests {
     }
 
     #[test]
-    fn any_bytes_are_a_filter_or_none() {
+    fn decoding_accepts_only_complete_lines() {
         for length in 0..200 {
             let mut filter = Filter::empty(1, 1024);
-            assert!(filter.may_hold(b"key"), "nothing is known");
+            assert!(filter.may_hold(b"key"), "an empty filter rules out nothing");
             let decoded = filter.decode(&vec![0; length]);
             assert_eq!(decoded.is_some(), length % LINE_BYTES == 0);
             assert_eq!(filter.may_hold(b"key"), length == 0 || decoded.is_none());

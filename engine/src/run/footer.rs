@@ -1,4 +1,4 @@
-//! The last block of a run: it says which parts the file has.
+//! The last block of a run, which describes the file's parts.
 
 use krita_runtime::BLOCK_SIZE;
 
@@ -8,8 +8,8 @@ use crate::format::Reader;
 /// Length of the footer's payload.
 pub(crate) const FOOTER_BYTES: usize = 72;
 
-/// Lengths are those of whole blocks. The parts follow each other in this order from byte 0 without gaps, and the
-/// footer is one block after them.
+/// Lengths include padding. The parts are contiguous, in this order from byte 0, and the footer's one block follows
+/// them.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct Footer {
     /// Seeds the checksums of all other blocks, together with the nonce.
@@ -67,8 +67,9 @@ impl Footer {
             BLOCK_SIZE as u64,
         ];
         let sum = parts.into_iter().try_fold(0, u64::checked_add)?;
-        let whole = parts.into_iter().all(|part| part.is_multiple_of(BLOCK_SIZE as u64));
-        (reader.is_empty() && whole && sum == length && footer.tombstones <= footer.items).then_some(footer)
+        let is_aligned = parts.into_iter().all(|part| part.is_multiple_of(BLOCK_SIZE as u64));
+        (reader.is_empty() && is_aligned && sum == length && footer.tombstones <= footer.items)
+            .then_some(footer)
     }
 
     /// Where the part after the data begins.

@@ -14,7 +14,7 @@ use crate::format::{Reader, is_readable, what_is_read};
 use crate::inspect::{Findings, LogContext, ReadAt, Window};
 use crate::types::{Index, LogId, SegmentId, ShardId, Slot, Space};
 
-/// The longest block that is read: one item whose value is in the smallest pieces, or a part of what is read in full.
+/// The longest valid block: one item whose value is in the smallest pieces, or a chunk of a metadata part.
 const BLOCK_BYTES_MAX: usize = 1 << 20;
 
 /// The longest table of segments that is decoded.
@@ -34,7 +34,7 @@ pub struct RunItem<'a> {
 /// Called with each item in order. An error ends the inspection.
 pub type VisitItem<'v> = dyn FnMut(RunItem<'_>) -> io::Result<()> + 'v;
 
-/// What one run holds, and what is wrong with it. Lengths are those of whole blocks.
+/// A run's contents and problems. Lengths include block padding.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RunReport {
     /// The file's name.
@@ -71,7 +71,7 @@ pub struct RunReport {
     pub keys: Option<(Bytes, Bytes)>,
     /// Bytes of regions and keys, by segment.
     pub segments: BTreeMap<SegmentId, u64>,
-    /// What is wrong.
+    /// The problems found.
     pub findings: Findings,
 }
 
@@ -127,7 +127,7 @@ pub fn inspect_run(
     Ok(report)
 }
 
-/// To which shard the file should belong, by its name and log, or else by its footer.
+/// The run's expected identity, from its file name and its log, or else from its footer.
 fn identity(footer: &[u8], name: &str, context: LogContext) -> RunIdentity {
     let mut reader = Reader::new(footer.get(14..).unwrap_or(&[]));
     let log = LogId(reader.u16().unwrap_or(0));
@@ -199,7 +199,7 @@ impl Walk<'_, '_> {
         self.report.findings.damage(&self.report.file, position, what);
     }
 
-    /// Notes damage and finds the next valid block.
+    /// Reports corruption and returns the position of the next valid block.
     fn skip(&mut self, window: &mut Window<'_>, from: u64, end: u64, seed: u64) -> io::Result<u64> {
         let kind = self.footer.kind_at(from);
         let mut position = from + BLOCK_SIZE as u64;
@@ -276,7 +276,7 @@ impl Walk<'_, '_> {
         }
     }
 
-    /// Compares the footer and the tables with what was read, unless it is already clear that something is lost.
+    /// Compares the footer and the tables with the data, unless corruption was already found.
     fn compare(&mut self, data_root: u64) {
         let segments = std::mem::take(&mut self.sums.segments);
         if !self.report.findings.damaged() {

@@ -1,21 +1,21 @@
-//! Runs: immutable sorted files of slots, the lower layers of a shard's index. A slot holds a small value itself, or
-//! says where a large one lies in the log.
+//! Runs (SSTables): immutable sorted files of slots, which form the lower layers of a shard's index. A slot holds an
+//! inline value or a pointer into the log.
 //!
-//! A run is written once, front to back, flushed together with its name, and only then published in the manifest,
-//! whose record of it fixes every byte. What a lookup needs besides one block of the file stays in memory: a filter
-//! that rules out most absent keys, and a compact index of the blocks. A point lookup reads one block at most.
+//! A run is written sequentially and flushed with its directory entry before it is published in the manifest, whose
+//! record has a checksum of the entire file. A Bloom filter and a compact block index stay in memory, so a point lookup
+//! reads at most one block.
 //!
 //! ```text
 //!   │ data │ data │ … │ large │ segments │ filter │ index │ footer │
-//!     │                 │       │                            └ what there is; pins the rest
+//!     │                 │       │                            └ sizes of the other parts
 //!     │                 │       └ bytes that the slots have in each segment
-//!     │                 └ the items whose regions have several extents, once more
+//!     │                 └ the items whose regions have several extents, repeated
 //!     └ items in key order, 4 KiB a block
 //! ```
 //!
-//! Every block names its file and its place, and is checked whenever it is read from the disk. `root` in the record
-//! is a fold over the checksums of all blocks. The footer holds the data blocks' part of it, so that opening a run
-//! proves the rest, and the salt with which each data block is checked by itself.
+//! Every block records its file and offset, and is verified whenever it is read from disk. The record's `root` is a
+//! fold over the checksums of all blocks. The footer holds the data blocks' part of that fold, so opening a run can
+//! verify the rest without reading them. It also holds the salt for verifying individual data blocks.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -66,7 +66,7 @@ use blocks::{Blocks, BlocksDecoder};
 use envelope::{content_seed, fold};
 use filter::Filter;
 use footer::Footer;
-use source::{Source, Walk};
+use source::{RunFile, Walk};
 
 /// How many blocks of an index are decoded without a pause.
 const STEP_BLOCKS: usize = 1024;
@@ -112,7 +112,7 @@ impl Entry {
     }
 }
 
-/// Identifies a run's file; every block names it. Numbers are never reused within a log.
+/// Identifies a run's file. Every block's header repeats it. Numbers are never reused within a log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RunIdentity {
     pub(crate) log: LogId,
@@ -156,13 +156,13 @@ pub(crate) struct RunRecord {
     pub(crate) number: u64,
     /// The file's length in bytes.
     pub(crate) length: u64,
-    /// A fold over the checksums of all blocks, which fixes the content.
+    /// A fold over the checksums of all blocks.
     pub(crate) root: u64,
     /// Number of keys, tombstones included.
     pub(crate) items: u64,
 }
 
-/// What memory alone knows of a key.
+/// The result of a lookup without I/O.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Now {
     Found(Entry),
@@ -178,7 +178,7 @@ pub(crate) struct RunCaches {
     misses: Cell<u64>,
     filter_bytes_max: usize,
     filter_bytes: Cell<usize>,
-    /// Runs opened so far; the number tells their blocks apart in the cache.
+    /// The number of runs opened so far, which gives each a unique ID in the cache.
     opened: Cell<u32>,
 }
 
@@ -195,7 +195,7 @@ impl RunCaches {
         })
     }
 
-    /// Has the block cache go a step towards another budget. True once it counts.
+    /// Moves the block cache's capacity one step towards `block_bytes`. Returns true once it is reached.
     pub(crate) fn approach(&self, block_bytes: usize) -> bool {
         self.blocks.borrow_mut().approach(block_bytes)
     }
@@ -215,8 +215,7 @@ impl RunCaches {
         self.hits.get()
     }
 
-    /// Blocks that lookups and scans did not find there. Those that [`Run::get_now`] leaves to a read count once,
-    /// when they are read.
+    /// Blocks that lookups and scans read from disk. A miss of [`Run::get_now`] counts only when the block is read.
     pub(crate) fn misses(&self) -> u64 {
         self.misses.get()
     }
@@ -259,9 +258,9 @@ impl Drop for FilterLease {
     }
 }
 
-/// An open run. A retired run's file is removed when its last user lets go.
+/// An open run. A retired run's file is deleted with its last reference.
 pub(crate) struct Run<R: Runtime> {
-    source: Source<R>,
+    source: RunFile<R>,
     record: RunRecord,
     footer: Footer,
     seed: u64,
@@ -277,8 +276,8 @@ pub(crate) struct Run<R: Runtime> {
 }
 
 impl<R: Runtime> Run<R> {
-    /// Reads and checks everything except the data blocks. If `caches` has no room for the filter, it is dropped: the
-    /// run then has to read a block to see that a key is absent.
+    /// Reads and verifies everything except the data blocks. If the filter exceeds the budget of `caches`, it is not
+    /// loaded, and looking up an absent key then reads a block.
     pub(crate) async fn open(
         runtime: &R,
         directory: &Path,
@@ -286,7 +285,7 @@ impl<R: Runtime> Run<R> {
         record: RunRecord,
         caches: &Rc<RunCaches>,
     ) -> Result<Rc<Self>, ReadError> {
-        let source = Source::open(runtime, directory, identity, &record).await?;
+        let source = RunFile::open(runtime, directory, identity, &record).await?;
         let (footer, footer_sum) = read_footer(&source, &record).await?;
         let seed = content_seed(identity.nonce, footer.salt);
         let filter_bytes = usize::try_from(footer.filter_bytes).ok().filter(|_| identity.uses_filter());
@@ -351,19 +350,19 @@ impl<R: Runtime> Run<R> {
         }))
     }
 
-    /// What the filter, the block index and cached blocks tell of a key. No I/O.
+    /// Looks up a key in the filter, the block index and the block cache. No I/O.
     pub(crate) fn get_now(&self, key: &[u8]) -> Now {
         let Some(block) = self.locate(key) else { return Now::Absent };
         let Some(bytes) = self.caches.cached(self.block_key(block)) else { return Now::Unknown };
         match block::search(&bytes, key) {
             Ok(Some(entry)) => Now::Found(entry),
             Ok(None) => Now::Absent,
-            // The read that follows will report what is wrong.
+            // The caller's read from disk will report the corruption.
             Err(block::Malformed) => Now::Unknown,
         }
     }
 
-    /// What this run has for a key: one read at most, and none if the block is cached. The future may be dropped.
+    /// Looks up a key with at most one read. The future may be dropped.
     pub(crate) async fn get(self: &Rc<Self>, key: &[u8]) -> Result<Option<Entry>, ReadError> {
         let Some(block) = self.locate(key) else { return Ok(None) };
         let bytes = self.block(block).await?;
@@ -411,7 +410,7 @@ impl<R: Runtime> Run<R> {
         BlockKey { run: self.opened, block }
     }
 
-    /// A whole data block, checked, from the cache or the disk. It is in the cache afterwards.
+    /// A verified data block, from the cache or the disk. A block from the disk is added to the cache.
     async fn block(&self, block: u32) -> Result<Bytes, ReadError> {
         if let Some(bytes) = self.caches.cached(self.block_key(block)) {
             return Ok(bytes);
@@ -435,7 +434,7 @@ impl<R: Runtime> Run<R> {
     }
 
     fn place(&self, block: u32) -> Result<(u64, usize), ReadError> {
-        // Block numbers come from the index itself, so a missing one is not the disk's fault.
+        // Block numbers come from the block index, so they are in range unless there is a bug.
         self.blocks.place(block).ok_or_else(|| self.malformed(block))
     }
 
@@ -502,13 +501,13 @@ impl<R: Runtime> Run<R> {
         &self.record
     }
 
-    /// Notes that a merge could not read this run, if the damage is in its file.
-    pub(crate) fn note_damage(&self, damage: &Corruption) {
+    /// Marks this run as corrupt, if a merge found `damage` in its file.
+    pub(crate) fn mark_corrupt(&self, damage: &Corruption) {
         self.damaged.set(self.damaged.get() || damage.file == self.source.path);
     }
 
-    /// Notes that all of it could be read. True if a merge could not do so before.
-    pub(crate) fn note_whole(&self) -> bool {
+    /// Clears the mark after a successful verification. Returns true if it was set.
+    pub(crate) fn mark_intact(&self) -> bool {
         self.damaged.replace(false)
     }
 
@@ -517,7 +516,7 @@ impl<R: Runtime> Run<R> {
         self.damaged.get()
     }
 
-    /// A newer state without this run has been published: the file is removed once its last user lets go.
+    /// Marks the run as replaced in the manifest. Its file is deleted with its last reference.
     pub(crate) fn retire(&self) {
         self.retired.set(true);
     }
@@ -530,7 +529,7 @@ impl<R: Runtime> Drop for Run<R> {
         }
         let (runtime, path) = (self.source.runtime.clone(), self.source.path.clone());
         self.source.runtime.spawn(TaskClass::Background, "run removal", async move {
-            // A file that stays is removed when the store is next opened.
+            // If this fails, recovery deletes the file.
             if let Err(error) = runtime.remove_file(&path).await {
                 tracing::warn!(path = %path.display(), %error, "cannot delete an old run file for now");
             }
@@ -538,7 +537,7 @@ impl<R: Runtime> Drop for Run<R> {
     }
 }
 
-/// Removes a run that could not be written, published or read. If that fails, the next opening removes it.
+/// Deletes a run that could not be written, published or read. If that fails, recovery deletes it.
 pub(crate) async fn remove_failed<R: Runtime>(runtime: &R, directory: &Path, identity: &RunIdentity) {
     let path = identity.path(directory);
     match runtime.remove_file(&path).await {
@@ -557,7 +556,10 @@ struct Parts {
     index: Vec<u8>,
 }
 
-async fn read_footer<R: Runtime>(source: &Source<R>, record: &RunRecord) -> Result<(Footer, u64), ReadError> {
+async fn read_footer<R: Runtime>(
+    source: &RunFile<R>,
+    record: &RunRecord,
+) -> Result<(Footer, u64), ReadError> {
     let unit = BLOCK_SIZE as u64;
     let position = record.length.checked_sub(unit).filter(|position| position.is_multiple_of(unit));
     let position =

@@ -11,7 +11,7 @@ use crate::range::Direction;
 
 /// Most bytes in one read of a merge.
 const MERGE_BYTES: usize = 256 << 10;
-/// Most bytes in one read of a scan, reached by doubling unless it is known to take as many.
+/// Most bytes in one read of a scan. Reads double up to this size, unless the scan's length is known.
 const SCAN_BYTES: usize = 256 << 10;
 
 /// What a cursor is for.
@@ -23,7 +23,7 @@ pub(crate) enum Use {
     Merge,
 }
 
-/// The block reader of one cursor. It keeps its run, and so its file.
+/// The block reader of one cursor. It keeps the run's file from being deleted.
 pub(super) struct ReadAhead<R: Runtime> {
     run: Rc<Run<R>>,
     purpose: Use,
@@ -55,9 +55,9 @@ impl<R: Runtime> ReadAhead<R> {
         &self.run
     }
 
-    /// Lets a scan that probably takes this many bytes read them at once, and never reads ahead past the key `limit`.
+    /// Sizes the first read for a scan of about `bytes`, and stops read-ahead at the key `limit`.
     pub(super) fn expect(&mut self, bytes: u64, limit: Option<&[u8]>) {
-        // They may begin anywhere in a block.
+        // The scan may begin anywhere in a block.
         let bytes = usize::try_from(bytes).unwrap_or(SCAN_BYTES).saturating_add(BLOCK_SIZE);
         self.read_bytes_max = bytes.min(SCAN_BYTES);
         if let Some(limit) = limit {

@@ -19,7 +19,7 @@ use crate::range::Direction;
 /// Space for the keys of a typical restart group.
 const GROUP_KEY_BYTES: usize = 1 << 10;
 
-/// A position in a run that moves towards its first key. A cursor keeps its run, and so its file.
+/// A position in a run that moves towards its first key. The cursor keeps the run's file from being deleted.
 pub(crate) struct ReverseRunCursor<R: Runtime> {
     reader: ReadAhead<R>,
     /// The number of blocks that are not finished. The cursor is in the last of them.
@@ -48,8 +48,8 @@ impl<R: Runtime> ReverseRunCursor<R> {
         self
     }
 
-    /// The next lower key and what the run has for it; `None` at the end, however often it is called. After an error
-    /// it fails again. The future may be dropped at any time.
+    /// The next lower key and its entry; always `None` after the end. After an error it fails again. The future may be
+    /// dropped at any time.
     pub(crate) async fn next(&mut self) -> Result<Option<(Bytes, Entry)>, ReadError> {
         while let Some(number) = self.blocks_left.checked_sub(1) {
             let found = match &mut self.block {
@@ -75,7 +75,7 @@ impl<R: Runtime> ReverseRunCursor<R> {
         let end = if self.done.is_none() { self.end.as_deref() } else { None };
         let mut block = ReverseBlockCursor::new(bytes, end)?;
         let last = block.next()?;
-        // Blocks ascend. Comparing keys at the border reveals it if they do not.
+        // Verify that keys ascend across blocks.
         if self.done.as_ref().is_some_and(|done| last.as_ref().is_none_or(|(key, _)| key[..] >= done[..])) {
             return Err(Malformed);
         }

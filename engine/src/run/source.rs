@@ -12,20 +12,20 @@ use super::{RunIdentity, RunRecord};
 use crate::error::{Corruption, ReadError};
 use crate::gate::detached;
 
-/// How much is read at once from parts that are read in full: several of the longest blocks.
+/// The read size of a sequential walk: several of the longest blocks.
 const WALK_BYTES: usize = 256 << 10;
-/// How many bytes of such parts are processed without a pause.
+/// How many bytes a walk processes between two pauses.
 const SLICE_BYTES: usize = 16 << 10;
 
 /// A run's file.
-pub(super) struct Source<R: Runtime> {
+pub(super) struct RunFile<R: Runtime> {
     pub(super) runtime: R,
     file: R::File,
     pub(super) path: PathBuf,
     pub(super) identity: RunIdentity,
 }
 
-impl<R: Runtime> Source<R> {
+impl<R: Runtime> RunFile<R> {
     /// Opens the file, if it exists with the length that the record gives.
     pub(super) async fn open(
         runtime: &R,
@@ -75,7 +75,7 @@ impl<R: Runtime> Source<R> {
         }
     }
 
-    /// The block at `position`, which `bytes` start with.
+    /// Verifies the block at the front of `bytes`, which was read from `position`.
     pub(super) fn check<'a>(
         &self,
         bytes: &'a [u8],
@@ -85,8 +85,8 @@ impl<R: Runtime> Source<R> {
         check(bytes, position, &self.identity, seed).ok_or_else(|| self.damaged(position, "an invalid block"))
     }
 
-    /// Reads blocks one after the other. `each` gets every block with its position, and returns what is wrong with
-    /// it.
+    /// Reads blocks sequentially and calls `each` with every block and its position. An error from `each` is reported
+    /// as corruption.
     pub(super) async fn walk(
         &self,
         walk: Walk,
@@ -129,7 +129,7 @@ pub(super) struct Walk {
     pub(super) start: u64,
     pub(super) end: u64,
     pub(super) seed: u64,
-    /// The highest rate; as fast as the disk if there is none.
+    /// The rate limit, if any.
     pub(super) bytes_per_second: Option<u64>,
 }
 

@@ -1,4 +1,4 @@
-//! Tests runs against a model; also what they cost, and damaged ones.
+//! Tests of runs: equivalence to a model, I/O and memory cost, and corruption.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -144,20 +144,20 @@ fn extent(number: u64) -> Extent {
 
 fn put(number: u64) -> Entry {
     if number.is_multiple_of(3) {
-        return small(number, &number.to_string().repeat(1 + (number % 9) as usize));
+        return inline(number, &number.to_string().repeat(1 + (number % 9) as usize));
     }
     let held = Held::InLog(Extents::One(extent(number)));
     Entry::Put(Slot { version: Index(number), checksum: number as u32, held, deadline: Deadline::NONE })
 }
 
-/// A value beside its key, still without its checksum: see [`sound`].
-fn small(number: u64, value: &str) -> Entry {
+/// An inline value without a valid checksum; see [`with_checksum`].
+fn inline(number: u64, value: &str) -> Entry {
     let held = Held::Here(value.as_bytes().into());
     Entry::Put(Slot { version: Index(number), checksum: 0, held, deadline: Deadline::NONE })
 }
 
-/// Gives a value beside its key the checksum that belongs to both.
-fn sound((key, mut entry): (Bytes, Entry)) -> (Bytes, Entry) {
+/// Sets an inline value's checksum.
+fn with_checksum((key, mut entry): (Bytes, Entry)) -> (Bytes, Entry) {
     if let Entry::Put(Slot { checksum, held: Held::Here(value), .. }) = &mut entry {
         *checksum = value_checksum(&key, value);
     }
@@ -184,7 +184,7 @@ fn model(items: u64) -> Model {
     let key = |number: u64| {
         Bytes::from(format!("user/{:011}{}", number * 7, "tail".split_at((number % 5) as usize).0))
     };
-    (0..items).map(|number| sound((key(number), entry(number)))).collect()
+    (0..items).map(|number| with_checksum((key(number), entry(number)))).collect()
 }
 
 fn corruption<T>(result: Result<T, ReadError>, why: &str) -> Corruption {
@@ -240,14 +240,14 @@ proptest! {
 
     /// Lookups, walks from any bound in both ways, sums and large keys match those of a map.
     #[test]
-    fn a_run_is_a_map(
+    fn run_matches_a_map(
         model in proptest::collection::btree_map(keys(), entries(), 0..700),
         others in proptest::collection::vec(keys(), 20),
         expected in 0u64..3000,
         filter_bytes in prop_oneof![Just(0), Just(1 << 20)],
         seed in any::<u64>(),
     ) {
-        let model: Model = model.into_iter().map(sound).collect();
+        let model: Model = model.into_iter().map(with_checksum).collect();
         let world = World::new(seed);
         let record = world.write(IDENTITY, &model, expected);
         prop_assert_eq!(record.length, world.bytes().len() as u64);
@@ -304,9 +304,9 @@ proptest! {
         prop_assert_eq!(world.simulation.statistics().dropped_operations, 0);
     }
 
-    /// Whatever a block's payload is, reading it never panics.
+    /// Decoding an arbitrary payload never panics.
     #[test]
-    fn any_bytes_are_items_or_malformed(
+    fn decoding_never_panics(
         count in prop_oneof![0u32..40, any::<u32>()],
         payload in proptest::collection::vec(prop_oneof![0u8..8, any::<u8>()], 0..300),
         key in keys(),
@@ -356,8 +356,8 @@ proptest! {
         for key in &others {
             // The first key at or after it must not be in a block before the one that was found.
             let found = blocks.find_before(key).map_or(0, |block| block as usize * per_block);
-            let at_or_behind = keys.partition_point(|other| other < key);
-            prop_assert!(found <= at_or_behind);
+            let at_or_after = keys.partition_point(|other| other < key);
+            prop_assert!(found <= at_or_after);
         }
     }
 }
@@ -367,7 +367,7 @@ fn a_lookup_reads_one_block_or_none() {
     let world = World::new(1);
     let model = model(20_000);
     let record = world.write(IDENTITY, &model, 20_000);
-    // There is room for only some of the run's blocks.
+    // The cache holds only some of the run's blocks.
     let caches = RunCaches::new(64 << 10, 1 << 20);
     let run = world.open(record, &caches).unwrap();
     let mut read = 0;
@@ -397,7 +397,7 @@ fn a_lookup_reads_one_block_or_none() {
         }
         assert!(world.reads() - before <= 1);
     }
-    assert!(passed <= 300, "{passed} of 20,000 absent keys were read for");
+    assert!(passed <= 300, "{passed} of 20,000 absent keys caused a read");
 }
 
 #[test]
@@ -422,7 +422,7 @@ fn filters_stay_within_their_budget() {
     let taken = caches.filter_bytes();
     assert!((2_500..=5_000).contains(&taken), "{taken}");
     let second = world.open(record, &caches).unwrap();
-    assert_eq!(caches.filter_bytes(), taken, "no room for another");
+    assert_eq!(caches.filter_bytes(), taken, "a second filter exceeds the budget");
     assert!(second.resident_bytes() + 2_000 < first.resident_bytes());
     assert_eq!(first.get_now(b"user/00000000001"), Now::Absent);
     assert_eq!(second.get_now(b"user/00000000001"), Now::Unknown);
@@ -434,7 +434,7 @@ fn filters_stay_within_their_budget() {
 }
 
 #[test]
-fn walks_for_merges_leave_the_cache_alone_and_scans_read_ahead() {
+fn merges_bypass_the_cache_and_scans_read_ahead() {
     let world = World::new(4);
     let model = model(30_000);
     let record = world.write(IDENTITY, &model, 30_000);
@@ -455,7 +455,7 @@ fn walks_for_merges_leave_the_cache_alone_and_scans_read_ahead() {
 }
 
 #[test]
-fn a_scan_reads_at_once_what_it_takes_and_nothing_past_its_end() {
+fn scan_reads_its_expected_size_but_not_past_its_end() {
     let world = World::new(8);
     let model = model(30_000);
     let record = world.write(IDENTITY, &model, 30_000);
@@ -470,7 +470,7 @@ fn a_scan_reads_at_once_what_it_takes_and_nothing_past_its_end() {
         (after.disk_reads - before.disk_reads, (after.disk_read_bytes - before.disk_read_bytes) >> 10)
     };
     assert_eq!(read(1, None), (1, 4));
-    assert_eq!(read(200, None), (1, 8), "they may begin anywhere in a block");
+    assert_eq!(read(200, None), (1, 8), "a scan may begin anywhere in a block");
     assert_eq!(read(20_000, None), (1, 256));
     assert_eq!(read(20_000, Some(100)), (1, 4), "all below the end are in the first block");
     assert_eq!(read(20_000, Some(300)), (1, 8));
@@ -508,7 +508,7 @@ fn backward_scan_reads_ahead_but_not_below_its_start() {
 }
 
 #[test]
-fn a_reader_may_go_away() {
+fn reads_can_be_cancelled() {
     let world = World::new(5);
     let (_, run) = world.written(&model(5_000));
     let reader = run.clone();
@@ -519,14 +519,14 @@ fn a_reader_may_go_away() {
         drop(get);
         let mut cursor = reader.cursor(Bound::Unbounded, Use::Merge);
         assert!(futures_util::poll!(Box::pin(cursor.next())).is_pending());
-        // What was started for the dropped future is done again.
+        // The dropped future's read is repeated.
         assert_eq!(cursor.next().await.unwrap().unwrap(), model(1).pop_first().unwrap());
     });
     assert_eq!(world.simulation.statistics().dropped_operations, 0);
 }
 
 #[test]
-fn a_retired_run_goes_with_its_last_user() {
+fn retired_run_is_deleted_with_its_last_reference() {
     let world = World::new(6);
     let (_, run) = world.written(&model(1_000));
     let cursor = run.cursor(Bound::Unbounded, Use::Scan);
@@ -542,7 +542,7 @@ fn a_retired_run_goes_with_its_last_user() {
 }
 
 #[test]
-fn a_run_without_items() {
+fn empty_run_is_valid() {
     let world = World::new(7);
     let (record, run) = world.written(&Model::new());
     assert_eq!((record.items, run.get_now(b""), run.get_now(b"k")), (0, Now::Absent, Now::Absent));
@@ -551,9 +551,9 @@ fn a_run_without_items() {
     world.verify(&run).unwrap();
 }
 
-/// Everything that one can ask of a damaged file: each answer is right or reports damage, and reading all of the file
-/// reports it too.
-fn right_or_damaged(world: &World, record: RunRecord, model: &Model, why: &str) {
+/// Checks that every read of a corrupt file returns correct data or reports corruption, and that verification reports
+/// it.
+fn assert_correct_or_corrupt(world: &World, record: RunRecord, model: &Model, why: &str) {
     let run = match world.open(record, &RunCaches::new(1 << 20, 1 << 20)) {
         Ok(run) => run,
         error => {
@@ -588,7 +588,7 @@ fn every_flipped_byte_is_found() {
     let disk = world.simulation.disk(world.host);
     for at in (0..length).filter(|at| at % 4096 < 64 || at % 7 == 0) {
         disk.flip_bit(path(), at, (at % 8) as u8);
-        right_or_damaged(&world, record, &model, &format!("byte {at}"));
+        assert_correct_or_corrupt(&world, record, &model, &format!("byte {at}"));
         disk.flip_bit(path(), at, (at % 8) as u8);
     }
     let run = world.open(record, &RunCaches::new(0, 0)).unwrap();
@@ -619,7 +619,7 @@ fn truncated_swapped_and_older_files_are_found() {
         let other = (block + 1) % (bytes.len() / unit) * unit;
         for wrong in [&older_bytes[place.clone()], &bytes[other..other + unit]] {
             disk.overwrite(path(), place.start as u64, wrong);
-            right_or_damaged(&world, record, &model, &format!("block {block}"));
+            assert_correct_or_corrupt(&world, record, &model, &format!("block {block}"));
         }
         disk.overwrite(path(), place.start as u64, &bytes[place]);
     }
@@ -644,7 +644,7 @@ fn truncated_swapped_and_older_files_are_found() {
 }
 
 #[test]
-fn failed_reads_and_writes_are_errors_of_the_machine() {
+fn io_errors_are_not_corruption() {
     let world = World::new(10);
     let model = model(3_000);
     let (record, run) = world.written(&model);
@@ -652,7 +652,7 @@ fn failed_reads_and_writes_are_errors_of_the_machine() {
     let key = model.keys().nth(5).unwrap();
     disk.fail_reads(1);
     assert!(matches!(world.get(&run, key), Err(ReadError::Io { .. })));
-    assert_eq!(world.get(&run, key).unwrap().as_ref(), model.get(key), "the next one is right");
+    assert_eq!(world.get(&run, key).unwrap().as_ref(), model.get(key), "a retry succeeds");
     disk.fail_reads(1);
     assert!(matches!(world.open(record, &RunCaches::new(0, 0)), Err(ReadError::Io { .. })));
     let other = RunIdentity { number: 50, ..IDENTITY };
@@ -680,7 +680,7 @@ fn a_finished_run_survives_a_crash() {
 }
 
 #[test]
-fn verifying_keeps_to_its_pace() {
+fn verification_is_rate_limited() {
     let world = World::new(12);
     let (record, run) = world.written(&model(50_000));
     let before = world.simulation.now();
@@ -690,7 +690,7 @@ fn verifying_keeps_to_its_pace() {
 }
 
 #[test]
-fn names() {
+fn file_names_are_parsed() {
     assert_eq!(path(), PathBuf::from("/data/log0/run-7-42"));
     assert_eq!(parse_name(&path()), Some((ShardId(7), 42)));
     for name in ["run-7", "run--1", "run-7-x", "checkpoint-7-42", "run-7-42-1", ""] {

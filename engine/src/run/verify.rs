@@ -1,4 +1,4 @@
-//! Checks a whole run against the manifest's record, for scrubbing.
+//! Verifies an entire run against the manifest's record, for scrubbing.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -24,8 +24,7 @@ struct Sums {
 }
 
 impl<R: Runtime> Run<R> {
-    /// Reads and checks the whole file against the record, in slices, in the background, and no faster than given.
-    /// The future may be dropped.
+    /// Verifies the entire file in the background, at no more than `bytes_per_second`. The future may be dropped.
     pub(crate) async fn verify(self: &Rc<Self>, bytes_per_second: Option<u64>) -> Result<(), ReadError> {
         let (footer, footer_sum) = read_footer(&self.source, &self.record).await?;
         let end = footer.index_end();

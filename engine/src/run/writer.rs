@@ -1,6 +1,6 @@
 //! Writes a run: data blocks as they fill up, then everything that is known only at the end.
 //!
-//! Nothing refers to the file until the manifest does, so a crash on the way only leaves an orphan.
+//! Nothing refers to the file until the manifest does, so a crash leaves only an orphan.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -44,8 +44,8 @@ pub(crate) struct RunWriter<R: Runtime> {
 }
 
 impl<R: Runtime> RunWriter<R> {
-    /// `items_expected` sets the size of the filter: the number of items to come, or slightly more. If more items
-    /// come, the filter lets more absent keys pass; if fewer come, it shrinks in the end.
+    /// `items_expected` sizes the filter, and should be at least the number of items. With more items, the false
+    /// positive rate rises; with fewer, the filter is folded at the end.
     pub(crate) async fn create(
         runtime: &R,
         directory: &Path,
@@ -82,9 +82,9 @@ impl<R: Runtime> RunWriter<R> {
         })
     }
 
-    /// Adds an item after the others. Usually this only changes memory; now and then it writes.
+    /// Appends an item. It writes to disk only when the buffer is full.
     pub(crate) async fn add(&mut self, key: &[u8], entry: &Entry) -> io::Result<()> {
-        assert!(key.len() <= SPACE_KEY_BYTES_MAX, "keys are bounded at the front door");
+        assert!(key.len() <= SPACE_KEY_BYTES_MAX, "request validation bounds a key's length");
         assert!(self.footer.items == 0 || self.last_key() < key, "a run's keys ascend");
         if !self.block.add(key, entry) {
             self.close_data();

@@ -1,4 +1,4 @@
-//! A shard's secondary key spaces: ordered maps beside its data, for deadlines, history and secondary indexes.
+//! A shard's secondary key spaces: ordered maps in addition to its data, for deadlines, history and secondary indexes.
 //!
 //! Each space is an index of its own, with a memtable and runs, whose values are all inline. A checkpoint flushes all
 //! spaces and publishes them in the shard's one manifest frame, so they are always consistent with the data.
@@ -69,15 +69,15 @@ pub(crate) fn restore<R: Runtime>(
     (data, Spaces { spaces: spaces.collect() })
 }
 
-/// Which runs of a queue to merge so that their number stays small, if they fit into `room` bytes.
-pub(crate) fn merge_due<R: Runtime>(index: &ShardIndex<R>, room: u64) -> Option<Range<usize>> {
-    policy::merge(&run_sizes(index, &[]), room)
+/// Which runs of a queue to merge so that their number stays small, if they fit into `free_bytes`.
+pub(crate) fn merge_due<R: Runtime>(index: &ShardIndex<R>, free_bytes: u64) -> Option<Range<usize>> {
+    policy::merge(&run_sizes(index, &[]), free_bytes)
 }
 
 impl<R: Runtime> Inner<R> {
-    /// How soon background work should free the disk space of trimmed keys.
+    /// How urgently background work should free the disk space of trimmed keys.
     pub(crate) fn trim_urgency(&self) -> Urgency {
-        if self.wants_room.get() { Urgency::DiskFull } else { Urgency::Normal }
+        if self.is_disk_low.get() { Urgency::DiskFull } else { Urgency::Normal }
     }
 }
 
@@ -121,7 +121,7 @@ impl<R: Runtime> Spaces<R> {
         self.spaces.get(&space).map(|keys| keys.durable_floor.clone()).unwrap_or_default()
     }
 
-    /// A checkpoint with these floors is durable, and its memtables are flushed.
+    /// Records that a checkpoint with these floors is durable, and that its memtables are flushed.
     pub(crate) fn checkpointed(&mut self, floors: &BTreeMap<Space, Bytes>, now: Instant) {
         for (space, keys) in &mut self.spaces {
             keys.durable_floor = floors.get(space).cloned().unwrap_or_default();
@@ -138,10 +138,13 @@ impl<R: Runtime> Spaces<R> {
         })
     }
 
-    /// Which runs to drop or rewrite because of their trimmed keys. A new run may take `room` bytes.
-    pub(crate) fn reclaim_due(&self, urgency: Urgency, room: u64) -> Option<(Space, Range<usize>)> {
+    /// Which runs to drop or rewrite because of their trimmed keys. A new run may take `free_bytes`.
+    pub(crate) fn reclaim_due(&self, urgency: Urgency, free_bytes: u64) -> Option<(Space, Range<usize>)> {
         self.spaces.iter().find_map(|(space, keys)| {
-            Some((*space, policy::reclaim(&run_sizes(&keys.index, &keys.durable_floor), urgency, room)?))
+            Some((
+                *space,
+                policy::reclaim(&run_sizes(&keys.index, &keys.durable_floor), urgency, free_bytes)?,
+            ))
         })
     }
 }

@@ -1,10 +1,9 @@
 //! Decides which runs of a secondary key space are dropped, rewritten or merged. Pure: sizes in, positions out.
 //!
-//! The policy suits a queue, whose runs hardly overlap and die in the order of their age. Merging everything into one
-//! base run, as the data index does, would rewrite the whole queue again and again. Instead, as in Cassandra's
-//! time-window compaction, only small runs are merged. A run of [`sealed_bytes`] is *sealed*: it stays as it is until
-//! the floor passes it, and is then dropped without being read. A queue in its steady state writes each item two to
-//! four times.
+//! The policy suits a queue, whose runs hardly overlap and expire oldest first. Merging everything into one base run,
+//! as the data index does, would rewrite the entire queue repeatedly. Instead, as in Cassandra's time-window
+//! compaction, only small runs are merged. A run of [`sealed_bytes`] is *sealed*: it stays unchanged until the floor
+//! passes it, and is then dropped without being read. A queue in its steady state writes each item two to four times.
 //!
 //! A run that is only partly trimmed is rewritten if that frees at least as much as it writes, and if trimmed keys take
 //! half of the space or the disk is full.
@@ -21,7 +20,7 @@ const SEALED_SHARE: u64 = 16;
 /// With more runs than this, sealed ones are merged too.
 const RUNS_MAX: usize = 32;
 
-/// How soon the disk space of trimmed keys is wanted.
+/// How urgently the disk space of trimmed keys is needed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Urgency {
     /// There is enough disk space.
@@ -69,8 +68,8 @@ pub(crate) fn installed_run_bytes(written_bytes: u64) -> u64 {
     4 * sealed_bytes(written_bytes)
 }
 
-/// Which neighbouring runs to drop, or which one to rewrite into at most `room` bytes, because of trimmed keys.
-pub(super) fn reclaim(runs: &[RunSize], urgency: Urgency, room: u64) -> Option<Range<usize>> {
+/// Which neighbouring runs to drop, or which one to rewrite into at most `output_bytes_max`, because of trimmed keys.
+pub(super) fn reclaim(runs: &[RunSize], urgency: Urgency, output_bytes_max: u64) -> Option<Range<usize>> {
     if let Some(start) = runs.iter().position(|run| run.live_bytes() == 0) {
         return Some(start..start + runs[start..].iter().take_while(|run| run.live_bytes() == 0).count());
     }
@@ -80,27 +79,30 @@ pub(super) fn reclaim(runs: &[RunSize], urgency: Urgency, room: u64) -> Option<R
         Urgency::DiskFull => run.trimmed_bytes >= run.live_bytes(),
         Urgency::Manual => run.trimmed_bytes > 0,
     };
-    let able = (0..runs.len()).filter(|at| is_worthwhile(&runs[*at]) && can_merge(&runs[*at..=*at], room));
+    let able = (0..runs.len())
+        .filter(|at| is_worthwhile(&runs[*at]) && can_merge(&runs[*at..=*at], output_bytes_max));
     able.max_by_key(|at| runs[*at].trimmed_bytes).map(|at| at..at + 1)
 }
 
-/// Which neighbouring runs to merge into at most `room` bytes, so that their number stays small.
-pub(super) fn merge(runs: &[RunSize], room: u64) -> Option<Range<usize>> {
+/// Which neighbouring runs to merge into at most `output_bytes_max`, so that their number stays small.
+pub(super) fn merge(runs: &[RunSize], output_bytes_max: u64) -> Option<Range<usize>> {
     let sealed = sealed_bytes(live_bytes(runs));
     let small = runs.iter().take_while(|run| run.bytes < sealed && !run.is_damaged).count();
-    // To the scheme of the data index, the sealed runs are a base that is never merged.
+    // Reuse the data index's policy, with the sealed runs as a base that is never merged.
     let sizes: Vec<u64> = runs[..small].iter().map(|run| run.bytes).chain([0]).collect();
-    // If there are enough small runs, the oldest become one that is just sealed. A larger one would be dropped later.
+    // If there are enough small runs, merge just enough of the oldest to make a sealed run. A larger one would be
+    // dropped later.
     let to_seal = || {
         (0..small).rev().map(|start| start..small).find(|range| live_bytes(&runs[range.clone()]) >= sealed)
     };
     let smallest_pair = || {
-        let pairs =
-            (1..runs.len()).map(|at| at - 1..at + 1).filter(|pair| can_merge(&runs[pair.clone()], room));
+        let pairs = (1..runs.len())
+            .map(|at| at - 1..at + 1)
+            .filter(|pair| can_merge(&runs[pair.clone()], output_bytes_max));
         pairs.min_by_key(|pair| live_bytes(&runs[pair.clone()]))
     };
     let due = merge_plan(&sizes, u64::MAX).map(|newest| to_seal().unwrap_or(newest));
-    let due = due.filter(|range| can_merge(&runs[range.clone()], room));
+    let due = due.filter(|range| can_merge(&runs[range.clone()], output_bytes_max));
     due.or_else(|| if runs.len() > RUNS_MAX { smallest_pair() } else { None })
 }
 
@@ -108,8 +110,8 @@ fn live_bytes(runs: &[RunSize]) -> u64 {
     runs.iter().map(RunSize::live_bytes).sum()
 }
 
-fn can_merge(runs: &[RunSize], room: u64) -> bool {
-    live_bytes(runs) <= room && !runs.iter().any(|run| run.is_damaged)
+fn can_merge(runs: &[RunSize], output_bytes_max: u64) -> bool {
+    live_bytes(runs) <= output_bytes_max && !runs.iter().any(|run| run.is_damaged)
 }
 
 #[cfg(test)]

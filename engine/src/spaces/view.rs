@@ -25,7 +25,7 @@ impl<R: Runtime> Store<R> {
         items_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, ReadError> {
-        self.with(shard, |state| state.check_whole()).ok_or(ReadError::UnknownShard(shard))??;
+        self.with(shard, |state| state.check_intact()).ok_or(ReadError::UnknownShard(shard))??;
         match self.with_space(shard, space, |keys| SpaceView::new(space, keys)) {
             Some(view) => view.scan(&self.inner, shard, (start, end), items_max, bytes_max).await,
             None => Ok(Vec::new()),
@@ -39,7 +39,7 @@ impl<R: Runtime> Store<R> {
         space: Space,
         key: &[u8],
     ) -> Result<Option<Bytes>, ReadError> {
-        self.with(shard, |state| state.check_whole()).ok_or(ReadError::UnknownShard(shard))??;
+        self.with(shard, |state| state.check_intact()).ok_or(ReadError::UnknownShard(shard))??;
         match self.with_space(shard, space, |keys| SpaceView::new(space, keys)) {
             Some(view) => view.get(&self.inner, shard, key).await,
             None => Ok(None),
@@ -48,7 +48,7 @@ impl<R: Runtime> Store<R> {
 
     /// The result of [`Store::get_space`], if it needs no I/O and is no error.
     pub fn get_space_now(&self, shard: ShardId, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
-        self.with(shard, |state| state.check_whole())?.ok()?;
+        self.with(shard, |state| state.check_intact())?.ok()?;
         let found =
             self.with_space(shard, space, |keys| (*key >= *keys.floor).then(|| keys.index.get_now(key)));
         match found.flatten() {

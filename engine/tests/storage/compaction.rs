@@ -1,5 +1,4 @@
-//! Compaction of the log: how large the log grows while values are overwritten, what a crash at any point leaves,
-//! what happens to values with several extents and to damaged ones, and for whom compaction waits.
+//! Log compaction: size bounds under overwrites, crashes, values with several extents, corrupt values and snapshots.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -20,7 +19,7 @@ fn segment_files(world: &World) -> u64 {
 /// The result of overwriting steadily.
 struct Steady {
     files_max: u64,
-    /// Bytes written to the log for each byte of a new value.
+    /// Bytes written to the log per byte of new values.
     amplification: f64,
     statistics: Statistics,
 }
@@ -34,14 +33,14 @@ fn overwrite(seed: u64, options: Options, segments: u64, value_bytes: u64, round
     let random = world.simulation.random();
     let keys = live / (value_bytes + 6);
     let at_once = (batch_bytes / value_bytes).max(1);
-    let (mut files_max, mut came) = (0, 0);
+    let (mut files_max, mut new_bytes) = (0, 0);
     let mut at_start = Statistics::default();
     for round in 0..=rounds {
         for first in (0..keys).step_by(at_once as usize) {
             let numbers =
                 (first..first + at_once).map(|number| if round == 0 { number } else { random.below(keys) });
             let puts = numbers.map(|number| put(&key(number), value(&random, value_bytes))).collect();
-            came += u64::from(round > 1) * at_once * value_bytes;
+            new_bytes += u64::from(round > 1) * at_once * value_bytes;
             let writer = node.clone();
             world.run(async move {
                 writer.write_all(puts).await;
@@ -59,19 +58,19 @@ fn overwrite(seed: u64, options: Options, segments: u64, value_bytes: u64, round
     let checked = node.clone();
     world.run(async move { checked.check().await });
     assert_eq!(node.store.take_damages(), []);
-    let came = came as f64;
+    let new_bytes = new_bytes as f64;
     println!(
-        "{segments} segments alive, {value_bytes} bytes a value: {files_max} segments at most; {:.2} bytes written for \
-         each that came, {:.2} of them moved; {} segments evacuated",
-        written / came,
-        moved / came,
+        "{segments} live segments, {value_bytes} bytes a value: {files_max} segments at most; {:.2} bytes written for \
+         new byte, {:.2} of them moved; {} segments evacuated",
+        written / new_bytes,
+        moved / new_bytes,
         statistics.segments_compacted,
     );
-    Steady { files_max, amplification: written / came, statistics }
+    Steady { files_max, amplification: written / new_bytes, statistics }
 }
 
 #[test]
-fn the_log_stays_below_twice_what_is_alive_and_four_segments() {
+fn log_stays_below_twice_the_live_bytes_plus_four_segments() {
     let cases = [
         (1, 16, 300, FindAlive::BySegment),
         (2, 16, 3_000, FindAlive::BySegment),
@@ -89,9 +88,9 @@ fn the_log_stays_below_twice_what_is_alive_and_four_segments() {
     }
 }
 
-/// Small values are beside their keys: nothing of the log is worth keeping once checkpoints cover it.
+/// Small values are inline, so checkpoints alone free the log.
 #[test]
-fn the_log_of_small_values_stays_short_and_nothing_is_moved() {
+fn log_of_inline_values_stays_short_without_relocation() {
     const KEYS: u64 = 3_000;
     const VALUE_BYTES: u64 = 300;
     let world = World::new(6);
@@ -121,7 +120,7 @@ fn the_log_of_small_values_stays_short_and_nothing_is_moved() {
 
 /// A log that is twice as large as its live data, with segments much larger than the records.
 #[test]
-fn a_log_half_full_is_written_less_than_twice() {
+fn half_live_log_has_write_amplification_below_two() {
     let options = Options {
         segment_bytes: 1 << 20,
         batch_bytes_max: 512 << 10,
@@ -137,8 +136,8 @@ fn a_log_half_full_is_written_less_than_twice() {
     assert!(steady.amplification < 2.0);
 }
 
-/// Lets some time pass in which nothing is written, and takes checkpoints when they are due. Returns how many
-/// segments were evacuated since the log was opened.
+/// Idles for ten seconds, taking checkpoints when they are due. Returns how many segments were evacuated since the log
+/// was opened.
 fn settle(world: &World, node: &Node) -> u64 {
     for _ in 0..40 {
         let worker = node.clone();
@@ -148,10 +147,10 @@ fn settle(world: &World, node: &Node) -> u64 {
     node.store.statistics().segments_compacted
 }
 
-/// A copy hides its original and no more. Otherwise less would seem to be alive than really is, and the log would
-/// seem too large.
+/// A copy must be counted as hiding only its original. Otherwise the live bytes would be underestimated, and the log
+/// would always seem too large.
 #[test]
-fn a_log_that_nobody_writes_to_comes_to_rest() {
+fn compaction_stops_on_an_idle_log() {
     for (seed, tenths) in (1..).zip([10, 15, 19, 25, 32, 60]) {
         // Only compaction makes checkpoints due.
         let options = Options {
@@ -179,9 +178,9 @@ fn a_log_that_nobody_writes_to_comes_to_rest() {
     const AT_ONCE: u64 = 20;
 }
 
-/// Values so small that a log full of them is above its allowed size however well it is packed.
+/// With values this small, even a perfectly packed log exceeds its allowed size.
 #[test]
-fn tiny_values_are_not_moved_for_ever() {
+fn tiny_values_are_not_moved_repeatedly() {
     let world = World::new(5);
     let node = Node::create(Options { compaction_factor: 1.5, ..options() }, &world);
     let writer = node.clone();
@@ -204,7 +203,7 @@ fn tiny_values_are_not_moved_for_ever() {
 }
 
 #[test]
-fn what_is_deleted_gives_its_space_back() {
+fn deletes_free_segments() {
     let world = World::new(4);
     let node = Node::create(eager(), &world);
     let random = world.simulation.random();
@@ -222,12 +221,12 @@ fn what_is_deleted_gives_its_space_back() {
         }
     });
     world.simulation.run_for(Duration::from_secs(3));
-    assert!(segment_files(&world) <= 5, "{} segments for nothing", segment_files(&world));
+    assert!(segment_files(&world) <= 5, "{} segments without live data", segment_files(&world));
 }
 
-/// Tombstones are short, so they make no merge due by their own length.
+/// Tombstones are too short to trigger a merge by their size.
 #[test]
-fn deletes_alone_give_the_space_of_small_values_back() {
+fn deletes_alone_free_the_space_of_inline_values() {
     let world = World::new(4);
     let node = Node::create(options(), &world);
     let (random, writer) = (world.simulation.random(), node.clone());
@@ -253,7 +252,7 @@ fn deletes_alone_give_the_space_of_small_values_back() {
         writer.checkpoint_all().await;
     });
     world.simulation.run_for(Duration::from_secs(2));
-    assert!(run_bytes() < full / 10, "{} of {full} bytes are left for nothing", run_bytes());
+    assert!(run_bytes() < full / 10, "{} of {full} bytes are left without live data", run_bytes());
     world.run(async move { node.check().await });
 }
 
@@ -280,7 +279,7 @@ fn a_crash_at_any_point_loses_nothing() {
             if points.is_multiple_of(2) { FindAlive::ByIndex } else { FindAlive::BySegment };
         let eager = || Options { compaction_finds, ..eager() };
         let world = World::new(70 + u64::from(points % 3));
-        // First without compaction, so that the crash comes while most is still to be moved.
+        // Write without compaction first, so that most values are still to be moved at the crash.
         let node = mostly_dead(&world, Options { regions_of: None, ..eager() });
         let state = node.state.clone();
         world.run(async move {
@@ -307,7 +306,7 @@ fn a_crash_at_any_point_loses_nothing() {
         let node = Node { store: with(eager(), &world).0, state };
         world.run(async move {
             node.check().await;
-            // The log continues to work, and what is written now is there as well.
+            // The log still accepts writes.
             node.write(put("a-late", vec![1; 2_000])).await;
             node.check().await;
         });
@@ -315,13 +314,13 @@ fn a_crash_at_any_point_loses_nothing() {
         if finished {
             break;
         }
-        assert!(points < 2_000, "compaction comes to an end");
+        assert!(points < 2_000, "compaction must finish");
     }
     println!("{points} points, {moved} of them with values moved, {used_again} with segments used again");
     assert!(moved > 40 && used_again > 10);
 }
 
-/// Compaction may be in the middle of a segment, with copies on their way to the log.
+/// Compaction may be in the middle of a segment, with copies in the write queue.
 #[test]
 fn a_log_can_be_closed_at_any_point_of_a_pass() {
     let mut moved = 0;
@@ -343,7 +342,7 @@ fn a_log_can_be_closed_at_any_point_of_a_pass() {
             done.set(true);
         });
         world.simulation.run_for(Duration::from_secs(5));
-        assert!(closed.get(), "the log is closed in the end, {point} steps after it was opened");
+        assert!(closed.get(), "closing hangs {point} steps after the log was opened");
         let node = Node { store: with(eager(), &world).0, state };
         world.run(async move {
             replay(&node).await;
@@ -375,7 +374,7 @@ fn values_of_several_extents_are_moved() {
     let random = world.simulation.random();
     let writer = node.clone();
     world.run(async move {
-        // Large values that stay, each in several batches and some across segments, with much between them that dies.
+        // Long-lived large values, each in several batches and some across segments, with garbage between them.
         for round in 0..12u64 {
             writer.write(put(&key(1_000 + round), value(&random, 70_000 + round * 4_000))).await;
             for _ in 0..20 {
@@ -413,7 +412,7 @@ async fn first_segments(node: &Node) -> Vec<u64> {
 }
 
 #[test]
-fn a_damaged_value_is_not_moved_but_told_and_mended() {
+fn corrupt_value_is_reported_and_repaired_instead_of_moved() {
     let world = World::new(100);
     let node = Node::create(Options { regions_of: None, ..eager() }, &world);
     let random = world.simulation.random();
@@ -459,17 +458,17 @@ fn a_damaged_value_is_not_moved_but_told_and_mended() {
         panic!("one value is damaged: {damages:?}");
     };
     assert_eq!((*damaged_shard, &damaged_key[..], slot), (shard, key.as_bytes(), &victim));
-    let (worker, mended) = (node.clone(), state.borrow()[key.as_bytes()].1.clone());
+    let (worker, replacement) = (node.clone(), state.borrow()[key.as_bytes()].1.clone());
     let (slot, name) = (victim.clone(), key.clone());
     world.run(async move {
-        // The other values have been moved. This one is still in its place, and reads of it fail.
+        // The other values have been moved. This one has not, and reading it fails.
         let found = worker.store.get(shard, name.as_bytes()).await.unwrap().unwrap();
         assert_eq!(found, slot);
         assert!(worker.store.value(shard, name.as_bytes(), &slot).await.is_err());
         let other = self::key(504);
         let other = worker.store.get(Node::shard(other.as_bytes()), other.as_bytes()).await.unwrap().unwrap();
-        assert_ne!(other.extents()[0].segment.0, 1, "what is whole was moved");
-        assert!(worker.store.repair_value(shard, name.as_bytes(), &slot, mended).await.unwrap());
+        assert_ne!(other.extents()[0].segment.0, 1, "intact values were moved");
+        assert!(worker.store.repair_value(shard, name.as_bytes(), &slot, replacement).await.unwrap());
         worker.check().await;
     });
     let compacted = node.store.statistics().segments_compacted;
@@ -482,12 +481,12 @@ fn a_damaged_value_is_not_moved_but_told_and_mended() {
         }
     });
     world.simulation.run_for(Duration::from_secs(65));
-    assert!(node.store.statistics().segments_compacted > compacted, "the mended segment is evacuated");
+    assert!(node.store.statistics().segments_compacted > compacted, "the repaired segment is evacuated");
     assert_eq!(node.store.take_damages(), []);
 }
 
 #[test]
-fn a_snapshot_being_sent_keeps_what_was_moved() {
+fn outgoing_snapshot_pins_evacuated_segments() {
     let world = World::new(110);
     let node = mostly_dead(&world, Options { regions_of: None, ..eager() });
     let state = node.state.clone();
@@ -528,7 +527,7 @@ fn a_snapshot_being_sent_keeps_what_was_moved() {
         }
         sent
     });
-    assert!(sent == expected, "the snapshot is what it was when it was opened");
+    assert!(sent == expected, "later writes do not change the snapshot");
     let before = node.store.statistics();
     let worker = node.clone();
     world.run(async move { worker.checkpoint_all().await });
@@ -539,18 +538,18 @@ fn a_snapshot_being_sent_keeps_what_was_moved() {
     assert!(freed >= waited, "{waited} waited for the snapshot, {freed} were freed after it");
 }
 
-/// A snapshot that is sent slowly keeps the later part of the log, and compaction cannot change that. Writers used to
-/// be delayed for its sake: the receiver's group stayed without a leader, and the receiver, delayed for the same
-/// reason, could not accept the snapshot (seed 16 of the simulated cluster).
+/// A slow snapshot retains log that compaction cannot free. If writers were throttled for it, the receiver could not
+/// write the snapshot, and its group would stay without a leader (seed 16 of the simulated cluster).
 #[test]
-fn nobody_is_held_up_for_what_a_snapshot_keeps() {
+fn log_retained_for_a_snapshot_does_not_throttle_writers() {
     let took = |is_sending: bool| {
         let world = World::new(111);
         let node = mostly_dead(&world, Options { snapshot_floor_bytes: 64 << 20, ..eager() });
         let (worker, store) = (node.clone(), node.store.clone());
         world.run(async move { worker.checkpoint_all().await });
-        let source = is_sending
-            .then(|| world.run(async move { store.snapshot_source(ShardId(1)).await.expect("it is whole") }));
+        let source = is_sending.then(|| {
+            world.run(async move { store.snapshot_source(ShardId(1)).await.expect("the shard is intact") })
+        });
         let start = world.simulation.now();
         world.run(async move {
             for number in 0..400 {
@@ -561,7 +560,7 @@ fn nobody_is_held_up_for_what_a_snapshot_keeps() {
         drop(source);
         world.simulation.now() - start
     };
-    let (alone, beside) = (took(false), took(true));
-    println!("400 writes took {alone:?}, and {beside:?} while a snapshot was sent");
-    assert!(beside < alone * 2);
+    let (alone, with_snapshot) = (took(false), took(true));
+    println!("400 writes took {alone:?}, and {with_snapshot:?} while a snapshot was sent");
+    assert!(with_snapshot < alone * 2);
 }

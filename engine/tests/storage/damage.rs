@@ -1,6 +1,5 @@
-//! Random damage of every kind, in every kind of place in a log. Whatever is hit, no wrong value is ever returned,
-//! sound shards are exactly right, suspects say that they are, values are repaired, and a crash while a damaged log
-//! is being opened changes nothing.
+//! Random corruption of every kind, anywhere in a log. No wrong value is ever returned, sound shards lose nothing, the
+//! others are marked suspect, values can be repaired, and a crash during recovery does not change its outcome.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,7 +14,7 @@ use krita_runtime::sim::{Damage as Blow, Damaged, Random};
 
 const SHARDS: u32 = 4;
 
-/// What a shard was given, all of it acknowledged.
+/// A shard's acknowledged writes.
 #[derive(Clone, Default)]
 struct Model {
     entries: Vec<EntryRecord>,
@@ -112,17 +111,17 @@ async fn take_checkpoint(store: &SimStore, shard: ShardId, machine_bytes: usize)
     store.checkpoint(shard, meta).await.unwrap();
 }
 
-/// The part of a recovered shard that must not depend on how often opening was tried.
+/// The recovered state without the reasons' text. It must not depend on how often recovery was interrupted.
 fn outcome(shards: &[RecoveredShard]) -> Vec<RecoveredShard> {
-    let without_words = |shard: &RecoveredShard| RecoveredShard {
+    let without_reason = |shard: &RecoveredShard| RecoveredShard {
         suspect: shard.suspect.as_ref().map(|_| String::new()),
         ..shard.clone()
     };
-    shards.iter().map(without_words).collect()
+    shards.iter().map(without_reason).collect()
 }
 
-fn check_shard(found: &RecoveredShard, model: &Model, blows: &[Damaged]) {
-    let why = format!("{} {blows:?}", found.shard);
+fn check_shard(found: &RecoveredShard, model: &Model, faults: &[Damaged]) {
+    let why = format!("{} {faults:?}", found.shard);
     assert!(found.last_index <= model.last(), "{why}");
     for (index, term) in &found.terms {
         assert_eq!(model.entries[index.0 as usize - 1].term, *term, "{why}");
@@ -135,14 +134,14 @@ fn check_shard(found: &RecoveredShard, model: &Model, blows: &[Damaged]) {
     assert!(!found.state_damaged || found.suspect.is_some(), "{why}");
 }
 
-/// Applies the entries after the checkpoint, and compares everything that can be read with the model. Values that
-/// fail are repaired.
-async fn check_content(store: SimStore, found: RecoveredShard, model: Model, mended: bool) {
+/// Applies the entries after the checkpoint, and compares everything readable with the model. Unless the shard is
+/// `repaired`, reads may report corruption.
+async fn check_content(store: SimStore, found: RecoveredShard, model: Model, repaired: bool) {
     let shard = found.shard;
     let mut model = model;
     model.entries.truncate(found.last_index.0 as usize);
     let from = store.applied(shard).unwrap().next();
-    if from <= found.last_index && !mended {
+    if from <= found.last_index && !repaired {
         for entry in store.read_entries(shard, from, found.last_index, usize::MAX).await.unwrap() {
             assert_eq!(entry.payload, model.entries[entry.index.0 as usize - 1].payload);
             store.apply(shard, entry.index, changes(entry.index, &entry.payload, &mut State::new(), false));
@@ -153,7 +152,7 @@ async fn check_content(store: SimStore, found: RecoveredShard, model: Model, men
         let key = Bytes::from(format!("key{number:03}"));
         let slot = match store.get(shard, &key).await {
             Ok(slot) => slot,
-            Err(ReadError::Corruption(_)) if !mended => continue,
+            Err(ReadError::Corruption(_)) if !repaired => continue,
             Err(error) => panic!("{shard} {key:?}: {error}"),
         };
         let expected = state.get(&key);
@@ -165,7 +164,7 @@ async fn check_content(store: SimStore, found: RecoveredShard, model: Model, men
         let (Some(slot), Some((_, expected))) = (slot, expected) else { continue };
         match store.value(shard, &key, &slot).await {
             Ok(value) => assert_eq!(value, expected),
-            Err(ReadError::Corruption(_)) => assert!(!mended, "{shard} {key:?}"),
+            Err(ReadError::Corruption(_)) => assert!(!repaired, "{shard} {key:?}"),
             Err(error) => panic!("{shard} {key:?}: {error}"),
         }
     }
@@ -176,18 +175,17 @@ async fn check_content(store: SimStore, found: RecoveredShard, model: Model, men
                 .map(|(key, slot)| (key, slot.version))
                 .eq(state.iter().map(|(key, (version, _))| (key.clone(), *version)))
         ),
-        Err(ReadError::Corruption(_)) if !mended => {}
+        Err(ReadError::Corruption(_)) if !repaired => {}
         Err(error) => panic!("{shard}: {error}"),
     }
 }
 
-/// Repairs what scrubbing finds, until nothing is left that can be repaired without another replica's state. Returns
-/// the shards that need one.
-async fn mend(store: SimStore, models: Vec<Model>) -> BTreeSet<ShardId> {
+/// Repairs what scrubbing finds, until only corruption that needs a Raft snapshot is left. Returns the affected shards.
+async fn repair_all(store: SimStore, models: Vec<Model>) -> BTreeSet<ShardId> {
     let mut lost = BTreeSet::new();
     for round in 0.. {
         let damages = store.scrub(u64::MAX).await;
-        let mut mended = 0;
+        let mut repaired = 0;
         for damage in damages {
             match damage {
                 Damage::Value { shard, key, slot, .. } => {
@@ -198,42 +196,42 @@ async fn mend(store: SimStore, models: Vec<Model>) -> BTreeSet<ShardId> {
                     assert!(store.repair_value(shard, &key, &slot, value.clone()).await.unwrap());
                     let slot = store.get(shard, &key).await.unwrap().unwrap();
                     assert_eq!(store.value(shard, &key, &slot).await.unwrap(), value);
-                    mended += 1;
+                    repaired += 1;
                 }
                 Damage::Log { shard, .. } => {
                     take_checkpoint(&store, shard, 10).await;
-                    mended += 1;
+                    repaired += 1;
                 }
                 Damage::State { shard, .. } => {
                     lost.insert(shard);
                 }
             }
         }
-        if mended == 0 {
+        if repaired == 0 {
             break;
         }
-        assert!(round < 20, "there is an end to it");
+        assert!(round < 20, "repairs must converge");
     }
     lost
 }
 
-fn strike(world: &World, random: &Random, count: u64) -> Vec<Damaged> {
+fn inject_faults(world: &World, random: &Random, count: u64) -> Vec<Damaged> {
     let disk = world.simulation.disk(world.host);
-    let blow = |_| disk.damage_at_random(Blow::ALL[random.below(Blow::ALL.len() as u64) as usize]);
-    (0..count).filter_map(blow).collect()
+    let fault = |_| disk.damage_at_random(Blow::ALL[random.below(Blow::ALL.len() as u64) as usize]);
+    (0..count).filter_map(fault).collect()
 }
 
-/// A world with a damaged log; the same seed gives the same.
-fn struck(seed: u64) -> (World, Random, Vec<Model>, Vec<Damaged>) {
+/// A world with a corrupt log, determined by the seed.
+fn corrupt_world(seed: u64) -> (World, Random, Vec<Model>, Vec<Damaged>) {
     let (world, random) = (World::new(seed), Random::new(seed));
     let models = build(&world, &random);
     let count = 1 + u64::from(seed % 4 == 3);
-    let blows = strike(&world, &random, count);
-    (world, random, models, blows)
+    let faults = inject_faults(&world, &random, count);
+    (world, random, models, faults)
 }
 
-/// Starts to open the log and cuts the power at some random moments.
-fn interrupted(world: &World, random: &Random) {
+/// Starts recovery and cuts the power at a random time, up to three times.
+fn interrupt_recovery(world: &World, random: &Random) {
     for _ in 0..random.between(1, 3) {
         world.simulation.spawn_on(world.host, |runtime| async move {
             drop(open(runtime, options()).await);
@@ -252,11 +250,11 @@ struct Counts {
 }
 
 #[test]
-fn damage_costs_what_it_hits_and_nothing_else() {
+fn corruption_affects_only_the_data_that_it_hits() {
     let mut counts = Counts::default();
     for_seeds("damage", 40, |seed| {
-        let (world, _, models, blows) = struck(seed);
-        let manifest_hit = blows.iter().any(|blow| blow.path.to_string_lossy().contains("manifest-"));
+        let (world, _, models, faults) = corrupt_world(seed);
+        let manifest_hit = faults.iter().any(|fault| fault.path.to_string_lossy().contains("manifest-"));
         let opened = world.try_open();
         let (store, shards) = match opened {
             Ok(opened) => opened,
@@ -264,11 +262,11 @@ fn damage_costs_what_it_hits_and_nothing_else() {
                 counts.lost += 1;
                 return;
             }
-            Err(error) => panic!("{blows:?}: {error}"),
+            Err(error) => panic!("{faults:?}: {error}"),
         };
-        assert_eq!(shards.len(), models.len(), "{blows:?}");
+        assert_eq!(shards.len(), models.len(), "{faults:?}");
         for (found, model) in shards.iter().zip(&models) {
-            check_shard(found, model, &blows);
+            check_shard(found, model, &faults);
             counts.suspects += u64::from(found.suspect.is_some());
             counts.states += u64::from(found.state_damaged);
             counts.sound += u64::from(found.suspect.is_none());
@@ -279,49 +277,49 @@ fn damage_costs_what_it_hits_and_nothing_else() {
                 check_content(checked.clone(), found, model, false).await;
             }
         });
-        let (mending, known) = (store.clone(), models.clone());
-        let lost = world.run(async move { mend(mending, known).await });
+        let (repairer, known) = (store.clone(), models.clone());
+        let lost = world.run(async move { repair_all(repairer, known).await });
         let (checked, all, known) = (store.clone(), shards.clone(), models.clone());
         world.run(async move {
             for (found, model) in all.into_iter().zip(known) {
-                let is_mended = !lost.contains(&found.shard);
-                check_content(checked.clone(), found, model, is_mended).await;
+                let is_repaired = !lost.contains(&found.shard);
+                check_content(checked.clone(), found, model, is_repaired).await;
             }
         });
-        // The log can be written again, and what was sound stays sound.
+        // The log recovers again with the same result.
         drop(store);
         world.simulation.crash(world.host);
         let (_, again) = world.open();
         for (one, other) in shards.iter().zip(&again) {
-            assert_eq!(one.last_index, other.last_index, "{blows:?}");
-            assert_eq!(one.suspect.is_some(), other.suspect.is_some(), "{blows:?}");
-            assert_eq!(one.hard_state.vote, other.hard_state.vote, "{blows:?}");
+            assert_eq!(one.last_index, other.last_index, "{faults:?}");
+            assert_eq!(one.suspect.is_some(), other.suspect.is_some(), "{faults:?}");
+            assert_eq!(one.hard_state.vote, other.hard_state.vote, "{faults:?}");
         }
     });
     println!("{counts:?}");
 }
 
 #[test]
-fn a_crash_while_a_damaged_log_is_opened_changes_nothing() {
+fn crash_during_recovery_does_not_change_its_outcome() {
     for_seeds("damage", 20, |seed| {
         let seed = seed + 1_000;
-        let (world, _, _, blows) = struck(seed);
+        let (world, _, _, faults) = corrupt_world(seed);
         let straight = world.try_open().map(|(_, shards)| outcome(&shards));
-        let (world, random, _, same) = struck(seed);
-        assert_eq!(blows, same, "the same world");
-        interrupted(&world, &random);
+        let (world, random, _, same) = corrupt_world(seed);
+        assert_eq!(faults, same, "the same world");
+        interrupt_recovery(&world, &random);
         match (straight, world.try_open()) {
-            (Ok(one), Ok((_, other))) => assert_eq!(one, outcome(&other), "{blows:?}"),
+            (Ok(one), Ok((_, other))) => assert_eq!(one, outcome(&other), "{faults:?}"),
             (Err(OpenError::ManifestLost(_)), Err(OpenError::ManifestLost(_))) => {}
-            (one, other) => panic!("{blows:?}: {one:?} and {:?}", other.map(|(_, shards)| shards)),
+            (one, other) => panic!("{faults:?}: {one:?} and {:?}", other.map(|(_, shards)| shards)),
         }
     });
 }
 
 #[test]
-fn what_scrubbing_mends_under_a_running_log_is_whole_after_a_restart() {
+fn online_repairs_survive_a_restart() {
     let kinds = [Blow::FlippedBit, Blow::ZeroedBlock, Blow::MisplacedBlock];
-    let (mut states, mut whole) = (0, 0);
+    let (mut states, mut intact) = (0, 0);
     for_seeds("damage", 30, |seed| {
         let (world, random) = (World::new(seed), Random::new(seed));
         let models = build(&world, &random);
@@ -341,15 +339,15 @@ fn what_scrubbing_mends_under_a_running_log_is_whole_after_a_restart() {
             }
         });
         let disk = world.simulation.disk(world.host);
-        let blows: Vec<Damaged> = (0..random.between(1, 4))
+        let faults: Vec<Damaged> = (0..random.between(1, 4))
             .filter_map(|_| disk.damage_at_random(kinds[random.below(3) as usize]))
             .collect();
-        let (mending, known) = (store.clone(), models.clone());
+        let (repairer, known) = (store.clone(), models.clone());
         world.run(async move {
-            mend(mending.clone(), known).await;
+            repair_all(repairer.clone(), known).await;
             // Repaired values are durable from the next checkpoint on.
-            for shard in mending.shards() {
-                take_checkpoint(&mending, shard, 10).await;
+            for shard in repairer.shards() {
+                take_checkpoint(&repairer, shard, 10).await;
             }
         });
         let damaged: Vec<ShardId> = world
@@ -360,28 +358,28 @@ fn what_scrubbing_mends_under_a_running_log_is_whole_after_a_restart() {
             .into_iter()
             .map(|damage| match damage {
                 Damage::State { shard, .. } => shard,
-                other => panic!("{blows:?}: {other:?} is left"),
+                other => panic!("{faults:?}: {other:?} is left"),
             })
             .collect();
         states += damaged.len();
         drop(store);
         world.simulation.crash(world.host);
         let (store, again) = world.open();
-        assert_eq!(again.len(), models.len(), "{blows:?}");
+        assert_eq!(again.len(), models.len(), "{faults:?}");
         for (found, model) in again.iter().zip(&models) {
             if damaged.contains(&found.shard) {
                 continue;
             }
-            assert_eq!(found.suspect, None, "{blows:?}");
-            check_shard(found, model, &blows);
-            whole += 1;
+            assert_eq!(found.suspect, None, "{faults:?}");
+            check_shard(found, model, &faults);
+            intact += 1;
             let (store, found, model) = (store.clone(), found.clone(), model.clone());
             world.run(async move {
                 check_content(store.clone(), found.clone(), model.clone(), false).await;
-                // Everything can be read, and nothing fails.
+                // No read may fail.
                 check_content(store, found, model, true).await;
             });
         }
     });
-    println!("{whole} whole, {states} states");
+    println!("{intact} intact, {states} states");
 }

@@ -68,7 +68,7 @@ fn prefetched_slot_follows_a_moved_value() {
     });
 }
 
-/// Compaction looks a key up, copies its value, and only then updates the slot. A touch and a checkpoint fit between.
+/// A touch and a checkpoint can happen between compaction's lookup of a key and its update of the slot.
 #[test]
 fn compaction_moves_values_that_are_touched_meanwhile() {
     let shard = Shard::with_keys(uncached(), 120, 100_000);

@@ -1,5 +1,5 @@
-//! Deletes give space and speed back: by tombstone density, by the tombstones that scans skip, by replay work, and on
-//! demand. Everything is judged by counts.
+//! Tombstone cleanup, triggered by density, by skips in scans, by replay work, and manually. The tests check counters,
+//! not timings.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -25,7 +25,7 @@ pub(crate) fn key(prefix: &str, number: u64) -> Bytes {
     format!("{prefix}/{number:08}").into()
 }
 
-/// One shard, and what a node does around it.
+/// A store with one shard, driven as a node would.
 pub(crate) struct Shard {
     pub(crate) world: World,
     pub(crate) store: SimStore,
@@ -127,7 +127,7 @@ impl Shard {
 
 #[test]
 fn a_deleted_range_frees_its_runs_without_further_requests() {
-    // With short values, the sizes of the runs never call for a merge.
+    // With short values, run sizes never trigger a merge.
     for value_bytes in [8, 100] {
         let shard = Shard::with_keys(roomy(), 10_000, value_bytes);
         let before = shard.store.statistics();
@@ -239,7 +239,7 @@ fn a_short_queue_stays_fast_without_rewriting_the_base() {
 }
 
 #[test]
-fn a_queue_that_outlives_checkpoints_is_merged_above_the_base() {
+fn queue_that_spans_checkpoints_is_merged_above_the_base() {
     let shard = Shard::with_keys(roomy(), 150_000, 8);
     let before = shard.store.statistics();
     let skipped_max = run_queue(&shard, 60);
@@ -271,7 +271,7 @@ fn small_entries_cause_a_checkpoint_by_their_count() {
 }
 
 #[test]
-fn tombstones_leave_the_reserve_alone() {
+fn tombstone_cleanup_does_not_use_the_reserve() {
     let shard = Shard::with_keys(Options { reserve_bytes: 8 << 20, ..roomy() }, 10_000, 8);
     let disk = shard.world.simulation.disk(shard.world.host);
     shard.delete("k", 0..3_000);

@@ -1,5 +1,5 @@
-//! Disks that fail, fill up, or are used for a long time: which answers callers get, what still works, and what must
-//! never come back.
+//! Failing, full and long-used disks: which errors callers get, what keeps working, and that stale data never
+//! reappears.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use krita_runtime::Clock as _;
 use krita_runtime::sim::AfterFailedSync;
 
 #[test]
-fn a_failed_write_poisons_the_log_for_ever() {
+fn failed_write_poisons_the_log_until_restart() {
     let world = World::new(1);
     let store = create(&world, unsealed());
     world.simulation.run_for(Duration::from_millis(200));
@@ -37,9 +37,9 @@ fn a_failed_write_poisons_the_log_for_ever() {
     assert_eq!(store.poisoned(), None);
 }
 
-/// A setting that was raised counts for new logs alone.
+/// A larger segment size applies only to new logs.
 #[test]
-fn a_log_with_short_segments_opens_where_long_ones_are_wanted() {
+fn existing_log_opens_with_a_larger_segment_size() {
     for shortest in [false, true] {
         let world = World::new(1);
         let short = match shortest {
@@ -64,18 +64,18 @@ fn a_log_with_short_segments_opens_where_long_ones_are_wanted() {
     }
 }
 
-/// Many shards share a log: each would read most of it again to apply its own entries.
+/// Many shards share a log. Without the cache, each would read most of it again to apply its own entries.
 #[test]
-fn what_was_read_at_the_start_is_applied_without_reading_it_again() {
+fn replayed_entries_are_applied_without_a_second_read() {
     let written: Vec<_> = (1..=9).map(|index| entry(index, 1, &[put("k", vec![index as u8; 900])])).collect();
-    // One and a half entries: the others do not fit into memory.
-    for (room, in_memory) in [(1 << 20, 9), (1_500, 1)] {
+    // The smaller budget holds one and a half entries.
+    for (budget, in_memory) in [(1 << 20, 9), (1_500, 1)] {
         let world = World::new(1);
         let (store, entries) = (create(&world, unsealed()), written.clone());
         world.run(async move { write_entries(&store, SHARD, entries).await });
         world.simulation.crash(world.host);
         let caches = Options { block_cache_bytes: 0, value_cache_bytes: 0, ..unsealed() };
-        let (store, shards) = open_with(&world, Options { memtable_bytes: room, ..caches }).expect("sound");
+        let (store, shards) = open_with(&world, Options { memtable_bytes: budget, ..caches }).expect("sound");
         assert_eq!(shards[0].last_index, Index(9));
         let expected = written.clone();
         let disk = world.simulation.disk(world.host);
@@ -84,7 +84,7 @@ fn what_was_read_at_the_start_is_applied_without_reading_it_again() {
                 disk.fail_reads(1);
                 let read = |through| store.read_entries(SHARD, Index(index), Index(through), usize::MAX);
                 assert_eq!(read(index).await.is_ok(), index <= in_memory, "entry {index}");
-                assert_eq!(read(index).await.expect("the disk is well again")[0], expected);
+                assert_eq!(read(index).await.expect("only one read fails")[0], expected);
                 let changes = changes(expected.index, &expected.payload, &mut State::new(), false);
                 store.apply(SHARD, Index(index), changes);
             }
@@ -124,7 +124,7 @@ fn a_full_disk_is_an_error_until_there_is_space() {
     let writer = store.clone();
     world.run(async move {
         assert_eq!(writer.last_index(SHARD), Some(Index(full - 1)));
-        assert_eq!(content(&writer, SHARD).await.len() as u64, full - 1, "reads go on");
+        assert_eq!(content(&writer, SHARD).await.len() as u64, full - 1, "reads still work");
         write_and_apply(&writer, full, &[put("again", "space")]).await;
     });
     drop(store);
@@ -132,9 +132,9 @@ fn a_full_disk_is_an_error_until_there_is_space() {
     assert_eq!(world.open().1[0].last_index, Index(full));
 }
 
-/// Somebody else has taken all space, even the reserve. The log goes on with the files that it has.
+/// Another program has taken all space, including the reserve. The log continues with its existing files.
 #[test]
-fn a_disk_without_any_room_poisons_nothing() {
+fn completely_full_disk_does_not_poison_the_log() {
     let world = World::new(3);
     let store = World::with_shard(&world);
     world.simulation.run_for(Duration::from_millis(100));
@@ -169,7 +169,7 @@ fn a_disk_without_any_room_poisons_nothing() {
 }
 
 #[test]
-fn what_frees_space_may_use_the_reserve() {
+fn writes_that_free_space_may_use_the_reserve() {
     let world = World::new(2);
     let with_reserve = || Options { reserve_bytes: 600 << 10, segments_spare: 0, ..options() };
     let store = create(&world, with_reserve());
@@ -223,9 +223,9 @@ fn what_frees_space_may_use_the_reserve() {
             assert_eq!((available, needed), (segment - BLOCK as u64, segment));
         }
         Err(error) => panic!("{error}"),
-        Ok(_) => panic!("there is no room for a segment"),
+        Ok(_) => panic!("the log opened without space for a segment"),
     }
-    // A log that has used its reserve opens, as a full one.
+    // A log that has used its reserve still opens, and reports that it is full.
     leave(segment);
     let (store, shards) = open_with(&world, with_reserve()).unwrap();
     assert_eq!(shards[0].last_index, last);
@@ -237,7 +237,7 @@ fn what_frees_space_may_use_the_reserve() {
 }
 
 #[test]
-fn a_large_entry_does_not_hold_up_another_shard() {
+fn large_entry_does_not_delay_another_shard() {
     let world = World::new(1);
     let large = || Options { segment_bytes: 8 << 20, ..unsealed() };
     let store = create(&world, large());
@@ -283,7 +283,7 @@ fn a_large_entry_does_not_hold_up_another_shard() {
 }
 
 #[test]
-fn old_bytes_of_a_recycled_segment_never_come_back() {
+fn stale_batches_in_a_recycled_segment_are_ignored() {
     let mut with_old_bytes = 0;
     for seed in 0..20 {
         let world = World::new(seed);
@@ -304,7 +304,7 @@ fn old_bytes_of_a_recycled_segment_never_come_back() {
         drop(store);
         world.simulation.crash(world.host);
         with_old_bytes += u64::from(world.files("segment-").into_iter().any(|path| {
-            // There are whole batches of an earlier use exactly where the newest segment's chain ends.
+            // Intact batches from an earlier use of the file start exactly where the newest segment's chain ends.
             let segment = world.read(path);
             let number = |offset: usize| segment[offset + 24..offset + 32].to_vec();
             batches(&segment).windows(2).any(|pair| number(pair[0]) > number(pair[1]))
@@ -372,7 +372,7 @@ fn the_manifest_starts_a_new_file_and_drops_the_old() {
 }
 
 #[test]
-fn a_segment_that_a_dying_process_left_half_made_is_whole_before_it_is_used() {
+fn segment_left_by_a_killed_process_is_flushed_before_use() {
     let mut left = 0;
     for step in 0..60 {
         let world = World::new(step);
@@ -402,7 +402,7 @@ fn a_segment_that_a_dying_process_left_half_made_is_whole_before_it_is_used() {
 }
 
 #[test]
-fn zeros_leave_half_of_the_device_to_the_log_unless_it_waits_for_them() {
+fn zeroing_is_paced_unless_the_writer_waits() {
     // A segment takes 32 slices of zeros, each at least 10 ms long.
     let slow = |segments_spare| {
         let (segment_bytes, batch_bytes_max, piece_bytes) = (8 << 20, 2 << 20, 512 << 10);
@@ -415,7 +415,7 @@ fn zeros_leave_half_of_the_device_to_the_log_unless_it_waits_for_them() {
 
     let (world, store) = slow(1);
     world.simulation.run_for(Duration::from_millis(480));
-    assert_eq!(store.statistics().zeroed_bytes, 0, "it takes twice as long as it could");
+    assert_eq!(store.statistics().zeroed_bytes, 0, "pacing halves the speed of zeroing");
     world.simulation.run_for(Duration::from_millis(480));
     assert_eq!(store.statistics().zeroed_bytes, 8 << 20);
 
@@ -428,14 +428,14 @@ fn zeros_leave_half_of_the_device_to_the_log_unless_it_waits_for_them() {
                 return runtime.now().since(began);
             }
         }
-        panic!("one segment holds it all")
+        panic!("no second segment was needed")
     });
     assert!(waited < Duration::from_millis(480), "{waited:?}");
 }
 
-/// What a flush has failed to write can still be read after a restart, but no later flush writes it.
+/// Data that a flush failed to write is still readable after a restart, but no later flush writes it.
 #[test]
-fn a_manifest_whose_flush_has_failed_outlives_the_next_power_cut() {
+fn manifest_survives_power_loss_after_a_failed_flush() {
     for seed in 1..=20 {
         let world = World::new(seed);
         let store = World::with_shard(&world);
@@ -444,7 +444,7 @@ fn a_manifest_whose_flush_has_failed_outlives_the_next_power_cut() {
         disk.fail_syncs(1);
         disk.after_failed_syncs(AfterFailedSync::Forgotten);
         let writer = store.clone();
-        // This takes a new file of the manifest.
+        // The format upgrade writes a new manifest file.
         let refused = world.run(async move { writer.keep_values_beside_keys().await });
         assert!(matches!(refused, Err(LogError::Poisoned(_))), "{refused:?}");
         drop(store);

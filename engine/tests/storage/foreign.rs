@@ -1,4 +1,4 @@
-//! Directories that belong to another log or another version are refused with a clear message, and left as they are.
+//! A directory of another log or format version is rejected with a clear message, and left unchanged.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ fn refused(world: &World, options: Options) -> String {
     let before = files(world);
     let opened = world.simulation.block_on(world.host, |runtime| open(runtime, options));
     let error = match opened {
-        Ok(_) => panic!("it opens"),
+        Ok(_) => panic!("the log was opened"),
         Err(error @ (OpenError::Mismatch { .. } | OpenError::ManifestLost(_))) => error,
         Err(error) => panic!("another error: {error}"),
     };
@@ -55,8 +55,8 @@ fn write_as_version(world: &World, manifest: &Path, version: u16) {
 #[test]
 fn another_log_is_refused() {
     let world = world_with_log();
-    let said = refused(&world, Options { log: LogId(5), ..options() });
-    assert!(said.contains("log0") && said.contains("log5"), "{said}");
+    let message = refused(&world, Options { log: LogId(5), ..options() });
+    assert!(message.contains("log0") && message.contains("log5"), "{message}");
 }
 
 #[test]
@@ -66,15 +66,18 @@ fn another_format_version_is_refused_by_name() {
     let own = u16::from_le_bytes(world.read(&manifest)[12..14].try_into().unwrap());
     for version in [own + 3, own - 1, 999] {
         write_as_version(&world, &manifest, version);
-        let said = refused(&world, options());
-        assert!(said.contains(&format!("version {version}")) && said.contains(&own.to_string()), "{said}");
+        let message = refused(&world, options());
+        assert!(
+            message.contains(&format!("version {version}")) && message.contains(&own.to_string()),
+            "{message}"
+        );
     }
 }
 
-/// An older release, which knows format 3 alone, looks at the first frame of the manifest. Until a node asks for more,
-/// it may be put in place of this one.
+/// A release that knows only format 3 checks the manifest's first frame. A downgrade to it stays possible until the
+/// node enables inline values.
 #[test]
-fn a_log_stays_in_format_3_until_values_may_be_beside_their_keys() {
+fn log_stays_in_format_3_until_inline_values_are_enabled() {
     let world = World::new(5);
     let store = World::with_shard(&world);
     let writer = store.clone();
@@ -105,7 +108,7 @@ fn a_log_stays_in_format_3_until_values_may_be_beside_their_keys() {
 }
 
 #[test]
-fn segments_without_their_manifest_are_no_new_log() {
+fn segments_without_a_manifest_are_refused() {
     let world = world_with_log();
     for manifest in world.files("manifest-") {
         world.simulation.block_on(world.host, |runtime| async move {
@@ -117,7 +120,7 @@ fn segments_without_their_manifest_are_no_new_log() {
 }
 
 #[test]
-fn a_directory_of_something_else_is_refused() {
+fn directory_with_foreign_files_is_refused() {
     let world = World::new(1);
     world.simulation.block_on(world.host, |runtime| async move {
         runtime.create_directory(Path::new(DIRECTORY)).await.unwrap();
@@ -130,6 +133,6 @@ fn a_directory_of_something_else_is_refused() {
         file.sync_data().await.unwrap();
         runtime.sync_directory(Path::new(DIRECTORY)).await.unwrap();
     });
-    let said = refused(&world, options());
-    assert!(said.contains("letters.txt"), "{said}");
+    let message = refused(&world, options());
+    assert!(message.contains("letters.txt"), "{message}");
 }

@@ -1,4 +1,4 @@
-//! Full disks: what they leave to those who free space, and that deletes give room back.
+//! Full disks: the reserve is left to writes that free space, and deletes make the disk writable again.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use krita_engine::{CheckpointMeta, Headroom, Index, LogError, Options, ReplicaId
 use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock, Disk, File, OpenOptions};
 
-/// A node whose disk has room for so many segments.
+/// A node whose disk has a capacity of `segments` segments.
 fn on_a_small_disk(seed: u64, options: &Options, segments: u64) -> (World, Node) {
     let world = World::new(seed);
     let node = Node::create(options.clone(), &world);
@@ -21,7 +21,7 @@ fn on_a_small_disk(seed: u64, options: &Options, segments: u64) -> (World, Node)
 /// Fills a small disk, deletes one key in `every`, and returns how long new values are refused after that.
 fn refused_after_deletes(seed: u64, value_bytes: u64, every: u64) -> Duration {
     const SEGMENTS: u64 = 24;
-    // Room for the manifest's next file, which takes 256 KiB, beside what the last checkpoints write.
+    // The reserve holds the next manifest file, of 256 KiB, and the output of the last checkpoints.
     let base = Options { reserve_bytes: 640 << 10, compaction_factor: 1.75, ..options() };
     let (world, node) = on_a_small_disk(seed, &base, SEGMENTS);
     let (random, writer) = (world.simulation.random(), node.clone());
@@ -42,7 +42,7 @@ fn refused_after_deletes(seed: u64, value_bytes: u64, every: u64) -> Duration {
             runtime.sleep(Duration::from_millis(20)).await;
             assert!(
                 runtime.now().since(began) < Duration::from_secs(60),
-                "of {keys} keys one in {every} is gone"
+                "still full after deleting one in {every} of {keys} keys"
             );
         }
         let refused = runtime.now().since(began);
@@ -53,8 +53,8 @@ fn refused_after_deletes(seed: u64, value_bytes: u64, every: u64) -> Duration {
 }
 
 #[test]
-fn a_full_disk_takes_new_values_soon_after_deletes() {
-    // Values of almost half a segment look as if moving them could gain nothing.
+fn full_disk_accepts_puts_soon_after_deletes() {
+    // With values of almost half a segment, moving them seems to free nothing.
     for (seed, value_bytes, every) in
         [(1, 45_000, 1), (2, 45_000, 5), (3, 3_000, 1), (4, 3_000, 4), (5, 300, 1), (6, 300, 5)]
     {
@@ -64,9 +64,9 @@ fn a_full_disk_takes_new_values_soon_after_deletes() {
     }
 }
 
-/// What comes beside its key leaves the log for a run: what the log has ready is no room for it.
+/// Inline values end up in runs, so spare segments must not count as space for them.
 #[test]
-fn small_values_leave_the_reserve_alone_and_deletes_give_their_room_back() {
+fn inline_values_spare_the_reserve_and_deletes_free_their_space() {
     for (seed, every) in [(1, 1), (2, 3)] {
         let base = Options { reserve_bytes: 512 << 10, ..options() };
         let (world, node) = on_a_small_disk(seed, &base, 32);
@@ -83,10 +83,10 @@ fn small_values_leave_the_reserve_alone_and_deletes_give_their_room_back() {
             writer.checkpoint_all().await;
             keys
         });
-        // Merges take room for a while.
+        // Merges use space temporarily.
         world.simulation.run_for(Duration::from_secs(2));
         let free = world.simulation.disk(world.host).available_bytes();
-        assert!(keys > 3_000 && free >= base.reserve_bytes, "{free} bytes are free beside {keys} keys");
+        assert!(keys > 3_000 && free >= base.reserve_bytes, "{free} bytes are free with {keys} keys");
 
         let (random, writer) = (world.simulation.random(), node.clone());
         let refused = world.simulation.block_on(world.host, async move |runtime| {
@@ -100,7 +100,10 @@ fn small_values_leave_the_reserve_alone_and_deletes_give_their_room_back() {
                 writer.checkpoint_due().await;
                 runtime.sleep(Duration::from_millis(20)).await;
                 let waited = runtime.now().since(began);
-                assert!(waited < Duration::from_secs(60), "of {keys} keys one in {every} is gone");
+                assert!(
+                    waited < Duration::from_secs(60),
+                    "still full after deleting one in {every} of {keys} keys"
+                );
             }
             writer.write(put("new", value(&random, 300))).await;
             writer.check().await;
@@ -110,9 +113,9 @@ fn small_values_leave_the_reserve_alone_and_deletes_give_their_room_back() {
     }
 }
 
-/// A follower does not choose what it is sent.
+/// A follower cannot reject puts before they reach its log.
 #[test]
-fn segments_that_are_used_again_and_again_do_not_let_values_into_the_reserve() {
+fn recycled_segments_do_not_let_puts_use_the_reserve() {
     let base = Options { reserve_bytes: 1 << 20, ..options() };
     let (world, node) = on_a_small_disk(1, &base, 32);
     let (random, writer) = (world.simulation.random(), node.clone());
@@ -122,7 +125,7 @@ fn segments_that_are_used_again_and_again_do_not_let_values_into_the_reserve() {
         writer.write(put("a", "1")).await;
         runtime.sleep(Duration::from_secs(1)).await;
         assert!(writer.store.statistics().segments_spare > 0);
-        // Somebody else takes the rest, and a part of the reserve.
+        // Another program takes the free space and half of the reserve.
         disk.set_capacity(Some(disk.used_bytes() + base.reserve_bytes / 2));
         writer.store.set_available_bytes(disk.available_bytes());
         let mut keys = 0;
@@ -130,20 +133,20 @@ fn segments_that_are_used_again_and_again_do_not_let_values_into_the_reserve() {
             writer.checkpoint_due().await;
             keys += 1;
         }
-        // Each took a block of the segment that was there.
+        // Each write took one block of the current segment.
         assert!(keys * BLOCK as u64 <= u64::from(base.segment_bytes), "{keys} values went into the reserve");
         writer.try_write_all(vec![Operation::Delete(key(0).into())], true).await.unwrap();
     });
 }
 
-/// Some large values in an old segment make it worth emptying, but a short log gains nothing by that.
+/// A few large values make an old segment worth collecting, but that frees nothing in a short log.
 #[test]
-fn a_few_large_values_do_not_keep_a_disk_full_of_deleted_ones() {
-    // With some of these numbers an old segment stays that is worth emptying.
-    (40..70).step_by(3).for_each(delete_beside);
+fn few_large_values_do_not_prevent_freeing_deleted_small_ones() {
+    // Some of these counts leave an old segment that is worth collecting.
+    (40..70).step_by(3).for_each(delete_inline_values);
 }
 
-fn delete_beside(large_values: u64) {
+fn delete_inline_values(large_values: u64) {
     let base = Options { reserve_bytes: 512 << 10, ..options() };
     let (world, node) = on_a_small_disk(1, &base, 32);
     let (random, writer) = (world.simulation.random(), node.clone());
@@ -152,7 +155,7 @@ fn delete_beside(large_values: u64) {
             let began = runtime.now();
             while writer.store.headroom() == Headroom::Full && runtime.now().since(began) < most {
                 writer.checkpoint_due().await;
-                note_removals(&runtime).await;
+                flush_directory(&runtime).await;
                 runtime.sleep(Duration::from_millis(20)).await;
             }
             writer.store.headroom() == Headroom::Full
@@ -174,20 +177,23 @@ fn delete_beside(large_values: u64) {
             writer.try_write_all(deletes.collect(), true).await.unwrap();
         }
         writer.checkpoint_all().await;
-        assert!(!stays_full(Duration::from_secs(5)).await, "of {keys} keys one in three is gone");
+        assert!(
+            !stays_full(Duration::from_secs(5)).await,
+            "still full after deleting a third of {keys} keys"
+        );
         writer.check().await;
     });
 }
 
-/// Removed files take their space until the file system has noted their removal, which it does by itself in time.
-async fn note_removals(runtime: &SimRuntime) {
+/// A deleted file takes space until its directory is flushed, which a real file system does periodically.
+async fn flush_directory(runtime: &SimRuntime) {
     runtime.sync_directory(DIRECTORY.as_ref()).await.unwrap();
 }
 
-/// What was overwritten takes room as well, until runs are merged.
+/// Overwritten inline values take space until their runs are merged.
 #[test]
 fn overwritten_small_values_do_not_keep_a_disk_full() {
-    // The second time nearly all that fits is alive, and too little is overwritten for ordinary merges.
+    // In the second case, live data nearly fills the disk, and too little is overwritten to trigger a merge by size.
     [1_500, 4_200].into_iter().for_each(overwrite_all);
 }
 
@@ -200,11 +206,11 @@ fn overwrite_all(keys: u64) {
         for round in 0..40 {
             for first in (0..keys).step_by(20) {
                 let began = runtime.now();
-                note_removals(&runtime).await;
+                flush_directory(&runtime).await;
                 while writer.store.headroom() == Headroom::Full {
                     writer.store.want_room(true);
                     writer.checkpoint_due().await;
-                    note_removals(&runtime).await;
+                    flush_directory(&runtime).await;
                     runtime.sleep(Duration::from_millis(20)).await;
                     let waited = runtime.now().since(began);
                     assert!(
@@ -221,9 +227,9 @@ fn overwrite_all(keys: u64) {
     });
 }
 
-/// A merge or an installation that was cut short may have left gigabytes.
+/// An interrupted merge or installation may have left gigabytes.
 #[test]
-fn a_log_opens_in_the_room_that_its_leftovers_take() {
+fn recovery_deletes_orphans_before_it_needs_space() {
     let world = World::new(1);
     let base = Options { reserve_bytes: 512 << 10, ..options() };
     let node = Node::create(base.clone(), &world);
@@ -242,7 +248,7 @@ fn a_log_opens_in_the_room_that_its_leftovers_take() {
         buffer.fill(7);
         file.write_at(buffer, 0).await.unwrap();
     });
-    // The end of a segment is missing, which needs room, too.
+    // Extending this truncated segment needs space too.
     disk.truncate(format!("{DIRECTORY}/segment-1"), 64 << 10);
     disk.set_capacity(Some(disk.used_bytes()));
     let node = Node { store: with(base, &world).0, state: Default::default() };
@@ -250,9 +256,9 @@ fn a_log_opens_in_the_room_that_its_leftovers_take() {
     world.run(async move { node.write(put("b", "2")).await });
 }
 
-/// What waits until the shard's writes have ended writes nothing itself.
+/// A removal waits for the shard's writes with a barrier, which needs no space.
 #[test]
-fn a_shard_is_removed_from_a_log_that_has_no_room_at_all() {
+fn shard_can_be_removed_on_a_completely_full_disk() {
     let world = World::new(1);
     let store = create(&world, unsealed());
     world.simulation.run_for(Duration::from_secs(1));
@@ -268,14 +274,14 @@ fn a_shard_is_removed_from_a_log_that_has_no_room_at_all() {
                 Err(error) => panic!("{error}"),
             }
         }
-        store.remove_shard(SHARD).await.expect("it needs no room");
+        store.remove_shard(SHARD).await.expect("a removal needs no space");
         assert!(store.shards().is_empty());
     });
 }
 
-/// Nobody tells a log that there is room for a merge that lacked some.
+/// No event signals that a postponed merge now fits.
 #[test]
-fn a_merge_without_room_is_tried_again() {
+fn merge_is_retried_once_there_is_space() {
     let (world, node) = on_a_small_disk(1, &options(), 64);
     let (random, writer) = (world.simulation.random(), node.clone());
     world.run(async move {
@@ -290,7 +296,7 @@ fn a_merge_without_room_is_tried_again() {
             writer.write_all(deletes.collect()).await;
         }
     });
-    // Somebody else takes what is free but for the tombstones, and what the log gives back.
+    // Another program takes all space except that for the tombstones, and then everything that the log frees.
     let disk = world.simulation.disk(world.host);
     disk.set_capacity(Some(disk.used_bytes() + (160 << 10)));
     let writer = node.clone();
@@ -307,9 +313,9 @@ fn a_merge_without_room_is_tried_again() {
     assert!(node.store.headroom() != Headroom::Full && node.store.statistics().run_bytes < run_bytes / 2);
 }
 
-/// A log does not notice that somebody frees space while little is written to it.
+/// An almost idle log does not notice when another program frees space.
 #[test]
-fn a_log_goes_by_what_it_is_told_of_the_disk() {
+fn headroom_follows_the_reported_free_space() {
     let base = Options { reserve_bytes: 512 << 10, memtable_bytes: 4 << 20, ..options() };
     let (world, node) = on_a_small_disk(1, &base, 32);
     let (random, writer) = (world.simulation.random(), node.clone());
@@ -327,9 +333,9 @@ fn a_log_goes_by_what_it_is_told_of_the_disk() {
     assert_ne!(node.store.headroom(), Headroom::Full);
 }
 
-/// The small values of a snapshot go to runs, past the log.
+/// A snapshot's inline values bypass the log and its space check.
 #[test]
-fn a_snapshot_leaves_the_reserve_alone() {
+fn incoming_snapshot_does_not_use_the_reserve() {
     let base = Options {
         segment_bytes: 4 << 20,
         batch_bytes_max: 1 << 20,
@@ -355,7 +361,7 @@ fn a_snapshot_leaves_the_reserve_alone() {
             }
             assert!(disk.available_bytes() >= base.reserve_bytes, "after {first} items");
         }
-        panic!("the disk has no room for all")
+        panic!("the disk never became full")
     });
     assert!(free >= 4 << 20, "{free} bytes are free");
 }
@@ -365,9 +371,9 @@ async fn try_checkpoint(store: &SimStore) -> Result<(), LogError> {
     store.checkpoint(SHARD, CheckpointMeta { applied, ..CheckpointMeta::default() }).await
 }
 
-/// Every lookup goes through what they leave, and each part would become a run of its own.
+/// Each failure freezes a memtable, which every lookup must search and which would become a separate run.
 #[test]
-fn checkpoints_that_fail_again_and_again_leave_little_behind() {
+fn repeatedly_failing_checkpoints_leave_few_runs() {
     const WRITES: u64 = 30;
     let world = World::new(1);
     let store = create(&world, options());
@@ -376,7 +382,7 @@ fn checkpoints_that_fail_again_and_again_leave_little_behind() {
     let writer = store.clone();
     world.run(async move {
         for index in 1..=WRITES {
-            // Some keys again and again.
+            // Some keys are overwritten.
             write_and_apply(&writer, index, &[put(&format!("key{}", index % 20), index.to_string())]).await;
             let failed = try_checkpoint(&writer).await;
             assert!(matches!(failed, Err(LogError::DiskFull(_))), "{failed:?}");
@@ -388,13 +394,13 @@ fn checkpoints_that_fail_again_and_again_leave_little_behind() {
         assert!(store.statistics().runs < 10, "{} runs", store.statistics().runs);
         let found = content(&store, SHARD).await;
         assert_eq!(found.len(), 20);
-        assert!(found.values().any(|(_, value)| value[..] == *b"30"), "the newest counts");
+        assert!(found.values().any(|(_, value)| value[..] == *b"30"), "the newest value wins");
     });
 }
 
-/// Truncations may use the reserve and entries may not, so a batch that was refused may have cut the log all the same.
+/// Truncations may use the reserve and entries may not, so a failed batch may still have truncated the log.
 #[test]
-fn a_batch_that_has_cut_the_log_can_be_written_again() {
+fn batch_with_a_truncation_can_be_retried() {
     let world = World::new(1);
     let store = create(&world, options());
     let of_term = |term, index| entry(index, term, &[put("k", "v")]);

@@ -1,5 +1,5 @@
-//! Disks as crashes and damage leave them, built by hand: what must be cut off silently, what makes a replica suspect
-//! and what it keeps, and what must be refused without changing anything.
+//! Hand-built disk images after crashes and corruption: what recovery truncates silently, what makes a replica suspect,
+//! and what it rejects without changing the disk.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -20,7 +20,7 @@ pub(crate) fn all_files(world: &World) -> BTreeMap<PathBuf, Vec<u8>> {
     files.into_iter().map(|path| (path.clone(), world.read(path))).collect()
 }
 
-/// Checks that the log opens with a suspect replica, and that a crash and another opening change nothing.
+/// Checks that the log opens with a suspect replica, and that recovery after another crash has the same result.
 fn suspect(world: &World, why: &str) -> RecoveredShard {
     let open = || {
         let (store, mut shards) = world.try_open().unwrap_or_else(|error| panic!("{why}: {error}"));
@@ -60,7 +60,7 @@ pub(crate) fn five_entries(world: &World) -> Vec<usize> {
 }
 
 #[test]
-fn a_torn_last_batch_is_cut_in_silence() {
+fn torn_last_batch_is_silently_truncated() {
     // Each sector of the last batch in turn becomes zeros, as if it had never been written.
     let sectors = (5_000usize + 128).div_ceil(512);
     for sector in 0..sectors {
@@ -71,7 +71,7 @@ fn a_torn_last_batch_is_cut_in_silence() {
         world.simulation.disk(world.host).overwrite(SEGMENT, at as u64, &[0; 512]);
         let (store, shards) = world.open();
         assert_eq!(shards[0].last_index, Index(4), "sector {sector}");
-        // The same place is written again, and what came after it never comes back.
+        // Overwrite the torn batch. Its remains must not reappear.
         world.run(async move {
             write_entries(&store, SHARD, vec![entry(5, 2, &[put("k", "new")])]).await;
         });
@@ -86,7 +86,7 @@ fn a_torn_last_batch_is_cut_in_silence() {
 }
 
 #[test]
-fn a_batch_that_lost_everything_but_its_header_is_cut() {
+fn last_batch_with_only_a_header_is_truncated() {
     let world = World::new(1);
     let offsets = five_entries(&world);
     world.simulation.disk(world.host).overwrite(SEGMENT, offsets[4] as u64 + 512, &[0; 4608]);
@@ -95,7 +95,7 @@ fn a_batch_that_lost_everything_but_its_header_is_cut() {
 }
 
 #[test]
-fn what_is_before_damage_with_a_valid_batch_behind_it_is_kept() {
+fn entries_before_mid_log_corruption_are_kept() {
     for victim in 0..4 {
         for byte in [0, 9, 17, 41, 50, 63, 64, 100, 200, 4_000, 5_100] {
             let world = World::new(victim as u64);
@@ -114,7 +114,7 @@ fn what_is_before_damage_with_a_valid_batch_behind_it_is_kept() {
 }
 
 #[test]
-fn damage_of_everything_but_the_last_batch_is_still_found() {
+fn loss_of_all_but_the_last_batch_is_detected() {
     let world = World::new(1);
     let offsets = five_entries(&world);
     let zeros = vec![0; offsets[4] - offsets[0]];
@@ -147,46 +147,46 @@ fn a_sealed_batch_is_known_to_have_been_durable() {
 }
 
 #[test]
-fn a_later_hard_state_and_entries_that_follow_show_that_nothing_is_missing() {
+fn later_hard_state_and_entries_prove_a_shard_sound() {
     // The lost batch had another shard's entry. What this shard wrote after it proves that it lost nothing.
     let other = ShardId(2);
-    let build = |world: &World, with_hard_state: bool, term_behind: u64| {
+    let build = |world: &World, with_hard_state: bool, later_term: u64| {
         let store = create(world, unsealed());
         world.run(async move {
             store.create_shard(other, REPLICA, CheckpointMeta::default()).await.unwrap();
             write_entries(&store, SHARD, vec![entry(1, 1, &[put("k", "1")])]).await;
             write_entries(&store, other, vec![entry(1, 1, &[put("k", "1")])]).await;
-            write_entries(&store, SHARD, vec![entry(2, term_behind, &[put("k", "2")])]).await;
+            write_entries(&store, SHARD, vec![entry(2, later_term, &[put("k", "2")])]).await;
             if with_hard_state {
-                let state = HardState { term: Term(term_behind), vote: Some(7), commit: Index(1) };
+                let state = HardState { term: Term(later_term), vote: Some(7), commit: Index(1) };
                 write_hard_state(&store, SHARD, state).await;
             }
-            write_entries(&store, SHARD, vec![entry(3, term_behind, &[put("k", "3")])]).await;
+            write_entries(&store, SHARD, vec![entry(3, later_term, &[put("k", "3")])]).await;
         });
         world.simulation.crash(world.host);
         let offsets = batches(&world.read(SEGMENT));
         world.simulation.disk(world.host).flip_bit(SEGMENT, offsets[1] as u64 + 70, 2);
     };
-    for (with_hard_state, term_behind, sound, last) in
+    for (with_hard_state, later_term, sound, last) in
         [(true, 1, true, 3), (false, 1, false, 3), (true, 2, false, 1)]
     {
         let world = World::new(1);
-        build(&world, with_hard_state, term_behind);
+        build(&world, with_hard_state, later_term);
         for _ in 0..2 {
             let (store, shards) = world.open();
-            assert_eq!(shards[0].suspect.is_none(), sound, "{with_hard_state} {term_behind}");
+            assert_eq!(shards[0].suspect.is_none(), sound, "{with_hard_state} {later_term}");
             assert_eq!(shards[0].last_index, Index(last));
             assert_eq!(
                 shards[0].hard_state.vote,
                 with_hard_state.then_some(7),
-                "the later hard state counts"
+                "the later hard state is recovered"
             );
             assert!(shards[1].suspect.is_some(), "the other lost its entry");
             assert_eq!(shards[1].last_index, Index(0));
             drop(store);
             world.simulation.crash(world.host);
         }
-        // It continues after the damage, and new entries count.
+        // The log continues after the corruption, and new entries are recovered.
         let (store, _) = world.open();
         world.run(async move {
             write_entries(&store, SHARD, vec![entry(last + 1, 3, &[put("k", "4")])]).await;
@@ -238,7 +238,7 @@ fn a_flipped_bit_in_any_record_is_found() {
     let world = World::new(1);
     every_kind(&world);
     let (_, shards) = world.open();
-    assert_eq!((shards.len(), shards[0].last_index), (1, Index(4)), "unharmed, it opens");
+    assert_eq!((shards.len(), shards[0].last_index), (1, Index(4)), "the intact log opens");
     assert_eq!(shards[0].hard_state.vote, Some(4));
 }
 
@@ -353,20 +353,20 @@ fn state_damaged(world: &World, path: &PathBuf, why: &str) {
         assert!(store.clear_suspect(SHARD).await.is_err());
         let refused = store.checkpoint(SHARD, store.checkpoint_meta(SHARD).unwrap()).await;
         assert!(matches!(refused, Err(LogError::Corruption(_))));
-        // Even an older state than the lost one heals it.
+        // Even a snapshot that is older than the lost state repairs it.
         let mut installer = store.snapshot_installer(SHARD, REPLICA).await.unwrap();
         let (key, value) = (Bytes::from_static(b"k"), Bytes::from_static(b"healed"));
         installer.add(vec![snapshot_item(key, Index(1), value)]).await.unwrap();
         let meta = CheckpointMeta { applied: Index(1), term: Term(1), ..CheckpointMeta::default() };
         installer.finish(meta, store.hard_state(SHARD).unwrap()).await.unwrap();
-        assert!(store.suspect(SHARD).is_some(), "whether it is whole is decided above");
+        assert!(store.suspect(SHARD).is_some(), "only the node clears the suspect mark");
         store.clear_suspect(SHARD).await.unwrap();
         assert_eq!(content(&store, SHARD).await.len(), 1);
     });
     world.simulation.crash(world.host);
     let (store, shards) = world.open();
     assert_eq!((shards[0].last_index, &shards[0].suspect, shards[0].state_damaged), (Index(1), &None, false));
-    assert!(!world.files("").contains(path), "{why}: what was damaged is gone");
+    assert!(!world.files("").contains(path), "{why}: the corrupt file is deleted");
     world.run(async move { assert_eq!(content(&store, SHARD).await.len(), 1) });
     world.simulation.crash(world.host);
 }
@@ -378,7 +378,7 @@ fn data_end(run: &[u8]) -> usize {
 }
 
 #[test]
-fn a_run_that_is_damaged_behind_its_data_takes_the_shards_state_with_it() {
+fn corrupt_run_metadata_invalidates_the_shard_state() {
     let run = {
         let world = World::new(1);
         let path = checkpointed(&world);
@@ -404,7 +404,7 @@ fn a_run_that_is_damaged_behind_its_data_takes_the_shards_state_with_it() {
 }
 
 #[test]
-fn a_damaged_data_block_of_a_run_is_never_believed() {
+fn corrupt_data_block_is_never_returned() {
     let data = {
         let world = World::new(1);
         let path = checkpointed(&world);
@@ -431,7 +431,7 @@ fn a_damaged_data_block_of_a_run_is_never_believed() {
                     }
                 }
             }
-            assert!(damaged > 0, "block {block} is met");
+            assert!(damaged > 0, "block {block} is read");
             assert!(store.scan(SHARD, b"", None, usize::MAX).await.is_err());
             assert!(store.get(SHARD, b"key-absent").await.is_ok());
             let found = store.scrub(u64::MAX).await;
@@ -441,7 +441,7 @@ fn a_damaged_data_block_of_a_run_is_never_believed() {
 }
 
 #[test]
-fn a_damaged_meta_file_takes_the_shards_state_with_it() {
+fn corrupt_checkpoint_file_invalidates_the_shard_state() {
     let with_file = |world: &World| {
         let store = World::with_shard(world);
         world.run(async move {
@@ -475,17 +475,17 @@ fn a_damaged_meta_file_takes_the_shards_state_with_it() {
     state_damaged(&world, &path, "a missing checkpoint");
 }
 
-/// The number of manifest frames in their own places, one block each. The last one's copy comes after them.
+/// The number of manifest frames, one block each, excluding the copy of the last.
 pub(crate) fn manifest_frames(world: &World, path: &str) -> usize {
     let bytes = world.read(path);
-    let is_at_home = |block: &[u8], frame: usize| {
+    let is_original = |block: &[u8], frame: usize| {
         block[8..12] == *b"KMAN" && block[56..60] == ((frame * BLOCK) as u32).to_le_bytes()
     };
-    bytes.chunks(BLOCK).enumerate().take_while(|(frame, block)| is_at_home(block, *frame)).count()
+    bytes.chunks(BLOCK).enumerate().take_while(|(frame, block)| is_original(block, *frame)).count()
 }
 
 #[test]
-fn a_damaged_manifest_is_lost_but_for_its_last_frame_which_has_a_copy() {
+fn only_the_last_manifest_frame_survives_corruption() {
     let path = "/data/log0/manifest-1";
     let world = World::new(1);
     checkpointed(&world);
@@ -498,18 +498,18 @@ fn a_damaged_manifest_is_lost_but_for_its_last_frame_which_has_a_copy() {
         world.simulation.disk(world.host).flip_bit(path, (frame * BLOCK) as u64 + 20, 1);
         lost_manifest(&world, &format!("manifest frame {frame}"));
     }
-    let whole = world.read(path);
+    let intact = world.read(path);
     for hit in [frames - 1, frames] {
         let world = World::new(1);
         checkpointed(&world);
         world.simulation.disk(world.host).flip_bit(path, (hit * BLOCK) as u64 + 20, 1);
         let (store, shards) = world.try_open().unwrap_or_else(|error| panic!("block {hit}: {error}"));
         assert_eq!((shards[0].last_index, &shards[0].suspect), (Index(60), &None), "block {hit}");
-        let home = (frames - 1) * BLOCK..frames * BLOCK;
+        let original = (frames - 1) * BLOCK..frames * BLOCK;
         assert_eq!(
-            world.read(path)[home.clone()],
-            whole[home],
-            "block {hit}: the frame is at its place again"
+            world.read(path)[original.clone()],
+            intact[original],
+            "block {hit}: the frame is restored"
         );
         drop(store);
         world.simulation.crash(world.host);
@@ -518,7 +518,7 @@ fn a_damaged_manifest_is_lost_but_for_its_last_frame_which_has_a_copy() {
 }
 
 #[test]
-fn a_first_frame_alone_has_a_copy_too() {
+fn sole_manifest_frame_has_a_copy() {
     let path = "/data/log0/manifest-1";
     for hit in 0..2 {
         let world = World::new(1);
@@ -532,7 +532,7 @@ fn a_first_frame_alone_has_a_copy_too() {
 }
 
 /// A checkpoint, and later entries in a later segment: the first segment has values but nothing to replay.
-fn behind_the_first_segment(world: &World) -> SimStore {
+fn past_the_first_segment(world: &World) -> SimStore {
     let store = World::with_shard(world);
     let writer = store.clone();
     world.run(async move {
@@ -547,10 +547,10 @@ fn behind_the_first_segment(world: &World) -> SimStore {
 }
 
 #[test]
-fn values_of_a_lost_segment_are_damaged_and_the_others_are_not() {
+fn lost_segment_affects_only_its_own_values() {
     for damage in 0..2 {
         let world = World::new(1);
-        drop(behind_the_first_segment(&world));
+        drop(past_the_first_segment(&world));
         world.simulation.crash(world.host);
         let disk = world.simulation.disk(world.host);
         match damage {
@@ -564,7 +564,10 @@ fn values_of_a_lost_segment_are_damaged_and_the_others_are_not() {
             assert!(matches!(store.value(SHARD, b"first", &slot).await, Err(ReadError::Corruption(_))));
             let mut source = store.snapshot_source(SHARD).await.unwrap();
             assert!(matches!(source.next(1 << 20).await, Err(ReadError::Corruption(_))));
-            assert!(matches!(source.next(1 << 20).await, Err(ReadError::Closed)), "it does not end here");
+            assert!(
+                matches!(source.next(1 << 20).await, Err(ReadError::Closed)),
+                "a failed snapshot never looks complete"
+            );
             let slot = store.get(SHARD, b"k12").await.unwrap().unwrap();
             assert_eq!(store.value(SHARD, b"k12", &slot).await.unwrap().len(), 20_000);
             // Once it is repaired with a copy from a peer, it can be read again, even after a restart.
@@ -572,17 +575,17 @@ fn values_of_a_lost_segment_are_damaged_and_the_others_are_not() {
             let value = Bytes::from(vec![1; 3_000]);
             assert!(store.repair_value(SHARD, b"first", &slot, value.clone()).await.unwrap());
             assert!(!store.repair_value(SHARD, b"first", &slot, value.clone()).await.unwrap(), "once");
-            let mended = store.get(SHARD, b"first").await.unwrap().unwrap();
-            assert_eq!(mended.version, slot.version);
-            assert_eq!(store.value(SHARD, b"first", &mended).await.unwrap(), value);
+            let repaired = store.get(SHARD, b"first").await.unwrap().unwrap();
+            assert_eq!(repaired.version, slot.version);
+            assert_eq!(store.value(SHARD, b"first", &repaired).await.unwrap(), value);
         });
     }
 }
 
 #[test]
-fn a_segment_whose_header_alone_is_damaged_keeps_its_values() {
+fn corrupt_segment_header_loses_no_values() {
     let world = World::new(1);
-    drop(behind_the_first_segment(&world));
+    drop(past_the_first_segment(&world));
     world.simulation.crash(world.host);
     world.simulation.disk(world.host).flip_bit(SEGMENT, 25, 1);
     let (store, _) = world.open();
@@ -593,16 +596,16 @@ fn a_segment_whose_header_alone_is_damaged_keeps_its_values() {
 }
 
 #[test]
-fn a_missing_or_cut_segment_that_replay_needs_costs_what_was_in_it() {
+fn missing_or_truncated_segment_loses_only_its_entries() {
     for (damage, last) in [(0, 0), (1, 5), (2, 5), (3, 2), (4, 2), (5, 2), (6, 0)] {
         let world = World::new(1);
         let offsets = five_entries(&world);
         let disk = world.simulation.disk(world.host);
         match damage {
             0 => disk.remove(SEGMENT),
-            // The batches tell which segment it is.
+            // The batch headers identify the segment.
             1 => disk.flip_bit(SEGMENT, 25, 1),
-            // There was nothing in the part that was cut off.
+            // The truncated part was unused.
             2 => disk.truncate(SEGMENT, 64 << 10),
             3 => disk.truncate(SEGMENT, offsets[2] as u64),
             4 => disk.truncate(SEGMENT, offsets[2] as u64 + 5_000),
@@ -622,7 +625,7 @@ fn a_missing_or_cut_segment_that_replay_needs_costs_what_was_in_it() {
 }
 
 #[test]
-fn a_missing_manifest_is_lost() {
+fn missing_or_truncated_manifest_is_refused() {
     let world = World::new(1);
     checkpointed(&world);
     world.simulation.disk(world.host).remove("/data/log0/manifest-1");
@@ -641,10 +644,10 @@ fn another_logs_directory_is_refused() {
     assert!(matches!(open_with(&world, other), Err(OpenError::Mismatch { .. })));
 }
 
-/// If the disk loses a write, the old bytes stay. In a reused segment, these may be an older value of the same key,
-/// intact and with its own valid checksum (seed 181 of the simulated cluster read one).
+/// After a lost write, the old bytes remain. In a reused segment, they may be an older value of the same key with a
+/// valid checksum of its own (seed 181 of the simulated cluster).
 #[test]
-fn an_older_value_in_the_place_of_a_newer_one_is_damage() {
+fn stale_value_after_a_lost_write_is_corruption() {
     let world = World::new(12);
     let store = create(&world, options());
     let writer = store.clone();

@@ -1,4 +1,4 @@
-//! The inspector on images of small logs: what it reports for sound ones, and that it finds damage anywhere.
+//! The inspector on images of small logs: its report for intact ones, and that it finds corruption anywhere.
 //!
 //! The store creates the images in the simulator from fixed seeds, so every number here depends only on the code.
 
@@ -72,7 +72,7 @@ fn inspect(image: &Image) -> LogReport {
 }
 
 #[test]
-fn a_sound_log_is_told_from_end_to_end() {
+fn intact_log_is_reported_completely() {
     let image = sample(7);
     let (mut batches, mut records) = (0, 0);
     let mut next = None;
@@ -105,8 +105,8 @@ fn a_sound_log_is_told_from_end_to_end() {
     assert_eq!((shard.applied, shard.replica), (Index(6), REPLICA));
 }
 
-/// Some bytes of a file, and what must be reported if they are damaged.
-struct Stretch {
+/// A byte range of a file, and what the inspector must report if it is corrupt.
+struct ByteRange {
     file: String,
     bytes: Range<u64>,
     expected: Expected,
@@ -114,7 +114,7 @@ struct Stretch {
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Expected {
-    /// They were durable, and this is known.
+    /// The bytes are known to have been durable.
     Damage,
     /// Nothing can prove that they were durable, or nothing needs them.
     Notice,
@@ -122,16 +122,16 @@ enum Expected {
     Nothing,
 }
 
-/// Every byte of the image.
-fn stretches(image: &Image) -> Vec<Stretch> {
-    let mut stretches = Vec::new();
+/// Divides all bytes of the image into ranges.
+fn byte_ranges(image: &Image) -> Vec<ByteRange> {
+    let mut byte_ranges = Vec::new();
     let report = inspect(image);
     let manifest = report.manifest.as_ref().unwrap();
     let needed = manifest.shards.iter().map(|shard| shard.replay_segment).min().unwrap();
     let newest = report.chain.unwrap().newest;
     for segment in &report.segments {
         let mut add = |from: u64, to: u64, expected| {
-            stretches.push(Stretch { file: segment.file.clone(), bytes: from..to, expected });
+            byte_ranges.push(ByteRange { file: segment.file.clone(), bytes: from..to, expected });
         };
         let is_named = report.runs.iter().any(|run| run.segments.contains_key(&segment.segment));
         let is_needed = segment.state == SegmentState::Used && (segment.segment >= needed || is_named);
@@ -162,7 +162,7 @@ fn stretches(image: &Image) -> Vec<Stretch> {
     let runs = report.runs.iter().map(|run| (&run.file, run.length));
     let checkpoints = report.checkpoints.iter().map(|checkpoint| (&checkpoint.file, checkpoint.length));
     for (file, length) in runs.chain(checkpoints) {
-        stretches.push(Stretch { file: file.clone(), bytes: 0..length, expected: Expected::Damage });
+        byte_ranges.push(ByteRange { file: file.clone(), bytes: 0..length, expected: Expected::Damage });
     }
     let bytes = &image[&manifest.file];
     let mut last_length = 0;
@@ -170,9 +170,9 @@ fn stretches(image: &Image) -> Vec<Stretch> {
         let (file, end) = (manifest.file.clone(), frame.offset + frame.length);
         let is_last = frame.sequence + 1 == manifest.next_sequence;
         let expected = if is_last { Expected::Notice } else { Expected::Damage };
-        stretches.push(Stretch { file: file.clone(), bytes: frame.offset..end, expected });
+        byte_ranges.push(ByteRange { file: file.clone(), bytes: frame.offset..end, expected });
         let whole = end.next_multiple_of(4096);
-        stretches.push(Stretch { file, bytes: end..whole, expected: Expected::Notice });
+        byte_ranges.push(ByteRange { file, bytes: end..whole, expected: Expected::Notice });
         last_length = frame.length;
         Ok(())
     })
@@ -182,20 +182,20 @@ fn stretches(image: &Image) -> Vec<Stretch> {
     for (bytes, expected) in
         [(manifest.end..copied, Expected::Notice), (copied..manifest.length, Expected::Nothing)]
     {
-        stretches.push(Stretch { file: manifest.file.clone(), bytes, expected });
+        byte_ranges.push(ByteRange { file: manifest.file.clone(), bytes, expected });
     }
-    stretches
+    byte_ranges
 }
 
 #[test]
-fn damage_at_every_byte_is_found_or_in_what_nothing_reads() {
+fn corruption_of_any_used_byte_is_found() {
     let mut image = sample(7);
     let sound = inspect(&image);
-    let stretches = stretches(&image);
-    let covered: u64 = stretches.iter().map(|it| it.bytes.end - it.bytes.start).sum();
+    let byte_ranges = byte_ranges(&image);
+    let covered: u64 = byte_ranges.iter().map(|it| it.bytes.end - it.bytes.start).sum();
     let total: usize = image.values().map(Vec::len).sum();
     assert_eq!(covered, total as u64, "every byte has its expectation");
-    for Stretch { file, bytes, expected } in stretches {
+    for ByteRange { file, bytes, expected } in byte_ranges {
         // Try every byte of short parts, and enough bytes of long payloads and empty bodies to hit each kind of
         // place.
         let step = if bytes.end - bytes.start <= 512 { 1 } else { 61 };
@@ -240,7 +240,7 @@ fn damage_names_the_file_the_byte_and_the_batches() {
     assert_eq!(
         report.findings.count(Severity::Damage),
         1,
-        "the walk goes on behind it: {:?}",
+        "the walk resumes after the corruption: {:?}",
         report.findings
     );
     let after = report.segments.iter().find(|it| it.segment == segment.segment).unwrap();
@@ -353,9 +353,9 @@ fn a_log_that_was_compacted_and_killed_is_sound() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
-    /// Whatever the bytes are, there is no panic and the work is limited.
+    /// Arbitrary bytes cause no panic and only bounded work.
     #[test]
-    fn any_bytes_are_looked_at(
+    fn arbitrary_bytes_cause_no_panic(
         bytes in proptest::collection::vec(any::<u8>(), 0..20_000),
         nonce in any::<u64>(),
         name in prop_oneof![Just("segment-1"), Just("manifest-1"), Just("segment-"), Just("x"), Just("checkpoint-1-1")],
@@ -366,18 +366,18 @@ proptest! {
         inspect_log(&image, Some(nonce), &mut |_| Ok(())).unwrap();
     }
 
-    /// Damage of many kinds at once in a real log.
+    /// Many corruptions at once in a real log.
     #[test]
-    fn any_damage_is_looked_at(
+    fn arbitrary_corruption_causes_no_panic(
         seed in 0_u64..4,
-        wounds in proptest::collection::vec(
+        corruptions in proptest::collection::vec(
             (any::<prop::sample::Index>(), any::<prop::sample::Index>(), any::<u64>()),
             1..12,
         ),
     ) {
         let mut image = sample(seed);
         let names: Vec<String> = image.keys().cloned().collect();
-        for (file, place, word) in wounds {
+        for (file, place, word) in corruptions {
             let bytes = image.get_mut(file.get(&names)).unwrap();
             let place = place.index(bytes.len() / 8) * 8;
             bytes[place..place + 8].copy_from_slice(&word.to_le_bytes());

@@ -1,4 +1,4 @@
-//! The store in a simulated world: whole logs, crashes, torn and damaged files.
+//! Tests of entire stores in the simulator, with crashes, torn writes and corruption.
 
 mod common;
 mod compaction;

@@ -1,5 +1,5 @@
-//! Damaged values that were mended: snapshots read them from the next checkpoint on, and one pass of scrubbing finds
-//! them all.
+//! Repair of corrupt values: snapshots see a repair from the next checkpoint on, and one scrub finds all corrupt
+//! values.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use krita_engine::{Damage, Index, Options, ReadError};
 use krita_runtime::{Clock, Spawn, TaskClass};
 
-/// All values of the shard, as a snapshot has them.
+/// All of the shard's values, read through a snapshot.
 async fn snapshot(store: &SimStore) -> Result<Vec<Bytes>, ReadError> {
     let mut source = store.snapshot_source(SHARD).await?;
     let mut values = Vec::new();
@@ -24,9 +24,9 @@ async fn snapshot(store: &SimStore) -> Result<Vec<Bytes>, ReadError> {
     }
 }
 
-/// A replica that is to be filled must not wait for somebody to read the damaged value, nor for the next write.
+/// A snapshot's receiver must not have to wait until a client reads the corrupt value or writes to the shard.
 #[test]
-fn a_value_that_a_snapshot_cannot_read_is_whole_in_a_later_one() {
+fn value_that_fails_a_snapshot_is_intact_in_the_next() {
     for is_overwritten in [false, true] {
         let world = World::new(1);
         let store = create(&world, options());
@@ -50,7 +50,7 @@ fn a_value_that_a_snapshot_cannot_read_is_whole_in_a_later_one() {
                 }
                 damages => assert!(is_overwritten && damages.is_empty(), "{damages:?}"),
             }
-            assert_eq!(store.checkpoint_due(|_| true), None, "more may be mended");
+            assert_eq!(store.checkpoint_due(|_| true), None, "the checkpoint waits for further repairs");
             runtime.sleep(Duration::from_secs(1)).await;
             assert_eq!(store.checkpoint_due(|_| true), Some(SHARD));
             checkpoint(&store).await;
@@ -78,9 +78,9 @@ fn a_run_that_a_snapshot_cannot_read_is_reported() {
     });
 }
 
-/// Where no other replica can replace it, it stays for good.
+/// Without another replica, the corrupt run stays permanently.
 #[test]
-fn newer_runs_are_merged_without_one_that_is_damaged() {
+fn merges_skip_a_corrupt_run() {
     let world = World::new(1);
     let store = create(&world, options());
     world.run(async move {
@@ -102,9 +102,9 @@ fn newer_runs_are_merged_without_one_that_is_damaged() {
     assert!(runs <= 9, "{runs} runs");
 }
 
-/// What follows a segment may have been used again, and then does not say where it ends.
+/// A segment's successor may have been reused, and then no longer records where the segment ends.
 #[test]
-fn scrubbing_looks_no_key_up_where_nothing_is_damaged() {
+fn scrubbing_an_intact_log_needs_no_lookups() {
     let world = World::new(1);
     let store = create(&world, Options { regions_of: None, ..unsealed() });
     let disk = world.simulation.disk(world.host);
@@ -119,7 +119,10 @@ fn scrubbing_looks_no_key_up_where_nothing_is_damaged() {
         }
         assert!(store.statistics().segments_recycled > 2);
         let first = disk.read(SEGMENT).unwrap();
-        assert!(first[24] == 1 && first.ends_with(&[0; BLOCK]), "it holds the first value, and has a rest");
+        assert!(
+            first[24] == 1 && first.ends_with(&[0; BLOCK]),
+            "it holds the first value, and an unused tail"
+        );
         let blocks = || store.statistics().block_cache_hits + store.statistics().block_cache_misses;
         let before = blocks();
         assert!(store.scrub(u64::MAX).await.is_empty());
@@ -129,13 +132,13 @@ fn scrubbing_looks_no_key_up_where_nothing_is_damaged() {
 }
 
 #[test]
-fn all_values_of_a_lost_segment_are_mended_in_one_pass() {
+fn one_scrub_repairs_all_values_of_a_lost_segment() {
     const VALUES: u8 = 200;
     const ENTRIES: u64 = 5;
     let world = World::new(1);
     let store = create(&world, options());
     let disk = world.simulation.disk(world.host);
-    let mended = world.simulation.block_on(world.host, async move |runtime| {
+    let repaired = world.simulation.block_on(world.host, async move |runtime| {
         let value = |key: &[u8]| Bytes::from(key.repeat(5));
         for index in 1..=ENTRIES {
             let keys = (0..VALUES).map(|number| format!("{index}-{number:03}"));
@@ -146,15 +149,15 @@ fn all_values_of_a_lost_segment_are_mended_in_one_pass() {
         let blocks = disk.read(SEGMENT).unwrap().len() / BLOCK;
         (1..blocks as u64).for_each(|block| disk.zero_block(SEGMENT, block));
 
-        let (watched, mended) = (store.clone(), Rc::new(Cell::new(0)));
-        let count = mended.clone();
+        let (watched, repaired) = (store.clone(), Rc::new(Cell::new(0)));
+        let count = repaired.clone();
         runtime.spawn(TaskClass::Background, "mending", async move {
             loop {
                 watched.damaged().await;
                 for damage in watched.take_damages() {
                     let Damage::Value { key, slot, .. } = damage else { panic!("{damage:?}") };
-                    let is_mended = watched.repair_value(SHARD, &key, &slot, value(&key)).await.unwrap();
-                    count.set(count.get() + u64::from(is_mended));
+                    let is_repaired = watched.repair_value(SHARD, &key, &slot, value(&key)).await.unwrap();
+                    count.set(count.get() + u64::from(is_repaired));
                 }
             }
         });
@@ -163,7 +166,7 @@ fn all_values_of_a_lost_segment_are_mended_in_one_pass() {
         let found = content(&store, SHARD).await;
         assert!(found.iter().all(|(key, (_, found))| *found == value(key)));
         assert_eq!(store.applied(SHARD), Some(Index(ENTRIES)));
-        mended.get()
+        repaired.get()
     });
-    assert_eq!(mended, u64::from(VALUES) * ENTRIES);
+    assert_eq!(repaired, u64::from(VALUES) * ENTRIES);
 }

@@ -1,8 +1,7 @@
-//! A store under random work that is cut off at random moments, compared with a model that knows what was
-//! acknowledged.
+//! Runs a random workload with random crashes, and compares the store with a model of the acknowledged state.
 //!
-//! Each shard is driven by a task of its own. What a shard was doing when the power was cut is in its model as
-//! `doubt`: after the restart, the store must have the acknowledged state and any complete prefix of that work.
+//! Each shard has its own task. The model records the operation that is in flight. After a crash, the store must have
+//! the acknowledged state plus some prefix of that operation.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -49,9 +48,9 @@ enum Step {
     Entry(EntryRecord),
 }
 
-/// The work under way.
+/// The operation in flight.
 #[derive(Clone)]
-enum Doubt {
+enum InFlight {
     Nothing,
     Steps(Vec<Step>),
     /// A checkpoint, and the writes during it.
@@ -63,7 +62,7 @@ enum Doubt {
 struct ShardModel {
     id: ShardId,
     known: Option<Known>,
-    doubt: Doubt,
+    in_flight: InFlight,
 }
 
 #[derive(Default, Debug)]
@@ -211,15 +210,15 @@ impl Driver {
         self.model.borrow().known.clone()
     }
 
-    fn doubt(&self, doubt: Doubt) {
-        self.model.borrow_mut().doubt = doubt;
+    fn in_flight(&self, in_flight: InFlight) {
+        self.model.borrow_mut().in_flight = in_flight;
     }
 
-    /// Notes that the work under way has ended.
+    /// Records that the operation in flight has completed.
     fn settle(&self, change: impl FnOnce(&mut Option<Known>)) {
         let mut model = self.model.borrow_mut();
         change(&mut model.known);
-        model.doubt = Doubt::Nothing;
+        model.in_flight = InFlight::Nothing;
     }
 
     async fn run(self) {
@@ -253,14 +252,14 @@ impl Driver {
             },
             ..Known::default()
         };
-        self.doubt(Doubt::Replace(Some(Box::new(fresh.clone()))));
+        self.in_flight(InFlight::Replace(Some(Box::new(fresh.clone()))));
         let created = self.store.create_shard(id, ReplicaId(fresh.replica), fresh.checkpoint.clone());
         created.await.unwrap();
         self.settle(|known| *known = Some(fresh));
     }
 
     async fn remove(&self, id: ShardId) {
-        self.doubt(Doubt::Replace(None));
+        self.in_flight(InFlight::Replace(None));
         self.store.remove_shard(id).await.unwrap();
         self.settle(|known| *known = None);
         self.counts.borrow_mut().removals += 1;
@@ -274,7 +273,7 @@ impl Driver {
             true => random_steps(&self.random, &after, &mut self.counts.borrow_mut()),
             false => Vec::new(),
         };
-        self.doubt(Doubt::Steps([first.clone(), second.clone()].concat()));
+        self.in_flight(InFlight::Steps([first.clone(), second.clone()].concat()));
         let batches = [to_batch(&self.store, id, &first), to_batch(&self.store, id, &second)];
         let [one, two] = batches.map(|batch| self.store.write(batch));
         let (one, two) = futures_util::future::join(one, two).await;
@@ -385,19 +384,20 @@ impl Driver {
             generation: known.checkpoint.generation + 1,
         };
         let mut known = known.clone();
-        let doubt = |steps: Vec<Step>| Doubt::Checkpoint(meta.clone(), known.state.clone().into(), steps);
-        self.doubt(doubt(Vec::new()));
+        let in_flight =
+            |steps: Vec<Step>| InFlight::Checkpoint(meta.clone(), known.state.clone().into(), steps);
+        self.in_flight(in_flight(Vec::new()));
         let checkpoint = self.store.checkpoint(id, meta.clone());
         let steps = random_steps(&self.random, &known, &mut self.counts.borrow_mut());
         let meanwhile = async {
             // This is after the first poll of the checkpoint, which fixes its state.
-            self.doubt(doubt(steps.clone()));
+            self.in_flight(in_flight(steps.clone()));
             self.store.write(to_batch(&self.store, id, &steps)).await.unwrap();
             {
                 let mut model = self.model.borrow_mut();
                 let known = model.known.as_mut().unwrap();
                 steps.iter().for_each(|step| known.step(step));
-                model.doubt = doubt(Vec::new());
+                model.in_flight = in_flight(Vec::new());
             }
             self.apply(id).await;
         };
@@ -456,7 +456,7 @@ impl Driver {
                 return;
             }
         }
-        self.doubt(Doubt::Replace(Some(Box::new(new.clone()))));
+        self.in_flight(InFlight::Replace(Some(Box::new(new.clone()))));
         match installer.finish(meta, new.hard).await {
             Ok(()) => {}
             Err(LogError::Refused(what)) => panic!("a newer snapshot is not refused: {what}"),
@@ -470,9 +470,9 @@ impl Driver {
 /// All states in which a shard may be after a crash.
 fn possible(model: &ShardModel) -> Vec<Option<Known>> {
     let Some(known) = &model.known else {
-        let other = match &model.doubt {
-            Doubt::Replace(other) => other.as_deref().cloned(),
-            Doubt::Nothing | Doubt::Steps(_) | Doubt::Checkpoint(..) => None,
+        let other = match &model.in_flight {
+            InFlight::Replace(other) => other.as_deref().cloned(),
+            InFlight::Nothing | InFlight::Steps(_) | InFlight::Checkpoint(..) => None,
         };
         return vec![None, other];
     };
@@ -485,11 +485,11 @@ fn possible(model: &ShardModel) -> Vec<Option<Known>> {
         }
         states
     };
-    let states = match &model.doubt {
-        Doubt::Nothing => vec![known.clone()],
-        Doubt::Steps(steps) => prefixes(known, steps),
-        Doubt::Replace(other) => return vec![Some(known.clone()), other.as_deref().cloned()],
-        Doubt::Checkpoint(meta, state, steps) => {
+    let states = match &model.in_flight {
+        InFlight::Nothing => vec![known.clone()],
+        InFlight::Steps(steps) => prefixes(known, steps),
+        InFlight::Replace(other) => return vec![Some(known.clone()), other.as_deref().cloned()],
+        InFlight::Checkpoint(meta, state, steps) => {
             let mut new = known.clone();
             new.checkpoint = meta.clone();
             new.checkpoint_state = Contents::clone(state);
@@ -533,7 +533,7 @@ async fn matches(store: &SimStore, found: &RecoveredShard, known: &Known) -> Res
     Ok(())
 }
 
-/// Checks what came back, resolves the doubts, and applies entries until the index is where it was.
+/// Matches each recovered shard to a possible state, and replays its entries up to the previous applied index.
 async fn verify(
     store: SimStore,
     found: Vec<RecoveredShard>,
@@ -564,7 +564,7 @@ async fn verify(
             }
         }
         let Some(mut settled) = settled else {
-            panic!("{id}: what came back is none of {count} possible states: {reasons:#?}");
+            panic!("{id}: the recovered state is none of {count} possible states: {reasons:#?}");
         };
         if let Some(known) = &mut settled {
             let mut state = known.checkpoint_state.clone();
@@ -583,7 +583,7 @@ async fn verify(
         }
         let mut model = model.borrow_mut();
         model.known = settled;
-        model.doubt = Doubt::Nothing;
+        model.in_flight = InFlight::Nothing;
     }
 }
 
@@ -591,7 +591,7 @@ fn run_seed(seed: u64, counts: &Rc<RefCell<Counts>>) {
     let world = World::new(seed);
     let random = world.simulation.random();
     let models: Vec<_> = (1..=SHARDS)
-        .map(|id| ShardModel { id: ShardId(id), known: None, doubt: Doubt::Nothing })
+        .map(|id| ShardModel { id: ShardId(id), known: None, in_flight: InFlight::Nothing })
         .map(|model| Rc::new(RefCell::new(model)))
         .collect();
     for round in 0..6 {
@@ -640,7 +640,7 @@ fn run_seed(seed: u64, counts: &Rc<RefCell<Counts>>) {
 }
 
 #[test]
-fn a_store_is_what_was_acknowledged() {
+fn store_matches_the_acknowledged_state() {
     let counts = Rc::new(RefCell::new(Counts::default()));
     for_seeds("model", 80, |seed| run_seed(seed, &counts));
     println!("{:?}", counts.borrow());

@@ -1,12 +1,11 @@
-//! A fixed view of a shard: later writes, checkpoints and compaction do not change what it sees, and everything that
-//! it keeps is freed once it is dropped.
+//! Pinned views: later writes, checkpoints and compaction do not change them, and dropping one frees what it retains.
 
 use crate::common::*;
 use bytes::Bytes;
 use krita_engine::{Held, Index, Options, ReadError, Slot};
 
 #[test]
-fn a_value_beside_its_key_is_checked_whenever_it_is_read() {
+fn inline_value_is_verified_on_every_read() {
     let world = World::new(4);
     let store = create(&world, options());
     world.run(async move {
@@ -23,9 +22,9 @@ fn a_value_beside_its_key_is_checked_whenever_it_is_read() {
     });
 }
 
-/// Small values are not in the log, so a view keeps nothing of it, however long it is held.
+/// Inline values are not in the log, so a view retains no segment, however long it is held.
 #[test]
-fn a_view_of_small_values_keeps_no_segment() {
+fn view_of_inline_values_retains_no_segment() {
     let world = World::new(3);
     let store = create(&world, options());
     world.run(async move {
@@ -41,7 +40,7 @@ fn a_view_of_small_values_keeps_no_segment() {
                 }
             }
             view.get_or_insert_with(|| store.pinned(SHARD).unwrap());
-            assert!(store.space_pressure() < 1.0, "nobody waits for the view");
+            assert!(store.space_pressure() < 1.0, "the view does not throttle writers");
         }
         let statistics = store.statistics();
         assert!(statistics.segments_recycled > 20, "{statistics:?}");
@@ -74,7 +73,7 @@ async fn overwrite(store: &SimStore, mut index: u64, filling: u8) -> u64 {
 }
 
 #[test]
-fn a_view_sees_the_same_whatever_becomes_of_the_shard_and_holds_nothing_once_it_is_gone() {
+fn view_is_stable_and_releases_its_segments_when_dropped() {
     for_seeds("pinned", 8, |seed| {
         let world = World::new(seed);
         let store = create(&world, Options { compaction_factor: 1.0, ..options() });
@@ -92,7 +91,7 @@ fn a_view_sees_the_same_whatever_becomes_of_the_shard_and_holds_nothing_once_it_
                     let Some((last, _)) = page.last() else { break };
                     start = [last, &b"\0"[..]].concat().into();
                     for (key, slot) in &page {
-                        assert!(slot.version <= Index(KEYS), "the value of then");
+                        assert!(slot.version <= Index(KEYS), "the view has the old version");
                         let value = store.value(SHARD, key, slot).await.unwrap();
                         assert_eq!(value, vec![1; VALUE_BYTES], "round {round}");
                         seen += 1;

@@ -1,5 +1,4 @@
-//! A crash at every point of a checkpoint, a snapshot's installation, a move and a removal leaves either the old
-//! state or the new one.
+//! A crash at any point of a checkpoint, a snapshot installation, a move or a removal leaves the old or the new state.
 
 use std::time::Duration;
 
@@ -13,8 +12,8 @@ use krita_engine::{
 
 const STEP: Duration = Duration::from_micros(60);
 
-/// Prepares a world, starts `work`, and cuts the power after 0, 1, 2 … steps until `work` completes first. Each time,
-/// `check` looks at what is left; the last time, with the work completed.
+/// Prepares a world, starts `work`, and cuts the power after 0, 1, 2 … steps, until `work` completes first. Calls
+/// `check` on each recovered store, with a flag that says whether `work` had completed.
 pub(crate) fn at_every_point<W>(
     seed: u64,
     prepare: impl Fn(&World) -> SimStore,
@@ -80,7 +79,7 @@ fn index_and_log(world: &World, store: SimStore, shard: ShardId, last: Index) ->
 }
 
 #[test]
-fn of_a_checkpoint() {
+fn checkpoint_is_atomic() {
     at_every_point(
         10,
         with_entries,
@@ -125,7 +124,7 @@ fn changed_at(index: u64) -> Vec<Operation> {
 }
 
 #[test]
-fn of_checkpoints_and_merges_in_a_row() {
+fn consecutive_checkpoints_and_merges_are_atomic() {
     let work = async |store: SimStore| {
         let (mut index, before) = (8, store.statistics().merges);
         while store.statistics().merges < before + 2 {
@@ -180,7 +179,7 @@ fn is_new(state: &State) {
 }
 
 #[test]
-fn of_an_installation() {
+fn snapshot_installation_is_atomic() {
     let install = async |store: SimStore| {
         let mut installer = store.snapshot_installer(SHARD, REPLICA).await.unwrap();
         for part in snapshot_items().chunks(5) {
@@ -208,7 +207,7 @@ fn of_an_installation() {
 }
 
 #[test]
-fn of_a_move_into_this_log() {
+fn move_into_this_log_is_atomic() {
     const MOVED: ShardId = ShardId(2);
     let entries: Vec<EntryRecord> =
         (61..64).map(|index| entry(index, 2, &[put(&format!("moved{index}"), vec![7; 9_000])])).collect();
@@ -233,7 +232,7 @@ fn of_a_move_into_this_log() {
 }
 
 #[test]
-fn of_a_new_format() {
+fn format_upgrade_is_atomic() {
     let work = async |store: SimStore| {
         store.keep_values_beside_keys().await.unwrap();
         write_and_apply(&store, 31, &[put("k0", "small"), put("k1", vec![31; 3_000])]).await;
@@ -250,12 +249,12 @@ fn of_a_new_format() {
         let slots = world.run(async move { reader.scan(SHARD, b"", None, 2).await.unwrap() });
         let places: Vec<usize> = slots.iter().map(|(_, slot)| slot.extents().len()).collect();
         assert_eq!(places[1], 1, "large values are in the log");
-        assert!(!done || places[0] == 0, "small ones are beside their keys");
+        assert!(!done || places[0] == 0, "small ones are inline");
     });
 }
 
 #[test]
-fn of_a_removal() {
+fn removal_is_atomic() {
     let remove = async |store: SimStore| {
         store.remove_shard(SHARD).await.unwrap();
         let fresh = CheckpointMeta { generation: 5, ..CheckpointMeta::default() };
@@ -289,12 +288,12 @@ fn stale_and_damaged_snapshots_are_refused() {
             assert!(matches!(installer.finish(meta, NEW_STATE).await, Err(LogError::Refused(_))));
         }
         write_entries(&store, SHARD, vec![entry(31, 1, &[])]).await;
-        assert_eq!(store.last_index(SHARD), Some(Index(31)), "it goes on as before");
+        assert_eq!(store.last_index(SHARD), Some(Index(31)), "the shard still accepts writes");
     });
 }
 
 #[test]
-fn a_snapshot_being_read_keeps_what_it_needs() {
+fn open_snapshot_pins_its_data() {
     let world = World::new(60);
     let store = with_entries(&world);
     world.run(async move {

@@ -1,5 +1,4 @@
-//! Disks that cannot read some blocks, or lose what they have acknowledged: what costs nothing, what is refused, and
-//! that no doubt is forgotten.
+//! Unreadable blocks and lost writes: which are harmless, which fail recovery, and that a suspect mark is never lost.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,25 +15,25 @@ use krita_runtime::sim::{CrashOptions, ReadFault, Survival, WriteFault};
 
 const MANIFEST: &str = "/data/log0/manifest-1";
 
-/// Money seed 1220 of the simulated cluster.
+/// Found by seed 1220 of the cluster's money simulation.
 #[test]
 fn a_disk_that_loses_a_new_manifest_is_refused() {
-    for (is_room_lost, is_frame_lost) in [(true, false), (false, true), (true, true)] {
+    for (are_zeros_lost, is_frame_lost) in [(true, false), (false, true), (true, true)] {
         let world = World::new(1);
         let disk = world.simulation.disk(world.host);
-        // The zeros that make room for it come first.
-        for is_lost in [is_room_lost, is_frame_lost] {
+        // The first write preallocates the file with zeros.
+        for is_lost in [are_zeros_lost, is_frame_lost] {
             let much_later = WriteFault::RepeatedAfter(Duration::from_secs(3600));
             disk.strike_next_write(None, if is_lost { WriteFault::Lost } else { much_later });
         }
-        let refused = world.try_open().err().expect("nothing can be kept there");
+        let refused = world.try_open().err().expect("the lost write is detected");
         assert!(refused.to_string().contains("the disk loses writes"), "{refused}");
-        assert!(world.open().1.is_empty(), "a disk that is well again is used");
+        assert!(world.open().1.is_empty(), "the log opens once the disk works");
     }
 }
 
 #[test]
-fn one_block_of_the_manifest_that_cannot_be_read_costs_nothing() {
+fn one_unreadable_block_at_the_manifest_tail_is_harmless() {
     let blocks = {
         let world = World::new(1);
         five_entries(&world);
@@ -51,22 +50,22 @@ fn one_block_of_the_manifest_that_cannot_be_read_costs_nothing() {
                 assert_eq!((shards[0].last_index.0, &shards[0].suspect), (5, &None), "block {block}");
                 opened += 1;
             }
-            // What comes before the last frame has no copy.
+            // Only the last frame has a copy.
             Err(error) => assert!(block < 2, "block {block}: {error}"),
         }
     }
     assert!(opened >= blocks - 2);
 }
 
-/// The next frame goes where the last one's copy is: that must not be all that is left of it.
+/// The next frame overwrites the last frame's copy, so that must not be the only intact version.
 #[test]
-fn a_last_frame_that_cannot_be_mended_goes_to_the_manifests_next_file() {
+fn unrepairable_last_frame_moves_to_a_new_manifest_file() {
     let frames = {
         let world = World::new(1);
         five_entries(&world);
         manifest_frames(&world, MANIFEST)
     };
-    // Its own place, its copy's, and two of later frames.
+    // The blocks of the last frame, of its copy, and of the next two frames.
     let places = (frames - 1..frames + 3).map(|frame| (frame, true));
     for (frame, is_unreadable) in places.chain([(frames - 1, false)]) {
         let world = World::new(1);
@@ -94,9 +93,9 @@ fn a_last_frame_that_cannot_be_mended_goes_to_the_manifests_next_file() {
     }
 }
 
-/// A crash may tear the copy alone, and the frame's own place be damaged later.
+/// A crash may tear only the copy, and the original may become corrupt later.
 #[test]
-fn a_last_frame_that_has_lost_its_copy_gets_another_when_the_log_opens() {
+fn recovery_restores_the_copy_of_the_last_frame() {
     let world = World::new(1);
     five_entries(&world);
     let frames = manifest_frames(&world, MANIFEST);
@@ -105,12 +104,12 @@ fn a_last_frame_that_has_lost_its_copy_gets_another_when_the_log_opens() {
     assert_eq!(manifest_frames(&world, MANIFEST), frames, "no other frame has been written");
     let manifest = world.read(MANIFEST);
     let block = |number: usize| &manifest[number * BLOCK..(number + 1) * BLOCK];
-    assert!(block(frames - 1) == block(frames), "it stands there twice");
+    assert!(block(frames - 1) == block(frames), "the frame is stored twice");
 }
 
-/// Whoever used up the descriptors gives some back.
+/// A failure to create the file, such as a lack of descriptors, may be transient.
 #[test]
-fn a_manifest_whose_next_file_cannot_be_made_stays_and_is_written_later() {
+fn failure_to_create_the_next_manifest_can_be_retried() {
     let world = World::new(1);
     let store = create(&world, options());
     let disk = world.simulation.disk(world.host);
@@ -131,11 +130,11 @@ fn a_manifest_whose_next_file_cannot_be_made_stays_and_is_written_later() {
 }
 
 #[test]
-fn a_manifest_stays_until_the_next_one_is_seen_to_be_there() {
+fn old_manifest_stays_until_the_new_one_is_verified() {
     let world = World::new(1);
     let store = create(&world, unsealed());
     let (disk, next) = (world.simulation.disk(world.host), Path::new("/data/log0/manifest-2"));
-    // The zeros that make room for it come first.
+    // The first write preallocates the file with zeros.
     disk.strike_next_write(Some(next), WriteFault::RepeatedAfter(Duration::from_secs(3600)));
     disk.strike_next_write(Some(next), WriteFault::Lost);
     let refused = world.run(async move { store.keep_values_beside_keys().await });
@@ -156,7 +155,7 @@ fn with_runs(world: &World) {
     });
 }
 
-/// Makes the last block of a shard's run unreadable for good.
+/// Makes the last block of a shard's run permanently unreadable.
 fn lose_run(world: &World, shard: u32) -> PathBuf {
     let run = world.files(&format!("run-{shard}-")).remove(0);
     let length = world.read(&run).len() as u64;
@@ -165,33 +164,33 @@ fn lose_run(world: &World, shard: u32) -> PathBuf {
 }
 
 #[test]
-fn a_run_that_cannot_be_read_costs_its_shard_alone() {
+fn unreadable_run_affects_only_its_shard() {
     let world = World::new(1);
     with_runs(&world);
     let run = lose_run(&world, 2);
     assert!(matches!(world.try_open(), Err(OpenError::Io { .. })), "it may be readable later");
     let (store, shards) = with(Options { unreadable_is_damage: true, ..options() }, &world);
-    let doubted: Vec<bool> = shards.iter().map(|shard| shard.suspect.is_some()).collect();
-    assert_eq!(doubted, [false, true, false]);
-    assert_eq!(world.files("run-2-"), std::slice::from_ref(&run), "it may be of use to somebody");
+    let affected: Vec<bool> = shards.iter().map(|shard| shard.suspect.is_some()).collect();
+    assert_eq!(affected, [false, true, false]);
+    assert_eq!(world.files("run-2-"), std::slice::from_ref(&run), "the file stays until it is replaced");
     world.run(async move {
         let installer = store.snapshot_installer(ShardId(2), ReplicaId(2)).await.unwrap();
         let meta = CheckpointMeta { applied: Index(60), ..CheckpointMeta::default() };
         installer.finish(meta, HardState::default()).await.unwrap();
     });
     world.simulation.run_for(Duration::from_millis(100));
-    assert!(!world.files("run-2-").contains(&run), "what was replaced takes no more space");
+    assert!(!world.files("run-2-").contains(&run), "the replaced run is deleted");
 }
 
 #[test]
-fn an_end_that_cannot_be_read_now_is_not_taken_for_a_torn_one() {
-    for is_for_good in [false, true] {
+fn unreadable_tail_is_not_treated_as_torn() {
+    for is_permanent in [false, true] {
         let world = World::new(1);
         let (offsets, disk) = (five_entries(&world), world.simulation.disk(world.host));
         let end = offsets[3] as u64..(offsets[4] + 2 * BLOCK) as u64;
         disk.fail_reads_of(SEGMENT, end, ReadFault::UntilWritten);
         assert!(matches!(world.try_open(), Err(OpenError::Io { .. })), "it may be readable later");
-        if is_for_good {
+        if is_permanent {
             let (_, shards) = with(Options { unreadable_is_damage: true, ..options() }, &world);
             assert_eq!(shards[0].last_index, Index(3));
         } else {
@@ -202,9 +201,9 @@ fn an_end_that_cannot_be_read_now_is_not_taken_for_a_torn_one() {
     }
 }
 
-/// Where no other replica has what its slots lead to, that must not be given up.
+/// If no other replica has the shard's data, recovery must not discard it automatically.
 #[test]
-fn a_damaged_run_can_keep_its_log_closed_until_somebody_has_decided() {
+fn strict_recovery_fails_until_the_corrupt_run_is_deleted() {
     let world = World::new(1);
     with_runs(&world);
     let (store, shards) = world.open();
@@ -232,17 +231,17 @@ fn a_damaged_run_can_keep_its_log_closed_until_somebody_has_decided() {
     let named: Vec<_> =
         found.iter().map(|state| (state.shard, state.replica, &state.corruption.file)).collect();
     assert_eq!(named, [(ShardId(2), ReplicaId(2), &run)]);
-    assert_eq!(found[0].newest_behind, newest, "they may tell who else has the shard");
+    assert_eq!(found[0].newest_behind, newest, "these entries may change the membership");
     assert!(before == all_files(&world), "a refusal changes nothing");
     disk.remove(&run);
     let (_, shards) = with(strict(), &world);
-    let doubted: Vec<bool> = shards.iter().map(|shard| shard.state_damaged).collect();
-    assert_eq!(doubted, [false, true, false]);
+    let affected: Vec<bool> = shards.iter().map(|shard| shard.state_damaged).collect();
+    assert_eq!(affected, [false, true, false]);
 }
 
-/// It would be for good.
+/// Marking the shard as corrupt would be permanent, and the error may be transient.
 #[test]
-fn what_the_machine_refuses_to_open_is_not_taken_for_damage() {
+fn open_error_is_not_corruption_for_recovery() {
     let world = World::new(1);
     with_runs(&world);
     lose_run(&world, 2);
@@ -258,8 +257,8 @@ fn what_the_machine_refuses_to_open_is_not_taken_for_damage() {
     disk.set_crash_options(CrashOptions { directory_changes: Survival::Nothing, ..CrashOptions::default() });
     world.simulation.crash(world.host);
     let (_, shards) = with(tolerant(), &world);
-    let doubted: Vec<bool> = shards.iter().map(|shard| shard.suspect.is_some()).collect();
-    assert_eq!(doubted, [false, true, false]);
+    let affected: Vec<bool> = shards.iter().map(|shard| shard.suspect.is_some()).collect();
+    assert_eq!(affected, [false, true, false]);
 }
 
 /// A checkpoint whose metadata has a file of its own.
@@ -269,7 +268,7 @@ async fn checkpoint_with_file(store: &SimStore) -> Result<(), LogError> {
 }
 
 #[test]
-fn what_the_machine_refuses_to_open_is_not_damaged_for_scrubbing_either() {
+fn open_error_is_not_corruption_for_scrubbing() {
     let world = World::new(1);
     let store = create(&world, options());
     let writer = store.clone();
@@ -285,9 +284,9 @@ fn what_the_machine_refuses_to_open_is_not_damaged_for_scrubbing_either() {
     assert!(world.run(async move { store.scrub(u64::MAX).await }).is_empty());
 }
 
-/// Memory still has all of it.
+/// The memtable still has all of its data.
 #[test]
-fn a_new_run_that_the_disk_loses_is_written_again() {
+fn lost_write_of_a_new_run_can_be_retried() {
     let world = World::new(1);
     let store = create(&world, options());
     world
@@ -297,7 +296,7 @@ fn a_new_run_that_the_disk_loses_is_written_again() {
     world.run(async move {
         write_and_apply(&store, 1, &[put("a", "1")]).await;
         let failed = checkpoint_with_file(&store).await;
-        assert!(matches!(failed, Err(LogError::Io(_))), "the replica's state is whole: {failed:?}");
+        assert!(matches!(failed, Err(LogError::Io(_))), "the replica's state is intact: {failed:?}");
         checkpoint_with_file(&store).await.unwrap();
         assert_eq!(content(&store, SHARD).await.len(), 1);
         assert!(store.take_damages().is_empty());
@@ -305,7 +304,7 @@ fn a_new_run_that_the_disk_loses_is_written_again() {
 }
 
 #[test]
-fn scrubbing_stops_no_log_for_a_manifest_that_memory_has() {
+fn scrubbing_a_corrupt_manifest_does_not_poison_the_log() {
     let world = World::new(1);
     let store = create(&world, options());
     let disk = world.simulation.disk(world.host);
@@ -316,7 +315,7 @@ fn scrubbing_stops_no_log_for_a_manifest_that_memory_has() {
     disk.fail_reads_of(MANIFEST, 0..BLOCK as u64, ReadFault::Once);
     scrub();
     assert_eq!(store.poisoned(), None);
-    // There is no room for another one.
+    // There is no space for a new manifest file.
     disk.flip_bit(MANIFEST, 100, 1);
     disk.set_capacity(Some(disk.used_bytes()));
     scrub();
@@ -329,7 +328,7 @@ fn scrubbing_stops_no_log_for_a_manifest_that_memory_has() {
 }
 
 #[test]
-fn a_value_that_cannot_be_read_is_reported_like_a_damaged_one() {
+fn unreadable_value_is_reported_as_corrupt() {
     let world = World::new(1);
     let store = create(&world, options());
     let writer = store.clone();
@@ -354,9 +353,9 @@ fn a_value_that_cannot_be_read_is_reported_like_a_damaged_one() {
     assert_eq!(keys.collect::<Vec<_>>(), [b"a", b"c"]);
 }
 
-/// That a file is short may be all that shows what it has lost.
+/// A file's length may be the only evidence that it has lost data.
 #[test]
-fn a_log_that_lost_its_end_stays_suspect_whenever_its_repair_is_cut_short() {
+fn lost_tail_stays_suspect_if_recovery_is_interrupted() {
     let mut filled_up = 0;
     for step in 0..120 {
         let world = World::new(1);
@@ -372,5 +371,8 @@ fn a_log_that_lost_its_end_stays_suspect_whenever_its_repair_is_cut_short() {
         let shard = world.open().1.remove(0);
         assert!(shard.suspect.is_some() && shard.last_index.0 <= 2, "after {step} steps: {shard:?}");
     }
-    assert!((10..110).contains(&filled_up), "the repair was cut short before and after: {filled_up}");
+    assert!(
+        (10..110).contains(&filled_up),
+        "the repair was interrupted both before and after the extension: {filled_up}"
+    );
 }

@@ -44,7 +44,7 @@ pub fn touched_by(entry: &EntryRecord) -> Vec<Bytes> {
     if entry.kind == EXTENDED { (0..4).map(key).collect() } else { Vec::new() }
 }
 
-/// Changes near the end of a queue that moves on with the index; some are below its floor.
+/// Changes near the end of a queue that advances with the index; some are below its floor.
 fn queue_changes(index: Index) -> impl Iterator<Item = Change> {
     (10..30).map(move |purpose| {
         let number = draw(index, purpose);
@@ -84,7 +84,7 @@ impl Contents {
         changes
     }
 
-    /// Everything about a change except the values of data keys.
+    /// Applies a change to the model, except for the values of data keys.
     pub fn follow(&mut self, index: Index, change: Change) {
         match change {
             Change::Put { key, deadline, .. }
@@ -129,7 +129,7 @@ impl Contents {
         items.map(|((_, key), value)| (key.clone(), value.clone())).collect()
     }
 
-    /// What a snapshot of these contents consists of.
+    /// The items of a snapshot of these contents.
     pub fn snapshot_items(&self) -> Vec<SnapshotItem> {
         let mut items = Vec::new();
         for (key, (version, value)) in &self.keys {

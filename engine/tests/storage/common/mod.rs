@@ -1,5 +1,4 @@
-//! What the engine's tests share: a small world with one host, options with small segments, a payload format, and the
-//! loop over seeds.
+//! Shared test support: a simulation with one host, options with small segments, a payload format, and the seed loop.
 // Each test crate uses a part of this.
 #![allow(dead_code, unreachable_pub)]
 
@@ -54,7 +53,7 @@ pub fn options() -> Options {
 pub struct World {
     pub simulation: Simulation,
     pub host: HostId,
-    /// Half of the seeds use one way, half the other.
+    /// Even seeds walk the index, and odd seeds scan the segment.
     compaction_finds: FindAlive,
 }
 
@@ -105,7 +104,7 @@ impl World {
     }
 
     pub fn read(&self, path: impl AsRef<Path>) -> Vec<u8> {
-        self.simulation.disk(self.host).read(path).expect("the file is there")
+        self.simulation.disk(self.host).read(path).expect("the file exists")
     }
 }
 
@@ -147,7 +146,7 @@ pub fn regions_of(_kind: u8, payload: &[u8]) -> Vec<KeyRegion> {
     puts.into_iter().filter_map(region).collect()
 }
 
-/// Returns an entry's changes for the store, and makes them in `state`.
+/// Applies an entry to `state`, and returns its changes for the store.
 pub fn changes(index: Index, payload: &Bytes, state: &mut State, warm: bool) -> Vec<Change> {
     let mut position = 1;
     let mut changes = Vec::new();
@@ -242,7 +241,9 @@ pub async fn content(store: &SimStore, shard: ShardId) -> State {
             match store.value(shard, &key, &slot).await {
                 Ok(value) => break value,
                 // It was moved after the scan, and its segment reused.
-                Err(ReadError::Stale) => slot = store.get(shard, &key).await.unwrap().expect("it was moved"),
+                Err(ReadError::Stale) => {
+                    slot = store.get(shard, &key).await.unwrap().expect("a moved key still exists")
+                }
                 Err(error) => panic!("{shard}: {error}"),
             }
         };
@@ -269,7 +270,7 @@ pub fn for_seeds(name: &str, count: u64, mut test: impl FnMut(u64)) {
     }
 }
 
-/// Options with which a log is not sealed, unless a test does it.
+/// Options that disable automatic seals.
 pub fn unsealed() -> Options {
     Options { seal_after: Duration::from_secs(10_000), ..options() }
 }

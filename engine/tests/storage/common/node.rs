@@ -1,4 +1,4 @@
-//! What a node does around a store, for tests that write for a long time.
+//! A minimal stand-in for the node, for tests that write for a long time.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -18,7 +18,7 @@ pub fn with(options: Options, world: &World) -> (SimStore, Vec<RecoveredShard>) 
     opened.unwrap_or_else(|error| panic!("the log opens: {error}"))
 }
 
-/// Does what a node does around a store: writes entries in order, and takes checkpoints when they are due.
+/// Drives a store as a node does: writes entries in order, and takes checkpoints when they are due.
 #[derive(Clone)]
 pub struct Node {
     pub store: SimStore,
@@ -52,7 +52,7 @@ impl Node {
         self.try_write_all(operations, false).await.unwrap();
     }
 
-    /// The same on a disk that may be full.
+    /// Like [`Node::write_all`], for a disk that may be full.
     pub async fn try_write_all(
         &self,
         operations: Vec<Operation>,
