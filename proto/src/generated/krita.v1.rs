@@ -4505,7 +4505,7 @@ pub struct KeyBatchReply {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct KeyOutcome {
-    /// The key's shard. Operations on the same shard succeed or fail together.
+    /// The key's slice. Operations of one slice succeed or fail together, unless two shards share that slice.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
     /// For a get that no quorum confirmed: the index of the last entry in the shard's log that it reflects. Otherwise
