@@ -36,7 +36,8 @@ pub(crate) const FAILURE_BYTES_MAX: usize = 256;
 /// come from a clock; the time of the last backup is recorded. 11: atomic adds; reads for update; lock listing.
 /// 12: deadlines, leases and key spaces (disk format 5); waiting for a key. 13: change history, watches and feeds.
 /// 14: queries, range deletes, patches and secondary indexes. 15: shards split and merge; idempotency keys.
-/// 16: leases, history and idempotency records carry more state across restarts and transfers.
+/// 16: lease checkpoints; recordings last for the retention, and take-overs flatten the history's periods; idempotency
+/// records count by token; conditions on existence and on several versions; a failed transfer stores its reason.
 pub const FEATURE_MAX: u32 = 16;
 
 /// The feature version at which all members support deadlines, leases, key spaces and waiting for a key.
