@@ -10,7 +10,7 @@ use clap::builder::TypedValueParser;
 use clap::parser::ValueSource;
 use clap::{Arg, Args, Command, ValueHint};
 use kritaclient::blocking::Client;
-use kritaclient::{Error, Options, Profile};
+use kritaclient::{Error, ErrorCode, Options, Profile};
 
 use crate::failure::Failure;
 use crate::note;
@@ -283,6 +283,27 @@ impl Target {
     /// The value of `--timeout`, if it was given.
     pub(crate) fn explicit_timeout(&self) -> Option<Duration> {
         self.known.timeout
+    }
+
+    /// Whether the command may continue after a request has timed out.
+    pub(crate) fn on_timeout(&self) -> OnTimeout {
+        if self.known.timeout.is_some() { OnTimeout::Fail } else { OnTimeout::Retry }
+    }
+}
+
+/// What a bulk command does after a request that the client library has retried for its whole timeout.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum OnTimeout {
+    /// It tries again a few times, because starting over is expensive.
+    Retry,
+    /// It fails, because the user has set the limit.
+    Fail,
+}
+
+impl OnTimeout {
+    /// Whether `error` ends the command, although it could otherwise retry or fall back to another method.
+    pub(crate) fn ends_command(self, error: &Error) -> bool {
+        self == Self::Fail && matches!(error.code(), ErrorCode::Unavailable | ErrorCode::DeadlineExceeded)
     }
 }
 

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use kritaclient::blocking::Client;
 use kritaclient::{Error, Expiry, Operation, OperationOutcome};
 
+use crate::connection::OnTimeout;
 use crate::data::write::Settled;
 
 /// A piece has at most so many keys, and not much more than so many bytes.
@@ -27,20 +28,26 @@ pub(crate) fn expiry_at(deadline_ms: u64) -> Expiry {
 }
 
 /// Puts every pair, or gives the error that is left.
-pub(crate) fn put(client: &Client, pairs: Vec<(Bytes, Bytes, Expiry)>) -> Result<(), Error> {
+pub(crate) fn put(
+    client: &Client,
+    pairs: Vec<(Bytes, Bytes, Expiry)>,
+    on_timeout: OnTimeout,
+) -> Result<(), Error> {
     let send =
         |pairs| client.put_many_expiring(pairs).into_iter().map(|result| result.map(|_| true)).collect();
-    write(pairs, send, |errors| settle(client, errors), || settles(client)).left.map_or(Ok(()), Err)
+    write(pairs, on_timeout, send, |errors| settle(client, errors), || settles(client))
+        .left
+        .map_or(Ok(()), Err)
 }
 
 /// Removes every key that is there, and counts them. A key whose removal had to be settled counts as one that was.
-pub(crate) fn delete(client: &Client, keys: Vec<Bytes>) -> Done {
+pub(crate) fn delete(client: &Client, keys: Vec<Bytes>, on_timeout: OnTimeout) -> Done {
     let existed = |outcome| matches!(outcome, OperationOutcome::Deleted { existed: true });
     let send = |keys: Vec<Bytes>| {
         let results = client.batch(keys.into_iter().map(Operation::delete).collect());
         results.into_iter().map(|result| result.map(existed)).collect()
     };
-    write(keys, send, |errors| settle(client, errors), || settles(client))
+    write(keys, on_timeout, send, |errors| settle(client, errors), || settles(client))
 }
 
 fn settle(client: &Client, errors: Vec<Error>) -> Vec<Result<u64, Error>> {
@@ -75,6 +82,7 @@ pub(crate) struct Done {
 /// spare them nothing, for whoever runs the command again sends the same.
 fn write<P: Clone>(
     mut parts: Vec<P>,
+    on_timeout: OnTimeout,
     send: impl Fn(Vec<P>) -> Vec<Result<bool, Error>>,
     settle: impl Fn(Vec<Error>) -> Vec<Result<u64, Error>>,
     settles: impl Fn() -> bool,
@@ -91,6 +99,11 @@ fn write<P: Clone>(
             }
         }
         let is_open = |(_, error): &(P, Error)| matches!(error, Error::UnknownOutcome(_));
+        let is_timeout = |failed: &(P, Error)| is_open(failed) || on_timeout.ends_command(&failed.1);
+        if on_timeout == OnTimeout::Fail && unknown.iter().any(is_timeout) {
+            let (_, error) = unknown.iter().find(|failed| is_open(failed)).unwrap_or(&unknown[0]);
+            return Done { keys, left: Some(error.clone()) };
+        }
         let can_settle = !unknown.iter().any(is_open) || settles();
         let (failed, errors): (Vec<P>, Vec<Error>) = unknown.drain(..).unzip();
         let settled = if can_settle { settle(errors) } else { errors.into_iter().map(Err).collect() };
@@ -152,7 +165,7 @@ mod tests {
             };
             errors.into_iter().map(answer).collect()
         };
-        let done = write(vec!["a", "b"], send, settle, || true);
+        let done = write(vec!["a", "b"], OnTimeout::Retry, send, settle, || true);
         (done, told.into_inner())
     }
 
@@ -186,12 +199,21 @@ mod tests {
                 assert_eq!(errors, [], "nobody is asked");
                 Vec::new()
             };
-            let done = write(vec!["a", "b"], send, settle, || false);
+            let done = write(vec!["a", "b"], OnTimeout::Retry, send, settle, || false);
             let expected = match whole {
                 true => Done { keys: 2, left: None },
                 false => Done { keys: 1, left: Some(error(ErrorCode::UnknownOutcome)) },
             };
             assert_eq!((done, sent.get()), (expected, (lost + 1).min(ATTEMPTS)));
+        }
+    }
+
+    #[test]
+    fn explicit_timeout_allows_no_further_request() {
+        for code in [ErrorCode::UnknownOutcome, ErrorCode::Unavailable] {
+            let send = |_| vec![Ok(true), Err(error(ErrorCode::Unavailable)), Err(error(code))];
+            let done = write(vec![1, 2, 3], OnTimeout::Fail, send, |_| panic!("settle"), || panic!("read"));
+            assert_eq!(done, Done { keys: 1, left: Some(error(code)) });
         }
     }
 
@@ -203,7 +225,13 @@ mod tests {
                 sent.set(sent.get() + 1);
                 parts.iter().map(|_| Err(error(code))).collect()
             };
-            let done = write(vec!["a"], send, |errors| errors.into_iter().map(Err).collect(), || true);
+            let done = write(
+                vec!["a"],
+                OnTimeout::Retry,
+                send,
+                |errors| errors.into_iter().map(Err).collect(),
+                || true,
+            );
             assert_eq!((done, sent.get()), (Done { keys: 0, left: Some(error(code)) }, attempts));
         }
     }

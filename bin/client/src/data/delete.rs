@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 use super::arguments::{DeleteArguments, key_bytes};
 use super::keys::{Patient, narrowed, note_if_empty};
 use crate::confirm::{can_ask, confirm, nobody_to_ask};
-use crate::connection::Target;
+use crate::connection::{OnTimeout, Target};
 use crate::failure::Failure;
 use crate::note;
 use crate::output::{Printer, insert_bytes, shown};
@@ -52,7 +52,7 @@ pub(super) fn range(
             }
             None => Progress::of_unknown("deleting"),
         };
-        ("deleted", remove(client, &selection.range, &progress)?)
+        ("deleted", remove(client, &selection.range, target.on_timeout(), &progress)?)
     };
     print.result(
         |out| writeln!(out, "{verb} {keys} keys"),
@@ -114,7 +114,12 @@ fn count(client: &Client, range: &ScanOptions) -> Result<u64, Failure> {
 }
 
 /// Returns the number of keys that it deleted.
-fn remove(client: &Client, range: &ScanOptions, progress: &Progress) -> Result<u64, Failure> {
+fn remove(
+    client: &Client,
+    range: &ScanOptions,
+    on_timeout: OnTimeout,
+    progress: &Progress,
+) -> Result<u64, Failure> {
     let mut delete = match range.start.is_empty() && range.end.is_empty() {
         true => RangeDelete::all(),
         false => RangeDelete::range(range.start.clone(), range.end.clone()),
@@ -124,7 +129,10 @@ fn remove(client: &Client, range: &ScanOptions, progress: &Progress) -> Result<u
         match client.delete_next(&mut delete) {
             Ok(()) => failures = 0,
             Err(error) if needs_upgrade(&error) => {
-                return remove_by_key(client, range, delete.deleted(), progress);
+                return remove_by_key(client, range, delete.deleted(), on_timeout, progress);
+            }
+            Err(error) if on_timeout.ends_command(&error) => {
+                return Err(interrupted(delete.deleted(), error));
             }
             Err(Error::Unavailable(_)) if failures + 1 < ATTEMPTS => failures += 1,
             Err(error) => return Err(interrupted(delete.deleted(), error)),
@@ -138,6 +146,7 @@ fn remove_by_key(
     client: &Client,
     range: &ScanOptions,
     mut removed: u64,
+    on_timeout: OnTimeout,
     progress: &Progress,
 ) -> Result<u64, Failure> {
     let mut items = Patient::new(client, range.clone());
@@ -148,7 +157,7 @@ fn remove_by_key(
         if piece.is_empty() {
             return Ok(removed);
         }
-        let done = pieces::delete(client, piece);
+        let done = pieces::delete(client, piece, on_timeout);
         removed += done.keys;
         if let Some(error) = done.left {
             return Err(interrupted(removed, error));

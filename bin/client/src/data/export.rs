@@ -21,7 +21,7 @@ use super::keys::{Moment, Patient};
 use super::lines::{Header, Line, Lines, end_line, parse, record_line};
 use super::part;
 use super::place::Place;
-use crate::connection::Target;
+use crate::connection::{OnTimeout, Target};
 use crate::failure::Failure;
 use crate::note;
 use crate::output::Printer;
@@ -71,15 +71,18 @@ pub(super) fn run(
         ));
     }
     let progress = Progress::of_unknown("exporting");
-    let mut moments = 1;
+    let (mut moments, on_timeout) = (1, target.on_timeout());
     loop {
         let is_last = moments == MOMENTS_MAX || again.resume;
         let wanted = if moment == Moment::OneIfHeld && !is_last { Moment::One } else { moment };
-        let Err(error) = done.go_on(&mut out, &header, wanted, client, &progress).map_err(named)? else {
+        let Err(error) =
+            done.go_on(&mut out, &header, wanted, on_timeout, client, &progress).map_err(named)?
+        else {
             break;
         };
         let has_ended = error.code() == ErrorCode::SnapshotEnded;
-        let did_not_begin = done.keys == 0 && !matches!(error, Error::Denied(_));
+        let did_not_begin =
+            done.keys == 0 && !matches!(error, Error::Denied(_)) && !on_timeout.ends_command(&error);
         if wanted == Moment::One && moment != wanted && (has_ended || did_not_begin) {
             // A cluster that cannot begin one now will not a moment later.
             moments = if has_ended { moments + 1 } else { MOMENTS_MAX };
@@ -112,7 +115,7 @@ fn to_stdout(
     let line = |print: &mut Printer<'_>, line: String| print.bytes((line + "\n").as_bytes());
     let client = target.client()?;
     line(print, header.line())?;
-    for item in Patient::at(moment, client, &header.prefix, None)?.without_leases() {
+    for item in Patient::at(moment, target.on_timeout(), client, &header.prefix, None)?.without_leases() {
         let (key, record) = item?;
         line(print, record_line(&key, &record))?;
         keys += 1;
@@ -169,6 +172,7 @@ impl Done {
         out: &mut File,
         header: &Header,
         moment: Moment,
+        on_timeout: OnTimeout,
         client: &Client,
         progress: &Progress,
     ) -> io::Result<Result<(), Error>> {
@@ -176,7 +180,7 @@ impl Done {
         if self.bytes == 0 {
             self.write(&mut out, &header.line())?;
         }
-        let items = match Patient::at(moment, client, &header.prefix, self.last.as_deref()) {
+        let items = match Patient::at(moment, on_timeout, client, &header.prefix, self.last.as_deref()) {
             Ok(items) => items,
             Err(error) => return out.flush().map(|()| Err(error)),
         };

@@ -28,7 +28,7 @@ use super::order::Order;
 use super::source::Source;
 use super::spaces::Spaces;
 use super::write::open;
-use crate::connection::Target;
+use crate::connection::{OnTimeout, Target};
 use crate::failure::Failure;
 use crate::note;
 use crate::output::{Printer, shown};
@@ -59,7 +59,7 @@ pub(super) fn run(
         if again.resume {
             return Err(Failure::Usage("--resume needs a file: stdin cannot be read twice".to_owned()));
         }
-        let mut import = Import::new(target.client()?);
+        let mut import = Import::new(target.client()?, target.on_timeout());
         let mut source = Source::open(io::stdin().lock(), columns, "stdin")?;
         let mut order = source.order();
         let put = import.put_all(&mut source, &mut order, "stdin", |_| Ok(()));
@@ -93,7 +93,7 @@ pub(super) fn run(
     };
     let source = || Source::open(BufReader::new(open(file)?), columns, &name);
     let found = check_and_warn(source()?, Some(Progress::of_bytes("checking", bytes)))?;
-    let (mut import, mut source) = (Import::new(client), source()?);
+    let (mut import, mut source) = (Import::new(client, target.on_timeout()), source()?);
     import.skip_imported(&state, &mut source, &name)?;
     import.put_file(&mut source, state, &state_file, &name)?;
     if import.keys != found.pairs {
@@ -232,6 +232,7 @@ struct Done {
 
 struct Import<'c> {
     client: &'c Client,
+    on_timeout: OnTimeout,
     /// Acknowledged, those before this attempt included; one that comes again counts again.
     keys: u64,
     piece: Piece,
@@ -240,8 +241,8 @@ struct Import<'c> {
 }
 
 impl<'c> Import<'c> {
-    fn new(client: &'c Client) -> Self {
-        Self { client, keys: 0, piece: Piece::default(), digest: Context::new(&SHA256) }
+    fn new(client: &'c Client, on_timeout: OnTimeout) -> Self {
+        Self { client, on_timeout, keys: 0, piece: Piece::default(), digest: Context::new(&SHA256) }
     }
 
     fn digest_so_far(&self) -> String {
@@ -335,7 +336,7 @@ impl<'c> Import<'c> {
             .pairs
             .into_iter()
             .map(|(key, (value, deadline_ms))| (key, value, pieces::expiry_at(deadline_ms)));
-        if let Err(error) = pieces::put(self.client, puts.collect()) {
+        if let Err(error) = pieces::put(self.client, puts.collect(), self.on_timeout) {
             let done = match self.keys {
                 0 => "some keys may have been written; run the import again".to_owned(),
                 keys => format!(

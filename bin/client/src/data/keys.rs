@@ -7,7 +7,7 @@ use kritaclient::{Error, Record, ScanOptions};
 
 use super::arguments::{RangeArguments, key_bytes};
 use super::query;
-use crate::connection::Target;
+use crate::connection::{OnTimeout, Target};
 use crate::failure::Failure;
 use crate::note;
 use crate::output::Printer;
@@ -151,6 +151,7 @@ impl<'c> Patient<'c> {
     /// The cluster cannot hold a moment now, and must.
     pub(super) fn at(
         moment: Moment,
+        on_timeout: OnTimeout,
         client: &'c Client,
         prefix: &Bytes,
         after: Option<&[u8]>,
@@ -170,6 +171,7 @@ impl<'c> Patient<'c> {
                         })
                     }
                     Err(error) if moment == Moment::One || matches!(error, Error::Denied(_)) => Err(error),
+                    Err(error) if on_timeout.ends_command(&error) => Err(error),
                     Err(error) => {
                         say_that_moments_differ(&error);
                         Ok(patient)

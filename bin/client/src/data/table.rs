@@ -80,7 +80,7 @@ fn write_table(mut out: impl Write, prefix: &Bytes, moment: Moment, target: &Tar
     let deadline_column = has_deadlines(target, prefix)?.then_some(DEADLINE);
     table.write_record(OWN_NAMES.into_iter().chain(deadline_column)).map_err(io::Error::from)?;
     let (mut keys, mut deadlines_lost) = (0, 0u64);
-    for item in Patient::at(moment, target.client()?, prefix, None)?.without_leases() {
+    for item in Patient::at(moment, target.on_timeout(), target.client()?, prefix, None)?.without_leases() {
         let (raw_key, record) = item?;
         let (Ok(key), Ok(value)) = (std::str::from_utf8(&raw_key), std::str::from_utf8(&record.value)) else {
             return Err(Failure::Refused(format!(

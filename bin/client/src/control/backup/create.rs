@@ -51,7 +51,7 @@ pub(super) fn create(
     }
     private_folder(folder).map_err(named)?;
     let _alone = alone(folder)?;
-    let client = target.client()?.with_timeout(target.options()?.timeout.max(PIECE_TIMEOUT));
+    let client = target.client()?.with_timeout(target.explicit_timeout().unwrap_or(PIECE_TIMEOUT));
     let cluster = require_snapshots(&client)?;
     let cluster_id = hex::encode(&cluster.cluster_id);
     let (unfinished, manifest) = match begun(folder, &cluster_id, is_full)? {

@@ -43,7 +43,7 @@ use part::PartReader;
 /// Shards that are copied or restored at the same time.
 const SHARDS_AT_ONCE: usize = 8;
 
-/// How long a page or a piece may take, whatever is typed for other calls.
+/// How long a page or a piece may take, unless `--timeout` is given.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether these bytes are the manifest of a backup.

@@ -16,7 +16,7 @@ use super::manifest::{Manifest, ShardCopy, path_of};
 use super::merged::Merged;
 use super::metadata::{Counts, Metadata, Plan};
 use super::{PIECE_TIMEOUT, SHARDS_AT_ONCE};
-use crate::connection::Target;
+use crate::connection::{OnTimeout, Target};
 use crate::control::changes;
 use crate::failure::Failure;
 use crate::note;
@@ -56,7 +56,7 @@ pub(super) fn restore(
         return Err(Failure::Refused(format!("{damage}; nothing was restored")));
     }
     let manifest = Manifest::read(&backup)?;
-    let client = target.client()?.with_timeout(target.options()?.timeout.max(PIECE_TIMEOUT));
+    let client = target.client()?.with_timeout(target.explicit_timeout().unwrap_or(PIECE_TIMEOUT));
     let is_empty = client.scan(ScanOptions::default().keys_only().limit(1)).next().transpose()?.is_none();
     if !is_empty && wanted.mode == Mode::IntoEmpty {
         let reason = "cannot restore: the cluster already has keys; restore into a new cluster, or use --mix to \
@@ -70,7 +70,7 @@ pub(super) fn restore(
     let plan = plan_metadata(&manifest, wanted.mode, &client)?;
     let mut keys = manifest.keys;
     if !wanted.dry_run {
-        keys = put_all(&backup, &manifest, wanted.mode, &client)?;
+        keys = put_all(&backup, &manifest, wanted.mode, &client, target.on_timeout())?;
         if let expired @ 1.. = manifest.keys - keys {
             note::say(format_args!(
                 "note: {expired} keys have expired since the backup, and were not restored"
@@ -177,14 +177,20 @@ fn advance_versions(client: &Client, floor: u64) -> Result<(), Failure> {
 }
 
 /// Returns the number of keys that were written. The others have expired.
-fn put_all(backup: &Path, manifest: &Manifest, mode: Mode, client: &Client) -> Result<u64, Failure> {
+fn put_all(
+    backup: &Path,
+    manifest: &Manifest,
+    mode: Mode,
+    client: &Client,
+    on_timeout: OnTimeout,
+) -> Result<u64, Failure> {
     let progress = Progress::of_keys("restoring", manifest.keys);
     let (next, done, expired) = (AtomicUsize::new(0), AtomicU64::new(0), AtomicU64::new(0));
     let now_ms = client.cluster_status()?.log_time_ms;
     let work = || -> Result<(), Failure> {
         while let Some(shard) = manifest.shards.get(next.fetch_add(1, Ordering::Relaxed)) {
             let at = |more| progress.at(done.fetch_add(more, Ordering::Relaxed) + more);
-            expired.fetch_add(put_shard(backup, shard, client, now_ms, at)?, Ordering::Relaxed);
+            expired.fetch_add(put_shard(backup, shard, client, on_timeout, now_ms, at)?, Ordering::Relaxed);
         }
         Ok(())
     };
@@ -222,6 +228,7 @@ fn put_shard(
     backup: &Path,
     shard: &ShardCopy,
     client: &Client,
+    on_timeout: OnTimeout,
     now_ms: u64,
     at: impl Fn(u64),
 ) -> Result<u64, Failure> {
@@ -247,7 +254,7 @@ fn put_shard(
             return Ok(expired);
         }
         let count = piece.len() as u64;
-        pieces::put(client, piece)?;
+        pieces::put(client, piece, on_timeout)?;
         at(count);
     }
 }
