@@ -8,6 +8,7 @@ pub(crate) mod query;
 mod shards;
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -477,21 +478,35 @@ impl Client {
     /// Fails only if the token or the configuration is rejected, or if this client has never reached a node.
     pub async fn health(&self) -> Result<Vec<MemberHealth>> {
         self.within_timeout(self.cluster.greet_first()).await?;
-        let (cluster_id, members) = match self.cluster_status().await {
-            Ok(status) => (status.cluster_id, status.members),
-            Err(error @ (Error::Denied(_) | Error::Configuration(_))) => return Err(error),
-            Err(_) => (Bytes::new(), self.named_nodes_and_peers().await?),
+        // The fallback starts early, so that nodes that hang cost one timeout in all.
+        let mut fallback = pin!(async {
+            tokio::time::sleep(HEAD_START).await;
+            self.named_nodes_and_peers().await
+        });
+        let mut status = pin!(self.cluster_status());
+        let (status, found) = tokio::select! {
+            status = &mut status => (status, None),
+            found = &mut fallback => (status.await, Some(found)),
+        };
+        let (cluster_id, (members, failed)) = match (status, found) {
+            (Ok(status), _) => (status.cluster_id, (status.members, BTreeMap::new())),
+            (Err(error @ (Error::Denied(_) | Error::Configuration(_))), _) => return Err(error),
+            (Err(_), Some(found)) => (Bytes::new(), found?),
+            (Err(_), None) => (Bytes::new(), fallback.await?),
         };
         let timeout = self.node_timeout(HEALTH_TIMEOUT);
-        let ask = |cluster, member| ask_health(cluster, member, cluster_id.clone(), timeout);
+        let ask = |cluster, member: v1::Member| {
+            let failure = failed.get(&member.address).cloned();
+            ask_health(cluster, member, cluster_id.clone(), timeout, failure)
+        };
         let mut health = in_parallel(members, BATCHES_AT_ONCE, ask, &self.cluster).await;
         health.sort_by(|a, b| (a.node_number, &a.address).cmp(&(b.node_number, &b.address)));
         Ok(health)
     }
 
-    /// All nodes that can be found without a map, each address once.
-    async fn named_nodes_and_peers(&self) -> Result<Vec<v1::Member>> {
-        let mut found = BTreeMap::new();
+    /// All nodes that can be found without a map, each address once, and the errors of those that did not respond.
+    async fn named_nodes_and_peers(&self) -> Result<(Vec<v1::Member>, BTreeMap<String, Error>)> {
+        let (mut found, mut failed) = (BTreeMap::new(), BTreeMap::new());
         let (addresses, timeout) = (self.cluster.options.nodes.clone(), self.node_timeout(HEALTH_TIMEOUT));
         let ask = |cluster: Arc<Cluster>, address: String| async move {
             let status = cluster.node_status(&address, timeout).await;
@@ -510,7 +525,8 @@ impl Client {
                     }
                 }
                 Err(error @ (Error::Denied(_) | Error::Configuration(_))) => return Err(error),
-                Err(_) => {
+                Err(error) => {
+                    failed.insert(address.clone(), error);
                     found.entry(address).or_insert((0, String::new()));
                 }
             }
@@ -521,17 +537,22 @@ impl Client {
             address,
             ..Default::default()
         };
-        Ok(found.into_iter().map(member).collect())
+        Ok((found.into_iter().map(member).collect(), failed))
     }
 }
 
+/// Requests a member's status, unless that has just ended in `failure`.
 async fn ask_health(
     cluster: Arc<Cluster>,
     member: v1::Member,
     cluster_id: Bytes,
     timeout: Duration,
+    failure: Option<Error>,
 ) -> MemberHealth {
-    let status = cluster.member_status(&member, &cluster_id, timeout).await;
+    let status = match failure {
+        Some(error) => Err(error),
+        None => cluster.member_status(&member, &cluster_id, timeout).await,
+    };
     let v1::Member { node_number, node_id, address, .. } = member;
     MemberHealth { node_number, node_id, address, status }
 }

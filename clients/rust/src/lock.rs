@@ -227,6 +227,12 @@ impl Fence {
         self.shared.ended.notify_waiters();
     }
 
+    /// Records that a fenced commit has deleted the lock's key.
+    pub(crate) fn deleted_by_holder(&self) {
+        self.lease().deleted_by_holder();
+        self.shared.ended.notify_waiters();
+    }
+
     fn lease(&self) -> MutexGuard<'_, Lease> {
         let mut lease = self.shared.lease.lock().unwrap_or_else(PoisonError::into_inner);
         if self.shared.lifetime.is_closed() {

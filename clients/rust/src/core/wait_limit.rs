@@ -7,11 +7,14 @@ use std::time::Duration;
 use crate::core::Moment;
 use crate::expiry::rounded_up_ms;
 
-/// How long after the limit a response may arrive. The last long poll is answered only at the limit.
-pub(crate) const RESPONSE_GRACE_MS: u64 = 1_000;
+/// The shortest timeout of a request. The last long poll is answered only at the limit, so it may exceed it by this.
+pub(crate) const RESPONSE_GRACE_MS: u64 = 500;
 
-/// The time that even a call with a limit of zero has to connect and to complete one request.
-const DURATION_MS_MIN: u64 = 1_500;
+/// The time that a call with a shorter limit still has to connect and to complete one request.
+const DURATION_MS_MIN: u64 = 1_000;
+
+/// The same for a limit of zero, which asks for one try instead of a duration.
+const TRY_MS: u64 = 1_500;
 
 /// The pause after a request that failed despite its own retries.
 pub(crate) const PAUSE_MS: u64 = 250;
@@ -21,7 +24,9 @@ pub(crate) const PAUSE_MS: u64 = 250;
 pub(crate) struct WaitLimit {
     /// When the call stops waiting.
     deadline: Moment,
-    /// When it fails for lack of a response; after `deadline`.
+    /// When its requests time out, unless that leaves them less than the grace; `deadline <= due <= end`.
+    due: Moment,
+    /// When it fails for lack of a response.
     end: Moment,
 }
 
@@ -29,7 +34,8 @@ impl WaitLimit {
     /// Starts the limit. `None` means no limit.
     pub(crate) fn new(now: Moment, limit: Option<Duration>) -> Self {
         let deadline = now.after(limit.map_or(u64::MAX, rounded_up_ms));
-        Self { deadline, end: deadline.after(RESPONSE_GRACE_MS).max(now.after(DURATION_MS_MIN)) }
+        let due = deadline.max(now.after(if deadline == now { TRY_MS } else { DURATION_MS_MIN }));
+        Self { deadline, due, end: due.max(deadline.after(RESPONSE_GRACE_MS)) }
     }
 
     /// Returns how much longer the call may wait.
@@ -45,7 +51,12 @@ impl WaitLimit {
     /// Shortens the timeout of a request, which applies after the `wait_ms` of its long poll.
     pub(crate) fn request_timeout_ms(self, now: Moment, wait_ms: u64, timeout_ms: u64) -> u64 {
         // A process that was paused beyond its limit still makes one proper try.
-        timeout_ms.min(self.end.since(now.after(wait_ms)).max(RESPONSE_GRACE_MS))
+        timeout_ms.min(self.due.since(now.after(wait_ms)).max(RESPONSE_GRACE_MS))
+    }
+
+    /// Whether there is time for another request.
+    pub(crate) fn allows_request(self, now: Moment) -> bool {
+        self.due.since(now) >= RESPONSE_GRACE_MS
     }
 
     /// Whether there is time for a pause and another request.
@@ -70,8 +81,9 @@ mod tests {
             limit.request_timeout_ms(Moment(now), wait_ms, 10_000)
         };
         assert_eq!(timeout_ms(Some(0), 0, 0), 1_500);
-        assert_eq!(timeout_ms(Some(3_000), 0, 0), 4_000);
-        assert_eq!(timeout_ms(Some(3_000), 1_000, 2_000), 1_000);
+        assert_eq!(timeout_ms(Some(1), 0, 0), 1_000);
+        assert_eq!(timeout_ms(Some(3_000), 0, 0), 3_000);
+        assert_eq!(timeout_ms(Some(3_000), 1_000, 2_000), 500);
         assert_eq!(timeout_ms(Some(60_000), 0, 2_000), 10_000);
         assert_eq!(timeout_ms(None, 1 << 40, 60_000), 10_000);
     }

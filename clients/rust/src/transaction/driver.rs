@@ -154,8 +154,12 @@ impl TransactionAttempt {
             step = match step {
                 Step::Run(number) => return Ok(Some(Self { shared, number, snapshot })),
                 Step::Done(result) => {
-                    if let (Err(error @ Error::LockLost { .. }), Some(fence)) = (&result, &shared.fence) {
-                        fence.end(error.clone());
+                    match (&result, &shared.fence) {
+                        (Err(error @ Error::LockLost { .. }), Some(fence)) => fence.end(error.clone()),
+                        (Ok(()), Some(fence)) if shared.transaction().deletes_fence() => {
+                            fence.deleted_by_holder()
+                        }
+                        _ => {}
                     }
                     return result.map(|()| None);
                 }

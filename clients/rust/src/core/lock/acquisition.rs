@@ -201,7 +201,7 @@ impl Acquisition {
             Ok(Response::Acquire(reply)) if reply.acquired => self.granted(reply.version, now),
             Ok(Response::Acquire(reply)) => self.not_granted(reply.ticket, now),
             Ok(_) => self.failed(Error::new(ErrorCode::Internal, "unexpected response to an acquire"), now),
-            Err(error @ Error::UnknownOutcome(_)) if now < self.limit.end() => Phase::Unknown(error),
+            Err(error @ Error::UnknownOutcome(_)) if self.limit.allows_request(now) => Phase::Unknown(error),
             Err(error @ Error::UnknownOutcome(_)) => self.left_unsettled(error, now),
             // The request was validated here, so the node does not know its kind.
             Err(Error::InvalidRequest(detail)) => self.failed(

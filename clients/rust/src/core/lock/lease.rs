@@ -50,8 +50,18 @@ pub struct Lease {
     /// Why the last renewal failed, if it did.
     failure: Option<Error>,
     ended: Option<Error>,
-    /// It ended by its release, and is not known to have been lost before.
-    is_released: bool,
+    release: Release,
+}
+
+/// Whether a lease was given up while it was valid.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Release {
+    /// It is valid, or was lost.
+    None,
+    /// It seemed valid when it was released. The response may show otherwise.
+    Requested,
+    /// A fenced commit has checked and deleted its key.
+    Committed,
 }
 
 impl Lease {
@@ -66,7 +76,7 @@ impl Lease {
             renew_at,
             failure: None,
             ended: None,
-            is_released: false,
+            release: Release::None,
         }
     }
 
@@ -139,16 +149,24 @@ impl Lease {
         self.ended.get_or_insert(error);
     }
 
+    /// Records that a fenced commit has deleted the key. That is a release, even if a renewal has noticed it first.
+    pub fn deleted_by_holder(&mut self) {
+        (self.ended, self.release) =
+            (Some(Error::lock_lost(&self.key, "it was released")), Release::Committed);
+    }
+
     /// Returns why the lease was lost, or `None` if it is valid or was valid until its release. Call it just before
     /// [`Lease::release`], which reads no clock.
     pub fn loss(&mut self, now: Moment) -> Option<Error> {
-        self.remaining_ms(now).err().filter(|_| !self.is_released)
+        self.remaining_ms(now).err().filter(|_| self.release == Release::None)
     }
 
     /// Ends the lease, and returns the request that deletes its key. Send it even if the lease was lost, because a late
     /// renewal may have extended it. It fails with [`Error::ConditionFailed`] if the shard has ended the lease.
     pub fn release(&mut self, timeout_ms: u64) -> LockRequest {
-        self.is_released |= self.ended.is_none();
+        if self.ended.is_none() {
+            self.release = Release::Requested;
+        }
         self.end(Error::lock_lost(&self.key, "it was released"));
         // After one TTL the lease has expired anyway.
         release(&self.key, self.version, timeout_ms.min(self.ttl_ms.max(RENEWAL_TIMEOUT_MS_MIN)))
@@ -160,12 +178,13 @@ impl Lease {
     /// The release of a lease that seemed valid has failed.
     pub fn released(&mut self, response: Result<Response>, now: Moment) -> Result<bool> {
         match response {
-            _lost if !self.is_released => Ok(false),
+            _lost if self.release == Release::None => Ok(false),
+            _deleted if self.release == Release::Committed => Ok(true),
             Ok(_) => Ok(true),
+            // The lease expired while its release was delayed, after the holder had finished.
+            Err(Error::ConditionFailed { .. }) if now >= self.valid_until() => Ok(true),
             Err(Error::ConditionFailed { .. }) => {
-                let reason =
-                    if now < self.valid_until() { DELETED } else { "it ended before its release arrived" };
-                (self.ended, self.is_released) = (Some(Error::lock_lost(&self.key, reason)), false);
+                (self.ended, self.release) = (Some(Error::lock_lost(&self.key, DELETED)), Release::None);
                 Ok(false)
             }
             Err(error) => Err(error),

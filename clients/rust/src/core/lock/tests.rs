@@ -136,11 +136,11 @@ fn wait_ends_at_its_limit() {
 #[test]
 fn limit_bounds_the_requests_of_an_outage() {
     for (mut waiter, timeout_ms) in
-        [(waiter(Some(0)), 1_500), (waiter(Some(1_000)), 2_000), (queued(Some(1_000)), 1_000)]
+        [(waiter(Some(0)), 1_500), (waiter(Some(1_000)), 1_000), (queued(Some(1_000)), 500)]
     {
         let AcquireStep::Send(request) = waiter.step(Moment(0)) else { panic!("it sends an acquire") };
         assert_eq!(request.timeout_ms, timeout_ms);
-        let end = waiter.end();
+        let end = Moment(timeout_ms.max(1_000) - 1);
         waiter.received(failed(ErrorCode::UnknownOutcome), end);
         assert_eq!((step(&mut waiter, end.0), waiter.unsettled().len()), ("UNKNOWN_OUTCOME".to_owned(), 1));
     }
@@ -244,7 +244,7 @@ fn release_reports_a_loss() {
     assert_eq!(release(100, 110, renewed()), (Ok(true), String::new()));
     assert_eq!(release(100, 110, down()), (Err(ErrorCode::Unavailable), String::new()));
     assert_eq!(release(100, 110, deleted()), (Ok(false), "its key was deleted or overwritten".into()));
-    assert_eq!(release(100, 6_000, deleted()), (Ok(false), "it ended before its release arrived".into()));
+    assert_eq!(release(100, 6_000, deleted()), (Ok(true), String::new()));
     for response in [renewed(), deleted(), down()] {
         assert_eq!(release(5_400, 5_410, response), (Ok(false), "it was not renewed within its TTL".into()));
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use super::attempt::Attempt;
 use super::commit::{Commit, Failure, Subject};
 use crate::error::{Error, Result};
-use crate::types::BatchOperation;
+use crate::types::{BatchOperation, Operation};
 
 const REASON: &str = "it has expired, or its key was deleted or overwritten; nothing was written";
 
@@ -21,6 +21,14 @@ impl Fence {
 
     pub(super) fn is_set(&self) -> bool {
         self.0.is_some()
+    }
+
+    /// Whether one of `writes` deletes the lock's key.
+    pub(super) fn is_deleted_by(&self, writes: &[BatchOperation]) -> bool {
+        let Some((lock, _)) = &self.0 else { return false };
+        writes
+            .iter()
+            .any(|write| matches!(write, BatchOperation::Basic(Operation::Delete { key, .. }) if key == lock))
     }
 
     /// Combines `writes` with the checks of the attempt's reads and of the lock.

@@ -216,6 +216,8 @@ pub struct Transaction {
     footprint: Footprint,
     locks: Locks,
     fence: Fence,
+    /// The latest attempt that has ended deletes the key of the fence.
+    deletes_fence: bool,
 }
 
 impl Transaction {
@@ -237,6 +239,7 @@ impl Transaction {
             footprint: Footprint::default(),
             locks: Locks::default(),
             fence: Fence::default(),
+            deletes_fence: false,
         }
     }
 
@@ -366,6 +369,11 @@ impl Transaction {
         error
     }
 
+    /// Whether the transaction, once it has committed, has released the lock of its fence by deleting the key.
+    pub fn deletes_fence(&self) -> bool {
+        self.deletes_fence
+    }
+
     /// Ends the running attempt.
     pub fn function_ended(&mut self, outcome: FunctionOutcome, context: &mut Context<'_>) -> Step {
         assert!(matches!(self.phase, Phase::Running), "the function is not running");
@@ -374,7 +382,9 @@ impl Transaction {
             FunctionOutcome::Returned => self.update_hot_keys(context),
             FunctionOutcome::Failed => self.attempt.discard_writes(),
         }
-        let writes = match self.attempt.writes() {
+        let writes = self.attempt.writes();
+        self.deletes_fence = writes.as_ref().is_ok_and(|writes| self.fence.is_deleted_by(writes));
+        let writes = match writes {
             Ok(writes) if writes.is_empty() => {
                 let checks_fence = self.fence.is_set() && outcome == FunctionOutcome::Returned;
                 let validate = if checks_fence { Self::send_validation } else { Self::validate };
