@@ -77,6 +77,13 @@ impl Handle {
     }
 }
 
+impl Drop for Handle {
+    /// A snapshot that has just ended is released even if the program exits next.
+    fn drop(&mut self) {
+        self.finish_releases();
+    }
+}
+
 fn new_connection(py: Python<'_>, options: Options) -> PyResult<Owned<Arc<Connection>>> {
     let process = Process::current(py)?;
     let _on_its_threads = process.runtime.enter();
@@ -361,7 +368,8 @@ impl Handle {
         let (py, key) = (key.py(), data(key)?);
         let process = Process::current(py)?;
         self.call(py, move |client| async move {
-            Ok(Reply::Lock(client.lock_with(key, options).await?.map(|lock| Lock::new(process, lock))))
+            let lock = client.lock_with(key, options).await?;
+            Ok(Reply::Lock(lock.map(|lock| Lock::new(process, client, lock))))
         })
     }
 

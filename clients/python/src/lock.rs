@@ -4,7 +4,7 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use kritaclient::{Error, ErrorCode, Fence};
+use kritaclient::{Client, Error, ErrorCode, Fence};
 use pyo3::prelude::*;
 
 use crate::call::Call;
@@ -15,7 +15,7 @@ use crate::process::{Owned, Process};
 #[pyclass(frozen, module = "kritaclient._native")]
 pub(crate) struct Lock {
     /// `None` once it is released. Only locked with the GIL held, so a forked child never finds it locked.
-    lock: Mutex<Option<Owned<kritaclient::Lock>>>,
+    lock: Mutex<Option<Owned<(kritaclient::Lock, Client)>>>,
     fence: Owned<Fence>,
     /// Copies for a forked child, which must not touch `fence`.
     key: bytes::Bytes,
@@ -25,11 +25,11 @@ pub(crate) struct Lock {
 }
 
 impl Lock {
-    pub(crate) fn new(process: &'static Process, lock: kritaclient::Lock) -> Self {
+    pub(crate) fn new(process: &'static Process, client: Client, lock: kritaclient::Lock) -> Self {
         let fence = lock.fence().clone();
         let (key, number) = (fence.key(), fence.number());
         Self {
-            lock: Mutex::new(Some(Owned::new(process, lock))),
+            lock: Mutex::new(Some(Owned::new(process, (lock, client)))),
             fence: Owned::new(process, fence),
             key,
             number,
@@ -45,7 +45,7 @@ impl Lock {
         })
     }
 
-    fn take(&self) -> Option<kritaclient::Lock> {
+    fn take(&self) -> Option<(kritaclient::Lock, Client)> {
         self.lock.lock().unwrap_or_else(PoisonError::into_inner).take().and_then(Owned::into_inner)
     }
 
@@ -56,20 +56,17 @@ impl Lock {
 
 #[pymethods]
 impl Lock {
-    /// The key, for messages.
-    #[getter]
-    fn name(&self) -> String {
-        String::from_utf8_lossy(&self.key).into_owned()
-    }
-
     /// The message that says why the lock was lost, unless it is held or was held until its release.
     fn loss(&self) -> Option<String> {
         self.own_fence()?.loss().map(|error| error.detail().message.clone())
     }
 
-    /// Releases the lock in the background.
+    /// Releases the lock in the background. The program's exit waits for that.
     fn discard(&self) {
-        drop(self.take());
+        if let Some((lock, client)) = self.take() {
+            drop(lock);
+            self.fence.process().finish_releases(client);
+        }
     }
 
     /// For how many seconds the lock is certain to last; 0 once it is lost or released.
@@ -92,7 +89,7 @@ impl Lock {
     fn release(&self, py: Python<'_>) -> PyResult<Call> {
         let lock = self.take();
         Ok(Call::new(Process::current(py)?, async move {
-            let Some(lock) = lock else { return Ok(Reply::Flag(false)) };
+            let Some((lock, _)) = lock else { return Ok(Reply::Flag(false)) };
             lock.release().await.map(Reply::Flag)
         }))
     }

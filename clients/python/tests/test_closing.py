@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -51,14 +52,59 @@ def test_close_leaves_the_release_to_a_running_thread(client: KritaClient, prefi
         assert not thread.submit(lock.release).result() and client.get(prefix) is None
 
 
-def test_collected_client_releases_its_locks(
+def test_close_leaves_the_release_to_a_running_task(client: KritaClient, prefix: str) -> None:
+    async def main() -> None:
+        closing = AsyncKritaClient()
+        lock = closing.lock(prefix, ttl=LONG)
+        assert await lock.acquire()
+        await asyncio.create_task(closing.__aexit__(None, None, None))
+        assert not lock and client.get(prefix) is not None
+        assert not await lock.release() and client.get(prefix) is None
+
+    asyncio.run(main())
+
+
+def test_close_ends_the_waits_of_other_threads(client: KritaClient, prefix: str) -> None:
+    with client.lock(prefix, ttl=LONG), ThreadPoolExecutor(2) as threads:
+        with KritaClient() as closing:
+            acquired = threads.submit(closing.lock(prefix, ttl=LONG).acquire)
+            changes = threads.submit(list, closing.watch(prefix + "idle/"))
+        # A thread that starts only after the close gets the error of any later call.
+        assert isinstance(acquired.exception(60), (UnavailableError, RuntimeError)) and changes.result(60) == []
+
+
+def test_lock_outlives_its_collected_client_until_exit(client: KritaClient, prefix: str) -> None:
+    program = f"""
+import gc
+from kritaclient import KritaClient
+
+assert KritaClient().lock({prefix!r}, ttl={LONG}).acquire()
+gc.collect()
+assert not KritaClient().lock({prefix!r}, ttl={LONG}, timeout=0.2).acquire()
+"""
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120)
+    assert (ended.returncode, ended.stderr, client.get(prefix)) == (0, "", None)
+
+
+def test_fenced_delete_of_the_lock_is_no_loss(
     client: KritaClient, prefix: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    lock = KritaClient().lock(prefix, ttl=LONG)
-    assert lock.acquire() and lock
-    del lock
-    wait_until_free(client, prefix)
-    assert "garbage-collected" in warnings(caplog)
+    with client.lock(prefix, ttl=LONG) as held:
+        client.transact(lambda transaction: transaction.delete(prefix), fence=held)
+        assert not held
+    assert warnings(caplog) == ""
+
+
+def test_wait_reports_a_wrong_address(caplog: pytest.LogCaptureFixture) -> None:
+    async def main(port: int) -> None:
+        client = AsyncKritaClient(host="127.0.0.1", port=port)
+        with pytest.raises(UnavailableError):
+            await client.lock("lock", ttl=LONG, timeout=1).acquire()
+
+    with socket.socket() as unlistening:
+        unlistening.bind(("127.0.0.1", 0))
+        asyncio.run(main(unlistening.getsockname()[1]))
+    assert "retrying" in warnings(caplog)
 
 
 def test_close_ends_the_waits_of_other_tasks(client: KritaClient, prefix: str) -> None:

@@ -92,8 +92,8 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         """Ends the client's locks, waits, watches and snapshots, also those of other threads and tasks. Other calls in
         flight finish first, and later calls raise :class:`RuntimeError`. Closing twice has no effect.
 
-        A lock that is in a ``with`` block, or that another running thread has acquired, is lost but not released: it
-        passes on when its holder releases it, or after its TTL.
+        A lock that is in a ``with`` block, or that another running thread or task has acquired, is lost but not
+        released: it passes on when its holder releases it, or after its TTL.
 
         The blocking client and ``async with`` wait up to 2 s for the releases.
         """
@@ -329,6 +329,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
             outage.
         :raises kritaclient.UnavailableError: an outage lasted beyond ``timeout``, or the client was closed.
         """
+        self._before_waiting()
         return await self._run(self._handle.wait(key, after_version, _calls.seconds_of(timeout)))
 
     async def delete(

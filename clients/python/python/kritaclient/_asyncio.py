@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -20,8 +21,11 @@ from ._typed_asyncio import AsyncTyped
 from ._values import Bytes, Data, Duration, Item, ShardVersion, Value
 from ._waiting import discard, is_exiting
 from ._watch import AsyncWatch
+from .errors import UnavailableError
 
 T = TypeVar("T")
+
+_logger = logging.getLogger("kritaclient")
 
 #: Seconds between polls for a result while the interpreter exits. Long enough that a daemon thread is rarely inside the
 #: native module when the interpreter stops it.
@@ -37,9 +41,11 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
     def _start(self) -> None:
         #: The loop and process that receive results, and their queue. One tuple, so threads replace it atomically.
         self._answers: tuple[asyncio.AbstractEventLoop, int, _native.Completions] | None = None
+        self._is_address_checked = False
 
     async def __aenter__(self) -> AsyncKritaClient:
         await self._run(self._handle.connect())
+        self._is_address_checked = True
         return self
 
     async def __aexit__(
@@ -49,6 +55,13 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
         traceback: TracebackType | None,
     ) -> None:
         await self._close_and_wait()
+
+    def _before_waiting(self) -> None:
+        """Logs a warning if no node responds. Otherwise a wrong address would make the call hang silently."""
+        if not self._is_address_checked and not self._handle.is_closed:
+            self._is_address_checked = True
+            connected, _ = self._begin(self._handle.connect())
+            connected.add_done_callback(_warn_if_unreachable)
 
     def _close(self) -> None:
         self._resources.close()
@@ -123,6 +136,11 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
                 # After an interrupt or a cancellation, this releases the attempt's locks.
                 current.abort()
         return result
+
+
+def _warn_if_unreachable(connected: asyncio.Future[None]) -> None:
+    if isinstance(error := connected.exception(), UnavailableError):
+        _logger.warning("%s; retrying", error)
 
 
 class AsyncSnapshot(SnapshotMethods["AsyncScan", AsyncQuery[Item]]):

@@ -167,6 +167,7 @@ class RangeAndIndexMethods(Runner):
 
         :param timeout: raise :class:`kritaclient.UnavailableError` after this long. ``None`` waits indefinitely.
         """
+        self._before_waiting()
         return _index_of((await self._run(self._handle.wait_for_index(name, timeout)))[0])
 
     async def get_index(self, name: str) -> Index | None:

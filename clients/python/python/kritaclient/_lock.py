@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from . import _calls, _native
-from ._resources import Grant
+from ._resources import Grant, unreleased
 from ._running import Runner, blocking
 from ._values import Bytes, Data, Duration
 from .errors import KritaError, LockTimeout, Unavailable
@@ -85,9 +85,10 @@ class BaseLock(Runner):
             )
         handle, lock = self._client._handle, None
         try:
+            self._client._before_waiting()
             lock = await self._run(handle.lock(self.key, self._ttl, self._timeout, self._value))
             if lock is not None:
-                self._hold(Grant(lock))
+                self._hold(Grant(lock, handle))
                 return True
         except BaseException:
             if lock is not None:
@@ -101,7 +102,7 @@ class BaseLock(Runner):
         # The grant may have been waiting for delivery.
         if self._client._handle.is_closed:
             raise Unavailable("the client was closed")
-        self._client._resources.grants.add(grant)
+        unreleased.add(grant)
         self._grant, self._unreleased = grant, [grant]
 
     def _warn_unreleased(self, error: KritaError) -> None:
@@ -142,7 +143,7 @@ class LockMethods(BaseLock):
         grant = self._granted()
         try:
             call = grant.lock.release()
-            self._client._resources.grants.discard(grant)
+            unreleased.discard(grant)
             with contextlib.suppress(ValueError):
                 self._unreleased.remove(grant)
                 self._in_use.release()

@@ -1,4 +1,4 @@
-"""The locks and snapshots of a client, and what happens to them when it is closed or collected, or the program exits.
+"""The locks and snapshots of a client, and what happens to them when it is closed, or the program exits.
 
 A lock is released only if no code can still be relying on it. Otherwise it is no longer renewed, so it passes on when
 its holder releases it, or after its TTL.
@@ -6,11 +6,12 @@ its holder releases it, or after its TTL.
 
 from __future__ import annotations
 
+import asyncio
 import atexit
 import logging
-import sys
 import threading
 import weakref
+from collections.abc import Iterable
 
 from . import _native
 
@@ -20,12 +21,22 @@ _logger = logging.getLogger("kritaclient")
 class Grant:
     """One acquisition of a lock. It reports the loss of the lock once."""
 
-    def __init__(self, lock: _native.Lock) -> None:
+    def __init__(self, lock: _native.Lock, handle: _native.Handle) -> None:
         self.lock = lock
-        self.thread = threading.current_thread()
+        self.handle = handle
+        self._thread = threading.current_thread()
+        self._task = _current_task()
         #: A ``with`` block is running under the lock, and will release it.
         self.is_in_block = False
         self._is_reported = False
+
+    def may_be_in_use(self) -> bool:
+        """Whether another thread or task than the caller's may still be working under the lock."""
+        if self._thread is not threading.current_thread():
+            return not _has_finished(self._thread)
+        task = _current_task()
+        # A task that has finished may have acquired the lock for another, as with ``gather`` or ``wait_for``.
+        return self._task not in (None, task) and bool(_unfinished_tasks() - {task})
 
     def report_loss(self) -> None:
         """Logs a warning if the lock is known to have been lost before its release."""
@@ -35,61 +46,62 @@ class Grant:
             _logger.warning("%s; some work may have run without it", loss)
 
 
-class Resources:
-    """What one client holds. Its locks and snapshots refer to the client, so this is collected only after them."""
+#: The locks that have not been released. The reference keeps a lock held when the caller drops its own, and even its
+#: client, as in ``if KritaClient().lock(...).acquire():``.
+unreleased: set[Grant] = set()
 
-    _is_finalizing = staticmethod(sys.is_finalizing)
+
+class Resources:
+    """What one client holds. Its snapshots refer to the client, so this is collected only after them."""
 
     def __init__(self, handle: _native.Handle) -> None:
         self._handle = handle
-        #: The locks that have not been released. The reference keeps a lock held when the caller drops its own, as in
-        #: ``if client.lock(...).acquire():``.
-        self.grants: set[Grant] = set()
         #: The snapshots, and the threads that took them.
         self.snapshots: weakref.WeakKeyDictionary[_native.Snapshot, threading.Thread] = weakref.WeakKeyDictionary()
         _open.add(weakref.ref(self, _open.discard))
 
-    def __del__(self) -> None:
-        # The exit handler has released what it safely could, and this module may already be torn down.
-        if self._is_finalizing():
-            return
-        for grant in self.grants:
-            grant.report_loss()
-            if grant.lock.remaining() > 0:
-                _logger.warning(
-                    "the lock %r is released because its client was garbage-collected: keep a reference to the client "
-                    "or the lock while it is needed",
-                    grant.lock.name,
-                )
-            grant.lock.discard()
-        self._handle.finish_releases()
-
     def close(self) -> tuple[_native.Call[None] | None, list[Grant]]:
         """Closes the native client. Returns the call that waits for its releases, and the locks that it releases."""
-        released = self._release([grant for grant in self.grants.copy() if not grant.is_in_block])
+        released = _release(
+            grant for grant in unreleased.copy() if grant.handle is self._handle and not grant.is_in_block
+        )
         return self._handle.close(), released
 
-    def exit(self) -> list[Grant]:
-        """Releases what the program has left, and returns those locks. Exit handlers can still use the client."""
-        released = self._release(list(self.grants))
+    def exit(self) -> None:
+        """Releases the snapshots that the program has left. Exit handlers can still use the client."""
         for reference in self.snapshots.keyrefs():
             if (snapshot := reference()) is not None and _has_finished(self.snapshots[snapshot]):
                 snapshot.end()
         self._handle.finish_releases()
-        return released
 
-    def _release(self, grants: list[Grant]) -> list[Grant]:
-        released = [grant for grant in grants if _has_finished(grant.thread)]
-        for grant in released:
-            self.grants.discard(grant)
-            grant.lock.discard()
-            grant.report_loss()
-        return released
+
+def _release(grants: Iterable[Grant]) -> list[Grant]:
+    """Starts to release the locks that are no longer in use, and returns them."""
+    released = [grant for grant in grants if not grant.may_be_in_use()]
+    for grant in released:
+        unreleased.discard(grant)
+        grant.lock.discard()
+        grant.report_loss()
+    return released
 
 
 def _has_finished(thread: threading.Thread) -> bool:
     """Whether ``thread`` is the caller, or has ended. Any other thread may still be working."""
     return thread is threading.current_thread() or thread not in threading.enumerate()
+
+
+def _current_task() -> object:
+    try:
+        return asyncio.current_task()
+    except RuntimeError:
+        return None
+
+
+def _unfinished_tasks() -> set[object]:
+    try:
+        return set(asyncio.all_tasks())
+    except RuntimeError:
+        return set()
 
 
 #: Not a ``WeakSet``, which cannot be copied while another thread adds to it.
@@ -98,8 +110,10 @@ _open: set[weakref.ref[Resources]] = set()
 
 @atexit.register
 def _release_at_exit() -> None:
-    clients = [resources for reference in _open.copy() if (resources := reference()) is not None]
-    released = [grant for resources in clients for grant in resources.exit()]
+    released = _release(unreleased.copy())
+    for reference in _open.copy():
+        if (resources := reference()) is not None:
+            resources.exit()
     _native.wait_for_releases()
     for grant in released:
         grant.report_loss()

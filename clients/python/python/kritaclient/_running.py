@@ -54,6 +54,9 @@ class Runner(ABC):
     async def _run(self, call: _native.Call[T]) -> T:
         """Runs a call and returns its result."""
 
+    def _before_waiting(self) -> None:  # noqa: B027
+        """Runs before a call that may wait through an outage."""
+
     # A type checker would take any attribute for valid.
     if not TYPE_CHECKING:
 

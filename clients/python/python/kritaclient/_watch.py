@@ -19,7 +19,7 @@ T = TypeVar("T")
 _logger = logging.getLogger("kritaclient")
 
 #: Seconds that the first wait has to establish a watch, so that even ``poll(0)`` does so on a healthy cluster.
-_ESTABLISH_SECONDS_MIN = 1.5
+_ESTABLISH_SECONDS_MIN = 1.0
 
 
 class _Events:
@@ -162,6 +162,7 @@ class BaseWatch(Runner):
         if timeout is not None and timeout >= 0 and not self._has_started:
             timeout = max(timeout, _ESTABLISH_SECONDS_MIN)
         self._has_started = True
+        self._client._before_waiting()
         await self._run(self._watch.step(timeout))
         self._is_established = self._events.peek_cursor()
 
