@@ -12,6 +12,7 @@ use krita_runtime::Runtime;
 use super::ShardIndex;
 use crate::run::Run;
 use crate::store::Store;
+use crate::types::ShardId;
 
 impl<R: Runtime> ShardIndex<R> {
     /// About how many bytes the live keys and values take. No I/O.
@@ -27,6 +28,14 @@ impl<R: Runtime> ShardIndex<R> {
         })
     }
 
+    /// Like [`Self::bytes_estimate`], but a layer without a sample counts in full, so that the estimate errs high.
+    fn bytes_estimate_high(&self) -> u64 {
+        let in_memtables: u64 = self.memtables().map(|memtable| memtable.data_bytes()).sum();
+        let is_hidden = |key: &[u8]| self.memtables().any(|memtable| memtable.contains(key));
+        let live = self.runs.iter().map(|run| run.live_bytes(is_hidden).unwrap_or_else(|| run.data_bytes()));
+        in_memtables + live.sum::<u64>()
+    }
+
     /// The newest run without a checked sample, after all runs that are newer.
     fn unchecked_run(&self) -> Option<&[Rc<Run<R>>]> {
         let position = self.runs.iter().position(|run| !run.has_checked_sample())?;
@@ -35,6 +44,11 @@ impl<R: Runtime> ShardIndex<R> {
 }
 
 impl<R: Runtime> Store<R> {
+    /// Like [`Store::data_bytes`], but it errs high where that errs low. Use it to check for disk space.
+    pub fn data_bytes_high(&self, shard: ShardId) -> u64 {
+        self.with(shard, |state| state.index.bytes_estimate_high()).unwrap_or(0)
+    }
+
     /// Completes the samples on which [`Store::data_bytes`] is based: those of runs that were opened at the start,
     /// installed, or merged during a checkpoint. Call it regularly. It reads nothing if no sample is missing.
     pub async fn sample_runs(&self) {

@@ -74,6 +74,19 @@ fn one_large_value_counts_once_also_after_a_restart() {
 }
 
 #[test]
+fn the_high_estimate_covers_all_runs_after_a_restart() {
+    let shard = Shard::new(roomy());
+    for prefix in ["k", "l", "m"] {
+        shard.put(prefix, 0..100, 3_000);
+        shard.checkpoint();
+    }
+    let shard = restart(shard);
+    assert!(shard.store.data_bytes_high(SHARD) >= 300 * 3_000);
+    shard.run(async |store| store.sample_runs().await);
+    assert_eq!(shard.store.data_bytes_high(SHARD), shard.store.data_bytes(SHARD));
+}
+
+#[test]
 fn a_value_that_garbage_collection_has_moved_counts_once() {
     let shard = Shard::with_keys(roomy(), 1, 900_000);
     for _ in 0..400 {

@@ -104,10 +104,10 @@ pub(super) fn ready_indexes(machine: &Machine) -> impl Iterator<Item = u64> + '_
     machine.indexes().live().iter().filter(|index| !index.is_building()).map(|index| index.definition.id.0)
 }
 
-/// The approximate size of what a transfer of the whole shard would send.
+/// The approximate size of what a transfer of the whole shard would send. It errs high, for the disk space check.
 pub(super) fn copied_bytes<R: Runtime>(replica: &Replica<R>) -> u64 {
     let (store, shard) = (replica.store(), replica.engine_shard());
-    store.data_bytes(shard) + store.space_bytes(shard, HISTORY) + record_bytes(replica)
+    store.data_bytes_high(shard) + store.space_bytes(shard, HISTORY) + record_bytes(replica)
 }
 
 async fn propose<R: Runtime>(leader: &Leader<R>, command: &Bytes, deadline: Instant) -> Result<(), Failure> {
