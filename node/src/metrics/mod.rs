@@ -583,7 +583,9 @@ impl Measured {
         // The node that forwarded a request records it, with the latency that its client saw.
         if front_end != FrontEnd::Peer {
             metrics.times[self.operation as usize].record(took);
-            let is_sampled = self.is_sampled && error.is_none_or(is_served);
+            // A key that overloads its shard is hot, although its requests fail.
+            let is_load = |code| is_served(code) || code == ErrorCode::Overloaded;
+            let is_sampled = self.is_sampled && error.is_none_or(is_load);
             let (at, error) = (self.began + took, error.map_or(0, |code| code as u32));
             let slow = Slow { operation: self.operation, took, at, error, stages: self.stages };
             metrics.noteworthy.borrow_mut().ended(slow, self.asked, is_sampled);
