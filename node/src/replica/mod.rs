@@ -576,6 +576,7 @@ impl<R: Runtime> Replica<R> {
         self.proposals.give_up(&failure.message);
         self.fail_blocked(failure);
         self.subscriptions.notify_all();
+        self.wake_all_history_reads();
         let confirmed = std::mem::take(&mut self.confirmed).into_iter().map(|(_, read)| read);
         for read in std::mem::take(&mut self.reads).into_values().chain(confirmed) {
             read.fail(failure.clone());

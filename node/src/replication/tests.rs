@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use krita_engine::{Headroom, ShardId, value_checksum};
 use krita_proto::counter::Addition;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use krita_raft::{Body, Index, Message, ReplicaId, Round, Suspicion, Term};
 use krita_runtime::sim::SimRuntime;
-use krita_runtime::{Clock as _, Disk as _, Mesh as _, Spawn as _, TaskClass};
+use krita_runtime::{Clock as _, Disk as _, Mesh as _, Notify, Spawn as _, TaskClass};
 
 use super::*;
 use crate::base::wire::{GroupMessage, Payload};
@@ -25,6 +26,7 @@ use crate::meta::{MetaState, NodeNumber, ShardNumber, replica_id};
 use crate::peers::cluster::Cluster;
 use crate::peers::room::Room;
 use crate::replica::applying::Applied;
+use crate::replica::history::WakeOn;
 use crate::replica::request::{Action, KeyOperation, Scan};
 use crate::replica::{Replica, raft_time};
 use crate::replication::metadata::MetadataObserver;
@@ -374,7 +376,10 @@ fn removed_replica_is_retained_for_a_snapshot_until_the_node_needs_a_new_one() {
             .views
             .hold(&source, &Scan { scan_id: 9, of_moment: true, ..Scan::default() }, view, true)
             .unwrap();
+        let watch = Notify::new();
+        node.replica(|replica| replica.wake_history_read(1, WakeOn::Change, watch.clone()));
         assert_eq!(node.contact(2, id(1, 1)).await, None);
+        assert!(watch.notified().now_or_never().is_some(), "a watch must continue on another replica");
         assert_eq!(node.context.replicas.inspect_stored(SHARD, Replica::id), Some(id(1, 0)));
         assert!(node.context.store().shards().contains(&ShardId(SHARD)));
 
