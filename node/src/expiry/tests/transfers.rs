@@ -21,17 +21,26 @@ async fn import(shard: &Fixture, keys: &[(&'static str, Bytes, KeyState)], lease
     transfer(shard, 1, TransferAction::Purge(purge), Vec::new()).await;
     transfer(shard, 2, TransferAction::Accept(HashRange::ALL), Vec::new()).await;
     shard.step(Vec::new(), Step::CheckpointLeases { after: 0, elapsed_ms: 0 }).await;
+    send(shard, 0, keys, lease_ttls).await;
+}
+
+async fn send(
+    shard: &Fixture,
+    sequence: u64,
+    keys: &[(&'static str, Bytes, KeyState)],
+    lease_ttls: LeaseTtls,
+) {
     let mut batch = ImportBatch::default();
     batch.set_lease_ttls(lease_ttls);
     for (key, value, state) in keys {
         batch.put(Bytes::from(*key), value.clone(), value_checksum(key.as_bytes(), value), *state);
     }
-    let (import, puts) = batch.finish(0, Bytes::new());
+    let (import, puts) = batch.finish(sequence, Bytes::new());
     transfer(shard, 2, import, puts).await;
 }
 
-async fn take_over(shard: &Fixture) {
-    let take_over = TakeOver { imports: 1, version: 9, log_time_ms: 0, history: Default::default() };
+async fn take_over(shard: &Fixture, imports: u64) {
+    let take_over = TakeOver { imports, version: 9, log_time_ms: 0, history: Default::default() };
     transfer(shard, 2, TransferAction::TakeOver(take_over), Vec::new()).await;
 }
 
@@ -42,7 +51,7 @@ fn imported_keys_keep_their_versions_and_count_once_they_are_owned() {
         let keys = [("large", vec![7; 1 << 20].into(), state(9)), ("small", "1".into(), state(4))];
         import(&shard, &keys, LeaseTtls::Full).await;
         assert_eq!(shard.replica(|replica| replica.owned_keys_estimate()), 0);
-        take_over(&shard).await;
+        take_over(&shard, 1).await;
         shard.checkpoint().await;
         assert_eq!(shard.replica(|replica| replica.owned_keys_estimate()), 2);
         for (key, value, state) in keys {
@@ -66,7 +75,7 @@ fn imported_lease_gets_its_full_ttl_from_the_take_over() {
         shard.write(put_with("earlier", Expiry::Lease { ttl_ms: 100 })).await;
         import(&shard, &lease, LeaseTtls::Full).await;
         shard.pass(3_500).await;
-        take_over(&shard).await;
+        take_over(&shard, 1).await;
         shard.start_sweeper();
         shard.pass(950).await;
         assert!(shard.get("lock").await.found);
@@ -81,11 +90,30 @@ fn remaining_ttl_counts_from_the_import() {
         import(&shard, &overdue_lease(&shard), LeaseTtls::Remaining).await;
         shard.start_sweeper();
         shard.pass(600).await;
-        take_over(&shard).await;
+        take_over(&shard, 1).await;
         shard.set_clock(shard.now_ms() + HOUR_MS);
         shard.pass(350).await;
         assert_eq!(shard.get("lock").await.version, 9);
         shard.pass(250).await;
+        assert!(!shard.get("lock").await.found);
+    });
+}
+
+#[test]
+fn renewal_during_a_transfer_replaces_the_remaining_ttl() {
+    run(async |shard| {
+        let lease = overdue_lease(&shard);
+        import(&shard, &lease, LeaseTtls::Remaining).await;
+        shard.start_sweeper();
+        shard.pass(800).await;
+        // A renewal keeps the version, so the second import differs only in when it is applied.
+        shard.checkpoint().await;
+        send(&shard, 1, &lease, LeaseTtls::Remaining).await;
+        take_over(&shard, 2).await;
+        shard.set_clock(shard.now_ms() + HOUR_MS);
+        shard.pass(900).await;
+        assert_eq!(shard.get("lock").await.version, 9);
+        shard.pass(400).await;
         assert!(!shard.get("lock").await.found);
     });
 }
