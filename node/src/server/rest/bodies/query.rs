@@ -14,9 +14,10 @@ use super::rules;
 use crate::server::rest::refusal::Refusal;
 
 /// The deepest value, and the longest number, that a page embeds. Parsers limit both (RFC 8259, section 9), and would
-/// reject the whole page because of one value.
-const EMBEDDED_DEPTH_MAX: usize = 100;
-const EMBEDDED_DIGITS_MAX: usize = 1_000;
+/// reject the whole page because of one value. These suit the parsers of Python and JavaScript. Lower limits would
+/// take `json` from programs that can read it.
+const EMBEDDED_DEPTH_MAX: usize = 500;
+const EMBEDDED_DIGITS_MAX: usize = 4_300;
 
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
@@ -150,8 +151,8 @@ impl<'a> QueryPage<'a> {
 pub(crate) struct QueryItem<'a> {
     #[serde(flatten)]
     item: Item<'a>,
-    /// The value, if it is JSON, with its numbers as they are stored. A value with more than 100 levels of nesting, or
-    /// with a number of more than 1,000 digits, is returned as value and value_base64 instead.
+    /// The value, if it is JSON, with its numbers as they are stored. A value with more than 500 levels of nesting, or
+    /// with a number of more than 4,300 digits, is returned as value and value_base64 instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Value")]
     json: Option<&'a RawValue>,
@@ -258,9 +259,9 @@ mod tests {
             is_embedded
         };
         let nested = |depth| "[".repeat(depth) + &"]".repeat(depth);
-        assert_eq!([100, 101, 2_000].map(nested).map(is_embedded), [true, false, false]);
-        assert_eq!([1_000, 1_001].map(|digits| "7".repeat(digits)).map(is_embedded), [true, false]);
-        assert!(is_embedded(format!(r#""\"{}{}""#, nested(200), "7".repeat(2_000))));
+        assert_eq!([500, 501, 2_000].map(nested).map(is_embedded), [true, false, false]);
+        assert_eq!([4_300, 4_301].map(|digits| "7".repeat(digits)).map(is_embedded), [true, false]);
+        assert!(is_embedded(format!(r#""\"{}{}""#, nested(600), "7".repeat(5_000))));
         assert!(is_embedded(format!("[{}1]", "[1234],".repeat(2_000))));
     }
 
