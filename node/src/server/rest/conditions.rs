@@ -26,6 +26,10 @@ pub(crate) fn write_condition(headers: &HeaderMap) -> Result<Option<v1::Conditio
         if headers.contains_key(name) && !has_tag {
             return Err(Refusal::invalid(format!("the {name} header of a write must not be empty")));
         }
+        // A valid tag that no key has. In If-None-Match, it would overwrite the key that it is meant to protect.
+        if headers.get_all(name).iter().any(|line| line == "\"*\"") {
+            return Err(Refusal::invalid(format!("the * in the {name} header must not be in quotes")));
+        }
     }
     let mut excluded = match must_not_match {
         None => Vec::new(),
@@ -344,7 +348,9 @@ mod tests {
         ] {
             assert_eq!(write_condition(&headers(pairs)).unwrap(), expected.and_then(condition), "{pairs:?}");
         }
-        for bad in [(MATCH, "12"), (MATCH, ""), (NONE_MATCH, " , "), (MATCH, "*, \"1\"")] {
+        for bad in
+            [(MATCH, "12"), (MATCH, ""), (NONE_MATCH, " , "), (MATCH, "*, \"1\""), (NONE_MATCH, "\"*\"")]
+        {
             assert!(write_condition(&headers(&[bad])).is_err(), "{bad:?}");
         }
     }
