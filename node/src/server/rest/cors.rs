@@ -17,6 +17,10 @@ use crate::server::host_check::{requested_authority, web_authority};
 /// How long a browser may reuse the response to a preflight request.
 const PREFLIGHT_TTL_SECONDS: u32 = 600;
 
+/// The longest value that the response to a preflight request repeats. No budget covers the headers of responses, and
+/// an HTTP/2 client without a token can leave thousands of them unread.
+const PREFLIGHT_VALUE_BYTES_MAX: usize = 1024;
+
 /// The longest origin that an error message repeats, in characters.
 const SHOWN_CHARS_MAX: usize = 300;
 
@@ -107,7 +111,7 @@ pub(super) fn preflight_response(request: &HeaderMap) -> Response<OutgoingBody> 
         (header::ACCESS_CONTROL_REQUEST_METHOD, header::ACCESS_CONTROL_ALLOW_METHODS),
         (header::ACCESS_CONTROL_REQUEST_HEADERS, header::ACCESS_CONTROL_ALLOW_HEADERS),
     ] {
-        if let Some(value) = request.get(requested) {
+        if let Some(value) = request.get(requested).filter(|value| value.len() <= PREFLIGHT_VALUE_BYTES_MAX) {
             headers.insert(allowed, value.clone());
         }
     }
@@ -182,6 +186,17 @@ mod tests {
                 assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{origin}: {response}");
             }
         });
+    }
+
+    #[test]
+    fn preflight_response_does_not_repeat_a_long_value() {
+        let is_repeated = |bytes: usize| {
+            let names = "a".repeat(bytes).parse().unwrap();
+            let request =
+                super::HeaderMap::from_iter([(super::header::ACCESS_CONTROL_REQUEST_HEADERS, names)]);
+            super::preflight_response(&request).headers().contains_key("access-control-allow-headers")
+        };
+        assert_eq!([1024, 1025].map(is_repeated), [true, false]);
     }
 
     #[test]
