@@ -236,6 +236,11 @@ impl IncomingBody {
     /// Reserves memory for the body. The wait does not count against the sender.
     async fn reserve(&mut self, bytes: usize) -> Result<Reservation, BodyError> {
         let (rules, lane) = (&*self.rules, Lane::of_request(bytes));
+        let upload =
+            self.extra.as_ref().and_then(|extra| extra.reserve_upload(bytes, &rules.monitor.options));
+        if let Some(reservation) = upload {
+            return Ok(reservation);
+        }
         if rules.waiting.get() >= WAITING_BODIES_MAX {
             return rules.budget.try_reserve(lane, bytes).ok_or(BodyError::Overloaded);
         }

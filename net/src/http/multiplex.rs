@@ -139,6 +139,15 @@ impl ExtraStream {
         self.memory.borrow_mut().try_resize(self.head_bytes + bytes)
     }
 
+    /// Reserves memory for a large body outside the core's budget, which a burst of queued uploads would otherwise
+    /// exhaust. Only for a size of which the budget could hold one body per permit, so that it still bounds the work
+    /// in execution.
+    pub(super) fn reserve_upload(&self, bytes: usize, options: &HttpOptions) -> Option<Reservation> {
+        let Multiplex { stream_memory, memory, .. } = &*self.multiplex;
+        let is_moderate = bytes <= memory.statistics().limit_bytes / options.requests_max as usize;
+        is_moderate.then(|| stream_memory.try_reserve(Lane::LargeRequests, bytes)).flatten()
+    }
+
     /// Waits until the request may be executed. Its body must have been read: an unread one would occupy the
     /// connection's window, which the other requests need.
     pub(super) async fn start(&self, monitor: &Monitor) {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use krita_proto::frame::BODY_BYTES_MAX;
 
-/// How a core serves HTTP. Nodes run with the defaults.
+/// How a core serves HTTP. Nodes run with the defaults, but may lower `stream_bytes_max`.
 #[derive(Clone, Debug)]
 pub struct HttpOptions {
     /// Most bytes of one request's headers, including its target. With more, the answer is 431 (HTTP/1.1) or a reset
@@ -34,7 +34,7 @@ pub struct HttpOptions {
     /// How many streams of one connection are admitted without a reservation, and how many of its further requests
     /// are executed at the same time, not counting long polls.
     pub requests_max: u32,
-    /// The memory for the further streams of all connections.
+    /// The memory for the further streams of all connections, including their uploads of moderate size.
     pub stream_bytes_max: usize,
     /// Closes a connection that cancels this many more requests, just after they have started, than it completes. Long
     /// polls, and a few requests each second, do not count.

@@ -18,6 +18,9 @@ use crate::server::{grpc, rest};
 /// How long a core that shuts down waits for its last HTTP connections.
 const CLOSE_WAIT_MAX: Duration = Duration::from_secs(2);
 
+/// The memory of a core's HTTP/2 streams is at most this multiple of its memory budget.
+const STREAM_BUDGETS: usize = 4;
+
 /// The HTTP connections of one core.
 pub(crate) struct HttpFrontEnd<R: Runtime> {
     runtime: R,
@@ -27,8 +30,8 @@ pub(crate) struct HttpFrontEnd<R: Runtime> {
 impl<R: Runtime> HttpFrontEnd<R> {
     pub(super) fn new(gateway: Gateway<R>) -> Self {
         let (runtime, memory) = (gateway.runtime().clone(), gateway.memory().clone());
-        let server =
-            HttpServer::new(runtime.clone(), Service(Rc::new(gateway)), HttpOptions::default(), memory);
+        let options = options(memory.statistics().limit_bytes);
+        let server = HttpServer::new(runtime.clone(), Service(Rc::new(gateway)), options, memory);
         Self { runtime, server }
     }
 
@@ -53,6 +56,14 @@ impl<R: Runtime> HttpFrontEnd<R> {
         // Connections close themselves in time; the limit is for tasks that do not get to run.
         let _ = timeout(&self.runtime, CLOSE_WAIT_MAX, self.server.closed()).await;
     }
+}
+
+/// The limits of a core with this memory budget. Clients without a token can open streams too, so on a small machine
+/// their memory must be small as well.
+fn options(budget_bytes: usize) -> HttpOptions {
+    let defaults = HttpOptions::default();
+    let stream_bytes_max = defaults.stream_bytes_max.min(budget_bytes.saturating_mul(STREAM_BUDGETS));
+    HttpOptions { stream_bytes_max, ..defaults }
 }
 
 /// The origin of an HTTP request.
@@ -121,6 +132,11 @@ mod tests {
     fn long_polls_of_one_token_cannot_occupy_every_stream() {
         let options = HttpOptions::default();
         assert!(LONG_POLL_LIMITS.per_token + options.requests_max as usize <= options.streams_max as usize);
+    }
+
+    #[test]
+    fn stream_memory_follows_a_small_budget() {
+        assert_eq!([32 << 20, 1 << 30].map(|bytes| options(bytes).stream_bytes_max), [128 << 20, 384 << 20]);
     }
 
     #[test]

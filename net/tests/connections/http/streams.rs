@@ -88,6 +88,12 @@ fn echo(stream: u32, body: &[u8]) -> Vec<u8> {
     [h2::post(stream, "/e"), data.concat()].concat()
 }
 
+/// The header block of `POST /` with a `content-length`.
+fn upload_head(bytes: usize) -> Vec<u8> {
+    let length = bytes.to_string();
+    [&[0x83, 0x86, 0x84, 0x0f, 0x0d, length.len() as u8][..], length.as_bytes()].concat()
+}
+
 fn run(bench: &Bench, stream_window: u32, test: impl AsyncFnOnce(Client)) {
     bench.world.block_on(async { test(Client::connect(bench, stream_window).await).await });
 }
@@ -156,6 +162,25 @@ fn burst_of_requests_is_queued_and_may_be_cancelled() {
         bench.world.sleep(Duration::from_secs(31)).await;
         assert_eq!(bench.echo.answered.get(), before + 5_256, "{:?}", client.end.borrow());
         client.assert_served().await;
+    });
+}
+
+#[test]
+fn queued_uploads_may_exceed_the_memory_budget() {
+    let bench = Bench::with_memory(HttpOptions::default(), MemoryBudget::new(4 << 20));
+    run(&bench, 100, async |mut client| {
+        client.get(256, "/slow").await;
+        let upload = |stream| {
+            let head = h2::frame(h2::HEADERS, h2::END_HEADERS, stream, &upload_head(20_000));
+            let half = |flags| h2::frame(h2::DATA, flags, stream, &[b'x'; 10_000]);
+            [head, half(0), half(h2::END_STREAM)].concat()
+        };
+        for _ in 0..30 {
+            client.start(10, upload).await;
+        }
+        assert_eq!(bench.echo.answered.get(), 0);
+        bench.world.sleep(Duration::from_secs(31)).await;
+        assert_eq!(bench.echo.answered.get(), 256 + 300, "{:?}", client.end.borrow());
     });
 }
 
