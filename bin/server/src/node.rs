@@ -68,7 +68,19 @@ pub fn run(arguments: &NodeArguments, build: Build) -> Result<(), Failure> {
     let (data_directory, outcome) = (config.data_directory.clone(), stop.clone());
     let hint = hint(arguments.config.as_deref(), &config);
     let descriptors = krita_node::Descriptors::new(machine.open_files);
-    let input = NodeInput { config, certificates, boot_id, stop, hint, audit, addresses, descriptors, build };
+    let host_name = fs::read_to_string("/proc/sys/kernel/hostname").ok().map(|name| name.trim().to_owned());
+    let input = NodeInput {
+        config,
+        certificates,
+        boot_id,
+        stop,
+        hint,
+        host_name,
+        audit,
+        addresses,
+        descriptors,
+        build,
+    };
     let input = Arc::new(input);
     let written = pid_file.clone();
     let handle = start(options, move |runtime, mesh| {

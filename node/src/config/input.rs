@@ -21,6 +21,8 @@ pub struct NodeInput {
     pub stop: StopSignal,
     /// A command that a person may try next, for the log when the node first serves; empty: none.
     pub hint: String,
+    /// The machine's host name, if it is known.
+    pub host_name: Option<String>,
     /// Where the audit log is written.
     pub audit: AuditLog,
     /// What is counted by the address of clients.

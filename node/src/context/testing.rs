@@ -289,6 +289,7 @@ fn input(settings: &str) -> NodeInput {
         boot_id: 1,
         stop: Default::default(),
         hint: String::new(),
+        host_name: None,
         audit: Default::default(),
         addresses: Default::default(),
         descriptors: Default::default(),

@@ -102,11 +102,12 @@ impl<R: Runtime> Gateway<R> {
 
     /// Protects a node that requires no token from DNS rebinding; see [`host_check`].
     #[inline]
-    pub(super) fn check_host(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), Failure> {
-        match self.authorizer.requires_token() {
-            true => Ok(()),
-            false => host_check::check(&self.running, uri, headers),
+    pub(super) fn check_host(&self, uri: &Uri, headers: &HeaderMap, origin: Origin) -> Result<(), Failure> {
+        if self.authorizer.requires_token() {
+            return Ok(());
         }
+        let host_name = self.node.input().host_name.as_deref();
+        host_check::check(&self.running.config(), host_name, origin.address, uri, headers)
     }
 
     /// Authenticates a request by the rules of the native hello. The token is in `authorization: Bearer` or `token`.

@@ -37,6 +37,7 @@ pub fn start(
         boot_id,
         stop: stop.clone(),
         hint: String::new(),
+        host_name: None,
         audit: AuditLog::default(),
         addresses: Addresses::default(),
         descriptors: krita_node::Descriptors::default(),

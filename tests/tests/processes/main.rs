@@ -26,6 +26,7 @@ mod gossip;
 mod growth;
 mod grpc;
 mod health;
+mod host_check;
 mod inspector;
 mod joining;
 mod kills;

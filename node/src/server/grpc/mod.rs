@@ -63,11 +63,8 @@ impl<R: Runtime> Call<R> {
         if self.origin.is_surplus {
             return Err(too_many_connections().into());
         }
+        let admitted = self.gateway.authenticate(&self.headers, self.origin).await;
         let (anonymous, event) = (Caller::Anonymous.at(self.origin), || AuditEvent::new(self.uri.path(), ""));
-        let admitted = match self.gateway.check_host(&self.uri, &self.headers) {
-            Ok(()) => self.gateway.authenticate(&self.headers, self.origin).await,
-            Err(failure) => Err(failure),
-        };
         let caller = self.gateway.auditor().record_if_denied(&anonymous, event, admitted)?.at(self.origin);
         Ok(idempotency::attach_key(&self.gateway, caller, &self.headers)?)
     }

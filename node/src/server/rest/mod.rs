@@ -232,7 +232,7 @@ async fn answer_request<R: Runtime>(
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let Asked { method, uri, headers, origin, page } = asked;
-    if let Err(failure) = gateway.check_host(uri, headers) {
+    if let Err(failure) = gateway.check_host(uri, headers, origin) {
         let anonymous = Caller::Anonymous.at(origin);
         return gateway
             .auditor()
