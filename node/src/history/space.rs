@@ -14,6 +14,7 @@ use crate::machine::spaces::HISTORY;
 use crate::meta::{MetaState, Setting, node_of};
 use crate::peers::Peers;
 use crate::replica::Replica;
+use crate::replication::disk_space::quorum_free_bytes;
 
 /// A silent voter counts with its last report for this long, so that a restart drops no history.
 const SILENCE_MAX: Duration = Duration::from_secs(5 * 60);
@@ -75,11 +76,9 @@ impl<R: Runtime> SpaceLimit<R> {
     }
 }
 
-/// The most free space that every voter of some quorum has. Without a quorum there is no limit: nothing is written, and
-/// an entry that drops changes could commit after the outage.
+/// Without a quorum there is no limit: nothing is written, and an entry that drops changes could commit after the outage.
 fn of_quorum(configuration: &Configuration, free_bytes: impl Fn(ReplicaId) -> Option<u64>) -> u64 {
-    let has_quorum = |bytes: &u64| configuration.is_quorum(|voter| free_bytes(voter) >= Some(*bytes));
-    configuration.all_voters().filter_map(&free_bytes).filter(has_quorum).max().unwrap_or(u64::MAX)
+    quorum_free_bytes(configuration, free_bytes).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -226,6 +226,16 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
     }
 }
 
+/// The most free space that every voter of some quorum has. `None` if the voters for which `free_bytes` has a value are
+/// no quorum.
+pub(crate) fn quorum_free_bytes(
+    configuration: &Configuration,
+    free_bytes: impl Fn(ReplicaId) -> Option<u64>,
+) -> Option<u64> {
+    let has_quorum = |bytes: &u64| configuration.is_quorum(|voter| free_bytes(voter) >= Some(*bytes));
+    configuration.all_voters().filter_map(&free_bytes).filter(has_quorum).max()
+}
+
 /// The replicas whose full disks block a put. Empty if both the leader and a quorum have space.
 fn blocking_replicas(
     configuration: &Configuration,
@@ -245,8 +255,7 @@ fn usable_bytes(
     leader: ReplicaId,
     free_bytes: impl Fn(ReplicaId) -> u64,
 ) -> u64 {
-    let has_quorum = |bytes: &u64| configuration.is_quorum(|voter| free_bytes(voter) >= *bytes);
-    configuration.all_voters().map(&free_bytes).filter(has_quorum).max().unwrap_or(0).min(free_bytes(leader))
+    quorum_free_bytes(configuration, |voter| Some(free_bytes(voter))).unwrap_or(0).min(free_bytes(leader))
 }
 
 fn disk_full(nodes: &BTreeMap<u32, Room>, reserve_bytes: u64) -> Failure {
