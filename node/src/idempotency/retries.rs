@@ -7,6 +7,7 @@ use krita_runtime::{Instant, Runtime};
 use super::{IdempotencyRecords, closed};
 use crate::base::failure::Failure;
 use crate::machine::Outcome;
+use crate::metrics::idempotency::Claim;
 use crate::replica::refusals::refusal_of;
 use crate::replica::request::ShardOperation;
 use crate::replica::responder::Responder;
@@ -58,7 +59,8 @@ impl<R: Runtime> IdempotencyRecords<R> {
         let outcome = self.outcome(shard, &receipt, anchor).await?;
         if outcome.is_none() {
             let spare_bytes = self.replicas.inspect(shard, |replica| self.disk_space.spare_bytes(replica));
-            self.capacity.check_outcome(receipt.token, spare_bytes.ok_or_else(closed)?)?;
+            let admitted = self.capacity.check_outcome(receipt.token, spare_bytes.ok_or_else(closed)?);
+            admitted.inspect_err(|_| self.metrics.idempotency.count_claim(Claim::Full))?;
         }
         Ok(outcome)
     }

@@ -26,6 +26,16 @@ pub(crate) fn receipt(number: usize, digest: u64, retain_ms: u32) -> Receipt {
     Receipt { id: ReceiptId((number as u128).to_le_bytes()), digest, retain_ms, token: TokenTag(1) }
 }
 
+fn put_with(receipt: Receipt) -> Write {
+    Write {
+        operations: vec![operation("k", Action::Put("1".into()))],
+        request_id: v1::RequestId::default(),
+        is_batch: true,
+        transaction: 0,
+        receipt: Some(Box::new(receipt)),
+    }
+}
+
 fn ledger(fixture: &Fixture) -> Ledger {
     fixture.replica(|replica| replica.machine().data().unwrap().ledger().clone())
 }
@@ -133,16 +143,28 @@ fn the_token_that_fills_the_disk_is_rejected_until_its_keys_expire() {
 }
 
 #[test]
+fn a_claimed_write_that_is_rejected_counts_toward_the_alert() {
+    run(async |fixture| {
+        let (records, deadline) = (records(&fixture), fixture.stamp().now + TIMEOUT);
+        claim_all(&fixture, &records, (0..10).map(|number| receipt(number, 1, 60_000))).await;
+        let config = fixture.context.node.config();
+        let free_bytes = config.disk_reserve_bytes + config.segment_bytes + 100;
+        fixture.context.peers.set_own_room(Room { headroom: Headroom::Low, free_bytes });
+        records.measure(fixture.stamp().now);
+        let write = ShardOperation::Write(put_with(receipt(0, 1, 60_000)));
+        let (responder, reply) = fixture.responder();
+        assert!(records.answer_retry(SHARD, write, deadline, responder).await.is_none());
+        let error = reply.result::<v1::BatchReply>().await.unwrap_err();
+        assert!(error.message.contains("more disk space than is still free"), "{error:?}");
+        assert_eq!(records.metrics.idempotency.claims(Claim::Full), 1);
+    });
+}
+
+#[test]
 fn only_a_retry_is_answered_from_its_record() {
     run(async |fixture| {
         let (records, deadline) = (records(&fixture), fixture.stamp().now + TIMEOUT);
-        let write = Write {
-            operations: vec![operation("k", Action::Put("1".into()))],
-            request_id: v1::RequestId::default(),
-            is_batch: true,
-            transaction: 0,
-            receipt: Some(Box::new(receipt(1, 1, 60_000))),
-        };
+        let write = put_with(receipt(1, 1, 60_000));
         let send = |responder| {
             records.answer_retry(SHARD, ShardOperation::Write(write.clone()), deadline, responder)
         };

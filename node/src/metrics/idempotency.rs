@@ -14,7 +14,7 @@ pub(crate) enum Claim {
     Repeated,
     /// The key is known, with another request.
     Reused,
-    /// The key is new, and its token is at a limit or the disk is full.
+    /// The key or its outcome is new, and its token is at a limit or the disk is full.
     Full,
 }
 
@@ -45,6 +45,11 @@ pub(crate) struct IdempotencyMetrics {
 impl IdempotencyMetrics {
     pub(crate) fn count_claim(&self, claim: Claim) {
         count(&self.claims[claim as usize]);
+    }
+
+    #[cfg(test)]
+    pub(crate) fn claims(&self, claim: Claim) -> u64 {
+        self.claims[claim as usize].get()
     }
 
     pub(crate) fn set_stored(&self, stored: Stored) {
