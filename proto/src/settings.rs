@@ -98,9 +98,10 @@ impl SettingRow {
                 "new idempotency keys are deleted after {}; a later retry applies its write a second time",
                 duration(value)
             ),
-            ("idempotency_records_max", true) => {
-                format!("a shard that has {value} idempotency records rejects all writes with a new idempotency key")
-            }
+            ("idempotency_records_max", true) => format!(
+                "a shard rejects a token's new idempotency keys once that token has {value} records on it; a write \
+                 takes two"
+            ),
             ("client_level_min", false) => "old clients are rejected from now on, and the setting cannot be lowered \
                                             while a shard ends inside a slice; `kritactl status` lists connected old \
                                             clients"
@@ -272,7 +273,7 @@ mod tests {
             ("history_retain_ms", 60_000, &[], "older than 1m are deleted"),
             ("history_disk_percent", 1, &[], "HISTORY_GONE"),
             ("idempotency_retain_ms", 1000, &[], "a second time"),
-            ("idempotency_records_max", 10, &[], "rejects"),
+            ("idempotency_records_max", 10, &[], "once that token has 10 records"),
             ("client_level_min", 2, &[], "old clients are rejected"),
             ("read_fallback", 1, &[], "stale"),
         ] {
