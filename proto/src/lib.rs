@@ -14,6 +14,7 @@ pub mod condition;
 pub mod counter;
 pub mod error;
 pub mod expiry;
+pub mod feature;
 pub mod frame;
 pub mod keys;
 pub mod merge;

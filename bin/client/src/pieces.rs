@@ -3,6 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
+use krita_proto::feature::Feature;
 use kritaclient::blocking::Client;
 use kritaclient::{Error, Expiry, Operation, OperationOutcome};
 
@@ -15,9 +16,6 @@ pub(crate) const PIECE_BYTES: usize = 8 * 1024 * 1024;
 
 /// How often a piece is tried; each time has the whole time-out.
 const ATTEMPTS: usize = 5;
-
-/// The feature version of the cluster from which on its nodes settle writes.
-const SETTLES_SINCE: u32 = 5;
 
 /// The expiry for a deadline in milliseconds since 1970, as files store it; 0 = none.
 pub(crate) fn expiry_at(deadline_ms: u64) -> Expiry {
@@ -58,7 +56,7 @@ fn settle(client: &Client, errors: Vec<Error>) -> Vec<Result<u64, Error>> {
 /// Whether the nodes settle writes; not while the cluster is upgraded from an early release. If nobody can say so now,
 /// the writes themselves are asked for.
 fn settles(client: &Client) -> bool {
-    client.read_cluster(true).map_or(true, |state| state.feature >= SETTLES_SINCE)
+    client.read_cluster(true).map_or(true, |state| state.feature >= Feature::Transactions.version())
 }
 
 /// What became of a piece.

@@ -3,11 +3,10 @@
 
 use std::path::Path;
 
+use krita_proto::feature::Feature;
 use krita_runtime::Disk;
 
 use crate::identity::{self, FormatMark, Identity};
-use crate::machine::command::CLOCK_VERSIONS_SINCE;
-use crate::meta::{EXPIRY_SINCE, SHARDING_SINCE};
 
 /// Owned by the task on core 0 that follows the cluster's state.
 #[derive(Default)]
@@ -19,9 +18,9 @@ impl DowngradeGuard {
     /// Marks the directory if the cluster's feature version requires it. After an error, the next call tries again.
     pub(crate) async fn follow(&mut self, disk: &impl Disk, directory: &Path, node: &Identity, feature: u32) {
         let mark = match feature {
-            SHARDING_SINCE.. => FormatMark::HashRanges,
-            EXPIRY_SINCE.. => FormatMark::KeySpaces,
-            CLOCK_VERSIONS_SINCE.. => FormatMark::ClockVersions,
+            _ if feature >= Feature::Sharding.version() => FormatMark::HashRanges,
+            _ if feature >= Feature::Expiry.version() => FormatMark::KeySpaces,
+            _ if feature >= Feature::ClockVersions.version() => FormatMark::ClockVersions,
             _ => return,
         };
         if self.marked >= Some(mark) {

@@ -7,10 +7,10 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use krita_proto::feature::Feature;
 
 use crate::base::failure::Failure;
 use crate::cluster::host::{MetaGroup, ShardRequests};
-use crate::machine::command::CLOCK_VERSIONS_SINCE;
 use crate::meta::{MemberState, MetaState, Version};
 
 const SHARDS_AT_ONCE: usize = 256;
@@ -34,15 +34,16 @@ pub(super) async fn advance(host: &(impl MetaGroup + ShardRequests), floor: u64)
 
 /// A retryable error while the feature version is about to rise, and a permanent one if a node holds it back.
 fn check_feature(state: &MetaState) -> Result<(), Failure> {
-    if state.feature().0 >= CLOCK_VERSIONS_SINCE {
+    let needed = Feature::ClockVersions.version();
+    if state.feature().0 >= needed {
         return Ok(());
     }
     // A founder's description is a placeholder until its first update.
     let mut described =
         state.members().filter(|member| member.state != MemberState::Retired && member.version != Version(0));
-    match described.find(|member| member.node.feature_max < CLOCK_VERSIONS_SINCE) {
+    match described.find(|member| member.node.feature_max < needed) {
         Some(member) => Err(Failure::invalid(format!(
-            "cannot advance versions: that requires feature version {CLOCK_VERSIONS_SINCE}, and {} supports only {}",
+            "cannot advance versions: that requires feature version {needed}, and {} supports only {}",
             member.node.node_id, member.node.feature_max
         ))),
         None => Err(Failure::not_ready("the cluster is still raising its feature version; retry")),
@@ -72,7 +73,7 @@ mod tests {
     #[test]
     fn a_node_that_holds_the_feature_version_back_is_a_permanent_error() {
         let mut state = formed(1, 1, 1);
-        let node = NodeDescription { feature_max: CLOCK_VERSIONS_SINCE - 1, ..description(1) };
+        let node = NodeDescription { feature_max: Feature::ClockVersions.version() - 1, ..description(1) };
         apply(&mut state, &Command::UpdateMember { number: NodeNumber(1), expected: Version(0), node })
             .unwrap();
         assert_eq!(code(&state), Err(ErrorCode::InvalidArgument));

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_proto::feature::Feature;
 use krita_proto::ring::Ring;
 use krita_proto::v1;
 use krita_runtime::Runtime;
@@ -17,7 +18,6 @@ use crate::context::messages::NodeRequest;
 use crate::core::Core;
 use crate::core::shard_cores::ShardCores;
 use crate::history::{HistoryClient, HistoryService, HistoryUpkeep, Host};
-use crate::meta::WATCH_SINCE;
 use crate::watch::Hub;
 
 pub(crate) struct HistoryComponents<R: Runtime> {
@@ -53,7 +53,7 @@ impl<R: Runtime> Host for ShardCores<R> {
         request: v1::ReadHistory,
         limit: Duration,
     ) -> Result<v1::ReadHistoryReply, Failure> {
-        if self.meta.feature() < WATCH_SINCE {
+        if self.meta.feature() < Feature::Watch.version() {
             return Err(Failure::needs_upgrade("watches"));
         }
         let shard = request.positions.first().map_or(0, |position| position.shard);

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::Deadline;
+use krita_proto::feature::Feature;
 use krita_runtime::{Instant, Notify, Runtime, TaskClass};
 
 use crate::context::{Handles, Lifecycle, LogClock, MetaView, ReplicaSet};
@@ -20,7 +21,6 @@ use crate::expiry::stamp;
 use crate::machine::Outcome;
 use crate::machine::command::{DueKey, SWEEP_KEYS_MAX, Sweep};
 use crate::machine::expiry::{Queue, parse_queue_item, queue_item};
-use crate::machine::lease_clock::LEASE_CLOCK_SINCE;
 use crate::metrics::CoreMetrics;
 use crate::replica::Replica;
 use crate::replica::reads::AsOf;
@@ -142,7 +142,7 @@ impl<R: Runtime> Sweeper<R> {
     fn needs_checkpoint(&self, replica: &Replica<R>, queue: Queue, now: Instant) -> bool {
         queue == Queue::Leases
             && replica.is_lease_checkpoint_due(now)
-            && self.meta.feature() >= LEASE_CLOCK_SINCE
+            && self.meta.feature() >= Feature::LeaseClock.version()
     }
 
     /// Runs one round on a shard. Returns how long to pause.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::{Direction, PinnedView, ScanRange, ShardId, Slot, value_checksum};
+use krita_proto::feature::Feature;
 use krita_proto::ring::{HashRange, Ring};
 use krita_runtime::Clock as _;
 use krita_runtime::sim::SimRuntime;
@@ -16,7 +17,6 @@ use crate::machine::command::transfer::{
     ImportBatch, KeyState, Outgoing, Purge, TransferAction, TransferId, TransferStep,
 };
 use crate::machine::{Machine, Outcome};
-use crate::meta::SHARDING_SINCE;
 use crate::replica::proposals::Stamp;
 use crate::replica::request::ClientRequest;
 
@@ -116,7 +116,7 @@ impl<'a> ManualTransfer<'a> {
 
     async fn step(&self, shard: u32, action: TransferAction, puts: Vec<Operation>) {
         let (now, clock_ms) = (self.context.runtime.now(), self.context.clock.now_ms());
-        let stamp = Stamp { now, clock_ms, feature: SHARDING_SINCE };
+        let stamp = Stamp { now, clock_ms, feature: Feature::Sharding.version() };
         let step = Step::Transfer(TransferStep { id: self.id, shard, slice_count: 2, action });
         let outcome = self.context.replicas.with_replica(shard, |replica| {
             replica.propose_step(stamp, ClientRequest::default(), puts, step, now + Duration::from_secs(1))

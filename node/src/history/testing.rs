@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::ShardId;
+use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::{HashRange, Ring};
 use krita_proto::v1;
@@ -25,7 +26,7 @@ use crate::machine::Outcome;
 use crate::machine::command::step::{KeyRange, Step, TransactionId};
 use crate::machine::command::{Condition, Operation};
 use crate::machine::history::History;
-use crate::meta::{FEATURE_MAX, MetaState, WATCH_SINCE};
+use crate::meta::{FEATURE_MAX, MetaState};
 use crate::replica::proposals::Stamp;
 use crate::replica::request::ClientRequest;
 use crate::replica::responder::{ReplySink, Responder};
@@ -140,7 +141,7 @@ impl Fixture {
         step: Step,
     ) -> Outcome {
         let clock_ms = self.node.context.clock.now_ms() + ahead_ms;
-        let stamp = Stamp { now: self.now(), clock_ms, feature: WATCH_SINCE };
+        let stamp = Stamp { now: self.now(), clock_ms, feature: Feature::Watch.version() };
         let (request, deadline) = (ClientRequest::default(), stamp.now + SECOND);
         let outcome =
             self.replica(shard, |replica| replica.propose_step(stamp, request, operations, step, deadline));

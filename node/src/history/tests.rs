@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use krita_engine::Headroom;
+use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_raft::Index;
@@ -10,7 +11,6 @@ use krita_raft::Index;
 use super::api::{ChangeReader as _, History as _, HistoryError, PageLimits, RangeAfter};
 use super::testing::{Fixture, LIMITS, SECOND, delete, prefix, put, run, shown};
 use crate::machine::Outcome;
-use crate::machine::command::history::STOP_ENDED_SINCE;
 use crate::machine::command::step::{Decision, Step, TransactionId};
 use crate::machine::command::{Action, DueKey, Operation, Sweep};
 use crate::machine::history::COPIED_VALUE_BYTES_MAX;
@@ -232,7 +232,7 @@ fn a_position_stays_valid_for_the_whole_retention_without_a_poll() {
 #[test]
 fn recordings_stop_as_in_the_previous_release_until_the_feature_version_rises() {
     run(async |fixture| {
-        fixture.change_metadata(|state| state.feature = STOP_ENDED_SINCE - 1);
+        fixture.change_metadata(|state| state.feature = Feature::RecordingRetention.version() - 1);
         fixture.start("a/").await;
         fixture.sleep(13 * MINUTE).await;
         assert!(fixture.history(1).recordings().is_empty());

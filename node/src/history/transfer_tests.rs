@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 
 use super::api::{History as _, RangeAfter};
@@ -13,7 +14,7 @@ use super::testing::{Fixture, SECOND, prefix, put, run, shown};
 use crate::machine::Outcome;
 use crate::machine::command::history::HistoryStep;
 use crate::machine::command::step::{Decision, Step};
-use crate::machine::history::{COPIED_VALUE_BYTES_MAX, FLAT_PERIODS_SINCE, HistoryRecord, Position};
+use crate::machine::history::{COPIED_VALUE_BYTES_MAX, HistoryRecord, Position};
 use crate::machine::spaces::HISTORY;
 use crate::machine::versions::version_at;
 use crate::meta::{Feed, Setting, Version};
@@ -165,7 +166,7 @@ fn a_take_over_in_the_released_form_keeps_the_history() {
     run(async |fixture| {
         let start = fixture.start("a/").await;
         let change = fixture.put(&key_in(second_quarter(), "a/"), "x").await;
-        for (source, feature) in [(1, 15), (2, 15), (1, 15), (2, FLAT_PERIODS_SINCE)] {
+        for (source, feature) in [(1, 15), (2, 15), (1, 15), (2, Feature::FlatPeriods.version())] {
             fixture.change_metadata(|state| state.feature = feature);
             fixture.transfer(source, second_quarter()).await;
             assert_eq!(fixture.shown(&mut fixture.reader("a/", start)).await.unwrap(), change);

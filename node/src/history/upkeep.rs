@@ -4,6 +4,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_proto::feature::Feature;
 use krita_proto::keys::prefix_end;
 use krita_runtime::{Instant, Notify, Runtime, timeout};
 
@@ -11,10 +12,10 @@ use crate::base::log_throttle::LogThrottle;
 use crate::context::{Handles, Lifecycle, LogClock, MetaView, ReplicaSet};
 use crate::history::space::{Share, SpaceLimit};
 use crate::machine::Machine;
-use crate::machine::command::history::{HistoryStep, STOP_ENDED_SINCE};
+use crate::machine::command::history::HistoryStep;
 use crate::machine::command::step::KeyRange;
 use crate::machine::history::{RECORDING_TTL_MS, Recordings, Retention};
-use crate::meta::{MetaState, Setting, WATCH_SINCE};
+use crate::meta::{MetaState, Setting};
 use crate::replica::proposals::Stamp;
 use crate::replica::source::Counters;
 
@@ -81,7 +82,10 @@ impl<R: Runtime> HistoryUpkeep<R> {
     pub(super) fn maintain(&self) {
         let stamp =
             Stamp { now: self.runtime.now(), clock_ms: self.clock.now_ms(), feature: self.meta.feature() };
-        let Some(state) = self.meta.state().clone().filter(|_| stamp.feature >= WATCH_SINCE) else { return };
+        let Some(state) = self.meta.state().clone().filter(|_| stamp.feature >= Feature::Watch.version())
+        else {
+            return;
+        };
         let (policy, share) = (Policy::of(&state, stamp.feature), Share::of(&state));
         let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else { return };
@@ -168,7 +172,7 @@ impl Policy {
 
     /// The entry that stops the recordings that have had no poll for the whole retention, if there are any.
     fn stop(&self, recordings: &Recordings, now_ms: u64) -> Option<HistoryStep> {
-        if self.feature < STOP_ENDED_SINCE {
+        if self.feature < Feature::RecordingRetention.version() {
             return recordings.has_idle(now_ms).then_some(HistoryStep::StopIdle);
         }
         let time_ms = now_ms.saturating_sub(self.record_ms.saturating_sub(RECORDING_TTL_MS));

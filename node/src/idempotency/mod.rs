@@ -6,16 +6,17 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_runtime::{Instant, Runtime};
 
 use crate::base::failure::Failure;
 use crate::context::{Handles, Lifecycle, LogClock, MetaView, ReplicaSet};
-use crate::machine::command::receipt::{Receipt, ReceiptStep, TOKEN_TAGS_SINCE, TokenTag};
+use crate::machine::command::receipt::{Receipt, ReceiptStep, TokenTag};
 use crate::machine::command::step::Step;
 use crate::machine::receipts::{Ledger, RecordKey};
 use crate::machine::{Machine, Outcome};
-use crate::meta::{SHARDING_SINCE, Setting};
+use crate::meta::Setting;
 use crate::metrics::CoreMetrics;
 use crate::metrics::idempotency::{Claim, Stored};
 use crate::replica::Replica;
@@ -88,7 +89,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
         receipt: &Receipt,
         anchor: u64,
     ) -> Result<Option<Outcome>, Failure> {
-        if self.meta.feature() < SHARDING_SINCE {
+        if self.meta.feature() < Feature::Sharding.version() {
             return Err(Failure::needs_upgrade("idempotency keys"));
         }
         let now = self.runtime.now();
@@ -146,7 +147,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
             let ledger = led_machine(replica).map(Machine::ledger);
             let Some(ledger) = ledger.filter(|ledger| ledger.records() > 0) else { continue };
             led_records += ledger.records();
-            by_records = by_records.max(match self.meta.feature() < TOKEN_TAGS_SINCE {
+            by_records = by_records.max(match self.meta.feature() < Feature::TokenTags.version() {
                 true => Fullest::new(TokenTag::NONE, ledger.records(), records_max),
                 false => Fullest::by_records(ledger, records_max),
             });

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
+use krita_proto::feature::Feature;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
@@ -13,7 +14,6 @@ use crate::indexing::Indexer;
 use crate::indexing::view::IndexedView;
 use crate::machine::command::step::KeyRange;
 use crate::machine::indexes::{Phase, ShardIndex, split};
-use crate::meta::QUERY_SINCE;
 use crate::replica::Replica;
 use crate::replica::indexing::IndexRequest;
 use crate::replica::responder::Responder;
@@ -34,7 +34,7 @@ impl<R: Runtime> Indexer<R> {
         deadline: Instant,
         responder: Responder,
     ) {
-        if self.meta.feature() < QUERY_SINCE {
+        if self.meta.feature() < Feature::Queries.version() {
             return responder.fail(&Failure::needs_upgrade("indexes"));
         }
         match request {

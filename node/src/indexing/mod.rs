@@ -17,6 +17,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_proto::feature::Feature;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::base::budget::Budget;
@@ -24,7 +25,6 @@ use crate::context::{Handles, Lifecycle, LogClock, MetaView, ReplicaSet};
 use crate::indexing::plan::{Conditions, Job};
 use crate::indexing::worker::Worker;
 use crate::machine::indexes::IndexId;
-use crate::meta::QUERY_SINCE;
 use crate::metrics::CoreMetrics;
 use crate::replica::Replica;
 use crate::replication::disk_space::DiskSpaceMonitor;
@@ -113,7 +113,9 @@ impl<R: Runtime> Indexer<R> {
         let Some(catalog) = state.as_ref().map(|state| state.indexes()) else { return Vec::new() };
         let has_indexes =
             replica.machine().data().is_some_and(|machine| !machine.indexes().live().is_empty());
-        if (catalog.last_id() == IndexId(0) && !has_indexes) || self.meta.feature() < QUERY_SINCE {
+        if (catalog.last_id() == IndexId(0) && !has_indexes)
+            || self.meta.feature() < Feature::Queries.version()
+        {
             return Vec::new();
         }
         let Some((indexes, cleaning)) = replica.led_indexes() else { return Vec::new() };

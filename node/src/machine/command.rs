@@ -52,6 +52,7 @@
 //! diverge (see [`CommandError::from_newer_version`]).
 
 use bytes::{BufMut, Bytes, BytesMut};
+use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::{
     BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, ring_position, value_checksum,
@@ -78,7 +79,7 @@ use step::Step;
 pub use sweep::{DueKey, SWEEP_KEYS_MAX, Sweep};
 use transfer::{RANGE_BYTES, put_range, take_range};
 
-/// The format of every command until the cluster is at [`MAKES_ROOM_SINCE`].
+/// The format of every command until the cluster is at [`Feature::SessionEviction`].
 pub const FORMAT_VERSION: u8 = 1;
 
 /// The format from then on: the same bytes, but where the shard's table of sessions is full, idle ones make room.
@@ -98,33 +99,6 @@ const FORMAT_SCOPED: u8 = 6;
 
 /// The same, followed by a receipt.
 const FORMAT_RECEIPT: u8 = 7;
-
-/// The feature version at which all members know [`FORMAT_MAKES_ROOM`].
-pub const MAKES_ROOM_SINCE: u32 = 3;
-
-/// The feature version at which all members know transactions over several shards.
-pub const TRANSACTIONS_SINCE: u32 = 5;
-
-/// The feature version at which all members know how to freeze a shard.
-pub const FREEZING_SINCE: u32 = 6;
-
-/// The feature version at which all members know [`FORMAT_HAS_DIGEST`].
-pub const DIGESTS_SINCE: u32 = 7;
-
-/// The feature version at which all members know transactions that check ranges.
-pub const RANGES_SINCE: u32 = 7;
-
-/// The feature version at which all members know [`FORMAT_STEP_HAS_DIGEST`].
-pub const STEP_DIGESTS_SINCE: u32 = 8;
-
-/// The feature version at which all members take versions from a clock; see [`crate::machine::versions`].
-pub const CLOCK_VERSIONS_SINCE: u32 = 10;
-
-/// The feature version at which all members support adds, reads for update and lock listing.
-pub const CONTENTION_SINCE: u32 = 11;
-
-/// From this feature version on, a condition may exclude a version, and an add may have a condition.
-pub const CONDITIONS_SINCE: u32 = 16;
 
 /// Most operations in one command.
 pub const OPERATIONS_MAX: usize = BATCH_OPERATIONS_MAX;
@@ -430,10 +404,10 @@ impl WriteCommand {
     pub fn at_feature(self, version: u32) -> Self {
         let format = match version {
             _ if self.scope.is_some() => self.format,
-            CLOCK_VERSIONS_SINCE.. => FORMAT_CLOCKED,
+            _ if version >= Feature::ClockVersions.version() => FORMAT_CLOCKED,
             _ if self.step.is_some() => self.format,
-            DIGESTS_SINCE.. => FORMAT_HAS_DIGEST,
-            MAKES_ROOM_SINCE.. => FORMAT_MAKES_ROOM,
+            _ if version >= Feature::WriteDigests.version() => FORMAT_HAS_DIGEST,
+            _ if version >= Feature::SessionEviction.version() => FORMAT_MAKES_ROOM,
             _ => FORMAT_VERSION,
         };
         Self { format, ..self }

@@ -10,9 +10,6 @@ use krita_proto::expiry::LEASE_MS_MAX;
 use crate::machine::sessions::take_u64;
 use crate::machine::{Applied, Machine, MachineError, Outcome};
 
-/// The feature version at which all members know lease checkpoints, and imports with remaining TTLs.
-pub const LEASE_CLOCK_SINCE: u32 = 16;
-
 /// With so many marks, thinning them understates the age of a lease by less than a tenth.
 const MARKS_MAX: usize = 256;
 

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use krita_proto::feature::Feature;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use krita_proto::counter;
 
 use super::*;
-use crate::machine::command::{Condition, DIGESTS_SINCE, MAKES_ROOM_SINCE, RequestId};
+use crate::machine::command::{Condition, RequestId};
 use crate::machine::sessions::{
     IDLE_MS, REGISTER_WINDOW_MAX_MS, RESULT_BYTES_MAX, SEQUENCE_WINDOW, SESSION_TTL_MS, SESSIONS_MAX,
 };
@@ -88,7 +89,9 @@ fn another_write_under_a_used_id_is_told_so_and_changes_nothing() {
     let write = |key: &str, value: &str, condition| {
         let operation =
             Operation::put(Bytes::copy_from_slice(key.as_bytes()), value.to_owned().into(), condition);
-        WriteCommand::new(NOW, request(7, 1), vec![operation]).expect("valid").at_feature(DIGESTS_SINCE)
+        WriteCommand::new(NOW, request(7, 1), vec![operation])
+            .expect("valid")
+            .at_feature(Feature::WriteDigests.version())
     };
     let mut shard = Shard::default();
     assert_eq!(shard.apply(&write("a", "1", Condition::None)).outcome, applied(1, false));
@@ -98,15 +101,19 @@ fn another_write_under_a_used_id_is_told_so_and_changes_nothing() {
         assert_eq!(shard.apply(&other).outcome, Outcome::OtherRequest);
     }
     let delete = Operation::delete(Bytes::from_static(b"a"), Condition::None);
-    let delete =
-        WriteCommand::new(NOW, request(7, 1), vec![delete]).expect("valid").at_feature(DIGESTS_SINCE);
+    let delete = WriteCommand::new(NOW, request(7, 1), vec![delete])
+        .expect("valid")
+        .at_feature(Feature::WriteDigests.version());
     assert_eq!(shard.apply(&delete).outcome, Outcome::OtherRequest);
     // A condition on a value may have become another version.
     assert_eq!(shard.apply(&write("a", "1", Condition::IfVersion(9))).outcome, applied(1, false));
     // Of what was written before all nodes knew digests, nothing is said.
     let earlier = put(NOW, request(7, 2), "a");
     let first = shard.apply(&earlier).outcome;
-    assert_eq!(shard.apply(&put(NOW, request(7, 2), "b").at_feature(DIGESTS_SINCE)).outcome, first);
+    assert_eq!(
+        shard.apply(&put(NOW, request(7, 2), "b").at_feature(Feature::WriteDigests.version())).outcome,
+        first
+    );
 }
 
 #[test]
@@ -288,7 +295,8 @@ fn idle_sessions_make_room_in_a_full_table() {
     }
     let mut at = |now_ms, session| {
         let newcomer = RequestId { session, register_until_ms: now_ms + 1, ..request(1, 1) };
-        let outcome = shard.apply(&put(now_ms, newcomer, "a").at_feature(MAKES_ROOM_SINCE)).outcome;
+        let outcome =
+            shard.apply(&put(now_ms, newcomer, "a").at_feature(Feature::SessionEviction.version())).outcome;
         (outcome, shard.machine.sessions().len())
     };
     // The first session, used at NOW, is idle only after that.
@@ -408,17 +416,17 @@ proptest! {
         let (mut now_ms, mut answers) = (NOW, Answers::new());
         for copy in &before {
             now_ms += copy.passes_ms;
-            check(&mut answers, copy, &shard.apply(&command_of(copy, now_ms).at_feature(MAKES_ROOM_SINCE)))?;
+            check(&mut answers, copy, &shard.apply(&command_of(copy, now_ms).at_feature(Feature::SessionEviction.version())))?;
         }
         now_ms += idle_ms;
         for session in 1..=SESSIONS_MAX as u64 {
             let newcomer = RequestId { session: 100 + session, register_until_ms: now_ms + 1, ..request(1, 1) };
-            shard.apply(&put(now_ms, newcomer, "a").at_feature(MAKES_ROOM_SINCE));
+            shard.apply(&put(now_ms, newcomer, "a").at_feature(Feature::SessionEviction.version()));
         }
         prop_assert_eq!(shard.machine.sessions().len(), SESSIONS_MAX);
         for copy in &after {
             now_ms += copy.passes_ms;
-            check(&mut answers, copy, &shard.apply(&command_of(copy, now_ms).at_feature(MAKES_ROOM_SINCE)))?;
+            check(&mut answers, copy, &shard.apply(&command_of(copy, now_ms).at_feature(Feature::SessionEviction.version())))?;
         }
     }
 }

@@ -7,10 +7,10 @@
 //! A transaction over several shards commits at one version, above the version of each participant's prepare. Every
 //! participant advances its clock to that version, so a key's version grows whatever the wall clocks do.
 //!
-//! Before the cluster is at [`CLOCK_VERSIONS_SINCE`], a version is the index of the log entry, because replicas of
+//! Before the cluster is at [`Feature::ClockVersions`], a version is the index of the log entry, because replicas of
 //! older releases must compute the same. The first command that requires the clock starts it, permanently.
 //!
-//! [`CLOCK_VERSIONS_SINCE`]: crate::machine::command::CLOCK_VERSIONS_SINCE
+//! [`Feature::ClockVersions`]: krita_proto::feature::Feature::ClockVersions
 
 /// No version in a command is above this, so that JSON numbers hold versions exactly.
 pub const VERSION_MAX: u64 = (1 << 53) - 1;

@@ -111,9 +111,6 @@ pub struct TokenTerms {
 /// So many secrets of a token that have been replaced may be good at a time.
 pub(crate) const PREVIOUS_MAX: usize = 4;
 
-/// From this feature version on there may be more than one.
-pub(crate) const SEVERAL_PREVIOUS_SINCE: u32 = 9;
-
 /// A secret that has been replaced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PreviousSecret {

@@ -1,5 +1,7 @@
 //! Applying what concerns jobs: progress, cancelling, ending.
 
+use krita_proto::feature::Feature;
+
 use crate::meta::job::{Change, Job, JobKind, JobState};
 use crate::meta::map::{Role, Shard};
 use crate::meta::member::MemberState;
@@ -173,7 +175,7 @@ impl MetaState {
             let member = self.member(node_of(id));
             member.is_none_or(|member| member.state == MemberState::Retired)
         };
-        self.feature >= ENDS_WITHOUT_ORDER_SINCE
+        self.feature >= Feature::OrphanedJobs.version()
             && change.enters_new
             && !shard.is_joint()
             && change.enters.is_some_and(|id| is_gone(id) && shard.replica(id).is_none())
@@ -188,9 +190,6 @@ impl MetaState {
         Ok(job)
     }
 }
-
-/// The feature version from which on all members let a job end whose new replica can never be added.
-const ENDS_WITHOUT_ORDER_SINCE: u32 = 5;
 
 /// Why a change cannot count as undone; `None`: the shard is as if it had never begun.
 ///

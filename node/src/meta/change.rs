@@ -1,6 +1,7 @@
 //! Changes that an admin or a node asks for, and the commands that make them.
 
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change as Wire;
 use krita_proto::v1::cluster_trial::Change as Trial;
@@ -10,7 +11,6 @@ use crate::base::failure::Failure;
 use crate::machine::versions::CLOCK_MAX;
 use crate::meta::access::TokenTerms;
 use crate::meta::change_access::AccessChange;
-use crate::meta::command::BACKUP_TIME_SINCE;
 use crate::meta::feeds::{Feed, FeedChange};
 use crate::meta::indexes::IndexChange;
 use crate::meta::resharding::Resharding;
@@ -177,10 +177,8 @@ impl MetaChange {
             },
             Self::AdvanceVersions(_) => Ok(None),
             // During an upgrade the backup is complete all the same, and the response says that nothing changed.
-            Self::RecordBackup => {
-                Ok((state.feature().0 >= BACKUP_TIME_SINCE)
-                    .then_some(Command::RecordBackup { at_ms: now_ms }))
-            }
+            Self::RecordBackup => Ok((state.feature().0 >= Feature::BackupTime.version())
+                .then_some(Command::RecordBackup { at_ms: now_ms })),
             Self::Move { shard, from, to } => move_command(state, *shard, *from, *to),
             Self::Trial(change) => change.command(state, now_ms),
             Self::Member(number, to) => {

@@ -2,10 +2,11 @@
 
 use krita_proto::admin::RIGHTS;
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::v1;
 
 use crate::base::failure::Failure;
-use crate::meta::access::{Grant, PREVIOUS_MAX, PreviousSecret, Rights, SEVERAL_PREVIOUS_SINCE, TokenTerms};
+use crate::meta::access::{Grant, PREVIOUS_MAX, PreviousSecret, Rights, TokenTerms};
 use crate::meta::command::Command;
 use crate::meta::permissions::Permissions;
 use crate::meta::state::MetaState;
@@ -160,7 +161,11 @@ impl AccessChange {
                 let latest = PreviousSecret { digest: token.terms.digest, until_ms };
                 // Whoever asks again, since the new secret was lost, has not broken what was promised to the old ones.
                 let good = token.terms.previous.iter().copied().filter(|secret| secret.until_ms > now_ms);
-                let most = if state.feature().0 >= SEVERAL_PREVIOUS_SINCE { PREVIOUS_MAX } else { 1 };
+                let most = if state.feature().0 >= Feature::SeveralPreviousSecrets.version() {
+                    PREVIOUS_MAX
+                } else {
+                    1
+                };
                 let previous = match keep_ms {
                     0 => Vec::new(),
                     _ => std::iter::once(latest).chain(good).take(most).collect(),

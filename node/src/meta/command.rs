@@ -5,11 +5,12 @@
 //! [`super::state`].
 
 use bytes::Bytes;
+use krita_proto::feature::Feature;
 use krita_raft::ReplicaId;
 
 use crate::identity::ClusterId;
 use crate::machine::indexes::IndexId;
-use crate::meta::access::{Grant, Rights, SEVERAL_PREVIOUS_SINCE, TokenTerms};
+use crate::meta::access::{Grant, Rights, TokenTerms};
 use crate::meta::feeds::Feed;
 use crate::meta::indexes::NamedIndex;
 use crate::meta::job::{JobState, Reason};
@@ -17,9 +18,7 @@ use crate::meta::map::Replica;
 use crate::meta::member::{MemberState, NodeDescription};
 use crate::meta::settings::Setting;
 use crate::meta::transfer::StartTransfer;
-use crate::meta::types::{
-    JobNumber, NodeNumber, QUERY_SINCE, SHARDING_SINCE, ShardNumber, Version, WATCH_SINCE,
-};
+use crate::meta::types::{JobNumber, NodeNumber, ShardNumber, Version};
 
 /// One command.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -209,12 +208,6 @@ pub enum Command {
     },
 }
 
-/// The feature version at which all members know [`Command::RecordBackup`].
-pub(crate) const BACKUP_TIME_SINCE: u32 = 10;
-
-/// The feature version at which all members know [`Command::FailTransfer`].
-pub(crate) const FAIL_TRANSFER_SINCE: u32 = 16;
-
 /// What a node that wants to join says.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Join {
@@ -274,19 +267,23 @@ impl Command {
             | Self::ReportProgress { .. }
             | Self::CancelJob { .. }
             | Self::FinishJob { .. } => 1,
-            Self::PutRole { grants, .. } if has_new_rights(grants) => 4,
-            Self::PutToken { terms, .. } if terms.previous.len() > 1 => SEVERAL_PREVIOUS_SINCE,
-            Self::PutToken { terms, .. } if !terms.are_plain() => 4,
+            Self::PutRole { grants, .. } if has_new_rights(grants) => Feature::TokenTerms.version(),
+            Self::PutToken { terms, .. } if terms.previous.len() > 1 => {
+                Feature::SeveralPreviousSecrets.version()
+            }
+            Self::PutToken { terms, .. } if !terms.are_plain() => Feature::TokenTerms.version(),
             Self::PutRole { .. }
             | Self::DeleteRole { .. }
             | Self::PutToken { .. }
-            | Self::DeleteToken { .. } => 2,
-            Self::UseToken { .. } => 4,
-            Self::RecordBackup { .. } => BACKUP_TIME_SINCE,
-            Self::FailTransfer { .. } => FAIL_TRANSFER_SINCE,
-            Self::PutFeed(_) | Self::DeleteFeed { .. } => WATCH_SINCE,
-            Self::CreateIndex(_) | Self::DropIndex(_) => QUERY_SINCE,
-            Self::StartTransfer(_) | Self::SwitchRing { .. } | Self::RemoveShard { .. } => SHARDING_SINCE,
+            | Self::DeleteToken { .. } => Feature::AccessControl.version(),
+            Self::UseToken { .. } => Feature::TokenTerms.version(),
+            Self::RecordBackup { .. } => Feature::BackupTime.version(),
+            Self::FailTransfer { .. } => Feature::TransferFailures.version(),
+            Self::PutFeed(_) | Self::DeleteFeed { .. } => Feature::Watch.version(),
+            Self::CreateIndex(_) | Self::DropIndex(_) => Feature::Queries.version(),
+            Self::StartTransfer(_) | Self::SwitchRing { .. } | Self::RemoveShard { .. } => {
+                Feature::Sharding.version()
+            }
         }
     }
 }

@@ -119,9 +119,11 @@ impl FeedChange {
 
 #[cfg(test)]
 mod tests {
+    use krita_proto::feature::Feature;
+
     use super::*;
+    use crate::meta::MetaState;
     use crate::meta::tests::{apply, formed};
-    use crate::meta::{MetaState, WATCH_SINCE};
 
     fn feed(prefix: &str, retain_ms: u64) -> Feed {
         Feed { prefix: Bytes::copy_from_slice(prefix.as_bytes()), retain_ms }
@@ -129,8 +131,8 @@ mod tests {
 
     fn cluster() -> MetaState {
         let mut state = formed(3, 8, 3);
-        state.feature = WATCH_SINCE;
-        state.members.values_mut().for_each(|member| member.node.feature_max = WATCH_SINCE);
+        state.feature = Feature::Watch.version();
+        state.members.values_mut().for_each(|member| member.node.feature_max = Feature::Watch.version());
         state
     }
 
@@ -192,6 +194,9 @@ mod tests {
     #[test]
     fn a_feed_requires_the_feature_version() {
         let refusal = apply(&mut formed(3, 8, 3), &Command::PutFeed(feed("pay/", 60_000)));
-        assert!(matches!(refusal, Err(Refusal::Feature { needed: WATCH_SINCE, .. })), "{refusal:?}");
+        assert!(
+            matches!(refusal, Err(Refusal::Feature { needed, .. }) if needed == Feature::Watch.version()),
+            "{refusal:?}"
+        );
     }
 }

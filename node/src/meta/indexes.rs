@@ -199,9 +199,11 @@ impl IndexChange {
 
 #[cfg(test)]
 mod tests {
+    use krita_proto::feature::Feature;
+
     use super::*;
+    use crate::meta::MetaState;
     use crate::meta::tests::{apply, formed};
-    use crate::meta::{MetaState, QUERY_SINCE};
 
     const NOW_MS: u64 = 1_000;
 
@@ -216,8 +218,8 @@ mod tests {
 
     fn cluster() -> MetaState {
         let mut state = formed(3, 8, 3);
-        state.feature = QUERY_SINCE;
-        state.members.values_mut().for_each(|member| member.node.feature_max = QUERY_SINCE);
+        state.feature = Feature::Queries.version();
+        state.members.values_mut().for_each(|member| member.node.feature_max = Feature::Queries.version());
         state
     }
 
@@ -295,6 +297,9 @@ mod tests {
     fn an_index_requires_the_feature_version() {
         let index = NamedIndex::from_wire(wire("a", "acct/", "email")).unwrap();
         let refusal = apply(&mut formed(3, 8, 3), &Command::CreateIndex(index));
-        assert!(matches!(refusal, Err(Refusal::Feature { needed: QUERY_SINCE, .. })), "{refusal:?}");
+        assert!(
+            matches!(refusal, Err(Refusal::Feature { needed, .. }) if needed == Feature::Queries.version()),
+            "{refusal:?}"
+        );
     }
 }

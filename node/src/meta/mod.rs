@@ -77,9 +77,8 @@ pub use transfer::{
     TransferPlan, TransferReason,
 };
 pub use types::{
-    EXPIRY_SINCE, FEATURE_MAX, FEATURE_MIN, JobNumber, META_SHARD, NodeNumber, QUERY_SINCE, SHARDING_SINCE,
-    ShardNumber, VALUES_BESIDE_KEYS_SINCE, Version, WATCH_SINCE, generation_of, node_of, replica_id,
-    shard_of,
+    FEATURE_MAX, FEATURE_MIN, JobNumber, META_SHARD, NodeNumber, ShardNumber, Version, generation_of,
+    node_of, replica_id, shard_of,
 };
 pub use wire::CommandError;
 

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use krita_proto::admin::{SETTINGS, SettingRow};
+use krita_proto::feature::Feature;
 
-use crate::machine::command::receipt::TOKEN_TAGS_SINCE;
-use crate::meta::types::{SHARDING_SINCE, Version, WATCH_SINCE};
+use crate::meta::types::Version;
 
-/// The highest `idempotency_records_max` that members below [`TOKEN_TAGS_SINCE`] allow.
+/// The highest `idempotency_records_max` that members below [`Feature::TokenTags`] allow.
 const RECORDS_MAX_BEFORE_TOKEN_TAGS: u64 = 1_000_000_000;
 
 /// Every setting of the cluster. All are whole numbers.
@@ -107,7 +107,7 @@ impl Setting {
     pub(crate) fn feature(self, value: u64) -> u32 {
         match self {
             Self::IdempotencyRecordsMax if value > RECORDS_MAX_BEFORE_TOKEN_TAGS && self.allows(value) => {
-                TOKEN_TAGS_SINCE
+                Feature::TokenTags.version()
             }
             Self::ReplicationFactor
             | Self::ReplaceAfterMs
@@ -118,14 +118,14 @@ impl Setting {
             | Self::MoveBytesPerSecondMax
             | Self::ReadFallback
             | Self::Balance => 1,
-            Self::HistoryRetainMs | Self::HistoryDiskPercent => WATCH_SINCE,
+            Self::HistoryRetainMs | Self::HistoryDiskPercent => Feature::Watch.version(),
             Self::AutoShard
             | Self::ClientLevelMin
             | Self::ShardBytesMax
             | Self::ShardLoadMax
             | Self::ReplicationFactorMin
             | Self::IdempotencyRetainMs
-            | Self::IdempotencyRecordsMax => SHARDING_SINCE,
+            | Self::IdempotencyRecordsMax => Feature::Sharding.version(),
         }
     }
 

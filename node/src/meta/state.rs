@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_raft::ReplicaId;
 
@@ -18,7 +19,7 @@ use crate::meta::refusal::{Effect, Outcome, Refusal};
 use crate::meta::settings::{Setting, Settings};
 use crate::meta::transfer::PastTransfer;
 use crate::meta::types::{
-    FEATURE_MIN, JOBS_ENDED_MAX, JobNumber, META_SHARD, NodeNumber, SHARDING_SINCE, Version, replica_id,
+    FEATURE_MIN, JOBS_ENDED_MAX, JobNumber, META_SHARD, NodeNumber, Version, replica_id,
 };
 
 /// What shard 0 replicates.
@@ -65,7 +66,7 @@ impl MetaState {
     /// If the placements are not those of the record.
     pub fn formed(record: &ClusterRecord, placements: &[ShardPlacement]) -> Self {
         // The founders of a cluster that shards automatically have declared that they support it.
-        let feature = if record.auto_shards.is_some() { SHARDING_SINCE } else { FEATURE_MIN };
+        let feature = if record.auto_shards.is_some() { Feature::Sharding.version() } else { FEATURE_MIN };
         let members: BTreeMap<NodeNumber, Member> = record
             .members
             .iter()

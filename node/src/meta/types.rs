@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+pub use krita_proto::feature::{FEATURE_MAX, FEATURE_MIN};
 use krita_raft::ReplicaId;
 
 use crate::meta::placement::NODE_NUMBER_MAX;
@@ -26,37 +27,6 @@ pub(crate) const ADDRESS_BYTES_MAX: usize = 262;
 
 /// Longest text of why a job failed, in bytes.
 pub(crate) const FAILURE_BYTES_MAX: usize = 256;
-
-/// The feature version that this software can take part in at most, and therefore the newest kinds of commands that
-/// it knows. 1: members, map, settings, jobs. 2: roles and tokens. 3: idle sessions make room in a full table. 4:
-/// tokens have grants of their own, expire and can be given a new secret; monitoring is a right. 5: transactions over
-/// several shards; jobs end whose new replica was to stand on a node that is gone. 6: shards can be frozen. 7: logs
-/// keep small values beside their keys; what a write asked for is remembered with its outcome; transactions check
-/// ranges. 8: so is what a transaction asked for. 9: several earlier secrets of a token may be good. 10: versions
-/// come from a clock; the time of the last backup is recorded. 11: atomic adds; reads for update; lock listing.
-/// 12: deadlines, leases and key spaces (disk format 5); waiting for a key. 13: change history, watches and feeds.
-/// 14: queries, range deletes, patches and secondary indexes. 15: shards split and merge; idempotency keys.
-/// 16: lease checkpoints; recordings last for the retention, and take-overs flatten the history's periods; idempotency
-/// records count by token; conditions on existence and on several versions; a failed transfer stores its reason.
-pub const FEATURE_MAX: u32 = 16;
-
-/// The feature version at which all members support deadlines, leases, key spaces and waiting for a key.
-pub const EXPIRY_SINCE: u32 = 12;
-
-/// The feature version at which all members support change history, watches and feeds.
-pub const WATCH_SINCE: u32 = 13;
-
-/// The feature version at which all members support queries, range deletes, patches and secondary indexes.
-pub const QUERY_SINCE: u32 = 14;
-
-/// The feature version at which all members support splitting and merging shards.
-pub const SHARDING_SINCE: u32 = 15;
-
-/// The feature version from which on no member is replaced by a release that cannot read runs with values.
-pub const VALUES_BESIDE_KEYS_SINCE: u32 = 7;
-
-/// The lowest feature version that this software can take part in.
-pub const FEATURE_MIN: u32 = 1;
 
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident($inner:ty)) => {

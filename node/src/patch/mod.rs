@@ -10,6 +10,7 @@
 
 use std::rc::Rc;
 
+use krita_proto::feature::Feature;
 use krita_proto::routing::{ENTRY_BYTES_MAX, PATCH_BYTES_MAX};
 use krita_runtime::{Instant, Runtime, timeout};
 
@@ -17,7 +18,6 @@ use crate::base::budget::Budget;
 use crate::base::failure::Failure;
 use crate::context::{Handles, LogClock, MetaView, ReplicaSet};
 use crate::machine::Outcome;
-use crate::meta::QUERY_SINCE;
 use crate::metrics::{CoreMetrics, count};
 use crate::replica::patch::{Resolved, Retry};
 use crate::replica::proposals::Stamp;
@@ -67,7 +67,7 @@ impl<R: Runtime> Patcher<R> {
         mut responder: Responder,
         lock: impl AsyncFn(&mut Write) -> Result<Guard, Failure>,
     ) {
-        if self.meta.feature() < QUERY_SINCE {
+        if self.meta.feature() < Feature::Queries.version() {
             return responder.fail(&Failure::needs_upgrade("patches"));
         }
         let mut guard = None;

@@ -30,7 +30,7 @@ fn run(test: impl AsyncFnOnce(Rc<Leader>) + 'static) {
     crate::expiry::tests::run(async move |shard| {
         let patcher = Patcher::new(&shard.context.handles());
         let leader = Rc::new(Leader { shard, patcher, lock: Budget::new(1), locks_taken: Cell::new(0) });
-        leader.set_feature(QUERY_SINCE);
+        leader.set_feature(Feature::Queries.version());
         test(leader).await;
     });
 }
@@ -362,7 +362,7 @@ fn attempts_are_bounded_and_leave_the_request_id_unused() {
 #[test]
 fn patches_need_their_feature_version() {
     run(async |leader| {
-        leader.set_feature(QUERY_SINCE - 1);
+        leader.set_feature(Feature::Queries.version() - 1);
         assert_eq!(failure(leader.execute(1, vec![patch("k", "{}")]).await).0, ErrorCode::NotReady);
     });
 }

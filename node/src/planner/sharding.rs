@@ -8,10 +8,11 @@
 
 use std::cmp::Reverse;
 
+use krita_proto::feature::Feature;
 use krita_proto::ring::{HashRange, slice_at};
 
 use crate::meta::resharding::split_position;
-use crate::meta::{MemberState, MetaState, SHARDING_SINCE, Setting, TransferCause, TransferPlan};
+use crate::meta::{MemberState, MetaState, Setting, TransferCause, TransferPlan};
 use crate::planner::statistics::{SAMPLES_MAX, ShardStatistics};
 use crate::planner::table::Table;
 use crate::planner::{Finding, factor};
@@ -60,7 +61,7 @@ pub(super) fn split_and_merge(table: &mut Table<'_>) -> bool {
 /// Whether automatic transfers may start. Repairs come first, and a decision needs all statistics.
 pub(super) fn may_transfer(table: &Table<'_>) -> bool {
     table.state.settings().get(Setting::AutoShard) == 1
-        && table.state.feature().0 >= SHARDING_SINCE
+        && table.state.feature().0 >= Feature::Sharding.version()
         && table.has_statistics
         && !table.has_pending_repairs
 }

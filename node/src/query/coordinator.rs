@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use krita_net::memory::UNMETERED_BYTES;
 use krita_net::{Lane, MemoryBudget};
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::ring::Ring;
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_proto::v1::{self, Consistency};
@@ -20,8 +21,8 @@ use crate::base::failure::Failure;
 use crate::base::shares::{ScanMemory, ScanShares, ScanSlot};
 use crate::context::leaders::{self, Batch, Destination, LeaderCache, Topology, retry_delay};
 use crate::context::{Handles, MetaView, ReplicaSet};
+use crate::meta::MetaState;
 use crate::meta::indexes::NamedIndex;
-use crate::meta::{MetaState, QUERY_SINCE};
 use crate::metrics::{CoreMetrics, Limit};
 use crate::peers::cluster::Cluster;
 use crate::query::merge::{EXAMINED_MAX, Merge, Round};
@@ -132,7 +133,7 @@ impl<R: Runtime, H: Host> Coordinator<R, H> {
         timeout: Duration,
     ) -> Result<v1::QueryReply, Failure> {
         let cluster = self.replicas.cluster().ok_or_else(|| self.replicas.not_serving())?;
-        let state = self.meta.state().clone().filter(|state| state.feature().0 >= QUERY_SINCE);
+        let state = self.meta.state().clone().filter(|state| state.feature().0 >= Feature::Queries.version());
         let state = state.ok_or_else(|| Failure::needs_upgrade("queries"))?;
         let parts = match &request.snapshot {
             None => plan::of_ring(&self.host.ring()),

@@ -22,7 +22,7 @@ impl KeyOperation {
         matches!(self.condition, Some(Condition::Value(_)))
     }
 
-    /// Whether it requires [`CONDITIONS_SINCE`](crate::machine::command::CONDITIONS_SINCE): its condition is a list
+    /// Whether it requires [`Feature::ExtendedConditions`](krita_proto::feature::Feature::ExtendedConditions): its condition is a list
     /// of versions, or it is a conditional add. Transactions support neither.
     pub(crate) fn has_extended_condition(&self) -> bool {
         self.condition.as_ref().is_some_and(|condition| condition.is_list() || self.action.is_add())

@@ -12,6 +12,7 @@ use futures_channel::oneshot;
 use krita_engine::{CheckpointMeta, ShardId, Store};
 use krita_proto::counter;
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::v1;
 use krita_raft::{Change as RaftChange, Entry, Index, Raft, Ready, ReadyNumber, Term, Time};
 use krita_runtime::{Instant, Notify, Runtime};
@@ -21,7 +22,7 @@ use crate::base::events;
 use crate::base::failure::Failure;
 use crate::base::wire::Payload;
 use crate::machine::command::step::Step;
-use crate::machine::command::{self, STEP_DIGESTS_SINCE, WriteCommand};
+use crate::machine::command::{self, WriteCommand};
 use crate::machine::{self, Outcome};
 use crate::meta;
 use crate::meta::node_of;
@@ -344,14 +345,14 @@ impl<R: Runtime> Replica<R> {
         let log_time_ms = self.log_time.next(now, self.machine.log_time_ms(), stamp.clock_ms);
         // The keys of a commit were counted when they were prepared, and no client has requested imported keys.
         let is_load = !matches!(step, Step::Finish { .. } | Step::Transfer(_));
-        let tells_digest = stamp.feature >= STEP_DIGESTS_SINCE && request.digest != 0;
+        let tells_digest = stamp.feature >= Feature::TransactionDigests.version() && request.digest != 0;
         let command = WriteCommand::of_step(log_time_ms, request.id, operations, step);
         let command = command.map(|command| match tells_digest {
             true => command.with_request_digest(request.digest),
             false => command,
         });
         // A shard that has seen a transfer knows the feature version, even if this node's metadata is stale.
-        let has_scopes = stamp.feature >= meta::SHARDING_SINCE
+        let has_scopes = stamp.feature >= Feature::Sharding.version()
             || self.machine.data().is_some_and(|machine| !machine.ownership().is_plain());
         let command = command.map(|command| match (request.scope, request.receipt) {
             (Some(scope), Some(receipt)) => command.with_receipt(receipt, scope.first()),

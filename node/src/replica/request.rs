@@ -199,10 +199,8 @@ pub(crate) struct Settle {
 }
 
 /// Stands for the applied index of earlier pages where another request has read them, maybe of another leader.
+/// Requires [`Feature::ResumedScans`](krita_proto::feature::Feature::ResumedScans).
 pub(crate) const RESUMED: u64 = u64::MAX;
-
-/// From this feature version on every node knows it.
-pub(crate) const RESUMED_SINCE: u32 = 9;
 
 /// One page of keys in order.
 #[derive(Clone, Default, Debug)]

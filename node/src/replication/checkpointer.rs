@@ -8,11 +8,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use krita_engine::{LogError, LogMark, ShardId, Store};
+use krita_proto::feature::Feature;
 use krita_raft::Suspicion;
 use krita_runtime::Runtime;
 
 use crate::context::{Lifecycle, MetaView, ReplicaSet};
-use crate::meta::{VALUES_BESIDE_KEYS_SINCE, node_of};
+use crate::meta::node_of;
 use crate::peers::Peers;
 use crate::replica::Replica;
 use crate::replication::suspects::SuspectTracker;
@@ -126,7 +127,7 @@ impl<R: Runtime> Checkpointer<R> {
     async fn checkpoint_log(&self, log: usize) -> Vec<bool> {
         let store = self.replicas.serving().as_ref().map(|serving| serving.logs[log].store.clone());
         let Some(store) = store else { return Vec::new() };
-        if !store.keeps_values_beside_keys() && self.meta.feature() >= VALUES_BESIDE_KEYS_SINCE {
+        if !store.keeps_values_beside_keys() && self.meta.feature() >= Feature::InlineValues.version() {
             // The next round retries. A poisoned log ends the node.
             if let Err(error) = store.keep_values_beside_keys().await {
                 tracing::warn!(%error, "cannot upgrade the format of a log; will retry");

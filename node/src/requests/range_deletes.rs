@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use krita_proto::feature::Feature;
 use krita_proto::ring::Ring;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
@@ -11,7 +12,6 @@ use krita_runtime::{Runtime, TaskClass};
 use crate::access::Caller;
 use crate::base::failure::Failure;
 use crate::core::Core;
-use crate::meta::QUERY_SINCE;
 use crate::range_delete::{RangeDelete, Requests};
 use crate::replica::responder::Responder;
 
@@ -25,7 +25,7 @@ pub(super) fn serve<R: Runtime>(
     if !core.replicas.is_serving() {
         return responder.fail(&core.replicas.not_serving());
     }
-    if core.meta.feature() < QUERY_SINCE {
+    if core.meta.feature() < Feature::Queries.version() {
         return responder.fail(&Failure::needs_upgrade("range deletes"));
     }
     let owned = core.clone();

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::future::{Either, select};
 use krita_net::RequestError;
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::frame::{Frame, FrameKind};
 use krita_proto::v1;
 use krita_runtime::{CoreId, Instant, Runtime, TaskClass};
@@ -18,7 +19,7 @@ use crate::base::failure::Failure;
 use crate::base::tenant::Tenant;
 use crate::context::messages::{CoreMessage, RequestFromCore};
 use crate::core::Core;
-use crate::meta::{QUERY_SINCE, ShardMap, ShardNumber};
+use crate::meta::{ShardMap, ShardNumber};
 use crate::replica::Replica;
 use crate::replica::reads::{self, PendingRead, Read};
 use crate::replica::request::{KeyOperation, ShardOperation, ShardRequest};
@@ -403,7 +404,9 @@ impl<R: Runtime> Core<R> {
 
     /// Checks that a request may be sent to another node. The caller holds the result until that node has responded.
     fn admit_forwarded(&self, request: &ShardRequest) -> Result<impl Sized + use<R>, Failure> {
-        if matches!(request.operation, ShardOperation::Index(_)) && self.meta.feature() < QUERY_SINCE {
+        if matches!(request.operation, ShardOperation::Index(_))
+            && self.meta.feature() < Feature::Queries.version()
+        {
             return Err(Failure::needs_upgrade("indexes"));
         }
         // A leader of an earlier release would ignore the condition of an add.

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::{Either, select};
+use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::Ring;
 use krita_proto::v1;
@@ -13,14 +14,13 @@ use krita_runtime::{Runtime, TaskClass};
 use crate::access::Caller;
 use crate::base::failure::Failure;
 use crate::core::Core;
-use crate::meta::WATCH_SINCE;
 use crate::replica::responder::Responder;
 use crate::watch::{ClusterInfo, ShardScanner};
 
 /// Serves an authorized request in a task of its own, until the front end abandons it.
 pub(super) fn serve<R: Runtime>(core: &Rc<Core<R>>, request: v1::Watch, responder: Responder) {
     let Some(cluster) = core.replicas.cluster() else { return responder.fail(&core.replicas.not_serving()) };
-    if core.meta.feature() < WATCH_SINCE {
+    if core.meta.feature() < Feature::Watch.version() {
         return responder.fail(&Failure::needs_upgrade("watches"));
     }
     let cluster = ClusterInfo { id: cluster.record.cluster_id, log_time_ms: core.clock.now_ms() };

@@ -3,12 +3,11 @@
 use std::rc::Rc;
 
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::base::failure::Failure;
 use crate::core::Core;
-use crate::machine::command::{CONDITIONS_SINCE, CONTENTION_SINCE};
-use crate::meta::EXPIRY_SINCE;
 use crate::replica::Replica;
 use crate::replica::condition::VERSION_NEVER;
 use crate::replica::proposals::Stamp;
@@ -23,11 +22,10 @@ const KEPT_LOOK_INTERVAL: std::time::Duration = std::time::Duration::from_millis
 #[inline]
 pub(super) fn missing_feature(write: &Write, feature: impl Fn() -> u32) -> Option<&'static str> {
     write.operations.iter().find_map(|operation @ KeyOperation { action, .. }| match action.has_expiry() {
-        _ if operation.has_extended_condition() => {
-            (feature() < CONDITIONS_SINCE).then_some("conditions on several versions or on adds")
-        }
-        true => (feature() < EXPIRY_SINCE).then_some("TTLs and leases"),
-        false => (action.is_add() && feature() < CONTENTION_SINCE).then_some("adds"),
+        _ if operation.has_extended_condition() => (feature() < Feature::ExtendedConditions.version())
+            .then_some("conditions on several versions or on adds"),
+        true => (feature() < Feature::Expiry.version()).then_some("TTLs and leases"),
+        false => (action.is_add() && feature() < Feature::Contention.version()).then_some("adds"),
     })
 }
 
@@ -233,8 +231,8 @@ mod tests {
                 transaction: 0,
                 receipt: None,
             };
-            assert!(missing_feature(&write, || CONDITIONS_SINCE - 1).is_some());
-            assert_eq!(missing_feature(&write, || CONDITIONS_SINCE), None);
+            assert!(missing_feature(&write, || Feature::ExtendedConditions.version() - 1).is_some());
+            assert_eq!(missing_feature(&write, || Feature::ExtendedConditions.version()), None);
         }
     }
 
@@ -249,8 +247,8 @@ mod tests {
                 transaction: 0,
                 receipt: None,
             };
-            assert!(missing_feature(&write, || EXPIRY_SINCE - 1).is_some());
-            assert_eq!(missing_feature(&write, || EXPIRY_SINCE), None);
+            assert!(missing_feature(&write, || Feature::Expiry.version() - 1).is_some());
+            assert_eq!(missing_feature(&write, || Feature::Expiry.version()), None);
         }
     }
 }

@@ -10,6 +10,7 @@ use futures_util::stream::{self, Stream, StreamExt as _};
 use krita_proto::batch::Part;
 use krita_proto::counter::{self, COUNTER_BYTES_MAX};
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::{HashRange, Ring, slice_of};
 use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, coordinator_key, ring_position};
@@ -22,7 +23,6 @@ use prost::Message as _;
 use crate::access::Caller;
 use crate::access::events::of_batch;
 use crate::base::failure::Failure;
-use crate::machine::command::CONTENTION_SINCE;
 use crate::metrics::is_served;
 use crate::server::batch_audit::AuditedBatch;
 use crate::server::batch_plan::{self, Identity, Next, Plan, Record};
@@ -148,7 +148,8 @@ async fn transact<R: Runtime>(
             "the request id of a batch with a coordinator_key must have coordinate_by_key set",
         ));
     }
-    if request_id.is_some_and(|id| id.coordinate_by_key) && gateway.feature() < CONTENTION_SINCE {
+    if request_id.is_some_and(|id| id.coordinate_by_key) && gateway.feature() < Feature::Contention.version()
+    {
         // An older node would send a retry or a settle to a different shard.
         return Err(Failure::needs_upgrade("request ids with coordinate_by_key"));
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::ring::{HashRange, slice_of};
 use krita_proto::v1;
 use krita_runtime::{Clock as _, Instant, Rng as _, timeout};
@@ -16,10 +17,8 @@ use crate::base::shares::LockShares;
 use crate::base::tenant::Tenant;
 use crate::machine::Outcome;
 use crate::machine::command::step::{Step, TransactionId};
-use crate::machine::command::{CONTENTION_SINCE, RANGES_SINCE, TRANSACTIONS_SINCE};
 use crate::machine::ranks::IN_REQUEST;
 use crate::machine::transactions::ATTEMPT_TTL_MS;
-use crate::meta::EXPIRY_SINCE;
 use crate::metrics::transactions::AbortCause;
 use crate::replica::refusals::name_add_key;
 use crate::replica::request::Condition;
@@ -162,7 +161,8 @@ impl<H: Host> Coordinator<H> {
         loop {
             let mut id = ids.next(host, request.shard);
             id.number = owner.map_or(id.number, |owner| (owner.id & OWNER_BITS) | (id.number & !OWNER_BITS));
-            id.read_only = host.feature() >= CONTENTION_SINCE && !request.transaction.changes_data();
+            id.read_only =
+                host.feature() >= Feature::Contention.version() && !request.transaction.changes_data();
             let ring = host.ring()?;
             let result = Attempt { host, locks, finisher, request, id, ring: &ring }.run().await;
             self.count(&id, &result);
@@ -265,10 +265,10 @@ impl<H: Host> Coordinator<H> {
 
 fn check_feature(feature: u32, transaction: &Transaction) -> Result<(), Failure> {
     let missing = match feature {
-        _ if feature < TRANSACTIONS_SINCE => "transactions",
-        _ if feature < RANGES_SINCE && !transaction.ranges.is_empty() => "range checks",
-        _ if feature < CONTENTION_SINCE && transaction.has_adds() => "adds",
-        _ if feature < EXPIRY_SINCE && transaction.has_expiry() => "TTLs",
+        _ if feature < Feature::Transactions.version() => "transactions",
+        _ if feature < Feature::RangeChecks.version() && !transaction.ranges.is_empty() => "range checks",
+        _ if feature < Feature::Contention.version() && transaction.has_adds() => "adds",
+        _ if feature < Feature::Expiry.version() && transaction.has_expiry() => "TTLs",
         _ => return Ok(()),
     };
     Err(Failure::needs_upgrade(missing))

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
@@ -9,7 +10,6 @@ use krita_runtime::Instant;
 
 use crate::base::failure::Failure;
 use crate::machine::Outcome;
-use crate::machine::command::CONTENTION_SINCE;
 use crate::machine::command::step::{Decision, KeyRange, Step, TransactionId};
 use crate::replica::command_operation;
 use crate::replica::request::{ClientRequest, KeyOperation};
@@ -149,7 +149,8 @@ impl<H: Host> Participant<H> {
         }
         let claims = claims_of(&operations, ranges.iter().cloned());
         // A coordinator of an older release would retry a stale prepare until its deadline.
-        let conditions = if self.host.feature() >= CONTENTION_SINCE { &operations[..] } else { &[] };
+        let conditions =
+            if self.host.feature() >= Feature::Contention.version() { &operations[..] } else { &[] };
         let request = Request { shard, priority, claims, conditions, holding: Some(transaction), deadline };
         let guard = match self.locks.acquire(request).await {
             Ok(guard) => guard,

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::ring::Ring;
 use krita_proto::routing::RangeDigest;
 use krita_proto::v1;
@@ -13,7 +14,6 @@ use krita_proto::v1::TransactionState;
 use krita_runtime::{Instant, Rng as _};
 
 use crate::base::failure::Failure;
-use crate::machine::command::CLOCK_VERSIONS_SINCE;
 use crate::machine::command::step::TransactionId;
 use crate::machine::transactions::ATTEMPT_TTL_MS;
 use crate::replica::refusals::lock_timeout;
@@ -179,7 +179,7 @@ pub(super) async fn prepare_all(
     }
     match ranges.iter().zip(found).find(|((_, range), found)| range.seen != *found) {
         Some(((position, _), _)) => Err(AttemptError::Rejected(condition_failed(*position, 0))),
-        None => Ok(if host.feature() >= CLOCK_VERSIONS_SINCE { above } else { 0 }),
+        None => Ok(if host.feature() >= Feature::ClockVersions.version() { above } else { 0 }),
     }
 }
 

@@ -4,12 +4,12 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use krita_proto::feature::Feature;
 use krita_proto::v1;
 use krita_runtime::{Instant, Rng as _};
 
 use crate::base::failure::Failure;
 use crate::base::tenant::Tenant;
-use crate::machine::command::CONTENTION_SINCE;
 use crate::machine::command::step::KeyRange;
 use crate::replica::lock_request::{KeyLockMode, LockRequest};
 use crate::replica::responder::Responder;
@@ -59,7 +59,7 @@ impl<H: Host> ReadForUpdate<H> {
             && self.locks.with_queue(shard, |queue| queue.has_capacity_for(&claims)) != Some(false);
         // A coordinator of an older release would not pass on the owner, so the commit would wait for its own lock.
         // Without the locks, the transaction is optimistic but still correct.
-        if !fits || self.host.feature() < CONTENTION_SINCE {
+        if !fits || self.host.feature() < Feature::Contention.version() {
             return responder.result(self.read(shard, &request, deadline).await);
         }
         self.lock_bytes.set(self.lock_bytes.get() + bytes);

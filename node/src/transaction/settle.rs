@@ -16,6 +16,7 @@
 
 use std::time::Duration;
 
+use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_runtime::Instant;
@@ -23,7 +24,6 @@ use krita_runtime::Instant;
 use crate::base::clock::STEP_MS;
 use crate::base::failure::Failure;
 use crate::machine::Outcome;
-use crate::machine::command::TRANSACTIONS_SINCE;
 use crate::machine::command::step::Step;
 use crate::machine::sessions::{IDLE_MS, REGISTER_WINDOW_MAX_MS};
 use crate::replica::refusals::SETTLED;
@@ -56,7 +56,7 @@ async fn outcome(
     settle: &Settle,
     deadline: Instant,
 ) -> Result<v1::SettleReply, Failure> {
-    if host.feature() < TRANSACTIONS_SINCE {
+    if host.feature() < Feature::Transactions.version() {
         let message = "cannot settle writes until every node supports it: the cluster is being upgraded";
         return Err(Failure::not_ready(message));
     }

@@ -16,6 +16,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::ring::{HashRange, Ring, slice_at};
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
@@ -25,7 +26,6 @@ use crate::base::failure::Failure;
 use crate::base::shares::LockShares;
 use crate::base::tenant::Tenant;
 use crate::machine::Outcome;
-use crate::machine::command::FREEZING_SINCE;
 use crate::machine::command::step::{Decision, Step, TransactionId};
 use crate::metrics::Limit;
 use crate::replica::responder::Responder;
@@ -100,7 +100,7 @@ impl<H: Host> SnapshotCoordinator<H> {
     }
 
     async fn retry(&self, tenant: Tenant, shard: u32, deadline: Instant) -> Result<v1::MomentReply, Failure> {
-        if self.host.feature() < FREEZING_SINCE {
+        if self.host.feature() < Feature::Snapshots.version() {
             let message = "snapshots are not enabled yet: the cluster is being upgraded or has just started";
             return Err(Failure::not_ready(message));
         }

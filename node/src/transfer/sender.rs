@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
@@ -14,7 +15,6 @@ use crate::base::failure::Failure;
 use crate::cluster::host::ShardRequests;
 use crate::machine::Outcome;
 use crate::machine::command::transfer::{ImportBatch, LeaseTtls, Outgoing, TransferAction, TransferId};
-use crate::machine::lease_clock::LEASE_CLOCK_SINCE;
 use crate::machine::ownership::{Incoming, Stage};
 use crate::machine::sessions::SessionCursor;
 use crate::machine::spaces::JOURNAL;
@@ -378,7 +378,7 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
     }
 
     fn exporter(&self) -> Result<Exporter<R>, Failure> {
-        let has_lease_clock = self.leader.transfers.meta.feature() >= LEASE_CLOCK_SINCE;
+        let has_lease_clock = self.leader.transfers.meta.feature() >= Feature::LeaseClock.version();
         let lease_ttls = if has_lease_clock { LeaseTtls::Remaining } else { LeaseTtls::Full };
         self.leader.inspect(|replica, _| {
             Ok(Exporter::new(replica.source().clone(), pin(replica)?, self.range, lease_ttls))

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_proto::feature::Feature;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
@@ -14,7 +15,7 @@ use crate::machine::command::transfer::{TransferAction, TransferId};
 use crate::machine::ownership::Stage;
 use crate::machine::spaces::HISTORY;
 use crate::machine::{Machine, Outcome};
-use crate::meta::{SHARDING_SINCE, node_of};
+use crate::meta::node_of;
 use crate::replica::Replica;
 use crate::replica::receipts::record_bytes;
 use crate::replica::responder::Responder;
@@ -50,7 +51,7 @@ impl<R: Runtime> Transfers<R> {
         request: TransferRequest,
         deadline: Instant,
     ) -> Result<v1::TransferReply, Failure> {
-        if self.meta.feature() < SHARDING_SINCE {
+        if self.meta.feature() < Feature::Sharding.version() {
             return Err(Failure::needs_upgrade("splitting and merging shards"));
         }
         let leader = self.replicas.inspect(shard, |replica| Leader::new(self.clone(), replica));

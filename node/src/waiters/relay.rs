@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::frame::RequestMessage;
 use krita_proto::v1;
 use krita_runtime::{Clock as _, Instant};
@@ -14,7 +15,6 @@ use crate::base::failure::Failure;
 use crate::base::quota::{Quota, QuotaLimits, QuotaSlot};
 use crate::base::tenant::Tenant;
 use crate::machine::command::receipt::Receipt;
-use crate::meta::EXPIRY_SINCE;
 use crate::replica::long_poll::{LONG_POLL_LIMITS, reject, to_milliseconds};
 use crate::replica::receipts::prepend;
 use crate::replica::request::ShardRequest;
@@ -28,9 +28,6 @@ pub(super) const ROUND_MAX: Duration = Duration::from_secs(5);
 pub(super) const RETRY_DURATION_MAX: Duration = Duration::from_millis(1_500);
 const RETRY_INTERVAL: Duration = Duration::from_millis(25);
 
-/// From this feature version on, no node counts forwarded rounds among the requests in flight on a link.
-const UNCOUNTED_ROUNDS_SINCE: u32 = 16;
-
 /// How many rounds may wait on other nodes until then: half of the requests that a node accepts from one link.
 const COUNTED_ROUND_LIMITS: QuotaLimits = QuotaLimits { per_token: 1024, total: 2 * 1024 };
 
@@ -40,7 +37,7 @@ pub(crate) struct Relay<H> {
     /// The rounds that wait on other cores, and on other nodes. They can outlast the polls that started them.
     on_other_cores: Quota,
     forwarded: Quota,
-    /// Replaces `forwarded` before [`UNCOUNTED_ROUNDS_SINCE`].
+    /// Replaces `forwarded` before [`Feature::UncountedWaits`].
     forwarded_counted: Quota,
 }
 
@@ -87,7 +84,7 @@ impl<H: Host> Relay<H> {
     /// Admits a request that the router is about to forward to another node. The result must be held until the response
     /// arrives, so that waiting rounds leave capacity on the link for other requests.
     pub(crate) fn admit_forwarded(&self, request: &ShardRequest) -> Result<Option<QuotaSlot>, Failure> {
-        let quota = || match self.host.feature() >= UNCOUNTED_ROUNDS_SINCE {
+        let quota = || match self.host.feature() >= Feature::UncountedWaits.version() {
             true => &self.forwarded,
             false => &self.forwarded_counted,
         };
@@ -181,7 +178,7 @@ impl<H: Host> Relay<H> {
         if !poll.client.is_wanted() {
             return Err(abandoned());
         }
-        if self.host.feature() < EXPIRY_SINCE {
+        if self.host.feature() < Feature::Expiry.version() {
             return Err(Failure::needs_upgrade("leases and waits"));
         }
         let body = match &poll.receipt {

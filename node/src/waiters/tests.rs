@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use krita_engine::Change;
+use krita_proto::feature::Feature;
 use krita_runtime::sim::{SimRuntime, Simulation, SimulationOptions};
 use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
 
@@ -14,7 +15,6 @@ use super::releases::HOLD_MAX;
 use super::*;
 use crate::access::testing::shard_request;
 use crate::base::tenant::Tenant;
-use crate::meta::EXPIRY_SINCE;
 use crate::replica::request::{ShardOperation, Write};
 use crate::replica::subscriptions::Subscriptions;
 
@@ -100,7 +100,7 @@ impl Host for FakeHost {
     }
 
     fn feature(&self) -> u32 {
-        EXPIRY_SINCE
+        Feature::Expiry.version()
     }
 
     fn clock_ms(&self) -> u64 {

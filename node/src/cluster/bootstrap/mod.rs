@@ -11,6 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use krita_proto::feature::Feature;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
@@ -27,7 +28,7 @@ use crate::context::messages::{CoreMessage, Serve};
 use crate::context::{CoreMesh, Handles, Lifecycle, LocalNode, ReplicaSet};
 use crate::identity::forming::{Forming, FormingOptions};
 use crate::identity::{self, ClusterRecord, ClusterState, Joined, Origin};
-use crate::meta::{MetaState, SHARDING_SINCE};
+use crate::meta::MetaState;
 use crate::peers::cluster::{self, Cluster, META_LOG};
 use crate::peers::{Peers, replica_notes};
 use crate::storage::ownership;
@@ -164,7 +165,8 @@ impl<R: Runtime> Bootstrap<R> {
 
     fn prepare_forming(&self, peers: Vec<String>, stored: Option<ClusterState>) -> Result<Plan, NodeFailure> {
         let config = self.node.config();
-        let shards_automatically = config.shards.is_none() && config.feature_version_max >= SHARDING_SINCE;
+        let shards_automatically =
+            config.shards.is_none() && config.feature_version_max >= Feature::Sharding.version();
         let options = FormingOptions {
             cluster_name: config.cluster_name.clone(),
             advertised_address: config.advertised_address.clone(),

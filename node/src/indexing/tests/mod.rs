@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_engine::ShardId;
 use krita_json::Path;
+use krita_proto::feature::Feature;
 use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
 
@@ -20,7 +21,7 @@ use crate::machine::command::step::{Step, TransactionId};
 use crate::machine::command::{Condition, Operation};
 use crate::machine::indexes::{Definition, IndexId, Indexes};
 use crate::machine::spaces::INDEXES;
-use crate::meta::{IndexCatalog, MetaState, NamedIndex, QUERY_SINCE};
+use crate::meta::{IndexCatalog, MetaState, NamedIndex};
 use crate::replica::proposals::Stamp;
 use crate::replica::request::ClientRequest;
 use crate::replica::{Replica, raft_time};
@@ -55,7 +56,7 @@ fn run(test: impl AsyncFnOnce(Fixture) + 'static) {
             }
         });
         let fixture = Fixture { context, indexer, transactions: Cell::new(0) };
-        fixture.change_metadata(|state| state.feature = QUERY_SINCE);
+        fixture.change_metadata(|state| state.feature = Feature::Queries.version());
         fixture.sleep(2 * SECOND).await;
         test(fixture).await;
     });
@@ -137,7 +138,11 @@ impl Fixture {
     }
 
     async fn try_step(&self, operations: Vec<Operation>, step: Step) -> Result<Outcome, Failure> {
-        let stamp = Stamp { now: self.now(), clock_ms: self.context.clock.now_ms(), feature: QUERY_SINCE };
+        let stamp = Stamp {
+            now: self.now(),
+            clock_ms: self.context.clock.now_ms(),
+            feature: Feature::Queries.version(),
+        };
         let (request, deadline) = (ClientRequest::default(), stamp.now + SECOND);
         let outcome =
             self.replica(|replica| replica.propose_step(stamp, request, operations, step, deadline));

@@ -24,9 +24,6 @@ use crate::machine::versions::VERSION_MAX;
 /// The most ranges in one [`HistoryStep::Record`].
 pub const RECORD_RANGES_MAX: usize = 64;
 
-/// The feature version that allows [`HistoryStep::StopEndedBefore`].
-pub const STOP_ENDED_SINCE: u32 = 16;
-
 /// The step numbers of [`HistoryStep`].
 pub(super) const STEPS: RangeInclusive<u8> = RECORD..=STOP_ENDED_BEFORE;
 

@@ -25,9 +25,6 @@ use super::transfer::TransferAction;
 use super::{CommandError, FORMAT_RECEIPT, Reader, WriteCommand};
 use crate::machine::receipts::{RECORD_KEY_BYTES, Record, RecordKey};
 
-/// The feature version at which all members count idempotency records by token.
-pub const TOKEN_TAGS_SINCE: u32 = 16;
-
 /// The length of an encoded [`Receipt`].
 pub const RECEIPT_BYTES: usize = ID_BYTES + 8 + 4 + 4;
 
@@ -75,7 +72,7 @@ pub enum ReceiptStep {
 }
 
 impl TokenTag {
-    /// The tag of every receipt before [`TOKEN_TAGS_SINCE`].
+    /// The tag of every receipt before [`Feature::TokenTags`].
     pub const NONE: Self = Self(0);
 
     /// The tag for a caller's name, as in the audit log. Tags are stored, so this function must never change.

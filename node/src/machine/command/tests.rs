@@ -14,7 +14,8 @@ fn any_condition() -> impl Strategy<Value = Condition> {
 fn any_command() -> impl Strategy<Value = WriteCommand> {
     let change = (any_condition(), prop::option::of(vec(any::<u8>(), 0..300)));
     let operations = btree_map(vec(any::<u8>(), 1..40), change, 1..8);
-    let (feature, scope) = (1..=DIGESTS_SINCE, any::<(u64, u64)>().prop_map(|(a, b)| HashRange::new(a, b)));
+    let (feature, scope) =
+        (1..=Feature::WriteDigests.version(), any::<(u64, u64)>().prop_map(|(a, b)| HashRange::new(a, b)));
     (any::<u64>(), any::<[u64; 4]>(), operations, feature, scope).prop_map(
         |(log_time_ms, request, operations, feature, scope)| {
             let [session, sequence, lowest_unacknowledged, register_until_ms] = request;
@@ -62,9 +63,9 @@ fn the_bytes_are_those_of_the_table() {
     assert_eq!(bytes, expected);
     // A cluster whose members all know it takes the second format.
     expected[0] = 2;
-    assert_eq!(command.clone().at_feature(MAKES_ROOM_SINCE).encode(), expected);
+    assert_eq!(command.clone().at_feature(Feature::SessionEviction.version()).encode(), expected);
     expected[0] = 3;
-    assert_eq!(command.at_feature(DIGESTS_SINCE).encode(), expected);
+    assert_eq!(command.at_feature(Feature::WriteDigests.version()).encode(), expected);
 }
 
 fn add() -> Operation {

@@ -27,14 +27,14 @@ use std::ops::RangeInclusive;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::Deadline;
+use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::KEY_BYTES_MAX;
 
 use super::receipt::take_record_key;
 use super::step::Step;
 use super::{
-    Action, CLOCK_VERSIONS_SINCE, CommandError, Condition, OPERATIONS_MAX, Operation, PutValue, Reader,
-    RequestId, WriteCommand,
+    Action, CommandError, Condition, OPERATIONS_MAX, Operation, PutValue, Reader, RequestId, WriteCommand,
 };
 use crate::machine::history::{Handover, HistoryRecord};
 use crate::machine::indexes::{put_string, take_string};
@@ -263,7 +263,7 @@ impl WriteCommand {
         puts: Vec<Operation>,
     ) -> Result<Self, CommandError> {
         let command = Self::of_step(log_time_ms, RequestId::default(), puts, Step::Transfer(step))?;
-        command.at_feature(CLOCK_VERSIONS_SINCE).for_one_entry()
+        command.at_feature(Feature::ClockVersions.version()).for_one_entry()
     }
 
     /// The transfer step, if the command is one.

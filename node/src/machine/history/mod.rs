@@ -34,7 +34,7 @@ pub use record::{
     Assembler, COPIED_VALUE_BYTES_MAX, HistoryRecord, Position, STORED_RECORD_BYTES_MAX, records_in,
 };
 pub use recordings::{Coverage, RECORDING_TTL_MS, Recordings};
-pub use transfer::{FLAT_PERIODS_SINCE, HANDOVER_BYTES_MAX, Handover};
+pub use transfer::{HANDOVER_BYTES_MAX, Handover};
 
 /// The most bytes of the encoded state.
 pub(super) const HISTORY_BYTES_MAX: usize =

@@ -1,11 +1,12 @@
 //! What the state machine records, and what it keeps across checkpoints.
 
 use krita_proto::counter::Addition;
+use krita_proto::feature::Feature;
 
 use super::*;
 use crate::machine::KeyVersions;
 use crate::machine::command::step::KeyRange;
-use crate::machine::command::{Action, CLOCK_VERSIONS_SINCE, Condition, Operation, RequestId};
+use crate::machine::command::{Action, Condition, Operation, RequestId};
 
 const NOW_MS: u64 = 1_800_000_000_000;
 
@@ -24,7 +25,7 @@ impl KeyVersions for NoKeys {
 
 /// Applies the encoding of a command, restarts the machine, and returns what was recorded.
 fn apply(machine: &mut Machine, command: Result<WriteCommand, CommandError>) -> Vec<krita_proto::v1::Change> {
-    let command = command.unwrap().at_feature(CLOCK_VERSIONS_SINCE);
+    let command = command.unwrap().at_feature(Feature::ClockVersions.version());
     assert_eq!(WriteCommand::decode(&command.encode()).as_ref(), Ok(&command));
     let applied = machine.apply(machine.applied_index() + 1, &command, &NoKeys);
     assert_eq!(Machine::decode(&machine.encode()).as_ref(), Ok(&*machine));
@@ -124,7 +125,7 @@ fn a_handover_keeps_its_released_encoding_until_the_feature_version_rises() {
         handover.encode()
     };
     assert_eq!(encoded(15), [0; 10][..]);
-    assert_eq!(encoded(FLAT_PERIODS_SINCE), [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1][..]);
+    assert_eq!(encoded(Feature::FlatPeriods.version()), [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1][..]);
     assert_eq!(Handover::decode(&Bytes::from_static(&[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2])), None);
 }
 

@@ -4,6 +4,7 @@
 //! Records of a range that a shard does not own stay until retention drops them. Readers filter them out.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 
 use super::flatten::flatten;
@@ -16,9 +17,6 @@ use crate::machine::{Changes, Machine};
 /// The most bytes of an encoded [`Handover`].
 pub const HANDOVER_BYTES_MAX: usize = size_of::<u64>() + periods::ENCODED_BYTES_MAX + 1;
 
-/// The feature version from which a take-over flattens the periods, instead of adding to them.
-pub const FLAT_PERIODS_SINCE: u32 = 16;
-
 /// The last byte of a [`Handover`] that flattens.
 const FLATTENS: u8 = 1;
 
@@ -27,14 +25,14 @@ const FLATTENS: u8 = 1;
 pub struct Handover {
     ceiling: u64,
     periods: Periods,
-    /// See [`FLAT_PERIODS_SINCE`].
+    /// See [`Feature::FlatPeriods`].
     flattens: bool,
 }
 
 impl Handover {
     /// Selects the newest form that all replicas can apply at this feature version.
     pub fn set_feature(&mut self, feature: u32) {
-        self.flattens = feature >= FLAT_PERIODS_SINCE;
+        self.flattens = feature >= Feature::FlatPeriods.version();
     }
 
     /// The ceiling (u64, little-endian), then the periods, and then the byte 1 if the target must flatten them.

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use bytes::{Bytes, BytesMut};
 use krita_engine::{Change, Deadline};
 use krita_proto::counter::{self, Addition};
+use krita_proto::feature::Feature;
 
 use super::*;
 use crate::machine::command::receipt::{Receipt, ReceiptId};
 use crate::machine::command::step::{Step, TransactionId};
 use crate::machine::command::transfer::{Outgoing, TransferId};
-use crate::machine::command::{CLOCK_VERSIONS_SINCE, CommandError, Condition, PutValue, RequestId};
+use crate::machine::command::{CommandError, Condition, PutValue, RequestId};
 use crate::machine::spaces::RECEIPTS;
 
 const START_MS: u64 = 1_800_000_000_000;
@@ -81,7 +82,7 @@ impl Shard {
     fn command(&self, operations: Vec<Operation>, step: Step) -> WriteCommand {
         let command =
             WriteCommand::of_step(START_MS + self.elapsed_ms, RequestId::default(), operations, step);
-        command.unwrap().at_feature(CLOCK_VERSIONS_SINCE)
+        command.unwrap().at_feature(Feature::ClockVersions.version())
     }
 
     fn step(&mut self, receipt: Receipt, operations: Vec<Operation>, step: Step) -> Outcome {

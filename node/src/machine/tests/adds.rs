@@ -3,7 +3,6 @@
 use krita_proto::counter::Addition;
 
 use super::*;
-use crate::machine::command::CONTENTION_SINCE;
 use crate::machine::command::step::{Decision, Step, TransactionId};
 
 const TRANSACTION: TransactionId =
@@ -28,7 +27,9 @@ impl Shard {
     }
 
     fn write(&mut self, request: RequestId, operations: Vec<Operation>) -> Outcome {
-        self.replicate(WriteCommand::new(NOW, request, operations).unwrap().at_feature(CONTENTION_SINCE))
+        self.replicate(
+            WriteCommand::new(NOW, request, operations).unwrap().at_feature(Feature::Contention.version()),
+        )
     }
 
     fn step(&mut self, request: RequestId, operations: Vec<Operation>, step: Step) -> Outcome {

@@ -4,17 +4,18 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use krita_engine::Change;
+use krita_proto::feature::Feature;
 use proptest::prelude::*;
 
 use super::*;
 use crate::machine::command::step::{Decision, Step, TransactionId};
-use crate::machine::command::{CLOCK_VERSIONS_SINCE, Condition, Operation, RequestId, WriteCommand};
+use crate::machine::command::{Condition, Operation, RequestId, WriteCommand};
 use crate::machine::transactions::ATTEMPT_TTL_MS;
 use crate::machine::{KeyVersions, Machine, Outcome};
 
 const NOW: u64 = 1_800_000_000_000;
 const HOUR_MS: u64 = 3_600_000;
-const BEFORE_CLOCKS: u32 = CLOCK_VERSIONS_SINCE - 1;
+const BEFORE_CLOCKS: u32 = Feature::ClockVersions.version() - 1;
 
 #[derive(Clone, Default)]
 struct Keys(BTreeMap<Bytes, u64>);
@@ -66,7 +67,7 @@ impl Shard {
 
     fn step(&mut self, log_time_ms: u64, operations: Vec<Operation>, step: Step) -> Outcome {
         let command = WriteCommand::of_step(log_time_ms, RequestId::default(), operations, step).unwrap();
-        self.apply(&command.at_feature(CLOCK_VERSIONS_SINCE))
+        self.apply(&command.at_feature(Feature::ClockVersions.version()))
     }
 
     fn prepare(&mut self, log_time_ms: u64, operations: Vec<Operation>) -> u64 {
@@ -98,36 +99,37 @@ fn versions_are_log_indexes_until_the_clock_starts() {
     let mut shard = Shard::default();
     assert_eq!([shard.put(NOW, BEFORE_CLOCKS), shard.put(NOW, BEFORE_CLOCKS)], [1, 2]);
     assert_eq!(shard.machine.encode()[0], 1, "older releases can read the checkpoint");
-    assert_eq!(shard.put(NOW, CLOCK_VERSIONS_SINCE), NOW * 1000);
+    assert_eq!(shard.put(NOW, Feature::ClockVersions.version()), NOW * 1000);
 }
 
 #[test]
 fn a_command_in_an_older_format_does_not_stop_the_clock() {
     let mut shard = Shard::default();
-    shard.put(NOW, CLOCK_VERSIONS_SINCE);
+    shard.put(NOW, Feature::ClockVersions.version());
     assert_eq!(shard.put(NOW, BEFORE_CLOCKS), NOW * 1000 + 1);
 }
 
 #[test]
 fn a_rolled_back_shard_does_not_reuse_a_version() {
     let mut shard = Shard::default();
-    shard.put(NOW, CLOCK_VERSIONS_SINCE);
+    shard.put(NOW, Feature::ClockVersions.version());
     let mut image = shard.clone();
-    let lost = shard.put(NOW + 10, CLOCK_VERSIONS_SINCE);
-    assert!(image.put(NOW + 20, CLOCK_VERSIONS_SINCE) > lost);
+    let lost = shard.put(NOW + 10, Feature::ClockVersions.version());
+    assert!(image.put(NOW + 20, Feature::ClockVersions.version()) > lost);
 }
 
 #[test]
 fn versions_exceed_an_advanced_clock_that_is_ahead_of_time() {
     let (mut shard, floor) = (Shard::default(), (NOW + HOUR_MS) * 1000);
     assert_eq!(shard.step(NOW, vec![], Step::AdvanceClock(floor)), Outcome::Finished);
-    assert!(shard.put(NOW, CLOCK_VERSIONS_SINCE) > floor);
+    assert!(shard.put(NOW, Feature::ClockVersions.version()) > floor);
 }
 
 #[test]
 fn a_retry_returns_the_original_version() {
     let request = RequestId { session: 7, sequence: 1, lowest_unacknowledged: 1, register_until_ms: NOW + 1 };
-    let write = |time| WriteCommand::new(time, request, put()).unwrap().at_feature(CLOCK_VERSIONS_SINCE);
+    let write =
+        |time| WriteCommand::new(time, request, put()).unwrap().at_feature(Feature::ClockVersions.version());
     let mut shard = Shard::default();
     let first = shard.apply(&write(NOW));
     assert!(matches!(&first, Outcome::Applied(results) if results[0].version == NOW * 1000));
@@ -137,7 +139,7 @@ fn a_retry_returns_the_original_version() {
 #[test]
 fn a_transaction_commits_at_one_version_above_every_prepare() {
     let [mut coordinator, mut fast, mut reader] = [(); 3].map(|()| Shard::default());
-    let before = fast.put(NOW + HOUR_MS, CLOCK_VERSIONS_SINCE);
+    let before = fast.put(NOW + HOUR_MS, Feature::ClockVersions.version());
     let check = vec![Operation::check("k".into(), 0)];
     let above = fast.prepare(NOW + HOUR_MS, put()).max(reader.prepare(NOW, check));
     coordinator.step(NOW, put(), Step::Decide { transaction: TRANSACTION, others: vec![2, 3], above });
@@ -149,7 +151,10 @@ fn a_transaction_commits_at_one_version_above_every_prepare() {
     fast.step(NOW + HOUR_MS + 50, put(), Step::Finish { transaction: TRANSACTION, decision });
     assert_eq!(fast.version(), version, "although this shard's clock has passed it");
     reader.step(NOW, vec![], Step::Finish { transaction: TRANSACTION, decision });
-    assert!(reader.put(NOW, CLOCK_VERSIONS_SINCE) > version, "a participant that only read advances too");
+    assert!(
+        reader.put(NOW, Feature::ClockVersions.version()) > version,
+        "a participant that only read advances too"
+    );
 }
 
 /// A leader that has just restarted may not know the feature version yet, and then ignores the prepares' versions.
@@ -166,8 +171,8 @@ fn a_decision_without_prepare_versions_leaves_the_version_to_each_participant() 
 #[test]
 fn replicas_that_assign_different_versions_have_different_hashes() {
     let [mut one, mut other] = [(); 2].map(|()| Shard::default());
-    one.put(NOW, CLOCK_VERSIONS_SINCE);
-    other.put(NOW + 1, CLOCK_VERSIONS_SINCE);
+    one.put(NOW, Feature::ClockVersions.version());
+    other.put(NOW + 1, Feature::ClockVersions.version());
     assert_ne!(one.machine.state_hash(), other.machine.state_hash());
 }
 
@@ -184,7 +189,7 @@ proptest! {
     ) {
         let (mut shard, mut previous) = (Shard::default(), 0);
         for (log_time_ms, is_clocked) in writes {
-            let version = shard.put(log_time_ms, if is_clocked { CLOCK_VERSIONS_SINCE } else { BEFORE_CLOCKS });
+            let version = shard.put(log_time_ms, if is_clocked { Feature::ClockVersions.version() } else { BEFORE_CLOCKS });
             prop_assert!(previous < version && version <= VERSION_MAX);
             prop_assert_eq!(shard.machine.version(), version);
             previous = version;

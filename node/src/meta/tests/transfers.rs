@@ -1,5 +1,6 @@
 //! Tests of splitting, merging and removing shards, and of the map with which an automatic cluster starts.
 
+use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use prost::Message;
@@ -7,8 +8,8 @@ use prost::Message;
 use super::*;
 use crate::meta::resharding::{Resharding, split_position};
 use crate::meta::{
-    Effect, Enters, JobNumber, JobState, RECENT_TRANSFERS_MAX, Reason, Refusal, SHARDING_SINCE, Setting,
-    ShardNumber, StartChange, StartTransfer, TransferPlan, TransferReason,
+    Effect, Enters, JobNumber, JobState, RECENT_TRANSFERS_MAX, Reason, Refusal, Setting, ShardNumber,
+    StartChange, StartTransfer, TransferPlan, TransferReason,
 };
 
 /// The same state at the newest feature version, and with `client_level_min` 2.
@@ -106,7 +107,10 @@ fn automatic_cluster_starts_with_whole_slices() {
     for shards in 1..=64 {
         let state = automatic(shards);
         assert!(!state.map().ring().divides_a_slice() && state.map().data_shards() == shards);
-        assert_eq!((state.feature().0, state.settings().get(Setting::AutoShard)), (SHARDING_SINCE, 1));
+        assert_eq!(
+            (state.feature().0, state.settings().get(Setting::AutoShard)),
+            (Feature::Sharding.version(), 1)
+        );
         assert_eq!(MetaState::decode(&state.encode()), Ok(state));
     }
 }

@@ -12,6 +12,7 @@ use futures_channel::oneshot;
 use krita_json::{Filter, Path};
 use krita_net::MemoryBudget;
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::Ring;
 use krita_proto::v1::{self, Consistency, QueryOutput};
@@ -33,7 +34,7 @@ use crate::machine::command::step::{Step, TransactionId};
 use crate::machine::command::{Condition, Operation};
 use crate::machine::indexes::{Definition, IndexId};
 use crate::meta::indexes::NamedIndex;
-use crate::meta::{MetaState, QUERY_SINCE, Rights};
+use crate::meta::{MetaState, Rights};
 use crate::replica::Replica;
 use crate::replica::proposals::Stamp;
 use crate::replica::request::ClientRequest;
@@ -100,7 +101,7 @@ fn run(test: impl AsyncFnOnce(Fixture) + 'static) {
         let authorizer = Authorizer::new(Some(TokenDigest::of("admin")), || 0);
         authorizer.follow(&state_with_tokens(&[("narrow", "d/1", Rights::READ)]));
         let fixture = Fixture { context, network, coordinator, authorizer, transactions: Cell::new(0) };
-        fixture.change_metadata(|state| state.feature = QUERY_SINCE);
+        fixture.change_metadata(|state| state.feature = Feature::Queries.version());
         fixture.sleep(2 * SECOND).await;
         test(fixture).await;
     });
@@ -162,7 +163,7 @@ impl Fixture {
 
     async fn step(&self, shard: u32, operations: Vec<Operation>, step: Step) -> Outcome {
         let now = self.context.runtime.now();
-        let stamp = Stamp { now, clock_ms: self.context.clock.now_ms(), feature: QUERY_SINCE };
+        let stamp = Stamp { now, clock_ms: self.context.clock.now_ms(), feature: Feature::Queries.version() };
         let propose = |replica: &mut Replica<_>| {
             replica.propose_step(stamp, ClientRequest::default(), operations, step, now + TIMEOUT)
         };

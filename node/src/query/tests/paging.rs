@@ -31,7 +31,7 @@ fn invalid_queries_are_rejected() {
 #[test]
 fn queries_wait_for_the_feature_version() {
     run(async |fixture| {
-        fixture.change_metadata(|state| state.feature = QUERY_SINCE - 1);
+        fixture.change_metadata(|state| state.feature = Feature::Queries.version() - 1);
         assert_eq!(code(fixture.page(&all()).await), Some(ErrorCode::NotReady));
     });
 }

@@ -2,6 +2,7 @@
 //! and wakes waiting reads. `crate::history` drives it, on the replica's core.
 
 use futures_channel::oneshot;
+use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_raft::{EntryKind, Index, ProposeError, Term};
 use krita_runtime::{Instant, Notify, Runtime};
@@ -14,7 +15,6 @@ use crate::machine::command::step::{KeyRange, Step};
 use crate::machine::command::{RequestId, WriteCommand, log_time_of};
 use crate::machine::history::History;
 use crate::machine::versions::version_at;
-use crate::meta::WATCH_SINCE;
 use crate::replica::proposals::Stamp;
 use crate::replica::reads::{AsOf, PendingRead, Read};
 use crate::replica::{Replica, raft_time};
@@ -177,7 +177,7 @@ impl<R: Runtime> Replica<R> {
     }
 
     fn propose_unanswered(&mut self, stamp: Stamp, step: HistoryStep) -> Result<Index, Failure> {
-        if stamp.feature < WATCH_SINCE {
+        if stamp.feature < Feature::Watch.version() {
             return Err(Failure::needs_upgrade("watches"));
         }
         let log_time_ms = self.log_time.next(stamp.now, self.machine.log_time_ms(), stamp.clock_ms);
@@ -199,5 +199,10 @@ impl<R: Runtime> Replica<R> {
 
 fn step_payload(log_time_ms: u64, step: HistoryStep) -> Payload {
     let command = WriteCommand::of_step(log_time_ms, RequestId::default(), Vec::new(), Step::History(step));
-    Payload(command.expect("the caller has checked the ranges and versions").at_feature(WATCH_SINCE).encode())
+    Payload(
+        command
+            .expect("the caller has checked the ranges and versions")
+            .at_feature(Feature::Watch.version())
+            .encode(),
+    )
 }

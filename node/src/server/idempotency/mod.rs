@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_net::http::HeaderMap;
+use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
@@ -16,8 +17,8 @@ use twox_hash::XxHash3_64;
 
 use crate::access::{Caller, Idempotency};
 use crate::base::failure::Failure;
-use crate::machine::command::receipt::{Receipt, ReceiptId, TOKEN_TAGS_SINCE, TokenTag};
-use crate::meta::{SHARDING_SINCE, Setting};
+use crate::machine::command::receipt::{Receipt, ReceiptId, TokenTag};
+use crate::meta::Setting;
 use crate::replica::long_poll::{LongPoll, to_milliseconds};
 use crate::replica::receipts::prepend;
 use crate::replica::request::malformed;
@@ -213,10 +214,10 @@ fn receipt_for<R: Runtime>(
             "a write must not have both an idempotency key and a request id: remove one",
         ));
     }
-    if gateway.feature() < SHARDING_SINCE {
+    if gateway.feature() < Feature::Sharding.version() {
         return Err(Failure::needs_upgrade("idempotency keys"));
     }
-    let token = if gateway.feature() < TOKEN_TAGS_SINCE { TokenTag::NONE } else { token };
+    let token = if gateway.feature() < Feature::TokenTags.version() { TokenTag::NONE } else { token };
     let retain_ms = gateway.setting(Setting::IdempotencyRetainMs).try_into().unwrap_or(u32::MAX);
     Ok(Receipt { id, digest: summary.digest, retain_ms, token })
 }

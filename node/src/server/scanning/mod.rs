@@ -21,6 +21,7 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::keys::successor;
 use krita_proto::merge::{Fetch, Merge, MergeOptions, Merged};
@@ -35,7 +36,7 @@ use crate::base::failure::Failure;
 use crate::base::shares::{ScanMemory, ScanSlot};
 use crate::metrics::RequestMeter;
 use crate::operation::{KeyAccess, OperationKind};
-use crate::replica::request::{RESUMED, RESUMED_SINCE};
+use crate::replica::request::RESUMED;
 use crate::server::deadline::Deadline;
 use crate::server::executor::Scope;
 use crate::server::gateway::Gateway;
@@ -268,8 +269,9 @@ impl<R: Runtime> Scanner<R> {
         {
             let (gateway, caller) = (self.gateway.clone(), self.caller.clone());
             // Older releases interpret `RESUMED` as a log index.
-            let is_resumed =
-                applied_index == 0 && self.range.scan.is_resumed && gateway.feature() >= RESUMED_SINCE;
+            let is_resumed = applied_index == 0
+                && self.range.scan.is_resumed
+                && gateway.feature() >= Feature::ResumedScans.version();
             let applied_index = if is_resumed { RESUMED } else { applied_index };
             let hash_range = self.merge.hash_range(part);
             let request = v1::Scan {

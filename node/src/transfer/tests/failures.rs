@@ -154,7 +154,7 @@ fn a_failed_transfer_keeps_its_reason_when_shard_0_changes_leader() {
 #[test]
 fn a_transfer_fails_with_its_reason_before_the_upgrade() {
     run(async |fixture| {
-        fixture.change_metadata(|state| state.feature = SHARDING_SINCE);
+        fixture.change_metadata(|state| state.feature = Feature::Sharding.version());
         let job = fixture.merge_without_space().await;
         assert_eq!(fixture.job(job).failure, "", "older nodes would not store it");
         assert_eq!(fixture.end_of(job).await, JobState::Failed);

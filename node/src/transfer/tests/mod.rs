@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::{Deadline, ShardId};
+use krita_proto::feature::Feature;
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
@@ -28,8 +29,8 @@ use crate::machine::{Machine, Outcome};
 use crate::meta::tests::apply;
 use crate::meta::tests::transfers::resharding_state;
 use crate::meta::{
-    self, Command, Effect, Job, JobNumber, JobState, MetaState, SHARDING_SINCE, ShardNumber, StartTransfer,
-    TransferPlan, TransferReason,
+    self, Command, Effect, Job, JobNumber, JobState, MetaState, ShardNumber, StartTransfer, TransferPlan,
+    TransferReason,
 };
 use crate::replica::proposals::Stamp;
 use crate::replica::request::ClientRequest;
@@ -240,7 +241,11 @@ impl Fixture {
         operations: Vec<Operation>,
         step: Step,
     ) -> Option<Outcome> {
-        let stamp = Stamp { now: self.now(), clock_ms: self.context.clock.now_ms(), feature: SHARDING_SINCE };
+        let stamp = Stamp {
+            now: self.now(),
+            clock_ms: self.context.clock.now_ms(),
+            feature: Feature::Sharding.version(),
+        };
         let deadline = stamp.now + 10 * SECOND;
         self.replica(shard, |replica| replica.propose_step(stamp, request, operations, step, deadline))
             .await

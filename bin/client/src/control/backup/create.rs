@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Instant, SystemTime};
 
+use krita_proto::feature::Feature;
 use kritaclient::Error;
 use kritaclient::blocking::Client;
 use kritaclient::v1::cluster_change::Change;
@@ -14,7 +15,7 @@ use serde_json::json;
 use super::change_log::ChangeLog;
 use super::copying::{Copying, Moment};
 use super::draft::Draft;
-use super::feature::{WATCH_SINCE, require_snapshots};
+use super::feature::require_snapshots;
 use super::live::{AllChanges, SuccessiveSnapshots};
 use super::look::{backups_in, is_named_by_moment};
 use super::manifest::{MANIFEST, Manifest, ShardCopy, UNFINISHED, has_all, path_of};
@@ -215,7 +216,7 @@ impl Copy {
         let progress = Progress::of_unknown("copying");
         let (mut barren, mut attempts) = (0, 0);
         loop {
-            let uses_change_log = attempts > 0 && feature_version >= WATCH_SINCE;
+            let uses_change_log = attempts > 0 && feature_version >= Feature::Watch.version();
             let steps = AtomicU64::new(0);
             let copied = match uses_change_log {
                 true => self.copy_with_change_log(&progress, &steps),

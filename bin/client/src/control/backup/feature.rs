@@ -2,17 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use krita_proto::feature::Feature;
 use kritaclient::admin::member_name;
 use kritaclient::blocking::Client;
 use kritaclient::v1;
 
 use crate::failure::Failure;
-
-/// The feature version from which a cluster can take a snapshot of all shards.
-const SNAPSHOTS_SINCE: u32 = 6;
-
-/// The feature version from which a cluster can watch keys.
-pub(super) const WATCH_SINCE: u32 = 13;
 
 /// `MetaMember.state` of a node whose data directory is gone. It does not hold the feature version back.
 const RETIRED: u32 = 5;
@@ -27,7 +22,7 @@ pub(super) fn require_snapshots(client: &Client) -> Result<v1::MetaSnapshot, Fai
     let began = Instant::now();
     loop {
         let state = client.read_cluster(true)?;
-        if state.feature >= SNAPSHOTS_SINCE {
+        if state.feature >= Feature::Snapshots.version() {
             return Ok(state);
         }
         let holders = holding_back(&state);
@@ -42,15 +37,16 @@ pub(super) fn require_snapshots(client: &Client) -> Result<v1::MetaSnapshot, Fai
 fn holding_back(state: &v1::MetaSnapshot) -> Vec<String> {
     let reported = state.members.iter().filter(|member| member.state != RETIRED && member.version != 0);
     let is_old = |member: &&v1::MetaMember| {
-        member.node.as_ref().is_some_and(|node| node.feature_max < SNAPSHOTS_SINCE)
+        member.node.as_ref().is_some_and(|node| node.feature_max < Feature::Snapshots.version())
     };
     reported.filter(is_old).map(|member| member_name(state, member.node_number)).collect()
 }
 
 fn too_old(feature: u32, holders: &[String]) -> Failure {
+    let needed = Feature::Snapshots.version();
     let nodes = if holders.is_empty() { "every node".to_owned() } else { holders.join(", ") };
     Failure::Refused(format!(
-        "cannot create a backup: snapshots require feature version {SNAPSHOTS_SINCE}, and the cluster is at {feature}; \
+        "cannot create a backup: snapshots require feature version {needed}, and the cluster is at {feature}; \
          upgrade {nodes} and remove feature_version_max, or save the keys with \
          `kritaclient scan -o json > keys.jsonl`, which is consistent per shard only"
     ))

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use krita_proto::feature::Feature;
 use kritaclient::admin::{SETTINGS, SettingRow};
 use kritaclient::blocking::Client;
 use kritaclient::v1::cluster_change::Change;
@@ -15,12 +16,6 @@ use kritaclient::{Error, v1};
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
-
-/// The feature version from which every node exports and restores tokens.
-const METADATA_SINCE: u32 = 10;
-
-/// The feature version from which a cluster has indexes.
-const INDEXES_SINCE: u32 = 14;
 
 /// The part of a cluster's state that applications depend on.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -128,7 +123,7 @@ impl Metadata {
 
     fn of(state: v1::MetaSnapshot) -> Result<Self, Inaccessible> {
         // An older node ignores the request for digests, and returns what the token may see without saying so.
-        if state.feature < METADATA_SINCE {
+        if state.feature < Feature::MetadataBackups.version() {
             return Err(Inaccessible::OlderRelease);
         }
         // A value with version 0 was derived from the configuration when the cluster was formed.
@@ -218,7 +213,7 @@ impl Metadata {
 
     fn plan_indexes(&self, present: &Self, plan: &mut Plan) {
         for (name, index) in &self.indexes {
-            let reason = if present.feature < INDEXES_SINCE {
+            let reason = if present.feature < Feature::Queries.version() {
                 "indexes require feature version 14; upgrade the cluster, then create it"
             } else if present.indexes.get(name).is_some_and(|other| other != index) {
                 "a different index has this name"
@@ -343,7 +338,7 @@ mod tests {
         let set = moves_max.map(|value| v1::MetaSettingValue { setting: 5, value, version: 7 });
         let settings = std::iter::once(formed).chain(set).collect();
         Metadata::of(v1::MetaSnapshot {
-            feature: METADATA_SINCE,
+            feature: Feature::MetadataBackups.version(),
             roles,
             tokens,
             settings,
@@ -411,8 +406,12 @@ mod tests {
     fn with_index(field: &str) -> Metadata {
         let index =
             v1::MetaIndex { id: 7, name: "i".to_owned(), prefix: "a/".into(), field: vec![field.to_owned()] };
-        Metadata::of(v1::MetaSnapshot { feature: INDEXES_SINCE, indexes: vec![index], ..Default::default() })
-            .unwrap()
+        Metadata::of(v1::MetaSnapshot {
+            feature: Feature::Queries.version(),
+            indexes: vec![index],
+            ..Default::default()
+        })
+        .unwrap()
     }
 
     #[test]
@@ -435,7 +434,8 @@ mod tests {
 
     #[test]
     fn an_older_cluster_is_not_taken_for_one_without_tokens() {
-        let state = v1::MetaSnapshot { feature: METADATA_SINCE - 1, ..Default::default() };
+        let state =
+            v1::MetaSnapshot { feature: Feature::MetadataBackups.version() - 1, ..Default::default() };
         assert_eq!(Metadata::of(state), Err(Inaccessible::OlderRelease));
     }
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use krita_engine::{Change, Deadline, Space};
 use krita_proto::counter;
+use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::value_checksum;
 
@@ -14,7 +15,7 @@ use crate::machine::command::step::Step;
 use crate::machine::command::transfer::{
     ImportBatch, KeyState, Outgoing, Purge, TransferAction, TransferId, TransferStep,
 };
-use crate::machine::command::{CLOCK_VERSIONS_SINCE, Condition, Operation, RequestId, WriteCommand};
+use crate::machine::command::{Condition, Operation, RequestId, WriteCommand};
 use crate::machine::sessions::SessionCursor;
 use crate::machine::spaces::JOURNAL;
 use crate::machine::{KeyVersions, MACHINE_BYTES_MAX, Machine, Outcome};
@@ -114,13 +115,13 @@ fn request(sequence: u64) -> RequestId {
 }
 
 fn write(request: RequestId, operations: Vec<Operation>) -> WriteCommand {
-    WriteCommand::new(NOW_MS, request, operations).unwrap().at_feature(CLOCK_VERSIONS_SINCE)
+    WriteCommand::new(NOW_MS, request, operations).unwrap().at_feature(Feature::ClockVersions.version())
 }
 
 fn step(operations: Vec<Operation>, step: Step) -> WriteCommand {
     WriteCommand::of_step(NOW_MS, RequestId::default(), operations, step)
         .unwrap()
-        .at_feature(CLOCK_VERSIONS_SINCE)
+        .at_feature(Feature::ClockVersions.version())
 }
 
 /// The two shards of a plain ring.
@@ -146,7 +147,7 @@ impl Shard {
 
     fn write(&mut self, operation: Operation) -> Outcome {
         let command = WriteCommand::new(self.now_ms, RequestId::default(), vec![operation]).unwrap();
-        self.apply(&command.at_feature(CLOCK_VERSIONS_SINCE))
+        self.apply(&command.at_feature(Feature::ClockVersions.version()))
     }
 
     fn command(&self, id: u64, (action, puts): (TransferAction, Vec<Operation>)) -> WriteCommand {

@@ -1,0 +1,107 @@
+//! Feature versions, which make rolling upgrades safe.
+//!
+//! A cluster has one feature version, which rises only when every member supports the next one. Anything that an older
+//! release cannot read or execute is a [`Feature`], and must not be used before the cluster has reached its version.
+//! Version 1 is the base: members, the shard map, settings and jobs.
+//!
+//! A version itself is a plain `u32`, because a peer may report one that this release does not know.
+
+macro_rules! features {
+    ($($(#[$doc:meta])* $name:ident = $version:literal,)*) => {
+        /// A capability that every member must support before any member uses it.
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        #[non_exhaustive]
+        pub enum Feature {
+            $($(#[$doc])* #[doc = concat!("\n\nFeature version ", $version, ".")] $name,)*
+        }
+
+        impl Feature {
+            /// All features, in the order of their versions.
+            pub const ALL: &[Self] = &[$(Self::$name),*];
+
+            /// The feature version from which a cluster has this feature.
+            #[inline]
+            pub const fn version(self) -> u32 {
+                match self {
+                    $(Self::$name => $version,)*
+                }
+            }
+        }
+    };
+}
+
+// A released version never changes. Add a feature at the end, with a version that no release has had.
+features! {
+    /// Roles and tokens.
+    AccessControl = 2,
+    /// A full session table evicts idle sessions.
+    SessionEviction = 3,
+    /// Tokens have their own grants, expire and can be rotated. Monitoring is a permission.
+    TokenTerms = 4,
+    /// Cross-shard transactions, and settling a write whose outcome is unknown.
+    Transactions = 5,
+    /// A job ends if its new replica can never be added, because the node is gone.
+    OrphanedJobs = 5,
+    /// Shards can be frozen for a cluster-wide snapshot.
+    Snapshots = 6,
+    /// Runs store small values inline, with their keys.
+    InlineValues = 7,
+    /// A session stores the digest of a write with its outcome.
+    WriteDigests = 7,
+    /// Transactions check the ranges that they have scanned.
+    RangeChecks = 7,
+    /// A session stores the digest of a transaction with its outcome.
+    TransactionDigests = 8,
+    /// Several previous secrets of a token can be valid.
+    SeveralPreviousSecrets = 9,
+    /// A scan can be marked as resumed from a cursor that has no applied index.
+    ResumedScans = 9,
+    /// Key versions come from a clock instead of the log index.
+    ClockVersions = 10,
+    /// The cluster records the time of its last backup.
+    BackupTime = 10,
+    /// Every node exports and restores tokens, so a backup can include the metadata.
+    MetadataBackups = 10,
+    /// Atomic adds, reads for update and lock listing.
+    Contention = 11,
+    /// Deadlines, leases, key spaces (disk format 5) and waiting for a key.
+    Expiry = 12,
+    /// Change history, watches and feeds.
+    Watch = 13,
+    /// Queries, range deletes, patches and secondary indexes.
+    Queries = 14,
+    /// Splits and merges of shards, and idempotency keys.
+    Sharding = 15,
+    /// Lease checkpoints, and imports with remaining TTLs.
+    LeaseClock = 16,
+    /// A range is recorded for the whole retention after its last watcher.
+    RecordingRetention = 16,
+    /// A take-over flattens the periods of the history instead of adding to them.
+    FlatPeriods = 16,
+    /// Idempotency records are counted by token.
+    TokenTags = 16,
+    /// A condition can exclude a version or list several, and an add can have a condition.
+    ExtendedConditions = 16,
+    /// A failed transfer stores its reason.
+    TransferFailures = 16,
+    /// No node counts the forwarded rounds of a wait among the requests in flight on a link.
+    UncountedWaits = 16,
+}
+
+/// The lowest feature version that this release supports.
+pub const FEATURE_MIN: u32 = 1;
+
+/// The highest feature version that this release supports: that of the last [`Feature`].
+pub const FEATURE_MAX: u32 = Feature::ALL[Feature::ALL.len() - 1].version();
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn features_are_in_order_and_every_version_has_one() {
+        let mut versions: Vec<u32> = Feature::ALL.iter().map(|feature| feature.version()).collect();
+        versions.dedup();
+        assert_eq!(versions, (FEATURE_MIN + 1..=FEATURE_MAX).collect::<Vec<_>>());
+    }
+}
