@@ -15,7 +15,7 @@ use crate::context::{Handles, Lifecycle, LogClock, MetaView, ReplicaSet};
 use crate::machine::command::receipt::{Receipt, ReceiptStep, TokenTag};
 use crate::machine::command::step::Step;
 use crate::machine::receipts::{Ledger, RecordKey};
-use crate::machine::{Machine, Outcome};
+use crate::machine::{FailedOperation, Machine, Outcome};
 use crate::meta::Setting;
 use crate::metrics::CoreMetrics;
 use crate::metrics::idempotency::{Claim, Stored};
@@ -23,7 +23,7 @@ use crate::replica::Replica;
 use crate::replica::proposals::Stamp;
 use crate::replica::reads::read_failure;
 use crate::replica::receipts::read_record;
-use crate::replica::refusals::{DIVIDED, refusal_of};
+use crate::replica::refusals::refusal_of;
 use crate::replica::request::{ClientRequest, Write};
 use crate::replication::disk_space::DiskSpaceMonitor;
 
@@ -131,7 +131,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
         write: &Write,
         deadline: Instant,
     ) -> Result<Outcome, Failure> {
-        let step = Step::Refuse { operation: DIVIDED, current_version: 0 };
+        let step = Step::Refuse { operation: FailedOperation::Divided, current_version: 0 };
         self.commit(shard, write.request(), step, deadline).await.map_err(not_recorded)
     }
 

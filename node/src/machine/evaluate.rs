@@ -9,7 +9,7 @@ use crate::machine::command::{Action, Condition, Expiry, Operation, PutValue};
 use crate::machine::expiry::{deadline_after, has_expired, requeue};
 use crate::machine::transactions::Transactions;
 use crate::machine::versions::VERSIONS_PER_MS;
-use crate::machine::{Changes, KeyVersions, OperationOutcome, Outcome};
+use crate::machine::{Changes, FailedOperation, KeyVersions, OperationOutcome, Outcome};
 
 const UNCHANGED: OperationOutcome = OperationOutcome { version: 0, existed: false, sum: None };
 
@@ -55,8 +55,11 @@ impl Evaluation<'_> {
     ) -> Result<Vec<OperationOutcome>, Outcome> {
         let mut results = Vec::with_capacity(operations.len());
         for (position, operation) in operations.iter().enumerate() {
-            let position =
-                || u16::try_from(position).expect("a command has at most OPERATIONS_MAX operations");
+            let position = || {
+                FailedOperation::Index(
+                    u16::try_from(position).expect("a command has at most OPERATIONS_MAX operations"),
+                )
+            };
             let found =
                 if needs_version(operation) { self.find(&operation.key, keys)? } else { Found::default() };
             if !holds(operation, found) {

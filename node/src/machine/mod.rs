@@ -36,6 +36,7 @@ use crate::machine::versions::VersionClock;
 pub mod command;
 mod evaluate;
 pub mod expiry;
+mod failed_operation;
 pub mod history;
 pub mod indexes;
 pub mod lease_clock;
@@ -51,6 +52,7 @@ pub mod transactions;
 pub mod versions;
 
 pub use evaluate::needs_version;
+pub use failed_operation::FailedOperation;
 
 const FORMAT_VERSION: u8 = 1;
 
@@ -158,15 +160,15 @@ pub enum Outcome {
     Applied(Vec<OperationOutcome>),
     /// A condition did not hold; nothing was applied.
     ConditionFailed {
-        /// Which operation, from 0.
-        operation: u16,
+        /// Which operation.
+        operation: FailedOperation,
         /// Its key's version; 0 = absent.
         current_version: u64,
     },
     /// An add failed; nothing was applied.
     AddFailed {
-        /// Which operation, from 0.
-        operation: u16,
+        /// Which operation.
+        operation: FailedOperation,
         /// Why.
         error: AddError,
     },

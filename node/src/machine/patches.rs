@@ -7,7 +7,7 @@
 use crate::machine::command::patch::{PatchStep, Rejection};
 use crate::machine::command::{Condition, Operation, WriteCommand};
 use crate::machine::sessions::Admission;
-use crate::machine::{Applied, KeyVersions, Machine, Outcome};
+use crate::machine::{Applied, FailedOperation, KeyVersions, Machine, Outcome};
 
 impl Machine {
     pub(super) fn apply_patch_step(
@@ -27,7 +27,9 @@ impl Machine {
         let applied = self.change(self.version(), self.log_time_ms, operations, versions);
         let applied = match (step, &applied.outcome) {
             (_, Outcome::Locked(_)) => return applied,
-            (_, Outcome::ConditionFailed { operation, .. }) if checks_version_read(step, *operation) => {
+            (_, Outcome::ConditionFailed { operation: FailedOperation::Index(operation), .. })
+                if checks_version_read(step, *operation) =>
+            {
                 return Outcome::LostRace.alone();
             }
             (PatchStep::Apply(_), _) => applied,
@@ -55,7 +57,9 @@ fn rejected(operation: u16, reason: Rejection, checks: &[Operation]) -> Outcome 
         Some(Condition::None | Condition::IfNotVersion(_)) | None => 0,
     };
     match reason {
-        Rejection::Condition => Outcome::ConditionFailed { operation, current_version },
+        Rejection::Condition => {
+            Outcome::ConditionFailed { operation: FailedOperation::Index(operation), current_version }
+        }
         Rejection::Value(error) => Outcome::PatchFailed { operation, error },
     }
 }

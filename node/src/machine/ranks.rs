@@ -8,31 +8,29 @@
 use bytes::Bytes;
 use krita_proto::routing::ring_position;
 
-use crate::machine::Outcome;
 use crate::machine::command::step::Step;
 use crate::machine::command::{OPERATIONS_MAX, WriteCommand};
+use crate::machine::{FailedOperation, Outcome};
 
 /// The rank of the first key at or after the anchor. The keys before it have lower ranks.
 const RANK_OF_ANCHOR: usize = 2 * OPERATIONS_MAX;
 
-/// All ranks. They are higher than any index, so both fit the same field of an outcome.
+/// All ranks. They are higher than any index, so the stored form of a [`FailedOperation`] needs no tag.
 pub const RANKS: std::ops::Range<usize> = OPERATIONS_MAX..3 * OPERATIONS_MAX;
-
-/// Marks the position of a rejected operation in a session as a position in the client's request. Without the mark, it
-/// is one of the [`RANKS`], or else a position among the operations in the anchor's slice.
-pub const IN_REQUEST: u16 = 0x8000;
-
-const _: () = assert!(RANKS.end <= IN_REQUEST as usize);
 
 /// The outcome of a batch that may have run as a transaction, with a failure that names an index among `keys`.
 pub fn with_index<'a>(anchor: u64, keys: impl Iterator<Item = &'a Bytes>, outcome: &Outcome) -> Outcome {
     let mut outcome = outcome.clone();
     if let Outcome::ConditionFailed { operation, .. } | Outcome::AddFailed { operation, .. } = &mut outcome {
-        if RANKS.contains(&usize::from(*operation)) {
-            *operation = index_of(anchor, keys, usize::from(*operation)).map_or(0, |index| index as u16);
-        } else if usize::from(*operation & !IN_REQUEST) < OPERATIONS_MAX {
-            *operation &= !IN_REQUEST;
-        }
+        *operation = match *operation {
+            FailedOperation::Rank(rank) => FailedOperation::Index(
+                index_of(anchor, keys, usize::from(rank)).map_or(0, |index| index as u16),
+            ),
+            FailedOperation::InRequest(position) if usize::from(position) < OPERATIONS_MAX => {
+                FailedOperation::Index(position)
+            }
+            unchanged => unchanged,
+        };
     }
     outcome
 }
@@ -49,8 +47,8 @@ pub(super) fn rank_failure(command: &WriteCommand, outcome: &mut Outcome) {
         && let (Some(Step::Decide { .. }), Some(scope)) = (command.step(), command.scope())
     {
         let keys = command.operations().iter().map(|operation| &operation.key);
-        let failed = ranked(scope.first(), keys).find(|(_, index)| *index == usize::from(*operation));
-        *operation = failed.expect("an operation of the command has failed").0 as u16;
+        let failed = ranked(scope.first(), keys).find(|(_, index)| *index == operation.number());
+        *operation = FailedOperation::Rank(failed.expect("an operation of the command has failed").0 as u16);
     }
 }
 

@@ -175,7 +175,7 @@ fn conditions_of_a_batch_hold_together_or_nothing_is_applied() {
         ]
     };
     let failing = WriteCommand::new(NOW, request(7, 1), batch(9)).expect("valid");
-    let failed = Outcome::ConditionFailed { operation: 1, current_version: 1 };
+    let failed = Outcome::ConditionFailed { operation: FailedOperation::Index(1), current_version: 1 };
     assert_eq!(shard.apply(&failing), failed.clone().alone());
     assert_eq!(shard.index.version(b"b"), None);
     // What failed stays failed for this request, whatever holds by now; a new request is judged anew.

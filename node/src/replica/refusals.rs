@@ -8,15 +8,12 @@ use krita_proto::v1;
 use krita_runtime::Runtime;
 
 use crate::base::failure::Failure;
-use crate::machine::Outcome;
 use crate::machine::command::patch::PatchError;
 use crate::machine::sessions::{REGISTER_WINDOW_MAX_MS, SEQUENCE_WINDOW};
+use crate::machine::{FailedOperation, Outcome};
 use crate::replica::Replica;
 use crate::replica::proposals::AnswerShape;
 use crate::replica::source::shown;
-
-/// Stands for "settled" among conditions that failed: no request has so many operations.
-pub(crate) const SETTLED: u16 = u16::MAX;
 
 /// The answer to a write that comes after somebody was told that it never will be applied.
 pub(crate) fn was_settled() -> Failure {
@@ -26,18 +23,18 @@ pub(crate) fn was_settled() -> Failure {
     )
 }
 
-/// Like [`SETTLED`], in the idempotency record of a batch whose writes are applied one by one, and never together.
-pub(crate) const DIVIDED: u16 = u16::MAX - 1;
-
-/// The response to every copy of such a batch.
+/// The response to every copy of a batch whose idempotency record says [`FailedOperation::Divided`].
 pub(crate) fn was_divided() -> Failure {
     let message = "the batch's slice is divided between shards: send each write alone";
-    Failure { operation: DIVIDED.into(), ..Failure::new(ErrorCode::RangeMoved, message) }
+    Failure {
+        operation: FailedOperation::Divided.encode().into(),
+        ..Failure::new(ErrorCode::RangeMoved, message)
+    }
 }
 
 /// Whether the failure is [`was_divided`].
 pub(crate) fn is_divided(failure: &Failure) -> bool {
-    failure.code == ErrorCode::RangeMoved && failure.operation == u32::from(DIVIDED)
+    failure.code == ErrorCode::RangeMoved && failure.operation == u32::from(FailedOperation::Divided.encode())
 }
 
 /// The error of the add at `position`. The shard does not record its key: [`name_add_key`] completes the message.
@@ -87,17 +84,17 @@ pub(crate) fn lock_timeout(position: usize, key: &[u8], coordinator: Option<u32>
 pub(crate) fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
     let failure = match outcome {
         Outcome::Applied(_) => Failure::new(ErrorCode::Internal, "an applied write was reported as rejected"),
-        Outcome::ConditionFailed { operation: SETTLED, .. } => was_settled(),
-        Outcome::ConditionFailed { operation: DIVIDED, .. } => was_divided(),
+        Outcome::ConditionFailed { operation: FailedOperation::Settled, .. } => was_settled(),
+        Outcome::ConditionFailed { operation: FailedOperation::Divided, .. } => was_divided(),
         Outcome::ConditionFailed { operation, current_version } => Failure {
             current_version: *current_version,
-            operation: u32::from(*operation),
+            operation: u32::from(operation.encode()),
             ..Failure::new(
                 ErrorCode::ConditionFailed,
                 format!("the key's current version is {current_version}; nothing was applied"),
             )
         },
-        Outcome::AddFailed { operation, error } => add_failed(usize::from(*operation), *error),
+        Outcome::AddFailed { operation, error } => add_failed(usize::from(operation.encode()), *error),
         Outcome::PatchFailed { operation, error } => {
             Failure { operation: u32::from(*operation), ..patch_failed(*error) }
         }

@@ -8,11 +8,11 @@ use krita_proto::ring::{HashRange, Ring, slice_at, slice_of};
 use krita_proto::v1;
 
 use crate::base::failure::Failure;
-use crate::machine::Outcome;
 use crate::machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
-use crate::machine::ranks::{self, IN_REQUEST, RANKS};
+use crate::machine::ranks;
+use crate::machine::{FailedOperation, Outcome};
 use crate::replica::command_operation;
-use crate::replica::refusals::{SETTLED, add_failed, was_settled};
+use crate::replica::refusals::{add_failed, was_settled};
 use crate::replica::request::{Action, ClientRequest, KeyOperation};
 use crate::transaction::finisher::Finisher;
 use crate::transaction::gets::get_all;
@@ -285,10 +285,11 @@ pub(super) fn not_applied_if_read_only(request: &Request, failure: Failure) -> F
 
 /// What an outcome on the coordinator's shard means for the client.
 pub(super) fn result_of(host: &impl Host, request: &Request, outcome: &Outcome) -> AttemptResult {
-    let (shard, position) = (request.shard, |operation: &u16| position_in_request(request, *operation));
+    let (shard, position) =
+        (request.shard, |operation: &FailedOperation| position_in_request(request, *operation));
     match outcome {
         Outcome::Applied(_) => Ok(Vec::new()),
-        Outcome::ConditionFailed { operation: SETTLED, .. } => Err(was_settled().into()),
+        Outcome::ConditionFailed { operation: FailedOperation::Settled, .. } => Err(was_settled().into()),
         Outcome::ConditionFailed { operation, current_version } => {
             Err(condition_failed(position(operation), *current_version).into())
         }
@@ -300,20 +301,23 @@ pub(super) fn result_of(host: &impl Host, request: &Request, outcome: &Outcome) 
     }
 }
 
-/// The position in the client's request of the operation that an outcome names; see [`IN_REQUEST`].
-fn position_in_request(request: &Request, operation: u16) -> usize {
-    if operation & IN_REQUEST != 0 {
-        return usize::from(operation & !IN_REQUEST);
-    }
+/// The position in the client's request of the operation that an outcome names.
+fn position_in_request(request: &Request, operation: FailedOperation) -> usize {
     let (operations, anchor) = (&request.transaction.operations, request.transaction.position);
-    let operation = usize::from(operation);
-    if RANKS.contains(&operation) {
-        let index =
-            ranks::index_of(anchor, operations.iter().map(|(_, operation)| &operation.key), operation);
-        return index.map_or(0, |index| position_of(operations, index));
+    match operation {
+        FailedOperation::Index(index) => {
+            let slice = slice_at(anchor, request.slice_count);
+            let mut in_slice = operations
+                .iter()
+                .filter(|(_, operation)| slice_of(&operation.key, request.slice_count) == slice);
+            in_slice.nth(usize::from(index)).map_or(0, |(position, _)| *position)
+        }
+        FailedOperation::Rank(rank) => {
+            let keys = operations.iter().map(|(_, operation)| &operation.key);
+            ranks::index_of(anchor, keys, usize::from(rank)).map_or(0, |index| position_of(operations, index))
+        }
+        FailedOperation::InRequest(_) | FailedOperation::Divided | FailedOperation::Settled => {
+            operation.number()
+        }
     }
-    let slice = slice_at(anchor, request.slice_count);
-    let mut in_slice =
-        operations.iter().filter(|(_, operation)| slice_of(&operation.key, request.slice_count) == slice);
-    in_slice.nth(operation).map_or(0, |(position, _)| *position)
 }

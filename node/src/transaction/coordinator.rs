@@ -15,10 +15,9 @@ use krita_runtime::{Clock as _, Instant, Rng as _, timeout};
 use crate::base::failure::Failure;
 use crate::base::shares::LockShares;
 use crate::base::tenant::Tenant;
-use crate::machine::Outcome;
 use crate::machine::command::step::{Step, TransactionId};
-use crate::machine::ranks::IN_REQUEST;
 use crate::machine::transactions::ATTEMPT_TTL_MS;
+use crate::machine::{FailedOperation, Outcome};
 use crate::metrics::transactions::AbortCause;
 use crate::replica::refusals::name_add_key;
 use crate::replica::request::Condition;
@@ -242,7 +241,7 @@ impl<H: Host> Coordinator<H> {
         if !transaction.request.is_recorded() {
             return Err(failure);
         }
-        let operation = u16::try_from(failure.operation).unwrap_or(0) | IN_REQUEST;
+        let operation = FailedOperation::InRequest(u16::try_from(failure.operation).unwrap_or(0));
         let step = match AddError::from_code(failure.code) {
             Some(error) => Step::RefuseAdd { operation, error },
             None => Step::Refuse { operation, current_version: failure.current_version },

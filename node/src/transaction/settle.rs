@@ -23,10 +23,9 @@ use krita_runtime::Instant;
 
 use crate::base::clock::STEP_MS;
 use crate::base::failure::Failure;
-use crate::machine::Outcome;
 use crate::machine::command::step::Step;
 use crate::machine::sessions::{IDLE_MS, REGISTER_WINDOW_MAX_MS};
-use crate::replica::refusals::SETTLED;
+use crate::machine::{FailedOperation, Outcome};
 use crate::replica::request::{ClientRequest, Settle, request_id};
 use crate::replica::responder::Responder;
 use crate::transaction::host::{Host, HostExt as _, Shard};
@@ -71,7 +70,7 @@ async fn outcome(
         scope: Some(HashRange::at(settle.position)),
         receipt: None,
     };
-    let step = Step::Refuse { operation: SETTLED, current_version: 0 };
+    let step = Step::Refuse { operation: FailedOperation::Settled, current_version: 0 };
     // Settling is idempotent, so every failure is retryable.
     let outcome = host.execute(shard, request, Vec::new(), step, deadline).await;
     let outcome = outcome.map_err(|failure| Failure::unavailable(failure.message))?;

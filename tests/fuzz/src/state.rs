@@ -16,7 +16,7 @@ use krita_node::machine::command::{
 use krita_node::machine::indexes::{Definition, IndexId, split};
 use krita_node::machine::ownership::journal::{self, JournalPosition};
 use krita_node::machine::sessions::SessionCursor;
-use krita_node::machine::{KeyVersions, Machine};
+use krita_node::machine::{FailedOperation, KeyVersions, Machine};
 use krita_node::meta::placement::{Candidate, place};
 use krita_node::meta::{Command, Join, MetaState, NamedIndex, NodeDescription};
 use krita_node::parsers;
@@ -107,7 +107,8 @@ fn commands() -> Vec<WriteCommand> {
         step(3, vec![Operation::check("d".into(), 1)], Step::Prepare(transaction)),
         step(4, operations.clone(), Step::Finish { transaction, decision }),
         step(5, operations.clone(), Step::Decide { transaction, others: vec![3, 4], above: 0 }),
-        step(6, vec![], Step::Refuse { operation: 1, current_version: 9 }).with_request_digest(5),
+        step(6, vec![], Step::Refuse { operation: FailedOperation::Index(1), current_version: 9 })
+            .with_request_digest(5),
         step(7, vec![], Step::Settle(TransactionId { number: 78, ..transaction })),
         step(8, vec![], Step::Forget(vec![transaction])),
         step(9, vec![], Step::Freeze(TransactionId { number: 79, ..transaction })),
@@ -117,7 +118,11 @@ fn commands() -> Vec<WriteCommand> {
         step(16, vec![], Step::History(HistoryStep::Record(vec![Default::default()]))).at_feature(13),
         step(17, vec![], Step::History(HistoryStep::Reserve(8_000_000))).at_feature(13),
         step(13, vec![add.clone()], Step::Prepare(TransactionId { number: 80, ..transaction })),
-        step(14, vec![], Step::RefuseAdd { operation: 1, error: AddError::OutOfBounds }),
+        step(
+            14,
+            vec![],
+            Step::RefuseAdd { operation: FailedOperation::Index(1), error: AddError::OutOfBounds },
+        ),
         WriteCommand::new(1_003, RequestId { sequence: 15, ..request }, vec![add])
             .expect("within all limits"),
         step(19, operations.clone(), Step::Patch(PatchStep::Apply(vec![1]))).at_feature(14),

@@ -20,10 +20,10 @@
 //!            2  length of its first key, inclusive; then the key
 //!            2  length of its end, exclusive; 0 = to the last key; then the end
 //!  refuse:
-//!      1     2  the operation whose condition failed, by its place in the client's request
+//!      1     2  the operation whose condition failed; see `FailedOperation`
 //!      3     8  its key's version
 //!  refuse an add:
-//!      1     2  the add, by its position in the client's request
+//!      1     2  the add; see `FailedOperation`
 //!      3     1  its error code
 //!  checkpoint leases:
 //!      1     8  the number of earlier checkpoints
@@ -48,6 +48,7 @@ use super::patch::{self, PatchStep};
 use super::receipt::{self, ReceiptStep};
 use super::transfer::{self, TransferStep};
 use super::{CommandError, Operation, Reader, Sweep, decode_add_error, encode_add_error};
+use crate::machine::FailedOperation;
 use crate::machine::versions::VERSION_MAX;
 
 /// Most shards of one transaction, and most transactions that are forgotten at once.
@@ -211,14 +212,14 @@ pub enum Step {
     /// Ends the client's request: a condition did not hold on another shard.
     Refuse {
         /// Which operation of the request.
-        operation: u16,
+        operation: FailedOperation,
         /// Its key's version; 0 = absent.
         current_version: u64,
     },
     /// Ends the client's request: an add failed on another shard.
     RefuseAdd {
         /// Which operation of the request.
-        operation: u16,
+        operation: FailedOperation,
         /// Why it failed.
         error: AddError,
     },
@@ -367,12 +368,12 @@ impl Step {
             }
             Self::Refuse { operation, current_version } => {
                 out.put_u8(REFUSE);
-                out.put_u16_le(*operation);
+                out.put_u16_le(operation.encode());
                 out.put_u64_le(*current_version);
             }
             Self::RefuseAdd { operation, error } => {
                 out.put_u8(REFUSE_ADD);
-                out.put_u16_le(*operation);
+                out.put_u16_le(operation.encode());
                 out.put_u8(encode_add_error(*error));
             }
             Self::History(step) => step.encode(out),
@@ -430,11 +431,12 @@ impl Step {
                 Self::Decide { transaction, others, above: version }
             }
             REFUSE => Self::Refuse {
-                operation: reader.u16("operation")?,
+                operation: FailedOperation::decode(reader.u16("operation")?),
                 current_version: reader.u64("key's version")?,
             },
             REFUSE_ADD => {
-                let (operation, code) = (reader.u16("operation")?, reader.u8("error code")?);
+                let (operation, code) =
+                    (FailedOperation::decode(reader.u16("operation")?), reader.u8("error code")?);
                 let error = decode_add_error(code).ok_or(CommandError::UnknownAddError(code))?;
                 Self::RefuseAdd { operation, error }
             }

@@ -8,6 +8,7 @@ use krita_proto::counter::{self, Addition};
 use krita_proto::feature::Feature;
 
 use super::*;
+use crate::machine::FailedOperation;
 use crate::machine::command::receipt::{Receipt, ReceiptId};
 use crate::machine::command::step::{Step, TransactionId};
 use crate::machine::command::transfer::{Outgoing, TransferId};
@@ -161,7 +162,11 @@ fn a_second_attempt_of_a_transaction_neither_commits_nor_fails() {
     let commits = |number| shard.machine.transactions().commit_of(&transaction(number)).is_some();
     assert_eq!([commits(1), commits(2)], [true, false]);
     assert_eq!(
-        shard.step(receipt(1, 1), Vec::new(), Step::Refuse { operation: 1, current_version: 3 }),
+        shard.step(
+            receipt(1, 1),
+            Vec::new(),
+            Step::Refuse { operation: FailedOperation::Index(1), current_version: 3 }
+        ),
         first
     );
 }

@@ -6,7 +6,7 @@ use krita_proto::counter::AddError;
 use crate::machine::command::patch::PatchError;
 use crate::machine::command::{OPERATIONS_MAX, Operation, decode_add_error, encode_add_error};
 use crate::machine::sessions::{RESULT_BYTES_MAX, take, take_u32, take_u64};
-use crate::machine::{MachineError, OperationOutcome, Outcome};
+use crate::machine::{FailedOperation, MachineError, OperationOutcome, Outcome};
 
 const RESULT_BYTES: usize = 8 + 1 + 8 + 2;
 const DIGEST_BYTES: usize = 4;
@@ -41,8 +41,8 @@ pub(super) struct Remembered {
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Ended {
     Applied { version: u64, results: Results },
-    ConditionFailed { operation: u16, current_version: u64 },
-    AddFailed { operation: u16, error: AddError },
+    ConditionFailed { operation: FailedOperation, current_version: u64 },
+    AddFailed { operation: FailedOperation, error: AddError },
     PatchFailed { operation: u16, error: PatchError },
 }
 
@@ -228,7 +228,7 @@ impl Ended {
                 out.put_slice(results.as_slice());
             }
             Self::AddFailed { operation, error } => {
-                out.put_u16_le(*operation);
+                out.put_u16_le(operation.encode());
                 out.put_u8(encode_add_error(*error));
             }
             Self::PatchFailed { operation, error } => {
@@ -236,7 +236,7 @@ impl Ended {
                 out.put_u8(*error as u8);
             }
             Self::ConditionFailed { operation, current_version } => {
-                out.put_u16_le(*operation);
+                out.put_u16_le(operation.encode());
                 out.put_u64_le(*current_version);
             }
         }
@@ -262,15 +262,16 @@ impl Ended {
             RESULT_ADD_FAILED | RESULT_PATCH_FAILED => {
                 let (operation, [code]) = (u16::from_le_bytes(take(bytes)?), take(bytes)?);
                 let failed = match kind {
-                    RESULT_ADD_FAILED => {
-                        decode_add_error(code).map(|error| Self::AddFailed { operation, error })
-                    }
+                    RESULT_ADD_FAILED => decode_add_error(code).map(|error| Self::AddFailed {
+                        operation: FailedOperation::decode(operation),
+                        error,
+                    }),
                     _ => PatchError::decode(code).map(|error| Self::PatchFailed { operation, error }),
                 };
                 failed.ok_or(MachineError("a stored session result has an unknown error"))
             }
             RESULT_CONDITION_FAILED => Ok(Self::ConditionFailed {
-                operation: u16::from_le_bytes(take(bytes)?),
+                operation: FailedOperation::decode(u16::from_le_bytes(take(bytes)?)),
                 current_version: take_u64(bytes)?,
             }),
             _ => Err(MachineError("a stored session result has an unknown kind")),

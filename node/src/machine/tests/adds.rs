@@ -60,7 +60,7 @@ fn a_retried_add_returns_its_first_sum_and_adds_nothing() {
 #[test]
 fn a_retried_add_returns_its_first_error_although_it_would_now_succeed() {
     let mut shard = Shard::default();
-    let failed = Outcome::AddFailed { operation: 0, error: AddError::OutOfBounds };
+    let failed = Outcome::AddFailed { operation: FailedOperation::Index(0), error: AddError::OutOfBounds };
     assert_eq!(shard.write(request(7, 1), vec![add("a", -1, Some(0))]), failed);
     shard.write(request(8, 1), vec![set("a", "10")]);
     assert_eq!(shard.write(request(7, 1), vec![add("a", -1, Some(0))]), failed);
@@ -78,7 +78,7 @@ fn a_failed_add_applies_nothing_of_its_command() {
         let mut shard = Shard::default();
         shard.write(RequestId::default(), vec![set("a", value)]);
         let outcome = shard.write(request(7, 1), vec![set("b", "x"), add("a", 1, Some(0))]);
-        assert_eq!(outcome, Outcome::AddFailed { operation: 1, error });
+        assert_eq!(outcome, Outcome::AddFailed { operation: FailedOperation::Index(1), error });
         assert_eq!((shard.value("a"), shard.value("b")), (Some(value), None));
     }
 }
@@ -132,7 +132,10 @@ fn a_participant_locks_the_key_and_prepares_a_put_of_the_sum() {
 fn a_participant_whose_add_fails_locks_nothing() {
     let mut shard = Shard::default();
     let outcome = shard.step(RequestId::default(), vec![add("a", -1, Some(0))], Step::Prepare(TRANSACTION));
-    assert_eq!(outcome, Outcome::AddFailed { operation: 0, error: AddError::OutOfBounds });
+    assert_eq!(
+        outcome,
+        Outcome::AddFailed { operation: FailedOperation::Index(0), error: AddError::OutOfBounds }
+    );
     assert!(shard.machine.transactions().is_empty());
 }
 
@@ -141,15 +144,21 @@ fn a_coordinator_whose_add_fails_does_not_commit() {
     let mut shard = Shard::default();
     let decide = Step::Decide { transaction: TRANSACTION, others: vec![2], above: 0 };
     let outcome = shard.step(request(7, 1), vec![add("a", -1, Some(0))], decide);
-    assert_eq!(outcome, Outcome::AddFailed { operation: 0, error: AddError::OutOfBounds });
+    assert_eq!(
+        outcome,
+        Outcome::AddFailed { operation: FailedOperation::Index(0), error: AddError::OutOfBounds }
+    );
     assert_eq!(shard.machine.transactions().commit_of(&TRANSACTION), None);
 }
 
 #[test]
 fn a_recorded_refusal_stops_a_delayed_copy_of_the_transaction() {
     let (mut shard, error) = (Shard::default(), AddError::NotAnInteger);
-    let failed = Outcome::AddFailed { operation: 3, error };
-    assert_eq!(shard.step(request(7, 1), vec![], Step::RefuseAdd { operation: 3, error }), failed);
+    let failed = Outcome::AddFailed { operation: FailedOperation::Index(3), error };
+    assert_eq!(
+        shard.step(request(7, 1), vec![], Step::RefuseAdd { operation: FailedOperation::Index(3), error }),
+        failed
+    );
     let decide = Step::Decide { transaction: TRANSACTION, others: vec![2], above: 0 };
     assert_eq!(shard.step(request(7, 1), vec![add("a", 1, None)], decide), failed);
     assert_eq!(shard.value("a"), None);

@@ -31,7 +31,10 @@ fn a_lost_race_is_not_remembered() {
 #[test]
 fn a_rejection_is_remembered_with_and_without_a_digest() {
     let failed = |error| (Rejection::Value(error), Outcome::PatchFailed { operation: 3, error });
-    let condition = (Rejection::Condition, Outcome::ConditionFailed { operation: 3, current_version: 1 });
+    let condition = (
+        Rejection::Condition,
+        Outcome::ConditionFailed { operation: FailedOperation::Index(3), current_version: 1 },
+    );
     for (reason, outcome) in [failed(PatchError::NotJson), failed(PatchError::TooLarge), condition] {
         for digest in [0, 5] {
             let mut shard = Shard::default();

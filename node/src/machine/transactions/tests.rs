@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::machine::command::Condition;
 use crate::machine::command::step::KeyRange;
-use crate::machine::{KeyVersions, Machine, Outcome};
+use crate::machine::{FailedOperation, KeyVersions, Machine, Outcome};
 use krita_engine::Change;
 
 const NOW: u64 = 1_800_000_000_000;
@@ -172,7 +172,7 @@ fn what_is_over_is_not_prepared_again() {
 fn a_condition_that_fails_keeps_nothing() {
     let mut other = Shard::default();
     let failed = other.step(vec![put("b", Condition::IfVersion(3))], Step::Prepare(transaction(7)));
-    assert_eq!(failed, Outcome::ConditionFailed { operation: 0, current_version: 0 });
+    assert_eq!(failed, Outcome::ConditionFailed { operation: FailedOperation::Index(0), current_version: 0 });
     assert!(is_applied(&other.put("b")));
 }
 
@@ -194,9 +194,9 @@ fn a_request_has_one_outcome_however_often_it_is_tried() {
     assert!(is_applied(&first));
     let again = tried(1, vec![put("a", Condition::IfVersion(0))], decide(transaction(8)));
     assert_eq!(again, first);
-    let refusal = Step::Refuse { operation: 3, current_version: 9 };
+    let refusal = Step::Refuse { operation: FailedOperation::Index(3), current_version: 9 };
     assert_eq!(tried(1, vec![], refusal.clone()), first, "it was applied before");
-    let refused = Outcome::ConditionFailed { operation: 3, current_version: 9 };
+    let refused = Outcome::ConditionFailed { operation: FailedOperation::Index(3), current_version: 9 };
     assert_eq!(tried(2, vec![], refusal), refused);
     assert_eq!(tried(2, vec![put("b", Condition::None)], decide(transaction(9))), refused);
     let known = home.machine.transactions();

@@ -1,6 +1,7 @@
 //! One scenario for each rule of ownership and of the transfer steps.
 
 use super::*;
+use crate::machine::FailedOperation;
 use crate::machine::command::history::HistoryStep;
 use crate::machine::command::step::{Decision, KeyRange, TransactionId};
 use crate::machine::command::{Action, DueKey, Expiry, PutValue, Sweep, regions_of, stores_values};
@@ -70,7 +71,7 @@ fn retry_gets_the_first_outcome_after_its_range_has_moved() {
     transfer(1, slice(1), &mut source, &mut target);
     let stored = target.engine.keys[&key].clone();
     assert_eq!([source.apply(&command), target.apply(&command)], [Outcome::NotOwner, first.clone()]);
-    let refuse = Step::Refuse { operation: u16::MAX, current_version: 0 };
+    let refuse = Step::Refuse { operation: FailedOperation::Settled, current_version: 0 };
     let settle = WriteCommand::of_step(NOW_MS, request(1), Vec::new(), refuse).unwrap().with_scope(slice(1));
     assert_eq!([source.apply(&settle), target.apply(&settle)], [Outcome::NotOwner, first]);
     assert_eq!(target.engine.keys[&key], stored);
