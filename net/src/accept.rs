@@ -1,6 +1,6 @@
-//! The accepting side: takes a new socket up to its hello, passes it to the core that is wanted, or refuses it.
+//! Accepts a socket: reads up to its hello, hands it to the requested core, or rejects it.
 //!
-//! One port serves all protocols, so the first bytes decide. With TLS, the wanted core is read from the server name
+//! One port serves all protocols, so the first bytes decide. With TLS, the requested core is read from the server name
 //! in the ClientHello *before* the handshake: a TLS session cannot move to another core, but a socket and the bytes
 //! read from it can. Inside TLS, ALPN names the protocol. Without TLS, the hello itself names the core (HTTP does not
 //! ask for one). A refusal is sent in the protocol that the other side speaks: an `Error` frame, an HTTP answer, or a
@@ -56,15 +56,15 @@ impl AcceptOptions {
     }
 }
 
-/// What became of an accepted socket.
+/// The result of accepting a socket.
 pub enum Accepted<R: NetRuntime> {
     /// It speaks the native protocol and is served by this core.
     Here(Box<Incoming<R>>),
     /// It speaks HTTP and is served by this core.
     Http(Box<HttpConnection<R>>),
-    /// It asks for another core: detach the stream, send it there together with the bytes, and accept it there.
+    /// It requests another core. Detach the stream, send it to that core with the bytes, and accept it there.
     Elsewhere {
-        /// The wanted core, which exists and is not this one.
+        /// The requested core, which exists and is not this one.
         core: CoreId,
         /// The socket.
         stream: R::Stream,
@@ -77,13 +77,13 @@ pub enum Accepted<R: NetRuntime> {
 pub struct Incoming<R: NetRuntime> {
     /// The connection.
     pub connection: Connection<R>,
-    /// What the other side said about itself. Nobody has checked its token and cluster name yet.
+    /// The peer's hello. Its token and cluster name have not been checked yet.
     pub hello: v1::Hello,
     /// The correlation id of the hello.
     pub correlation: u64,
 }
 
-/// A socket was refused. The other side has been told, and the socket is closed.
+/// A socket was refused. The peer has been notified, and the socket is closed.
 #[derive(Debug, thiserror::Error)]
 #[error("connection from {} refused: {failure}", .peer.map_or("unknown".to_owned(), |peer| peer.to_string()))]
 pub struct AcceptError {
@@ -169,8 +169,8 @@ impl AcceptFailure {
         }
     }
 
-    /// Whether the other side only looked whether somebody is there, as load balancers do: it connected, or shook hands
-    /// over TLS, and went away without a word.
+    /// Whether this looks like a load balancer's health check: the peer connected, perhaps completed the TLS handshake,
+    /// and left without sending a request.
     pub fn is_mere_look(&self) -> bool {
         let is_gone = |error: &io::Error| {
             use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
@@ -191,7 +191,7 @@ impl AcceptFailure {
     }
 }
 
-/// What the first bytes of a connection are.
+/// The protocol that a connection's first bytes indicate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FirstBytes {
     /// Too few to tell.
@@ -208,8 +208,8 @@ pub enum FirstBytes {
     Garbage,
 }
 
-/// Tells from the first bytes which protocol the other side speaks. No two begin alike: a native hello is short, so
-/// the third and fourth byte of its length are 0 or almost 0, where TLS has its version and HTTP has letters.
+/// Identifies the peer's protocol from its first bytes. The protocols cannot be confused: a native hello is short, so
+/// the third and fourth bytes of its length are 0 or nearly 0, where TLS has its version and HTTP has letters.
 pub fn classify(bytes: &[u8]) -> FirstBytes {
     const METHODS: [&[u8]; 9] =
         [b"GET ", b"POST ", b"PUT ", b"HEAD ", b"DELETE ", b"OPTIONS ", b"PATCH ", b"CONNECT ", b"TRACE "];
@@ -239,11 +239,11 @@ pub fn classify(bytes: &[u8]) -> FirstBytes {
     FirstBytes::Garbage
 }
 
-/// Takes a socket up to its hello. `received` holds bytes that another core has already read from it, and is empty
-/// for a socket that was just accepted.
+/// Reads a socket up to its hello. `received` holds the bytes that another core has already read from it, and is empty
+/// for a new socket.
 ///
-/// Ends within the time limit for the hello, plus about two seconds if the other side must be told why it is refused.
-/// Memory is limited by the size of a hello. Run this in a task of its own, so that a silent socket delays no other.
+/// Ends within the hello's timeout, plus about two seconds to send a refusal. Memory is limited by the size of a hello.
+/// Run this in its own task, so that a silent socket delays no other.
 pub async fn accept<R: NetRuntime>(
     runtime: &R,
     mut stream: R::Stream,
@@ -326,15 +326,15 @@ enum Speech {
     Http(HttpVersion),
 }
 
-/// What the first bytes tell.
+/// The decision after the first bytes.
 enum Peeked {
-    /// A protocol of this port, perhaps with a wanted core. The protocol inside TLS shows only later.
+    /// A supported protocol, and the requested core, if any. The protocol inside TLS is known only later.
     Wants(Option<CoreId>, Speech),
-    /// It is not served; also contains what to tell the other side.
+    /// The connection is refused. The bytes are the response to send.
     Refuse(AcceptFailure, Vec<u8>),
 }
 
-/// Reads until the protocol and the wanted core are clear. Everything that is read stays in `received`.
+/// Reads until the protocol and the requested core are known. All bytes stay in `received`.
 async fn peek<S: Stream>(
     stream: &mut S,
     received: &mut BytesMut,
@@ -375,8 +375,7 @@ async fn peek<S: Stream>(
     }
 }
 
-/// The wanted core in a plain hello, once it is complete. If something is wrong with the hello, the connection
-/// reports it later.
+/// Returns the requested core once a plain hello is complete. The connection reports an invalid hello later.
 fn look_at_hello(received: &[u8]) -> Option<Peeked> {
     let mut reader = hello_reader();
     reader.feed(received);
@@ -399,7 +398,7 @@ struct ClientHello {
 }
 
 impl ClientHello {
-    /// The wanted core in its server name, once the ClientHello is complete.
+    /// Returns the core that the server name requests, once the ClientHello is complete.
     fn look(&mut self, received: &[u8]) -> Option<Peeked> {
         let mut rest = &received[self.taken..];
         while !rest.is_empty() {
@@ -437,7 +436,7 @@ struct Encrypted<S> {
     speech: Speech,
 }
 
-/// The protocol inside TLS: what ALPN agreed on, or else what the first bytes show.
+/// Detects the protocol inside TLS, from ALPN or else from the first bytes.
 async fn hear<S: Stream>(mut session: TlsStream<Prefixed<S>>) -> Result<Encrypted<S>, AcceptFailure> {
     let agreed = match session.get_ref().1.alpn_protocol() {
         None => None,

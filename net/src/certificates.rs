@@ -1,9 +1,9 @@
-//! Makes the certificates of a cluster: authorities, and what they sign for nodes and clients.
+//! Generates a cluster's certificates: CAs, and the certificates that they sign for nodes and clients.
 //!
-//! One node certificate may serve every node of a cluster. It names the hosts for which it was made, this machine, and
-//! the names of cores (`*.node.krita.internal`), with which clients ask for a core in TLS. Only holders of such a
-//! certificate count as nodes, and no client's certificate has a name at all. The keys use the system's random numbers,
-//! not those of a runtime: this runs in commands, never on a core.
+//! All nodes of a cluster may share one node certificate. It lists the given hosts, the loopback names, and the names
+//! by which a client requests a core in TLS (`*.node.krita.internal`). Only the holder of such a certificate counts as
+//! a node; client certificates list no names. Keys come from the system's random numbers rather than a runtime's,
+//! because this runs in commands and never on a core.
 
 use std::time::Duration;
 
@@ -22,13 +22,13 @@ use x509_parser::extensions::ParsedExtension;
 use x509_parser::prelude::FromDer;
 use x509_parser::x509::SubjectPublicKeyInfo;
 
-/// What authorities are called, unless one of that name is there already.
+/// The common name of a new CA, unless that name is already in use.
 pub const AUTHORITY_NAME: &str = "Krita certificate authority";
 
 /// A certificate set as PEM text, one field for each file.
 #[derive(Clone)]
 pub struct CertificateSet {
-    /// `ca.crt`: the authority that everyone trusts.
+    /// `ca.crt`: the CA that nodes and clients trust.
     pub ca_crt: String,
     /// `ca.key`: signs further certificates; keep it off the nodes.
     pub ca_key: String,
@@ -50,9 +50,9 @@ pub struct CertifiedKey {
 /// When a certificate is valid, in seconds since 1970.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Validity {
-    /// From then on.
+    /// The start of the period (`notBefore`).
     pub from: u64,
-    /// Until then.
+    /// The end of the period (`notAfter`).
     pub until: u64,
 }
 
@@ -73,10 +73,10 @@ pub fn generate(hosts: &[String]) -> Result<CertificateSet, Error> {
     Ok(CertificateSet { ca_crt, ca_key, node_crt: node.certificate, node_key: node.key })
 }
 
-/// Makes an authority.
+/// Generates a self-signed CA.
 ///
 /// # Errors
-/// The system gives no random numbers.
+/// The system cannot provide random numbers.
 pub fn authority(name: &str, validity: Validity) -> Result<CertifiedKey, Error> {
     let mut parameters = parameters(name, &[], validity)?;
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -85,7 +85,7 @@ pub fn authority(name: &str, validity: Validity) -> Result<CertifiedKey, Error> 
     Ok(CertifiedKey { certificate: issuer.pem(), key: issuer.key().serialize_pem() })
 }
 
-/// An authority that signs.
+/// A CA with its private key, which can sign certificates.
 pub struct Authority {
     issuer: Issuer<'static, PrivateKey>,
     /// The CA's subject, as DER.
@@ -94,11 +94,11 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// From its certificate and its key, as PEM text. The key may be PKCS#8, PKCS#1 or SEC1. The caller checks that
-    /// they belong together.
+    /// Loads a CA from its certificate and key, as PEM text. The key may be PKCS#8, PKCS#1 or SEC1. The caller checks
+    /// that they belong together.
     ///
     /// # Errors
-    /// They do not parse.
+    /// The certificate or the key does not parse.
     pub fn new(certificate: &str, key: &str) -> Result<Self, Error> {
         let der = CertificateDer::from_pem_slice(certificate.as_bytes())
             .map_err(|_| Error::CouldNotParseCertificate)?;
@@ -115,8 +115,8 @@ impl Authority {
         Ok(Self { issuer, subject: parsed.subject().as_raw().to_vec(), has_key_identifier })
     }
 
-    /// A certificate for nodes that can be reached by `hosts`, by this machine's own names, and by those of cores: for
-    /// this key, or for a new one.
+    /// Signs a node certificate for `hosts`, the loopback names and the names of cores. Generates a key if `key` is
+    /// `None`.
     ///
     /// # Errors
     /// A host is not a valid DNS name, or the key does not parse.
@@ -137,7 +137,7 @@ impl Authority {
         self.sign(parameters("Krita node", &names, validity)?, usages, key)
     }
 
-    /// The same for a client. It is valid for no host, so that nobody takes its holder for a node.
+    /// Signs a client certificate. It is valid for no host, so its holder cannot be mistaken for a node.
     ///
     /// # Errors
     /// The key does not parse.
@@ -159,7 +159,7 @@ impl Authority {
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         parameters.extended_key_usages = usages;
         parameters.use_authority_key_identifier_extension = self.has_key_identifier;
-        // A key may get further certificates with the same dates, whose numbers must differ.
+        // One key may get several certificates with the same dates, so the serial number must be random.
         let mut number = [0; 16];
         default_provider().secure_random.fill(&mut number).map_err(|_| Error::RingUnspecified)?;
         parameters.serial_number = Some(SerialNumber::from_slice(&number));

@@ -58,7 +58,7 @@ pub enum ConnectError {
     Refused(Box<v1::Error>),
 }
 
-/// Connects and sends the hello, in which this fills in the version and the wanted core.
+/// Connects and sends the hello, after filling in the protocol version and the requested core.
 pub async fn connect<R: NetRuntime>(
     runtime: &R,
     options: &ConnectOptions,
@@ -85,7 +85,7 @@ async fn connect_unbounded<R: NetRuntime>(
             Transport::Tls(Box::new(session.into()))
         }
     };
-    // We connected to it ourselves, so its certificate has shown who it is, and it only sends answers.
+    // We opened this connection, so the peer's certificate has identified it, and it sends only responses.
     let facts = PeerFacts { is_node: true, connected_to_us: false };
     let mut connection = Connection::start(runtime, transport, hello_reader(), facts, &options.connection);
     hello.protocol_version = PROTOCOL_VERSION;

@@ -78,7 +78,7 @@ pub enum ReceiveError {
     /// already and is not returned.
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// A frame that only nodes may send came from somebody else.
+    /// A client sent a frame that only nodes may send.
     #[error("received a {0} frame from a client; only nodes may send it")]
     NotANode(FrameKind),
     /// Nothing was sent or received for the idle limit.
@@ -175,16 +175,15 @@ impl<R: NetRuntime> Connection<R> {
         Ok(())
     }
 
-    /// Tells the other side why it is not served, makes sure that it can read this, and closes. Takes at most the
-    /// stall limit and a second.
+    /// Sends the reason for a refusal, gives the peer time to read it, and closes. Takes at most the stall limit plus a
+    /// second.
     pub async fn refuse(self, error: &v1::Error) {
-        // If the queue is full or closed, it cannot carry the refusal, and closing must do.
+        // If the queue is full or closed, just close the connection.
         let _ = self.sender.send(Flags::NONE, 0, error);
         self.finish("refused").await;
     }
 
-    /// Writes what is queued, closes, and keeps reading for a moment, so that a reset does not overtake the last
-    /// frame.
+    /// Writes what is queued, closes, and keeps reading briefly, so that a TCP reset does not overtake the last frame.
     pub(crate) async fn finish(self, reason: &str) {
         self.sender.close(reason);
         self.sender.closed().await;

@@ -3,9 +3,9 @@
 //! Everything is generic over [`NetRuntime`], the part of `krita_runtime::Runtime` that a connection needs, and
 //! belongs to one core. Start with:
 //!
-//! - [`accept`](accept::accept) takes a socket that was just accepted. It finds out which protocol is spoken (TLS,
-//!   native, HTTP, something else) and which core is wanted. The result is a [`Connection`] with its hello, a socket
-//!   for another core, or a refusal that the other side can read.
+//! - [`accept`](accept::accept) takes a new socket, and detects its protocol (TLS, native or HTTP) and the requested
+//!   core. The result is a [`Connection`] with its hello, a socket for another core, or a refusal that the peer can
+//!   read.
 //! - [`connect`](connect::connect) is the connecting side.
 //! - [`PeerLink`] keeps connections to the cores of other nodes alive. It carries Raft's one-way messages, and
 //!   requests with deadlines.
@@ -13,8 +13,8 @@
 //! [`memory`] bounds the bytes in flight on all connections of a core.
 //! [`http`] serves HTTP connections; [`gossip`] is a protocol of its own, without a socket.
 //!
-//! Nothing here decides who may do what. The node judges the token and the cluster's name in a hello, and then calls
-//! [`Connection::accept`] or [`Connection::refuse`]; the service that answers an HTTP request judges that request.
+//! This crate authorizes nothing. The node checks the token and the cluster name in a hello, and then calls
+//! [`Connection::accept`] or [`Connection::refuse`]. The HTTP service authorizes each of its requests.
 
 pub mod accept;
 pub mod certificates;

@@ -254,7 +254,7 @@ impl State {
     }
 }
 
-/// A place in the queue of a lane, given up when dropped.
+/// A position in a lane's queue. Dropping it leaves the queue.
 struct Queued<'a> {
     budget: &'a MemoryBudget,
     lane: Lane,

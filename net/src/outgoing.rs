@@ -1,7 +1,7 @@
 //! The write side of a connection: a bounded queue of encoded bytes, and the one task that writes them.
 //!
 //! Frames are encoded directly into the queue. While one write is under way, further frames collect and are then
-//! written together. So under load a round of answers costs one system call and one chain of TLS records, without a
+//! written together. So under load a round of replies costs one system call and one chain of TLS records, without a
 //! timer, and without any delay when there is no load.
 
 use std::cell::{Cell, RefCell};
@@ -58,7 +58,7 @@ pub(crate) struct Queue {
     phase: RefCell<Phase>,
     /// Wakes the writer.
     work: Notify,
-    /// Tasks that wait for room, or for the last write.
+    /// Tasks that wait for queue capacity, or for the last write.
     changed: Waiters,
     /// Tasks that wait for the end: the receiver, which must not be woken by each write.
     ended: Waiters,
@@ -77,7 +77,7 @@ enum Phase {
 }
 
 impl Queue {
-    /// Wakes everybody who waits, because the connection's state has changed.
+    /// Wakes all waiting tasks after the connection's state has changed.
     fn wake_all(&self) {
         self.changed.wake_all();
         self.ended.wake_all();
@@ -167,8 +167,8 @@ impl FrameSender {
         .await;
     }
 
-    /// Waits for room, then queues the frame. For senders that may be slowed down; the writer's stall limit also
-    /// limits this wait.
+    /// Waits for queue capacity, then queues the frame. For senders that accept back-pressure. The writer's stall limit
+    /// bounds the wait.
     pub async fn send_when_room<M: FrameMessage>(
         &self,
         flags: Flags,
@@ -271,10 +271,10 @@ pub(crate) async fn write_queued<R: NetRuntime>(
         (Err(error), _) => Phase::Failed(format!("writing failed: {error}").into()),
         (Ok(()), Phase::Closing(reason)) => Phase::Closed(reason.clone()),
         (Ok(()), Phase::Open | Phase::Closed(_) | Phase::Failed(_)) => {
-            unreachable!("the writer ends well only when it was told to")
+            unreachable!("the writer ends without an error only after a close")
         }
     };
-    // If the stream has failed, closing may fail too, and nobody waits for the result.
+    // Closing a failed stream may fail too, and no caller needs that result.
     let _ = writer.step(|transport, context| transport.poll_close(context)).await;
     *queue.phase.borrow_mut() = ended;
     *queue.waiting.borrow_mut() = BytesMut::new();

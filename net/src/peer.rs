@@ -39,7 +39,7 @@ pub struct PeerOptions {
     pub connect: ConnectOptions,
     /// The hello of each new connection.
     pub hello: Rc<dyn Fn() -> v1::Hello>,
-    /// Checks who answered. An error text ends the attempt, and is shown as the link's problem.
+    /// Validates the peer's reply to the hello. An error ends the attempt, and becomes the link's problem.
     pub check: Rc<HelloCheck>,
     /// Called with each connection gained or lost. It runs on the link's task, so it must be short; it may use the
     /// link.
@@ -269,7 +269,7 @@ impl<R: NetRuntime> PeerLink<R> {
         Ok(frame)
     }
 
-    /// Queues a request as soon as there is a connection with room. If the future is dropped, nothing has been sent.
+    /// Queues a request once there is a connection with capacity. If the future is dropped, nothing has been sent.
     async fn send_request(
         &self,
         send: impl Fn(&FrameSender, u64) -> Result<(), SendError>,
@@ -401,7 +401,7 @@ impl<R: NetRuntime> Inner<R> {
                     return said.unwrap_or_else(|error| error.to_string());
                 }
                 KindRole::Reply => {
-                    // After a timeout, nobody waits for the answer any more.
+                    // A request that has timed out no longer has an entry.
                     if let Some(give) = self.awaiting.borrow_mut().remove(&frame.correlation) {
                         let _ = give.send(Ok(frame));
                     }

@@ -24,14 +24,14 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 pub use compatibility::{Flaw, Incompatibility};
 pub use verify::{Defect, Expiry, Holder, PemFiles, Verification, timestamp, verify};
 
-/// The file in the certificate folder that has the authority's certificate.
+/// The file in the certificate folder that holds the CA's certificate.
 pub const CA_CERTIFICATE_FILE: &str = "ca.crt";
 /// The node's certificate chain.
 pub const NODE_CERTIFICATE_FILE: &str = "node.crt";
 /// The node's private key.
 pub const NODE_KEY_FILE: &str = "node.key";
 
-/// The ALPN names of the HTTP front doors.
+/// The ALPN names of the HTTP front ends.
 pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
 pub(crate) const ALPN_HTTP1: &[u8] = b"http/1.1";
 
@@ -43,7 +43,7 @@ pub enum TlsError {
     Pem {
         /// Which file of the folder.
         file: &'static str,
-        /// What is wrong with it.
+        /// The parser's error.
         source: rustls_pki_types::pem::Error,
     },
     /// A file holds no certificate.
@@ -55,7 +55,7 @@ pub enum TlsError {
     /// A certificate or the key is malformed or not supported.
     #[error("invalid or unsupported certificate or key: {0}")]
     Unusable(#[from] rustls::Error),
-    /// The authority cannot be used to verify clients.
+    /// The CA cannot be used to verify clients.
     #[error("cannot verify clients with {CA_CERTIFICATE_FILE}: {0}")]
     Verifier(#[from] rustls::client::VerifierBuilderError),
     /// The host of an address cannot be in a certificate.
@@ -70,7 +70,7 @@ pub struct TlsConfig {
     sides: Rc<RefCell<Sides>>,
 }
 
-/// What is made of one certificate set.
+/// The server and client configurations of one certificate set.
 #[derive(Clone)]
 struct Sides {
     server: Arc<ServerConfig>,
@@ -78,7 +78,7 @@ struct Sides {
 }
 
 impl TlsConfig {
-    /// Makes it from the content of `ca.crt`, `node.crt` and `node.key`.
+    /// Builds the configuration from the contents of `ca.crt`, `node.crt` and `node.key`.
     pub fn from_pem(ca: &[u8], certificate: &[u8], key: &[u8]) -> Result<Self, TlsError> {
         let roots = Arc::new(roots(ca)?);
         let chain = certificates(NODE_CERTIFICATE_FILE, certificate)?;
@@ -109,7 +109,7 @@ impl TlsConfig {
         Ok(Self { sides: Rc::new(RefCell::new(sides)) })
     }
 
-    /// Has all clones use another certificate set from the next connection on. Connections that are open stay.
+    /// Switches all clones to another certificate set, for new connections only.
     pub fn replace(&self, newer: &Self) {
         let sides = newer.sides.borrow().clone();
         *self.sides.borrow_mut() = sides;
@@ -161,7 +161,7 @@ pub(crate) fn server_name(address: &str, core: Option<u16>) -> Result<ServerName
     ServerName::try_from(name.clone()).map_err(|_| TlsError::HostName(name))
 }
 
-/// Whether the other side of a finished handshake is a node: it has shown a certificate from our authority that is
+/// Whether the other side of a finished handshake is a node: it has shown a certificate from our CA that is
 /// valid for the names of cores. (The handshake has verified the chain.)
 pub(crate) fn peer_is_node<S>(session: &TlsStream<S>) -> bool {
     let (_, connection) = session.get_ref();

@@ -17,7 +17,7 @@ use krita_runtime::{Clock, Stream, timeout};
 const LINGER: Duration = Duration::from_secs(1);
 const LINGER_BYTES_MAX: usize = 1024 * 1024;
 
-/// The same for whoever sends a large body that is not taken.
+/// The same limits for a client that is still sending a large, rejected body.
 pub(crate) const UPLOAD_LIMITS: (Duration, usize) = (Duration::from_secs(5), 64 << 20);
 
 /// Reads and discards until the other side closes, within limits.
@@ -28,7 +28,7 @@ pub(crate) async fn linger(
     linger_within(clock, (LINGER, LINGER_BYTES_MAX), poll_read).await;
 }
 
-/// The same within other limits.
+/// Like [`linger`], with other limits.
 pub(crate) async fn linger_within(
     clock: &impl Clock,
     (longest, bytes_max): (Duration, usize),
@@ -44,7 +44,7 @@ pub(crate) async fn linger_within(
             }
         }
     };
-    // After the limit, the other side has had its chance.
+    // A timeout is fine: the peer has had enough time to read the refusal.
     let _ = timeout(clock, longest, drain).await;
 }
 

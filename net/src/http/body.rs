@@ -1,5 +1,5 @@
 //! The two kinds of body: an [`IncomingBody`] is read from a connection, an [`OutgoingBody`] is written to one. Both
-//! move in pieces, with back-pressure and within limits.
+//! move in chunks, with back-pressure and within limits.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -20,8 +20,8 @@ use super::{HeaderMap, HttpPeer, HttpVersion};
 use crate::connection::FRAME_BYTES_PER_SECOND_MIN;
 use crate::memory::{Lane, MemoryBudget, ReadPace, Reservation, WAIT_MAX};
 
-/// Largest piece of an answer that is given to a connection at once. HTTP/2 keeps a piece in memory however small the
-/// other side's window is.
+/// The largest chunk of a response that is passed to a connection at once. HTTP/2 buffers a whole chunk, however small
+/// the peer's window is.
 const PIECE_BYTES_MAX: usize = 64 * 1024;
 
 /// The same for a stream that may pause, of which a connection can have thousands.
@@ -57,7 +57,7 @@ pub enum BodyError {
     /// The other side stopped sending, or broke the rules of HTTP.
     #[error("the request body is incomplete: {0}")]
     Broken(#[from] hyper::Error),
-    /// The other side gave the request up before the body's end.
+    /// The peer reset the stream before the end of the body.
     #[error("the request body is incomplete: its stream was reset")]
     Reset,
 }
@@ -76,7 +76,7 @@ pub(super) struct BodyRules {
 pub struct IncomingBody {
     inner: hyper::body::Incoming,
     rules: Rc<BodyRules>,
-    /// When reading began; time in which nobody reads does not count.
+    /// When reading began. The time before the service starts to read does not count against the sender.
     began: Option<Instant>,
     received: usize,
     started: Started,
@@ -98,7 +98,7 @@ impl IncomingBody {
         self.rules.peer
     }
 
-    /// The budget of the core, for what is made of the body.
+    /// The core's memory budget, for data that is derived from the body.
     pub fn budget(&self) -> &MemoryBudget {
         &self.rules.budget
     }
@@ -113,7 +113,7 @@ impl IncomingBody {
         self.inner.size_hint().exact()
     }
 
-    /// Reads the body to its end and keeps nothing of it, however long it is.
+    /// Reads and discards the rest of the body, however long it is.
     pub async fn discard(mut self) {
         let inner = &mut self.inner;
         while let Some(Ok(_)) = poll_fn(|context| Pin::new(&mut *inner).poll_frame(context)).await {
@@ -121,7 +121,7 @@ impl IncomingBody {
         }
     }
 
-    /// The next piece, or `None` at the end. Trailers are dropped.
+    /// The next chunk, or `None` at the end. Trailers are dropped.
     ///
     /// # Errors
     /// See [`BodyError`]. After an error nothing more can be read.
@@ -150,7 +150,8 @@ impl IncomingBody {
             });
             let frame = polled.await?.transpose().inspect_err(|_| monitor.cancelled(self.started))?;
             let Some(frame) = frame else {
-                // hyper gives a body that was cut off by a reset without an error the same end as a whole one.
+                // hyper ends a body normally if its stream is reset with `NO_ERROR`, so check that the body is
+                // complete.
                 let is_cut_off = monitor.version == HttpVersion::Two && !self.inner.is_end_stream();
                 if is_cut_off {
                     monitor.cancelled(self.started);
@@ -275,14 +276,14 @@ impl fmt::Debug for IncomingBody {
     }
 }
 
-/// The body of an answer.
+/// The body of a response.
 pub struct OutgoingBody {
     content: Content,
     /// Set once the body belongs to a connection.
     watched: Option<Watched>,
 }
 
-/// Counts an answer towards its connection and its core until it has been sent or dropped.
+/// Counts a response toward the limits of its connection and its core, until it has been sent or dropped.
 struct Watched {
     active: Active,
     rules: Rc<BodyRules>,
@@ -290,12 +291,12 @@ struct Watched {
 }
 
 impl Watched {
-    /// Accounts for a piece that the connection takes from `content`.
+    /// Accounts for a chunk that the connection takes from `content`.
     fn take(&mut self, piece: Bytes, content: &Content) -> Result<Bytes, GivenUp> {
         let monitor = &self.rules.monitor;
         if matches!(content, Content::Channel(receiver) if receiver.state.borrow().may_pause()) {
             monitor.body_moved();
-            // A slice in h2's buffer would keep the whole chunk in memory.
+            // A slice in h2's buffer would keep the whole queued buffer in memory.
             return Ok(Bytes::copy_from_slice(&piece));
         }
         monitor.taken(piece.len());
@@ -349,7 +350,7 @@ impl OutgoingBody {
     }
 
     /// A body that is produced while it is being sent. [`BodySender::send`] waits for the other side, so at most one
-    /// piece is waiting.
+    /// chunk is waiting.
     pub fn channel() -> (BodySender, Self) {
         let state = Rc::new(RefCell::new(Channel::default()));
         (BodySender { state: state.clone() }, Self::new(Content::Channel(Receiver { state })))
@@ -387,8 +388,8 @@ impl OutgoingBody {
     }
 }
 
-/// The body was abandoned while it was being sent. The stream is reset or the connection closed, so that nobody
-/// mistakes the part that was sent for the whole.
+/// The body was aborted while it was being sent. The stream is reset or the connection closed, so that the client
+/// cannot mistake the partial body for a complete one.
 #[derive(Debug, thiserror::Error)]
 #[error("the response was aborted before it was complete")]
 pub struct GivenUp;
@@ -444,7 +445,7 @@ impl Drop for OutgoingBody {
     }
 }
 
-/// The connection between a [`BodySender`] and its body.
+/// The channel between a [`BodySender`] and its body.
 #[derive(Default)]
 struct Channel {
     monitor: Option<Rc<Monitor>>,
@@ -556,7 +557,7 @@ impl BodySender {
         wake(&mut state.reader);
     }
 
-    /// Queues a piece, and waits until the other side has started to read it.
+    /// Queues a chunk, and waits until the other side has started to read it.
     ///
     /// # Errors
     /// [`ReaderGone`], which may also happen while it waits.

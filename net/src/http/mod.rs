@@ -1,9 +1,9 @@
 //! HTTP/1.1 and HTTP/2 on the node's one port: connections become requests, which an [`HttpService`] answers.
 //!
-//! Nothing here knows keys, shards or tokens: the node provides the service and decides who may do what. This part
-//! makes sure that everything is limited, whoever is at the other end: headers in size, number and time; bodies in
-//! size, time and the core's memory budget; the streams of one connection; frames that cost the other side
-//! nothing (resets, pings, settings, continuations); and answers that nobody reads.
+//! This module knows nothing about keys, shards or tokens: the node provides the service and authorizes requests. The
+//! module bounds what any peer can use: the size, number and time of headers; the size, time and memory of bodies; the
+//! streams of one connection; frames that are free for the sender (resets, pings, settings, continuations); and unread
+//! responses.
 //!
 //! `server` runs hyper, which implements the protocols; `stream` connects it with our streams; `monitor` enforces the
 //! time limits of one connection, and `multiplex` bounds its HTTP/2 streams; `body` has the two kinds of body,
@@ -50,7 +50,7 @@ pub trait HttpService: 'static {
     fn overloaded(&self, dropped: &Response<OutgoingBody>) -> Response<OutgoingBody>;
 }
 
-/// Among the extensions of an answer: its request may have changed something.
+/// A response extension, which marks that the request may have had an effect.
 #[derive(Clone, Copy, Debug)]
 pub struct Done;
 
@@ -69,7 +69,7 @@ pub struct HttpConnection<R: NetRuntime> {
     /// The bytes already read from it.
     pub(crate) received: Bytes,
     pub(crate) version: HttpVersion,
-    /// Told to the service with each request: whoever accepted the connection finds that there are too many.
+    /// Set by the listener if the connection exceeds its limit. The service receives it with each request.
     pub is_surplus: bool,
 }
 
@@ -85,7 +85,7 @@ pub enum HttpEnd {
     /// It was idle for too long.
     #[error("idle for too long")]
     Idle,
-    /// Nobody read the answers.
+    /// The client did not read its responses in time.
     #[error("timed out waiting for the client to read its responses")]
     Stalled,
     /// Too many frames without any progress.

@@ -1,4 +1,4 @@
-//! Watches over one HTTP connection: what each side is waiting for, and since when.
+//! Enforces the limits of one HTTP connection, by tracking what each side is waiting for and since when.
 //!
 //! The stream's adapter, the requests and the bodies of a connection report here what happens. The connection's own
 //! task polls the monitor, which is the only place that checks the time, and ends the connection if a limit is
@@ -54,7 +54,7 @@ impl<C: Clock> DynClock for C {
     }
 }
 
-/// An allowance that is used up, and grows back with time.
+/// A token bucket.
 struct Allowance {
     left: Cell<u64>,
     most: u64,
@@ -75,7 +75,7 @@ impl Allowance {
         self.left.set((self.left.get() + amount).min(self.most));
     }
 
-    /// Uses up this much, or everything that is left.
+    /// Takes `amount` tokens, or all that are left.
     fn take(&self, amount: u64, now: Instant) {
         let seconds = now.since(self.grown_at.get()).as_secs();
         if seconds > 0 {
@@ -96,17 +96,17 @@ pub(super) struct Monitor {
     pub(super) clock: Rc<dyn DynClock>,
     pub(super) options: Rc<HttpOptions>,
     pub(super) version: HttpVersion,
-    /// Requests whose answer has not been sent completely.
+    /// The number of requests whose response has not been sent completely.
     active: Cell<u32>,
     /// Whether there has been a request.
     is_used: Cell<bool>,
-    /// Since when there has been no request.
+    /// When the last request ended.
     idle_since: Cell<Instant>,
     /// HTTP/1.1: when the first byte of a request arrived whose headers are still incomplete.
     head_began: Cell<Option<Instant>>,
-    /// Bytes of answers that the other side has not read yet.
+    /// The bytes of responses that the peer has not read yet.
     waiting_bytes: Cell<usize>,
-    /// When it last read some, or when they began to wait.
+    /// When the peer last read some of them, or when they began to wait.
     taken_at: Cell<Instant>,
     room: Waiters,
     chatter: Allowance,
@@ -166,7 +166,7 @@ impl Monitor {
         self.turn_bytes.get() >= TURN_BYTES
     }
 
-    /// HTTP/1.1: whether the next bytes that arrive are of a request's head.
+    /// HTTP/1.1: whether the next bytes belong to the head of a request.
     pub(super) fn awaits_request(&self) -> bool {
         self.version == HttpVersion::One && self.active.get() == 0
     }
@@ -181,13 +181,13 @@ impl Monitor {
         !self.is_used.get()
     }
 
-    /// Whether a server that stops may tell the other side to end: over HTTP/1.1 not before its first request has
-    /// come, which would get no answer.
+    /// Whether a stopping server may begin this connection's graceful shutdown. Over HTTP/1.1 it waits for the first
+    /// request, which would otherwise get no response.
     pub(super) fn may_be_told_to_end(&self) -> bool {
         self.version == HttpVersion::Two || self.is_used.get()
     }
 
-    /// Notes that bytes have arrived.
+    /// Records that bytes have arrived.
     pub(super) fn received(&self, bytes: usize) {
         self.turn_bytes.set(self.turn_bytes.get() + bytes);
         match self.version {
@@ -228,7 +228,7 @@ impl Monitor {
         self.chatter.renew();
     }
 
-    /// Notes that bytes of an answer are waiting from now on.
+    /// Records that bytes of a response have begun to wait.
     pub(super) fn waits(&self, bytes: usize) {
         if self.waiting_bytes.get() == 0 {
             self.taken_at.set(self.clock.now());
@@ -236,7 +236,7 @@ impl Monitor {
         self.waiting_bytes.set(self.waiting_bytes.get() + bytes);
     }
 
-    /// Notes that bytes of an answer are no longer waiting, because they were read or dropped.
+    /// Records that bytes of a response are no longer waiting, because they were read or dropped.
     pub(super) fn taken(&self, bytes: usize) {
         if bytes == 0 {
             return;
@@ -247,7 +247,7 @@ impl Monitor {
         self.room.wake_all();
     }
 
-    /// Completes once few enough bytes of answers are waiting.
+    /// Completes once the unread responses are below the connection's limit.
     pub(super) async fn room(&self) {
         poll_fn(|context| {
             if self.waiting_bytes.get() < self.options.outgoing_bytes_max {
@@ -328,10 +328,10 @@ pub(super) struct Started {
     pub(super) is_idle: bool,
 }
 
-/// Marks a request as under way until its answer has been sent or dropped.
+/// Marks a request as active until its response has been sent or dropped.
 pub(super) struct Active {
     monitor: Rc<Monitor>,
-    /// `None` once the response is being sent: from then on, a reset is not one that costs the client nothing.
+    /// `None` once the response is being sent. From then on, a reset does not count as a rapid reset.
     started: Option<Started>,
     extra: Option<Rc<ExtraStream>>,
 }

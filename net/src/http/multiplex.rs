@@ -83,7 +83,7 @@ impl Multiplex {
         })
     }
 
-    /// Reserves memory for a small response, or for one piece of a streamed one.
+    /// Reserves memory for a small response, or for one chunk of a streamed one.
     pub(super) fn reserve_response(&self, bytes: usize) -> Option<Reservation> {
         let reserve = |budget: &MemoryBudget| budget.try_reserve(Lane::SmallResponses, bytes);
         reserve(&self.response_allowance).or_else(|| reserve(&self.memory))

@@ -7,8 +7,8 @@ use krita_proto::frame::BODY_BYTES_MAX;
 /// How a core serves HTTP. Nodes run with the defaults, but may lower `stream_bytes_max`.
 #[derive(Clone, Debug)]
 pub struct HttpOptions {
-    /// Most bytes of one request's headers, including its target. With more, the answer is 431 (HTTP/1.1) or a reset
-    /// stream.
+    /// Most bytes of one request's headers, including its target. A larger request gets status 431 (HTTP/1.1) or a
+    /// stream reset.
     pub header_bytes_max: usize,
     /// Most header fields of one HTTP/1.1 request. (HTTP/2 counts 32 bytes for each field towards the size.)
     pub headers_max: usize,
@@ -25,7 +25,7 @@ pub struct HttpOptions {
     /// The same for HTTP/2 after its first request, whatever else it sends. This is longer because gRPC clients keep
     /// connections for their next call.
     pub idle_timeout_http2: Duration,
-    /// Closes a connection if answers are waiting and the other side reads nothing for this long. This and
+    /// Closes a connection if responses are waiting and the other side reads nothing for this long. This and
     /// `outgoing_bytes_max` ignore HTTP/2 streams that [may pause](super::BodySender::allow_pauses).
     pub stall_timeout: Duration,
     /// Most open streams of one HTTP/2 connection. It exceeds a node's limit on the long polls of one token, so those
@@ -39,7 +39,7 @@ pub struct HttpOptions {
     /// Closes a connection that cancels this many more requests, just after they have started, than it completes. Long
     /// polls, and a few requests each second, do not count.
     pub resets_max: u32,
-    /// While this many bytes of answers wait to be read by one connection, its further requests wait.
+    /// While this many bytes of responses wait to be read by one connection, its further requests wait.
     pub outgoing_bytes_max: usize,
     /// How long requests under way may continue after a stop.
     pub shutdown_timeout: Duration,

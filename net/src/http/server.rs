@@ -24,7 +24,7 @@ use crate::NetRuntime;
 use crate::memory::{Lane, MemoryBudget, Reservation, UNMETERED_BYTES, WAIT_MAX};
 use crate::transport::{UPLOAD_LIMITS, linger_within};
 
-/// How long a connection that must end without a fault has to close properly.
+/// The time for a graceful close.
 const FAREWELL: Duration = Duration::from_secs(1);
 
 /// A response waits for memory only while fewer messages than this do, because its body is already in memory.
@@ -36,7 +36,7 @@ const WAITING_RESPONSES_MAX: usize = 3;
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 
-/// HTTP/2: how many bytes of one answer may wait for the socket.
+/// HTTP/2: how many bytes of one response may wait for the socket.
 const SEND_BUFFER_BYTES: usize = 128 * 1024;
 
 /// HTTP/1.1: how many bytes of a body are read at once.
@@ -120,7 +120,7 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
     /// [`HttpEnd`] says what the other side did wrong, or what failed.
     pub async fn serve(self: &Rc<Self>, connection: HttpConnection<R>) -> Result<(), HttpEnd> {
         let HttpConnection { transport, received, version, is_surplus } = connection;
-        // The monitor ends who does not read.
+        // The monitor closes a connection that does not read, so the transport's own limit must be longer.
         transport.bear_stalls(self.options.stall_timeout + 10 * FAREWELL);
         let clock: Rc<dyn DynClock> = Rc::new(self.runtime.clone());
         let monitor = Rc::new(Monitor::new(clock, self.options.clone(), version));
@@ -189,14 +189,14 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
         if matches!(outcome, Err(HttpEnd::Stalled)) {
             return outcome;
         }
-        // A reset must not overtake the answer to bad input, or to a body that is not taken.
+        // A TCP reset must not overtake the response to invalid input or to a rejected body.
         let closed = timeout(&self.runtime, FAREWELL, stream.transport.close()).await;
         let was_answered = watch.ends_at.is_none() && !matches!(outcome, Err(HttpEnd::SlowHeaders));
         if matches!(closed, Ok(Ok(()))) && was_answered {
             let mut turn = 0;
             linger_within(&self.runtime, UPLOAD_LIMITS, |context, scratch| {
                 if turn >= SCRATCH_BYTES {
-                    // Others have their turn.
+                    // Yield to the other tasks.
                     turn = 0;
                     context.waker().wake_by_ref();
                     return Poll::Pending;
@@ -253,12 +253,12 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
         .await
     }
 
-    /// Whether a connection must end since the server does.
+    /// Whether a connection must close because the server is stopping.
     fn ends(&self, monitor: &Monitor) -> bool {
         self.is_closing.get() && monitor.may_be_told_to_end()
     }
 
-    /// The Date header of an answer, from the runtime's clock.
+    /// The Date header of a response, from the runtime's clock.
     fn date(&self) -> HeaderValue {
         let second = self.runtime.wall_clock().0 / 1000;
         let mut date = self.date.borrow_mut();
@@ -272,7 +272,7 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
     }
 }
 
-/// Whether a connection was told to end, and by when it must.
+/// The state of a connection's graceful shutdown, with its deadline.
 #[derive(Default)]
 struct Watch {
     is_idle: bool,
@@ -281,7 +281,7 @@ struct Watch {
 }
 
 impl Watch {
-    /// Returns true once, when the connection must be told to end.
+    /// Returns true once, when the graceful shutdown must begin.
     fn should_close<R: NetRuntime, S: HttpService>(
         &mut self,
         server: &HttpServer<R, S>,
@@ -296,7 +296,7 @@ impl Watch {
         true
     }
 
-    /// Ready with the reason when the connection must end at once, or with `None` when it must be told to end.
+    /// Ready with the reason if the connection must close at once, or with `None` if its graceful shutdown must begin.
     fn poll<R: NetRuntime, S: HttpService>(
         &mut self,
         server: &HttpServer<R, S>,
@@ -385,7 +385,7 @@ impl<R: NetRuntime, S: HttpService> hyper::service::Service<Request<hyper::body:
                 response.headers_mut().insert(header::DATE, server.date());
             }
             if server.is_closing.get() && !is_http2 {
-                // The connection itself may not have been told yet.
+                // The connection's graceful shutdown may not have begun yet.
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
             if response.body().is_end_stream() {

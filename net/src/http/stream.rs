@@ -30,7 +30,7 @@ pub(super) struct HttpStream<S> {
     pub(super) line: RequestLine,
 }
 
-/// Where a connection over HTTP/1.1 is in its requests.
+/// How much of the current HTTP/1.1 request line has been read.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum RequestLine {
     #[default]
@@ -40,7 +40,7 @@ pub(super) enum RequestLine {
 }
 
 impl RequestLine {
-    /// Has hyper refuse a target with a `#`: it would drop what follows, and another key would be taken.
+    /// Makes hyper reject a target that contains `#`. It would otherwise drop the fragment, and so address another key.
     fn refuse_fragments(&mut self, monitor: &Monitor, bytes: &mut [u8]) {
         if !monitor.awaits_request() {
             *self = Self::Awaited;
@@ -52,7 +52,8 @@ impl RequestLine {
         for byte in bytes {
             match (*self, *byte) {
                 (Self::Passed, _) => return,
-                // Later an empty line may be the end of a head, of which a part came with the request before.
+                // Skip empty lines only before the first request. Later, one may end a head that began in an earlier
+                // read.
                 (Self::Awaited, b'\r' | b'\n') if monitor.is_first_request() => {}
                 (_, b'\n') => *self = Self::Passed,
                 (_, b'#') => (*self, *byte) = (Self::Begun, 0),

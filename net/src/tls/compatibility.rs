@@ -24,7 +24,7 @@ const RSA_BITS_MIN: usize = 2048;
 pub struct Incompatibility {
     /// The subject of the certificate that has the flaw.
     pub subject: String,
-    /// What is wrong with it.
+    /// The flaw.
     pub flaw: Flaw,
 }
 

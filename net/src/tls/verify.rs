@@ -29,7 +29,7 @@ pub struct PemFiles<'a> {
     pub key: Option<&'a [u8]>,
 }
 
-/// Who presents the certificate.
+/// The role in which the certificate is presented.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Holder {
     /// A node: it is a TLS server for clients and peers, and a TLS client of its peers.

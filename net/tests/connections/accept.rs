@@ -1,5 +1,4 @@
-//! The accept path: which protocol is spoken, which core is wanted, and how connections are refused. TLS uses real
-//! certificates.
+//! The accept path: protocol detection, the choice of a core, and refusals. TLS uses real certificates.
 
 use std::io;
 use std::net::SocketAddr;

@@ -120,7 +120,7 @@ fn a_full_queue_says_so_and_wakes_who_waits_for_room() {
             sent += 1;
         }
         assert_eq!(sender.send(Flags::NONE, 0, &get("key")), Err(SendError::Full));
-        assert!(sender.queued_bytes() < 10_000 + 64, "the bound holds but for one frame");
+        assert!(sender.queued_bytes() < 10_000 + 64, "the bound is exceeded by at most one frame");
         let waiting = sender.clone();
         let last = sent;
         world.spawn(TaskClass::Foreground, "waits", async move {

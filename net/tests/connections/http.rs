@@ -1,5 +1,5 @@
-//! HTTP connections and their limits, in virtual time: what is served, and what ends a connection that takes more
-//! than its share. The floods are written byte by byte here, since well-behaved clients do not produce them.
+//! HTTP connections and their limits, in virtual time. The floods are written as raw bytes, because well-behaved
+//! clients do not produce them.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -123,7 +123,7 @@ impl Bench {
         Self { world, server, echo, memory }
     }
 
-    /// A new connection, and where its end will be reported.
+    /// Returns a new connection, and the cell that receives its result.
     fn connect(&self) -> (MemoryStream, End) {
         let (near, far) = self.world.pair();
         let end = End::default();
@@ -168,7 +168,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Whether the end is the expected one.
+/// Asserts that the connection has ended with the expected error.
 fn ended(end: &End, expected: impl Fn(&HttpEnd) -> bool) {
     match &*end.borrow() {
         Some(Err(end)) => assert!(expected(end), "{end:?}"),
@@ -204,7 +204,7 @@ fn bodies_of_pipelined_requests_stay_as_they_are() {
         near.write_all(b"\r\n#fff").await.unwrap();
         let answer = text(&read_until(&mut near, b"fff").await);
         assert!(answer.ends_with("\r\n\r\n#fff"), "{answer}");
-        // The next target is looked at all the same.
+        // The next request's target is still checked.
         near.write_all(b"GET /e#f HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
         let answer = text(&read_all(&bench.world, &mut near).await);
         assert!(answer.starts_with("HTTP/1.1 400 "), "{answer}");
@@ -396,7 +396,7 @@ fn a_body_that_its_maker_gives_up_is_no_whole_body() {
         bench.world.sleep(Duration::from_millis(1)).await;
         let mut sender = bench.echo.senders.borrow_mut().pop().unwrap();
         drop(near);
-        assert!(sender.send(Bytes::from(vec![0; 1 << 20])).await.is_err(), "its reader has gone");
+        assert!(sender.send(Bytes::from(vec![0; 1 << 20])).await.is_err(), "the client has disconnected");
     });
 }
 
@@ -415,7 +415,7 @@ fn a_stop_ends_what_is_idle_at_once_and_lets_the_rest_finish() {
         let before = bench.world.now();
         assert_eq!(read_all(&bench.world, &mut idle).await, b"");
         assert!(bench.world.now().since(before) < Duration::from_secs(3));
-        // Whoever still connects has an answer, too.
+        // A client that connects during the shutdown gets a response too.
         let (mut late, _) = bench.connect();
         bench.world.sleep(Duration::from_millis(1)).await;
         late.write_all(b"GET /late HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
@@ -532,7 +532,7 @@ fn a_body_whose_stream_is_reset_is_no_whole_body() {
             bench.world.sleep(Duration::from_millis(1)).await;
             near.write_all(&h2::frame(h2::RESET, 0, 1, &[0, 0, 0, code])).await.unwrap();
             bench.world.sleep(Duration::from_millis(1)).await;
-            assert_eq!(bench.echo.answered.get(), 0, "{name}: a part was taken for the whole");
+            assert_eq!(bench.echo.answered.get(), 0, "{name}: a partial body was accepted");
             let whole = [h2::post(3, "/e"), h2::frame(h2::DATA, h2::END_STREAM, 3, b"whole")].concat();
             near.write_all(&whole).await.unwrap();
             bench.world.sleep(Duration::from_millis(1)).await;
@@ -549,7 +549,7 @@ fn rapid_resets_end_the_connection_and_no_other() {
             let (mut other, _) = bench.connect();
             let (mut near, end) = bench.connect();
             near.write_all(h2::PREFACE).await.unwrap();
-            // Either all at once, before the server looks, or one by one, so that each request is started.
+            // Either all at once, before the server reads any, or one by one, so that each request is started.
             let mut words = Vec::new();
             for number in 0..2_000u32 {
                 let stream = 2 * number + 1;

@@ -1,4 +1,4 @@
-//! Connections on a simulated network: how they are accepted, framed and kept, links between nodes, and HTTP.
+//! Tests of connections on an in-memory network: accepting, framing, peer links and HTTP.
 
 mod accept;
 mod connection;

@@ -1,8 +1,7 @@
-//! The files of a log: segments, manifests, checkpoints and runs, as `kritactl debug` looks at them and as a node opens
-//! them.
+//! Fuzzes the files of a log (segments, manifests, checkpoints and runs), through `kritactl debug` and through
+//! recovery.
 //!
-//! Their blocks have checksums, and a changed byte would show nothing but that one does not match. So they are made
-//! right again before the files are read.
+//! A mutated block would only fail its checksum, so all checksums are recomputed before the files are read.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -77,7 +76,7 @@ async fn fill(store: &Store<SimRuntime>) {
             },
         };
         store.apply(SHARD, index, vec![change]);
-        // One run says where its values lie, the next one holds them.
+        // The first run points to its values in the log, and the second stores them inline.
         if [KEYS / 2, KEYS * 3 / 4].contains(&number) {
             let meta = CheckpointMeta { applied: index, term, ..meta.clone() };
             store.checkpoint(SHARD, meta).await.expect("the disk is sound");
@@ -86,7 +85,7 @@ async fn fill(store: &Store<SimRuntime>) {
     }
 }
 
-/// The files of a log that has everything.
+/// The files of a log with every kind of record.
 fn image() -> &'static Image {
     static IMAGE: OnceLock<Image> = OnceLock::new();
     IMAGE.get_or_init(|| {
@@ -106,7 +105,7 @@ fn image() -> &'static Image {
     })
 }
 
-/// An input is a list of changes: which file, where in units of 8 bytes, how many bytes, and these.
+/// Applies an input as a list of edits. Each has a file, an offset in units of 8 bytes, a length, and the new bytes.
 fn changed(input: &[u8]) -> Image {
     let mut image = image().clone();
     let mut rest = input;
@@ -114,7 +113,7 @@ fn changed(input: &[u8]) -> Image {
         let (bytes, next) = bytes.split_at(bytes.len().min(usize::from(*length % 32)));
         rest = next;
         let file = usize::from(*file) % image.len();
-        let file = image.values_mut().nth(file).expect("there are so many");
+        let file = image.values_mut().nth(file).expect("the index is in range");
         let at = usize::from(u16::from_le_bytes([*low, *high])) * 8 % file.len().max(1);
         let end = (at + bytes.len()).min(file.len());
         file[at..end].copy_from_slice(&bytes[..end - at]);
@@ -146,7 +145,7 @@ fn sum(file: &mut [u8], at: usize, from: usize, end: usize, seed: u64) {
     }
 }
 
-/// Makes all checksums of a file right; `docs/internals/disk_format.md` has the tables.
+/// Recomputes all checksums of a file. `docs/internals/disk_format.md` has the layouts.
 fn seal(file: &mut [u8], nonce: u64) {
     let footer = file.len().saturating_sub(BLOCK);
     let salt = long(file, footer + 48);
@@ -169,7 +168,7 @@ fn seal(file: &mut [u8], nonce: u64) {
     }
 }
 
-/// A batch and its records.
+/// Recomputes the checksums of a batch and its records.
 fn seal_batch(file: &mut [u8], start: usize, end: usize, nonce: u64) {
     let mut record = start + 64;
     while record + 64 <= end.min(file.len()) {
@@ -181,14 +180,14 @@ fn seal_batch(file: &mut [u8], start: usize, end: usize, nonce: u64) {
     sum(file, start, start + 8, start + 64, nonce);
 }
 
-/// Looks at changed files as `kritactl debug` does.
+/// Inspects the mutated files as `kritactl debug` does.
 pub fn files(input: &[u8]) {
     let image = changed(input);
     let report = inspect_log(&image, None, &mut |_| Ok(())).expect("memory does not fail");
     assert!(!input.is_empty() || !report.findings.damaged(), "{:?}", report.findings);
 }
 
-/// Changes at places that matter, in each file.
+/// Edits of header fields in each file.
 pub fn file_examples() -> Vec<Vec<u8>> {
     let of_file = |file: usize| {
         let places = [1_u16, 2, 4, 5, 6, 514, 520, 525];
@@ -234,7 +233,7 @@ pub fn open(input: &[u8]) {
     });
 }
 
-/// What a replica may do with what was recovered. Damage is an answer.
+/// Uses a recovered shard as a replica would. Corruption errors are acceptable.
 async fn use_all(store: &Store<SimRuntime>, shard: ShardId) {
     for number in 1..=KEYS {
         let key = key(number);

@@ -1,6 +1,6 @@
-//! A node of a simulated cluster, to which anybody says anything: strangers, clients with all rights, other nodes.
+//! Sends arbitrary bytes to a simulated node: before any handshake, as a client with all permissions, and as a peer.
 //!
-//! One node serves input after input, as nodes do. It must answer or close the connection, and go on serving.
+//! One node serves many inputs. It must respond or close the connection, and then continue to serve.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -19,13 +19,13 @@ use crate::wire::framed;
 const ADDRESS: &str = "one:8080";
 const CLUSTER_NAME: &str = "demo";
 
-/// How long an answer is waited for.
+/// How long to wait for a response.
 const PATIENCE: Duration = Duration::from_millis(50);
 
-/// Answers longer than this are not read to their end.
+/// Reading stops after this many bytes of a response.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
-/// After this many inputs a new node takes over: the world remembers all that it has been told.
+/// A new node starts after this many inputs, because the simulation's memory grows with each.
 const INPUTS_MAX: u32 = 2_000;
 
 struct Site {
@@ -70,7 +70,7 @@ impl Site {
     }
 }
 
-/// Connects, says this, and hears what comes until it is quiet.
+/// Connects, sends the bytes, and returns what arrives until the timeout or the close.
 async fn say(runtime: &SimRuntime, bytes: Vec<u8>) -> Vec<u8> {
     let Ok(mut stream) = runtime.connect(ADDRESS, PATIENCE).await else { return Vec::new() };
     let mut answer = Vec::new();
@@ -80,7 +80,7 @@ async fn say(runtime: &SimRuntime, bytes: Vec<u8>) -> Vec<u8> {
             hear(&mut stream, &mut answer).await;
         }
     };
-    // Quiet is the usual end: most connections stay open.
+    // Most connections stay open, so a timeout is the usual end.
     let _ = timeout(runtime, PATIENCE, talk).await;
     answer
 }
@@ -95,7 +95,7 @@ async fn hear(stream: &mut SimStream, answer: &mut Vec<u8>) {
     }
 }
 
-/// Tells the node, which must still serve then unless it was asked to end.
+/// Sends an input to the node, which must continue to serve unless the input has shut it down.
 fn tell(bytes: Vec<u8>) -> Vec<u8> {
     thread_local! {
         static SITE: RefCell<Option<Site>> = const { RefCell::new(None) };
@@ -122,7 +122,7 @@ pub(crate) fn small_files() -> Vec<Vec<u8>> {
     files.filter_map(|path| disk.read(path)).filter(|file| (8..4096).contains(&file.len())).collect()
 }
 
-/// Anybody, with any bytes from the first one on.
+/// Arbitrary bytes from the start of a connection.
 pub fn stranger(input: &[u8]) {
     tell(input.to_vec());
 }
@@ -168,14 +168,14 @@ fn other_node() -> v1::NodeIdentity {
     }
 }
 
-/// The header of a frame with this kind and these flags, then the rest of the input.
+/// Builds a frame from an input: one byte for the kind, one for the flags, and then the body.
 fn frame(input: &[u8]) -> Vec<u8> {
     let Some(([kind, flags], body)) = input.split_first_chunk::<2>() else { return Vec::new() };
     let length = (body.len() as u32 + 12).to_le_bytes();
     [&length[..], &[*kind, *flags, 0, 0], &7_u64.to_le_bytes(), body].concat()
 }
 
-/// A client that may do everything, with any request.
+/// An arbitrary request from a client with all permissions.
 pub fn client(input: &[u8]) {
     tell([hello(None), frame(input)].concat());
 }
@@ -215,12 +215,12 @@ pub fn client_examples() -> Vec<Vec<u8>> {
     all.to_vec()
 }
 
-/// Another node, with anything.
+/// An arbitrary frame from a peer node.
 pub fn node(input: &[u8]) {
     tell([hello(Some(other_node())), frame(input)].concat());
 }
 
-/// Some of what nodes ask each other.
+/// Some requests between nodes.
 pub fn node_examples() -> Vec<Vec<u8>> {
     let join = v1::MetaJoin { cluster_name: CLUSTER_NAME.to_owned(), ..Default::default() };
     let join = v1::Join { join: Some(join), ..Default::default() };
@@ -263,7 +263,7 @@ fn http2(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// A gRPC call by a connection of its own. `message` has its prefix.
+/// Encodes a connection with one gRPC call. `message` includes its length prefix.
 fn call_of(method: &str, message: &[u8]) -> Vec<u8> {
     let field = |name: &str, value: &str| {
         [&[0, name.len() as u8], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat()
@@ -288,7 +288,7 @@ fn call(method: &str, message: &[u8]) -> Vec<u8> {
     call_of(method, &[&[0][..], &(message.len() as u32).to_be_bytes(), message].concat())
 }
 
-/// A call: which method, then the bytes of its body, their prefix included.
+/// A gRPC call. The first byte selects the method, and the rest is the body, including its length prefix.
 pub fn grpc(input: &[u8]) {
     let Some((method, body)) = input.split_first() else { return };
     tell(call_of(METHODS[usize::from(*method) % METHODS.len()], body));
@@ -315,7 +315,7 @@ pub fn grpc_examples() -> Vec<Vec<u8>> {
         [&[method as u8, 0][..], &(message.len() as u32).to_be_bytes(), message].concat()
     };
     let mut examples: Vec<Vec<u8>> = messages.iter().enumerate().map(body).collect();
-    // The get, by gzip without compression: a block that says how long it is.
+    // The get, as gzip with one uncompressed block.
     let get = &messages[1];
     let length = (get.len() as u16).to_le_bytes();
     let not_length = (!(get.len() as u16)).to_le_bytes();
@@ -325,7 +325,7 @@ pub fn grpc_examples() -> Vec<Vec<u8>> {
     examples
 }
 
-/// A request: its first line without the version, headers, an empty line, and a body whose length is told rightly.
+/// A REST request: the request line without the version, headers, an empty line and a body. Adds the content length.
 pub fn rest(input: &[u8]) {
     let end = input.windows(2).position(|pair| pair == b"\n\n").unwrap_or(input.len());
     let (head, body) = (&input[..end], input.get(end + 2..).unwrap_or_default());
@@ -340,7 +340,7 @@ pub fn rest(input: &[u8]) {
     tell(request);
 }
 
-/// Keys, batches, scans, conditions, and the cluster's own.
+/// Requests for keys, batches, scans, conditions and cluster administration.
 pub fn rest_examples() -> Vec<Vec<u8>> {
     let texts = [
         "GET /v1/kv/here?consistency=any&timeout_ms=100\naccept: application/json\n\n",

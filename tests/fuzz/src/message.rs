@@ -1,11 +1,11 @@
-//! Changes single fields of protobuf messages, within messages too, so that all lengths stay right. A byte that is
-//! changed by chance makes most of a message unreadable.
+//! Mutates single fields of protobuf messages, including nested ones, and keeps all lengths valid. Changing a random
+//! byte would make most of a message unparsable.
 
 use krita_runtime::sim::Random;
 
 use crate::mutation::{any_number, change};
 
-/// Deepest message that is looked into.
+/// The deepest nesting that is mutated.
 const DEPTH_MAX: u32 = 6;
 
 /// A field: its number, and what it holds.
@@ -46,7 +46,7 @@ fn take(bytes: &mut &[u8], length: u64) -> Option<Vec<u8>> {
     Some(value.to_vec())
 }
 
-/// The fields, if these bytes can be a message.
+/// Parses the fields, if the bytes are a valid message.
 fn read(mut bytes: &[u8]) -> Option<Vec<Field>> {
     let mut fields = Vec::new();
     while !bytes.is_empty() {
@@ -89,7 +89,7 @@ fn write(fields: &[Field]) -> Vec<u8> {
     out
 }
 
-/// The message with one field changed; `None`: it is none.
+/// Returns the message with one field mutated, or `None` if the bytes are not a message.
 pub(crate) fn changed(message: &[u8], examples: &[Vec<u8>], random: &Random) -> Option<Vec<u8>> {
     changed_within(message, examples, random, DEPTH_MAX)
 }

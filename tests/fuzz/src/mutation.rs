@@ -1,13 +1,13 @@
-//! Changes examples a little, as what damages or attacks would.
+//! Mutates examples, as corruption or an attacker would.
 
 use krita_runtime::sim::Random;
 
 use crate::message::{self, put_number};
 
-/// Longest input that is made.
+/// The maximum length of a generated input.
 const BYTES_MAX: usize = 64 << 10;
 
-/// Numbers at which parsers go wrong.
+/// Boundary values, at which parsers often fail.
 const NUMBERS: [u64; 14] = [
     0,
     1,
@@ -28,7 +28,7 @@ const NUMBERS: [u64; 14] = [
 /// One of the examples, changed in up to eight places.
 pub fn mutated(examples: &[Vec<u8>], random: &Random) -> Vec<u8> {
     let mut bytes = examples[random.index(examples.len())].clone();
-    // Before a message there may stand what kind it is, or its length.
+    // A message may have a prefix with its kind or its length.
     let prefix = [0, 0, 1, 2, 6][random.index(5)].min(bytes.len());
     for _ in 0..=random.below(8) {
         match bytes.get(prefix..).and_then(|bytes| message::changed(bytes, examples, random)) {
@@ -51,7 +51,7 @@ fn part(bytes: &[u8], random: &Random) -> std::ops::Range<usize> {
     start..start + length
 }
 
-/// Changes bytes without looking what they are.
+/// Mutates bytes without parsing them.
 pub(crate) fn change(bytes: &mut Vec<u8>, examples: &[Vec<u8>], random: &Random) {
     let at = random.index(bytes.len().max(1));
     match random.below(9) {
@@ -78,14 +78,14 @@ pub(crate) fn change(bytes: &mut Vec<u8>, examples: &[Vec<u8>], random: &Random)
     }
 }
 
-/// Replaces a byte by a number as protobuf has it.
+/// Replaces a byte with a protobuf varint.
 fn varint(bytes: &mut Vec<u8>, at: usize, number: u64) {
     let mut encoded = Vec::new();
     put_number(&mut encoded, number);
     drop(bytes.splice(at..(at + 1).min(bytes.len()), encoded));
 }
 
-/// A number at which something may go wrong, or a small one, or any.
+/// Returns a boundary value, a small number or a random one.
 pub(crate) fn any_number(random: &Random) -> u64 {
     match random.below(4) {
         0 => random.next() >> random.below(64),

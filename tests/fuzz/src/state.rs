@@ -1,4 +1,4 @@
-//! What nodes replicate, write into checkpoints and send as snapshots, and the small files beside their logs.
+//! Fuzzes commands, the state in checkpoints and snapshots, and the small files in a data directory.
 
 use bytes::Bytes;
 use krita_node::identity::{ClusterId, ClusterRecord, Member, NodeUuid};
@@ -25,7 +25,7 @@ use krita_proto::ring::HashRange;
 
 use crate::doors;
 
-/// Keys that begin with an even byte are there.
+/// A store in which a key exists if its first byte is even.
 struct EvenKeys;
 
 impl KeyVersions for EvenKeys {
@@ -38,7 +38,7 @@ impl KeyVersions for EvenKeys {
     }
 }
 
-/// The payload of an entry: read, looked through as compaction does, applied twice.
+/// Decodes an entry's payload, scans it as compaction does, and applies it twice.
 pub fn command(input: &[u8]) {
     let payload = Bytes::copy_from_slice(input);
     for region in regions_of(input) {
@@ -46,18 +46,18 @@ pub fn command(input: &[u8]) {
         assert!(end <= input.len() && region.key_offset + region.key_length <= region.offset);
     }
     if let Some((_, term, key)) = split(input) {
-        assert!(input.ends_with(&[term, key].concat()), "an index entry is its parts");
+        assert!(input.ends_with(&[term, key].concat()), "an index entry ends with its term and key");
     }
     if let Some((position, _)) = journal::parse_item(&payload) {
         assert!(input.starts_with(&position.key()), "a journal item starts with its position");
     }
     let is_sound = is_sound_put(input);
     let Ok(command) = WriteCommand::decode(&payload) else {
-        return assert!(!is_sound, "what cannot be read is not sound");
+        return assert!(!is_sound, "a payload that does not decode is not a valid put");
     };
-    assert_eq!(command.encode(), payload, "there is one way to write it");
+    assert_eq!(command.encode(), payload, "the encoding is canonical");
     if is_sound {
-        command.verify_values().expect("a sound put has its checksum");
+        command.verify_values().expect("a valid put has correct checksums");
     }
     for mut machine in [machine_with_all(), importing_machine()] {
         let index = machine.applied_index();
@@ -65,7 +65,7 @@ pub fn command(input: &[u8]) {
             machine.apply(index, &command, &EvenKeys);
         }
         let again = Machine::decode(&machine.encode()).expect("what was written can be read");
-        assert_eq!(again, machine, "it reads as it was written");
+        assert_eq!(again, machine, "the state round-trips");
     }
 }
 
@@ -230,11 +230,12 @@ pub fn command_examples() -> Vec<Vec<u8>> {
     commands().iter().map(|command| command.encode().to_vec()).collect()
 }
 
-/// A shard's sessions and transactions in a checkpoint or a snapshot; what was taken in must also work.
+/// Decodes a shard's sessions and transactions from a checkpoint or a snapshot. A decoded state must also apply
+/// commands.
 pub fn machine(input: &[u8]) {
     let Ok(mut machine) = Machine::decode(input) else { return };
     let again = Machine::decode(&machine.encode()).expect("what was written can be read");
-    assert_eq!(again, machine, "it reads as it was written");
+    assert_eq!(again, machine, "the state round-trips");
     if machine.applied_index() > u64::MAX - 100 {
         return;
     }
@@ -244,7 +245,7 @@ pub fn machine(input: &[u8]) {
     Machine::decode(&machine.encode()).expect("what was written can be read");
 }
 
-/// An empty one, and one with everything.
+/// Empty and populated state machines.
 pub fn machine_examples() -> Vec<Vec<u8>> {
     let mut clocked = Machine::new();
     for (index, command) in (2..).zip(commands().iter().skip(9)) {
@@ -276,7 +277,7 @@ fn formed() -> MetaState {
     MetaState::formed(&record, &place(&candidates, 4, 3))
 }
 
-/// The state of the cluster itself and a command that changes it; the first byte says which of them this is.
+/// Decodes the metadata, its state machine or a command. The first byte selects which.
 pub fn meta(input: &[u8]) {
     match input.split_first() {
         Some((0, state)) => {
@@ -289,7 +290,7 @@ pub fn meta(input: &[u8]) {
             let Ok(command) = Command::decode(command) else { return };
             let mut state = formed();
             for index in 2..4 {
-                // A refusal is an answer, too.
+                // A rejection is a valid outcome.
                 drop(state.apply(index, &command));
                 assert_eq!(state.fault(), None, "{command:?}");
             }
@@ -327,12 +328,12 @@ pub fn meta_examples() -> Vec<Vec<u8>> {
     examples
 }
 
-/// Who a node is, which shards its logs have, and what it remembers of others.
+/// Decodes a node's small files: its identity, the shards of its logs, and its known peers.
 pub fn small_file(input: &[u8]) {
     parsers::small_file(input);
 }
 
-/// Those of a node that serves.
+/// The small files of a running node.
 pub fn small_file_examples() -> Vec<Vec<u8>> {
     doors::small_files()
 }

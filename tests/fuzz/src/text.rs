@@ -1,4 +1,4 @@
-//! What people and other programs write: `krita.yaml`, and the files that commands read.
+//! Fuzzes the files that users and other programs write: `krita.yaml`, and the input of commands.
 
 use std::path::Path;
 
@@ -18,7 +18,7 @@ pub fn config(input: &[u8]) {
     }
 }
 
-/// One with much in it.
+/// A full configuration, and one with unusual YAML syntax.
 pub fn config_examples() -> Vec<Vec<u8>> {
     let texts = [
         "cluster_name: shop\nnode_id: one\npeers:\n  - address: \"one:8080\"\n  - address: \"two:8080\"\n\
@@ -74,7 +74,7 @@ pub fn backup(input: &[u8]) {
     parsers::reads_part(input);
 }
 
-/// One of each.
+/// A manifest and a part.
 pub fn backup_examples() -> Vec<Vec<u8>> {
     let manifest = "{\"krita_backup\": 1, \"cluster_name\": \"shop\", \"cluster_id\": \"0a\", \"taken_at\": \"\", \
                     \"keys\": 1, \"shards\": [{\"spans\": [{\"end\": \"Yg==\", \"applied_index\": 9}], \"parts\": \

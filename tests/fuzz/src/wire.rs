@@ -1,4 +1,4 @@
-//! What comes from other nodes and from servers: frames, gossip, the messages of Raft.
+//! Fuzzes what nodes and servers send: frames, gossip and Raft messages.
 
 use bytes::{Bytes, BytesMut};
 use krita_net::gossip::{
@@ -22,7 +22,7 @@ pub(crate) fn framed(kind: FrameKind, message: &impl Message) -> Vec<u8> {
     out.to_vec()
 }
 
-/// Frames as they come in pieces; the first byte says how long these are.
+/// Decodes frames that arrive in chunks. The first byte selects the chunk size.
 pub fn frames(input: &[u8]) {
     let Some((piece, bytes)) = input.split_first() else { return };
     let mut reader = FrameReader::new(BODY_BYTES_MAX);
@@ -36,12 +36,12 @@ pub fn frames(input: &[u8]) {
                 Err(_) => return,
             }
         }
-        // What is announced is not believed before it comes.
+        // The reader must not allocate for an announced length before the bytes arrive.
         assert!(reader.buffer_bytes() <= (2 << 20) + 2 * bytes.len(), "{}", reader.buffer_bytes());
     }
 }
 
-/// Some requests and answers, one behind the other.
+/// A request followed by a response, in several chunk sizes.
 pub fn frame_examples() -> Vec<Vec<u8>> {
     let put = v1::Put { key: "a".into(), value: "1".into(), ..Default::default() };
     let reply = v1::GetReply { found: true, value: vec![7; 300].into(), version: 4, ..Default::default() };
@@ -53,20 +53,20 @@ fn gossiping() -> Gossip {
     let cluster = Cluster { name: "demo".into(), id: Some(ClusterId([9; 16])) };
     let profile = Profile { node_id: "one".into(), address: "one:8080".into(), ..Profile::default() };
     let start = Start { cluster, uuid: NodeUuid([1; 16]), profile, incarnation: 1, seed: 1 };
-    Gossip::new(Instant::from_nanoseconds(0), Options::default(), start).expect("the profile is fit")
+    Gossip::new(Instant::from_nanoseconds(0), Options::default(), start).expect("the profile is valid")
 }
 
-/// A message of another node, and what comes of it within some seconds.
+/// Delivers a gossip message repeatedly, over a few seconds.
 pub fn gossip(input: &[u8]) {
     let Ok(message) = v1::Gossip::decode(input) else { return };
     let Ok(message) = GossipMessage::from_wire(message) else { return };
     let again = GossipMessage::from_wire(message.to_wire()).expect("what was written can be read");
-    assert_eq!(again, message, "gossip reads as it was written");
+    assert_eq!(again, message, "the message round-trips");
     let mut gossip = gossiping();
     let from = message.sender.uuid;
     for second in 1..4 {
         let now = Instant::from_nanoseconds(second * SECOND);
-        // It may be refused; that is an answer, too.
+        // A rejection is a valid outcome.
         drop(gossip.step(now, from, message.clone()));
         gossip.tick(now);
         assert!(gossip.take_messages().len() < 1000);
@@ -102,7 +102,7 @@ pub fn gossip_examples() -> Vec<Vec<u8>> {
     bodies.into_iter().map(|body| message(body).to_wire().encode_to_vec()).collect()
 }
 
-/// Makes everything durable and applied at once; nothing can be read from the disk or sent as a snapshot.
+/// Reports everything as durable and applied at once. Log reads and snapshots always fail.
 fn settle(raft: &mut Raft<Payload>, now: Time) {
     while let Some(ready) = raft.ready() {
         raft.durable(now, ready.number);
@@ -112,7 +112,7 @@ fn settle(raft: &mut Raft<Payload>, now: Time) {
     }
 }
 
-/// A burst of another node's messages, for a group that has one entry, first as follower and then as leader.
+/// Delivers a burst of Raft messages to a new replica, first as a follower and then as a candidate.
 pub fn raft(input: &[u8]) {
     let messages = parsers::raft_burst(&Bytes::copy_from_slice(input));
     let restored = || Restored::first_start(Configuration::new((1..=3).map(ReplicaId), []));
@@ -120,14 +120,14 @@ pub fn raft(input: &[u8]) {
         let mut now = Time(0);
         let mut raft = Raft::new(Config::new(ReplicaId(1)), restored(), now).expect("a valid start");
         if leads {
-            raft.campaign(now).expect("nobody leads");
+            raft.campaign(now).expect("the group has no leader");
             settle(&mut raft, now);
         }
         for message in &messages {
             now = Time(now.0 + SECOND / 20);
             let mut message = message.clone();
             message.to = ReplicaId(1);
-            // The node sees to it that nobody speaks for a replica of another node.
+            // The node checks each message's sender, so use only the other replicas' IDs.
             message.from = ReplicaId(2 + message.from.0 % 2);
             raft.step(now, message);
             settle(&mut raft, now);
@@ -143,7 +143,7 @@ pub fn raft(input: &[u8]) {
     }
 }
 
-/// Elections, entries, and what a leader hears.
+/// Elections, appends, and the responses that a leader receives.
 pub fn raft_examples() -> Vec<Vec<u8>> {
     use v1::raft_message::Body as Wire;
     let entry = |kind, payload: Vec<u8>| v1::RaftEntry { term: 2, kind, payload: payload.into() };
@@ -197,7 +197,7 @@ pub fn raft_examples() -> Vec<Vec<u8>> {
     sound.chain(mad).map(burst).collect()
 }
 
-/// What no sound node says: numbers at their end.
+/// Messages with extreme numbers, which no correct node sends.
 fn at_the_end(end: u64) -> [Vec<v1::raft_message::Body>; 4] {
     use v1::raft_message::Body as Wire;
     let vote = v1::RaftVote { last_index: end, last_term: end, transfer: true };
@@ -236,17 +236,17 @@ fn at_the_end(end: u64) -> [Vec<v1::raft_message::Body>; 4] {
     ]
 }
 
-/// The members of a group, as entries, checkpoints and snapshots have them.
+/// Decodes a group's members, as entries, checkpoints and snapshots store them.
 pub fn membership(input: &[u8]) {
     if let Some(configuration) = Configuration::decode(input) {
-        assert_eq!(configuration.encode(), input, "there is one way to write it");
+        assert_eq!(configuration.encode(), input, "the encoding is canonical");
     }
     if let Some(membership) = Membership::decode(input) {
-        assert_eq!(membership.encode(), input, "there is one way to write it");
+        assert_eq!(membership.encode(), input, "the encoding is canonical");
     }
 }
 
-/// Plain and joint ones.
+/// Simple and joint configurations.
 pub fn membership_examples() -> Vec<Vec<u8>> {
     let plain = Configuration::new((1..=3).map(ReplicaId), [ReplicaId(9)]);
     let mut joint = plain.clone();
@@ -256,7 +256,7 @@ pub fn membership_examples() -> Vec<Vec<u8>> {
     vec![plain.encode(), joint.encode(), later.encode()]
 }
 
-/// What a server answers to a client that has asked for a few things.
+/// Feeds a server's bytes to a client that has sent a few requests.
 pub fn server(input: &[u8]) {
     let greeting =
         Greeting { cluster_name: "demo".into(), token: String::new(), core: None, client_name: "any".into() };
@@ -276,7 +276,7 @@ pub fn server(input: &[u8]) {
                 Ok(Some(_)) if !is_asked => {
                     is_asked = true;
                     for request in requests() {
-                        // A server may say that it takes hardly anything.
+                        // The send may fail, because the server may have announced a tiny frame limit.
                         drop(connection.send(&request));
                     }
                 }
@@ -298,7 +298,7 @@ fn requests() -> [Request; 5] {
     ]
 }
 
-/// A hello's answer, then answers to what is asked.
+/// A handshake response followed by responses to the requests, and a rejected handshake.
 pub fn server_examples() -> Vec<Vec<u8>> {
     let answer = |kind, correlation, message: &dyn Fn(&mut BytesMut)| {
         let mut body = BytesMut::new();

@@ -1,7 +1,7 @@
-//! Every target on its examples and on thousands of changed ones, the same each time.
+//! Runs every target on its examples and on thousands of deterministic mutations.
 //!
-//! `KRITA_SEEDS=a..b` tries others. `KRITA_REWRITE=1` makes the examples anew. An input that was
-//! found to be wrong stays in `corpus/TARGET`.
+//! `KRITA_SEEDS=a..b` tries other mutations, and `KRITA_REWRITE=1` regenerates the examples. An input that has found a
+//! bug stays in `corpus/TARGET`.
 
 #![allow(clippy::disallowed_methods, reason = "this test reads files of the source tree")]
 
@@ -14,7 +14,7 @@ use krita_fuzz::{TARGETS, target};
 use krita_runtime::sim::Random;
 use krita_tests::seeds;
 
-/// More than all targets together need, and less than a made-up length asks for.
+/// More memory than all targets need, but less than a bogus length would allocate.
 #[cfg(target_os = "linux")]
 const MEMORY_BYTES_MAX: u64 = 3 << 30;
 
@@ -37,7 +37,7 @@ fn rewrite(name: &str) {
     }
 }
 
-/// Shows the input with which a target panics.
+/// Runs one input, and prints it if the target panics.
 fn tried(name: &str, input: &[u8]) {
     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| (target(name).run)(input))) {
         println!("{name} panics with these {} bytes:\n{}", input.len(), input.escape_ascii());
@@ -50,7 +50,7 @@ fn check(name: &str) {
     {
         use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
         let limit = Rlimit { current: Some(MEMORY_BYTES_MAX), maximum: getrlimit(Resource::As).maximum };
-        setrlimit(Resource::As, limit).expect("less is always allowed");
+        setrlimit(Resource::As, limit).expect("lowering a limit is always allowed");
     }
     if std::env::var_os("KRITA_REWRITE").is_some_and(|value| !value.is_empty()) {
         rewrite(name);

@@ -1,4 +1,4 @@
-//! A cluster of one node in virtual time, asked by the native protocol.
+//! A single-node cluster in virtual time, and a client that talks to one node over the native protocol.
 
 use std::time::Duration;
 
@@ -15,29 +15,29 @@ use super::plan::Plan;
 
 pub(super) const LIMIT: Duration = Duration::from_secs(10);
 
-/// Who asks the node.
+/// A client of one node.
 pub(super) struct Alone {
     pub(super) runtime: SimRuntime,
     pub(super) address: String,
     pub(super) link: Link,
 }
 
-/// Runs `script` beside a node that leads its one shard.
+/// Runs `script` against a node that leads its only shard.
 pub(super) fn beside_one_node<F: Future<Output = ()> + 'static>(
     seed: u64,
     value_cache_bytes: u64,
     script: impl FnOnce(Alone) -> F + 'static,
 ) {
     let mut plan = Plan::draw(&Random::new(7));
-    // Nothing here is about space in the log.
+    // Large segments, so that log space is never the limit.
     (plan.nodes, plan.shards, plan.cores_max, plan.segment_bytes) = (1, 1, 1, 64 << 20);
     plan.value_cache_bytes = value_cache_bytes;
-    // The memory budget follows this, and must leave one connection enough to reach its own limits.
+    // The memory budget scales with the block cache, and must let one connection reach its own limits.
     plan.block_cache_bytes = 1 << 30;
     beside_planned_node(seed, &plan, script);
 }
 
-/// Runs `script` beside the only node of a plan, which has the plan's most cores.
+/// Runs `script` against the only node of a plan, with the plan's maximum number of cores.
 pub(super) fn beside_planned_node<F: Future<Output = ()> + 'static>(
     seed: u64,
     plan: &Plan,
@@ -78,7 +78,7 @@ impl Alone {
         Some(Self { runtime: runtime.clone(), address: address.to_owned(), link })
     }
 
-    /// One more connection.
+    /// Opens another connection.
     pub(super) async fn another_link(&self) -> Link {
         Self::connect(&self.runtime, &self.address).await.expect("the node serves")
     }

@@ -1,8 +1,8 @@
-//! Reads beside what a cluster does for itself: compaction, and snapshots for a node that has come.
+//! Read latency during background work: compaction, and Raft snapshots for a new node.
 //!
-//! First the readers call without a pause, which shows what the cluster can do; then at a quarter of that, each by the
-//! clock, whether or not its last answer has come. What is compared are these calls alone and beside the background
-//! work, in virtual time: the simulation charges a core for each poll of a task, whatever is done in it.
+//! First the readers run in a closed loop, to measure the cluster's capacity. Then they run at a fixed rate of a
+//! quarter of that, with and without the background work. Latency is in virtual time: the simulator charges a core for
+//! each poll of a task, regardless of the work that the poll does.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -23,37 +23,37 @@ use super::joining::Newcomers;
 use super::plan::Plan;
 use krita_tests::data;
 
-/// Hosts from which readers call, and readers on each.
+/// The number of reader hosts, and of readers on each.
 const HOSTS: usize = 8;
 const READERS: usize = 8;
 
-/// What a poll takes: enough that cores are what limits the readers.
+/// The cost of a poll: high enough that CPU time limits the readers.
 const POLL_TIME: Latency = Latency::micros(10, 50);
 
-/// For how long the readers show what the cluster can do, and are then watched alone and beside the background work.
+/// The duration of the capacity measurement, and of each latency measurement.
 const PROBED: Duration = Duration::from_secs(1);
 const WATCHED: Duration = Duration::from_secs(10);
 
-/// Clients that write all values anew, one after the other, and how often each begins.
+/// The clients that keep overwriting all values, and the pause between their writes.
 const WRITERS: usize = 8;
 const WRITE_EVERY: Duration = Duration::from_millis(20);
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Felt {
-    /// Reads in a second by which the readers were set.
+    /// The measured reads per second, from which the readers' rate is derived.
     pub capacity: u64,
-    /// The 99th percentile of reads alone, and how many there were.
+    /// The p99 read latency without background work.
     pub calm_p99: Duration,
-    /// See `calm_p99`.
+    /// The number of those reads.
     pub calm_reads: usize,
-    /// The same beside the background work.
+    /// The p99 read latency during background work.
     pub p99: Duration,
-    /// See `p99`.
+    /// The number of those reads.
     pub reads: usize,
     /// Bytes that compaction moved on the founders meanwhile.
     pub moved_bytes: u64,
-    /// Replicas that the node that has come holds in the end.
+    /// The number of replicas on the new node at the end.
     pub replicas_made: u64,
 }
 
@@ -62,9 +62,9 @@ struct Scene {
     simulation: Simulation,
     keys: Vec<Bytes>,
     is_over: Cell<bool>,
-    /// From one read to the next; zero: as soon as there is an answer.
+    /// The interval between a reader's reads. Zero means a closed loop.
     pause: Cell<Duration>,
-    /// When each read was to begin, and how long after that it had its answer.
+    /// The scheduled start of each read, and its latency from then.
     reads: RefCell<Vec<(Duration, Duration)>>,
 }
 
@@ -75,10 +75,10 @@ struct Scene {
 pub fn run(seed: u64) -> Result<Felt, String> {
     let mut plan = Plan::draw(&Random::new(seed ^ 0x6261_636b));
     (plan.nodes, plan.shards, plan.cores_max) = (3, SHARDS, 2);
-    // Little space, so that it is used again all the time, and no cache: reads are those of the disk.
+    // Small segments force constant recycling. Without a value cache, every read goes to the disk.
     (plan.segment_bytes, plan.checkpoint_after_bytes, plan.value_cache_bytes) = (1 << 20, 1 << 20, 0);
     let mut options = SimulationOptions { poll_time: POLL_TIME, ..plan.options() };
-    // A lost packet holds up its connection for longer than anything that is looked for here.
+    // A lost packet would delay its connection by more than the effects that are measured.
     options.network.loss_chance = 0.0;
     let cluster =
         Growing { world: Newcomers::in_world(Simulation::new(seed, options), &plan), load: Rc::default() };
@@ -101,7 +101,7 @@ pub fn run(seed: u64) -> Result<Felt, String> {
     let probed = scene.watch(&cluster, PROBED);
     let capacity = probed.len() as u64 / PROBED.as_secs();
     scene.pause.set(Duration::from_secs(4 * (HOSTS * READERS) as u64) / capacity.max(1) as u32);
-    // The queues of the probe are gone by then.
+    // Let the queues from the capacity measurement drain.
     scene.watch(&cluster, PROBED);
     let calm = scene.watch(&cluster, WATCHED);
 
@@ -131,7 +131,7 @@ fn p99(times: &[Duration]) -> Duration {
 }
 
 impl Scene {
-    /// How long the reads took that began in the time to come, sorted.
+    /// Runs for `time`, and returns the sorted latencies of the reads that were scheduled in it.
     fn watch(&self, cluster: &Growing, time: Duration) -> Vec<Duration> {
         let from = self.simulation.now();
         cluster.world.run(time);
@@ -151,7 +151,7 @@ impl Scene {
             let (shard, get) = (shard_of(&key, SHARDS), v1::Get { key: key.clone(), ..Default::default() });
             match lane.run(CallKind::Read, shard, Request::Get(get)).await {
                 Ok(Response::Get(reply)) => {
-                    drop(data::name_of(&key, &reply.value).expect("the value is whole"))
+                    drop(data::name_of(&key, &reply.value).expect("the value is intact"))
                 }
                 other => panic!("{other:?}"),
             }
@@ -179,7 +179,7 @@ impl Scene {
 impl Growing {
     fn metric(&self, addresses: &[String], name: &'static str) -> Result<u64, String> {
         let addresses = addresses.to_vec();
-        self.run("metrics are told", move |runtime, _| async move {
+        self.run("reading the metrics", move |runtime, _| async move {
             sum_of_metric(&runtime, &addresses, name).await
         })
     }

@@ -1,5 +1,5 @@
-//! A replica that moves to another node while its shard is written to, faster than the log can forget: more entries
-//! come during the transfer than a log keeps behind its checkpoint.
+//! Moves a replica while its shard takes many writes: more entries arrive during the move than a log normally retains
+//! before its checkpoint.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -20,20 +20,20 @@ use super::meta::ask;
 use super::plan::Plan;
 use krita_tests::data;
 
-/// The shard that moves, and what there is of it: at this pace it takes eight seconds.
+/// The shard that moves, and its data. At this rate the copy takes eight seconds.
 const SHARD: u32 = 1;
 const COLD_KEYS: usize = 400;
 const COLD_BYTES: usize = 20 << 10;
 const BYTES_PER_SECOND: u64 = 1 << 20;
 
-/// Hosts from which writers call, and writers on each.
+/// The number of writer hosts, and of writers on each.
 const HOSTS: usize = 2;
 const WRITERS: usize = 8;
 
-/// How long a move may take that begins again once.
+/// The time limit of the move, which allows for one restart.
 const MOVED_WITHIN: Duration = Duration::from_secs(60);
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Moved {
     /// How long the move took.
@@ -54,7 +54,7 @@ pub fn run(seed: u64) -> Result<Moved, String> {
     simulation.network().set_loss_chance(0.0);
     let cluster = Growing { world: Newcomers::in_world(simulation, &plan), load: Rc::default() };
     let mut lane = cluster.lane_on(cluster.world.client);
-    cluster.run("the shard is filled", move |_, _| async move {
+    cluster.run("filling the shard", move |_, _| async move {
         for number in 0..COLD_KEYS {
             let key = data::key_on("cold", SHARD, SHARDS, number);
             let value = data::value(&key, "1", COLD_BYTES);
@@ -62,7 +62,7 @@ pub fn run(seed: u64) -> Result<Moved, String> {
         }
     })?;
     for (name, value) in [("balance", 0), ("move_bytes_per_second_max", BYTES_PER_SECOND)] {
-        let setting = SettingRow::named(name).expect("there is such a setting").number;
+        let setting = SettingRow::named(name).expect("the setting exists").number;
         change(&cluster, Change::Setting(v1::ClusterSetting { setting, value }))?;
     }
     cluster.world.start("node4", CLUSTER_NAME, "node4");
@@ -84,15 +84,15 @@ pub fn run(seed: u64) -> Result<Moved, String> {
             return Ok(Moved { took: cluster.now() - began, writes: writes.get() - before });
         }
         if cluster.now() > began + MOVED_WITHIN {
-            return Err(format!("it has not arrived after {MOVED_WITHIN:?} and {} writes", writes.get()));
+            return Err(format!("the replica has not moved after {MOVED_WITHIN:?} and {} writes", writes.get()));
         }
         cluster.world.run(Duration::from_millis(200));
     }
 }
 
-/// Asks for a change until it is taken up: a node that has just come can take nothing yet.
+/// Repeats a change until the cluster accepts it. A node that has just joined cannot receive replicas yet.
 fn change(cluster: &Growing, change: Change) -> Result<(), String> {
-    cluster.run("a change is taken up", move |runtime, addresses| async move {
+    cluster.run("submitting a change", move |runtime, addresses| async move {
         let request = Request::ClusterChange(v1::ClusterChange { change: Some(change), timeout_ms: 0 });
         while !matches!(ask(&runtime, &addresses, &request).await, Response::ClusterChange(_)) {}
     })

@@ -1,4 +1,4 @@
-//! Scans beside many transactions, some of which always keep a key of what is scanned.
+//! Scans that compete with many transactions, so that some key of the scanned range is always locked.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -14,7 +14,7 @@ use kritaclient::core::message::Request;
 use super::alone::LIMIT;
 use super::wrong_clock::{SHARDS, Scene, transact};
 
-/// Who makes payments, one after the other, between accounts that nobody else has.
+/// The number of clients that make payments back to back, each between its own accounts.
 const PAYERS: u32 = 64;
 
 const SCANS: u32 = 10;
@@ -22,7 +22,7 @@ const SCANS: u32 = 10;
 /// How long a scan may take.
 const TAKES_MAX: Duration = Duration::from_secs(1);
 
-/// Scans a shard again and again.
+/// Scans a shard repeatedly.
 ///
 /// # Panics
 /// If a scan takes long, or payments stop.

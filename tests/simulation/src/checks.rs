@@ -1,4 +1,4 @@
-//! What must hold in the end.
+//! The checks at the end of a run.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use super::workload::{Scene, Wish, Worker, count_of};
 use krita_tests::history::{Action, Outcome, escape};
 use krita_tests::linearizability::{self, Verdict};
 
-/// What every node says of itself, by its position.
+/// Each node's own status, by the node's position.
 pub(crate) type Statuses = BTreeMap<usize, v1::NodeStatusReply>;
 
 const PAUSE: Duration = Duration::from_millis(50);
@@ -52,7 +52,7 @@ async fn read_all(worker: &mut Worker) {
     }
 }
 
-/// Every node's own status.
+/// Fetches every node's own status.
 pub(crate) async fn ask_everybody(
     runtime: &SimRuntime,
     addresses: &[String],
@@ -77,7 +77,7 @@ pub(crate) fn replicas_awaiting_repair(status: &v1::NodeStatusReply) -> usize {
     sources.filter(|source| matches!(source, v1::RepairSource::Log | v1::RepairSource::Snapshot)).count()
 }
 
-/// What keeps the replicas from being equal and whole, if anything does.
+/// Describes why the replicas are not yet equal and intact, or returns `None` if they are.
 pub(crate) fn difference(statuses: &Statuses) -> Option<String> {
     if let Some((node, status)) = statuses.iter().find(|(_, status)| replicas_awaiting_repair(status) > 0) {
         return Some(format!("node {}: {}", node + 1, status.problems.join("; ")));
@@ -88,12 +88,12 @@ pub(crate) fn difference(statuses: &Statuses) -> Option<String> {
             by_shard.entry(shard.shard).or_default().push((*node, shard));
         }
     }
-    // How many keys there are is an estimate, and each replica has its own.
+    // The key count is left out, because each replica estimates it separately.
     let facts = |shard: &v1::ShardStatus| {
         (shard.last_index, shard.commit_index, shard.applied_index, shard.state_hash)
     };
     for (shard, replicas) in &by_shard {
-        // Everybody follows the meta group.
+        // Every node has a replica of the meta group.
         if replicas.len() != if *shard == 0 { statuses.len() } else { 3 } {
             return Some(format!("shard {shard} has {} replicas", replicas.len()));
         }
@@ -111,7 +111,7 @@ pub(crate) fn difference(statuses: &Statuses) -> Option<String> {
     by_shard.is_empty().then(|| "no node has any shard".to_owned())
 }
 
-/// All that is judged when nothing moves any more.
+/// Runs all checks that need a quiescent cluster.
 pub(crate) fn at_the_end(scene: &Scene, heard: &Heard, statuses: Statuses, had_a_bad_disk: bool) {
     if let Some(difference) = difference(&statuses) {
         scene.violation(difference);
@@ -136,7 +136,7 @@ fn check_history(scene: &Scene) {
                 operations = effort.operations,
                 unknown = effort.unknown,
                 steps = effort.steps,
-                "judged"
+                "the history is linearizable"
             );
         }
         verdict => scene.violation(verdict.to_string()),
@@ -151,7 +151,7 @@ fn check_history(scene: &Scene) {
         let Some(last) = last else { continue };
         if last < *certain || last > certain + unknown {
             scene.violation(format!(
-                "counter {} stands at {last} after {certain} certain and {unknown} unknown increments",
+                "counter {} is {last} after {certain} certain and {unknown} unknown increments",
                 escape(key)
             ));
         }

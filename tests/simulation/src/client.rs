@@ -45,18 +45,18 @@ pub(crate) struct ClientOptions {
     pub(crate) cluster_name: String,
     pub(crate) nodes: Vec<String>,
     pub(crate) policy: RetryPolicy,
-    /// How long a call may take in all.
+    /// The total timeout of a call, including retries.
     pub(crate) timeout: Duration,
 }
 
-/// One of a client's lanes: calls on it go one after the other, on connections of its own.
+/// One of a client's lanes. A lane makes one call at a time, on its own connections.
 pub(crate) struct Lane {
     pub(crate) runtime: SimRuntime,
     pub(crate) random: Random,
     options: Rc<ClientOptions>,
     shared: Rc<RefCell<Shared>>,
     links: BTreeMap<(String, Option<u16>), Link>,
-    /// The map may be out of date, though calls go well. The real client asks for it beside its calls.
+    /// Set if the map may be stale although calls succeed. The real client refreshes it in the background.
     wants_map: bool,
     /// The last write whose outcome stayed unknown: the request that settles it, and when it was first sent.
     unsettled: Option<(v1::Settle, Moment)>,
@@ -108,7 +108,7 @@ impl Lane {
         self.runtime.sleep(Duration::from_millis(milliseconds)).await;
     }
 
-    /// Takes a request from its first attempt to its end. For an admin request, `slice` is its shard.
+    /// Sends a request, with retries, until it has a final outcome. For an admin request, `slice` is its shard.
     pub(crate) async fn run(
         &mut self,
         kind: CallKind,
@@ -141,7 +141,7 @@ impl Lane {
         request: Request,
     ) -> Result<Response, Error> {
         if std::mem::take(&mut self.wants_map) {
-            // Without news the call goes on with what it knows.
+            // If the refresh fails, the call uses the old map.
             let _ = self.refresh().await;
         }
         self.learn_topology(&mut call).await?;
@@ -233,9 +233,9 @@ impl Lane {
         self.attempt(&Target { node_number: 0, address, core: None }, request, limit).await
     }
 
-    /// Makes final how the last write ended whose outcome was unknown: whether it was applied.
+    /// Resolves the last write with an unknown outcome, and returns whether it was applied.
     pub(crate) async fn settle(&mut self) -> Result<bool, Error> {
-        let (mut settle, sent_at) = self.unsettled.clone().expect("a write has ended so");
+        let (mut settle, sent_at) = self.unsettled.clone().expect("a write had an unknown outcome");
         settle.age_ms = self.now().since(sent_at).max(1);
         match self.run(CallKind::Read, settle.shard, Request::Settle(settle)).await? {
             Response::Settle(reply) => Ok(reply.applied),
@@ -259,7 +259,7 @@ impl Lane {
                 if let Some(ticket) = ticket {
                     request.set_request_id(shared.sessions.request_id(ticket));
                 }
-                let topology = shared.topology.as_ref().expect("it was learnt");
+                let topology = shared.topology.as_ref().expect("the map has been fetched");
                 let owner = shard_for(topology.ring(), slice, request);
                 topology.shard_target(owner, avoid, call.attempts(), now).expect("the map has a member")
             };
@@ -398,7 +398,7 @@ impl Lane {
             self.sleep_ms(until.since(now)).await;
         }
         if retry.refresh {
-            // Without news the call goes on with what it knows.
+            // If the refresh fails, the call uses the old map.
             let _ = self.refresh().await;
         }
         Ok(retry)
@@ -418,7 +418,7 @@ impl Lane {
         Ok(())
     }
 
-    /// Asks the members, and the nodes named at the start, for the map, until one answers.
+    /// Requests the map from the members and then from the seed nodes, until one responds.
     async fn refresh(&mut self) -> Result<(), Error> {
         let now = self.now();
         let rotation = self.random.next() as u32;
@@ -447,11 +447,11 @@ impl Lane {
                 return Ok(());
             }
         }
-        Err(Error::new(ErrorCode::Unavailable, "no node told the cluster's map"))
+        Err(Error::new(ErrorCode::Unavailable, "no node returned the shard map"))
     }
 }
 
-/// Asks one node for its own state, on a connection of its own.
+/// Requests one node's own status. Reuses `link` if it is open.
 pub(crate) async fn node_status(
     runtime: &SimRuntime,
     cluster_name: &str,

@@ -1,4 +1,4 @@
-//! The nodes of a run: their hosts, how they are started and ended, and how their processes ended by themselves.
+//! The nodes of a run: starts and stops them, and records their fatal errors.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -30,17 +30,17 @@ pub(crate) struct Node {
     pub(crate) address: String,
     pub(crate) state: Cell<State>,
     stop: RefCell<StopSignal>,
-    /// Why processes of this node gave up by themselves, and have not been asked about yet.
+    /// The fatal errors of this node's processes that have not been collected yet.
     pub(crate) failures: Rc<RefCell<Vec<String>>>,
     pub(crate) boots: Cell<u64>,
 }
 
-/// What a node is meant to be doing.
+/// The state that the test has put a node in.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum State {
     Up,
     Paused,
-    /// It was told to end in good order.
+    /// A clean shutdown was requested.
     Stopping,
     Down,
     /// It has never been started, and will join the cluster.
@@ -48,7 +48,7 @@ pub(crate) enum State {
 }
 
 impl Cluster {
-    /// The hosts; nothing runs on them yet.
+    /// Creates the hosts, without starting any node.
     pub(crate) fn new(simulation: &Simulation, plan: &Plan) -> Self {
         let node = |number: usize| Node {
             host: simulation.add_host(&format!("node{number}")),
@@ -71,7 +71,7 @@ impl Cluster {
         self.nodes.iter().map(|node| node.address.clone()).collect()
     }
 
-    /// Starts a node on a number of cores that may differ from the last.
+    /// Starts a node with a random number of cores.
     pub(crate) fn boot(&self, position: usize) {
         let cores = self.random.between(1, u64::from(self.plan.cores_max));
         self.boot_on(position, u16::try_from(cores).expect("few"));
@@ -104,7 +104,7 @@ impl Cluster {
             self.plan.leader_lease,
         );
         let mut config = process::config(&text);
-        // Far below what is allowed, so that a minute of load turns logs over many times.
+        // Far below the allowed minimum, so that a minute of load recycles the log many times.
         config.segment_bytes = self.plan.segment_bytes;
         config.checkpoint_after_bytes = self.plan.checkpoint_after_bytes;
         config.block_cache_bytes = self.plan.block_cache_bytes;
@@ -120,7 +120,7 @@ impl Cluster {
         (0..self.nodes.len()).filter(|position| self.nodes[*position].state.get() == state).collect()
     }
 
-    /// The power goes.
+    /// Cuts the node's power.
     pub(crate) fn power_cut(&self, position: usize) {
         tracing::info!(node = position + 1, "power cut");
         self.nodes[position].state.set(State::Down);
@@ -155,7 +155,7 @@ impl Cluster {
         }
     }
 
-    /// Why nodes gave up by themselves since the last call.
+    /// Returns the nodes' fatal errors since the last call.
     pub(crate) fn take_failures(&self) -> Vec<(usize, String)> {
         let of_node = |(position, node): (usize, &Node)| {
             let failures = std::mem::take(&mut *node.failures.borrow_mut());

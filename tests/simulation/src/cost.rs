@@ -1,8 +1,7 @@
-//! Puts and gets on a simulated cluster of three nodes, for instruments that count what they cost: [`begin_or_end`] is
-//! the function by which these tell a stage from what lies before and behind it.
+//! Puts and gets on a simulated three-node cluster, for profilers that count their cost. A profiler finds the
+//! boundaries of each stage by the calls of [`begin_or_end`].
 //!
-//! It is a world without accidents: every delay is always the same, nothing is lost or cut. Only the order of tasks is
-//! drawn from the seed.
+//! There are no faults, and every delay is constant. The seed decides only the order of tasks.
 
 use std::hint::black_box;
 use std::rc::Rc;
@@ -27,19 +26,19 @@ use super::plan::Plan;
 use krita_tests::data;
 use krita_tests::stage::{Stage, Work};
 
-/// Others give puts that cost up to 2 % more or less, and gets up to 5 %, as more or fewer heartbeats fall among them.
+/// Other seeds change the cost of a put by up to 2 % and of a get by up to 5 %, as the number of heartbeats varies.
 const SEED: u64 = 1;
 
 const SHARDS: u32 = 8;
 const VALUE_BYTES: usize = 100;
 
-/// Followers apply the last writes when they hear from their leader again: no longer than this after a stage.
+/// Within this time after a stage, the leader's next message has made the followers apply the last writes.
 const REST: Duration = Duration::from_millis(300);
 
 /// A new cluster raises its feature version and upgrades its files once. That is not part of what an operation costs.
 const UPGRADED_WITHIN: Duration = Duration::from_secs(5);
 
-/// Forms a cluster, lets every client connect and write once, and then takes the stages one after the other.
+/// Forms a cluster, lets every client connect and write, and then runs the stages in order.
 ///
 /// # Panics
 /// If a call fails.
@@ -73,10 +72,10 @@ pub fn run(stages: &[Stage]) {
             Client { lane, address, grpc: None, shard, key, other, remote, value }
         })
         .collect();
-    // The first one learns the cluster's map for all.
+    // The first client fetches the shard map for all.
     let alone = Stage { work: Work::Put, clients: 1, calls_each: 1 };
     let all = Stage { work: Work::Put, clients: clients_max, calls_each: 2 };
-    // A new cluster takes transactions once all nodes have said that they know them.
+    // A new cluster accepts transactions only once all nodes have reported that they support them.
     let first = Stage { work: Work::Transaction, ..alone };
     let is_wanted = stages.iter().any(|stage| stage.work == Work::Transaction);
     for stage in [alone, all].into_iter().chain(is_wanted.then_some(first)) {
@@ -108,15 +107,15 @@ fn run_stage(stage: Stage, simulation: &Simulation, host: HostId, mut clients: V
     })
 }
 
-/// One client with a key and a connection to each node of its own.
+/// One client, with its own keys and its own connection to each node.
 struct Client {
     lane: Lane,
-    /// The node that it calls over gRPC, and the connection once it has done so.
+    /// The node that it calls over gRPC, and the connection after the first call.
     address: String,
     grpc: Option<(GrpcClient, SimStream)>,
     shard: u32,
     key: Bytes,
-    /// Another one of the same shard.
+    /// A second key of the same shard.
     other: Bytes,
     /// A key of the next shard.
     remote: Bytes,

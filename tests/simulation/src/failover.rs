@@ -1,5 +1,5 @@
-//! How long calls wait when a node dies. Real clusters show it, too, but on a machine that has other things to do they
-//! show how busy it is.
+//! Measures how long calls wait when a node dies. On a real cluster, the result would depend on the machine's other
+//! load.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,19 +11,19 @@ use super::joining::Newcomers;
 use super::plan::Plan;
 use krita_tests::data;
 
-/// How long a node is away, and how long it has before the next one dies.
+/// How long a node stays down, and the time from its restart until the next node is killed.
 const AWAY: Duration = Duration::from_secs(8);
 const BACK: Duration = Duration::from_secs(12);
 
-/// Kills one node after the other under load, and starts it again; for each, the longest wait of any call meanwhile.
+/// Kills and restarts each node in turn, under load. Returns the longest call for each node.
 ///
 /// # Errors
-/// A call failed, or read what it should not.
+/// A call failed, or read a wrong value.
 pub fn longest_waits(seed: u64) -> Result<Vec<Duration>, String> {
     let mut plan = Plan::draw(&Random::new(seed ^ 0x6661_696c));
     (plan.nodes, plan.shards, plan.cores_max) = (3, SHARDS, 2);
     let steady = Growing { world: Newcomers::of(seed, &plan), load: Rc::default() };
-    // A packet that is lost may hold up an election, which real networks inside a data centre hardly do.
+    // A lost packet could delay an election, and networks inside a data center rarely lose any.
     steady.world.simulation.network().set_loss_chance(0.0);
     steady.begin_load_on((0..CLIENTS).map(|client| data::key_on("paced", 1 + client as u32, SHARDS, 0)));
     steady.world.run(BACK);

@@ -1,8 +1,8 @@
-//! A cluster of three nodes under a steady load that takes in two more, and lets them go again.
+//! A three-node cluster under a steady load, which two more nodes join and then leave.
 //!
-//! Clients begin their calls by the clock, whether or not the last one has ended, so that whoever is kept waiting
-//! counts. Each has a key of its own and writes growing numbers to it: what it reads must be the last that was
-//! acknowledged, or one whose outcome it does not know.
+//! The clients follow a fixed schedule, and latency counts from the scheduled start, which avoids coordinated omission.
+//! Each client writes increasing numbers to its own key. A read must return the last acknowledged number, or a later
+//! one whose outcome is unknown.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -27,42 +27,42 @@ use super::meta::ask;
 use super::plan::Plan;
 use krita_tests::data;
 
-/// Enough that a share of them can be met to a tenth: three replicas of each on five nodes are 24 on each.
+/// Enough shards to balance within 10 %: with three replicas each, five nodes hold 24 replicas each.
 pub(super) const SHARDS: u32 = 40;
 
 /// Clients, and how often each begins a call.
 pub(super) const CLIENTS: usize = 24;
 const PERIOD: Duration = Duration::from_millis(50);
 
-/// Data that has to move: keys on each shard, and bytes of each.
+/// The data that has to move: the keys per shard, and the size of each value.
 pub(super) const COLD_KEYS: usize = 12;
 pub(super) const COLD_BYTES: usize = 20 << 10;
 const VALUE_BYTES: usize = 500;
 
-/// For how long the load is watched while nothing changes.
+/// The duration of the baseline measurement.
 const CALM: Duration = Duration::from_secs(20);
 
 /// How long a change of the cluster may take.
 const CHANGED_WITHIN: Duration = Duration::from_secs(240);
 
-/// Nothing has been under way for so long: it is over.
+/// A change is complete once no job has run for this long.
 const REST: Duration = Duration::from_secs(6);
 
 /// Whether nodes crash meanwhile.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Weather {
-    /// None does, and no call fails.
+    /// No node crashes, and no call may fail.
     Calm,
-    /// One after the other is killed and started again.
+    /// Random nodes are killed and restarted, one at a time.
     Crashes,
 }
 
-/// One change of the cluster, as it was seen from outside.
+/// The results of one change of the cluster's size.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Stage {
-    /// Replicas on each member in the end, by its number; those of the meta group do not count.
+    /// The final number of data replicas on each member, by node number.
     pub shares: BTreeMap<u32, usize>,
-    /// Replicas that were made on the way.
+    /// The number of replicas that were created.
     pub moved: u32,
     /// How long it took.
     pub took: Duration,
@@ -70,16 +70,16 @@ pub struct Stage {
     pub p99: Duration,
 }
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Grown {
     /// The 99th percentile before anything changed.
     pub calm_p99: Duration,
-    /// Two nodes come.
+    /// Two nodes join.
     pub growth: Stage,
-    /// They go.
+    /// The two nodes are decommissioned.
     pub decline: Stage,
-    /// Calls that ended well, and that failed.
+    /// The numbers of successful and failed calls.
     pub calls: (u64, u64),
 }
 
@@ -88,7 +88,7 @@ pub struct Grown {
 pub(super) struct Load {
     is_over: Cell<bool>,
     working: Cell<usize>,
-    /// When a call was to begin, and how long after that it had its answer.
+    /// The scheduled start of each call, and its latency from then.
     calls: RefCell<Vec<(Duration, Duration)>>,
     failed: RefCell<Vec<String>>,
     violations: RefCell<Vec<String>>,
@@ -134,7 +134,7 @@ impl Load {
         }
     }
 
-    /// How long a call took at most that was to begin in this time.
+    /// The highest latency of the calls that were scheduled in this period.
     pub(super) fn longest(&self, from: Duration, to: Duration) -> Duration {
         let calls = self.calls.borrow();
         let within = calls.iter().filter(|(at, _)| (from..to).contains(at));
@@ -159,8 +159,8 @@ pub fn run(seed: u64, weather: Weather) -> Result<Grown, String> {
     (plan.nodes, plan.shards, plan.cores_max) = (3, SHARDS, 2);
     let growing = Growing { world: Newcomers::of(seed, &plan), load: Rc::default() };
     if weather == Weather::Calm {
-        // A packet that is lost holds up its connection for up to 400 ms: a few of them would decide what the slowest
-        // calls took, with or without moves.
+        // A lost packet delays its connection by up to 400 ms. A few of them would determine the p99 latency, with or
+        // without moves.
         growing.world.simulation.network().set_loss_chance(0.0);
     }
     growing.fill()?;
@@ -177,7 +177,7 @@ pub fn run(seed: u64, weather: Weather) -> Result<Grown, String> {
     let growth = growing.change(5, crash)?;
     let numbers: Vec<u32> = growth.shares.keys().copied().filter(|number| *number > 3).collect();
     for number in numbers {
-        growing.run("a node is to go", move |runtime, addresses| async move {
+        growing.run("decommissioning a node", move |runtime, addresses| async move {
             let change = Some(Change::Decommission(number));
             let request = Request::ClusterChange(v1::ClusterChange { change, timeout_ms: 0 });
             while !matches!(ask(&runtime, &addresses, &request).await, Response::ClusterChange(_)) {}
@@ -198,7 +198,7 @@ impl Growing {
         self.world.simulation.now()
     }
 
-    /// Runs a script of a client, which must come to its end in time.
+    /// Runs a client script, which must end within a minute.
     pub(super) fn run<T: 'static, F: Future<Output = T> + 'static>(
         &self,
         what: &str,
@@ -214,14 +214,14 @@ impl Growing {
         while found.borrow().is_none() && self.now() < until {
             self.world.run(Duration::from_millis(50));
         }
-        found.take().ok_or_else(|| format!("not within a minute: {what}"))
+        found.take().ok_or_else(|| format!("timed out after a minute: {what}"))
     }
 
     fn lane(&self) -> Lane {
         self.lane_on(self.world.client)
     }
 
-    /// A client of its own on this host.
+    /// Creates an independent client on this host.
     pub(super) fn lane_on(&self, host: HostId) -> Lane {
         let runtime = self.world.simulation.runtime(host);
         let options = Rc::new(ClientOptions {
@@ -234,10 +234,10 @@ impl Growing {
         Lane::new(runtime, self.world.simulation.random(), options, shared)
     }
 
-    /// What lies there for long.
+    /// Writes the cold keys, which never change.
     pub(super) fn fill(&self) -> Result<(), String> {
         let mut lane = self.lane();
-        self.run("the cluster is filled", move |_, _| async move {
+        self.run("filling the cluster", move |_, _| async move {
             for shard in 1..=SHARDS {
                 for number in 0..COLD_KEYS {
                     let key = data::key_on("cold", shard, SHARDS, number);
@@ -252,7 +252,7 @@ impl Growing {
         self.begin_load_on((0..CLIENTS).map(|client| format!("client-{client}").into()));
     }
 
-    /// A client for each of these keys, [`CLIENTS`] at most.
+    /// Starts a client for each of these keys, at most [`CLIENTS`].
     pub(super) fn begin_load_on(&self, keys: impl Iterator<Item = Bytes>) {
         for (client, key) in (0..).zip(keys) {
             let pace = Pace { delay: PERIOD / CLIENTS as u32 * client, period: PERIOD };
@@ -262,7 +262,7 @@ impl Growing {
         }
     }
 
-    /// Waits until so many members share everything evenly and nothing is under way.
+    /// Waits until the cluster has this many members, is balanced, and runs no job.
     fn change(&self, members: usize, meanwhile: impl Fn()) -> Result<Stage, String> {
         let (from, before) = (self.now(), generations(&self.state()?));
         meanwhile();
@@ -282,14 +282,14 @@ impl Growing {
             if self.now() > from + CHANGED_WITHIN {
                 let running = state.jobs.iter().filter(|job| job.state < 3).count();
                 let shares = shares(&state);
-                return Err(format!("not {members} members at rest in time: {shares:?}, {running} jobs run"));
+                return Err(format!("the cluster has not settled at {members} members: {shares:?}, {running} jobs run"));
             }
             self.world.run(Duration::from_millis(200));
         }
     }
 
     pub(super) fn state(&self) -> Result<v1::MetaSnapshot, String> {
-        self.run("the cluster's state", |runtime, addresses| async move {
+        self.run("reading the metadata", |runtime, addresses| async move {
             loop {
                 let read = Request::ClusterRead(v1::ClusterRead::default());
                 if let Response::ClusterRead(reply) = ask(&runtime, &addresses, &read).await {
@@ -313,7 +313,7 @@ async fn put_in(lane: &mut Lane, slice: u32, key: Bytes, value: Bytes) -> Result
     lane.run(CallKind::Write { condition_is_remembered: true }, slice, request).await.map(drop)
 }
 
-/// A client that begins its calls by the clock.
+/// A client that follows a fixed schedule.
 struct Paced {
     simulation: Simulation,
     lane: Lane,
@@ -365,13 +365,13 @@ impl Paced {
             let text = format!("{key:?} holds {number}, not one of {certain} to {tried}");
             self.load.violations.borrow_mut().push(text);
         }
-        // What was found stays.
+        // No later read may return a lower number.
         self.certain = self.certain.max(number);
         Ok(())
     }
 }
 
-/// Replicas of data on each member.
+/// The number of data replicas on each member.
 fn shares(state: &v1::MetaSnapshot) -> BTreeMap<u32, usize> {
     let mut shares: BTreeMap<u32, usize> =
         state.members.iter().map(|member| (member.node_number, 0)).collect();
@@ -381,12 +381,12 @@ fn shares(state: &v1::MetaSnapshot) -> BTreeMap<u32, usize> {
     shares
 }
 
-/// How many replicas of data were ever made beside the founders'.
+/// The number of data replicas that have been created since the cluster formed.
 fn generations(state: &v1::MetaSnapshot) -> u32 {
     state.shards.iter().skip(1).map(|shard| shard.generation_given).sum()
 }
 
-/// So many members, with three replicas of everything, evenly, and nobody is changing anything.
+/// Whether the cluster has this many members and three replicas per shard, is balanced, and runs no job.
 fn is_settled(state: &v1::MetaSnapshot, members: usize) -> bool {
     let shares = shares(state);
     let even = 3.0 * f64::from(SHARDS) / members as f64;

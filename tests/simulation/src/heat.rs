@@ -1,8 +1,8 @@
-//! Many clients on one key, or on one shard's keys, and a few on other shards who must hardly notice.
+//! Many clients load one key or one shard, while the latency of a few clients on other shards is measured.
 //!
-//! The hot ones call without a pause, each as soon as it has its answer. The others begin their calls by the clock and
-//! check what they read, as in [`super::growth`]. The simulation charges a core for each poll of a task, whatever is
-//! done in it: what shows here is how calls wait behind many others, not what large values cost.
+//! The hot clients run in a closed loop. The others follow a fixed schedule and check their reads, as in
+//! [`super::growth`]. The simulator charges a core for each poll of a task, regardless of the work that the poll does.
+//! So this measures queueing, not the cost of large values.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -25,38 +25,38 @@ use krita_tests::data;
 /// The shard that is hot.
 const HOT: u32 = 1;
 
-/// Hosts from which the hot clients call, and clients on each.
+/// The number of hosts with hot clients, and of clients on each.
 const HOT_HOSTS: usize = 8;
 const HOT_CLIENTS: usize = 8;
 
-/// What a poll takes, long enough that so many keep the core busy that leads the shard.
+/// The cost of a poll: high enough that the hot clients saturate the core that leads the shard.
 const POLL_TIME: Latency = Latency::micros(10, 50);
 
-/// For how long the others are watched alone, and then beside the hot load.
+/// The duration of each latency measurement, without and with the hot load.
 const WATCHED: Duration = Duration::from_secs(4);
 
-/// What the hot load does to its shard before anything is measured.
+/// How long the hot load runs before the measurement.
 const WARM_UP: Duration = Duration::from_secs(1);
 
-/// Where everybody wants to go.
+/// The target of the hot load.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Heat {
-    /// To one key.
+    /// One key.
     Key,
-    /// To many keys of one shard.
+    /// Many keys of one shard.
     Shard,
 }
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Felt {
-    /// The 99th percentile of the others' calls, before.
+    /// The p99 latency of the other clients before the hot load.
     pub calm_p99: Duration,
-    /// The same beside the hot load.
+    /// Their p99 latency during the hot load.
     pub p99: Duration,
-    /// Calls of the others that ended well, and that failed.
+    /// The numbers of successful and failed calls of the other clients.
     pub calls: (u64, u64),
-    /// The same of the hot clients.
+    /// The numbers of successful and failed calls of the hot clients.
     pub hot_calls: (u64, u64),
 }
 
@@ -75,11 +75,11 @@ struct Crowd {
 pub fn run(seed: u64, heat: Heat) -> Result<Felt, String> {
     let mut plan = Plan::draw(&Random::new(seed ^ 0x6865_6174));
     (plan.nodes, plan.shards, plan.cores_max) = (3, SHARDS, 2);
-    // As they are in a cluster that nobody has set up: calls wait for each other here, not for space in the log.
+    // The default sizes, so that calls wait for each other and not for log space.
     (plan.segment_bytes, plan.checkpoint_after_bytes, plan.value_cache_bytes) =
         (64 << 20, 256 << 20, 64 << 20);
     let mut options = SimulationOptions { poll_time: POLL_TIME, ..plan.options() };
-    // A lost packet holds up whatever follows it, and the more is sent, the more are lost.
+    // A lost packet delays all later ones on its connection, and a higher load loses more packets.
     options.network.loss_chance = 0.0;
     let simulation = Simulation::new(seed, options);
     let steady = Growing { world: Newcomers::in_world(simulation, &plan), load: Rc::default() };
@@ -95,7 +95,7 @@ pub fn run(seed: u64, heat: Heat) -> Result<Felt, String> {
     };
     let crowd: Rc<Crowd> = Rc::default();
     for host in 0..HOT_HOSTS {
-        // Hosts of their own, so that they keep nobody waiting but the nodes.
+        // Separate hosts, so that the hot clients delay the others only through the nodes.
         let host = steady.world.simulation.add_host(&format!("hot{host}"));
         for client in 0..HOT_CLIENTS {
             let (lane, crowd, keys) = (steady.lane_on(host), crowd.clone(), keys.clone());
@@ -111,7 +111,7 @@ pub fn run(seed: u64, heat: Heat) -> Result<Felt, String> {
     Ok(Felt { calm_p99, p99, calls, hot_calls: (crowd.answered.get(), crowd.failed.get()) })
 }
 
-/// One of the hot clients: a write now and then, reads otherwise.
+/// A hot client. Every fourth call is a write, and the others are reads.
 async fn press(mut lane: Lane, crowd: Rc<Crowd>, keys: Vec<Bytes>, client: usize) {
     for round in client.. {
         if crowd.is_over.get() {

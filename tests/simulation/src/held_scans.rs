@@ -1,5 +1,4 @@
-//! What a node holds still for scans, and when it lets go: a cluster of one in virtual time, asked page by page by the
-//! native protocol.
+//! Drives scans page by page on a single node, to test when it pins and releases their views.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -16,7 +15,7 @@ use super::link::Link;
 
 const SHARD: u32 = 1;
 
-/// Who scans the shard.
+/// A client that scans the shard.
 pub struct Scanner(Alone);
 
 /// A scan that has begun.
@@ -26,7 +25,7 @@ pub struct Begun {
     applied_index: u64,
 }
 
-/// Takes a snapshot, and lets it go.
+/// Takes a snapshot and releases it.
 async fn snapshot(runtime: &SimRuntime, link: &mut Link) -> bool {
     let moment = Request::Moment(v1::Moment { shard: SHARD, ..Default::default() });
     let Ok(Response::Moment(held)) = link.call(runtime, &moment, LIMIT).await else { return false };
@@ -34,11 +33,11 @@ async fn snapshot(runtime: &SimRuntime, link: &mut Link) -> bool {
     link.call(runtime, &Request::Scan(scan), LIMIT).await.is_ok()
 }
 
-/// Runs `script` beside a node with one shard and some keys.
+/// Runs `script` against a node with one shard and a few keys.
 pub fn with_a_node<F: Future<Output = ()> + 'static>(script: impl FnOnce(Scanner) -> F + 'static) {
     beside_one_node(7, 1 << 20, |mut alone| async move {
         for key in ["b", "c", "d"] {
-            assert!(alone.try_put(key, Bytes::from_static(b"value")).await, "the shard is led");
+            assert!(alone.try_put(key, Bytes::from_static(b"value")).await, "the shard has a leader");
         }
         script(Scanner(alone)).await;
     });
@@ -50,7 +49,7 @@ impl Scanner {
         self.0.runtime.sleep(time).await;
     }
 
-    /// Writes new keys of some kilobytes, so many that the index's memory is flushed.
+    /// Writes new keys of 4 kB each, to fill the memtable.
     pub async fn write_much(&mut self, round: u32) {
         let operations = (0..8).map(|number| {
             let key = Bytes::from(format!("{:x>4000}", format!("{round}-{number}")));
@@ -62,8 +61,8 @@ impl Scanner {
         assert!(matches!(written, Ok(Response::Batch(_))), "{written:?}");
     }
 
-    /// Writes as many times, one after the other, while readers take one snapshot after the other. Gives how long that
-    /// took, and how many snapshots there were.
+    /// Makes `writes` sequential writes while `readers` clients keep taking snapshots. Returns the duration of the
+    /// writes and the number of snapshots.
     pub async fn write_beside_snapshots(&mut self, writes: u32, readers: usize) -> (Duration, u32) {
         let runtime = self.0.runtime.clone();
         while !snapshot(&runtime, &mut self.0.link).await {
@@ -81,13 +80,13 @@ impl Scanner {
         }
         let began = runtime.now();
         for _ in 0..writes {
-            assert!(self.0.try_put("b", Bytes::from_static(b"value")).await, "it waits for its turn");
+            assert!(self.0.try_put("b", Bytes::from_static(b"value")).await, "the write waits for the snapshots and succeeds");
         }
         is_over.set(true);
         (runtime.now().since(began), taken.get())
     }
 
-    /// How many items somebody gets who only lets go of a scan, or says so.
+    /// Sends a release for a scan, which need not exist, and returns the number of items in the reply.
     pub async fn items_on_release(&mut self, scan_id: u64, consistency: v1::Consistency) -> usize {
         let consistency = consistency as i32;
         let scan = v1::Scan { shard: SHARD, scan_id, release: true, consistency, ..v1::Scan::default() };
@@ -110,11 +109,11 @@ impl Scanner {
     /// Reads the first page.
     pub async fn begin(&mut self, scan_id: u64) -> Begun {
         let page = self.page(scan_id, 0, b"").await;
-        assert!(page.more && !page.held, "nothing is held before the first page");
+        assert!(page.more && !page.held, "the first page does not come from a pinned view");
         Begun { scan_id, applied_index: page.applied_index }
     }
 
-    /// Reads a further page; whether that came from what was held.
+    /// Reads another page, and returns whether it came from the pinned view.
     pub async fn is_held(&mut self, scan: Begun) -> bool {
         self.page(scan.scan_id, scan.applied_index, b"b").await.held
     }

@@ -1,5 +1,5 @@
-//! A snapshot takes the place of a replica's state on a slow disk, while its group elects one leader after the other:
-//! each is something to write down, and must wait.
+//! A replica on a slow disk installs a Raft snapshot while its group keeps changing leaders. Each new term must be
+//! persisted, and that write has to wait for the installation.
 
 use std::time::Duration;
 
@@ -16,14 +16,14 @@ use super::missed_removal::{add_learner, insist, script};
 use super::moves::Mover;
 use super::trace::{self, Heard};
 
-/// Writes of one key: far more than the log keeps for a replica that comes.
+/// The writes to one key: far more than the log retains for a new replica.
 const WRITES: usize = 200;
 const VALUE_BYTES: usize = 4_000;
 
-/// What each operation of the new replica's disk takes longer.
+/// The delay that is added to each operation of the new replica's disk.
 const DISK_DELAY: Duration = Duration::from_millis(250);
 
-/// Leaders that follow each other, and the pauses between them.
+/// The number of leader transfers, and the range of the pauses between them.
 const LEADERS: usize = 20;
 const PAUSE_MS: (u64, u64) = (200, 800);
 
@@ -37,7 +37,7 @@ pub(crate) async fn fill(mover: &mut Mover, shards: u32) {
     }
 }
 
-/// Adds a learner, and has one voter after the other lead.
+/// Adds a learner, and transfers the leadership to each voter in turn.
 async fn elect(mut mover: Mover) {
     let (_, view) = add_learner(&mut mover).await;
     let voters: Vec<_> = view.members.iter().filter(|member| member.role() == MemberRole::Voter).collect();

@@ -1,4 +1,4 @@
-//! Nodes that come to a cluster that is there: new ones, wiped ones, and those that are refused.
+//! A cluster that nodes join: new nodes, wiped nodes, and nodes that must be rejected.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,13 +15,13 @@ use super::link::Link;
 use super::plan::Plan;
 use super::process;
 
-/// How often a node is asked.
+/// How often each node's status is polled.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// What nodes said last, by address.
+/// The latest status of each node, by address.
 type Statuses = Rc<RefCell<BTreeMap<String, v1::NodeStatusReply>>>;
 
-/// A cluster to which nodes come.
+/// A running cluster, to which a test can add nodes.
 pub struct Newcomers {
     pub(super) simulation: Simulation,
     pub(super) cluster: Cluster,
@@ -30,25 +30,25 @@ pub struct Newcomers {
 }
 
 impl Newcomers {
-    /// A cluster of so many founders that serves.
+    /// Forms a cluster of this many founders, and waits until it serves.
     ///
     /// # Panics
-    /// If it does not within a bound.
+    /// If it does not serve in time.
     pub fn formed(seed: u64, nodes: usize) -> Self {
         let mut plan = Plan::draw(&Random::new(seed ^ 0x6a6f_696e));
         plan.nodes = nodes;
         Self::of(seed, &plan)
     }
 
-    /// The same by a plan.
+    /// Like [`Self::formed`], from a plan.
     pub(super) fn of(seed: u64, plan: &Plan) -> Self {
         Self::in_world(Simulation::new(seed, plan.options()), plan)
     }
 
-    /// A cluster of three founders, the first of which serves long before the others: their disks are slow.
+    /// Forms a cluster of three founders. Two have slow disks, so the first is ready long before them.
     ///
     /// # Panics
-    /// If it does not serve within a bound.
+    /// If it does not serve in time.
     pub fn formed_apart(seed: u64, disk_delay: Duration) -> Self {
         let mut plan = Plan::draw(&Random::new(seed ^ 0x6a6f_696e));
         (plan.nodes, plan.shards) = (3, 12);
@@ -61,7 +61,7 @@ impl Newcomers {
         formed
     }
 
-    /// The same in a world that is not the plan's.
+    /// Like [`Self::of`], in a simulation with custom options.
     pub(super) fn in_world(simulation: Simulation, plan: &Plan) -> Self {
         let cluster = Cluster::new(&simulation, plan);
         Self::begin(simulation, cluster)
@@ -83,7 +83,7 @@ impl Newcomers {
         newcomers
     }
 
-    /// Asks a node again and again how it is.
+    /// Polls a node's status in the background.
     fn watch(&self, address: &str) {
         let (statuses, address) = (self.statuses.clone(), address.to_owned());
         self.simulation.spawn_on(self.client, move |runtime| async move {
@@ -100,7 +100,7 @@ impl Newcomers {
         });
     }
 
-    /// Starts a node that is to join the cluster at its first founder, on a host of its own.
+    /// Starts a node on a new host, which joins through the first founder.
     pub fn start(&self, host: &str, cluster_name: &str, node_id: &str) -> Newcomer {
         let newcomer = Newcomer {
             host: self.simulation.add_host(host),
@@ -118,13 +118,13 @@ impl Newcomers {
         newcomer
     }
 
-    /// Starts a node on a host of its own with a founder's configuration, as it is, and an empty disk.
+    /// Starts a node on a new host, with an empty disk and an unchanged copy of a founder's configuration.
     pub fn start_copy_of_founder(&self, position: usize) {
         let (host, boot_id) = (self.simulation.add_host("copy"), self.simulation.random().next());
         process::start_sound(&self.simulation, host, 2, self.cluster.config(position), boot_id);
     }
 
-    /// Starts it, again if it has ended.
+    /// Starts or restarts a joining node.
     pub fn boot(&self, newcomer: &Newcomer) {
         let boot_id = self.simulation.random().next();
         process::start_sound(&self.simulation, newcomer.host, 2, process::config(&newcomer.text), boot_id);
@@ -135,7 +135,7 @@ impl Newcomers {
         self.simulation.kill(newcomer.host);
     }
 
-    /// Kills founders and newcomers by chance, one at a time and each for a moment, and starts them again.
+    /// Kills random founders and joining nodes, one at a time, and restarts each after a short pause.
     pub fn crash_about(&self, newcomers: &[&Newcomer], times: usize) {
         let random = self.simulation.random();
         for _ in 0..times {
@@ -167,7 +167,7 @@ impl Newcomers {
         self.cluster.boot(position);
     }
 
-    /// Kills a founder for good.
+    /// Kills a founder without restarting it.
     pub fn kill_founder(&self, position: usize) {
         self.cluster.kill(position);
     }
@@ -179,10 +179,10 @@ impl Newcomers {
         self.cluster.boot(position);
     }
 
-    /// Waits until all of these nodes know exactly these members (by number: node id) and hear all of them.
+    /// Waits until each of these nodes serves and sees exactly these members as alive. A member is a number and an ID.
     ///
     /// # Errors
-    /// They do not within a bound.
+    /// If the wait times out.
     pub fn await_members(&self, tellers: &[&str], members: &[(u32, &str)]) -> Result<Duration, String> {
         let wanted: BTreeMap<u32, String> =
             members.iter().map(|(number, name)| (*number, (*name).to_owned())).collect();
@@ -200,10 +200,10 @@ impl Newcomers {
         })
     }
 
-    /// How many shards each node leads as soon as all have a leader.
+    /// Waits until every shard has a leader, and returns how many shards each node leads.
     ///
     /// # Errors
-    /// Some have none within a bound.
+    /// If the wait times out.
     pub fn await_leaders(&self) -> Result<Vec<usize>, String> {
         let led = |status: &v1::NodeStatusReply| {
             let shards = status.shards.iter().filter(|shard| shard.shard != 0);
@@ -214,22 +214,22 @@ impl Newcomers {
         Ok(self.statuses.borrow().values().map(led).collect())
     }
 
-    /// What a node says of itself.
+    /// The state that a joining node reports.
     pub fn state_of(&self, newcomer: &Newcomer) -> String {
         self.state_at(&newcomer.address)
     }
 
-    /// What a founder says of itself.
+    /// The state that a founder reports.
     pub fn state_of_founder(&self, position: usize) -> String {
         self.state_at(&self.cluster.nodes[position].address)
     }
 
-    /// Why a founder has ended by itself, each time that it did.
+    /// The fatal errors of a founder.
     pub fn failures_of_founder(&self, position: usize) -> Vec<String> {
         self.cluster.nodes[position].failures.borrow().clone()
     }
 
-    /// What gossip makes of a node, by the word of another.
+    /// The gossip state of `node_id`, as `observer` reports it.
     pub fn called_by(&self, teller: &Newcomer, node_id: &str) -> Option<String> {
         let statuses = self.statuses.borrow();
         let mut sightings = statuses.get(&teller.address)?.sightings.iter();
@@ -266,10 +266,10 @@ fn shown((address, status): (&String, &v1::NodeStatusReply)) -> String {
     format!("{address}: {} with {} peers, sees {seen:?}", status.state, status.peers.len())
 }
 
-/// A node that came later.
+/// A node that joins after the cluster has formed.
 pub struct Newcomer {
     host: HostId,
-    /// Where it is.
+    /// Its address.
     pub address: String,
     text: String,
 }

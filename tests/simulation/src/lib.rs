@@ -1,42 +1,40 @@
-//! A whole cluster in the simulator: nodes of several cores with faulty disks and a faulty network, clients that
-//! retry as the real one does, and a nemesis that breaks everything that a cluster must survive. All of it follows
-//! from one seed.
+//! Simulates a whole cluster: multi-core nodes with faulty disks and a faulty network, clients that retry as the real
+//! one does, and a nemesis that injects every fault that a cluster must survive. One seed determines the run.
 //!
-//! Checked while it runs: no two leaders of a shard in one term, equal state at equal indexes, values that somebody
-//! wrote, atomic batches, ordered scans, and that no node gives up unless its disk failed. Checked in the end: the
-//! mended cluster serves again within a bound; the histories of all keys are linearizable, whatever outcomes stayed
-//! unknown; counters count each certain increment once; all replicas are equal, also in what they serve.
+//! Checked during the run: a shard has at most one leader per term, replicas have equal state at equal indexes, reads
+//! return only written values, batches are atomic, scans are ordered, and no node fails unless its disk did.
 //!
-//! - [`run`]: one seed from its start to its verdict; [`Totals`]: what the seeds met together.
-//! - `plan`: what is fixed before; `cluster`: the nodes; `nemesis`: the faults; `rot`: a node with a bad disk;
-//!   `observer`: what nodes say meanwhile.
-//! - [`process`]: a node as a process of a simulated host, for whoever wants one.
-//! - `client`, `link`: the client library's core on simulated streams; `workload`: what clients do.
-//! - `meta`: the meta group, by itself.
-//! - `moves`: in [`run_with_moves`], replicas that come and go all the time.
-//! - [`missed_removal`]: who belongs to a group that changes; [`installing`]: a snapshot beside elections.
+//! Checked after the faults: the cluster serves again within a time limit, the history of every key is linearizable,
+//! counters count each acknowledged increment once, and all replicas are equal and serve the same data.
+//!
+//! - [`run`]: runs and checks one seed. [`Totals`]: the events of many seeds.
+//! - `plan`: the parameters of a run. `cluster`: the nodes. `nemesis`: the faults. `rot`: a node with a bad disk.
+//!   `observer`: checks the nodes' status during the run.
+//! - [`process`]: starts a node on a simulated host.
+//! - `client`, `link`: the client library's core on simulated streams. `workload`: the clients' requests.
+//! - [`meta`]: the meta group, without other load.
+//! - `moves`: constant replica moves, in [`run_with_moves`].
+//! - [`missed_removal`]: a replica that misses its own removal. [`installing`]: a Raft snapshot during elections.
 //! - `money`: in [`run_with_money`], transfers between accounts on all shards, whose sum must never change.
 //! - [`contention`]: in [`run_with_contention`], transactions on hot keys, which must finish once the faults stop.
 //! - `scenario`: short runs with wrong clocks and operator actions: [`expiry_watch`], keys with TTLs, locks and
 //!   watchers; [`queries`], indexes, queries, patches and range deletes.
 //! - [`sharding`]: those workloads while shards split and merge. [`scale`]: automatic sharding as nodes come and go.
 //! - [`idempotency`]: REST callers that retry with idempotency keys.
-//! - [`operators`]: what people do to clusters, with an outside prober (`probes`) on machines of their own (`site`).
-//! - [`sightings`]: what gossip makes of a cluster; [`joining`]: nodes that come later; [`growth`]: three nodes become
-//!   five and three again; [`failover`]: how long calls wait when a node dies;
-//!   [`busy_move`]: a replica that moves while its shard is written to.
-//! - [`heat`]: many clients on one key or one shard, and others beside them; [`background`]: reads beside compaction
-//!   and snapshots.
-//! - `alone`: one node that is asked by hand: [`held_scans`], what is held still for scans; [`unread`], a client that
-//!   asks for more than it reads; [`lost_run`], a file that the node cannot read; [`wrong_clock`], a clock that is set
-//!   right; [`slow_reads`], reads on a slow disk; [`busy_scans`], scans beside transactions.
+//! - [`operators`]: operator actions on a set of machines (`site`), checked by an external prober (`probes`).
+//! - [`gossip`]: failure detection. [`joining`]: nodes that join. [`growth`]: from three nodes to five and back.
+//!   [`failover`]: latency when a node dies. [`busy_move`]: a replica move under heavy writes.
+//! - [`hot_load`]: latency next to a hot key or shard. [`background`]: latency during compaction and Raft snapshots.
+//! - `single_node`: scripted requests to one node, used by [`pinned_scans`] (the views of scans), [`unread`] (unread
+//!   responses), [`lost_run`] (an unreadable run), [`wrong_clock`] (a corrected clock), [`slow_reads`] (a slow disk)
+//!   and [`busy_scans`] (scans during transactions).
 //! - [`isolated_reads`]: reads on a leader that has just been cut off.
-//! - [`old_damage`]: a bad place in a log that a node needs which was away.
+//! - [`corrupt_log`]: a corrupt log entry that a lagging node needs.
 //! - [`watch_positions`]: cursors through pauses, full disks, transfers and restarts.
 //! - [`shutdown`]: what a clean shutdown leaves to replay.
 //! - [`cost`]: what puts and gets cost.
-//! - [`corruption`]: what comes of each kind of damage.
-//! - `trace`: what nodes say in their logs, counted.
+//! - [`corruption`]: the outcome of each kind of corruption.
+//! - `trace`: counts the events in the nodes' logs.
 
 pub mod adds;
 mod alone;
@@ -118,16 +116,16 @@ use workload::{Scene, Worker};
 pub use scenario::Counts;
 pub use totals::{Report, Totals};
 
-/// Within this time after everything has been mended every key can be read and written again.
+/// Within this time after the faults, every key must be readable and writable.
 const SERVES_WITHIN: Duration = Duration::from_secs(15);
 
 /// Within this time after the last write all replicas are equal.
 const EQUAL_WITHIN: Duration = Duration::from_secs(20);
 
-/// The same where a disk was bad, and a replica may have to be made anew; or where one has missed its removal.
+/// The same limit for runs in which a replica may have to be rebuilt, or may have missed its removal.
 const HEALED_WITHIN: Duration = Duration::from_secs(60);
 
-/// Within this time after everything has been mended all moves of replicas are over.
+/// Within this time after the faults, all replica moves must end.
 const MOVED_WITHIN: Duration = Duration::from_secs(60);
 
 /// Within this time after the faults, all transfers end, and two more complete.
@@ -142,7 +140,7 @@ const RECOVERS_WITHIN: Duration = Duration::from_secs(4);
 /// Within this time after that, every client of the hot keys has completed its requests.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(70);
 
-/// One run under way.
+/// A run in progress.
 struct Run {
     seed: u64,
     simulation: Simulation,
@@ -172,7 +170,7 @@ pub fn run(seed: u64, shown: bool) -> Result<Report, String> {
     trace::listen(&heard, shown, || Run::new(seed, heard.clone(), Variant::Plain).finish())
 }
 
-/// The same with more nodes than a shard has replicas, and replicas that move between them all the time.
+/// Like [`run`], with more nodes than a shard has replicas, and constant replica moves.
 ///
 /// # Errors
 /// Everything that was wrong, as text.
@@ -181,8 +179,8 @@ pub fn run_with_moves(seed: u64, shown: bool) -> Result<Report, String> {
     trace::listen(&heard, shown, || Run::new(seed, heard.clone(), Variant::Moves).finish())
 }
 
-/// The same with clients that move money between accounts on all shards, others that count it, and others yet that
-/// write several keys together.
+/// Like [`run`], with clients that transfer money between accounts on all shards, audit the total, and write several
+/// keys atomically.
 ///
 /// # Errors
 /// Everything that was wrong, as text.
@@ -196,7 +194,7 @@ pub fn run_with_money(seed: u64, shown: bool) -> Result<(Report, String), String
     })
 }
 
-/// The same with clients that contend for a few keys, and little other load.
+/// Like [`run`], with clients that contend for a few keys, and little other load.
 ///
 /// # Errors
 /// Everything that was wrong, as text.
@@ -283,11 +281,11 @@ impl Run {
         if let Some(moves) = self.moves.clone() {
             moves.is_over.set(true);
             let extent = (self.cluster.plan.shards, self.cluster.nodes.len());
-            self.demand(MOVED_WITHIN, "moves do not come to an end", |worker| {
+            self.demand(MOVED_WITHIN, "the moves do not end", |worker| {
                 moves::finish(worker, moves, extent)
             });
         }
-        self.demand(SERVES_WITHIN, "it does not serve again", checks::every_key_serves);
+        self.demand(SERVES_WITHIN, "the cluster does not serve again", checks::every_key_serves);
         if let Some(market) = self.market.clone() {
             self.nemesis.settle(RECOVERS_WITHIN);
             self.demand(PROGRESS_WITHIN, "transactions on hot keys do not finish", |worker| {
@@ -301,7 +299,7 @@ impl Run {
             self.demand(SERVES_WITHIN, "the hot keys cannot be read", |worker| market.check(worker));
         }
         if let Some(bank) = self.bank.clone() {
-            self.demand(SERVES_WITHIN, "accounts are kept for a transaction that nobody ends", |worker| {
+            self.demand(SERVES_WITHIN, "the final audit does not succeed", |worker| {
                 money::last_count(bank, worker)
             });
         }
@@ -321,7 +319,7 @@ impl Run {
         }
     }
 
-    /// All nodes, clients and the observer.
+    /// Starts all nodes, the clients and the observer.
     fn start(&self) {
         for position in 0..self.cluster.nodes.len() {
             self.cluster.boot(position);
@@ -402,7 +400,7 @@ impl Run {
         Worker::new(self.scene.clone(), lane, number)
     }
 
-    /// Runs a script of a client of its own, which must come to its end within `limit`.
+    /// Runs a script on a new client. Reports the violation `otherwise` unless it ends within `limit`.
     fn demand<F: Future<Output = ()> + 'static>(
         &mut self,
         limit: Duration,
@@ -439,13 +437,13 @@ impl Run {
         }
     }
 
-    /// With each node in turn out of the way, so that every replica has to serve what it holds. Where a disk is bad,
-    /// only its node: without another one, what the bad disk holds may have to be healed first.
+    /// Reads everything with each node paused in turn, so that every replica has to serve its data. If a disk is bad,
+    /// only its node is paused: a quorum that includes that node may have to wait for a repair.
     fn read_from_everybody(&mut self) {
         let bad = self.nemesis.bad_disk();
         for position in (0..self.cluster.nodes.len()).filter(|node| bad.is_none_or(|bad| bad == *node)) {
             self.cluster.pause(position);
-            self.demand(SERVES_WITHIN, "with one node paused it does not serve", checks::everything_is_read);
+            self.demand(SERVES_WITHIN, "the cluster does not serve with one node paused", checks::everything_is_read);
             self.cluster.resume(position);
         }
     }
@@ -460,7 +458,7 @@ impl Run {
         loop {
             let statuses = Rc::new(RefCell::new(checks::Statuses::new()));
             let (found, addresses) = (statuses.clone(), self.cluster.addresses());
-            self.demand(Duration::from_secs(5), "not all nodes say how they are", |worker| async move {
+            self.demand(Duration::from_secs(5), "not all nodes report their status", |worker| async move {
                 checks::ask_everybody(&worker.lane.runtime, &addresses, &found).await;
             });
             let statuses = statuses.take();

@@ -14,8 +14,8 @@ use kritaclient::core::connection::{Connection, ConnectionError, Event, Greeting
 use kritaclient::core::message::{Request, Response};
 use kritaclient::{Error, ErrorCode};
 
-/// A connection whose hello has been accepted. It carries one request at a time; an answer that comes after its
-/// request was given up is skipped.
+/// A connection that has completed its handshake. It carries one request at a time, and skips late responses to
+/// requests that have timed out.
 pub(crate) struct Link {
     stream: SimStream,
     connection: Connection,
@@ -25,7 +25,7 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Connects and says hello, within `limit`. Returns the node's log time too.
+    /// Connects and completes the handshake within `limit`. Also returns the node's log time.
     pub(crate) async fn open(
         runtime: &SimRuntime,
         address: &str,
@@ -75,7 +75,7 @@ impl Link {
         };
         let outcome = timeout(runtime, limit, answered).await;
         outcome.unwrap_or_else(|_| {
-            // Not a byte in all that time: the peer is gone, whatever the stream says.
+            // No byte arrived before the timeout, so treat the peer as dead even if the stream is still open.
             self.is_broken |= !self.is_heard;
             Err(Attempt::TimedOut)
         })
@@ -92,10 +92,10 @@ impl Link {
         }
     }
 
-    /// Whether another request may be sent on it, as far as is known by now.
+    /// Whether the connection is still usable, as far as the client knows.
     pub(crate) async fn is_open(&mut self) -> bool {
         if !self.is_broken {
-            // Late answers are skipped, and an end that has arrived is noticed.
+            // Skip late responses, and detect a close that has already arrived.
             poll_fn(|context| {
                 while let Poll::Ready(Ok(_)) = self.poll_event(context) {}
                 Poll::Ready(())

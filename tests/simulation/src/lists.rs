@@ -1,5 +1,5 @@
-//! Transactions that read and append to a few lists on several shards: from what they saw, `serializability` finds an
-//! order of all of them, or shows that there is none.
+//! Transactions that read and append to a few lists on several shards. From their reads, `serializability` finds a
+//! serial order, or shows that none exists.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ pub(crate) const PREFIX: &[u8] = b"list/";
 
 const LISTS: usize = 5;
 
-/// What became of all transactions on lists.
+/// The history of all transactions on lists.
 #[derive(Default)]
 pub(crate) struct Lists {
     history: RefCell<Vec<Transaction>>,
@@ -40,7 +40,7 @@ impl Lists {
         }
     }
 
-    /// Reads all lists by one scan, and appends to one: that it has not changed follows from the scan alone.
+    /// Reads all lists in one scan, and may append to one. Only the range check protects that append.
     async fn scan(&self, worker: &mut Worker, shards: u32) {
         let began = worker.scene.now();
         let range = (Bytes::from_static(PREFIX), Bytes::from_static(b"list0"));
@@ -72,7 +72,7 @@ impl Lists {
         self.last_value.get()
     }
 
-    /// Applies the operations, and notes how that ended.
+    /// Commits the operations, and records the outcome.
     async fn note(
         &self,
         worker: &mut Worker,
@@ -117,7 +117,7 @@ impl Lists {
         self.note(worker, shards, transaction, operations).await;
     }
 
-    /// Whether there is an order of all that happened.
+    /// Checks that the history is serializable.
     pub(crate) fn check(&self) -> Result<(), String> {
         serializability::check(&self.history.borrow())
     }

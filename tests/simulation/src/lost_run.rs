@@ -1,4 +1,4 @@
-//! A node without peers, and a file that its disk does not give back, or not as it was.
+//! A single node with a run that is unreadable or corrupt.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,11 +14,11 @@ use super::plan::Plan;
 
 const SHARDS: u32 = 2;
 
-/// How long a shard may take until it answers, after a start too.
+/// The time within which a shard must serve, including after a start.
 const SERVES_WITHIN: Duration = Duration::from_secs(20);
 
-/// Loses a part of the second shard's index. The node must say so and end; and without the file it must go on with the
-/// first shard.
+/// Corrupts a run of the second shard. The node must report the file and exit. Once the file is removed, it must start
+/// and serve the first shard.
 ///
 /// # Panics
 /// If it does not.
@@ -38,10 +38,10 @@ fn lose(is_unreadable: bool) {
         || disk.files().into_iter().find(|path| path.starts_with("/data/log-000") && is_run_of(path, 2));
     cluster.boot(0);
     assert!(serves(1) && serves(2));
-    let run = run().expect("so much was written that there is an index on disk");
+    let run = run().expect("the writes have produced a run");
     cluster.kill(0);
 
-    let length = disk.read(&run).expect("it is there").len() as u64;
+    let length = disk.read(&run).expect("the run exists").len() as u64;
     match is_unreadable {
         true => disk.fail_reads_of(&run, length - 1..length, ReadFault::Forever),
         // In the footer, which takes the last block.
@@ -50,7 +50,7 @@ fn lose(is_unreadable: bool) {
     cluster.boot(0);
     simulation.run_for(Duration::from_secs(5));
     let failures = cluster.take_failures();
-    let [(0, failure)] = &failures[..] else { panic!("it ends once: {failures:?}") };
+    let [(0, failure)] = &failures[..] else { panic!("expected one fatal error: {failures:?}") };
     for part in [&*run.to_string_lossy(), "Only shard 2 needs that file", "move the file away"] {
         assert!(failure.contains(part), "{failure}");
     }
@@ -66,7 +66,7 @@ fn is_run_of(path: &Path, shard: u32) -> bool {
     name.starts_with(&format!("run-{shard}-"))
 }
 
-/// Whether the node takes some hundred values for this shard.
+/// Whether the node accepts 300 writes to this shard.
 fn serves(cluster: &Cluster, client: HostId, shard: u32) -> bool {
     let address = cluster.nodes[0].address.clone();
     cluster.simulation.block_on(client, async move |runtime| {

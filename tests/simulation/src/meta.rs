@@ -1,5 +1,5 @@
-//! The meta group in a running cluster: it elects, keeps what it was told through deaths and power cuts, knows who is
-//! down, and its map is the one that clients are told.
+//! The meta group in a running cluster: it elects a leader, keeps its state through crashes and power cuts, records
+//! which nodes are down, and provides the shard map that clients receive.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -20,7 +20,7 @@ use super::plan::Plan;
 const PAUSE: Duration = Duration::from_millis(50);
 const CALL: Duration = Duration::from_secs(3);
 
-/// The setting that these runs set: how many changes may be under way.
+/// The number of the setting that these runs change: the limit on concurrent moves.
 const MOVES_MAX: u32 = 5;
 
 /// A cluster without any other load.
@@ -43,7 +43,7 @@ impl Scene {
         Self { simulation, cluster, client }
     }
 
-    /// Runs a script of the client, which must come to its end in time.
+    /// Runs a client script, which must end within a minute.
     fn run<T: 'static, F: Future<Output = T> + 'static>(
         &self,
         what: &str,
@@ -59,10 +59,10 @@ impl Scene {
         while found.borrow().is_none() && self.simulation.now() < until {
             self.simulation.run_for(Duration::from_millis(50));
         }
-        found.take().ok_or_else(|| format!("not within a minute: {what}"))
+        found.take().ok_or_else(|| format!("timed out after a minute: {what}"))
     }
 
-    /// Reads the cluster's state until it is as wished.
+    /// Polls the metadata until it meets a condition.
     fn read_until(
         &self,
         what: &'static str,
@@ -95,7 +95,7 @@ impl Scene {
 
     /// The position of the node that leads shard 0.
     fn leader(&self) -> Result<usize, String> {
-        self.run("somebody leads shard 0", |runtime, addresses| async move {
+        self.run("shard 0 has a leader", |runtime, addresses| async move {
             loop {
                 for (position, address) in addresses.iter().enumerate() {
                     let status = node_status(&runtime, CLUSTER_NAME, address, &mut None, CALL).await;
@@ -109,9 +109,9 @@ impl Scene {
         })
     }
 
-    /// Waits until every node tells clients a map of at least this epoch, and returns what they tell.
+    /// Waits until every node serves a shard map of at least this epoch, and returns the maps.
     fn maps(&self, epoch: u64) -> Result<Vec<v1::ClusterStatusReply>, String> {
-        self.run("every node tells the newest map", move |runtime, addresses| async move {
+        self.run("every node serves the newest map", move |runtime, addresses| async move {
             let mut maps = Vec::new();
             for address in addresses {
                 loop {
@@ -126,7 +126,7 @@ impl Scene {
         })
     }
 
-    /// Every node's replica of shard 0 comes to the same.
+    /// Waits until all replicas of shard 0 are equal.
     fn equal(&self) -> Result<(), String> {
         self.run("all replicas of shard 0 are equal", |runtime, addresses| async move {
             loop {
@@ -146,7 +146,7 @@ impl Scene {
     }
 }
 
-/// The first good answer of any of these nodes.
+/// Sends a request to these nodes in turn, and returns the first successful response.
 pub(super) async fn ask(runtime: &SimRuntime, addresses: &[String], request: &Request) -> Response {
     loop {
         for address in addresses {
@@ -174,14 +174,14 @@ fn down(state: &v1::MetaSnapshot) -> Vec<u32> {
     down.map(|member| member.node_number).collect()
 }
 
-/// What is told to the meta group outlives its leader and a power cut of all; who is down is known, and who is up
-/// again.
+/// The metadata survives the failure of its leader and a power cut of all nodes. It records when a node goes down and
+/// comes back up.
 ///
 /// # Errors
 /// What went wrong.
 pub fn survive(seed: u64, nodes: usize) -> Result<(), String> {
     let scene = Scene::formed(seed, nodes);
-    let formed = scene.read_until("every member has said what it takes part in", move |state| {
+    let formed = scene.read_until("every member has reported its feature version", move |state| {
         state.members.len() == nodes && state.feature >= 2
     })?;
     scene
@@ -189,12 +189,12 @@ pub fn survive(seed: u64, nodes: usize) -> Result<(), String> {
     let leader = scene.leader()?;
     let number = u32::try_from(leader).expect("few") + 1;
     scene.cluster.kill(leader);
-    let state = scene.read_until("who led is known to be down", move |state| down(state) == [number])?;
+    let state = scene.read_until("the former leader is marked as down", move |state| down(state) == [number])?;
     if moves_max(&state) != Some(33) {
         return Err(format!("a setting was lost with the leader: {:?}", state.settings));
     }
     scene.cluster.boot(leader);
-    scene.read_until("it is known to be up again", |state| down(state).is_empty())?;
+    scene.read_until("the former leader is marked as up", |state| down(state).is_empty())?;
     for position in 0..nodes {
         scene.cluster.power_cut(position);
     }
@@ -202,25 +202,25 @@ pub fn survive(seed: u64, nodes: usize) -> Result<(), String> {
     for position in 0..nodes {
         scene.cluster.boot(position);
     }
-    let state = scene.read_until("it comes back after a power cut", |state| down(state).is_empty())?;
+    let state = scene.read_until("the cluster recovers from a power cut", |state| down(state).is_empty())?;
     if moves_max(&state) != Some(33) || state.epoch < formed.epoch {
-        return Err(format!("something was lost with the power: {:?}, {}", state.settings, state.epoch));
+        return Err(format!("the power cut lost metadata: {:?}, {}", state.settings, state.epoch));
     }
     scene.maps(state.epoch)?;
     scene.equal()
 }
 
-/// Four nodes and three replicas: a person has a replica moved, and every node's map follows; then somebody else leads.
+/// On four nodes, an operator moves a replica, and every node's map shows the move. Then the operator moves the leader.
 ///
 /// # Errors
 /// What went wrong.
 pub fn move_by_hand(seed: u64) -> Result<(), String> {
     let scene = Scene::formed(seed, 4);
-    let formed = scene.read_until("it has formed", |state| state.members.len() == 4 && state.feature >= 2)?;
+    let formed = scene.read_until("the cluster has formed", |state| state.members.len() == 4 && state.feature >= 2)?;
     let epoch = formed.epoch;
     let before = scene.maps(epoch)?.remove(0).shards.remove(0);
     let from_node = before.nodes[0];
-    let to_node = (1..=4).find(|node| !before.nodes.contains(node)).expect("three of four have it");
+    let to_node = (1..=4).find(|node| !before.nodes.contains(node)).expect("one of the four nodes has no replica");
     let job = scene.change("a move", Change::Move(v1::ClusterMove { shard: 1, from_node, to_node }))?.job;
     let state = scene.read_until("the move is done", move |state| {
         state.jobs.iter().any(|running| running.job == job && running.state == 3)
@@ -236,8 +236,8 @@ pub fn move_by_hand(seed: u64) -> Result<(), String> {
         }
     }
     let node = wanted[0];
-    scene.change("another leads", Change::Lead(v1::ClusterLead { shard: 1, node }))?;
-    scene.run("it leads", move |runtime, addresses| async move {
+    scene.change("a leader transfer", Change::Lead(v1::ClusterLead { shard: 1, node }))?;
+    scene.run("the new leader is in the map", move |runtime, addresses| async move {
         loop {
             let status = Request::ClusterStatus(v1::ClusterStatus {});
             if let Response::ClusterStatus(map) = ask(&runtime, &addresses, &status).await

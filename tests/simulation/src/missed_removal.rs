@@ -1,5 +1,5 @@
-//! Who belongs to a group whose members change: it outlives a restart of all nodes, and a replica that missed its
-//! removal lets go, once its writes have ended, but not by the word of one who is behind.
+//! Changes of a Raft group's members. They survive a restart of all nodes. A replica that missed its removal deletes
+//! itself once its writes have ended, but never because of a lagging peer's outdated configuration.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -18,10 +18,10 @@ use super::{Run, checks, installing};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// How long a slow write takes: every replica that nobody speaks to asks meanwhile whether it was removed.
+/// The duration of a slow write: long enough that a replica without a leader checks whether it was removed.
 const SLOW_WRITE: Duration = Duration::from_secs(60);
 
-/// Goes on until the order is done, with the configuration as it is then.
+/// Retries an admin command with the current configuration index until it succeeds.
 pub(crate) async fn insist(mover: &mut Mover, shard: u32, action: Action) -> v1::ShardView {
     loop {
         if let Some(view) = mover.look(shard).await {
@@ -37,7 +37,7 @@ pub(crate) async fn insist(mover: &mut Mover, shard: u32, action: Action) -> v1:
     }
 }
 
-/// Runs a script with a mover of its own, and returns what it comes to.
+/// Runs a script with a new mover, and returns its result.
 pub(crate) fn script<T: 'static, F: Future<Output = T> + 'static>(
     run: &mut Run,
     of: impl FnOnce(Mover) -> F + 'static,
@@ -54,24 +54,24 @@ pub(crate) fn script<T: 'static, F: Future<Output = T> + 'static>(
     result.take().expect("the script ends in time")
 }
 
-/// Adds a learner; with the group as it is then.
+/// Adds a learner. Returns its ID and the resulting configuration.
 pub(crate) async fn add_learner(mover: &mut Mover) -> (u64, v1::ShardView) {
     let first = insist(mover, 1, Action::Look(v1::ShardLook {})).await;
     let Some(Action::AddLearner(enters)) = mover.add(&first) else { panic!("one node has no replica") };
     (enters, insist(mover, 1, Action::AddLearner(enters)).await)
 }
 
-/// Adds a learner that can take the place of a voter, and returns both; the voter does not lead.
+/// Adds a learner. Returns it, and a follower that it can replace.
 async fn successor(mover: &mut Mover) -> (u64, v1::ShardMember) {
     let (enters, view) = add_learner(mover).await;
     let mut voters = view.members.iter().filter(|member| member.role() == MemberRole::Voter);
     (enters, *voters.find(|voter| voter.replica_id != view.leader).expect("there are three voters"))
 }
 
-/// Swaps a voter that does not hear of it, and then cuts the power of all.
+/// Replaces a voter, removes it while its node is paused, and then cuts the power of all nodes.
 ///
 /// # Panics
-/// If the group is not as it was changed, or the removed replica stays.
+/// If the new configuration is lost, or the removed replica stays.
 pub fn run() {
     let heard = Heard::default();
     trace::listen(&heard, false, || {
@@ -82,7 +82,7 @@ pub fn run() {
             insist(&mut mover, 1, swap(enters, leaves.replica_id)).await;
             (leaves.replica_id, leaves.node_number as usize - 1)
         });
-        // It does not hear of its removal, and comes back with what it had.
+        // The paused node misses the removal, and restarts with the old configuration.
         run.cluster.pause(position);
         let removed = script(&mut run, move |mut mover| async move {
             let view = insist(&mut mover, 1, Action::RemoveLearner(leaves)).await;
@@ -107,10 +107,10 @@ pub fn run() {
     });
 }
 
-/// Removes a replica whose node has a slow write to its log under way, while more of the replica waits behind it.
+/// Removes a replica while its node's log has a slow write in flight, and more of the replica's writes are queued.
 ///
 /// # Panics
-/// If the node gives up, or the replica stays.
+/// If the node fails, or the replica stays.
 pub fn run_beside_a_slow_write() {
     let heard = Heard::default();
     trace::listen(&heard, false, || {
@@ -123,24 +123,24 @@ pub fn run_beside_a_slow_write() {
         script(&mut run, move |mut mover| async move {
             insist(&mut mover, 1, swap(enters, leaves.replica_id)).await
         });
-        // What was begun stays slow.
+        // The write in flight stays slow.
         disk.slow(Duration::ZERO);
         script(&mut run, move |mut mover| async move {
             insist(&mut mover, 1, Action::RemoveLearner(leaves.replica_id)).await
         });
         run.nemesis.settle(SLOW_WRITE * 3 / 4);
-        assert_eq!((heard.story().told_removed, heard.story().dropped), (1, 0), "it waits for its writes");
+        assert_eq!((heard.story().told_removed, heard.story().dropped), (1, 0), "the deletion waits for the replica's writes");
         run.nemesis.settle(SLOW_WRITE);
         assert_eq!(run.scene.violations.take(), Vec::<String>::new());
         assert_eq!(heard.story().dropped, 1);
     });
 }
 
-/// Damages the index of a voter that came by a snapshot from before it belonged to the group, and is given the same one
-/// again: that is no word of its removal.
+/// Corrupts a run of a voter that joined through a snapshot from before its own addition. The repair sends the same
+/// snapshot again, whose configuration lacks the voter. The voter must not treat that as its removal.
 ///
 /// # Panics
-/// If the replica goes, or is not healed.
+/// If the replica is deleted, or is not repaired.
 pub fn run_back_to_before_it_came() {
     let heard = Heard::default();
     trace::listen(&heard, false, || {
@@ -148,20 +148,20 @@ pub fn run_back_to_before_it_came() {
         (0..run.cluster.nodes.len()).for_each(|position| run.cluster.boot_on(position, 1));
         let shards = run.cluster.plan.shards;
         script(&mut run, move |mut mover| async move { installing::fill(&mut mover, shards).await });
-        // Nothing is left to do for the log: the next checkpoint is far away.
+        // Let the pending checkpoints finish, so that the next one is far away.
         run.nemesis.settle(Duration::from_secs(10));
         let position = script(&mut run, move |mut mover| async move {
             let (enters, leaves) = successor(&mut mover).await;
             insist(&mut mover, 1, swap(enters, leaves.replica_id)).await;
             let view = insist(&mut mover, 1, Action::RemoveLearner(leaves.replica_id)).await;
             let came = view.members.iter().find(|member| member.replica_id == enters);
-            came.expect("it votes now").node_number as usize - 1
+            came.expect("the new replica is a voter").node_number as usize - 1
         });
         run.nemesis.settle(Duration::from_secs(1));
         let node = &run.cluster.nodes[position];
         let (address, disk) = (node.address.clone(), run.simulation.disk(node.host));
         let index = disk.files().into_iter().find(|path| path.to_string_lossy().contains("/run-1-"));
-        disk.flip_bit(index.expect("it came by a snapshot"), 100, 1);
+        disk.flip_bit(index.expect("the snapshot has produced a run"), 100, 1);
         let before = heard.story();
         script(&mut run, move |mover| async move {
             let runtime = mover.lane.runtime.clone();
@@ -177,10 +177,10 @@ pub fn run_back_to_before_it_came() {
     });
 }
 
-/// Adds a replica that then hears only from one which does not know of it yet: that is no word to go by.
+/// Adds a replica, which can then reach only a lagging peer that does not know it. It must not treat that as a removal.
 ///
 /// # Panics
-/// If the replica goes.
+/// If the replica is deleted.
 pub fn run_beside_who_is_behind() {
     let heard = Heard::default();
     trace::listen(&heard, false, || {
@@ -196,7 +196,7 @@ pub fn run_beside_who_is_behind() {
         run.cluster.pause(behind);
         let added = script(&mut run, move |mut mover| async move {
             let (added, view) = add_learner(&mut mover).await;
-            // It learns who is in its group.
+            // Let the new replica learn its group's members.
             mover.lane.runtime.sleep(Duration::from_secs(1)).await;
             position(view.members.iter().find(|member| member.replica_id == added).expect("it was added"))
         });

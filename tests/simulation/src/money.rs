@@ -1,15 +1,13 @@
-//! Transactions over several shards, beside the ordinary load and its faults.
+//! Cross-shard transactions, which run alongside the ordinary load and its faults.
 //!
-//! - Tellers move money between accounts: what they read must still hold, or nothing is moved.
-//! - Auditors read all accounts, and have one transaction check that all versions held at one moment: the sum must be
-//!   right.
-//! - Observers read all shards as of one moment: the sum must be right there, too, what they wrote before must be in
-//!   it,
-//!   and of two keys that are counted up one after the other the second is never ahead.
+//! - Tellers transfer money between accounts, on the condition that the balances they read are unchanged.
+//! - Auditors read all accounts, and validate the versions in one transaction. The sum must be right.
+//! - Observers read a snapshot of all shards. The sum must be right, their own earlier write must be visible, and of
+//!   two counters that are incremented in order, the second must never be ahead.
 //! - Cashiers open and close [tills](super::tills) while they move money, and count it in one scan.
-//! - Others append to [lists](super::lists), and an order of all that they did must be found in the end.
-//! - Writers set several keys to one rising number at once, without conditions. Whoever reads a number under one key
-//!   must not read an older one under another key afterwards. What they do not learn they settle, and so it stays.
+//! - Appenders extend [lists](super::lists), whose history must be serializable.
+//! - Writers atomically set several keys to an increasing number, without conditions. After a client has read a number
+//!   from one key, no other key may return an older one. Writers settle unknown outcomes, and the result must be final.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -29,7 +27,7 @@ use super::lists::{self, Lists};
 use super::tills::{self, Tills};
 use super::workload::Worker;
 
-/// Tellers, auditors, writers, observers, those who count, those who keep lists, and cashiers; a seventh of each.
+/// Two clerks for each of the seven roles: teller, auditor, writer, observer, incrementer, appender and cashier.
 pub(crate) const CLERKS: usize = 14;
 
 const ACCOUNTS: usize = 6;
@@ -96,7 +94,7 @@ fn account(number: usize) -> Bytes {
     format!("acct/{number}").into()
 }
 
-/// Whether the key is one of those here, of which the ordinary load knows nothing.
+/// Whether the key belongs to this workload, and so is unknown to the ordinary load.
 pub(crate) fn is_of_bank(key: &[u8]) -> bool {
     [&b"acct/"[..], b"together/", b"order/", b"seen/", lists::PREFIX, tills::PREFIX, tills::SUMS]
         .iter()
@@ -120,7 +118,7 @@ pub(super) fn condition(version: u64) -> Option<v1::Condition> {
     Some(v1::Condition { condition: Some(v1::condition::Condition::IfVersion(version)) })
 }
 
-/// What a range holds, shard after shard, and the operation that checks that it is still so.
+/// Scans a range on every shard. Returns the items, and the operation that checks that the range is unchanged.
 pub(super) async fn scan(
     worker: &mut Worker,
     shards: u32,
@@ -188,7 +186,7 @@ pub(crate) async fn work(bank: Rc<Bank>, mut worker: Worker, clerk: usize) {
     worker.scene.lanes.set(worker.scene.lanes.get() - 1);
 }
 
-/// Nobody has any money before, whatever became of earlier attempts.
+/// Creates the accounts. A failed condition means that an earlier attempt has created them.
 async fn open(bank: &Bank, worker: &mut Worker) {
     while !worker.scene.is_over.get() {
         let accounts = (0..ACCOUNTS).map(account);
@@ -223,7 +221,7 @@ async fn transfer(bank: &Bank, worker: &mut Worker) {
     }
 }
 
-/// True: all accounts were seen at one moment.
+/// Returns whether it got a consistent view of all accounts.
 async fn audit(bank: &Bank, worker: &mut Worker) -> bool {
     if worker.lane.random.chance(0.5) {
         return audit_together(bank, worker).await;
@@ -244,7 +242,7 @@ async fn audit(bank: &Bank, worker: &mut Worker) -> bool {
     true
 }
 
-/// The same by one request that reads all accounts.
+/// Audits with one read-only transaction.
 async fn audit_together(bank: &Bank, worker: &mut Worker) -> bool {
     let get = |number| Wire::Get(v1::OperationGet { key: account(number), shared: false });
     let operations = (0..ACCOUNTS).map(|number| v1::Operation { operation: Some(get(number)) }).collect();
@@ -262,8 +260,8 @@ async fn audit_together(bank: &Bank, worker: &mut Worker) -> bool {
     true
 }
 
-/// Sets three keys to the next number. After an outcome that stays unknown other keys follow: the number may still
-/// come.
+/// Keeps setting three keys to the next number. Returns if an outcome stays unknown, because that write may still be
+/// applied; the next call uses new keys.
 async fn write_together(bank: &Bank, worker: &mut Worker, clerk: usize, round: &mut u64) {
     let (mut newest, mut next) = (0, 0);
     let generation = *round;
@@ -299,7 +297,7 @@ async fn write_together(bank: &Bank, worker: &mut Worker, clerk: usize, round: &
     }
 }
 
-/// Sets a number of its own, and reads everything as of one moment after that.
+/// Writes a new key, and then checks a snapshot.
 async fn observe(bank: &Bank, worker: &mut Worker, (clerk, round): (usize, u64)) {
     let own = Bytes::from(format!("seen/{clerk}/{round}"));
     if !put_alone(worker, bank.shards, own.clone(), round).await {
@@ -310,22 +308,22 @@ async fn observe(bank: &Bank, worker: &mut Worker, (clerk, round): (usize, u64))
     if seen.get(&own) != Some(&round) {
         worker
             .scene
-            .violation(format!("{own:?} was written before a moment, which has {:?}", seen.get(&own)));
+            .violation(format!("{own:?} was written before a snapshot, which has {:?}", seen.get(&own)));
     }
     let sum: u64 = (0..ACCOUNTS).filter_map(|number| seen.get(&account(number))).sum();
     if sum != ACCOUNTS as u64 * OPENED_WITH {
-        worker.scene.violation(format!("{sum} coins were there at one moment"));
+        worker.scene.violation(format!("a snapshot has {sum} coins"));
     }
     for (second, number) in seen.iter().filter(|(key, _)| key.ends_with(b"/second")) {
         let first = Bytes::from(String::from_utf8_lossy(second).replace("/second", "/first"));
         let before = seen.get(&first).copied().unwrap_or(0);
         if before < *number {
-            worker.scene.violation(format!("{second:?} is {number} at a moment when {first:?} is {before}"));
+            worker.scene.violation(format!("a snapshot has {second:?} = {number} but {first:?} = {before}"));
         }
     }
 }
 
-/// All numbers of all clerks at one moment, by their keys.
+/// Reads the numbers of all clerks from one snapshot, by key.
 async fn read_moment(worker: &mut Worker, shards: u32) -> Result<BTreeMap<Bytes, u64>, Error> {
     let shard = 1 + worker.lane.random.index(shards as usize) as u32;
     let moment = Request::Moment(v1::Moment { shard, ..v1::Moment::default() });
@@ -350,7 +348,7 @@ async fn read_moment(worker: &mut Worker, shards: u32) -> Result<BTreeMap<Bytes,
                 Response::Scan(page) => page,
                 other => panic!("an answer of another kind: {other:?}"),
             };
-            assert!(page.held, "a page of a moment is held, or refused");
+            assert!(page.held, "a snapshot's page must come from its pinned view");
             if page.more {
                 start = page.items.last().map(|last| [&last.key[..], b"\0"].concat().into());
             }
@@ -367,12 +365,12 @@ async fn read_moment(worker: &mut Worker, shards: u32) -> Result<BTreeMap<Bytes,
     Ok(seen)
 }
 
-/// Counts two keys up, always the first one first.
+/// Increments two keys, always in the same order.
 async fn count_in_order(worker: &mut Worker, shards: u32, (clerk, round): (usize, u64)) {
     let keys = ["first", "second"].map(|place| Bytes::from(format!("order/{clerk}/{round}/{place}")));
     for number in 1.. {
         for key in &keys {
-            // What ended without an answer may come late: other keys follow.
+            // A write without a response may be applied later, so the next call uses new keys.
             if worker.scene.is_over.get() || !put_alone(worker, shards, key.clone(), number).await {
                 return;
             }
@@ -386,7 +384,7 @@ async fn put_alone(worker: &mut Worker, shards: u32, key: Bytes, number: u64) ->
     worker.lane.run(CallKind::Write { condition_is_remembered: true }, shard, put).await.is_ok()
 }
 
-/// Once everything is mended: an audit must succeed.
+/// After the faults: repeats the audits until they succeed, and checks the lists.
 pub(crate) async fn last_count(bank: Rc<Bank>, mut worker: Worker) {
     let mut is_counted = !bank.is_open.get();
     while !is_counted {

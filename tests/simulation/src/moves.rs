@@ -1,8 +1,8 @@
-//! Replicas that move while everything else happens: movers that order changes of the shards' groups, by chance,
-//! several at a time and against each other, and order again what was ordered long ago.
+//! Replica moves during the ordinary load and faults. Several movers send random, conflicting membership changes, and
+//! resend old ones.
 //!
-//! Checked: a shard has one configuration at each index of its log; no replica id is opened a second time, whatever
-//! came late or was restarted with old data; and in the end each shard is where its leader says, and nowhere else.
+//! Checked: a shard has one configuration at each log index; no replica ID is created twice, despite late commands and
+//! restarts with old data; and at the end, each shard is on exactly the nodes that its leader reports.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +26,7 @@ pub(crate) const MOVERS: usize = 2;
 /// Voters that a shard is to have in the end.
 const VOTERS: usize = 3;
 
-/// Orders that a mover remembers, to send them again.
+/// The number of commands that a mover remembers and may resend.
 const REMEMBERED: usize = 48;
 
 pub(crate) const PAUSE: Duration = Duration::from_millis(50);
@@ -39,22 +39,22 @@ type Members = Vec<(u64, i32)>;
 pub(crate) struct Moves {
     /// By shard: the last generation that was given to a replica.
     generations: RefCell<BTreeMap<u32, u64>>,
-    /// By shard and index: the configuration there, as a leader said.
+    /// By shard and index: the configuration that a leader reported.
     configurations: RefCell<BTreeMap<(u32, u64), Members>>,
-    /// By shard: what the leader said last.
+    /// By shard: the leader's final report.
     last: RefCell<BTreeMap<u32, v1::ShardView>>,
     /// No further moves.
     pub(crate) is_over: Cell<bool>,
-    /// Movers at work.
+    /// The number of running movers.
     working: Cell<usize>,
-    /// Orders that were carried out.
+    /// The number of commands that succeeded.
     pub(crate) done: Cell<u64>,
-    /// Of them, those that changed who votes.
+    /// The number of those that changed the voters.
     pub(crate) swaps: Cell<u64>,
 }
 
 impl Moves {
-    /// The id of a replica that was never there.
+    /// Returns an unused replica ID.
     fn new_replica(&self, shard: u32, node: u32) -> u64 {
         let mut generations = self.generations.borrow_mut();
         let generation = generations.entry(shard).or_default();
@@ -62,7 +62,7 @@ impl Moves {
         *generation << 36 | u64::from(shard) << 16 | u64::from(node)
     }
 
-    /// Takes in what a leader says of its group.
+    /// Records a leader's report, and checks it against earlier ones.
     fn take(&self, scene: &Scene, view: &v1::ShardView) {
         let members: Members = view.members.iter().map(|member| (member.replica_id, member.role)).collect();
         let at = (view.shard, view.configuration_index);
@@ -76,7 +76,7 @@ impl Moves {
         }
     }
 
-    /// What must hold once all is at rest.
+    /// Checks the placement of the replicas at the end of the run.
     pub(crate) fn check(&self, scene: &Scene, statuses: &Statuses) {
         for (shard, view) in self.last.borrow().iter() {
             let wanted: BTreeSet<u32> = view.members.iter().map(|member| member.node_number).collect();
@@ -91,7 +91,7 @@ impl Moves {
     }
 }
 
-/// Someone who orders moves.
+/// A client that moves replicas.
 pub(crate) struct Mover {
     scene: Rc<Scene>,
     pub(crate) lane: Lane,
@@ -107,7 +107,7 @@ impl Mover {
         Self { scene, lane, moves, shards, nodes, remembered: Vec::new() }
     }
 
-    /// Moves replicas about until it is over.
+    /// Moves replicas until the run stops the moves.
     pub(crate) async fn work(mut self) {
         self.moves.working.set(self.moves.working.get() + 1);
         while !self.moves.is_over.get() {
@@ -162,7 +162,7 @@ impl Mover {
             return Some(swap(learner.replica_id, 0));
         }
         let leaves = any(&voters);
-        // A leader that is demoted hands over by itself; mostly it is asked to before.
+        // A demoted leader hands over by itself, but usually the mover requests a transfer first.
         match leaves == view.leader && random.chance(0.6) {
             true => Some(Action::TransferLeader(any(&voters))),
             false => Some(swap(learner.replica_id, leaves)),
@@ -205,7 +205,7 @@ impl Mover {
         }
     }
 
-    /// What brings the group nearer to three voters and nobody else; `None`: nothing is left to do.
+    /// The next step towards exactly three voters and no learner, or `None` if the group is there.
     fn tidy(&self, view: &v1::ShardView) -> Option<Action> {
         let of = |role| view.members.iter().filter(move |member| member.role() == role).collect::<Vec<_>>();
         let (voters, learners) = (of(MemberRole::Voter), of(MemberRole::Learner));
@@ -226,11 +226,11 @@ pub(crate) fn swap(promote: u64, demote: u64) -> Action {
     Action::Swap(v1::ShardSwap { promote, demote })
 }
 
-/// Ends all moves that are under way: three voters for each shard.
+/// Completes all moves, so that each shard has three voters.
 pub(crate) async fn finish(worker: Worker, moves: Rc<Moves>, (shards, nodes): (u32, usize)) {
     let scene = worker.scene.clone();
     let mut mover = Mover::new(scene.clone(), worker.lane, moves.clone(), (shards, nodes));
-    // What they have ordered may still come.
+    // The movers' last commands may still be in flight.
     while moves.working.get() > 0 {
         mover.lane.runtime.sleep(PAUSE).await;
     }

@@ -1,5 +1,5 @@
-//! What breaks the cluster: a schedule of faults and their ends, drawn from the seed as the run goes on. Every fault
-//! ends, and every node that goes comes back.
+//! Injects faults, on a schedule that is drawn from the seed during the run. Every fault ends, and every stopped node
+//! restarts.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,10 +14,10 @@ use super::plan::healthy_network;
 use super::rot::{self, Rot};
 use super::workload::Scene;
 
-/// Something that is done at its time.
+/// A scheduled action.
 #[derive(Clone, Copy, Debug)]
 enum Act {
-    /// Another fault, whichever the seed draws.
+    /// Inject a random fault.
     Strike,
     /// A fault that every run has.
     Must(Fault),
@@ -28,7 +28,7 @@ enum Act {
     CalmNetwork,
     CalmDisk(usize),
     PowerCut(usize),
-    /// Something that a bad disk does, and its end.
+    /// The start and the end of a fault of the bad disk.
     Rot,
     CalmRot,
 }
@@ -38,12 +38,12 @@ enum Fault {
     PowerCutOne,
     PowerCutMajority,
     PowerCutAll,
-    /// One node goes for so long that the others' logs no longer reach back to where it was.
+    /// One node stays down until the others have truncated the entries that it needs.
     Away,
     Kill,
     Stop,
     Pause,
-    /// A node that leads something is cut off from the others, not from its clients.
+    /// A leader's node is partitioned from the other nodes, but not from the clients.
     CutOffLeader,
     CutOff,
     OneWay,
@@ -57,7 +57,7 @@ enum Fault {
     WallClock,
 }
 
-/// Faults by how often they are drawn.
+/// The relative frequency of each fault.
 const WEIGHTS: [(Fault, u64); 17] = [
     (Fault::PowerCutOne, 10),
     (Fault::PowerCutMajority, 4),
@@ -87,7 +87,7 @@ const REQUIRED: [(u64, u64, Fault); 5] = [
     (60, 95, Fault::PowerCutOne),
 ];
 
-/// The one who breaks things.
+/// The fault injector.
 pub(crate) struct Nemesis {
     cluster: Rc<Cluster>,
     scene: Rc<Scene>,
@@ -101,14 +101,14 @@ pub(crate) struct Nemesis {
     /// By time and order of scheduling.
     acts: BTreeMap<(Duration, u64), Act>,
     scheduled: u64,
-    /// Nodes whose disk was told to fail, and that may therefore give up.
+    /// Whether a disk failure was injected on each node, which permits a fatal error there.
     excused: Vec<bool>,
-    /// The node whose disk is bad, in worlds that have one.
+    /// The node with a bad disk, if the run has one.
     rot: Option<Rot>,
     pub(crate) counts: Counts,
 }
 
-/// What was done.
+/// Statistics of the injected faults.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) faults: u64,
@@ -151,7 +151,7 @@ impl Nemesis {
         self.rot.as_ref().map(|rot| rot.position)
     }
 
-    /// Breaks things for as long as the plan says, then mends everything.
+    /// Injects faults for the plan's duration, and then ends them all.
     pub(crate) fn run(&mut self) {
         self.run_with(REQUIRED);
     }
@@ -200,7 +200,7 @@ impl Nemesis {
         self.mend();
     }
 
-    /// Lets time pass; a node that gives up meanwhile must have a reason, and is started again.
+    /// Lets time pass. Restarts nodes that exit, and reports a violation unless a disk fault explains the error.
     pub(crate) fn wait_until(&mut self, until: Duration) {
         let simulation = self.cluster.simulation.clone();
         loop {
@@ -218,7 +218,7 @@ impl Nemesis {
             if self.excused[position] {
                 self.counts.excused_failures += 1;
             } else {
-                self.scene.violation(format!("node {} gave up: {failure}", position + 1));
+                self.scene.violation(format!("node {} failed: {failure}", position + 1));
             }
         }
         for position in 0..self.cluster.nodes.len() {
@@ -247,10 +247,10 @@ impl Nemesis {
         for position in self.cluster.in_state(State::Down) {
             self.cluster.boot(position);
         }
-        tracing::info!("all is mended");
+        tracing::info!("all faults have ended");
     }
 
-    /// Starts whatever is down: for the time after [`Nemesis::run`].
+    /// Lets time pass, and then starts every node that is down. For use after [`Nemesis::run`].
     pub(crate) fn settle(&mut self, duration: Duration) {
         let until = self.cluster.simulation.now() + duration;
         self.wait_until(until);
@@ -311,7 +311,7 @@ impl Nemesis {
         }
         self.cluster.boot(position);
         if self.random.chance(0.15) {
-            // The power goes again while it recovers.
+            // Cut the power again during recovery.
             let soon = self.between(1, 400);
             self.schedule(soon, Act::PowerCut(position));
         }
@@ -330,7 +330,7 @@ impl Nemesis {
     }
 
     fn strike(&mut self, fault: Fault) {
-        tracing::info!(?fault, "strikes");
+        tracing::info!(?fault, "injecting a fault");
         self.counts.faults += 1;
         let all = self.cluster.nodes.len();
         match fault {
@@ -436,7 +436,7 @@ impl Nemesis {
                 }
             }
             Fault::Split => {
-                // A bridge: two that cannot talk to each other, and others that talk to both.
+                // A partial partition: two nodes cannot reach each other, but the others reach both.
                 network.partition(hosts[victim], others[self.random.index(others.len())]);
             }
             _ => {

@@ -1,5 +1,5 @@
-//! Watches the nodes through their own status while they are being broken, and holds what they say against each
-//! other: two leaders in one term, or two states at one index, are never right.
+//! Polls the nodes' status during the faults, and compares the reports. Two leaders in one term, or two states at one
+//! index, are violations.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(400);
 /// What has been observed.
 #[derive(Default)]
 pub(crate) struct Observed {
-    /// Node position that said it leads, by shard and term.
+    /// The position of the node that reported itself as leader, by shard and term.
     leaders: BTreeMap<(u32, u64), usize>,
     /// State hash by shard and applied index.
     states: BTreeMap<(u32, u64), (u64, usize)>,
@@ -33,7 +33,7 @@ pub(crate) struct Observed {
 }
 
 impl Observed {
-    /// Takes in what a node said; returns what cannot be.
+    /// Records a node's status, and returns the violations that it shows.
     pub(crate) fn take(&mut self, node: usize, status: &v1::NodeStatusReply) -> Vec<String> {
         let mut wrong = Vec::new();
         self.samples += 1;
@@ -56,7 +56,7 @@ impl Observed {
                     self.leading.insert(shard.shard, node);
                 }
             }
-            // A replica that knows its state to be damaged says so, and serves and counts nothing until it has another.
+            // A quarantined replica reports its corruption, and serves nothing until a snapshot replaces its state.
             if shard.repair_source() == v1::RepairSource::Snapshot {
                 continue;
             }
@@ -86,7 +86,7 @@ impl Observed {
     }
 }
 
-/// Asks every node again and again.
+/// Polls every node until the run is closed.
 pub(crate) async fn observe(
     runtime: SimRuntime,
     addresses: Vec<String>,

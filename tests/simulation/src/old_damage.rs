@@ -1,5 +1,4 @@
-//! A bad place in the log of the only node that has all of a shard, among entries that are applied: a node that comes
-//! back needs them.
+//! A lagging node needs log entries that are corrupt, though already applied, on the only up-to-date node.
 
 use std::time::Duration;
 
@@ -15,16 +14,16 @@ use super::trace::{self, Heard};
 /// How long writes may wait for a leader.
 const SERVES_WITHIN: Duration = Duration::from_secs(20);
 
-/// More than a leader keeps in memory for those who are behind.
+/// More entries than a leader caches for lagging followers.
 const WRITES: usize = 400;
 const VALUE_BYTES: usize = 1_000;
 
 const EARLY: &[u8] = b"what the node that was away does not have";
 
-/// Has a node come back that is behind, to one whose log is damaged there. `shown`: prints their logs.
+/// Restarts a lagging node, whose only peer has a corrupt entry among those it needs. `shown`: prints their logs.
 ///
 /// # Panics
-/// If they do not serve together.
+/// If the two nodes do not accept a write.
 pub fn costs_a_snapshot(shown: bool) {
     trace::listen(&Heard::default(), shown, run);
 }
@@ -32,7 +31,7 @@ pub fn costs_a_snapshot(shown: bool) {
 fn run() {
     let mut plan = Plan::draw(&Random::new(7));
     (plan.nodes, plan.shards, plan.cores_max) = (3, 1, 1);
-    // The log keeps all of it, also what is behind a checkpoint.
+    // The log retains all entries, including those that a checkpoint covers.
     (plan.segment_bytes, plan.checkpoint_after_bytes) = (4 << 20, 250 << 10);
     let simulation = Simulation::new(1, plan.options());
     let cluster = Cluster::new(&simulation, &plan);
@@ -42,7 +41,7 @@ fn run() {
 
     cluster.kill(2);
     let filling = (0..WRITES).map(|_| ("filling", Bytes::from(vec![7; VALUE_BYTES])));
-    // No value of today is damaged.
+    // The value is overwritten, so the corruption affects no live data.
     let early = [EARLY, b"later"].map(|value| ("early", Bytes::from_static(value)));
     put_all(&cluster, client, early.into_iter().chain(filling).collect());
     let disk = simulation.disk(cluster.nodes[0].host);
@@ -51,7 +50,7 @@ fn run() {
         let at = content.windows(EARLY.len()).position(|bytes| bytes == EARLY)?;
         Some((path, at as u64))
     });
-    let (path, at) = place.expect("it is in the log");
+    let (path, at) = place.expect("the value is in the log");
     disk.flip_bit(&path, at + 3, 1);
 
     cluster.kill(1);
@@ -60,7 +59,7 @@ fn run() {
     assert!(cluster.take_failures().is_empty());
 }
 
-/// Puts one after the other, by way of whoever takes it.
+/// Puts the pairs in order, through any node that accepts them.
 fn put_all(cluster: &Cluster, client: HostId, pairs: Vec<(&'static str, Bytes)>) {
     let addresses = cluster.addresses();
     cluster.simulation.block_on(client, async move |runtime| {
@@ -74,7 +73,7 @@ fn put_all(cluster: &Cluster, client: HostId, pairs: Vec<(&'static str, Bytes)>)
                 {
                     break;
                 }
-                assert!(runtime.now() < until, "nobody takes {key}");
+                assert!(runtime.now() < until, "no node accepts {key}");
                 runtime.sleep(Duration::from_millis(100)).await;
                 turn += 1;
                 link = Alone::reach(&runtime, &addresses[turn % addresses.len()]).await;

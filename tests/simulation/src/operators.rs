@@ -1,9 +1,9 @@
-//! What people do to clusters, as `docs/operate/cluster_changes.md` tells them to: they restart, move, drain, replace
-//! and remove nodes, lose disks and fill them, and set clocks wrong; with care, or one thing right after the other.
+//! Operator actions, as `docs/operate/cluster_changes.md` describes them: restarting, moving, draining, replacing and
+//! removing nodes, losing and filling disks, and setting clocks wrong. Some follow each other without a health check.
 //!
-//! Two things are demanded all the time. Every shard serves again soon after each step, since a majority of its
-//! replicas is left whatever is done here. And *green means green*: while all nodes say that all is well, an outside
-//! prober must get on; in the end, when it does, they must say so.
+//! Two properties must hold throughout. Every shard serves again soon after each step, since no action removes a
+//! majority of its replicas. And health reports are accurate: while all nodes report good health, an external prober
+//! must succeed, and at the end all nodes must report good health.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -30,16 +30,16 @@ use krita_tests::seeds;
 const SHARDS: u32 = 6;
 const REPLICAS: usize = 3;
 
-/// Within this time after a step every shard is served again. A call that began before that may take a while to fail.
+/// Within this time after a step, every shard must serve again. An earlier call may first have to time out.
 const SERVES_WITHIN: Duration = Duration::from_secs(8);
 
-/// For so long the nodes may say that all is well while some shard is not served, calls that time out included.
+/// How long the nodes may report good health while a shard is unavailable, including a call's timeout.
 const GREEN_MAX: Duration = Duration::from_secs(5).saturating_add(CALL_TIMEOUT);
 
-/// Within this time everything is whole again: copies are made, and nothing is on its way.
+/// Within this time, the cluster must be healthy and fully replicated again.
 const WHOLE_WITHIN: Duration = Duration::from_secs(150);
 
-/// How long an order may take until somebody carries it out: a member must be seen to be down before it is retired.
+/// How long the cluster may take to accept a change. For example, a member is retired only once it is marked as down.
 const ORDERED_WITHIN: Duration = Duration::from_secs(40);
 
 /// Between two changes of addresses.
@@ -50,38 +50,37 @@ const STEP: Duration = Duration::from_millis(200);
 /// One thing that an operator does.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Action {
-    /// Nothing for a while: groups fall silent.
+    /// Waits, so that the Raft groups become idle.
     Wait,
     /// Kills a node, or stops it, and starts it again.
     Restart,
-    /// The same with another address.
+    /// Restarts a node with another address.
     Move,
-    /// The same with other settings than the other nodes have.
+    /// Restarts a node with settings that differ from the other nodes'.
     Configure,
     /// A machine freezes for a while.
     Freeze,
     /// A machine is cut off from the others for a while, and still answers clients.
     CutOff,
-    /// The power of a machine fails while its disk is busy, and comes again.
+    /// A machine loses power while its disk is busy, and restarts.
     LosePower,
-    /// The network is slow for a while, loses packets, breaks connections, or carries one machine's in one direction
-    /// only.
+    /// For a while, the network is slow, loses packets, resets connections, or partitions one machine in one direction.
     DisturbNetwork,
     /// A disk is slow for a while, or hangs.
     DisturbDisk,
     /// One clock is wrong for a while, by hours or days.
     SetClock,
-    /// One disk fills up, and has room again.
+    /// One disk is full for a while.
     FillDisk,
     /// A disk is lost; the node starts again with an empty one.
     LoseDisk,
     /// A machine is lost. A new one takes its place, under another name and address.
     Replace,
-    /// A node is drained, and called back; or the job is cancelled.
+    /// A node is drained, and then recommissioned or the job is cancelled.
     Drain,
     /// A node is removed, starts again with its old data, and then with none.
     Decommission,
-    /// The same for a node that is down, and said to be lost.
+    /// A node is killed and retired. It then restarts as after `Decommission`.
     Retire,
 }
 
@@ -90,7 +89,7 @@ use Action::{
     LosePower, Move, Replace, Restart, Retire, SetClock, Wait,
 };
 
-/// What may follow without a look at how the cluster is: it takes no copy away.
+/// The actions that may run without a health check first, because they remove no replica.
 const HASTY: [Action; 11] = [
     Wait,
     Restart,
@@ -123,7 +122,7 @@ const ALL: [Action; 16] = [
     Retire,
 ];
 
-/// What came of a seed.
+/// The results of a seed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Operated {
     /// What was done, in order.
@@ -132,10 +131,10 @@ pub struct Operated {
     pub calls: u64,
 }
 
-/// Runs a seed: some machines, and an operator with them.
+/// Runs random operator actions on three to five machines.
 ///
 /// # Errors
-/// What went wrong, after what.
+/// The violation, and the actions that preceded it.
 pub fn run(seed: u64) -> Result<Operated, String> {
     let random = Random::new(seed ^ 0x6f70_6572);
     let mut plan = Plan::draw(&random);
@@ -149,8 +148,8 @@ pub fn run(seed: u64) -> Result<Operated, String> {
     outcome.map_err(told)
 }
 
-/// Two of three machines lose their disks at once. Nothing is served until an operator has the third go on alone, by
-/// the steps of `kritactl shard recover`; then the two join again with empty disks.
+/// Two of three machines lose their disks at once. Nothing is served until an operator recovers each shard from the
+/// third, by the steps of `kritactl shard recover`. Then the two machines rejoin with empty disks.
 ///
 /// # Errors
 /// What went wrong.
@@ -171,7 +170,7 @@ pub fn recover(seed: u64) -> Result<(), String> {
         operator.site.disk(*machine).wipe();
     }
     operator.probes.accept_data_loss();
-    // Reads that had begun before have ended by then.
+    // Wait until the reads in flight have ended.
     operator.pass(2 * CALL_TIMEOUT)?;
     operator.go_on_alone(left, 0, &numbers)?;
     for number in &numbers {
@@ -189,11 +188,11 @@ struct Operator {
     site: Site,
     probes: Rc<Probes>,
     random: Random,
-    /// What was done, for people.
+    /// The actions so far, for error messages.
     story: Vec<String>,
-    /// Since when the nodes say that all is well.
+    /// Since when all nodes have reported good health.
     green_since: Option<Duration>,
-    /// When a node was given another address last.
+    /// When a node's address last changed.
     moved_at: Duration,
 }
 
@@ -210,14 +209,14 @@ impl Operator {
             let action = choice[self.random.index(choice.len())];
             let machine = self.random.index(self.site.machines().len());
             if !is_hasty {
-                self.until(WHOLE_WITHIN, "a node may never stop", |operator| operator.may_stop(machine))?;
+                self.until(WHOLE_WITHIN, "the node does not become safe to stop", |operator| operator.may_stop(machine))?;
             }
             let hasty = if is_hasty { " at once" } else { "" };
             self.story.push(format!("{:.0?} {action:?} {}{hasty}", self.site.now(), self.site.name(machine)));
             actions.push(action);
             self.act(action, machine)?;
         }
-        self.await_whole("all of it")?;
+        self.await_whole("all actions")?;
         Ok(Operated { actions, calls: self.probes.calls.get() })
     }
 
@@ -317,7 +316,7 @@ impl Operator {
         }
     }
 
-    /// What `kritactl node may-stop` says.
+    /// The check of `kritactl node may-stop`.
     fn may_stop(&self, machine: usize) -> bool {
         let number = self.site.number(machine);
         let told = self.site.machines().filter_map(|other| self.site.status(other));
@@ -343,7 +342,7 @@ impl Operator {
         self.expect_service(began)
     }
 
-    /// Only where others can take what the node holds.
+    /// Decommissions a node, if enough others remain to take its replicas.
     fn decommission(&mut self, machine: usize) -> Result<(), String> {
         if self.site.machines().len() <= REPLICAS {
             return self.pass(self.between(0, 2_000));
@@ -360,11 +359,12 @@ impl Operator {
         self.come_back_for_nothing(machine)
     }
 
-    /// A removed node starts with its old data, which must do no harm and bring it nowhere, and then with none.
+    /// Restarts a removed node with its old data, which must neither do harm nor readmit it, and then with an empty
+    /// disk.
     fn come_back_for_nothing(&mut self, machine: usize) -> Result<(), String> {
         self.site.kill(machine);
         self.site.boot(machine);
-        self.until(Duration::from_secs(30), "it does not learn that it was removed", |operator| {
+        self.until(Duration::from_secs(30), "the node does not learn that it was removed", |operator| {
             operator.is_removed(machine)
         })?;
         self.site.kill(machine);
@@ -377,7 +377,7 @@ impl Operator {
         self.site.status(machine).is_some_and(|status| krita_proto::condition::of(&status).removed)
     }
 
-    /// Lets time pass, and looks whether anything is wrong meanwhile.
+    /// Lets time pass, and checks for violations meanwhile.
     fn pass(&mut self, time: Duration) -> Result<(), String> {
         let until = self.site.now() + time;
         while self.site.now() < until {
@@ -415,14 +415,14 @@ impl Operator {
         Ok(())
     }
 
-    /// All is well by every node's word, and every shard has all its copies.
+    /// Waits until every node reports good health, and every shard is fully replicated and served.
     fn await_whole(&mut self, what: &str) -> Result<(), String> {
         let from = self.site.now();
         while self.complaint().is_some() || self.probes.unserved(from).is_some() {
             if self.site.now() > from + WHOLE_WITHIN {
                 let complaint = self.complaint().or_else(|| self.probes.unserved(from)).unwrap_or_default();
                 return Err(format!(
-                    "not whole {WHOLE_WITHIN:?} after {what}: {complaint}\nnodes: {}",
+                    "not healthy {WHOLE_WITHIN:?} after {what}: {complaint}\nnodes: {}",
                     self.shown()
                 ));
             }
@@ -431,7 +431,7 @@ impl Operator {
         Ok(())
     }
 
-    /// What the nodes themselves say is wrong.
+    /// The first problem that the nodes' own status shows.
     fn complaint(&self) -> Option<String> {
         let mut led = BTreeSet::new();
         for machine in self.site.machines() {
@@ -449,7 +449,7 @@ impl Operator {
             let leads = status.shards.iter().filter(|shard| shard.role == "leader");
             led.extend(leads.map(|shard| shard.shard));
         }
-        (0..=SHARDS).find(|shard| !led.contains(shard)).map(|shard| format!("nobody leads shard {shard}"))
+        (0..=SHARDS).find(|shard| !led.contains(shard)).map(|shard| format!("shard {shard} has no leader"))
     }
 
     fn look(&mut self) -> Result<(), String> {
@@ -468,7 +468,7 @@ impl Operator {
             && let Some(unserved) = self.probes.unserved(now - GREEN_MAX)
         {
             return Err(format!(
-                "all nodes say since {since:.1?} that all is well, but at {now:.1?} {unserved}"
+                "all nodes have reported good health since {since:.1?}, but at {now:.1?} {unserved}"
             ));
         }
         Ok(())
@@ -494,7 +494,7 @@ impl Operator {
         self.site.machines().map(shown).collect::<Vec<_>>().join(" | ")
     }
 
-    /// Has the replica on a machine become the whole group of its shard.
+    /// Forces the replica on a machine to become the only member of its group.
     fn go_on_alone(&mut self, machine: usize, shard: u32, lost: &[u32]) -> Result<(), String> {
         let until = self.site.now() + ORDERED_WITHIN;
         while self.site.now() < until {
@@ -518,15 +518,15 @@ impl Operator {
                 };
                 told.set(Some(is_done));
             });
-            self.until(4 * CALL_TIMEOUT, "an order has no end", |_| outcome.get().is_some())?;
+            self.until(4 * CALL_TIMEOUT, "a recovery request does not end", |_| outcome.get().is_some())?;
             if outcome.get() == Some(true) {
                 return Ok(());
             }
         }
-        Err(format!("shard {shard} does not go on alone"))
+        Err(format!("cannot recover shard {shard}"))
     }
 
-    /// Has any node carry a change out, and returns the job that has begun, if one has.
+    /// Submits a change through any node, and returns the job that it started, or 0.
     fn order(&mut self, change: Change) -> Result<u64, String> {
         let addresses: Vec<String> = {
             let up = self.site.machines().filter(|machine| self.site.is_up(*machine));
@@ -542,7 +542,7 @@ impl Operator {
                 if let Ok((mut link, _)) = Link::open(&runtime, address, &greeting(), CALL_TIMEOUT).await {
                     match link.call(&runtime, &request, 2 * CALL_TIMEOUT).await {
                         Ok(Response::ClusterChange(reply)) => return done.set(Some(reply.job)),
-                        // It may be done soon, as where a node is to be seen to be down first.
+                        // A retry may succeed, for example once a node is marked as down.
                         Err(Attempt::Refused(error)) => *refused.borrow_mut() = error.message.message,
                         Ok(_) | Err(_) => {}
                     }
@@ -551,7 +551,7 @@ impl Operator {
             }
         });
         let ordered =
-            self.until(ORDERED_WITHIN, &format!("nobody carries out {told}"), |_| is_done.get().is_some());
+            self.until(ORDERED_WITHIN, &format!("no node accepts {told}"), |_| is_done.get().is_some());
         ordered.map_err(|wrong| format!("{wrong}: {}", refusal.borrow()))?;
         Ok(is_done.get().unwrap_or_default())
     }

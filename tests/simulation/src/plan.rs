@@ -1,4 +1,4 @@
-//! What a seed decides before its run begins: the cluster, its clients, and how unkind the world is.
+//! The parameters that a seed fixes before its run: the cluster, the clients and the rate of faults.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use krita_runtime::sim::{Latency, NetworkOptions, Random, SimulationOptions};
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) nodes: usize,
-    /// So many of the nodes, the last ones, are not founders: they join when they are first started.
+    /// The last this many nodes are not founders: they join when they are first started.
     pub(crate) joiners: usize,
     pub(crate) shards: u32,
     pub(crate) cores_max: u16,
@@ -26,9 +26,9 @@ pub(crate) struct Plan {
     pub(crate) think_max: Duration,
     pub(crate) attempt_timeout: Duration,
     pub(crate) call_timeout: Duration,
-    /// How long values are, by how often: mostly short, now and then of several pieces.
+    /// The maximum size of most values. One value in twenty may be eight times as large.
     pub(crate) value_bytes_max: usize,
-    /// How long clients work while the world is unkind.
+    /// How long the faults last.
     pub(crate) load: Duration,
     /// Mean pause between two faults.
     pub(crate) calm_mean: Duration,
@@ -59,12 +59,12 @@ impl Plan {
             calm_mean: Duration::from_millis(random.between(1_500, 4_000)),
             wall_clock_error_max: SimulationOptions::default().wall_clock_error_max,
         };
-        // From what was drawn already, so that a seed goes on to mean the same world.
+        // Derived without another random draw, which would change the run of every existing seed.
         plan.has_uneven_timeouts = plan.call_timeout.as_millis().is_multiple_of(4);
         plan
     }
 
-    /// The world without faults.
+    /// The simulator's options without faults.
     pub(crate) fn options(&self) -> SimulationOptions {
         SimulationOptions {
             poll_time: Latency { min: Duration::from_micros(1), max: Duration::from_micros(20) },
@@ -75,7 +75,7 @@ impl Plan {
     }
 }
 
-/// The network when nothing is being broken.
+/// The network's options without faults.
 pub(crate) fn healthy_network() -> NetworkOptions {
     NetworkOptions { latency: Latency::micros(100, 2_000), ..NetworkOptions::default() }
 }

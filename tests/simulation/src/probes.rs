@@ -1,8 +1,7 @@
-//! An outside prober: writes and reads one key of each shard, again and again, whatever the nodes say of themselves.
+//! An external prober, which keeps writing and reading one key per shard, regardless of the nodes' reported health.
 //!
-//! It writes growing numbers: what is read must be the last that was acknowledged, or a later one, or one whose outcome
-//! was never known, since that may come to be at any time. A second client only reads: it may still ask a node that led
-//! the shard before.
+//! It writes increasing numbers. A read must return the last acknowledged number, a later one, or one with an unknown
+//! outcome, which may be applied at any time. A second client only reads, so it may still contact a former leader.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +29,7 @@ pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// What all probes have found.
 #[derive(Default)]
 pub(super) struct Probes {
-    /// By shard: when the last call began that ended well.
+    /// By shard: the start of the last successful call.
     served: RefCell<BTreeMap<u32, Duration>>,
     /// By shard: why the last call failed.
     failures: RefCell<BTreeMap<u32, String>>,
@@ -45,7 +44,7 @@ pub(super) struct Probes {
 struct Known {
     /// The last number that was acknowledged.
     certain: u64,
-    /// Numbers that may still come to be.
+    /// The numbers whose writes may still be applied.
     unknown: BTreeSet<u64>,
 }
 
@@ -74,7 +73,7 @@ impl Probes {
         }
     }
 
-    /// A client of its own.
+    /// Creates a probe with its own client.
     fn probe(self: &Rc<Self>, site: &Site, shard: u32, shards: u32, known: &Rc<RefCell<Known>>) -> Probe {
         let runtime = site.simulation.runtime(site.client);
         let options = Rc::new(ClientOptions {
@@ -94,7 +93,7 @@ impl Probes {
         }
     }
 
-    /// A shard that was not served by a call that began at `since` or later, and why, if there is one.
+    /// Describes a shard on which no call has succeeded that began at `since` or later, if there is one.
     pub(super) fn unserved(&self, since: Duration) -> Option<String> {
         let served = self.served.borrow();
         let (shard, at) = served.iter().find(|(_, at)| **at < since)?;
@@ -131,7 +130,7 @@ impl Probe {
 
     async fn only_read(mut self) {
         loop {
-            // Whether the shard is served, the writer tells.
+            // Only the writer tracks availability.
             let _ = self.get().await;
             self.lane.runtime.sleep(PAUSE / 3).await;
         }

@@ -1,5 +1,5 @@
-//! A node as the process of a simulated host: the one place that starts one, so that the node is compiled once for all
-//! that runs it in the simulator.
+//! Starts a node on a simulated host. Only this module does, so that the generic node is compiled once for all
+//! simulations.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -11,17 +11,17 @@ use krita_node::{Addresses, CoreMessage, NodeInput, StopSignal, run_core};
 use krita_runtime::sim::{HostId, SimHandoff, SimMesh, SimRuntime, Simulation};
 use krita_runtime::{CoreId, Runtime};
 
-/// What a node makes of this `krita.yaml`.
+/// Parses the text of a `krita.yaml`.
 ///
 /// # Panics
-/// If it refuses it.
+/// If the configuration is invalid.
 pub fn config(text: &str) -> Config {
     let sources = Sources { file: Some((Path::new("/krita.yaml"), text)), ..Sources::default() };
     load(sources).unwrap_or_else(|errors| panic!("the configuration: {errors}")).config
 }
 
-/// Starts a node on this many cores, which ends when it is told to. `gave_up` hears why a core has ended by itself;
-/// then the whole process ends.
+/// Starts a node on this many cores, and returns the signal that stops it. If a core fails, `on_failure` receives the
+/// error, and the whole process is killed.
 pub fn start(
     simulation: &Simulation,
     host: HostId,
@@ -59,7 +59,7 @@ pub fn start(
     stop
 }
 
-/// Starts a node that must not end by itself.
+/// Starts a node that must not fail.
 ///
 /// # Panics
 /// If it does.

@@ -1,5 +1,5 @@
-//! A node with a bad disk: in some worlds one node's disk damages files, loses, misplaces and repeats writes, cannot
-//! read, is full, slow or stuck, now and then, among all the other faults. The other nodes' disks only lose power.
+//! A node with a bad disk. In some runs, one node's disk corrupts files; loses, misdirects and repeats writes; fails
+//! reads; or is full, slow or hung. These faults come on top of those that the nemesis injects on every node.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,10 +10,10 @@ use krita_runtime::sim::{Damage, DiskControl, DiskFaultOptions, Random};
 /// Mean pause between two faults of the disk.
 const CALM_MEAN_MS: u64 = 6_000;
 
-/// Share of the worlds that have such a node, in percent.
+/// The percentage of runs that have such a node.
 const WORLDS_PERCENT: u64 = 50;
 
-/// What a disk does at once, or for a while.
+/// A fault of the bad disk, which is either instant or lasts for a while.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     Damage(Damage),
@@ -27,7 +27,7 @@ enum Fault {
     Hang,
 }
 
-/// Faults by how often they are drawn.
+/// The relative frequency of each fault.
 const WEIGHTS: [(Fault, u64); 13] = [
     (Fault::Damage(Damage::FlippedBit), 12),
     (Fault::Damage(Damage::ZeroedBlock), 6),
@@ -44,22 +44,21 @@ const WEIGHTS: [(Fault, u64); 13] = [
     (Fault::Hang, 3),
 ];
 
-/// The node whose disk is bad, and what is drawn for it. Its draws are its own: worlds without one are as they would
-/// be if there were none.
+/// The node with the bad disk. It has its own random generator, so that it does not change the draws of other runs.
 pub(crate) struct Rot {
     pub(crate) position: usize,
     random: Random,
 }
 
-/// What no fault hits: what nobody can give back, and the copies of files that stand twice. With both damaged the node
-/// would rightly refuse to run. While such a file is replaced, its next content has a name of its own.
+/// Whether a file is exempt from faults: it cannot be restored, or is the second copy of a duplicated file. With both
+/// copies corrupt, the node would rightly refuse to start. A file that is being replaced has the suffix `.new`.
 fn spares(path: &Path) -> bool {
     let name = path.file_name().map(|name| name.to_string_lossy()).unwrap_or_default();
     let name = name.strip_suffix(".new").unwrap_or(&name);
     name == "lock" || name.ends_with(".created") || name.ends_with(".copy")
 }
 
-/// Whether a file that is to stand twice stands once yet: damage would then be as bad as to both.
+/// Whether a duplicated file has no second copy yet. Corrupting it would be like corrupting both copies.
 fn stands_once(disk: &DiskControl) -> bool {
     let files = disk.files();
     let is_there = |name: &str| files.iter().any(|path| path == Path::new(name));
@@ -69,7 +68,7 @@ fn stands_once(disk: &DiskControl) -> bool {
 }
 
 impl Rot {
-    /// Which node of this seed's world has a bad disk, if one has.
+    /// Draws the node with a bad disk, if this seed has one.
     pub(crate) fn draw(seed: u64, nodes: usize) -> Option<Self> {
         let random = Random::new(seed ^ 0x0062_6164_6469_736b);
         let has_one = random.below(100) < WORLDS_PERCENT;
@@ -81,7 +80,7 @@ impl Rot {
         Duration::from_millis(self.random.between(CALM_MEAN_MS / 5, CALM_MEAN_MS * 9 / 5))
     }
 
-    /// One fault. Returns how long it lasts.
+    /// Injects one fault, and returns its duration.
     pub(crate) fn strike(&self, disk: &DiskControl) -> Duration {
         let fault = self.draw_fault();
         tracing::info!(?fault, node = self.position + 1, "the disk is bad");
@@ -126,7 +125,7 @@ impl Rot {
     }
 }
 
-/// Ends what lasts. What is damaged stays damaged.
+/// Ends the lasting faults. Corrupted data stays corrupt.
 pub(crate) fn calm(disk: &DiskControl) {
     disk.set_faults(DiskFaultOptions::default());
     disk.set_capacity(None);

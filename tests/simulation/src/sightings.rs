@@ -1,5 +1,5 @@
-//! What gossip makes of a running cluster: how soon a death is known to all, and that nobody who lives is declared
-//! dead, whatever the network loses.
+//! Failure detection in a running cluster: how soon all nodes detect a crash, and that packet loss never makes them
+//! declare a live node dead.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,22 +15,22 @@ use super::cluster::{CLUSTER_NAME, Cluster};
 use super::link::Link;
 use super::plan::Plan;
 
-/// How often every node is asked.
+/// How often each node's status is polled.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// What the nodes said last, by position: of every node, by number, its state.
+/// By the reporting node's position: the gossip state of every node, by node number.
 type Views = Rc<RefCell<Vec<Option<BTreeMap<u32, String>>>>>;
 
-/// How long things took after a kill.
+/// The detection times after a kill.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Noticed {
-    /// Until no live node called it alive.
+    /// Until no live node reported the killed one as alive.
     pub suspect_after: Duration,
-    /// Until all live nodes called it dead.
+    /// Until all live nodes reported it as dead.
     pub dead_after: Duration,
 }
 
-/// A cluster in which gossip is looked at.
+/// A cluster whose gossip states are polled.
 struct Scene {
     simulation: Simulation,
     cluster: Cluster,
@@ -38,7 +38,7 @@ struct Scene {
 }
 
 impl Scene {
-    /// A cluster of so many nodes, in which all know all.
+    /// Forms a cluster of this many nodes, and waits until each sees all as alive.
     fn formed(seed: u64, nodes: usize) -> Self {
         let mut plan = Plan::draw(&Random::new(seed ^ 0x676f_7373));
         plan.nodes = nodes;
@@ -67,11 +67,11 @@ impl Scene {
             };
             views.iter().all(|view| view.as_ref().is_some_and(knows_all))
         };
-        scene.until(Duration::from_secs(30), all_alive).expect("after the start all know all");
+        scene.until(Duration::from_secs(30), all_alive).expect("all nodes see each other after the start");
         scene
     }
 
-    /// Lets time pass until `look` is content; how long that took.
+    /// Lets time pass until the condition holds, and returns how long that took.
     fn until(
         &self,
         limit: Duration,
@@ -87,7 +87,7 @@ impl Scene {
         Ok(self.simulation.now() - from)
     }
 
-    /// What live nodes call the node of this position.
+    /// The states that the other nodes report for the node at this position.
     fn calls(views: &[Option<BTreeMap<u32, String>>], position: usize) -> Vec<String> {
         let number = u32::try_from(position).expect("few") + 1;
         let others = views.iter().enumerate().filter(|(other, _)| *other != position);
@@ -101,10 +101,10 @@ fn states(status: &v1::NodeStatusReply) -> BTreeMap<u32, String> {
     status.sightings.iter().map(|sighting| (sighting.node_number, sighting.state.clone())).collect()
 }
 
-/// Kills one node of a cluster; how soon the others knew.
+/// Kills one node, and returns how soon the others detected that.
 ///
 /// # Errors
-/// They did not know in time, or called another one dead.
+/// If they do not detect the kill, the restart or the shutdown in time.
 pub fn kill_one(seed: u64, nodes: usize) -> Result<Noticed, String> {
     let scene = Scene::formed(seed, nodes);
     let victim = usize::try_from(seed).expect("small") % nodes;
@@ -115,7 +115,7 @@ pub fn kill_one(seed: u64, nodes: usize) -> Result<Noticed, String> {
     let more = scene.until(Duration::from_secs(8), |views| {
         Scene::calls(views, victim).iter().all(|state| state == "dead")
     })?;
-    // It is found again when it comes back, and leaves in good order.
+    // The others must also detect its restart, and then its clean shutdown.
     scene.cluster.boot(victim);
     scene.until(Duration::from_secs(20), |views| {
         Scene::calls(views, victim).iter().all(|state| state == "alive")
@@ -127,16 +127,16 @@ pub fn kill_one(seed: u64, nodes: usize) -> Result<Noticed, String> {
     Ok(Noticed { suspect_after, dead_after: suspect_after + more })
 }
 
-/// Loses much for a while, with a link cut in one direction; nobody may be called dead or have left.
+/// Loses many packets, while one link is cut in one direction. No node may be reported as dead or as having left.
 ///
 /// # Errors
-/// Somebody was.
+/// If a node was.
 pub fn lose_much(seed: u64, nodes: usize, loss: f64) -> Result<(), String> {
     let scene = Scene::formed(seed, nodes);
     let network = scene.simulation.network();
     network.set_loss_chance(loss);
     let hosts: Vec<HostId> = scene.cluster.nodes.iter().map(|node| node.host).collect();
-    // The client's own way is good: it is no part of the cluster.
+    // The partitions below are between nodes, so the client can still poll all of them.
     let wrong = |views: &[Option<BTreeMap<u32, String>>]| {
         (0..nodes).any(|node| {
             Scene::calls(views, node).iter().any(|state| matches!(state.as_str(), "dead" | "left"))

@@ -1,5 +1,4 @@
-//! The machines that operators look after. Each has a disk, an address and a configuration of its own, and runs a node
-//! or does not.
+//! The machines that an operator manages. Each has its own disk, address and configuration, and may run a node.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,7 +16,7 @@ use super::link::Link;
 use super::plan::{Plan, healthy_network};
 use super::process;
 
-/// How often a node is asked how it is, and how old the answer may be that still counts.
+/// How often each node's status is polled, and the timeout of a poll. A status is valid for twice that timeout.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 const NEWS_MAX: Duration = Duration::from_secs(1);
 
@@ -25,10 +24,10 @@ const FIRST_PORT: u16 = 8080;
 
 const RESTART_PAUSE: Duration = Duration::from_secs(2);
 
-/// What nodes said last, by machine, and when.
+/// The latest status of each machine, with its time.
 type Statuses = Rc<RefCell<BTreeMap<usize, (Duration, v1::NodeStatusReply)>>>;
 
-/// All machines, and who watches them.
+/// All machines, and the client that polls them.
 pub(super) struct Site {
     pub(super) simulation: Simulation,
     pub(super) client: HostId,
@@ -48,17 +47,17 @@ struct Machine {
     renamed: u32,
     /// Lines of its configuration that its operator has changed.
     settings: String,
-    /// Its configuration names the founders as peers; that of others, whom to join.
+    /// A founder's configuration lists the founders under `peers`. Other configurations list nodes under `join`.
     is_founder: bool,
     is_up: bool,
     stop: StopSignal,
-    /// Why processes ended by themselves.
+    /// The fatal errors of its processes.
     failures: Rc<RefCell<Vec<String>>>,
     restarts_at: Option<Duration>,
 }
 
 impl Site {
-    /// Machines of which the first `founders` form a cluster, and the others join it; all are started.
+    /// Starts all machines. The first `founders` form a cluster, and the others join it.
     pub(super) fn build(seed: u64, plan: &Plan, founders: usize) -> Self {
         let simulation = Simulation::new(seed, plan.options());
         let machine = |number: usize| {
@@ -135,7 +134,7 @@ impl Site {
         self.addresses.borrow().clone()
     }
 
-    /// What a node says of itself now.
+    /// A node's own status, if it is recent.
     pub(super) fn status(&self, machine: usize) -> Option<v1::NodeStatusReply> {
         let statuses = self.statuses.borrow();
         let news = statuses.get(&machine).filter(|(at, _)| *at + 2 * NEWS_MAX > self.now());
@@ -151,7 +150,7 @@ impl Site {
         self.simulation.disk(self.machines[machine].host)
     }
 
-    /// Starts a node, on a number of cores that may differ from the last.
+    /// Starts a node with a random number of cores.
     pub(super) fn boot(&mut self, machine: usize) {
         let text = self.configuration(machine);
         let mut config = process::config(&text);
@@ -193,7 +192,7 @@ impl Site {
         self.simulation.kill(self.machines[machine].host);
     }
 
-    /// SIGTERM. The node ends by itself; it is killed if it takes longer than `limit`.
+    /// Sends SIGTERM, and kills the node if it has not exited within `limit`.
     pub(super) fn stop(&mut self, machine: usize, limit: Duration) {
         self.machines[machine].stop.stop();
         let host = self.machines[machine].host;
@@ -206,7 +205,7 @@ impl Site {
         self.machines[machine].is_up
     }
 
-    /// Its node is to have another address when it starts next.
+    /// Changes the node's address, from its next start.
     pub(super) fn move_away(&mut self, machine: usize) {
         self.machines[machine].port += 1;
         self.addresses.borrow_mut()[machine] = self.machines[machine].address();
@@ -219,12 +218,12 @@ impl Site {
         self.move_away(machine);
     }
 
-    /// Its node is to start with other settings next: each node may have its own.
+    /// Changes the node's settings, from its next start.
     pub(super) fn set(&mut self, machine: usize, settings: String) {
         self.machines[machine].settings = settings;
     }
 
-    /// Cuts the machine off from the others; clients still reach it. Or ends that.
+    /// Starts or ends a partition between the machine and the others. Clients still reach it.
     pub(super) fn cut_off(&self, machine: usize, is_cut: bool) {
         let network = self.simulation.network();
         let own = self.machines[machine].host;
@@ -236,13 +235,13 @@ impl Site {
         }
     }
 
-    /// What was written and not flushed may be lost or torn.
+    /// Cuts the power. Unflushed writes may be lost or torn.
     pub(super) fn lose_power(&mut self, machine: usize) {
         self.machines[machine].is_up = false;
         self.simulation.crash(self.machines[machine].host);
     }
 
-    /// Makes the network bad in one of the ways that there are, until [`Site::calm_network`].
+    /// Injects a random network fault, which lasts until [`Site::calm_network`].
     pub(super) fn disturb_network(&self, machine: usize) {
         let network = self.simulation.network();
         let own = self.machines[machine].host;
@@ -269,7 +268,7 @@ impl Site {
         network.set_reset_chance(healthy.reset_chance);
     }
 
-    /// Stops the machine's time, or lets it go on.
+    /// Pauses or resumes the machine.
     pub(super) fn freeze(&self, machine: usize, is_frozen: bool) {
         match is_frozen {
             true => self.simulation.pause(self.machines[machine].host),
@@ -281,8 +280,8 @@ impl Site {
         self.simulation.step_wall_clock(self.machines[machine].host, milliseconds);
     }
 
-    /// Why a node ended by itself since the last call. One whose disk somebody else has filled up is started again and
-    /// again instead, as `deploy/kritad.service` does it.
+    /// Returns a node's fatal error since the last call, if any. A node that failed because its disk is full is
+    /// restarted instead, as `deploy/kritad.service` does.
     pub(super) fn look_after(&mut self) -> Option<String> {
         for machine in self.machines() {
             let own = &mut self.machines[machine];

@@ -1,4 +1,4 @@
-//! Reads that take long on a slow disk, while what they read is written anew.
+//! Long reads on a slow disk, while their keys are overwritten.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -23,16 +23,16 @@ const VALUE_BYTES: usize = 20 << 10;
 /// Keys that one write changes.
 const AT_ONCE: usize = 40;
 
-/// How often all are written anew: the log holds much less.
+/// How often all keys are overwritten. The log holds much less than that.
 const ROUNDS: u8 = 8;
 
-/// What each access to the disk takes longer.
+/// The delay that is added to each disk operation.
 const DISK_DELAY: Duration = Duration::from_millis(5);
 
-/// Scans that together read as much as one core may at a time, and more.
+/// Enough concurrent scans to exceed a core's memory for reads.
 const SCANS: usize = 64;
 
-/// Has somebody ask a node with one shard and little space, which has written all keys once and caches no value.
+/// Runs `script` against a node with one shard, small segments and no value cache, after writing every key once.
 fn with_a_node<F: Future<Output = ()> + 'static>(
     seed: u64,
     script: impl FnOnce(Alone, DiskControl) -> F + 'static,
@@ -81,10 +81,10 @@ async fn write_all(alone: &mut Alone, round: u8) {
     }
 }
 
-/// An answer that is on its way.
+/// A pending response.
 type Awaited = Rc<RefCell<Option<Result<Response, Attempt>>>>;
 
-/// Asks on a connection of its own.
+/// Sends a request on a new connection.
 async fn begin(alone: &Alone, request: Request) -> Awaited {
     let (mut link, runtime, awaited) =
         (alone.another_link().await, alone.runtime.clone(), Awaited::default());
@@ -99,21 +99,21 @@ async fn end(alone: &Alone, awaited: Awaited) -> Response {
     while awaited.borrow().is_none() {
         alone.runtime.sleep(DISK_DELAY).await;
     }
-    awaited.take().expect("it is there").expect("an answer")
+    awaited.take().expect("the call has ended").expect("the request succeeds")
 }
 
-/// A batch of gets must have what was there when it was looked at first. A later look might find a key kept by a
-/// transaction that others have seen already.
+/// A batch of gets must return the values from its first lookup. A second lookup could find a key that is locked by a
+/// transaction whose other writes are already visible.
 ///
 /// # Panics
-/// If it has anything else.
+/// If it returns other values.
 pub fn a_batch_has_what_was_there_at_first(seed: u64) {
     with_a_node(seed, |mut alone, disk| async move {
         disk.slow(DISK_DELAY);
         let gets =
             batch((0..KEYS).map(|number| Wire::Get(v1::OperationGet { key: key(number), shared: false })));
         let gets = begin(&alone, gets).await;
-        // It has looked by then, and has read few of the values.
+        // By then the batch has looked up its keys, but has read few of the values.
         alone.runtime.sleep(10 * DISK_DELAY).await;
         for round in 1..=ROUNDS {
             write_all(&mut alone, round).await;
@@ -125,11 +125,11 @@ pub fn a_batch_has_what_was_there_at_first(seed: u64) {
     });
 }
 
-/// A further page of a scan must come from what is held for it, or be refused, also if that is let go while the page
-/// waits for memory: nobody has confirmed what the node has now.
+/// A scan's later page must come from its pinned view or be rejected, even if the view is released while the page waits
+/// for memory. No quorum has confirmed that the node's current state is up to date.
 ///
 /// # Panics
-/// If it has anything else.
+/// If the page comes from a later state.
 pub fn a_held_page_has_nothing_newer(seed: u64) {
     with_a_node(seed, |mut alone, disk| async move {
         let scan = |scan_id| v1::Scan { shard: 1, items_max: 1, scan_id, ..v1::Scan::default() };

@@ -1,5 +1,5 @@
-//! Money in tills that are opened and closed: each is a key that is there only while it holds any. Whoever counts it
-//! must see it all, so no till may come, go or change unseen between a scan and the transaction that depends on it.
+//! Money in tills that open and close: a till's key exists only while it holds money. A count must see all the money,
+//! so no till may appear, disappear or change unnoticed between a scan and the transaction that depends on it.
 
 use std::cell::Cell;
 use std::fmt;
@@ -21,7 +21,7 @@ pub(crate) const SUMS: &[u8] = b"sum/";
 const TILLS: usize = 12;
 const COINS: u64 = 100;
 
-/// How often what was done.
+/// Counts of the operations on tills.
 #[derive(Default)]
 pub(crate) struct Tills {
     moved: Cell<u64>,
@@ -56,7 +56,7 @@ impl Tills {
         }
     }
 
-    /// Moves coins between two tills, either of which may come or go by that. It scans nothing.
+    /// Moves coins between two tills, without a scan. This may delete the first till and create the second.
     async fn move_coins(&self, worker: &mut Worker, shards: u32) {
         let from = worker.lane.random.index(TILLS);
         let to = (from + 1 + worker.lane.random.index(TILLS - 1)) % TILLS;
@@ -79,7 +79,7 @@ impl Tills {
         }
     }
 
-    /// Takes half of the fullest till into one that is not there: both follow from a scan alone.
+    /// Moves half of the fullest till into a new one. Only the range check protects these writes.
     async fn open(&self, worker: &mut Worker, shards: u32) {
         let Some((tills, check)) = self.scan(worker, shards).await else { return };
         let fullest = tills.iter().max_by_key(|(_, coins)| *coins).cloned();
@@ -100,7 +100,7 @@ impl Tills {
         }
     }
 
-    /// Counts all coins, and writes their sum down, if somebody wants it. True: they were counted at one moment.
+    /// Counts all coins, and writes the sum if `clerk` is given. Returns whether the range check confirmed the count.
     pub(crate) async fn count(&self, worker: &mut Worker, shards: u32, clerk: Option<usize>) -> bool {
         let Some((tills, check)) = self.scan(worker, shards).await else { return false };
         let sum = tills.iter().map(|(_, coins)| coins).sum();

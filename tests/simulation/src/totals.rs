@@ -1,10 +1,10 @@
-//! What runs met: a simulation in which nothing happens proves nothing.
+//! Counts the events of runs, to show that the simulation exercises what it should.
 
 use std::fmt;
 
 macro_rules! counts {
     ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// What one seed met.
+        /// The event counts of one seed.
         #[derive(Clone, Debug, Default, PartialEq, Eq)]
         pub struct Report {
             /// The seed.
@@ -14,21 +14,21 @@ macro_rules! counts {
             pub trace: u64,
         }
 
-        /// What many seeds met together.
+        /// The event counts of many seeds.
         #[derive(Clone, Debug, Default)]
         pub struct Totals {
             /// How many seeds.
             pub seeds: u64,
             /// Sums over all seeds.
             pub sum: Report,
-            /// In how many seeds each was met at least once.
+            /// The number of seeds in which each event occurred.
             pub met_in: Report,
             /// Seeds with an election, a conflict, a snapshot transfer, a crash and a torn write, all of them.
             pub eventful: u64,
         }
 
         impl Totals {
-            /// Takes in one seed.
+            /// Adds one seed's report.
             pub fn add(&mut self, report: &Report) {
                 self.seeds += 1;
                 $(
@@ -55,45 +55,45 @@ macro_rules! counts {
 counts! {
     /// Pairs of a shard and a term that had a leader.
     elections,
-    /// Times that a replica cut entries which another leader's replaced.
+    /// Log truncations, in which a new leader's entries replaced a replica's.
     conflicts,
     /// Snapshots installed.
     snapshots,
     /// Starts of a node that handed shards to new logs.
     handoffs,
-    /// Orders to shards that were carried out.
+    /// Membership commands that succeeded.
     moves,
-    /// Of them, those that changed who votes.
+    /// Those commands that changed the voters.
     swaps,
     /// Replicas that were opened empty.
     opened,
     /// Replicas that were removed and dropped.
     dropped,
-    /// Of them, those that had to be told.
+    /// Those replicas that had missed their removal.
     told_removed,
     /// Power cuts.
     crashes,
     /// Times that a node's processes were killed.
     kills,
-    /// Worlds with a node whose disk is bad.
+    /// Runs with a bad disk.
     bad_disks,
-    /// Bits flipped, blocks zeroed or misplaced, files cut or removed by it.
+    /// Bits that a bad disk flipped, blocks that it zeroed or misplaced, and files that it truncated or deleted.
     damages,
-    /// Writes that it lost, misdirected or repeated.
+    /// Writes that a bad disk lost, misdirected or repeated.
     astray_writes,
-    /// Reads that it failed.
+    /// Reads that a bad disk failed.
     failed_reads,
-    /// Writes that it had no room for.
+    /// Writes that failed because a disk was full.
     full_disks,
     /// Unflushed writes of which a power cut kept some sectors and lost others.
     torn_writes,
-    /// Unflushed writes that a power cut lost whole.
+    /// Unflushed writes that a power cut lost entirely.
     lost_writes,
     /// Connections reset.
     resets,
     /// Faults that the nemesis chose.
     faults,
-    /// Nodes that gave up because their disk failed.
+    /// Fatal errors that a disk fault caused.
     failures,
     /// Calls that succeeded.
     ok,
@@ -103,7 +103,7 @@ counts! {
     unavailable,
     /// Calls with an unknown outcome.
     unknown,
-    /// Answers of nodes to the observer.
+    /// Status responses that the observer received.
     samples,
     /// Events of the simulation.
     events,
@@ -112,7 +112,7 @@ counts! {
 }
 
 impl Report {
-    /// All that a standard seed should meet.
+    /// Whether the run had an election, a log conflict, a snapshot, a crash and a torn write.
     pub fn is_eventful(&self) -> bool {
         self.elections > 0
             && self.conflicts > 0

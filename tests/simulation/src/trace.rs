@@ -1,5 +1,5 @@
-//! What the nodes say in their logs, counted: elections, snapshots, conflicts. In a replay of one seed the log is
-//! printed too.
+//! Counts the events in the nodes' logs, such as elections, snapshots and conflicts. A replay of one seed also prints
+//! the logs.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,7 +12,7 @@ use tracing::{Event, Subscriber};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
-/// What has been said so far. Clones share it.
+/// The events that have been logged so far. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct Heard {
     inner: Arc<Mutex<Counts>>,
@@ -20,14 +20,14 @@ pub(crate) struct Heard {
 
 #[derive(Default)]
 struct Counts {
-    /// How often somebody became the leader of this shard in this term: more than once is two leaders.
+    /// How often a replica became leader, by shard and term. More than once means two leaders.
     leads: BTreeMap<(u64, u64), u32>,
     snapshots_installed: u64,
     conflicts: u64,
     handoffs: u64,
     corruptions: u64,
     unchecked_index_entries: u64,
-    /// How often each replica was opened empty: a second time it would have forgotten.
+    /// How often each replica was created empty. A second time would lose its votes and entries.
     opened: BTreeMap<u64, u32>,
     dropped: u64,
     told_removed: u64,
@@ -94,7 +94,7 @@ impl Counts {
     }
 }
 
-/// The fields that are looked at.
+/// The fields of an event that the counts need.
 #[derive(Default)]
 struct Fields {
     shard: u64,
@@ -127,8 +127,8 @@ impl<S: Subscriber> Layer<S> for Counter {
     }
 }
 
-/// Runs `body` and counts what the nodes say in it. `shown`: prints their log, filtered by `RUST_LOG`; each line says
-/// which host, core and task speaks, and when.
+/// Runs `body`, and counts the events that the nodes log in it. `shown`: prints their logs, filtered by `RUST_LOG`,
+/// with the host, core, task and time of each line.
 pub(crate) fn listen<T>(heard: &Heard, shown: bool, body: impl FnOnce() -> T) -> T {
     // Elections and missed removals are logged at debug level.
     let debug = ["krita_node::replica", "krita_node::replication"].map(|target| (target, LevelFilter::DEBUG));

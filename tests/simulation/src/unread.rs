@@ -1,4 +1,4 @@
-//! A client that asks for more than it reads, until the node gives it up.
+//! A client that does not read its responses, until the node drops its requests.
 
 use std::time::Duration;
 
@@ -10,17 +10,17 @@ use kritaclient::core::message::Request;
 use super::alone::{Alone, beside_one_node};
 use super::background::scrape;
 
-/// Values that a get asks for, and larger ones of which a scan has one each: with four of these and one of the others,
-/// a connection has more to send than may wait.
+/// The size of a get's value, and of the one value that each scan returns. Four scans and one get exceed a connection's
+/// send buffer.
 const GET_BYTES: usize = 10 << 20;
 const SCAN_BYTES: usize = 15 << 20;
 
-/// Asks for large values by `scans` scans and `gets` gets at once, and reads none of the answers.
+/// Sends `scans` scans and `gets` gets of large values at once, and reads none of the responses.
 ///
 /// # Panics
 /// If the node still works on any of these requests after `limit`.
 pub fn nothing_is_left_behind(seed: u64, scans: usize, gets: usize, limit: Duration) {
-    // Nothing is cached: all the requests have been taken before the first is answered.
+    // Without a cache, the node receives all requests before it answers the first.
     beside_one_node(seed, 0, move |mut alone| async move {
         for (key, bytes) in [("get", GET_BYTES), ("scan", SCAN_BYTES)] {
             assert!(alone.try_put(key, Bytes::from(vec![7; bytes])).await, "{key} is written");
@@ -41,5 +41,5 @@ pub fn nothing_is_left_behind(seed: u64, scans: usize, gets: usize, limit: Durat
 async fn in_flight(alone: &Alone) -> String {
     let text = scrape(&alone.runtime, &alone.address).await;
     let value = text.lines().find_map(|line| line.strip_prefix("krita_requests_in_flight "));
-    value.expect("the metric is told").to_owned()
+    value.expect("the metric exists").to_owned()
 }

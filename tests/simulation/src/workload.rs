@@ -1,4 +1,4 @@
-//! What clients do, and what they are told: every call goes into the history as operations on single keys.
+//! The ordinary workload. Every call is recorded in the history as operations on single keys.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -23,19 +23,19 @@ pub(crate) struct Scene {
     pub(crate) keys: Keys,
     pub(crate) history: Recorder,
     pub(crate) counts: Counts,
-    /// What no fault explains.
+    /// The violations so far: observations that no fault explains.
     pub(crate) violations: RefCell<Vec<String>>,
     /// No further calls.
     pub(crate) is_over: Cell<bool>,
-    /// Nobody watches any more.
+    /// Stops the observer.
     pub(crate) is_closed: Cell<bool>,
-    /// Lanes that still work.
+    /// The number of lanes that are still running.
     pub(crate) lanes: Cell<usize>,
     pub(crate) think_max: Duration,
     pub(crate) value_bytes_max: usize,
 }
 
-/// Calls by their end.
+/// The number of calls with each outcome.
 #[derive(Default, Debug)]
 pub(crate) struct Counts {
     pub(crate) ok: Cell<u64>,
@@ -63,16 +63,16 @@ impl Scene {
         self.history.complete(operation, outcome, self.now());
     }
 
-    /// A found value as the history names it.
+    /// Converts a value that was read to its outcome in the history.
     fn read(&self, key: &Bytes, value: &Bytes, version: u64) -> Outcome {
         let name = data::name_of(key, value).unwrap_or_else(|wrong| {
             self.violation(wrong);
-            Bytes::from_static(b"(nobody wrote it)")
+            Bytes::from_static(b"(never written)")
         });
         Outcome::Read { value: Some(name), version: Some(version) }
     }
 
-    /// What an error says of one operation.
+    /// Converts an error to an operation's outcome, and counts it.
     fn failed(&self, error: &Error) -> Outcome {
         let counts = &self.counts;
         let bump = |cell: &Cell<u64>| cell.set(cell.get() + 1);
@@ -90,7 +90,7 @@ impl Scene {
                 Outcome::NotApplied
             }
             other => {
-                self.violation(format!("an error that nothing explains: {other}"));
+                self.violation(format!("no fault explains the error {other}"));
                 Outcome::NotApplied
             }
         }
@@ -101,16 +101,16 @@ impl Scene {
     }
 }
 
-/// One lane of a client at work.
+/// Runs the workload on one lane of a client.
 pub(crate) struct Worker {
     pub(crate) scene: Rc<Scene>,
     pub(crate) lane: Lane,
-    /// The client's number in the history; lanes have numbers of their own.
+    /// The client number in the history. Each lane has its own.
     pub(crate) number: u64,
     values: u64,
 }
 
-/// A write condition before it has a form.
+/// A write's condition, which converts to both the wire format and the history's.
 pub(crate) enum Wish {
     None,
     Version(u64),
@@ -153,7 +153,7 @@ impl Worker {
         Self { scene, lane, number, values: 0 }
     }
 
-    /// Works until the scene is over.
+    /// Makes calls until the load ends.
     pub(crate) async fn work(mut self) {
         while !self.scene.is_over.get() {
             self.step().await;
@@ -425,7 +425,7 @@ impl Worker {
         if let Some(culprit) = culprit
             && parts.get(culprit).is_none_or(|part| matches!(part.wish, Wish::None))
         {
-            scene.violation(format!("operation {culprit} of a batch is blamed, which has no condition"));
+            scene.violation(format!("operation {culprit} of a batch failed its condition, but has none"));
         }
         for (position, (part, operation)) in parts.iter().zip(operations).enumerate() {
             let of_part = match (&part.change, culprit) {
@@ -437,7 +437,7 @@ impl Worker {
         }
     }
 
-    /// Reads a whole shard. Each key is read at some moment of the call.
+    /// Reads a whole shard. The history records a separate read for each key.
     pub(crate) async fn scan(&mut self, shard: u32) {
         let scene = self.scene.clone();
         let keys = &scene.keys.by_shard[&shard];
@@ -456,7 +456,7 @@ impl Worker {
                         && !key.starts_with(crate::contention::PREFIX)
                 };
                 if let Some(item) = reply.items.iter().find(|item| is_strange(&item.key)) {
-                    scene.violation(format!("a scan finds {}, which nobody wrote", escape(&item.key)));
+                    scene.violation(format!("a scan returned {}, which no client wrote", escape(&item.key)));
                 }
                 for (key, operation) in keys.iter().zip(operations) {
                     let found = reply.items.iter().find(|item| item.key == *key);
@@ -532,7 +532,7 @@ impl Part {
         match &self.change {
             Change::Get if result.existed => scene.read(&self.key, &result.value, result.version),
             Change::Get => Outcome::Read { value: None, version: None },
-            // A put is blind: it does not say what was there.
+            // A put does not report whether the key existed.
             Change::Put(_) => Outcome::Written { version: Some(result.version), existed: None },
             Change::Delete => {
                 let version = (result.existed && result.version != 0).then_some(result.version);

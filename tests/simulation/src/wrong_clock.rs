@@ -1,4 +1,4 @@
-//! A node by itself whose clock was wrong and is set right. What its log has is then ahead of the clock, or far behind.
+//! A single node whose wrong clock is corrected. Its log time is then far ahead of the clock, or far behind.
 
 use std::time::Duration;
 
@@ -20,14 +20,14 @@ pub(super) const SHARDS: u32 = 4;
 const MINUTE: Duration = Duration::from_secs(60);
 
 pub(super) struct Scene {
-    /// The world ends with it.
+    /// Dropping this ends the simulation.
     simulation: Simulation,
     cluster: Cluster,
     client: HostId,
 }
 
 impl Scene {
-    /// Starts a node whose clock is wrong by so much.
+    /// Starts a node whose clock is off by `wrong_by_ms`.
     pub(super) fn begin(seed: u64, wrong_by_ms: i64) -> Self {
         let mut plan = Plan::draw(&Random::new(7));
         (plan.nodes, plan.shards, plan.cores_max, plan.segment_bytes) = (1, SHARDS, 1, 64 << 20);
@@ -39,7 +39,7 @@ impl Scene {
         Self { simulation, cluster, client }
     }
 
-    /// The node's process ends at once, and begins again after its clock was set.
+    /// Kills the node, steps its clock, and restarts it.
     pub(super) fn set_clock(&self, by_ms: i64) {
         self.cluster.kill(0);
         self.simulation.step_wall_clock(self.cluster.nodes[0].host, by_ms);
@@ -51,7 +51,7 @@ impl Scene {
         self.simulation.disk(self.cluster.nodes[0].host)
     }
 
-    /// Has somebody ask the node, once it serves.
+    /// Runs a client script once all shards serve.
     pub(super) fn ask<T: 'static, F: Future<Output = T> + 'static>(
         &self,
         script: impl FnOnce(Alone, SimRuntime) -> F + 'static,
@@ -59,7 +59,7 @@ impl Scene {
         self.ask_shards(1..=SHARDS, script)
     }
 
-    /// The same, but waits for one shard only and writes to no other.
+    /// Like [`Self::run_script`], but waits for one shard only and writes to no other.
     pub(super) fn ask_shard<T: 'static, F: Future<Output = T> + 'static>(
         &self,
         shard: u32,
@@ -93,7 +93,7 @@ impl Scene {
     }
 }
 
-/// Whether the shard is led, and the first one takes transactions. The others' logs stay as they are.
+/// Whether the shard has a leader. Shard 1 must also accept a transaction; the other shards' logs stay unchanged.
 async fn serves(alone: &mut Alone, shard: u32) -> bool {
     let request = match shard {
         1 => transact(1, [get(1)]),
@@ -123,11 +123,12 @@ pub(super) fn transact(home: u32, operations: impl IntoIterator<Item = Wire>) ->
     Request::Transact(v1::Transact { shard: home, operations, ..v1::Transact::default() })
 }
 
-/// The clock was an hour fast while some shards took writes. Transactions and snapshots must go on at once when it is
-/// right, also on shards whose logs are behind the others; and keys that a transaction has left behind come free.
+/// The clock is an hour fast while some shards take writes. Once it is corrected, transactions and snapshots must
+/// succeed without delay, even on shards whose log time is behind. The locks of interrupted transactions must be
+/// released.
 ///
 /// # Panics
-/// If they do not.
+/// If a request fails or is delayed.
 pub fn nobody_waits_for_a_clock_that_was_fast(seed: u64) {
     let hour_ms = 60 * MINUTE.as_millis() as i64;
     let scene = Scene::begin(seed, hour_ms);
@@ -156,7 +157,7 @@ pub fn nobody_waits_for_a_clock_that_was_fast(seed: u64) {
             assert!(answer.is_ok() && took < Duration::from_secs(1), "{request:?} took {took:?}: {answer:?}");
         }
     });
-    // The node is killed in the middle of transactions, at one point after the other.
+    // Kill the node at successive points of a transaction.
     for pause in (1..=20).map(|number| Duration::from_micros(250 * number)) {
         scene.ask(move |mut alone, runtime| async move {
             alone.link.only_send(&[transact(1, [put(1), put(2), put(3)])]).await;
@@ -173,7 +174,7 @@ pub fn nobody_waits_for_a_clock_that_was_fast(seed: u64) {
     }
 }
 
-/// What the node says of a write with this id, which was sent so long ago.
+/// Settles the write with this ID, which was sent `age` ago. Returns whether it was applied.
 pub(super) async fn settle(alone: &mut Alone, id: v1::RequestId, age: Duration) -> Result<bool, Attempt> {
     let settle = v1::Settle {
         shard: 1,
@@ -188,7 +189,7 @@ pub(super) async fn settle(alone: &mut Alone, id: v1::RequestId, age: Duration) 
     }
 }
 
-/// An id for the first write of a session, and the log time by which it can begin that one.
+/// Returns the ID for a session's first write, with a registration deadline ten seconds ahead of log time.
 pub(super) async fn first_of(session: u64, alone: &mut Alone) -> v1::RequestId {
     let id = v1::RequestId {
         session,
@@ -201,7 +202,7 @@ pub(super) async fn first_of(session: u64, alone: &mut Alone) -> v1::RequestId {
         Err(Attempt::Refused(error)) if error.session_refused() => {
             v1::RequestId { register_until_ms: error.message.log_time_ms + 10_000, ..id }
         }
-        other => panic!("it comes too late to begin its session: {other:?}"),
+        other => panic!("expected a rejection of the expired registration: {other:?}"),
     }
 }
 
@@ -209,34 +210,34 @@ fn put_as(id: v1::RequestId) -> Request {
     Request::Put(v1::Put { key: key(1), request_id: Some(id), ..v1::Put::default() })
 }
 
-/// The first write of a session never reached its shard, which then had no leader for as long as anybody likes. Log
-/// time tells that it was not applied, for half a minute after the session could begin.
+/// A session's first write never reached its shard, which may then have had no leader for any length of time. Log time
+/// proves that the write was not applied, for half a minute after the session's registration deadline.
 ///
 /// # Panics
-/// If that is not told, or told for longer.
+/// If the write is not settled as not applied, or still is after that time.
 pub fn a_first_write_that_never_came_is_settled_whoever_leads(seed: u64) {
     let scene = Scene::begin(seed, 0);
     scene.ask(|mut alone, runtime| async move {
         let never_sent = first_of(7, &mut alone).await;
         runtime.sleep(Duration::from_secs(12)).await;
-        // By its age it might have been sent before anybody here led.
+        // With this age, the write could have been sent before the current leader was elected.
         let settled = settle(&mut alone, never_sent, MINUTE).await;
         assert!(matches!(settled, Ok(false)), "{settled:?}");
         runtime.sleep(Duration::from_secs(30)).await;
         let settled = settle(&mut alone, never_sent, 2 * MINUTE).await;
         match settled {
             Err(Attempt::Refused(error)) => assert_eq!(error.code, ErrorCode::UnknownOutcome, "{error:?}"),
-            other => panic!("it may be forgotten: {other:?}"),
+            other => panic!("the outcome must be unknown by now: {other:?}"),
         }
     });
 }
 
-/// The clock was 25 minutes slow when a write was applied, and is set right by a restart: all sessions expire at once.
-/// Nobody may be told that the write was not applied. What never came is still told so, once the shard has been led for
-/// long enough.
+/// A write is applied while the clock is 25 minutes slow. A restart corrects the clock, so all sessions expire at once.
+/// The node must not report that write as not applied. A write that never arrived is still reported as not applied,
+/// once the leader has led for long enough.
 ///
 /// # Panics
-/// If not.
+/// If either write is settled wrongly.
 pub fn no_write_is_denied_after_a_step_of_log_time(seed: u64) {
     let slow_ms = 25 * MINUTE.as_millis() as i64;
     let scene = Scene::begin(seed, -slow_ms);
@@ -254,7 +255,7 @@ pub fn no_write_is_denied_after_a_step_of_log_time(seed: u64) {
         let settled = settle(&mut alone, id, age).await;
         match settled {
             Err(Attempt::Refused(error)) => assert_eq!(error.code, ErrorCode::UnknownOutcome, "{error:?}"),
-            other => panic!("the write was applied, and is said to be {other:?}"),
+            other => panic!("the write was applied, but is settled as {other:?}"),
         }
         runtime.sleep(Duration::from_secs(20)).await;
         let never_sent = v1::RequestId { session: 8, ..id };

@@ -88,7 +88,7 @@ impl World {
             let next = ready.lock().unwrap().pop_front();
             let Some(task) = next else {
                 let timer = self.inner.timers.borrow_mut().pop_first();
-                let ((at, _), waker) = timer.expect("everything waits and nothing will happen");
+                let ((at, _), waker) = timer.expect("deadlock: every task waits, and no timer is set");
                 *self.inner.now.borrow_mut() = at;
                 waker.wake();
                 continue;
@@ -320,7 +320,7 @@ impl AsyncRead for MemoryStream {
         context: &mut Context<'_>,
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        assert!(!buffer.is_empty(), "a read into nothing looks like the end");
+        assert!(!buffer.is_empty(), "a read into an empty buffer would look like the end of the stream");
         let mut pipe = self.incoming.lock().unwrap();
         if pipe.bytes.is_empty() {
             if pipe.ended {

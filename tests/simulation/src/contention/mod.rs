@@ -203,7 +203,7 @@ impl Market {
         client.scene.lanes.set(client.scene.lanes.get() - 1);
     }
 
-    /// Compares the final state with what the clients were told.
+    /// Compares the final state with the outcomes that the clients received.
     pub(crate) async fn check(self: Rc<Self>, worker: Worker) {
         let mut client = Client::new(self.clone(), worker);
         let read = async |t: &mut Driver<'_>| Ok(Ok::<_, Infallible>(t.scan("hot/").await?));
@@ -227,7 +227,7 @@ impl Market {
         let wrong = receipts.iter().filter(|(key, was_applied)| state.contains_key(*key) != **was_applied);
         violations
             .extend(wrong.map(|(key, was_applied)| {
-                format!("the client was told applied = {was_applied} for {key:?}")
+                format!("the client received applied = {was_applied} for {key:?}")
             }));
         let (visits, certain) = (value(&VISITS), self.visits.borrow().len() as i64);
         if !(certain..=certain + self.unknown_visits.get()).contains(&visits) {

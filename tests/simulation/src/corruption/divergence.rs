@@ -1,4 +1,4 @@
-//! A replica that applied an entry otherwise than the others: its files are whole, its state is another.
+//! A replica that applied an entry differently from the others: its files are intact, but its state has diverged.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -12,10 +12,10 @@ use krita_runtime::sim::SimRuntime;
 use super::Outcome;
 use super::world::{TARGET, World, cold_key};
 
-/// A difference is found within this time.
+/// The time limit for detecting the divergence.
 const FOUND_WITHIN: Duration = Duration::from_secs(60);
 
-/// The fixed beginning of the state machine's part of a checkpoint: version, applied index, log time, state hash.
+/// The state machine's part of a checkpoint starts with fixed fields: version, applied index, log time, state hash.
 const APPLIED_INDEX: std::ops::Range<usize> = 1..9;
 const STATE_HASH: std::ops::Range<usize> = 17..25;
 
@@ -32,13 +32,13 @@ impl World {
         let start = self.simulation.now();
         while !self.has_found_it() {
             if self.simulation.now() - start > FOUND_WITHIN {
-                return Err("the difference is not found".to_owned());
+                return Err("the divergence is not detected".to_owned());
             }
             self.settle(Duration::from_millis(500), None);
         }
         let found = self.simulation.now() - start;
         let outcome = self.wait_for_outcome(victim);
-        // Whoever watches the cluster sees what nodes see.
+        // The observer sees the divergence too, which is expected here.
         let seen = format!("differ in shard {TARGET} at");
         self.scene.violations.borrow_mut().retain(|violation| !violation.contains(&seen));
         match outcome {
@@ -47,16 +47,17 @@ impl World {
         }
     }
 
-    /// Some leader has counted it.
+    /// Whether some leader has counted a divergence.
     fn has_found_it(&mut self) -> bool {
         let storage = (0..self.cluster.nodes.len()).filter_map(|position| self.status_of(position)?.storage);
         storage.map(|storage| storage.divergences).sum::<u64>() > 0
     }
 
-    /// Instead of what the first entry behind the checkpoint says, the node has deleted the cold key.
+    /// Edits the stopped node's log, as if it had applied the first entry after the checkpoint as a delete of the cold
+    /// key.
     fn forge(&mut self, victim: usize) -> Result<(), String> {
         let host = self.cluster.nodes[victim].host;
-        let forged = Rc::new(RefCell::new(Err("the forger does not come to its end".to_owned())));
+        let forged = Rc::new(RefCell::new(Err("the forged checkpoint is not written in time".to_owned())));
         let outcome = forged.clone();
         self.simulation.boot(host, 1, move |runtime: SimRuntime, _: krita_runtime::sim::SimMesh<()>| {
             let outcome = outcome.clone();
@@ -72,18 +73,18 @@ impl World {
 async fn forge(runtime: SimRuntime) -> Result<(), String> {
     let failed = |what: &dyn std::fmt::Display| what.to_string();
     let mut options = Options::new(Path::new("/data/log-000").to_owned(), LogId(0));
-    // They fit the segments of this cluster, which are small.
+    // These sizes fit this cluster's small segments.
     (options.batch_bytes_max, options.piece_bytes) = (64 << 10, 16 << 10);
     let (store, _) = krita_engine::open(runtime, options).await.map_err(|error| failed(&error))?;
     let target = ShardId(TARGET);
-    let meta = next_meta(&store, target).ok_or("there is no entry behind the checkpoint")?;
+    let meta = next_meta(&store, target).ok_or("there is no entry after the checkpoint")?;
     store.apply(target, meta.applied, vec![Change::Delete { key: cold_key(TARGET) }]);
     store.checkpoint(target, meta).await.map_err(|error| failed(&error))?;
     store.close().await;
     Ok(())
 }
 
-/// A checkpoint with one entry more than the last, and another state hash.
+/// Returns a checkpoint that covers one more entry than the last, with a different state hash.
 fn next_meta(store: &Store<SimRuntime>, shard: ShardId) -> Option<CheckpointMeta> {
     let mut meta = store.checkpoint_meta(shard)?;
     let applied = Index(store.applied(shard)?.0 + 1);

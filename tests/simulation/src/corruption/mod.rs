@@ -1,14 +1,12 @@
-//! The corruption matrix: a three-node cluster with data, one damage to one place of one node's files, and what comes
-//! of it.
+//! The corruption matrix. Each case corrupts one location in the files of one node of three, and records the outcome.
 //!
-//! A [`Case`] names the place, the damage, the role of the node with respect to the shard that is hit, and the moment:
-//! at rest, before a start, or under the running node. Whatever the case, clients never read a wrong value and never
-//! miss an acknowledged one (their histories are judged), every shard goes on being served, and no other node minds.
-//! The [`Outcome`] says what the damaged node makes of it: it heals without a command, or refuses to run and names
-//! the file. `tests/golden/corruption.txt` is the table of outcomes.
+//! A [`Case`] names the location, the kind of corruption, the node's role in the affected shard, and whether the node
+//! is stopped or running. In every case the clients' histories must be linearizable, every shard must stay available,
+//! and no other node may fail. The [`Outcome`] is the corrupted node's reaction: it repairs itself, or refuses to start
+//! and names the file. `tests/golden/corruption.txt` lists the outcomes.
 //!
-//! - `divergence`: a state that differs although no byte is damaged; `spot`: where the damage goes; `world`: the
-//!   cluster and what its clients know; [`table`]: the document.
+//! - `divergence`: a replica whose state differs although its files are intact.
+//! - `spot`: finds and corrupts a location. `world`: the cluster and its clients. [`table`]: the golden file.
 
 mod divergence;
 mod spot;
@@ -23,13 +21,13 @@ pub use spot::{Damage, Place};
 use crate::trace::{self, Heard};
 use world::World;
 
-/// Within this virtual time after the damage the replicas are equal again, or the node has refused to run.
+/// Within this virtual time after the corruption, the replicas must be equal or the node must have refused to start.
 pub(crate) const HEALS_WITHIN: Duration = Duration::from_secs(60);
 
-/// Nobody waits longer for a shard than this while a node is damaged.
+/// The longest time for which a shard may be unavailable while a node is corrupt.
 pub(crate) const GAP_MAX: Duration = Duration::from_secs(10);
 
-/// What the damaged node is to the shard that is hit.
+/// The corrupted node's role in the affected shard.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Role {
     /// It leads the shard.
@@ -38,21 +36,21 @@ pub enum Role {
     Follower,
 }
 
-/// When the damage happens.
+/// When the corruption happens.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Moment {
     /// After the node was killed, before it is started again.
     AtRest,
-    /// While it runs; some time later it is killed and started again.
+    /// While the node runs. It is killed and restarted later.
     Running,
 }
 
-/// One damage.
+/// One case of the matrix.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Case {
-    /// What is damaged.
+    /// What is corrupted.
     pub place: Place,
-    /// What is done to it.
+    /// How it is corrupted.
     pub damage: Damage,
     /// On which node.
     pub role: Role,
@@ -68,7 +66,7 @@ impl Case {
             for damage in Damage::ALL {
                 for role in [Role::Leader, Role::Follower] {
                     for moment in [Moment::AtRest, Moment::Running] {
-                        // What is not sealed yet is so for a moment only.
+                        // A running node seals its last batch almost at once.
                         if place == Place::UnsealedBatch && moment == Moment::Running {
                             continue;
                         }
@@ -81,40 +79,39 @@ impl Case {
     }
 }
 
-/// `SegmentHeader/Flipped/Leader/AtRest`: what `KRITA_CASE` takes.
+/// Formats a case as `KRITA_CASE` expects it: `SegmentHeader/Flipped/Leader/AtRest`.
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}/{:?}/{:?}/{:?}", self.place, self.damage, self.role, self.moment)
     }
 }
 
-/// What the damaged node made of it.
+/// How the corrupted node reacted.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Outcome {
-    /// There is no such place, or the damage changed nothing.
+    /// The location does not exist, or the corruption changed no byte.
     Absent,
     /// All replicas are equal again, and the node serves from its own disk.
     Heals {
-        /// How often the node ended by itself on the way and was started again, as an init system would.
+        /// How often the node exited and was restarted, as an init system would do.
         restarts: u32,
     },
-    /// The node does not run until somebody has looked: what it says names the file.
+    /// The node refuses to start until an operator intervenes. Its error must name the file.
     Refuses {
-        /// What it says.
+        /// The error.
         message: String,
     },
-    /// Clients are told that a value is damaged, though other replicas have it.
+    /// Clients receive a corruption error, although other replicas have the value.
     ReadsFail,
-    /// The node runs, and is no full member of its groups for as long as it was watched.
+    /// The node runs, but its replicas have not recovered within the time limit.
     StaysOut {
-        /// What is missing.
+        /// What is still wrong.
         what: String,
     },
 }
 
 impl Outcome {
-    /// What is wrong with it, if it is not what every case must come to: the node is whole again, and nobody did
-    /// anything.
+    /// Explains why this outcome is unacceptable. In every case the node must recover without intervention.
     pub fn objection(&self, case: &Case) -> Option<String> {
         let place = case.place;
         match self {
@@ -122,17 +119,17 @@ impl Outcome {
             Self::Heals { .. } => None,
             // The marker is an empty file.
             Self::Absent if place == Place::Created => None,
-            Self::Absent => Some("there is no such place in this cluster's files".to_owned()),
+            Self::Absent => Some("the location does not exist in this cluster's files".to_owned()),
             Self::Refuses { message } => Some(format!("the node refuses to run: {message}")),
-            Self::ReadsFail => Some("clients are told of damage that other replicas do not have".to_owned()),
-            Self::StaysOut { what } => Some(format!("the node is not whole: {what}")),
+            Self::ReadsFail => Some("clients receive corruption errors although other replicas are intact".to_owned()),
+            Self::StaysOut { what } => Some(format!("the node has not recovered: {what}")),
         }
     }
 }
 
-/// A replica that has forgotten what it promised is not believed for having moved. Its log is lost while the other
-/// nodes are away; it comes back suspect, and still is after a start with more cores, which moves half of its shards to
-/// another log. Then the others come back and heal it.
+/// A suspect replica stays suspect when it moves to another log. A node loses its log while the others are down, and
+/// restarts with suspect replicas. They must still be suspect after a restart with more cores, which moves half of them
+/// to a new log. Then the other nodes return and repair them.
 ///
 /// # Errors
 /// What is wrong, as text.
@@ -147,9 +144,9 @@ pub fn forget_and_move(seed: u64, shown: bool) -> Result<(), String> {
     })
 }
 
-/// A replica whose state differs from the others', as after a mistake in our code: no checksum can tell. It is found
-/// within a minute, told, quarantined and filled anew, and nobody reads what it had. Returns how long it took, in
-/// virtual time, until it was found and until the replicas were equal.
+/// A replica's state diverges, as it would after a bug that no checksum can detect. Within a minute it must be
+/// detected, quarantined and rebuilt, and no client may read the wrong state. Returns the virtual time until the
+/// detection, and until the replicas were equal.
 ///
 /// # Errors
 /// What is wrong, as text.
@@ -167,7 +164,7 @@ pub fn diverge(seed: u64, shown: bool) -> Result<(Duration, Duration), String> {
 /// Runs one case. `shown`: the nodes' logs go to standard error, filtered by `RUST_LOG`.
 ///
 /// # Errors
-/// What must never happen, as text.
+/// The violations, as text.
 pub fn run(case: Case, seed: u64, shown: bool) -> Result<Outcome, String> {
     let heard = Heard::default();
     trace::listen(&heard, shown, || {
@@ -176,7 +173,7 @@ pub fn run(case: Case, seed: u64, shown: bool) -> Result<Outcome, String> {
         let mut outcome = world.play(case);
         let mut violations = world.judge();
         if violations.iter().any(|violation| violation.contains("CORRUPTION:")) {
-            // An honest answer, but not what three replicas are for.
+            // The error is truthful, but another replica should have served the read.
             outcome = Outcome::ReadsFail;
             violations
                 .retain(|violation| !violation.contains("CORRUPTION:") && violation != world::NOT_SERVED);

@@ -1,4 +1,4 @@
-//! Where in a node's files the damage goes: finds a place of each kind in a data directory as it is, and damages it.
+//! Finds a location of each kind in a node's data directory, and corrupts it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,28 +14,28 @@ use krita_runtime::sim::{DiskControl, ReadFault};
 /// The directory of the only log of a node.
 const LOG: &str = "/data/log-000";
 
-/// What is damaged.
+/// The part of a node's files that is corrupted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Place {
     /// The header of the segment that is being written.
     SegmentHeader,
-    /// An entry behind the checkpoint, with batches behind it.
+    /// An entry after the checkpoint, followed by more batches.
     ReplayBatch,
     /// A value below the checkpoint that a key still has.
     LiveValue,
     /// The last batch with records; a seal proves that it was durable.
     LastBatch,
-    /// The last batch, of a node that was killed before it sealed it: it looks torn.
+    /// The last batch of a node that was killed before sealing it. Corruption there looks like a torn write.
     UnsealedBatch,
     /// A segment that waits to be used.
     Spare,
-    /// The manifest's first frame, which holds the whole state as of when the file was made.
+    /// The manifest's first frame, which holds the full state from when the file was created.
     ManifestFirst,
     /// The manifest's last frame.
     ManifestLast,
     /// A block of slots in a run.
     RunData,
-    /// What a run has in each life of the log.
+    /// A run's table of the log segments that it points to.
     RunSegments,
     /// The filter of a run.
     RunFilter,
@@ -45,13 +45,13 @@ pub enum Place {
     RunFooter,
     /// The state machine's own part of a checkpoint.
     CheckpointMeta,
-    /// Who the node is.
+    /// The node's identity file.
     Identity,
-    /// Which cluster it belongs to.
+    /// The file that records the node's cluster.
     Cluster,
-    /// Which log owns which shard.
+    /// The file that assigns shards to logs.
     Ownership,
-    /// That the shards of a log were created.
+    /// The marker that a log's shards have been created.
     Created,
 }
 
@@ -78,7 +78,7 @@ impl Place {
         Self::Created,
     ];
 
-    /// As the table calls it.
+    /// The name in the golden file.
     pub fn name(self) -> &'static str {
         match self {
             Self::SegmentHeader => "segment header",
@@ -103,7 +103,7 @@ impl Place {
     }
 }
 
-/// What is done to it.
+/// How the location is corrupted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Damage {
     /// All bits of one byte are flipped.
@@ -112,7 +112,7 @@ pub enum Damage {
     Zeroed,
     /// The block holds another block's content.
     Misplaced,
-    /// The file ends where the block began; a file of one block in its middle.
+    /// The file is cut at the start of the block. A file shorter than a block is cut in half.
     Truncated,
     /// The file is gone.
     Missing,
@@ -125,7 +125,7 @@ impl Damage {
     pub const ALL: [Self; 6] =
         [Self::Flipped, Self::Zeroed, Self::Misplaced, Self::Truncated, Self::Missing, Self::Unreadable];
 
-    /// As the table calls it.
+    /// The name in the golden file.
     pub fn name(self) -> &'static str {
         match self {
             Self::Flipped => "flipped byte",
@@ -138,10 +138,10 @@ impl Damage {
     }
 }
 
-/// What is known of the shard that is to be hit.
+/// The shard whose data is corrupted.
 pub(crate) struct Target {
     pub(crate) shard: u32,
-    /// The value of a key that was written once, long ago.
+    /// The value of a key that was written once, at the start.
     pub(crate) cold_value: Bytes,
 }
 
@@ -159,7 +159,7 @@ impl Spot {
     }
 }
 
-/// A place of this kind on this disk, if there is one now.
+/// Finds a location of this kind on the disk, if one exists now.
 pub(crate) fn find(disk: &DiskControl, place: Place, target: &Target) -> Option<Spot> {
     let small = |name: &str| {
         let path = PathBuf::from("/data").join(name);
@@ -188,12 +188,12 @@ pub(crate) fn find(disk: &DiskControl, place: Place, target: &Target) -> Option<
     }
 }
 
-/// Whether the last batch of a log stands there without a seal behind it.
+/// Whether no seal follows the log's last batch.
 pub(crate) fn has_unsealed_batch(disk: &DiskControl) -> bool {
     Image::of(disk).is_some_and(|image| !image.is_sealed())
 }
 
-/// Damages the block of a spot. False if that changes nothing there.
+/// Corrupts the block that contains `spot`. Returns false if that changes nothing.
 pub(crate) fn damage(disk: &DiskControl, spot: &Spot, damage: Damage) -> bool {
     let before = disk.read(&spot.path).expect("it was just found");
     let block = spot.offset / BLOCK_SIZE as u64;
@@ -219,7 +219,7 @@ pub(crate) fn damage(disk: &DiskControl, spot: &Spot, damage: Damage) -> bool {
     disk.read(&spot.path) != Some(before)
 }
 
-/// Another block that holds something: of the same file if it has one, else of a file beside it.
+/// Finds a different, non-zero block: in the same file if possible, otherwise in the same directory.
 fn another_block(disk: &DiskControl, spot: &Spot, content: &[u8]) -> Option<(PathBuf, u64)> {
     let here = (spot.offset / BLOCK_SIZE as u64) as usize;
     let blocks: Vec<&[u8]> = content.chunks(BLOCK_SIZE).collect();
@@ -239,7 +239,7 @@ fn another_block(disk: &DiskControl, spot: &Spot, content: &[u8]) -> Option<(Pat
     disk.files().into_iter().find(|path| is_beside(path) && holds(path)).map(|path| (path, 0))
 }
 
-/// The files of a log as they are, and what the inspector says of them.
+/// A copy of a log's files, and the inspector's report on them.
 struct Image {
     files: BTreeMap<String, Vec<u8>>,
     report: LogReport,
@@ -307,7 +307,7 @@ impl Image {
             }
             Place::Spare => {
                 let lives = &self.report.manifest.as_ref()?.lives;
-                // Of one that was in use, its last life is over by the manifest.
+                // A used segment is spare too once the manifest no longer lists its generation.
                 let is_over = |life: &SegmentId| {
                     lives.last().is_some_and(|newest| life < newest) && !lives.contains(life)
                 };
@@ -358,7 +358,7 @@ impl Image {
         shards.filter(|found| found.shard.0 == shard).map(|found| found.applied.0).max().unwrap_or(0)
     }
 
-    /// The first entry of the shard behind its checkpoint that is not in the last batch.
+    /// The shard's first entry after its checkpoint that is not in the last batch.
     fn replay_batch(&self, target: &Target) -> Option<Spot> {
         let applied = self.applied(target.shard);
         let (_, before_last) = self.batches.split_last()?;
@@ -371,7 +371,7 @@ impl Image {
 
     /// The newest copy of a value that the checkpoint covers.
     fn live_value(&self, target: &Target) -> Option<Spot> {
-        // The cold key is the first that its shard was given, so any run of the shard covers it.
+        // The cold key is the shard's first write, so any run of the shard covers it.
         let mut shards = self.report.manifest.iter().flat_map(|manifest| &manifest.shards);
         if !shards.any(|found| found.shard.0 == target.shard && !found.runs.is_empty()) {
             return None;
@@ -386,8 +386,8 @@ impl Image {
         })
     }
 
-    /// The first block of a kind in the newest file of the shard that has one: `magic` stands at 8, the shard at 16,
-    /// the kind at 20.
+    /// The first block of this kind in the shard's newest file that has one. A block has `magic` at offset 8, the shard
+    /// at 16 and the kind at 20.
     fn block(&self, magic: &[u8; 4], kind: u32, target: &Target) -> Option<Spot> {
         let word = |block: &[u8], at: usize| {
             block.get(at..at + 4).map(|bytes| u32::from_le_bytes(bytes.try_into().expect("four bytes")))
@@ -414,7 +414,7 @@ impl Image {
 }
 
 fn memory_find(content: &[u8], wanted: &[u8]) -> Option<usize> {
-    // Values start with a name of their own, so that the first bytes tell them apart from almost everything.
+    // Each value starts with a unique name, so comparing the first byte skips most positions.
     let first = *wanted.first()?;
     let starts = content.iter().enumerate().filter(|(_, byte)| **byte == first).map(|(at, _)| at);
     let mut hits = starts.filter(|at| content[*at..].starts_with(wanted));

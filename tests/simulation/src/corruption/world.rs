@@ -1,4 +1,4 @@
-//! The cluster of a corruption case: its data, its clients, the damage, and the wait for what comes of it.
+//! The cluster and the clients of one corruption case. Writes the data, corrupts it, and waits for the outcome.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -25,32 +25,32 @@ use krita_tests::linearizability::{self, Verdict};
 
 const SHARDS: u32 = 4;
 
-/// The shard that is hit.
+/// The shard that is corrupted.
 pub(super) const TARGET: u32 = 1;
 
 /// Keys of each shard that are written once, in one batch: enough for several blocks of a run.
 const SMALL_KEYS: usize = 100;
 
-/// Writes of each shard's hot key, and how long the values are: together several segments.
+/// The number and size of the writes to each shard's hot key. Together they fill several segments.
 const HOT_WRITES: usize = 14;
 const HOT_BYTES: usize = 16 << 10;
 
-/// Sessions that make a checkpoint's meta data long.
+/// Enough sessions to make a checkpoint's metadata large.
 const SESSIONS: usize = 400;
 
-/// How long clients work while the damage is there.
+/// How long the clients run after the corruption.
 const LOAD: Duration = Duration::from_secs(4);
 
-/// How often the damaged node is made to lead, and how many leaders are paused for that.
+/// The most attempts to make the corrupted node lead, and the most leaders that each attempt pauses.
 const LEADS_MAX: usize = 4;
 
-/// How often a node that ends by itself is started again before it counts as refusing.
+/// A node that still exits after this many restarts counts as refusing to start.
 const RESTARTS_MAX: u32 = 3;
 
-/// What is said when some key cannot be read or some shard not written.
+/// The violation that is reported when a key cannot be read or a shard cannot be written.
 pub(crate) const NOT_SERVED: &str = "not everything is served";
 
-/// A running cluster and what is known of it.
+/// A running cluster and its clients.
 pub(crate) struct World {
     pub(super) simulation: Simulation,
     pub(super) cluster: Rc<Cluster>,
@@ -63,7 +63,7 @@ pub(crate) struct World {
     /// The value of the target's cold key.
     cold: Rc<RefCell<Bytes>>,
     spot: Option<Spot>,
-    /// Why processes of the damaged node ended by themselves.
+    /// The fatal errors of the corrupted node.
     failures: Vec<String>,
     lanes: u64,
 }
@@ -158,7 +158,7 @@ impl World {
         Worker::new(self.scene.clone(), lane, self.lanes)
     }
 
-    /// Lets a script run to its end. False if it takes longer than `limit`.
+    /// Runs a script to its end. Returns false if it takes longer than `limit`.
     fn script<F: Future<Output = ()> + 'static>(
         &mut self,
         limit: Duration,
@@ -169,7 +169,7 @@ impl World {
         let (done, scene, script) = (is_done.clone(), self.scene.clone(), script(self.worker()));
         self.simulation.spawn_on(self.client, |_| async move {
             script.await;
-            // A worker counts itself in and its script out.
+            // `Worker::new` incremented this count.
             scene.lanes.set(scene.lanes.get() - 1);
             done.set(true);
         });
@@ -180,12 +180,12 @@ impl World {
         is_done.get()
     }
 
-    /// Lets time pass. Only `victim` may end by itself.
+    /// Lets time pass. A fatal error on any node but `victim` is a violation.
     pub(super) fn settle(&mut self, duration: Duration, victim: Option<usize>) {
         self.simulation.run_for(duration);
         for (position, failure) in self.cluster.take_failures() {
             if Some(position) != victim {
-                self.scene.violation(format!("node {} gave up: {failure}", position + 1));
+                self.scene.violation(format!("node {} failed: {failure}", position + 1));
             }
             self.failures.push(failure);
         }
@@ -195,8 +195,8 @@ impl World {
         !self.simulation.is_running(self.cluster.nodes[position].host)
     }
 
-    /// Starts the cluster and gives it data: cold and small keys below the checkpoints, hot keys over several
-    /// segments, a few writes behind the checkpoints.
+    /// Starts the cluster and writes its data: cold and small keys that the checkpoints cover, hot keys over several
+    /// segments, and a few writes after the checkpoints.
     pub(crate) fn begin(&mut self, place: Place) {
         for position in 0..self.cluster.nodes.len() {
             self.cluster.boot(position);
@@ -207,12 +207,12 @@ impl World {
             .spawn_on(self.client, |runtime| observer::observe(runtime, addresses, observed, scene));
         let cold = self.cold.clone();
         let filled = self.script(Duration::from_secs(60), None, |worker| fill(worker, cold));
-        assert!(filled, "the cluster takes no data");
+        assert!(filled, "the initial writes time out");
         if place == Place::CheckpointMeta {
             self.open_sessions();
         }
         self.settle(Duration::from_secs(2), None);
-        // Behind the checkpoints: a few entries of each shard.
+        // Add a few entries to each shard after its checkpoint.
         self.script(Duration::from_secs(10), None, |mut worker| async move {
             for shard in (1..=SHARDS).chain(1..=SHARDS) {
                 write_until_done(&mut worker, &hot_key(shard), 100).await;
@@ -221,7 +221,7 @@ impl World {
         self.settle(Duration::from_millis(500), None);
     }
 
-    /// So many sessions of the target that its state machine's part of a checkpoint takes a file of its own.
+    /// Opens so many sessions on the target that the state machine's part of its checkpoint needs a separate file.
     fn open_sessions(&mut self) {
         let shared = self.shared.clone();
         for _ in 0..SESSIONS {
@@ -229,10 +229,10 @@ impl World {
             let wrote = self.script(Duration::from_secs(10), None, |mut worker| async move {
                 write_until_done(&mut worker, &hot_key(TARGET), 100).await;
             });
-            assert!(wrote, "the cluster takes no sessions");
+            assert!(wrote, "a new session's write times out");
         }
         self.shared = shared;
-        // Enough log behind the last checkpoint for another.
+        // Write enough to trigger another checkpoint.
         self.script(Duration::from_secs(10), None, |mut worker| async move {
             for _ in 0..4 {
                 write_until_done(&mut worker, &hot_key(TARGET), HOT_BYTES).await;
@@ -245,7 +245,7 @@ impl World {
         self.observed.borrow().leading.get(&TARGET).copied()
     }
 
-    /// The whole case.
+    /// Runs the case.
     pub(crate) fn play(&mut self, case: Case) -> Outcome {
         let leader = self.leader_of_target().expect("the target has a leader");
         let victim = match case.role {
@@ -274,7 +274,7 @@ impl World {
         if case.moment == Moment::AtRest {
             return Outcome::Heals { restarts };
         }
-        // What was not found under the running node is found by the next start.
+        // The next start detects what the running node has missed.
         self.cluster.kill(victim);
         self.settle(Duration::from_millis(200), Some(victim));
         self.cluster.boot(victim);
@@ -284,7 +284,7 @@ impl World {
         }
     }
 
-    /// Writes to the target until the node's disk is as wanted, for a while at most.
+    /// Writes to the target until the node's disk meets a condition, for a limited time.
     fn write_until(&mut self, victim: usize, is_as_wanted: impl Fn(&DiskControl) -> bool) {
         let disk = self.simulation.disk(self.cluster.nodes[victim].host);
         let writer = self.worker();
@@ -307,8 +307,8 @@ impl World {
         is_over.set(true);
     }
 
-    /// Writes to the target until the node's log has entries that its checkpoint does not cover: one may have come
-    /// after the last write.
+    /// Writes to the target until the node's log has entries after its checkpoint. The last checkpoint may have covered
+    /// all earlier writes.
     pub(super) fn write_behind_the_checkpoint(&mut self, victim: usize) {
         let target = self.target();
         self.write_until(victim, move |disk| spot::find(disk, Place::ReplayBatch, &target).is_some());
@@ -318,11 +318,11 @@ impl World {
         Target { shard: TARGET, cold_value: self.cold.borrow().clone() }
     }
 
-    /// False if there is no such place, or nothing changes in it.
+    /// Corrupts the case's location. Returns false if it does not exist, or if nothing changes.
     fn damage(&mut self, case: Case, victim: usize) -> bool {
         let disk = self.simulation.disk(self.cluster.nodes[victim].host);
         let Some(spot) = spot::find(&disk, case.place, &self.target()) else { return false };
-        tracing::info!(%case, node = victim + 1, path = %spot.path.display(), offset = spot.offset, "damaged");
+        tracing::info!(%case, node = victim + 1, path = %spot.path.display(), offset = spot.offset, "corrupted");
         let changed = spot::damage(&disk, &spot, case.damage);
         self.spot = Some(spot);
         changed
@@ -332,7 +332,7 @@ impl World {
         self.spot.as_ref().map(Spot::file_name)
     }
 
-    /// Clients read and write all shards; no shard keeps them waiting for long.
+    /// Reads and writes all shards, and checks that none is unavailable for long.
     fn load(&mut self, victim: usize) {
         let gaps = Rc::new(Cell::new(Duration::ZERO));
         for shard in 1..=SHARDS {
@@ -353,7 +353,7 @@ impl World {
         }
     }
 
-    /// Waits until the damaged node is whole or has given up for good, starting it again when it ends.
+    /// Waits until the corrupted node has recovered or keeps failing. Restarts it whenever it exits.
     pub(super) fn wait_for_outcome(&mut self, victim: usize) -> Outcome {
         let mut restarts = 0;
         let (mut missing, mut has_served) = (String::new(), false);
@@ -387,7 +387,7 @@ impl World {
         Outcome::StaysOut { what: missing }
     }
 
-    /// What keeps the replicas from being equal and whole.
+    /// Describes why the replicas are not yet equal and intact.
     fn what_is_missing(&mut self, victim: usize) -> Option<String> {
         let statuses = Rc::new(RefCell::new(Statuses::new()));
         let (found, addresses) = (statuses.clone(), self.cluster.addresses());
@@ -396,11 +396,11 @@ impl World {
         });
         match answered {
             true => checks::difference(&statuses.take()),
-            false => Some("not all nodes say how they are".to_owned()),
+            false => Some("not all nodes report their status".to_owned()),
         }
     }
 
-    /// Every key can be read, every shard be written.
+    /// Checks that every key can be read and every shard can be written.
     fn everything_serves(&mut self, victim: usize) {
         let served = self.script(Duration::from_secs(15), Some(victim), read_and_write_all);
         if !served {
@@ -408,8 +408,8 @@ impl World {
         }
     }
 
-    /// The damaged node leads the target and serves it from its own disk. It may find damage only then, and step back
-    /// until it is whole.
+    /// Makes the corrupted node lead the target and serve it from its own disk. It may detect the corruption only then,
+    /// and step down until it is repaired.
     fn serves_itself(&mut self, victim: usize) {
         for _ in 0..LEADS_MAX {
             self.make_lead(victim);
@@ -420,7 +420,7 @@ impl World {
         }
     }
 
-    /// Pauses whoever else leads the target, until the damaged node does.
+    /// Pauses each other leader of the target until the corrupted node is elected.
     fn make_lead(&mut self, victim: usize) {
         for _ in 0..LEADS_MAX {
             let Some(leader) = self.leader_of_target().filter(|leader| *leader != victim) else { return };
@@ -441,12 +441,12 @@ impl World {
         let disk = self.simulation.disk(self.cluster.nodes[VICTIM].host);
         let target = Target { shard: TARGET, cold_value: Bytes::new() };
         let spot = spot::find(&disk, Place::ManifestFirst, &target).expect("every log has a manifest");
-        assert!(spot::damage(&disk, &spot, Damage::Missing), "it is gone");
+        assert!(spot::damage(&disk, &spot, Damage::Missing), "the manifest is deleted");
         for cores in [1, 2] {
             self.cluster.boot_on(VICTIM, cores);
             self.settle(Duration::from_secs(3), Some(VICTIM));
             let suspects = self.suspects(VICTIM);
-            // The meta group's is one of them.
+            // This includes the replica of the meta group.
             let replicas = SHARDS as usize + 1;
             if suspects != replicas {
                 let what = format!("{suspects} of {replicas} replicas are suspect on {cores} cores");
@@ -466,12 +466,12 @@ impl World {
         }
     }
 
-    /// How many replicas of a node say that they are suspect.
+    /// The number of suspect replicas that a node reports.
     fn suspects(&mut self, position: usize) -> usize {
         self.status_of(position).map_or(0, |status| checks::replicas_awaiting_repair(&status))
     }
 
-    /// What a node says of itself, if it answers.
+    /// A node's own status, if it responds.
     pub(super) fn status_of(&mut self, position: usize) -> Option<v1::NodeStatusReply> {
         let statuses = Rc::new(RefCell::new(Statuses::new()));
         let (found, address) = (statuses.clone(), vec![self.cluster.addresses()[position].clone()]);
@@ -481,12 +481,12 @@ impl World {
         statuses.take().remove(&0)
     }
 
-    /// Everything that must not have happened.
+    /// Ends the run, and returns all violations.
     pub(crate) fn judge(&mut self) -> Vec<String> {
         self.scene.is_closed.set(true);
         self.simulation.run_for(Duration::from_secs(1));
         let mut violations = self.scene.violations.take();
-        // Clients try again and are told again.
+        // A client that retries reports the same violation again.
         violations.sort_unstable();
         violations.dedup();
         for (shard, term) in self.heard.story().double_leaders {
@@ -500,7 +500,7 @@ impl World {
     }
 }
 
-/// Writes until it is certain that it was written; returns the version.
+/// Retries a write until it is acknowledged, and returns the version.
 async fn write_until_done(worker: &mut Worker, key: &Bytes, bytes: usize) -> u64 {
     loop {
         let name = format!("w{}", worker.lane.random.next());
@@ -511,14 +511,14 @@ async fn write_until_done(worker: &mut Worker, key: &Bytes, bytes: usize) -> u64
     }
 }
 
-/// The data of every case.
+/// Writes the initial data.
 async fn fill(mut worker: Worker, cold: Rc<RefCell<Bytes>>) {
     for shard in 1..=SHARDS {
         let key = cold_key(shard);
         write_until_done(&mut worker, &key, 1_000).await;
         if shard == TARGET {
             let found = worker.get(&key).await.ok().flatten();
-            *cold.borrow_mut() = found.expect("it was written a moment ago").0;
+            *cold.borrow_mut() = found.expect("the key was just written").0;
         }
         let small = small_keys(shard);
         loop {
@@ -536,7 +536,7 @@ async fn fill(mut worker: Worker, cold: Rc<RefCell<Bytes>>) {
     }
 }
 
-/// Reads and writes one shard until the scene is over, and notes the longest time without a success.
+/// Reads and writes one shard until the load ends, and records the longest time without a success.
 async fn keep_busy(mut worker: Worker, shard: u32, longest: Rc<Cell<Duration>>) {
     let small = small_keys(shard);
     let mut last = worker.lane.runtime.now();

@@ -151,7 +151,7 @@ impl Harness {
         self.world.phase.set(Phase::Calm);
         let disturbing = self.disturbing.clone();
         self.await_end(&disturbing, "the operator's changes are not undone")?;
-        self.run.demand(SERVES_WITHIN, "it does not serve again", checks::every_key_serves);
+        self.run.demand(SERVES_WITHIN, "the cluster does not serve again", checks::every_key_serves);
         ControlFlow::Continue(())
     }
 

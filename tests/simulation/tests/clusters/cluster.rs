@@ -1,4 +1,4 @@
-//! A whole cluster from many seeds; see `krita_simulation` for what happens in each and what is checked.
+//! Runs a whole cluster under faults, from many seeds. `krita_simulation` describes the faults and the checks.
 //!
 //! A failing seed prints the command that replays it; `krita_tests::seeds` says how to choose others.
 
@@ -8,22 +8,22 @@ use krita_tests::seeds;
 /// Seeds of the ordinary suite.
 const SEEDS: std::ops::Range<u64> = 0..8;
 
-/// From so many seeds on, most must have met everything. Of a few, fewer may have, by chance.
+/// With at least this many seeds, most must be eventful. In a smaller sample, fewer may be, by chance.
 const MANY: u64 = 200;
 
 /// Seeds that found a bug once; the ordinary suite always runs them.
 const REGRESSIONS: &[u64] = &[
-    // A first start cut short before its shards were made, then a start with more cores: refused for ever.
+    // A first start crashed before it created its shards. Every later start with more cores then failed.
     2319,
-    // Writers were held up for what a snapshot kept of the log, also the writer who was to take it in.
+    // A snapshot pinned the log, which stalled all writes, including those that installed the snapshot.
     69,
-    // A write was lost in a segment that was used again: an older value of the key lay there, whole, and was read.
+    // A write to a recycled segment was lost, and a read returned the key's intact older value from that location.
     181,
-    // The note that a log's shards are suspect lay on a bad sector: the node never started again.
+    // The marker that makes a log's shards suspect was on a bad sector, and the node never started again.
     257,
-    // A read waited for a damaged value while an older snapshot took the place of the whole state, and looked there.
+    // While a read waited for a value's repair, an older snapshot replaced the state, and the read used that state.
     16,
-    // On a full disk a batch was written again from its beginning, though a truncation in it had been done: a gap.
+    // On a full disk, a batch was retried from its start after its truncation had been applied, which left a gap.
     1396,
 ];
 
@@ -53,9 +53,9 @@ fn the_cluster_keeps_its_promises_in_every_seed() {
             ("handoff", sum.handoffs),
             ("unknown outcome", sum.unknown),
         ] {
-            assert!(count > 0, "no seed met a single {what}");
+            assert!(count > 0, "no seed had any {what}");
         }
         let is_eventful = totals.eventful * 2 > totals.seeds;
-        assert!(is_eventful || totals.seeds < MANY, "most seeds meet all of it: {} did", totals.eventful);
+        assert!(is_eventful || totals.seeds < MANY, "only {} seeds were eventful", totals.eventful);
     }
 }

@@ -1,9 +1,9 @@
-//! Every kind of damage in every kind of file, on a leader and on a follower, at rest and under a running node: what
-//! comes of it is asserted, and stands as a table in `tests/golden/corruption.txt`.
+//! Corrupts every kind of file in every way, on a leader and on a follower, with the node stopped and running. The
+//! outcomes are asserted, and recorded in `tests/golden/corruption.txt`.
 //!
 //! The ordinary suite runs a third of the cases, `KRITA_LONG=1` all of them. `KRITA_BLESS=1` writes the table;
 //! `KRITA_CASE=LiveValue/Flipped/Leader/Running` runs one case alone, with the nodes' logs on standard error
-//! (`RUST_LOG` filters them); `KRITA_CASE=LiveValue` runs all cases that begin so.
+//! (`RUST_LOG` filters them); `KRITA_CASE=LiveValue` runs all cases with that prefix.
 
 #![allow(clippy::disallowed_methods, reason = "this test reads and writes the document in the source tree")]
 
@@ -17,7 +17,7 @@ use krita_tests::source::root;
 
 const SEED: u64 = 1;
 
-/// The ordinary suite runs one case of so many: each place and each damage has its turn.
+/// The ordinary suite runs one in this many cases, which still covers each location and each kind of corruption.
 const ORDINARY_STEP: usize = 3;
 
 #[test]
@@ -42,7 +42,7 @@ fn damage_on_one_node_is_healed_or_refused_and_never_served() {
     }
     let object = |(case, outcome): (&Case, &Outcome)| Some(format!("{case}: {}", outcome.objection(case)?));
     let wrong: Vec<String> = outcomes.iter().filter_map(object).collect();
-    assert!(wrong.is_empty(), "{} outcomes are not what they must be:\n{}", wrong.len(), wrong.join("\n"));
+    assert!(wrong.is_empty(), "{} outcomes are not what they must be:\n{}", wrong.len(), wrong.join("{} outcomes are unacceptable:\n{}"));
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn a_replica_that_has_forgotten_stays_suspect_when_it_moves_to_another_log() {
         .unwrap_or_else(|wrong| panic!("{wrong}"));
 }
 
-/// Whether a line of the document says what was found; a case that was not run says nothing.
+/// Whether a line of the golden file matches the results. A case that was not run matches anything.
 fn says(document: &str, found: &str) -> bool {
     let (cells, wanted) = (document.split('|'), found.split('|'));
     document == found
@@ -78,11 +78,11 @@ fn says(document: &str, found: &str) -> bool {
             && cells.zip(wanted).all(|(cell, found)| cell == found || found.trim() == "-"))
 }
 
-/// The document is what was found, or becomes it.
+/// Compares the results with the golden file, after writing it if `KRITA_BLESS` is set.
 fn hold_equal(found: &str) {
     let path = root().join("tests/golden/corruption.txt");
     if environment("KRITA_BLESS").is_some() {
-        std::fs::write(&path, found).expect("the document can be written");
+        std::fs::write(&path, found).expect("the golden file is writable");
     }
     let document = std::fs::read_to_string(&path).unwrap_or_default();
     let different: Vec<String> = found
@@ -93,7 +93,7 @@ fn hold_equal(found: &str) {
         .collect();
     assert!(
         different.is_empty() && document.lines().count() == found.lines().count(),
-        "tests/golden/corruption.txt is not what happens; KRITA_BLESS=1 writes it:\n{}",
+        "tests/golden/corruption.txt differs from the results; KRITA_BLESS=1 rewrites it:\n{}",
         different.join("\n")
     );
 }

@@ -1,8 +1,8 @@
-//! What a put and a get cost, within bounds that do not depend on the clock: instructions and allocations of a
-//! simulated cluster, counted by callgrind. `processes/system_calls.rs` counts those of a real one.
+//! Bounds the instructions and allocations of puts and gets on a simulated cluster. Callgrind counts them, so they do
+//! not depend on timing. `processes/system_calls.rs` counts the system calls of a real cluster.
 //!
-//! `cargo test -p krita-simulation cost:: -- --nocapture` prints the figures, and who allocates. Without
-//! valgrind (Debian's package of that name) it says `SKIP`.
+//! `cargo test -p krita-simulation cost:: -- --nocapture` prints the results, and the functions that allocate. Without
+//! valgrind (Debian's package of that name) it prints `SKIP`.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -12,10 +12,10 @@ use krita_tests::callgrind;
 use krita_tests::process::run;
 use krita_tests::stage::{Stage, Work};
 
-/// How many functions that allocate are named.
+/// The number of allocating functions to print.
 const SHOWN: usize = 12;
 
-/// What an operation may cost all nodes of a simulated cluster together, each of one core.
+/// The maximum cost of one operation, summed over all nodes of a simulated cluster. Each node has one core.
 struct Bound {
     stage: Stage,
     instructions_max: f64,
@@ -68,7 +68,7 @@ const BOUNDS: [Bound; 7] = [
     },
 ];
 
-/// How many times as much as a batch a transaction may cost that does the same on one shard.
+/// The maximum cost of a single-shard transaction, as a multiple of the cost of the equivalent batch.
 const TRANSACTION_MAX: f64 = 1.3;
 
 const COMPARED: [Stage; 4] = [
@@ -78,7 +78,7 @@ const COMPARED: [Stage; 4] = [
     Stage { work: Work::Transaction, clients: 64, calls_each: 8 },
 ];
 
-/// What is compared; it asserts that the simulated cluster serves.
+/// The workload that the next test measures. On its own, it checks only that the requests succeed.
 #[test]
 fn a_simulated_cluster_takes_batches_and_transactions() {
     cost::run(&COMPARED);
@@ -103,7 +103,7 @@ fn a_transaction_on_one_shard_costs_little_more_than_a_batch() {
     }
 }
 
-/// The work that is measured. By itself it asserts that the simulated cluster serves.
+/// The workload that the next test measures. On its own, it checks only that the requests succeed.
 #[test]
 fn a_simulated_cluster_puts_and_gets() {
     cost::run(&BOUNDS.map(|bound| bound.stage));
@@ -130,7 +130,7 @@ fn instructions_and_allocations_are_within_bounds() {
         for (function, count) in most(&counted.allocations) {
             println!("  {:6.2} {function}", *count as f64 / operations);
         }
-        // Nothing at all would mean that the names of functions are not what they were.
+        // A count of zero means that the counted functions have been renamed.
         let is_within = |figure: f64, max: f64| figure > 0.0 && figure <= max;
         if !is_within(instructions, bound.instructions_max) || !is_within(allocations, bound.allocations_max)
         {

@@ -1,12 +1,12 @@
-//! When any node dies, its shards take writes again within three seconds, in virtual time. `processes/kills.rs` tells
-//! how long it takes on real ones.
+//! When any node dies, its shards accept writes again within three seconds of virtual time. `processes/kills.rs`
+//! measures the same on real processes.
 
 use std::time::Duration;
 
 use krita_simulation::failover;
 use krita_tests::seeds;
 
-/// What users are promised.
+/// The documented failover time.
 const RESUME_MAX: Duration = Duration::from_secs(3);
 
 #[test]
@@ -20,7 +20,7 @@ fn calls_go_on_within_three_seconds_when_any_node_dies() {
         let waits = failover::longest_waits(seed).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
         println!("seed {seed}: {waits:?}");
         assert!(waits.iter().all(|wait| *wait <= RESUME_MAX), "seed {seed}: calls waited {waits:?}");
-        // Who leads has died each time: somebody had to wait.
+        // Each killed node led some shards, so some call must have waited.
         assert!(waits.iter().all(|wait| !wait.is_zero()), "seed {seed}: no call was measured");
     }
 }

@@ -1,11 +1,11 @@
-//! Three nodes become five and three again under a steady load, in virtual time: no write is lost, everybody has an
-//! even share, hardly more moves than must, and calls are hardly slower meanwhile.
+//! A cluster grows from three nodes to five and shrinks again, under a steady load. No write is lost, replicas are
+//! balanced, few more of them move than necessary, and latency rises only slightly.
 
 use krita_simulation::busy_move::{self, Moved};
 use krita_simulation::growth::{self, Grown, Stage, Weather};
 use krita_tests::seeds;
 
-/// Replicas that must be made when two of five nodes come or go: three of each of 40 shards, on five nodes.
+/// The fewest replicas that must move when two of five nodes join or leave, with 40 shards of three replicas.
 const MOVED_LEAST: u32 = 2 * 3 * 40 / 5;
 
 fn run(seed: u64, weather: Weather) -> Grown {
@@ -26,7 +26,7 @@ fn nodes_come_and_go_and_clients_hardly_notice() {
     }
 }
 
-/// A log keeps 4,096 entries behind its checkpoint, and more for who has a snapshot and needs what follows it.
+/// A log retains 4,096 entries before its checkpoint, and more for a replica that must catch up after a snapshot.
 #[test]
 fn a_replica_moves_while_its_shard_is_written_to() {
     let Moved { took, writes } = busy_move::run(1).unwrap_or_else(|wrong| panic!("{wrong}"));

@@ -1,5 +1,5 @@
-//! What a node holds still for scans has bounds: of time, of number, of memory. A scan whose part has gone goes on as
-//! of a later entry, and is told so.
+//! The views that a node pins for scans are limited in age, number and memory. A scan whose view was evicted continues
+//! at a later index, and the reply reports that.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ fn a_scan_that_nobody_continues_is_let_go_after_a_minute() {
     });
 }
 
-/// Whoever may read nothing may still let go of a scan.
+/// A release needs no read permission, so it must return no items.
 #[test]
 fn letting_go_of_a_scan_reads_nothing() {
     with_a_node(|mut scanner| async move {
@@ -38,7 +38,7 @@ fn nothing_is_held_for_longer_than_five_minutes() {
         let scan = scanner.begin(1).await;
         for _ in 0..9 {
             scanner.wait(32 * SECOND).await;
-            assert!(scanner.is_held(scan).await, "it is read all the time");
+            assert!(scanner.is_held(scan).await, "the scan is read continuously");
         }
         scanner.wait(15 * SECOND).await;
         assert!(!scanner.is_held(scan).await);
@@ -54,12 +54,12 @@ fn a_core_that_is_full_of_scans_serves_those_that_are_read() {
             scanner.begin(scan).await;
         }
         let late = scanner.begin(VIEWS_MAX + 1).await;
-        assert!(!scanner.is_held(late).await, "there is no room");
-        assert!(scanner.is_held(first).await, "the others keep theirs");
+        assert!(!scanner.is_held(late).await, "no view is free");
+        assert!(scanner.is_held(first).await, "the existing scans keep their views");
         scanner.wait(11 * SECOND).await;
         assert!(scanner.is_held(first).await);
         let later = scanner.begin(VIEWS_MAX + 2).await;
-        assert!(scanner.is_held(later).await, "it took the place of one that nobody reads");
+        assert!(scanner.is_held(later).await, "the new scan replaces an idle one");
         assert!(scanner.is_held(first).await);
     });
 }
@@ -82,11 +82,11 @@ fn the_oldest_go_when_they_keep_too_much_memory() {
     with_a_node(|mut scanner| async move {
         let first = scanner.begin(1).await;
         let mut last = first;
-        // Each keeps what the index had in memory when it began: together more than 64 MiB in the end.
+        // Each view pins the memtable from when its scan began. Eventually they exceed 64 MiB together.
         for round in 2..2_800 {
             scanner.write_much(round).await;
             last = scanner.begin(u64::from(round)).await;
-            assert!(round > 400 || scanner.is_held(first).await, "there is room in round {round}");
+            assert!(round > 400 || scanner.is_held(first).await, "the view was evicted too early, in round {round}");
         }
         scanner.wait(SECOND / 5).await;
         assert!(!scanner.is_held(first).await);
@@ -94,7 +94,7 @@ fn the_oldest_go_when_they_keep_too_much_memory() {
     });
 }
 
-/// Payments always keep some key of the shard. Without a rule a scan would wait until it is given up.
+/// Some key of the shard is always locked by a payment. Without fairness, a scan would wait until it times out.
 #[test]
 fn scans_have_their_turn_beside_transactions() {
     krita_simulation::busy_scans::have_their_turn(1);

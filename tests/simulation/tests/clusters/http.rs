@@ -1,5 +1,4 @@
-//! HTTP in the simulator: a whole cluster in plain text on one thread, a client that writes HTTP/1.1 and HTTP/2 by
-//! hand, and the same run again from the same seed.
+//! HTTP in the simulator: a whole cluster without TLS, and a client that writes raw HTTP/1.1 and HTTP/2.
 
 use std::time::Duration;
 
@@ -23,7 +22,7 @@ fn boot(simulation: &Simulation, node: usize, host: HostId) {
     boot_with(simulation, node, host, "");
 }
 
-/// Starts a node with further lines in its file.
+/// Starts a node with additional lines in its configuration.
 fn boot_with(simulation: &Simulation, node: usize, host: HostId, more: &str) {
     let peers: String = (1..=NODES).map(|number| format!("  - address: \"{}\"\n", address(number))).collect();
     let text = format!(
@@ -34,7 +33,7 @@ fn boot_with(simulation: &Simulation, node: usize, host: HostId, more: &str) {
     process::start_sound(simulation, host, 2, process::config(&text), node as u64);
 }
 
-/// Nodes listen soon after their start.
+/// Retries until the node listens.
 async fn connect(runtime: &SimRuntime, node: usize) -> SimStream {
     for _ in 0..100 {
         if let Ok(stream) = runtime.connect(&address(node), Duration::from_secs(5)).await {
@@ -45,7 +44,7 @@ async fn connect(runtime: &SimRuntime, node: usize) -> SimStream {
     panic!("node {node} does not listen");
 }
 
-/// A unary call, tried again until the cluster serves.
+/// Makes a unary gRPC call, and retries it until it succeeds.
 async fn call<M: Message, A: Message + Default>(
     runtime: &SimRuntime,
     node: usize,
@@ -56,14 +55,14 @@ async fn call<M: Message, A: Message + Default>(
         let mut stream = connect(runtime, node).await;
         let answer = call_once(&mut stream, method, request);
         if let Ok(Some(answer)) = timeout(runtime, Duration::from_secs(5), answer).await {
-            return A::decode(&answer[..]).expect("nodes answer what they should");
+            return A::decode(&answer[..]).expect("the response is valid");
         }
         runtime.sleep(Duration::from_millis(200)).await;
     }
     panic!("node {node} does not answer {method}");
 }
 
-/// The answer's message; none if the call failed.
+/// Returns the response message, or `None` if the call failed.
 async fn call_once<M: Message>(stream: &mut SimStream, method: &str, request: &M) -> Option<Vec<u8>> {
     GrpcClient::default().call(stream, method, request).await
 }
@@ -76,7 +75,7 @@ async fn http1(runtime: &SimRuntime, node: usize, words: &str) -> String {
     String::from_utf8_lossy(&answer).into_owned()
 }
 
-/// What the client saw, and the run's fingerprint.
+/// Returns what the client saw, and the run's trace hash.
 fn run(seed: u64) -> (Vec<String>, u64) {
     let simulation = Simulation::new(seed, SimulationOptions::default());
     for node in 1..=NODES {
@@ -140,7 +139,7 @@ fn a_request_id_that_comes_with_another_write_is_refused_at_each_door() {
         let first = put(1, "one").await;
         assert!(first.starts_with("HTTP/1.1 200 "), "{first}");
         let version = |answer: &str| answer.split_once("\"version\":").map(|(_, rest)| rest.to_owned());
-        assert_eq!(version(&put(2, "one").await), version(&first), "a retry has the first answer");
+        assert_eq!(version(&put(2, "one").await), version(&first), "a retry returns the first response");
         let other = put(3, "two").await;
         assert!(
             other.starts_with("HTTP/1.1 400 ") && other.contains("use a new id for each write"),
@@ -155,7 +154,7 @@ fn a_request_id_that_comes_with_another_write_is_refused_at_each_door() {
             ..Default::default()
         };
         let mut stream = connect(&runtime, 1).await;
-        assert!(call_once(&mut stream, "/krita.v1.Krita/Put", &put("two")).await.is_none(), "by gRPC, too");
+        assert!(call_once(&mut stream, "/krita.v1.Krita/Put", &put("two")).await.is_none(), "gRPC rejects it too");
         let again: v1::WriteReply = call(&runtime, 2, "/krita.v1.Krita/Put", &put("one")).await;
         assert_eq!(version(&first), Some(format!("{}}}\n", again.version)));
         let get = v1::Get { key: "once".into(), ..Default::default() };
@@ -195,7 +194,7 @@ async fn page(runtime: &SimRuntime, node: usize, cursor: &[u8]) -> v1::KeyScanRe
     call(runtime, node, "/krita.v1.Krita/Scan", &scan).await
 }
 
-/// Runs a client against a cluster of its own.
+/// Runs a client against a new cluster.
 fn with_cluster<F: Future<Output = ()> + 'static>(seed: u64, main: impl FnOnce(SimRuntime) -> F + 'static) {
     let simulation = Simulation::new(seed, SimulationOptions::default());
     for node in 1..=NODES {
@@ -203,7 +202,7 @@ fn with_cluster<F: Future<Output = ()> + 'static>(seed: u64, main: impl FnOnce(S
         boot(&simulation, node, host);
     }
     let client = simulation.add_host("client");
-    // Leaders are where they shall be by then: what a scan holds does not go with them.
+    // Wait until the leaders are balanced, because a scan's pinned view does not move with the leadership.
     simulation.block_on(client, |runtime| async move {
         put_all(&runtime, "first").await;
         runtime.sleep(Duration::from_secs(60)).await;
@@ -229,14 +228,14 @@ fn pages_of_a_scan_see_each_shard_as_of_one_entry_while_everything_is_overwritte
         assert!(reply.cursor.is_empty(), "that was the last page");
         assert_eq!(seen.len(), KEYS);
         assert!(seen.is_sorted_by(|a, b| a.key < b.key));
-        assert!(seen.iter().all(|item| &item.value[..] == b"old"), "of one entry");
+        assert!(seen.iter().all(|item| &item.value[..] == b"old"), "no page shows a later write");
         assert!(versions.iter().all(|version| !version.newer && !version.stale));
         for version in &versions {
             let same = versions.iter().filter(|other| other.shard == version.shard);
             assert!(same.clone().all(|other| other.applied_index == version.applied_index));
         }
         let shards: std::collections::BTreeSet<u32> = versions.iter().map(|version| version.shard).collect();
-        assert_eq!(shards.len(), 8, "every shard's is stated");
+        assert_eq!(shards.len(), 8, "every shard reports its applied index");
     });
 }
 
@@ -246,7 +245,7 @@ fn a_scan_whose_time_is_over_goes_on_as_of_a_later_entry_and_says_so() {
         put_all(&runtime, "old").await;
         let first = page(&runtime, 1, b"").await;
         put_all(&runtime, "new").await;
-        // Longer than anything is held for a scan that asks for nothing.
+        // An idle scan's views expire in this time.
         runtime.sleep(Duration::from_secs(90)).await;
         let second = page(&runtime, 2, &first.cursor).await;
         assert!(second.items.iter().all(|item| &item.value[..] == b"new"));
@@ -254,7 +253,7 @@ fn a_scan_whose_time_is_over_goes_on_as_of_a_later_entry_and_says_so() {
         assert_eq!(second.versions.len(), 8);
         for version in &second.versions {
             let before = first.versions.iter().find(|before| before.shard == version.shard);
-            let before = before.expect("the first page has stated every shard's");
+            let before = before.expect("the first page has every shard's version");
             assert!(version.newer && version.applied_index > before.applied_index, "{version:?}");
         }
     });
@@ -272,10 +271,10 @@ fn a_read_that_takes_any_replica_is_answered_without_a_leader_and_says_as_of_wha
     let client = simulation.add_host("client");
     simulation.block_on(client, |runtime| async move {
         put_all(&runtime, "here").await;
-        // A follower hears with the next heartbeat that the last entries are committed.
+        // A follower learns from the next heartbeat that the last entries are committed.
         runtime.sleep(Duration::from_secs(1)).await;
     });
-    // Two of three go: nobody leads any more, once the last lease has ended.
+    // With two of three nodes isolated, no shard has a leader once the last lease has expired.
     simulation.network().isolate(hosts[1]);
     simulation.network().isolate(hosts[2]);
     simulation.block_on(client, |runtime| async move {
@@ -295,7 +294,7 @@ fn a_read_that_takes_any_replica_is_answered_without_a_leader_and_says_as_of_wha
         let refused = get(v1::Consistency::Linearizable);
         assert!(
             call_once(&mut stream, "/krita.v1.Krita/Get", &refused).await.is_none(),
-            "no quorum, no answer"
+            "a linearizable read needs a quorum"
         );
         let scan = v1::KeyScan {
             prefix: "s/".into(),
@@ -313,7 +312,7 @@ async fn is_served(stream: &mut SimStream) -> bool {
     asked.is_ok() && stream.read_exact(&mut [0; 12]).await.is_ok()
 }
 
-/// Takes every connection that a node leaves to clients. They last while they are kept, up to a minute.
+/// Opens all the connections that a node allows its clients. They stay open until dropped, for up to a minute.
 async fn take_all_connections(runtime: &SimRuntime, node: usize, held: &mut Vec<SimStream>) {
     let mut refusals = 0;
     while refusals < 5 {
@@ -321,7 +320,7 @@ async fn take_all_connections(runtime: &SimRuntime, node: usize, held: &mut Vec<
         if is_served(&mut stream).await {
             held.push(stream);
         } else {
-            // One that has just ended may count still.
+            // A connection that has just closed may still be counted.
             refusals += 1;
             runtime.sleep(Duration::from_millis(200)).await;
         }
@@ -348,6 +347,6 @@ fn clients_that_have_all_connections_of_a_node_keep_no_other_node_out() {
         // Nodes 1 and 3 are the quorum.
         let put = v1::Put { key: "after".into(), value: "value".into(), ..Default::default() };
         let _: v1::WriteReply = call(&runtime, 3, "/krita.v1.Krita/Put", &put).await;
-        assert!(!is_served(&mut connect(&runtime, 1).await).await, "clients have all of them still");
+        assert!(!is_served(&mut connect(&runtime, 1).await).await, "the clients still hold all their connections");
     });
 }

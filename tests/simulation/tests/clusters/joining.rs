@@ -1,15 +1,14 @@
-//! Nodes that come to a cluster that is there, in virtual time: a new one is a member soon, also after a restart; a
-//! cluster that began with one node grows; a wiped one comes back under a new number; who does not fit is refused with
-//! the reason, and disturbs nobody.
+//! Nodes that join an existing cluster, in virtual time. A new node becomes a member, a single node grows into a
+//! cluster, a wiped node rejoins under a new number, and an incompatible node is rejected with a reason.
 
 use std::time::Duration;
 
 use krita_simulation::joining::Newcomers;
 use krita_tests::seeds;
 
-/// A leadership that moves is felt by whoever writes just then, and the first clients come at once. The node that was
-/// ready first would lead nearly everything, and give two thirds away again. A node whose disk takes 20 ms for each
-/// step may be ready so late that others elect leaders for some of its shards; about one seed in ten does that.
+/// A leader transfer delays concurrent writes, and the first clients arrive right after the start. So the first node
+/// that is ready must not take nearly all leaderships, only to transfer two thirds of them. A node whose disk takes 20
+/// ms per operation may be so late that the others elect leaders for some of its shards, in about one seed in ten.
 #[test]
 fn a_new_cluster_is_led_as_it_should_be_from_the_start() {
     for (disk_delay, uneven_seeds_max, most) in [(0, 0, 4), (5, 0, 4), (20, 2, 4), (40, 4, 5)] {
@@ -47,12 +46,12 @@ fn a_new_node_becomes_a_member_and_stays_one() {
 fn a_cluster_of_one_grows_to_three() {
     let world = Newcomers::formed(3, 1);
     let newcomers = ["node2", "node3"].map(|name| world.start(name, "simulated", name));
-    // Whoever asks first has the lower number.
+    // The node whose request arrives first gets the lower number.
     let all = ["node1:8080", "node2:8080", "node3:8080"];
     let grown = |second, third| world.await_members(&all, &[(1, "node1"), (2, second), (3, third)]);
     let is_known = || grown("node2", "node3").or_else(|_| grown("node3", "node2"));
     is_known().unwrap_or_else(|wrong| panic!("all three are members: {wrong}"));
-    // Its record names itself alone, but its group is among all three.
+    // The founder's cluster record lists only itself, but its meta group now spans all three nodes.
     for (position, pause) in [(0, 1), (0, 20)] {
         world.run(Duration::from_secs(5));
         world.restart_founder(position, Duration::from_secs(pause));
@@ -64,7 +63,7 @@ fn a_cluster_of_one_grows_to_three() {
     is_known().unwrap_or_else(|wrong| panic!("after a restart of all: {wrong}"));
 }
 
-/// Whoever dies on the way, each of them is a member once: the numbers are the next two, and no more are given.
+/// Whichever nodes crash, each new node is admitted exactly once, and they get the next two numbers.
 #[test]
 fn two_join_at_once_while_nodes_crash() {
     for seed in seeds::chosen(10..16) {
@@ -89,7 +88,7 @@ fn a_wiped_node_comes_back_as_another_and_its_old_self_is_retired() {
     world.await_members(&all, &members).unwrap_or_else(|wrong| panic!("{wrong}"));
 }
 
-/// It asks to join under the name and the address of a member that is up, which must not be taken for wiped.
+/// The copy joins with the name and address of a running member, which the cluster must not consider wiped.
 #[test]
 fn a_copied_configuration_retires_nobody() {
     let world = Newcomers::formed(7, 3);
@@ -100,8 +99,8 @@ fn a_copied_configuration_retires_nobody() {
     world.await_members(&all, &members).unwrap_or_else(|wrong| panic!("{wrong}"));
 }
 
-/// It names only itself, as the first node of a cluster that grew does, and so forms another one with an empty disk.
-/// Clients that came there would find nothing.
+/// The founder's configuration lists only itself, so with an empty disk it forms a second cluster. Clients that
+/// connected to it would find no data.
 #[test]
 fn a_founder_that_has_forgotten_its_cluster_serves_no_second_one() {
     let world = Newcomers::formed(8, 1);
@@ -118,10 +117,10 @@ fn a_founder_that_has_forgotten_its_cluster_serves_no_second_one() {
     world.restart_founder(0, Duration::from_secs(1));
     world.run(Duration::from_secs(5));
     assert!(advises(&world.state_of_founder(0)), "{}", world.state_of_founder(0));
-    assert!(are_in(), "the others go on");
+    assert!(are_in(), "the other nodes continue to serve");
 }
 
-/// Whoever finds it strange that nothing is there may start it again, and the others may come later.
+/// An operator who finds the node empty may restart it, and the other nodes may come up only later.
 #[test]
 fn a_founder_that_has_forgotten_its_cluster_finds_out_after_a_restart_too() {
     let world = Newcomers::formed(9, 1);
@@ -140,7 +139,7 @@ fn a_founder_that_has_forgotten_its_cluster_finds_out_after_a_restart_too() {
     assert!(failures.len() == 1 && failures[0].contains("Erase this data directory"), "{failures:?}");
 }
 
-/// Their disks may only not be mounted: once both are retired, nothing could be done with them any more.
+/// The disks may merely be unmounted. Retiring both nodes would make their data permanently unusable.
 #[test]
 fn of_two_wiped_nodes_that_are_a_majority_one_waits_for_an_operator() {
     let world = Newcomers::formed(12, 5);
@@ -153,7 +152,7 @@ fn of_two_wiped_nodes_that_are_a_majority_one_waits_for_an_operator() {
     assert_eq!(states.iter().filter(|state| waits(state)).count(), 1, "{states:?}");
 }
 
-/// Groups that are idle hear nothing from their leaders, and so must be told when one has lost its disk.
+/// Idle groups have no heartbeats, so they must be notified when their leader has lost its disk.
 #[test]
 fn what_a_wiped_node_led_is_led_again_also_where_all_was_idle() {
     for seed in [5, 6] {
@@ -180,7 +179,7 @@ fn who_does_not_fit_is_refused_with_the_reason() {
     world.await_members(&founders, &members).unwrap_or_else(|wrong| panic!("{wrong}"));
 }
 
-/// After a power cut, say. Each knows the other only by the cluster's state, not by its configuration.
+/// As after a power cut. Each node knows the other only from the cluster's metadata, not from its configuration.
 #[test]
 fn those_who_joined_come_back_without_their_founder() {
     let world = Newcomers::formed(10, 1);

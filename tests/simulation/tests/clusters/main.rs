@@ -1,5 +1,5 @@
-//! Whole clusters in the simulator: on one thread each, in virtual time, and from one seed. See
-//! `krita_simulation` for what happens in them.
+//! Tests of whole simulated clusters. Each runs on one thread, in virtual time, and is determined by its seed.
+//! `krita_simulation` has the scenarios.
 
 mod adds;
 mod cluster;

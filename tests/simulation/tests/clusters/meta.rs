@@ -1,5 +1,5 @@
-//! The meta group in whole clusters, in virtual time: what it was told outlives its leader and a power cut, it knows
-//! who is down, and clients are told its map.
+//! The meta group in whole clusters, in virtual time: its state survives a leader failure and a power cut, it records
+//! which nodes are down, and clients receive its shard map.
 
 use krita_simulation::meta::{move_by_hand, survive};
 

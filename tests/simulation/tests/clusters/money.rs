@@ -1,10 +1,10 @@
-//! Transactions over several shards, while nodes die, disks fail and the network is cut.
+//! Cross-shard transactions under crashes, disk faults and network partitions.
 
 use krita_tests::seeds;
 
-/// Seeds that failed once. 1220: a disk lost a manifest as soon as it was made. 1654: writes were held up until
-/// checkpoints freed the log, these waited for snapshots, and the snapshots for the writes. 2697: a flush of a manifest
-/// failed, and what it was to write went with the next power cut.
+/// Seeds that failed once. 1220: a disk lost a newly created manifest. 1654: writes waited for checkpoints to free the
+/// log, checkpoints for snapshots, and snapshots for the writes. 2697: a manifest's flush failed, and the next power
+/// cut lost the unflushed data.
 const REGRESSIONS: [u64; 3] = [1220, 1654, 2697];
 
 #[test]

@@ -1,5 +1,5 @@
-//! A whole cluster whose replicas move under load and faults; see `krita_simulation::moves` for what is done and
-//! checked beside all that the ordinary simulation checks.
+//! Replicas move under load and faults. `krita_simulation::moves` describes the checks that this adds to those of the
+//! ordinary simulation.
 
 use krita_simulation::Totals;
 use krita_tests::seeds;

@@ -1,15 +1,15 @@
-//! What people do to clusters, in virtual time: every shard goes on being served, and the nodes say what is so.
+//! Operator actions, in virtual time: every shard stays available, and the nodes report their health accurately.
 
 use krita_simulation::operators;
 use krita_tests::seeds;
 
 /// Seeds that failed once.
 const REGRESSIONS: [u64; 4] = [
-    // A copy of a silent shard counted as missing for ever once its connection had broken.
+    // A replica of an idle shard was permanently counted as missing after its connection broke.
     271, 476,
-    // A replica was to move to a node that was wiped before it could be added, and the job never ended.
+    // A move's target node was wiped before the replica was added, and the job never ended.
     673,
-    // All nodes said that all was well while a disk did not answer, and a leadership was given to its node.
+    // All nodes reported good health while a disk hung, and a leadership was transferred to that disk's node.
     740,
 ];
 

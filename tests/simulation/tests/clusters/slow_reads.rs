@@ -1,4 +1,4 @@
-//! What is read is of one moment, however long it takes.
+//! A read sees one consistent state, however long it takes.
 
 use krita_simulation::slow_reads;
 

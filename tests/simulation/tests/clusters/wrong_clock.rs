@@ -1,4 +1,4 @@
-//! A clock that was wrong and is set right costs nobody his transactions, and makes no answer wrong.
+//! Correcting a wrong clock blocks no transaction and causes no wrong response.
 
 use krita_simulation::wrong_clock;
 
