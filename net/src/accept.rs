@@ -25,7 +25,7 @@ use crate::NetRuntime;
 use crate::connection::{Connection, ConnectionOptions, PeerFacts, ReceiveError, hello_reader};
 use crate::http::{HttpConnection, HttpVersion};
 use crate::tls::{self, TlsConfig};
-use crate::transport::{Prefixed, Transport, linger, say_and_close};
+use crate::transport::{Prefixed, Transport, linger, send_and_close};
 
 /// Most bytes to read before the protocol is known.
 const PEEK_BYTES_MAX: usize = HELLO_BODY_BYTES_MAX + frame::HEADER_BYTES;
@@ -256,20 +256,20 @@ pub async fn accept<R: NetRuntime>(
     let mut received = BytesMut::from(received);
     let peek = peek(&mut stream, &mut received, options.tls.is_some());
     let peeked = within(runtime, deadline, peek).await.map_err(error)?;
-    let (wanted, speech) = match peeked {
-        Peeked::Wants(core, speech) => (core, speech),
-        Peeked::Refuse(failure, words) => {
-            say_and_close(runtime, stream, &words).await;
+    let (requested, protocol) = match peeked {
+        Peeked::Wants(core, protocol) => (core, protocol),
+        Peeked::Refuse(failure, response) => {
+            send_and_close(runtime, stream, &response).await;
             return Err(error(failure));
         }
     };
-    if let Some(core) = wanted
+    if let Some(core) = requested
         && core != options.core
         && core.0 < options.cores
     {
         return Ok(Accepted::Elsewhere { core, stream, received: received.freeze() });
     }
-    let incoming = match (&options.tls, speech) {
+    let incoming = match (&options.tls, protocol) {
         (Some(tls), _) => {
             let session = async {
                 let stream = Prefixed::new(received.freeze(), stream);
@@ -277,11 +277,13 @@ pub async fn accept<R: NetRuntime>(
             };
             match within(runtime, deadline, session).await.map_err(error)? {
                 Ok(session) => {
-                    let Encrypted { session, received, speech } =
-                        within(runtime, deadline, hear(session.into())).await.map_err(error)?;
-                    match speech {
-                        Speech::Native => native_encrypted(runtime, session, &received, options),
-                        Speech::Http(version) => {
+                    let Encrypted { session, received, protocol } =
+                        within(runtime, deadline, detect_inner_protocol(session.into()))
+                            .await
+                            .map_err(error)?;
+                    match protocol {
+                        Protocol::Native => native_encrypted(runtime, session, &received, options),
+                        Protocol::Http(version) => {
                             let transport = Transport::Tls(Box::new(session));
                             return Ok(http(transport, received, version));
                         }
@@ -295,10 +297,10 @@ pub async fn accept<R: NetRuntime>(
                 }
             }
         }
-        (None, Speech::Http(version)) => {
+        (None, Protocol::Http(version)) => {
             return Ok(http(Transport::Plain(stream), received.freeze(), version));
         }
-        (None, Speech::Native) => {
+        (None, Protocol::Native) => {
             let mut reader = hello_reader();
             reader.feed(&received);
             let transport = Transport::Plain(stream);
@@ -321,7 +323,7 @@ fn http<R: NetRuntime>(
 
 /// The protocol, which may be inside TLS.
 #[derive(Clone, Copy)]
-enum Speech {
+enum Protocol {
     Native,
     Http(HttpVersion),
 }
@@ -329,7 +331,7 @@ enum Speech {
 /// The decision after the first bytes.
 enum Peeked {
     /// A supported protocol, and the requested core, if any. The protocol inside TLS is known only later.
-    Wants(Option<CoreId>, Speech),
+    Wants(Option<CoreId>, Protocol),
     /// The connection is refused. The bytes are the response to send.
     Refuse(AcceptFailure, Vec<u8>),
 }
@@ -343,10 +345,10 @@ async fn peek<S: Stream>(
     let mut scratch = [0; 4096];
     let mut client_hello = ClientHello::default();
     loop {
-        let looked = match (classify(received), with_tls) {
+        let peeked = match (classify(received), with_tls) {
             (FirstBytes::Undecided, _) => None,
-            (FirstBytes::Tls, true) => client_hello.look(received),
-            (FirstBytes::Native, false) => look_at_hello(received),
+            (FirstBytes::Tls, true) => client_hello.peek(received),
+            (FirstBytes::Native, false) => peek_hello(received),
             (FirstBytes::Tls, false) => {
                 // A fatal handshake_failure alert.
                 Some(Peeked::Refuse(AcceptFailure::Encrypted, vec![0x15, 3, 3, 0, 2, 2, 40]))
@@ -354,15 +356,15 @@ async fn peek<S: Stream>(
             (FirstBytes::Native, true) => {
                 Some(Peeked::Refuse(AcceptFailure::PlainText, error_frame("this port requires TLS")))
             }
-            (FirstBytes::Http1, false) => Some(Peeked::Wants(None, Speech::Http(HttpVersion::One))),
-            (FirstBytes::Http2, false) => Some(Peeked::Wants(None, Speech::Http(HttpVersion::Two))),
+            (FirstBytes::Http1, false) => Some(Peeked::Wants(None, Protocol::Http(HttpVersion::One))),
+            (FirstBytes::Http2, false) => Some(Peeked::Wants(None, Protocol::Http(HttpVersion::Two))),
             (FirstBytes::Http1 | FirstBytes::Http2, true) => {
                 Some(Peeked::Refuse(AcceptFailure::Http, http_refusal()))
             }
             (FirstBytes::Garbage, _) => Some(Peeked::Refuse(AcceptFailure::Garbage, Vec::new())),
         };
-        if let Some(looked) = looked {
-            return Ok(looked);
+        if let Some(peeked) = peeked {
+            return Ok(peeked);
         }
         if received.len() >= PEEK_BYTES_MAX {
             return Ok(Peeked::Refuse(AcceptFailure::Garbage, Vec::new()));
@@ -376,10 +378,10 @@ async fn peek<S: Stream>(
 }
 
 /// Returns the requested core once a plain hello is complete. The connection reports an invalid hello later.
-fn look_at_hello(received: &[u8]) -> Option<Peeked> {
+fn peek_hello(received: &[u8]) -> Option<Peeked> {
     let mut reader = hello_reader();
     reader.feed(received);
-    let wanted = match reader.next_frame() {
+    let requested = match reader.next_frame() {
         Ok(None) => return None,
         Ok(Some(frame)) => frame.decode::<v1::Hello>().ok().and_then(|hello| {
             let core = hello.wanted_core_plus_one.checked_sub(1)?;
@@ -387,7 +389,7 @@ fn look_at_hello(received: &[u8]) -> Option<Peeked> {
         }),
         Err(_) => None,
     };
-    Some(Peeked::Wants(wanted, Speech::Native))
+    Some(Peeked::Wants(requested, Protocol::Native))
 }
 
 /// Reads a ClientHello from the received bytes.
@@ -399,7 +401,7 @@ struct ClientHello {
 
 impl ClientHello {
     /// Returns the core that the server name requests, once the ClientHello is complete.
-    fn look(&mut self, received: &[u8]) -> Option<Peeked> {
+    fn peek(&mut self, received: &[u8]) -> Option<Peeked> {
         let mut rest = &received[self.taken..];
         while !rest.is_empty() {
             if let Err(source) = self.acceptor.read_tls(&mut rest) {
@@ -410,18 +412,21 @@ impl ClientHello {
                 Ok(None) => {}
                 Ok(Some(accepted)) => {
                     let hello = accepted.client_hello();
-                    let wanted = hello.server_name().and_then(core_of_server_name).map(CoreId);
-                    return Some(Peeked::Wants(wanted, Speech::Native));
+                    let requested = hello.server_name().and_then(core_of_server_name).map(CoreId);
+                    return Some(Peeked::Wants(requested, Protocol::Native));
                 }
                 Err((error, mut alert)) => {
-                    let mut words = Vec::new();
+                    let mut response = Vec::new();
                     // Writing to a vector does not fail.
-                    let _ = alert.write_all(&mut words);
-                    if words.is_empty() {
+                    let _ = alert.write_all(&mut response);
+                    if response.is_empty() {
                         // A fatal decode_error alert.
-                        words = vec![0x15, 3, 3, 0, 2, 2, 50];
+                        response = vec![0x15, 3, 3, 0, 2, 2, 50];
                     }
-                    return Some(Peeked::Refuse(AcceptFailure::of_handshake(io::Error::other(error)), words));
+                    return Some(Peeked::Refuse(
+                        AcceptFailure::of_handshake(io::Error::other(error)),
+                        response,
+                    ));
                 }
             }
         }
@@ -433,29 +438,31 @@ impl ClientHello {
 struct Encrypted<S> {
     session: TlsStream<Prefixed<S>>,
     received: Bytes,
-    speech: Speech,
+    protocol: Protocol,
 }
 
 /// Detects the protocol inside TLS, from ALPN or else from the first bytes.
-async fn hear<S: Stream>(mut session: TlsStream<Prefixed<S>>) -> Result<Encrypted<S>, AcceptFailure> {
+async fn detect_inner_protocol<S: Stream>(
+    mut session: TlsStream<Prefixed<S>>,
+) -> Result<Encrypted<S>, AcceptFailure> {
     let agreed = match session.get_ref().1.alpn_protocol() {
         None => None,
-        Some(tls::ALPN_HTTP1) => Some(Speech::Http(HttpVersion::One)),
-        Some(tls::ALPN_HTTP2) => Some(Speech::Http(HttpVersion::Two)),
+        Some(tls::ALPN_HTTP1) => Some(Protocol::Http(HttpVersion::One)),
+        Some(tls::ALPN_HTTP2) => Some(Protocol::Http(HttpVersion::Two)),
         // The handshake can only agree on a protocol that the configuration lists.
-        Some(_) => Some(Speech::Native),
+        Some(_) => Some(Protocol::Native),
     };
-    if let Some(speech) = agreed {
-        return Ok(Encrypted { session, received: Bytes::new(), speech });
+    if let Some(protocol) = agreed {
+        return Ok(Encrypted { session, received: Bytes::new(), protocol });
     }
     let mut received = BytesMut::new();
     let mut scratch = [0; 4096];
-    let speech = loop {
+    let protocol = loop {
         match classify(&received) {
             FirstBytes::Undecided => {}
-            FirstBytes::Native => break Speech::Native,
-            FirstBytes::Http1 => break Speech::Http(HttpVersion::One),
-            FirstBytes::Http2 => break Speech::Http(HttpVersion::Two),
+            FirstBytes::Native => break Protocol::Native,
+            FirstBytes::Http1 => break Protocol::Http(HttpVersion::One),
+            FirstBytes::Http2 => break Protocol::Http(HttpVersion::Two),
             FirstBytes::Tls | FirstBytes::Garbage => return Err(AcceptFailure::Garbage),
         }
         let read = session.read(&mut scratch).await?;
@@ -464,7 +471,7 @@ async fn hear<S: Stream>(mut session: TlsStream<Prefixed<S>>) -> Result<Encrypte
         }
         received.extend_from_slice(&scratch[..read]);
     };
-    Ok(Encrypted { session, received: received.freeze(), speech })
+    Ok(Encrypted { session, received: received.freeze(), protocol })
 }
 
 fn native_encrypted<R: NetRuntime>(
@@ -506,14 +513,14 @@ async fn take_hello<R: NetRuntime>(
         connection.refuse(&refusal(ErrorCode::WrongCluster, message)).await;
         return Err(AcceptFailure::Version(hello.protocol_version));
     }
-    let says_node = hello.node.is_some();
-    if says_node && with_tls && !connection.peer_is_node() {
+    let claims_to_be_node = hello.node.is_some();
+    if claims_to_be_node && with_tls && !connection.peer_is_node() {
         let message = AcceptFailure::NotANode.to_string();
         connection.refuse(&refusal(ErrorCode::PermissionDenied, message)).await;
         return Err(AcceptFailure::NotANode);
     }
     // A certificate alone does not make a node: commands that run next to a node may use its certificate.
-    connection.set_peer_is_node(says_node);
+    connection.set_peer_is_node(claims_to_be_node);
     Ok(Incoming { connection, hello, correlation })
 }
 
@@ -536,10 +543,10 @@ fn refusal(code: ErrorCode, message: String) -> v1::Error {
 }
 
 fn error_frame(message: &str) -> Vec<u8> {
-    let mut words = BytesMut::new();
+    let mut response = BytesMut::new();
     let error = refusal(ErrorCode::InvalidArgument, message.to_owned());
-    frame::encode(&mut words, Flags::NONE, 0, &error).expect("a short message fits a frame");
-    words.to_vec()
+    frame::encode(&mut response, Flags::NONE, 0, &error).expect("a short message fits a frame");
+    response.to_vec()
 }
 
 fn http_refusal() -> Vec<u8> {

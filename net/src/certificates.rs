@@ -247,8 +247,8 @@ fn parameters(common_name: &str, names: &[String], validity: Validity) -> Result
     distinguished.push(DnType::OrganizationName, "Krita");
     distinguished.push(DnType::CommonName, common_name);
     parameters.distinguished_name = distinguished;
-    let moment = |seconds| date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
-    parameters.not_before = moment(validity.from);
-    parameters.not_after = moment(validity.until);
+    let time = |seconds| date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
+    parameters.not_before = time(validity.from);
+    parameters.not_after = time(validity.until);
     Ok(parameters)
 }

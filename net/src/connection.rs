@@ -366,8 +366,8 @@ impl<R: NetRuntime> FrameReceiver<R> {
                     if !self.facts.connected_to_us {
                         return Err(error.into());
                     }
-                    let told = self.answer(correlation, ErrorCode::InvalidArgument, &error.to_string());
-                    if !skip || correlation == 0 || !told {
+                    let was_sent = self.answer(correlation, ErrorCode::InvalidArgument, &error.to_string());
+                    if !skip || correlation == 0 || !was_sent {
                         return Err(error.into());
                     }
                 }

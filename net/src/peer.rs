@@ -397,8 +397,8 @@ impl<R: NetRuntime> Inner<R> {
             };
             match frame.kind.role() {
                 KindRole::Reply if frame.correlation == 0 => {
-                    let said = frame.decode::<v1::Error>().map(|error| error.message);
-                    return said.unwrap_or_else(|error| error.to_string());
+                    let reason = frame.decode::<v1::Error>().map(|error| error.message);
+                    return reason.unwrap_or_else(|error| error.to_string());
                 }
                 KindRole::Reply => {
                     // A request that has timed out no longer has an entry.

@@ -49,13 +49,13 @@ pub(crate) async fn linger_within(
 }
 
 /// Sends some last bytes in the other side's protocol, and closes. Best effort, within limits.
-pub(crate) async fn say_and_close<S: Stream>(clock: &impl Clock, mut stream: S, words: &[u8]) {
-    let say = async {
-        stream.write_all(words).await?;
+pub(crate) async fn send_and_close<S: Stream>(clock: &impl Clock, mut stream: S, bytes: &[u8]) {
+    let send = async {
+        stream.write_all(bytes).await?;
         stream.flush().await?;
         stream.close().await
     };
-    if let Ok(Ok(())) = timeout(clock, LINGER, say).await {
+    if let Ok(Ok(())) = timeout(clock, LINGER, send).await {
         linger(clock, |context, scratch| Pin::new(&mut stream).poll_read(context, scratch)).await;
     }
 }

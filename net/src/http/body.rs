@@ -22,10 +22,10 @@ use crate::memory::{Lane, MemoryBudget, ReadPace, Reservation, WAIT_MAX};
 
 /// The largest chunk of a response that is passed to a connection at once. HTTP/2 buffers a whole chunk, however small
 /// the peer's window is.
-const PIECE_BYTES_MAX: usize = 64 * 1024;
+const CHUNK_BYTES_MAX: usize = 64 * 1024;
 
 /// The same for a stream that may pause, of which a connection can have thousands.
-const PAUSABLE_PIECE_BYTES_MAX: usize = 8 * 1024;
+const PAUSABLE_CHUNK_BYTES_MAX: usize = 8 * 1024;
 
 /// An HTTP/2 response up to this size needs no reservation. A larger one holds its reservation until it has left h2's
 /// send buffer, where it can stay long after its request has ended.
@@ -292,30 +292,30 @@ struct Watched {
 
 impl Watched {
     /// Accounts for a chunk that the connection takes from `content`.
-    fn take(&mut self, piece: Bytes, content: &Content) -> Result<Bytes, GivenUp> {
+    fn take(&mut self, chunk: Bytes, content: &Content) -> Result<Bytes, Aborted> {
         let monitor = &self.rules.monitor;
         if matches!(content, Content::Channel(receiver) if receiver.state.borrow().may_pause()) {
             monitor.body_moved();
             // A slice in h2's buffer would keep the whole queued buffer in memory.
-            return Ok(Bytes::copy_from_slice(&piece));
+            return Ok(Bytes::copy_from_slice(&chunk));
         }
-        monitor.taken(piece.len());
+        monitor.taken(chunk.len());
         if let Some((reservation, pace)) = &mut self.reserved
-            && pace.is_too_slow(reservation, piece.len(), monitor.clock.now())
+            && pace.is_too_slow(reservation, chunk.len(), monitor.clock.now())
         {
-            return Err(GivenUp);
+            return Err(Aborted);
         }
         if monitor.version == HttpVersion::One {
-            return Ok(piece);
+            return Ok(chunk);
         }
         match content {
             Content::Whole { bytes, .. } => Ok(match self.reserved.take_if(|_| bytes.is_empty()) {
-                Some((reservation, _)) => reservation.attach(piece),
-                None => piece,
+                Some((reservation, _)) => reservation.attach(chunk),
+                None => chunk,
             }),
-            Content::Channel(_) if piece.len() <= UNMETERED_HTTP2_BYTES => Ok(Bytes::copy_from_slice(&piece)),
+            Content::Channel(_) if chunk.len() <= UNMETERED_HTTP2_BYTES => Ok(Bytes::copy_from_slice(&chunk)),
             Content::Channel(_) => {
-                Ok(self.rules.multiplex.reserve_response(piece.len()).ok_or(GivenUp)?.attach(piece.to_vec()))
+                Ok(self.rules.multiplex.reserve_response(chunk.len()).ok_or(Aborted)?.attach(chunk.to_vec()))
             }
         }
     }
@@ -392,24 +392,24 @@ impl OutgoingBody {
 /// cannot mistake the partial body for a complete one.
 #[derive(Debug, thiserror::Error)]
 #[error("the response was aborted before it was complete")]
-pub struct GivenUp;
+pub struct Aborted;
 
 impl http_body::Body for OutgoingBody {
     type Data = Bytes;
-    type Error = GivenUp;
+    type Error = Aborted;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, GivenUp>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, Aborted>>> {
         let Self { content, watched } = &mut *self;
         let polled = match content {
             Content::Whole { bytes, trailers } if bytes.is_empty() => {
                 Poll::Ready(trailers.take().map(|trailers| Ok(Frame::trailers(trailers))))
             }
             Content::Whole { bytes, .. } => {
-                let piece = bytes.split_to(bytes.len().min(PIECE_BYTES_MAX));
-                Poll::Ready(Some(Ok(Frame::data(piece))))
+                let chunk = bytes.split_to(bytes.len().min(CHUNK_BYTES_MAX));
+                Poll::Ready(Some(Ok(Frame::data(chunk))))
             }
             Content::Channel(receiver) => receiver.state.borrow_mut().poll_frame(context),
         };
@@ -417,7 +417,7 @@ impl http_body::Body for OutgoingBody {
         watched.active.sending();
         let Poll::Ready(Some(Ok(frame))) = polled else { return polled };
         Poll::Ready(Some(match frame.into_data() {
-            Ok(piece) => watched.take(piece, content).map(Frame::data),
+            Ok(chunk) => watched.take(chunk, content).map(Frame::data),
             Err(trailers) => Ok(trailers),
         }))
     }
@@ -460,7 +460,7 @@ struct Channel {
 
 enum Ending {
     Finished(Option<HeaderMap>),
-    GivenUp,
+    Aborted,
     /// Everything has been read.
     Taken,
 }
@@ -480,15 +480,15 @@ impl Channel {
         self.queue.is_empty() && matches!(self.ending, Some(Ending::Finished(None) | Ending::Taken))
     }
 
-    fn poll_frame(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, GivenUp>>> {
-        let bytes_max = if self.may_pause() { PAUSABLE_PIECE_BYTES_MAX } else { PIECE_BYTES_MAX };
+    fn poll_frame(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Aborted>>> {
+        let bytes_max = if self.may_pause() { PAUSABLE_CHUNK_BYTES_MAX } else { CHUNK_BYTES_MAX };
         if let Some(front) = self.queue.front_mut() {
-            let piece = front.split_to(front.len().min(bytes_max));
+            let chunk = front.split_to(front.len().min(bytes_max));
             if front.is_empty() {
                 self.queue.pop_front();
                 wake(&mut self.sender);
             }
-            return Poll::Ready(Some(Ok(Frame::data(piece))));
+            return Poll::Ready(Some(Ok(Frame::data(chunk))));
         }
         match self.ending.take() {
             None => {
@@ -500,7 +500,7 @@ impl Channel {
                 Poll::Ready(match ending {
                     Ending::Finished(Some(trailers)) => Some(Ok(Frame::trailers(trailers))),
                     Ending::Finished(None) | Ending::Taken => None,
-                    Ending::GivenUp => Some(Err(GivenUp)),
+                    Ending::Aborted => Some(Err(Aborted)),
                 })
             }
         }
@@ -553,7 +553,7 @@ impl BodySender {
             monitor.taken(state.waiting_bytes());
         }
         state.queue.clear();
-        state.ending = Some(Ending::GivenUp);
+        state.ending = Some(Ending::Aborted);
         wake(&mut state.reader);
     }
 
@@ -612,7 +612,7 @@ impl Drop for BodySender {
     fn drop(&mut self) {
         let mut state = self.state.borrow_mut();
         if state.ending.is_none() {
-            state.ending = Some(Ending::GivenUp);
+            state.ending = Some(Ending::Aborted);
             wake(&mut state.reader);
         }
     }

@@ -55,24 +55,24 @@ impl<C: Clock> DynClock for C {
 }
 
 /// A token bucket.
-struct Allowance {
+struct TokenBucket {
     left: Cell<u64>,
-    most: u64,
+    burst: u64,
     per_second: u64,
     grown_at: Cell<Instant>,
 }
 
-impl Allowance {
-    fn new(most: u64, per_second: u64, now: Instant) -> Self {
-        Self { left: Cell::new(most), most, per_second, grown_at: Cell::new(now) }
+impl TokenBucket {
+    fn new(burst: u64, per_second: u64, now: Instant) -> Self {
+        Self { left: Cell::new(burst), burst, per_second, grown_at: Cell::new(now) }
     }
 
     fn renew(&self) {
-        self.left.set(self.most);
+        self.left.set(self.burst);
     }
 
     fn refund(&self, amount: u64) {
-        self.left.set((self.left.get() + amount).min(self.most));
+        self.left.set((self.left.get() + amount).min(self.burst));
     }
 
     /// Takes `amount` tokens, or all that are left.
@@ -81,7 +81,7 @@ impl Allowance {
         if seconds > 0 {
             self.grown_at.set(now);
             let grown = self.left.get().saturating_add(seconds.saturating_mul(self.per_second));
-            self.left.set(grown.min(self.most));
+            self.left.set(grown.min(self.burst));
         }
         self.left.set(self.left.get().saturating_sub(amount));
     }
@@ -108,10 +108,10 @@ pub(super) struct Monitor {
     waiting_bytes: Cell<usize>,
     /// When the peer last read some of them, or when they began to wait.
     taken_at: Cell<Instant>,
-    room: Waiters,
-    chatter: Allowance,
-    resets: Allowance,
-    idle_resets: Allowance,
+    capacity: Waiters,
+    chatter: TokenBucket,
+    resets: TokenBucket,
+    idle_resets: TokenBucket,
     /// HTTP/2: when bytes last arrived.
     received_at: Cell<Instant>,
     /// Bytes read since the connection's task was last polled.
@@ -136,10 +136,10 @@ impl Monitor {
             head_began: Cell::new((version == HttpVersion::One).then_some(now)),
             waiting_bytes: Cell::new(0),
             taken_at: Cell::new(now),
-            room: Waiters::default(),
-            chatter: Allowance::new(CHATTER_BYTES, CHATTER_BYTES_PER_SECOND, now),
-            resets: Allowance::new(resets_max, RESETS_PER_SECOND, now),
-            idle_resets: Allowance::new(streams_max + resets_max, IDLE_RESETS_PER_SECOND, now),
+            capacity: Waiters::default(),
+            chatter: TokenBucket::new(CHATTER_BYTES, CHATTER_BYTES_PER_SECOND, now),
+            resets: TokenBucket::new(resets_max, RESETS_PER_SECOND, now),
+            idle_resets: TokenBucket::new(streams_max + resets_max, IDLE_RESETS_PER_SECOND, now),
             received_at: Cell::new(now),
             turn_bytes: Cell::new(0),
             has_requested_turn: Cell::new(false),
@@ -183,7 +183,7 @@ impl Monitor {
 
     /// Whether a stopping server may begin this connection's graceful shutdown. Over HTTP/1.1 it waits for the first
     /// request, which would otherwise get no response.
-    pub(super) fn may_be_told_to_end(&self) -> bool {
+    pub(super) fn may_shut_down(&self) -> bool {
         self.version == HttpVersion::Two || self.is_used.get()
     }
 
@@ -244,16 +244,16 @@ impl Monitor {
         self.waiting_bytes.set(self.waiting_bytes.get() - bytes);
         self.taken_at.set(self.clock.now());
         self.chatter.renew();
-        self.room.wake_all();
+        self.capacity.wake_all();
     }
 
     /// Completes once the unread responses are below the connection's limit.
-    pub(super) async fn room(&self) {
+    pub(super) async fn capacity(&self) {
         poll_fn(|context| {
             if self.waiting_bytes.get() < self.options.outgoing_bytes_max {
                 return Poll::Ready(());
             }
-            self.room.register(context);
+            self.capacity.register(context);
             Poll::Pending
         })
         .await;

@@ -156,7 +156,7 @@ impl ExtraStream {
         }
         self.started.update(|started| Started { is_idle: true, ..started });
         self.permit.set(Some(self.multiplex.permit().await));
-        monitor.room().await;
+        monitor.capacity().await;
         self.started.set(Started { at: monitor.clock.now(), is_idle: false });
     }
 

@@ -25,7 +25,7 @@ use crate::memory::{Lane, MemoryBudget, Reservation, UNMETERED_BYTES, WAIT_MAX};
 use crate::transport::{UPLOAD_LIMITS, linger_within};
 
 /// The time for a graceful close.
-const FAREWELL: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A response waits for memory only while fewer messages than this do, because its body is already in memory.
 const WAITING_RESPONSES_MAX: usize = 3;
@@ -98,7 +98,7 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
         }
     }
 
-    /// Tells every connection, including new ones, to finish what is under way and start nothing new: with GOAWAY in
+    /// Makes every connection, including new ones, finish its active requests and accept no others: with GOAWAY in
     /// HTTP/2, and `connection: close` in HTTP/1.1.
     pub fn close(&self) {
         self.is_closing.set(true);
@@ -117,11 +117,11 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
     /// Serves a connection until it ends.
     ///
     /// # Errors
-    /// [`HttpEnd`] says what the other side did wrong, or what failed.
+    /// [`HttpEnd`] names the limit that the peer exceeded, or the failure.
     pub async fn serve(self: &Rc<Self>, connection: HttpConnection<R>) -> Result<(), HttpEnd> {
         let HttpConnection { transport, received, version, is_surplus } = connection;
         // The monitor closes a connection that does not read, so the transport's own limit must be longer.
-        transport.bear_stalls(self.options.stall_timeout + 10 * FAREWELL);
+        transport.bear_stalls(self.options.stall_timeout + 10 * CLOSE_TIMEOUT);
         let clock: Rc<dyn DynClock> = Rc::new(self.runtime.clone());
         let monitor = Rc::new(Monitor::new(clock, self.options.clone(), version));
         let number = self.connections_ever.get();
@@ -167,17 +167,17 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
         builder.max_headers(self.options.headers_max).max_header_size(self.options.header_bytes_max);
         builder.max_buf_size(READ_BUFFER_BYTES.max(self.options.header_bytes_max));
         let mut connection = builder.serve_connection(stream, calls);
-        let mut watch = Watch::default();
+        let mut shutdown = Shutdown::default();
         let outcome = poll_fn(|context| {
             monitor.begin_turn();
             loop {
-                if watch.should_close(self, monitor) {
+                if shutdown.should_close(self, monitor) {
                     Pin::new(&mut connection).graceful_shutdown();
                 }
                 if let Poll::Ready(ended) = connection.poll_without_shutdown(context) {
                     return Poll::Ready(ended.map_err(HttpEnd::Protocol));
                 }
-                match watch.poll(self, monitor, context) {
+                match shutdown.poll(self, monitor, context) {
                     Poll::Ready(Some(end)) => return Poll::Ready(Err(end)),
                     Poll::Ready(None) => {}
                     Poll::Pending => return Poll::Pending,
@@ -190,8 +190,8 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
             return outcome;
         }
         // A TCP reset must not overtake the response to invalid input or to a rejected body.
-        let closed = timeout(&self.runtime, FAREWELL, stream.transport.close()).await;
-        let was_answered = watch.ends_at.is_none() && !matches!(outcome, Err(HttpEnd::SlowHeaders));
+        let closed = timeout(&self.runtime, CLOSE_TIMEOUT, stream.transport.close()).await;
+        let was_answered = shutdown.ends_at.is_none() && !matches!(outcome, Err(HttpEnd::SlowHeaders));
         if matches!(closed, Ok(Ok(()))) && was_answered {
             let mut turn = 0;
             linger_within(&self.runtime, UPLOAD_LIMITS, |context, scratch| {
@@ -233,17 +233,17 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_send_buf_size(SEND_BUFFER_BYTES);
         let mut connection = std::pin::pin!(builder.serve_connection(stream, calls));
-        let mut watch = Watch::default();
+        let mut shutdown = Shutdown::default();
         poll_fn(|context| {
             monitor.begin_turn();
             loop {
-                if watch.should_close(self, monitor) {
+                if shutdown.should_close(self, monitor) {
                     connection.as_mut().graceful_shutdown();
                 }
                 if let Poll::Ready(ended) = connection.as_mut().poll(context) {
                     return Poll::Ready(ended.map_err(HttpEnd::Protocol));
                 }
-                match watch.poll(self, monitor, context) {
+                match shutdown.poll(self, monitor, context) {
                     Poll::Ready(Some(end)) => return Poll::Ready(Err(end)),
                     Poll::Ready(None) => {}
                     Poll::Pending => return Poll::Pending,
@@ -255,7 +255,7 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
 
     /// Whether a connection must close because the server is stopping.
     fn ends(&self, monitor: &Monitor) -> bool {
-        self.is_closing.get() && monitor.may_be_told_to_end()
+        self.is_closing.get() && monitor.may_shut_down()
     }
 
     /// The Date header of a response, from the runtime's clock.
@@ -274,13 +274,13 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
 
 /// The state of a connection's graceful shutdown, with its deadline.
 #[derive(Default)]
-struct Watch {
+struct Shutdown {
     is_idle: bool,
     ends_at: Option<Instant>,
-    farewell: Option<super::monitor::Timer>,
+    close_timer: Option<super::monitor::Timer>,
 }
 
-impl Watch {
+impl Shutdown {
     /// Returns true once, when the graceful shutdown must begin.
     fn should_close<R: NetRuntime, S: HttpService>(
         &mut self,
@@ -290,9 +290,9 @@ impl Watch {
         if self.ends_at.is_some() || !(self.is_idle || server.ends(monitor)) {
             return false;
         }
-        let left = if self.is_idle { FAREWELL } else { server.options.shutdown_timeout };
+        let left = if self.is_idle { CLOSE_TIMEOUT } else { server.options.shutdown_timeout };
         self.ends_at = Some(monitor.clock.now() + left);
-        self.farewell = Some(monitor.clock.sleep(left));
+        self.close_timer = Some(monitor.clock.sleep(left));
         true
     }
 
@@ -303,8 +303,8 @@ impl Watch {
         monitor: &Monitor,
         context: &mut std::task::Context<'_>,
     ) -> Poll<Option<HttpEnd>> {
-        if let Some(farewell) = &mut self.farewell
-            && farewell.as_mut().poll(context).is_ready()
+        if let Some(close_timer) = &mut self.close_timer
+            && close_timer.as_mut().poll(context).is_ready()
         {
             return Poll::Ready(Some(if self.is_idle { HttpEnd::Idle } else { HttpEnd::Closing }));
         }
@@ -339,14 +339,14 @@ struct Calls<R: NetRuntime, S: HttpService> {
     rules: Rc<BodyRules>,
 }
 
-type Answer = Pin<Box<dyn Future<Output = Result<Response<OutgoingBody>, Infallible>>>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<OutgoingBody>, Infallible>>>>;
 
 impl<R: NetRuntime, S: HttpService> hyper::service::Service<Request<hyper::body::Incoming>> for Calls<R, S> {
     type Response = Response<OutgoingBody>;
     type Error = Infallible;
-    type Future = Answer;
+    type Future = ResponseFuture;
 
-    fn call(&self, request: Request<hyper::body::Incoming>) -> Answer {
+    fn call(&self, request: Request<hyper::body::Incoming>) -> ResponseFuture {
         let (server, rules) = (self.server.clone(), self.rules.clone());
         let is_http2 = rules.monitor.version == HttpVersion::Two;
         let started = rules
@@ -361,7 +361,7 @@ impl<R: NetRuntime, S: HttpService> hyper::service::Service<Request<hyper::body:
                 Some(extra) if request.body().is_end() => Box::pin(extra.start(&rules.monitor)).await,
                 // It starts once its body has been read.
                 Some(_) => {}
-                None => rules.monitor.room().await,
+                None => rules.monitor.capacity().await,
             }
             let mut response = match is_extra && active.extra().is_none() {
                 true => server.service.too_many_streams(request.uri(), request.headers()),

@@ -84,8 +84,8 @@ impl<S: Stream> hyper::rt::Read for HttpStream<S> {
         }
         // hyper's buffer is not initialised, and declaring a part of it as filled would be unsafe, so copy instead.
         let mut scratch = this.scratch.borrow_mut();
-        let room = buffer.remaining().min(scratch.len());
-        let polled = Pin::new(&mut this.transport).poll_read(context, &mut scratch[..room]);
+        let length_max = buffer.remaining().min(scratch.len());
+        let polled = Pin::new(&mut this.transport).poll_read(context, &mut scratch[..length_max]);
         polled.map_ok(|length| {
             this.line.refuse_fragments(&this.monitor, &mut scratch[..length]);
             buffer.put_slice(&scratch[..length]);

@@ -68,12 +68,12 @@ fn failure(accepted: Result<Accepted<World>, AcceptError>) -> AcceptFailure {
 }
 
 /// Sends raw bytes to an accepting core, and returns what it sent before it closed.
-fn say(with_tls: bool, words: &[u8]) -> (AcceptFailure, Vec<u8>) {
+fn send_raw(with_tls: bool, input: &[u8]) -> (AcceptFailure, Vec<u8>) {
     let world = World::default();
     let tls = with_tls.then(|| certificates().1);
     world.block_on(async {
         let (mut near, far) = world.pair();
-        near.write_all(words).await.unwrap();
+        near.write_all(input).await.unwrap();
         let (accepted, answer) =
             futures_util::future::join(accept(&world, far, Bytes::new(), &options(tls)), async {
                 let mut answer = Vec::new();
@@ -95,9 +95,9 @@ fn error_in(answer: &[u8]) -> v1::Error {
 }
 
 #[test]
-fn a_hello_is_taken_and_answered() {
-    for piece in [1, 5, usize::MAX] {
-        let world = World::with_link(Link { piece, capacity: 1 << 18 });
+fn hello_is_accepted_with_a_pipelined_request() {
+    for chunk in [1, 5, usize::MAX] {
+        let world = World::with_link(Link { chunk, capacity: 1 << 18 });
         world.block_on(async {
             let (mut near, far) = world.pair();
             // The first request does not wait for the answer to the hello.
@@ -113,8 +113,8 @@ fn a_hello_is_taken_and_answered() {
 }
 
 #[test]
-fn first_bytes_are_told_apart_in_any_portion() {
-    for (words, expected) in [
+fn no_prefix_of_a_protocol_is_misclassified() {
+    for (input, expected) in [
         (&[0x16, 3, 1, 2, 0, 1, 0, 1][..], FirstBytes::Tls),
         (b"GET / HTTP/1.1\r\n", FirstBytes::Http1),
         (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", FirstBytes::Http2),
@@ -129,27 +129,27 @@ fn first_bytes_are_told_apart_in_any_portion() {
         (&[0xff; 16], FirstBytes::Garbage),
         (b"GETX", FirstBytes::Garbage),
     ] {
-        assert_eq!(classify(words), expected, "{words:?}");
-        for length in 0..words.len() {
-            let early = classify(&words[..length]);
-            assert!(early == expected || early == FirstBytes::Undecided, "{early:?} of {words:?}");
+        assert_eq!(classify(input), expected, "{input:?}");
+        for length in 0..input.len() {
+            let early = classify(&input[..length]);
+            assert!(early == expected || early == FirstBytes::Undecided, "{early:?} of {input:?}");
         }
     }
 }
 
 #[test]
-fn silence_ends_after_the_hello_limit() {
+fn silent_peer_hits_the_hello_timeout() {
     let (_, tls) = certificates();
     for tls in [None, Some(tls)] {
-        for words in [&b""[..], &[0x16], &frame_bytes(&hello())[..17]] {
+        for input in [&b""[..], &[0x16], &frame_bytes(&hello())[..17]] {
             let world = World::default();
             world.block_on(async {
                 let (mut near, far) = world.pair();
-                near.write_all(words).await.unwrap();
+                near.write_all(input).await.unwrap();
                 let with_tls = tls.is_some();
                 let accepted = accept(&world, far, Bytes::new(), &options(tls.clone())).await;
                 let failure = failure(accepted);
-                if words.len() < 8 || !with_tls {
+                if input.len() < 8 || !with_tls {
                     assert!(matches!(failure, AcceptFailure::Timeout), "{failure:?}");
                 }
             });
@@ -159,23 +159,23 @@ fn silence_ends_after_the_hello_limit() {
 }
 
 #[test]
-fn garbage_is_closed_without_a_word() {
+fn unknown_protocol_is_closed_without_a_response() {
     for with_tls in [false, true] {
-        let (failure, answer) = say(with_tls, b"\xff\xfe\xfd garbage garbage");
+        let (failure, answer) = send_raw(with_tls, b"\xff\xfe\xfd garbage garbage");
         assert!(matches!(failure, AcceptFailure::Garbage), "{failure:?}");
         assert_eq!(answer, b"");
     }
-    let (failure, answer) = say(true, &[0x16, 3, 1, 0, 4, 9, 9, 9, 9, 9]);
+    let (failure, answer) = send_raw(true, &[0x16, 3, 1, 0, 4, 9, 9, 9, 9, 9]);
     assert!(matches!(failure, AcceptFailure::Tls(_)), "{failure:?}");
     assert_eq!(answer.first(), Some(&0x15), "an alert");
 }
 
 #[test]
-fn plain_text_to_a_tls_port_is_told_so() {
-    let (failure, answer) = say(true, &frame_bytes(&hello()));
+fn plain_text_on_a_tls_port_gets_an_error() {
+    let (failure, answer) = send_raw(true, &frame_bytes(&hello()));
     assert!(matches!(failure, AcceptFailure::PlainText));
     assert_eq!(error_in(&answer).message, "this port requires TLS");
-    let (failure, answer) = say(true, b"GET / HTTP/1.1\r\nHost: x\r\n\r\n");
+    let (failure, answer) = send_raw(true, b"GET / HTTP/1.1\r\nHost: x\r\n\r\n");
     assert!(matches!(failure, AcceptFailure::Http));
     let answer = String::from_utf8(answer).unwrap();
     assert!(answer.starts_with("HTTP/1.1 400 ") && answer.ends_with("this port requires TLS\n"), "{answer}");
@@ -195,7 +195,7 @@ fn client_without_tls_13_is_recognized() {
     let signature_algorithms = [0, 13, 0, 4, 0, 2, 4, 3];
     let only_tls_12 = [&signature_algorithms[..], &[0, 43, 0, 3, 2, 3, 3]].concat();
     for extensions in [&[][..], &signature_algorithms, &only_tls_12] {
-        let (failure, answer) = say(true, &old_client_hello(extensions));
+        let (failure, answer) = send_raw(true, &old_client_hello(extensions));
         assert!(matches!(failure, AcceptFailure::TlsVersion), "{failure:?}");
         assert_eq!(answer.first(), Some(&0x15), "an alert");
     }
@@ -203,35 +203,35 @@ fn client_without_tls_13_is_recognized() {
 
 #[test]
 fn tls_to_a_plain_port_gets_an_alert() {
-    let (failure, answer) = say(false, &[0x16, 3, 1, 2, 0, 1, 0, 1]);
+    let (failure, answer) = send_raw(false, &[0x16, 3, 1, 2, 0, 1, 0, 1]);
     assert!(matches!(failure, AcceptFailure::Encrypted));
     assert_eq!(answer, [0x15, 3, 3, 0, 2, 2, 40]);
 }
 
 #[test]
-fn what_is_no_hello_is_refused_with_a_reason() {
-    let (failure, answer) = say(false, &frame_bytes(&v1::Get::default()));
+fn invalid_hello_is_refused_with_a_reason() {
+    let (failure, answer) = send_raw(false, &frame_bytes(&v1::Get::default()));
     assert!(matches!(failure, AcceptFailure::Hello(ReceiveError::Frame(_))), "{failure:?}");
     assert_eq!(error_in(&answer).message, "expected a frame of kind Hello, found Get");
 
-    let (failure, answer) = say(false, &frame_bytes(&v1::Hello { protocol_version: 2, ..hello() }));
+    let (failure, answer) = send_raw(false, &frame_bytes(&v1::Hello { protocol_version: 2, ..hello() }));
     assert!(matches!(failure, AcceptFailure::Version(2)));
     assert_eq!(error_in(&answer).code, ErrorCode::WrongCluster as u32);
 
     let oversize = v1::Hello { client: "x".repeat(HELLO_BODY_BYTES_MAX), ..hello() };
-    let (failure, _) = say(false, &frame_bytes(&oversize));
+    let (failure, _) = send_raw(false, &frame_bytes(&oversize));
     assert!(matches!(failure, AcceptFailure::Garbage), "{failure:?}");
 
     let mut undecodable = frame_bytes(&hello());
     let last = undecodable.len() - 1;
     undecodable[last] = 0xff;
-    let (failure, answer) = say(false, &undecodable);
+    let (failure, answer) = send_raw(false, &undecodable);
     assert!(matches!(failure, AcceptFailure::Hello(_)), "{failure:?}");
     assert_eq!(error_in(&answer).code, ErrorCode::InvalidArgument as u32);
 }
 
 #[test]
-fn frames_of_nodes_end_a_clients_connection() {
+fn peer_frame_from_a_client_closes_the_connection() {
     let world = World::default();
     world.block_on(async {
         let (mut near, far) = world.pair();
@@ -307,7 +307,7 @@ fn a_client_is_served_over_tls_by_host_name_address_and_core() {
 }
 
 #[test]
-fn foreign_names_and_foreign_authorities_are_refused() {
+fn wrong_host_name_or_ca_fails_the_handshake() {
     let (set, tls) = certificates();
     let (foreign, _) = certificates();
     for (ca, name) in
@@ -327,7 +327,7 @@ fn foreign_names_and_foreign_authorities_are_refused() {
 }
 
 #[test]
-fn a_client_that_calls_itself_a_node_needs_a_nodes_certificate() {
+fn node_hello_requires_a_node_certificate() {
     let (set, tls) = certificates();
     let world = World::default();
     world.block_on(async {
@@ -392,14 +392,14 @@ fn to(address: &str, core: Option<u16>, tls: Option<TlsConfig>) -> ConnectOption
 }
 
 #[test]
-fn the_wanted_core_serves_and_the_handoff_loses_no_byte() {
+fn handoff_to_the_requested_core_loses_no_bytes() {
     let (_, tls) = certificates();
     for tls in [None, Some(tls)] {
-        for piece in [1, 100, usize::MAX] {
-            let world = World::with_link(Link { piece, capacity: 1 << 18 });
+        for chunk in [1, 100, usize::MAX] {
+            let world = World::with_link(Link { chunk, capacity: 1 << 18 });
             serve(&world, "127.0.0.1:8080", tls.clone());
             world.block_on(async {
-                world.sleep_a_moment().await;
+                world.let_tasks_run().await;
                 for (wanted, served) in [(None, 0), (Some(0), 0), (Some(3), 3), (Some(4), 0)] {
                     let options = to("127.0.0.1:8080", wanted, tls.clone());
                     let (mut connection, reply) = connect(&world, &options, node_hello()).await.unwrap();
@@ -421,7 +421,7 @@ fn connecting_fails_with_the_reason() {
     serve(&world, "127.0.0.1:8081", Some(ours.clone()));
     serve(&world, "127.0.0.1:8082", None);
     world.block_on(async {
-        world.sleep_a_moment().await;
+        world.let_tasks_run().await;
         let refused = connect(&world, &to("127.0.0.1:8080", Some(1), None), node_hello()).await;
         assert_eq!(refused.err().unwrap().to_string(), "refused: this port requires TLS");
         let foreign = connect(&world, &to("127.0.0.1:8081", Some(1), Some(foreign)), node_hello()).await;
@@ -429,8 +429,8 @@ fn connecting_fails_with_the_reason() {
         let plain = connect(&world, &to("127.0.0.1:8082", None, Some(ours.clone())), node_hello()).await;
         let text = plain.err().unwrap().to_string();
         assert!(text.contains("HandshakeFailure"), "{text}");
-        let nobody = connect(&world, &to("127.0.0.1:9", None, None), node_hello()).await;
-        assert!(matches!(nobody, Err(ConnectError::Io(_))));
+        let unreachable = connect(&world, &to("127.0.0.1:9", None, None), node_hello()).await;
+        assert!(matches!(unreachable, Err(ConnectError::Io(_))));
         let _silent = world.listen("127.0.0.1:8083".parse().unwrap()).await.unwrap();
         for tls in [None, Some(ours)] {
             let silent = connect(&world, &to("127.0.0.1:8083", None, tls), node_hello()).await;
@@ -440,7 +440,7 @@ fn connecting_fails_with_the_reason() {
 }
 
 #[test]
-fn a_certificate_of_a_foreign_authority_is_refused_by_the_server() {
+fn server_rejects_a_certificate_from_another_ca() {
     let (set, tls_of_server) = certificates();
     let (foreign, _) = certificates();
     // It trusts the server, but shows a certificate from another authority.
@@ -449,7 +449,7 @@ fn a_certificate_of_a_foreign_authority_is_refused_by_the_server() {
     let world = World::default();
     serve(&world, "127.0.0.1:8080", Some(tls_of_server));
     world.block_on(async {
-        world.sleep_a_moment().await;
+        world.let_tasks_run().await;
         let refused =
             connect(&world, &to("127.0.0.1:8080", Some(0), Some(mixed.unwrap())), node_hello()).await;
         let text = refused.err().unwrap().to_string();

@@ -24,8 +24,8 @@ fn connected(world: &World, options: &ConnectionOptions) -> (Connection<World>, 
 
 #[test]
 fn frames_arrive_in_order_however_the_stream_cuts_them() {
-    for piece in [1, 2, 7, 16, 17, 4096, usize::MAX] {
-        let world = World::with_link(Link { piece, capacity: 10_000 });
+    for chunk in [1, 2, 7, 16, 17, 4096, usize::MAX] {
+        let world = World::with_link(Link { chunk, capacity: 10_000 });
         let (left, right) = connected(&world, &ConnectionOptions::default());
         world.block_on(async {
             let (_keep, sender) = left.split();
@@ -45,7 +45,7 @@ fn frames_arrive_in_order_however_the_stream_cuts_them() {
 }
 
 #[test]
-fn what_gathers_goes_out_in_one_write() {
+fn queued_frames_share_one_write() {
     let world = World::default();
     let (left, right) = world.pair();
     let writes = right.writes_received();
@@ -82,10 +82,10 @@ fn the_largest_value_goes_through_a_small_pipe() {
 }
 
 #[test]
-fn others_have_their_turns_while_a_large_frame_moves() {
+fn large_frame_does_not_starve_other_tasks() {
     const BYTES: usize = 8 << 20;
     // The link accepts all bytes at once, and all of them have arrived when they are read.
-    let world = World::with_link(Link { piece: 16 << 10, capacity: usize::MAX });
+    let world = World::with_link(Link { chunk: 16 << 10, capacity: usize::MAX });
     let options = ConnectionOptions { outgoing_bytes_max: 2 * BYTES, ..Default::default() };
     let (left, mut right) = connected(&world, &options);
     let turns = Rc::new(Cell::new(0));
@@ -109,8 +109,8 @@ fn others_have_their_turns_while_a_large_frame_moves() {
 }
 
 #[test]
-fn a_full_queue_says_so_and_wakes_who_waits_for_room() {
-    let world = World::with_link(Link { capacity: 1000, piece: usize::MAX });
+fn full_queue_rejects_sends_and_wakes_waiters() {
+    let world = World::with_link(Link { capacity: 1000, chunk: usize::MAX });
     let options = ConnectionOptions { outgoing_bytes_max: 10_000, ..Default::default() };
     let (left, mut right) = connected(&world, &options);
     world.block_on(async {
@@ -133,8 +133,8 @@ fn a_full_queue_says_so_and_wakes_who_waits_for_room() {
 }
 
 #[test]
-fn a_side_that_takes_nothing_is_given_up_after_the_stall_limit() {
-    let world = World::with_link(Link { capacity: 1000, piece: usize::MAX });
+fn peer_that_does_not_read_hits_the_stall_timeout() {
+    let world = World::with_link(Link { capacity: 1000, chunk: usize::MAX });
     let (left, _right) = world.pair();
     let mut left = Connection::plain(&world, left, &ConnectionOptions::default());
     world.block_on(async {
@@ -150,7 +150,7 @@ fn a_side_that_takes_nothing_is_given_up_after_the_stall_limit() {
 }
 
 #[test]
-fn silence_ends_an_idle_connection_and_traffic_keeps_it() {
+fn traffic_resets_the_idle_timeout() {
     let world = World::default();
     let options = ConnectionOptions { idle_timeout: Some(Duration::from_secs(60)), ..Default::default() };
     let (left, mut right) = connected(&world, &options);
@@ -172,7 +172,7 @@ fn silence_ends_an_idle_connection_and_traffic_keeps_it() {
 }
 
 #[test]
-fn half_a_frame_and_drops_of_it_end_the_connection() {
+fn trickled_frame_hits_the_frame_timeout() {
     let world = World::default();
     let (mut left, right) = world.pair();
     let mut right = Connection::plain(&world, right, &ConnectionOptions::default());
@@ -194,7 +194,7 @@ fn half_a_frame_and_drops_of_it_end_the_connection() {
 }
 
 #[test]
-fn the_end_of_the_stream_is_told_from_the_middle_of_a_frame() {
+fn clean_close_differs_from_a_truncated_frame() {
     let world = World::default();
     world.block_on(async {
         let mut frame = BytesMut::new();
@@ -215,7 +215,7 @@ fn the_end_of_the_stream_is_told_from_the_middle_of_a_frame() {
 }
 
 #[test]
-fn dropping_the_receiver_closes_after_the_last_words() {
+fn dropping_the_receiver_flushes_and_closes() {
     let world = World::default();
     let (left, mut right) = world.pair();
     let left = Connection::plain(&world, left, &ConnectionOptions::default());

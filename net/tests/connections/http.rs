@@ -194,7 +194,7 @@ fn requests_are_served_one_after_the_other_on_one_connection() {
 }
 
 #[test]
-fn bodies_of_pipelined_requests_stay_as_they_are() {
+fn fragment_check_leaves_pipelined_bodies_unchanged() {
     let bench = Bench::new(HttpOptions::default());
     bench.world.block_on(async {
         let (mut near, _) = bench.connect();
@@ -220,13 +220,13 @@ fn malformed_requests_are_answered_and_closed() {
         (b"POST / HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\nzz\r\n", "400"),
         (b"POST / HTTP/1.1\r\ncontent-length: -1\r\n\r\n", "400"),
     ];
-    for (words, status) in cases {
+    for (input, status) in cases {
         let bench = Bench::new(HttpOptions::default());
         bench.world.block_on(async {
             let (mut near, _) = bench.connect();
-            near.write_all(words).await.unwrap();
+            near.write_all(input).await.unwrap();
             let answer = text(&read_all(&bench.world, &mut near).await);
-            assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{words:?}: {answer}");
+            assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{input:?}: {answer}");
         });
         assert!(bench.world.passed() < Duration::from_secs(100), "{:?}", bench.world.passed());
     }
@@ -238,9 +238,9 @@ fn headers_are_bounded_in_size_number_and_time() {
     bench.world.block_on(async {
         let large = format!("GET / HTTP/1.1\r\nx: {}\r\n\r\n", "y".repeat(40 * 1024));
         let many = format!("GET / HTTP/1.1\r\n{}\r\n", "x: y\r\n".repeat(200));
-        for words in [large, many] {
+        for input in [large, many] {
             let (mut near, _) = bench.connect();
-            near.write_all(words.as_bytes()).await.unwrap();
+            near.write_all(input.as_bytes()).await.unwrap();
             let answer = text(&read_all(&bench.world, &mut near).await);
             assert!(answer.starts_with("HTTP/1.1 431 "), "{answer}");
         }
@@ -336,7 +336,7 @@ fn body_waits_for_memory_while_a_tiny_one_passes() {
 }
 
 #[test]
-fn answers_that_nobody_takes_end_the_connection() {
+fn unread_responses_close_the_connection() {
     let bench = Bench::new(HttpOptions::default());
     bench.world.block_on(async {
         let (mut near, end) = bench.connect();
@@ -348,7 +348,7 @@ fn answers_that_nobody_takes_end_the_connection() {
 }
 
 #[test]
-fn an_answer_without_room_says_whether_anything_was_done() {
+fn overload_status_shows_whether_the_request_had_an_effect() {
     let bench = Bench::with_memory(HttpOptions::default(), MemoryBudget::new(3 << 19));
     bench.world.block_on(async {
         let (mut slow, _) = bench.connect();
@@ -379,7 +379,7 @@ fn idle_connections_end() {
 }
 
 #[test]
-fn a_body_that_its_maker_gives_up_is_no_whole_body() {
+fn aborted_response_body_is_visibly_incomplete() {
     let bench = Bench::new(HttpOptions::default());
     bench.world.block_on(async {
         let (mut near, _) = bench.connect();
@@ -401,7 +401,7 @@ fn a_body_that_its_maker_gives_up_is_no_whole_body() {
 }
 
 #[test]
-fn a_stop_ends_what_is_idle_at_once_and_lets_the_rest_finish() {
+fn shutdown_closes_idle_connections_and_drains_busy_ones() {
     let bench =
         Bench::new(HttpOptions { shutdown_timeout: Duration::from_secs(60), ..HttpOptions::default() });
     bench.world.block_on(async {
@@ -484,10 +484,10 @@ mod h2 {
 }
 
 /// Sends everything without reading, as floods do. Ends when the other side closes.
-async fn flood(stream: &mut MemoryStream, world: &World, words: Vec<u8>) {
+async fn flood(stream: &mut MemoryStream, world: &World, input: Vec<u8>) {
     let (mut reader, mut writer) = futures_util::io::AsyncReadExt::split(stream);
     let write = async {
-        let _ = writer.write_all(&words).await;
+        let _ = writer.write_all(&input).await;
     };
     let read = async {
         let mut scratch = [0; 4096];
@@ -498,7 +498,7 @@ async fn flood(stream: &mut MemoryStream, world: &World, words: Vec<u8>) {
 }
 
 #[test]
-fn http2_is_served_and_says_goodbye() {
+fn http2_is_served_and_sends_goaway_on_shutdown() {
     let bench = Bench::new(HttpOptions::default());
     bench.world.block_on(async {
         let (mut near, end) = bench.connect();
@@ -521,7 +521,7 @@ fn http2_is_served_and_says_goodbye() {
 }
 
 #[test]
-fn a_body_whose_stream_is_reset_is_no_whole_body() {
+fn reset_request_body_is_rejected() {
     const CODES: [(&str, u8); 2] = [("no error", 0), ("cancelled", 8)];
     for (name, code) in CODES {
         let bench = Bench::new(HttpOptions::default());
@@ -542,7 +542,7 @@ fn a_body_whose_stream_is_reset_is_no_whole_body() {
 }
 
 #[test]
-fn rapid_resets_end_the_connection_and_no_other() {
+fn rapid_resets_close_only_their_connection() {
     for pause in [false, true] {
         let bench = Bench::new(HttpOptions::default());
         bench.world.block_on(async {
@@ -550,19 +550,19 @@ fn rapid_resets_end_the_connection_and_no_other() {
             let (mut near, end) = bench.connect();
             near.write_all(h2::PREFACE).await.unwrap();
             // Either all at once, before the server reads any, or one by one, so that each request is started.
-            let mut words = Vec::new();
+            let mut input = Vec::new();
             for number in 0..2_000u32 {
                 let stream = 2 * number + 1;
-                words.extend_from_slice(&h2::get(stream, "/slow"));
-                words.extend_from_slice(&h2::frame(h2::RESET, 0, stream, &[0, 0, 0, 8]));
-                if pause && near.write_all(&std::mem::take(&mut words)).await.is_err() {
+                input.extend_from_slice(&h2::get(stream, "/slow"));
+                input.extend_from_slice(&h2::frame(h2::RESET, 0, stream, &[0, 0, 0, 8]));
+                if pause && near.write_all(&std::mem::take(&mut input)).await.is_err() {
                     break;
                 }
                 if pause {
                     bench.world.sleep(Duration::from_micros(10)).await;
                 }
             }
-            flood(&mut near, &bench.world, words).await;
+            flood(&mut near, &bench.world, input).await;
             ended(&end, |end| matches!(end, HttpEnd::Resets | HttpEnd::Protocol(_)));
             other.write_all(b"GET /e HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
             read_until(&mut other, b"\r\n\r\n").await;
@@ -571,7 +571,7 @@ fn rapid_resets_end_the_connection_and_no_other() {
 }
 
 #[test]
-fn floods_of_frames_that_bring_nothing_end_the_connection() {
+fn control_frame_floods_close_the_connection() {
     let settings = h2::frame(h2::SETTINGS, 0, 0, &[0, 4, 0, 1, 0, 0]);
     let ping = h2::frame(h2::PING, 0, 0, &[7; 8]);
     let mut continuation = h2::frame(h2::HEADERS, 0, 1, &[0x82]);
@@ -583,12 +583,12 @@ fn floods_of_frames_that_bring_nothing_end_the_connection() {
         ("continuations", [continuation, endless].concat()),
         ("empty data", [h2::get(1, "/e"), h2::frame(h2::DATA, 0, 1, &[]).repeat(1_000_000)].concat()),
     ];
-    for (name, words) in floods {
+    for (name, input) in floods {
         let bench = Bench::new(HttpOptions::default());
         bench.world.block_on(async {
             let (mut near, end) = bench.connect();
             near.write_all(h2::PREFACE).await.unwrap();
-            flood(&mut near, &bench.world, words).await;
+            flood(&mut near, &bench.world, input).await;
             let end = end.borrow();
             assert!(matches!(&*end, Some(Err(HttpEnd::Chatter | HttpEnd::Protocol(_)))), "{name}: {end:?}");
         });
@@ -602,15 +602,15 @@ fn oversized_http2_headers_are_refused() {
     bench.world.block_on(async {
         let (mut near, _) = bench.connect();
         near.write_all(h2::PREFACE).await.unwrap();
-        let mut words = h2::frame(h2::HEADERS, h2::END_STREAM, 1, &[0x82, 0x86, 0x84]);
+        let mut input = h2::frame(h2::HEADERS, h2::END_STREAM, 1, &[0x82, 0x86, 0x84]);
         for part in 0..10 {
             // A literal field of 8,000 bytes.
             let mut field = vec![0, 1, b'a', 0x7f, 0xc1, 0x3d];
             field.extend_from_slice(&[b'v'; 8000]);
             let flags = if part == 9 { h2::END_HEADERS } else { 0 };
-            words.extend_from_slice(&h2::frame(h2::CONTINUATION, flags, 1, &field));
+            input.extend_from_slice(&h2::frame(h2::CONTINUATION, flags, 1, &field));
         }
-        near.write_all(&words).await.unwrap();
+        near.write_all(&input).await.unwrap();
         near.write_all(&h2::get(3, "/e")).await.unwrap();
         bench.world.sleep(Duration::from_secs(1)).await;
         near.close().await.unwrap();

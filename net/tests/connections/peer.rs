@@ -77,12 +77,12 @@ fn options(events: &Rc<RefCell<Vec<String>>>) -> PeerOptions {
 }
 
 #[test]
-fn requests_are_answered_refused_lost_or_late_and_each_says_so() {
+fn each_request_outcome_is_reported_distinctly() {
     let world = World::default();
     let received = serve(&world, 1);
     let events = Rc::default();
     world.block_on(async {
-        world.sleep_a_moment().await;
+        world.let_tasks_run().await;
         let link = PeerLink::start(&world, options(&events));
         let soon = || world.now() + Duration::from_secs(1);
         assert!(!link.is_connected());
@@ -111,7 +111,7 @@ fn requests_are_answered_refused_lost_or_late_and_each_says_so() {
 }
 
 #[test]
-fn a_link_comes_back_by_itself() {
+fn link_reconnects_automatically() {
     let world = World::default();
     let events = Rc::default();
     let link = PeerLink::start(&world, options(&events));
@@ -141,11 +141,11 @@ fn a_link_comes_back_by_itself() {
 
 #[test]
 fn bursts_to_a_slow_node_are_dropped_not_queued() {
-    let world = World::with_link(Link { capacity: 1000, piece: usize::MAX });
+    let world = World::with_link(Link { capacity: 1000, chunk: usize::MAX });
     serve(&world, 1);
     let events = Rc::default();
     world.block_on(async {
-        world.sleep_a_moment().await;
+        world.let_tasks_run().await;
         let link = PeerLink::start(&world, options(&events));
         let soon = world.now() + Duration::from_secs(1);
         link.request(&v1::Identify {}, soon).await.unwrap();
@@ -159,12 +159,12 @@ fn bursts_to_a_slow_node_are_dropped_not_queued() {
 }
 
 #[test]
-fn a_foreign_answer_to_the_hello_is_a_problem_and_no_connection() {
+fn failed_hello_check_keeps_the_link_down() {
     let world = World::default();
     serve(&world, 100);
     let events = Rc::default();
     world.block_on(async {
-        world.sleep_a_moment().await;
+        world.let_tasks_run().await;
         let mut options = options(&events);
         options.check = Rc::new(|_| Err("another cluster".into()));
         let link = PeerLink::start(&world, options);

@@ -46,7 +46,7 @@ fn key(number: u64) -> Bytes {
 
 async fn fill(store: &Store<SimRuntime>) {
     let meta = CheckpointMeta { machine: vec![3; 20_000].into(), ..CheckpointMeta::default() };
-    store.create_shard(SHARD, ReplicaId(1), meta.clone()).await.expect("the disk is sound");
+    store.create_shard(SHARD, ReplicaId(1), meta.clone()).await.expect("the disk has no faults");
     for number in 1..=KEYS {
         let (key, index, term) = (key(number), Index(number), Term(1));
         let value = vec![number as u8; if number == 7 { 40_000 } else { 50 }];
@@ -57,7 +57,7 @@ async fn fill(store: &Store<SimRuntime>) {
         let mut batch = store.batch();
         batch.entry(SHARD, EntryRecord { index, term, kind: 0, payload });
         batch.hard_state(SHARD, HardState { term, vote: Some(1), commit: index });
-        store.write(batch).await.expect("the disk is sound");
+        store.write(batch).await.expect("the disk has no faults");
         // The last run and the log after it have format 5.
         let is_late = number > KEYS * 5 / 8;
         let deadline = if is_late { Deadline { at_ms: number, lease_ms: 5 } } else { Deadline::NONE };
@@ -79,8 +79,8 @@ async fn fill(store: &Store<SimRuntime>) {
         // The first run points to its values in the log, and the second stores them inline.
         if [KEYS / 2, KEYS * 3 / 4].contains(&number) {
             let meta = CheckpointMeta { applied: index, term, ..meta.clone() };
-            store.checkpoint(SHARD, meta).await.expect("the disk is sound");
-            store.keep_values_beside_keys().await.expect("the disk is sound");
+            store.checkpoint(SHARD, meta).await.expect("the disk has no faults");
+            store.keep_values_beside_keys().await.expect("the disk has no faults");
         }
     }
 }
@@ -202,11 +202,11 @@ pub fn file_examples() -> Vec<Vec<u8>> {
 async fn write(runtime: &SimRuntime, name: &str, content: &[u8]) {
     let path = Path::new(DIRECTORY).join(name);
     let options = OpenOptions { write: true, create: true, durable_writes: false };
-    let file = runtime.open(&path, options).await.expect("the disk is sound");
+    let file = runtime.open(&path, options).await.expect("the disk has no faults");
     for (number, piece) in content.chunks(64 << 10).enumerate() {
         let mut buffer = file.buffer(piece.len());
         buffer.copy_from_slice(piece);
-        file.write_at(buffer, (number * (64 << 10)) as u64).await.expect("the disk is sound");
+        file.write_at(buffer, (number * (64 << 10)) as u64).await.expect("the disk has no faults");
     }
 }
 
@@ -217,7 +217,7 @@ pub fn open(input: &[u8]) {
     let simulation = Simulation::new(1, SimulationOptions::default());
     let host = simulation.add_host("one");
     simulation.block_on(host, move |runtime| async move {
-        runtime.create_directory(Path::new(DIRECTORY)).await.expect("the disk is sound");
+        runtime.create_directory(Path::new(DIRECTORY)).await.expect("the disk has no faults");
         for (name, content) in &image {
             write(&runtime, name, content).await;
         }

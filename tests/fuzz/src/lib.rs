@@ -12,7 +12,7 @@
 //! - [`front_ends`]: a simulated node, which receives bytes from unauthenticated peers, clients and nodes.
 
 pub mod disk;
-pub mod doors;
+pub mod front_ends;
 pub mod json;
 mod message;
 pub mod mutation;
@@ -55,11 +55,16 @@ pub const TARGETS: [Target; 21] = [
     Target { name: "json", run: json::json, examples: json::json_examples, tries: 10_000 },
     Target { name: "log_files", run: disk::files, examples: disk::file_examples, tries: 1_000 },
     Target { name: "log_open", run: disk::open, examples: disk::open_examples, tries: 100 },
-    Target { name: "stranger", run: doors::stranger, examples: doors::stranger_examples, tries: 300 },
-    Target { name: "client", run: doors::client, examples: doors::client_examples, tries: 300 },
-    Target { name: "node", run: doors::node, examples: doors::node_examples, tries: 300 },
-    Target { name: "grpc", run: doors::grpc, examples: doors::grpc_examples, tries: 300 },
-    Target { name: "rest", run: doors::rest, examples: doors::rest_examples, tries: 300 },
+    Target {
+        name: "stranger",
+        run: front_ends::stranger,
+        examples: front_ends::stranger_examples,
+        tries: 300,
+    },
+    Target { name: "client", run: front_ends::client, examples: front_ends::client_examples, tries: 300 },
+    Target { name: "node", run: front_ends::node, examples: front_ends::node_examples, tries: 300 },
+    Target { name: "grpc", run: front_ends::grpc, examples: front_ends::grpc_examples, tries: 300 },
+    Target { name: "rest", run: front_ends::rest, examples: front_ends::rest_examples, tries: 300 },
     Target { name: "server", run: wire::server, examples: wire::server_examples, tries: 10_000 },
 ];
 

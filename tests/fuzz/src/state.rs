@@ -23,7 +23,7 @@ use krita_node::parsers;
 use krita_proto::counter::{AddError, Addition};
 use krita_proto::ring::HashRange;
 
-use crate::doors;
+use crate::front_ends;
 
 /// A store in which a key exists if its first byte is even.
 struct EvenKeys;
@@ -64,7 +64,7 @@ pub fn command(input: &[u8]) {
         for index in index + 1..index + 3 {
             machine.apply(index, &command, &EvenKeys);
         }
-        let again = Machine::decode(&machine.encode()).expect("what was written can be read");
+        let again = Machine::decode(&machine.encode()).expect("an encoded value decodes");
         assert_eq!(again, machine, "the state round-trips");
     }
 }
@@ -234,7 +234,7 @@ pub fn command_examples() -> Vec<Vec<u8>> {
 /// commands.
 pub fn machine(input: &[u8]) {
     let Ok(mut machine) = Machine::decode(input) else { return };
-    let again = Machine::decode(&machine.encode()).expect("what was written can be read");
+    let again = Machine::decode(&machine.encode()).expect("an encoded value decodes");
     assert_eq!(again, machine, "the state round-trips");
     if machine.applied_index() > u64::MAX - 100 {
         return;
@@ -242,7 +242,7 @@ pub fn machine(input: &[u8]) {
     for command in commands() {
         machine.apply(machine.applied_index().max(1) + 1, &command, &EvenKeys);
     }
-    Machine::decode(&machine.encode()).expect("what was written can be read");
+    Machine::decode(&machine.encode()).expect("an encoded value decodes");
 }
 
 /// Empty and populated state machines.
@@ -294,7 +294,7 @@ pub fn meta(input: &[u8]) {
                 drop(state.apply(index, &command));
                 assert_eq!(state.fault(), None, "{command:?}");
             }
-            MetaState::decode(&state.encode()).expect("what was written can be read");
+            MetaState::decode(&state.encode()).expect("an encoded value decodes");
         }
         None => {}
     }
@@ -335,5 +335,5 @@ pub fn small_file(input: &[u8]) {
 
 /// The small files of a running node.
 pub fn small_file_examples() -> Vec<Vec<u8>> {
-    doors::small_files()
+    front_ends::small_files()
 }

@@ -60,7 +60,7 @@ fn gossiping() -> Gossip {
 pub fn gossip(input: &[u8]) {
     let Ok(message) = v1::Gossip::decode(input) else { return };
     let Ok(message) = GossipMessage::from_wire(message) else { return };
-    let again = GossipMessage::from_wire(message.to_wire()).expect("what was written can be read");
+    let again = GossipMessage::from_wire(message.to_wire()).expect("an encoded value decodes");
     assert_eq!(again, message, "the message round-trips");
     let mut gossip = gossiping();
     let from = message.sender.uuid;
@@ -191,14 +191,14 @@ pub fn raft_examples() -> Vec<Vec<u8>> {
     let burst = |messages| v1::RaftBurst { messages, ..Default::default() }.encode_to_vec();
     let sound = bursts.into_iter().map(|bodies| bodies.into_iter().map(|body| message(2, body)).collect());
     let ends = [u64::MAX / 2, u64::MAX - 2, u64::MAX].into_iter().flat_map(|end| {
-        [1, end].into_iter().flat_map(move |term| at_the_end(end).map(|bodies| (term, bodies)))
+        [1, end].into_iter().flat_map(move |term| extreme_messages(end).map(|bodies| (term, bodies)))
     });
-    let mad = ends.map(|(term, bodies)| bodies.into_iter().map(|body| message(term, body)).collect());
-    sound.chain(mad).map(burst).collect()
+    let extreme = ends.map(|(term, bodies)| bodies.into_iter().map(|body| message(term, body)).collect());
+    sound.chain(extreme).map(burst).collect()
 }
 
 /// Messages with extreme numbers, which no correct node sends.
-fn at_the_end(end: u64) -> [Vec<v1::raft_message::Body>; 4] {
+fn extreme_messages(end: u64) -> [Vec<v1::raft_message::Body>; 4] {
     use v1::raft_message::Body as Wire;
     let vote = v1::RaftVote { last_index: end, last_term: end, transfer: true };
     let granted = v1::RaftVoteReply { granted: true };
@@ -261,7 +261,7 @@ pub fn server(input: &[u8]) {
     let greeting =
         Greeting { cluster_name: "demo".into(), token: String::new(), core: None, client_name: "any".into() };
     let mut connection = Connection::new(&greeting);
-    let mut is_asked = false;
+    let mut has_sent = false;
     for piece in input.chunks(4096) {
         let mut rest = piece;
         while !rest.is_empty() {
@@ -273,8 +273,8 @@ pub fn server(input: &[u8]) {
         }
         loop {
             match connection.next_event() {
-                Ok(Some(_)) if !is_asked => {
-                    is_asked = true;
+                Ok(Some(_)) if !has_sent => {
+                    has_sent = true;
                     for request in requests() {
                         // The send may fail, because the server may have announced a tiny frame limit.
                         drop(connection.send(&request));

@@ -38,7 +38,7 @@ fn rewrite(name: &str) {
 }
 
 /// Runs one input, and prints it if the target panics.
-fn tried(name: &str, input: &[u8]) {
+fn run_input(name: &str, input: &[u8]) {
     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| (target(name).run)(input))) {
         println!("{name} panics with these {} bytes:\n{}", input.len(), input.escape_ascii());
         resume_unwind(panic);
@@ -56,11 +56,11 @@ fn check(name: &str) {
         rewrite(name);
     }
     let examples = inputs(name);
-    examples.iter().for_each(|example| tried(name, example));
+    examples.iter().for_each(|example| run_input(name, example));
     for seed in seeds::chosen([1]) {
         let random = Random::new(seed);
         for _ in 0..target(name).tries {
-            tried(name, &mutated(&examples, &random));
+            run_input(name, &mutated(&examples, &random));
         }
     }
 }
@@ -75,7 +75,7 @@ macro_rules! tests {
         )*
 
         #[test]
-        fn every_target_is_tried() {
+        fn every_target_has_a_test() {
             assert_eq!([$(stringify!($name)),*], TARGETS.map(|target| target.name));
         }
     };

@@ -10,8 +10,8 @@ use kritaclient::ErrorCode;
 use kritaclient::core::call::Attempt;
 use kritaclient::core::message::{Request, Response};
 
-use super::alone::{Alone, LIMIT};
-use super::wrong_clock::{Scene, first_of, key, put, settle};
+use super::single_node::{LIMIT, NodeClient};
+use super::wrong_clock::{SingleNode, first_request_id, key, put, settle};
 
 /// Long enough for requests whose responses are not read to be applied.
 pub(super) const PAUSE: Duration = Duration::from_secs(1);
@@ -50,41 +50,46 @@ pub(super) fn transaction(
     })
 }
 
-pub(super) async fn call(alone: &mut Alone, request: &Request) -> Result<Response, v1::Error> {
-    alone.link.call(&alone.runtime, request, LIMIT).await.map_err(|attempt| match attempt {
+pub(super) async fn call(node: &mut NodeClient, request: &Request) -> Result<Response, v1::Error> {
+    node.link.call(&node.runtime, request, LIMIT).await.map_err(|attempt| match attempt {
         Attempt::Refused(error) => error.message,
         other => panic!("{request:?} got no response: {other:?}"),
     })
 }
 
-async fn sum(alone: &mut Alone, request: &Request) -> Option<i64> {
-    match call(alone, request).await {
+async fn sum(node: &mut NodeClient, request: &Request) -> Option<i64> {
+    match call(node, request).await {
         Ok(Response::Batch(reply)) => counter::parse(&reply.results[0].value),
         other => panic!("unexpected response {other:?}"),
     }
 }
 
-async fn counter_of(alone: &mut Alone, shard: u32) -> Option<i64> {
-    match call(alone, &Request::Get(v1::Get { key: key(shard), ..Default::default() })).await {
+async fn counter_of(node: &mut NodeClient, shard: u32) -> Option<i64> {
+    match call(node, &Request::Get(v1::Get { key: key(shard), ..Default::default() })).await {
         Ok(Response::Get(reply)) => counter::parse(&reply.value),
         other => panic!("unexpected response {other:?}"),
     }
 }
 
 /// Asserts that the request fails because of the add at `position`, which is on `shard`.
-async fn assert_fails(alone: &mut Alone, request: &Request, code: ErrorCode, (position, shard): (u32, u32)) {
-    let error = call(alone, request).await.expect_err("the add fails");
+async fn assert_fails(
+    node: &mut NodeClient,
+    request: &Request,
+    code: ErrorCode,
+    (position, shard): (u32, u32),
+) {
+    let error = call(node, request).await.expect_err("the add fails");
     assert_eq!((ErrorCode::from_number(error.code), error.operation), (code, position), "{error:?}");
     assert!(error.message.contains(str::from_utf8(&key(shard)).expect("a text key")), "{error:?}");
 }
 
 /// Starts a node and waits until its cluster supports adds. The counters of shards 1 and 2 start at `initial`.
-pub(super) fn begin(seed: u64, initial: i64) -> Scene {
-    let scene = Scene::begin(seed, 0);
-    scene.ask(move |mut alone, _| async move {
-        call(&mut alone, &transaction(None, [add(1, initial), add(2, initial)])).await.expect("it commits");
+pub(super) fn begin(seed: u64, initial: i64) -> SingleNode {
+    let cluster = SingleNode::begin(seed, 0);
+    cluster.run_script(move |mut node, _| async move {
+        call(&mut node, &transaction(None, [add(1, initial), add(2, initial)])).await.expect("it commits");
     });
-    scene
+    cluster
 }
 
 /// An add commits, its response is lost, and the node restarts.
@@ -92,19 +97,19 @@ pub(super) fn begin(seed: u64, initial: i64) -> Scene {
 /// # Panics
 /// If the retry does not return the first sum, or adds again.
 pub fn a_retry_returns_the_first_sum(seed: u64) {
-    let scene = begin(seed, 10);
-    let id = scene.ask(|mut alone, runtime| async move {
-        let id = first_of(7, &mut alone).await;
-        alone.link.only_send(&[single(1, 5, Some(id))]).await;
+    let cluster = begin(seed, 10);
+    let id = cluster.run_script(|mut node, runtime| async move {
+        let id = first_request_id(7, &mut node).await;
+        node.link.send_without_reading(&[single(1, 5, Some(id))]).await;
         runtime.sleep(PAUSE).await;
         id
     });
-    scene.set_clock(0);
-    scene.ask(move |mut alone, _| async move {
-        assert_eq!(sum(&mut alone, &single(1, 100, None)).await, Some(115));
-        assert_eq!(sum(&mut alone, &single(1, 5, Some(id))).await, Some(15));
-        assert!(matches!(settle(&mut alone, id, PAUSE).await, Ok(true)));
-        assert_eq!(counter_of(&mut alone, 1).await, Some(115));
+    cluster.set_clock(0);
+    cluster.run_script(move |mut node, _| async move {
+        assert_eq!(sum(&mut node, &single(1, 100, None)).await, Some(115));
+        assert_eq!(sum(&mut node, &single(1, 5, Some(id))).await, Some(15));
+        assert!(matches!(settle(&mut node, id, PAUSE).await, Ok(true)));
+        assert_eq!(counter_of(&mut node, 1).await, Some(115));
     });
 }
 
@@ -113,16 +118,16 @@ pub fn a_retry_returns_the_first_sum(seed: u64) {
 /// # Panics
 /// If the counter does not stop at its bound, or differs after the log is replayed.
 pub fn pipelined_adds_stop_at_the_bound(seed: u64) {
-    let scene = begin(seed, 121);
-    scene.ask(|mut alone, runtime| async move {
-        alone.link.only_send(&vec![single(1, -3, None); 64]).await;
+    let cluster = begin(seed, 121);
+    cluster.run_script(|mut node, runtime| async move {
+        node.link.send_without_reading(&vec![single(1, -3, None); 64]).await;
         runtime.sleep(PAUSE).await;
-        assert_eq!(counter_of(&mut alone, 1).await, Some(1));
+        assert_eq!(counter_of(&mut node, 1).await, Some(1));
     });
-    scene.set_clock(0);
-    scene.ask(|mut alone, _| async move {
-        assert_fails(&mut alone, &single(1, -3, None), ErrorCode::OutOfBounds, (0, 1)).await;
-        assert_eq!(counter_of(&mut alone, 1).await, Some(1));
+    cluster.set_clock(0);
+    cluster.run_script(|mut node, _| async move {
+        assert_fails(&mut node, &single(1, -3, None), ErrorCode::OutOfBounds, (0, 1)).await;
+        assert_eq!(counter_of(&mut node, 1).await, Some(1));
     });
 }
 
@@ -131,7 +136,7 @@ pub fn pipelined_adds_stop_at_the_bound(seed: u64) {
 /// # Panics
 /// If a transfer is not atomic, or its error does not name the add that failed.
 pub fn transfers_are_atomic(seed: u64) {
-    begin(seed, 10).ask(|mut alone, _| async move {
+    begin(seed, 10).run_script(|mut node, _| async move {
         let empty =
             v1::OperationCheckRange { start: "none".into(), end: "none0".into(), ..Default::default() };
         for range in [None, Some(Wire::CheckRange(empty))] {
@@ -139,10 +144,10 @@ pub fn transfers_are_atomic(seed: u64) {
                 let transfer = |amount: i64| {
                     transaction(None, [add(to, amount), add(from, -amount)].into_iter().chain(range.clone()))
                 };
-                assert_fails(&mut alone, &transfer(21), ErrorCode::OutOfBounds, (1, from)).await;
-                call(&mut alone, &transfer(4)).await.expect("it commits");
+                assert_fails(&mut node, &transfer(21), ErrorCode::OutOfBounds, (1, from)).await;
+                call(&mut node, &transfer(4)).await.expect("it commits");
                 let expected = if from == 1 { [Some(6), Some(14)] } else { [Some(10), Some(10)] };
-                assert_eq!([counter_of(&mut alone, 1).await, counter_of(&mut alone, 2).await], expected);
+                assert_eq!([counter_of(&mut node, 1).await, counter_of(&mut node, 2).await], expected);
             }
         }
     });
@@ -153,21 +158,21 @@ pub fn transfers_are_atomic(seed: u64) {
 /// # Panics
 /// If a retry of the transaction does not return the first error.
 pub fn the_session_records_the_error_of_a_participant(seed: u64) {
-    let scene = begin(seed, 10);
+    let cluster = begin(seed, 10);
     let request = |id| transaction(Some(id), [add(1, 1), add(3, 1)]);
-    let id = scene.ask(move |mut alone, _| async move {
-        call(&mut alone, &transaction(None, [put(3)])).await.expect("it commits");
-        let id = first_of(7, &mut alone).await;
-        assert_fails(&mut alone, &request(id), ErrorCode::NotAnInteger, (1, 3)).await;
+    let id = cluster.run_script(move |mut node, _| async move {
+        call(&mut node, &transaction(None, [put(3)])).await.expect("it commits");
+        let id = first_request_id(7, &mut node).await;
+        assert_fails(&mut node, &request(id), ErrorCode::NotAnInteger, (1, 3)).await;
         let delete = v1::Delete { key: key(3), ..Default::default() };
-        call(&mut alone, &Request::Delete(delete)).await.expect("the key is not locked");
+        call(&mut node, &Request::Delete(delete)).await.expect("the key is not locked");
         id
     });
-    scene.set_clock(0);
-    scene.ask(move |mut alone, _| async move {
-        assert_fails(&mut alone, &request(id), ErrorCode::NotAnInteger, (1, 3)).await;
-        assert!(matches!(settle(&mut alone, id, PAUSE).await, Ok(false)));
-        assert_eq!(counter_of(&mut alone, 1).await, Some(10));
+    cluster.set_clock(0);
+    cluster.run_script(move |mut node, _| async move {
+        assert_fails(&mut node, &request(id), ErrorCode::NotAnInteger, (1, 3)).await;
+        assert!(matches!(settle(&mut node, id, PAUSE).await, Ok(false)));
+        assert_eq!(counter_of(&mut node, 1).await, Some(10));
     });
 }
 
@@ -176,27 +181,27 @@ pub fn the_session_records_the_error_of_a_participant(seed: u64) {
 /// # Panics
 /// If an add is accepted or applied on the full disk, or the sum is wrong afterwards.
 pub fn adds_are_refused_on_a_full_disk(seed: u64) {
-    let scene = begin(seed, 10);
-    let disk = scene.disk();
-    scene.ask(move |mut alone, runtime| async move {
-        let single = single(1, 5, Some(first_of(7, &mut alone).await));
+    let cluster = begin(seed, 10);
+    let disk = cluster.disk();
+    cluster.run_script(move |mut node, runtime| async move {
+        let single = single(1, 5, Some(first_request_id(7, &mut node).await));
         let transfer = transaction(None, [add(1, -3), add(2, 3)]);
         disk.set_capacity(Some(disk.used_bytes() + (1 << 20)));
         runtime.sleep(2 * PAUSE).await;
         for request in [&single, &transfer, &transaction(None, [add(1, 1)])] {
-            let error = call(&mut alone, request).await.expect_err("the disk is full");
+            let error = call(&mut node, request).await.expect_err("the disk is full");
             assert_eq!(ErrorCode::from_number(error.code), ErrorCode::ResourceExhausted, "{error:?}");
         }
-        assert_eq!([counter_of(&mut alone, 1).await, counter_of(&mut alone, 2).await], [Some(10), Some(10)]);
+        assert_eq!([counter_of(&mut node, 1).await, counter_of(&mut node, 2).await], [Some(10), Some(10)]);
         disk.set_capacity(None);
         runtime.sleep(2 * PAUSE).await;
         // The session has not recorded the refusal, so the same request id is applied now.
-        assert_eq!(sum(&mut alone, &single).await, Some(15));
-        call(&mut alone, &transfer).await.expect("it commits");
+        assert_eq!(sum(&mut node, &single).await, Some(15));
+        call(&mut node, &transfer).await.expect("it commits");
     });
-    scene.set_clock(0);
-    scene.ask(|mut alone, _| async move {
-        assert_eq!([counter_of(&mut alone, 1).await, counter_of(&mut alone, 2).await], [Some(12), Some(13)]);
+    cluster.set_clock(0);
+    cluster.run_script(|mut node, _| async move {
+        assert_eq!([counter_of(&mut node, 1).await, counter_of(&mut node, 2).await], [Some(12), Some(13)]);
     });
 }
 
@@ -204,8 +209,8 @@ pub fn adds_are_refused_on_a_full_disk(seed: u64) {
 ///
 /// # Panics
 /// If results or errors have the wrong position, or a sum is returned that was not requested.
-pub fn a_batch_reports_by_position(seed: u64) {
-    begin(seed, 10).ask(|mut alone, _| async move {
+pub fn batch_results_and_errors_have_the_right_position(seed: u64) {
+    begin(seed, 10).run_script(|mut node, _| async move {
         let other = |number| krita_tests::data::key_on("other", 1, super::wrong_clock::SHARDS, number);
         let batch = |last: v1::OperationAdd| {
             let get = Wire::Get(v1::OperationGet { key: other(0), shared: false });
@@ -214,8 +219,8 @@ pub fn a_batch_reports_by_position(seed: u64) {
             Request::Batch(v1::Batch { shard: 1, operations, ..Default::default() })
         };
         let last = |delta| v1::OperationAdd { key: key(1), delta, return_value: true, ..Default::default() };
-        assert_fails(&mut alone, &batch(last(i64::MAX)), ErrorCode::IntegerOverflow, (2, 1)).await;
-        let Ok(Response::Batch(reply)) = call(&mut alone, &batch(last(-12))).await else {
+        assert_fails(&mut node, &batch(last(i64::MAX)), ErrorCode::IntegerOverflow, (2, 1)).await;
+        let Ok(Response::Batch(reply)) = call(&mut node, &batch(last(-12))).await else {
             panic!("it applies")
         };
         assert_eq!(
@@ -224,7 +229,7 @@ pub fn a_batch_reports_by_position(seed: u64) {
         );
         let crossed = v1::OperationAdd { at_least: Some(1), at_most: Some(0), ..last(1) };
         for invalid in [batch(crossed), transaction(None, [Wire::Add(last(1))])] {
-            let error = call(&mut alone, &invalid).await.expect_err("it is rejected");
+            let error = call(&mut node, &invalid).await.expect_err("it is rejected");
             assert_eq!(ErrorCode::from_number(error.code), ErrorCode::InvalidArgument);
         }
     });

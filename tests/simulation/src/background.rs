@@ -18,8 +18,8 @@ use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};
 
 use super::cluster::CLUSTER_NAME;
-use super::growth::{COLD_BYTES, COLD_KEYS, Growing, SHARDS, put};
-use super::joining::Newcomers;
+use super::growth::{COLD_BYTES, COLD_KEYS, LoadedCluster, SHARDS, put};
+use super::joining::JoiningCluster;
 use super::plan::Plan;
 use krita_tests::data;
 
@@ -40,7 +40,7 @@ const WRITE_EVERY: Duration = Duration::from_millis(20);
 
 /// The results of a run.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Felt {
+pub struct BackgroundLatency {
     /// The measured reads per second, from which the readers' rate is derived.
     pub capacity: u64,
     /// The p99 read latency without background work.
@@ -58,7 +58,7 @@ pub struct Felt {
 }
 
 /// What the clients share.
-struct Scene {
+struct ReadLoad {
     simulation: Simulation,
     keys: Vec<Bytes>,
     is_over: Cell<bool>,
@@ -68,11 +68,11 @@ struct Scene {
     reads: RefCell<Vec<(Duration, Duration)>>,
 }
 
-/// Runs a seed.
+/// Runs one seed.
 ///
 /// # Errors
-/// What went wrong, as text.
-pub fn run(seed: u64) -> Result<Felt, String> {
+/// The violations, as text.
+pub fn run(seed: u64) -> Result<BackgroundLatency, String> {
     let mut plan = Plan::draw(&Random::new(seed ^ 0x6261_636b));
     (plan.nodes, plan.shards, plan.cores_max) = (3, SHARDS, 2);
     // Small segments force constant recycling. Without a value cache, every read goes to the disk.
@@ -80,11 +80,13 @@ pub fn run(seed: u64) -> Result<Felt, String> {
     let mut options = SimulationOptions { poll_time: POLL_TIME, ..plan.options() };
     // A lost packet would delay its connection by more than the effects that are measured.
     options.network.loss_chance = 0.0;
-    let cluster =
-        Growing { world: Newcomers::in_world(Simulation::new(seed, options), &plan), load: Rc::default() };
+    let cluster = LoadedCluster {
+        world: JoiningCluster::in_world(Simulation::new(seed, options), &plan),
+        load: Rc::default(),
+    };
     cluster.fill()?;
     let on_shard = |shard| (0..COLD_KEYS).map(move |number| data::key_on("cold", shard, SHARDS, number));
-    let scene = Rc::new(Scene {
+    let load = Rc::new(ReadLoad {
         simulation: cluster.world.simulation.clone(),
         keys: (1..=SHARDS).flat_map(on_shard).collect(),
         is_over: Cell::default(),
@@ -92,30 +94,30 @@ pub fn run(seed: u64) -> Result<Felt, String> {
         reads: RefCell::default(),
     });
     for host in 0..HOSTS {
-        let host = scene.simulation.add_host(&format!("readers{host}"));
+        let host = load.simulation.add_host(&format!("readers{host}"));
         for _ in 0..READERS {
-            let (scene, lane) = (scene.clone(), cluster.lane_on(host));
-            scene.clone().simulation.spawn_on(host, move |_| scene.read(lane));
+            let (load, lane) = (load.clone(), cluster.lane_on(host));
+            load.clone().simulation.spawn_on(host, move |_| load.read(lane));
         }
     }
-    let probed = scene.watch(&cluster, PROBED);
+    let probed = load.watch(&cluster, PROBED);
     let capacity = probed.len() as u64 / PROBED.as_secs();
-    scene.pause.set(Duration::from_secs(4 * (HOSTS * READERS) as u64) / capacity.max(1) as u32);
+    load.pause.set(Duration::from_secs(4 * (HOSTS * READERS) as u64) / capacity.max(1) as u32);
     // Let the queues from the capacity measurement drain.
-    scene.watch(&cluster, PROBED);
-    let calm = scene.watch(&cluster, WATCHED);
+    load.watch(&cluster, PROBED);
+    let calm = load.watch(&cluster, WATCHED);
 
     let founders = cluster.world.cluster.addresses();
     let moved_before = cluster.metric(&founders, "krita_compaction_moved_bytes_total")?;
-    let host = scene.simulation.add_host("writers");
+    let host = load.simulation.add_host("writers");
     for writer in 0..WRITERS {
-        let (scene, lane) = (scene.clone(), cluster.lane_on(host));
-        scene.clone().simulation.spawn_on(host, move |_| scene.write(lane, writer));
+        let (load, lane) = (load.clone(), cluster.lane_on(host));
+        load.clone().simulation.spawn_on(host, move |_| load.write(lane, writer));
     }
     let newcomer = cluster.world.start("node4", CLUSTER_NAME, "node4");
-    let busy = scene.watch(&cluster, WATCHED);
-    scene.is_over.set(true);
-    Ok(Felt {
+    let busy = load.watch(&cluster, WATCHED);
+    load.is_over.set(true);
+    Ok(BackgroundLatency {
         capacity,
         calm_p99: p99(&calm),
         calm_reads: calm.len(),
@@ -130,9 +132,9 @@ fn p99(times: &[Duration]) -> Duration {
     times.get(times.len() * 99 / 100).copied().unwrap_or_default()
 }
 
-impl Scene {
+impl ReadLoad {
     /// Runs for `time`, and returns the sorted latencies of the reads that were scheduled in it.
-    fn watch(&self, cluster: &Growing, time: Duration) -> Vec<Duration> {
+    fn watch(&self, cluster: &LoadedCluster, time: Duration) -> Vec<Duration> {
         let from = self.simulation.now();
         cluster.world.run(time);
         let reads = self.reads.borrow();
@@ -176,7 +178,7 @@ impl Scene {
     }
 }
 
-impl Growing {
+impl LoadedCluster {
     fn metric(&self, addresses: &[String], name: &'static str) -> Result<u64, String> {
         let addresses = addresses.to_vec();
         self.run("reading the metrics", move |runtime, _| async move {

@@ -14,9 +14,9 @@ use kritaclient::core::message::{Request, Response};
 
 use super::client::Lane;
 use super::cluster::CLUSTER_NAME;
-use super::growth::{Growing, SHARDS, put};
-use super::joining::Newcomers;
-use super::meta::ask;
+use super::growth::{LoadedCluster, SHARDS, put};
+use super::joining::JoiningCluster;
+use super::meta::call_any_node;
 use super::plan::Plan;
 use krita_tests::data;
 
@@ -35,24 +35,24 @@ const MOVED_WITHIN: Duration = Duration::from_secs(60);
 
 /// The results of a run.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Moved {
+pub struct MoveReport {
     /// How long the move took.
     pub took: Duration,
     /// Writes on the shard that were acknowledged meanwhile.
     pub writes: u64,
 }
 
-/// Runs a seed.
+/// Runs one seed.
 ///
 /// # Errors
 /// The replica does not arrive.
-pub fn run(seed: u64) -> Result<Moved, String> {
+pub fn run(seed: u64) -> Result<MoveReport, String> {
     let mut plan = Plan::draw(&Random::new(seed ^ 0x6d6f_7665));
     (plan.nodes, plan.shards, plan.cores_max) = (3, SHARDS, 1);
     (plan.segment_bytes, plan.checkpoint_after_bytes) = (1 << 20, 256 << 10);
     let simulation = Simulation::new(seed, plan.options());
     simulation.network().set_loss_chance(0.0);
-    let cluster = Growing { world: Newcomers::in_world(simulation, &plan), load: Rc::default() };
+    let cluster = LoadedCluster { world: JoiningCluster::in_world(simulation, &plan), load: Rc::default() };
     let mut lane = cluster.lane_on(cluster.world.client);
     cluster.run("filling the shard", move |_, _| async move {
         for number in 0..COLD_KEYS {
@@ -81,20 +81,23 @@ pub fn run(seed: u64) -> Result<Moved, String> {
     loop {
         let shard = cluster.state()?.shards.swap_remove(SHARD as usize);
         if shard.job == 0 && shard.replica_ids.iter().any(|id| node_of_replica(*id) == 4) {
-            return Ok(Moved { took: cluster.now() - began, writes: writes.get() - before });
+            return Ok(MoveReport { took: cluster.now() - began, writes: writes.get() - before });
         }
         if cluster.now() > began + MOVED_WITHIN {
-            return Err(format!("the replica has not moved after {MOVED_WITHIN:?} and {} writes", writes.get()));
+            return Err(format!(
+                "the replica has not moved after {MOVED_WITHIN:?} and {} writes",
+                writes.get()
+            ));
         }
         cluster.world.run(Duration::from_millis(200));
     }
 }
 
 /// Repeats a change until the cluster accepts it. A node that has just joined cannot receive replicas yet.
-fn change(cluster: &Growing, change: Change) -> Result<(), String> {
+fn change(cluster: &LoadedCluster, change: Change) -> Result<(), String> {
     cluster.run("submitting a change", move |runtime, addresses| async move {
         let request = Request::ClusterChange(v1::ClusterChange { change: Some(change), timeout_ms: 0 });
-        while !matches!(ask(&runtime, &addresses, &request).await, Response::ClusterChange(_)) {}
+        while !matches!(call_any_node(&runtime, &addresses, &request).await, Response::ClusterChange(_)) {}
     })
 }
 

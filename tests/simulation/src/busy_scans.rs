@@ -11,8 +11,8 @@ use krita_runtime::{Clock, Spawn, TaskClass};
 use krita_tests::data::key_on;
 use kritaclient::core::message::Request;
 
-use super::alone::LIMIT;
-use super::wrong_clock::{SHARDS, Scene, transact};
+use super::single_node::LIMIT;
+use super::wrong_clock::{SHARDS, SingleNode, transact};
 
 /// The number of clients that make payments back to back, each between its own accounts.
 const PAYERS: u32 = 64;
@@ -26,18 +26,18 @@ const TAKES_MAX: Duration = Duration::from_secs(1);
 ///
 /// # Panics
 /// If a scan takes long, or payments stop.
-pub fn have_their_turn(seed: u64) {
-    let scene = Scene::begin(seed, 0);
-    scene.ask(|mut alone, runtime| async move {
+pub fn scans_are_not_starved(seed: u64) {
+    let cluster = SingleNode::begin(seed, 0);
+    cluster.run_script(|mut node, runtime| async move {
         let (is_over, paid) = (Rc::new(Cell::new(false)), Rc::new(Cell::new(0_u32)));
         for payer in 0..PAYERS {
-            let (mut link, runtime) = (alone.another_link().await, runtime.clone());
+            let (mut link, runtime) = (node.another_link().await, runtime.clone());
             let (is_over, paid) = (is_over.clone(), paid.clone());
             let put = move |shard| {
                 let key = key_on(&format!("payer{payer}"), shard, SHARDS, 0);
                 Wire::Put(v1::OperationPut { key, value: Bytes::from_static(b"1"), condition: None })
             };
-            alone.runtime.spawn(TaskClass::Foreground, "payments", async move {
+            node.runtime.spawn(TaskClass::Foreground, "payments", async move {
                 while !is_over.get() {
                     let payment = link.call(&runtime, &transact(2, [put(2), put(1)]), LIMIT).await;
                     paid.set(paid.get() + u32::from(payment.is_ok()));
@@ -49,11 +49,11 @@ pub fn have_their_turn(seed: u64) {
         for _ in 0..SCANS {
             let began = runtime.now();
             let scan = Request::Scan(v1::Scan { shard: 1, ..v1::Scan::default() });
-            let scanned = alone.link.call(&runtime, &scan, LIMIT).await;
+            let scanned = node.link.call(&runtime, &scan, LIMIT).await;
             let took = runtime.now().since(began);
             assert!(scanned.is_ok() && took < TAKES_MAX, "it took {took:?}: {scanned:?}");
         }
-        assert!(paid.get() >= before + PAYERS, "only {} payments beside {SCANS} scans", paid.get() - before);
+        assert!(paid.get() >= before + PAYERS, "only {} payments during {SCANS} scans", paid.get() - before);
         is_over.set(true);
     });
 }

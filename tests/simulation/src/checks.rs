@@ -11,8 +11,8 @@ use krita_runtime::sim::SimRuntime;
 
 use super::client::node_status;
 use super::cluster::CLUSTER_NAME;
-use super::trace::Heard;
-use super::workload::{Scene, Wish, Worker, count_of};
+use super::trace::EventLog;
+use super::workload::{Scene, Worker, WriteCondition, count_of};
 use krita_tests::history::{Action, Outcome, escape};
 use krita_tests::linearizability::{self, Verdict};
 
@@ -25,7 +25,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub(crate) async fn every_key_serves(mut worker: Worker) {
     let scene = worker.scene.clone();
     for key in &scene.keys.plain {
-        while worker.put(key, Wish::None).await.is_err() {
+        while worker.put(key, WriteCondition::None).await.is_err() {
             worker.lane.runtime.sleep(PAUSE).await;
         }
     }
@@ -53,7 +53,7 @@ async fn read_all(worker: &mut Worker) {
 }
 
 /// Fetches every node's own status.
-pub(crate) async fn ask_everybody(
+pub(crate) async fn fetch_statuses(
     runtime: &SimRuntime,
     addresses: &[String],
     statuses: &Rc<RefCell<Statuses>>,
@@ -112,17 +112,17 @@ pub(crate) fn difference(statuses: &Statuses) -> Option<String> {
 }
 
 /// Runs all checks that need a quiescent cluster.
-pub(crate) fn at_the_end(scene: &Scene, heard: &Heard, statuses: Statuses, had_a_bad_disk: bool) {
+pub(crate) fn at_the_end(scene: &Scene, event_log: &EventLog, statuses: Statuses, had_a_bad_disk: bool) {
     if let Some(difference) = difference(&statuses) {
         scene.violation(difference);
     }
-    for (shard, term) in heard.story().double_leaders {
+    for (shard, term) in event_log.counts().double_leaders {
         scene.violation(format!("shard {shard} had two leaders in term {term}"));
     }
-    for replica in heard.story().opened_again {
+    for replica in event_log.counts().opened_again {
         scene.violation(format!("replica {replica} was opened empty twice"));
     }
-    if heard.story().corruptions > 0 && !had_a_bad_disk {
+    if event_log.counts().corruptions > 0 && !had_a_bad_disk {
         scene.violation("a read found corruption, and nothing was corrupted".to_owned());
     }
     check_history(scene);

@@ -224,7 +224,7 @@ impl Lane {
     }
 
     /// Sends a request once, to any node.
-    pub(crate) async fn ask_any_node(
+    pub(crate) async fn send_to_any_node(
         &mut self,
         request: &Request,
         limit: Duration,
@@ -239,7 +239,7 @@ impl Lane {
         settle.age_ms = self.now().since(sent_at).max(1);
         match self.run(CallKind::Read, settle.shard, Request::Settle(settle)).await? {
             Response::Settle(reply) => Ok(reply.applied),
-            other => panic!("an answer of another kind: {other:?}"),
+            other => panic!("unexpected response: {other:?}"),
         }
     }
 
@@ -272,7 +272,7 @@ impl Lane {
                     return Ok(response);
                 }
                 Err(attempt) => {
-                    self.note_failure(&target, &attempt);
+                    self.record_failure(&target, &attempt);
                     let retry = self.after_failure(call, attempt).await?;
                     call.check_route(|| is_divided(&self.known_ring(), slice, request))?;
                     avoid = retry.avoid.then_some(target.node_number);
@@ -365,7 +365,7 @@ impl Lane {
         }
     }
 
-    fn note_failure(&mut self, target: &Target, attempt: &Attempt) {
+    fn record_failure(&mut self, target: &Target, attempt: &Attempt) {
         let now = self.now();
         let mut shared = self.shared.borrow_mut();
         match attempt {

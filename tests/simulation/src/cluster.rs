@@ -74,7 +74,7 @@ impl Cluster {
     /// Starts a node with a random number of cores.
     pub(crate) fn boot(&self, position: usize) {
         let cores = self.random.between(1, u64::from(self.plan.cores_max));
-        self.boot_on(position, u16::try_from(cores).expect("few"));
+        self.boot_on(position, u16::try_from(cores).expect("the number is small"));
     }
 
     /// Starts a node on this many cores.
@@ -84,10 +84,10 @@ impl Cluster {
         node.boots.set(node.boots.get() + 1);
         node.state.set(State::Up);
         let failures = node.failures.clone();
-        let gave_up = move |core, failure| failures.borrow_mut().push(format!("{core}: {failure}"));
+        let on_failure = move |core, failure| failures.borrow_mut().push(format!("{core}: {failure}"));
         let (config, boot_id) = (self.config(position), self.random.next());
         *node.stop.borrow_mut() =
-            process::start(&self.simulation, node.host, cores, config, boot_id, gave_up);
+            process::start(&self.simulation, node.host, cores, config, boot_id, on_failure);
     }
 
     pub(crate) fn config(&self, position: usize) -> Config {

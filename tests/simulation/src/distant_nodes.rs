@@ -10,9 +10,9 @@ use kritaclient::core::Moment;
 use kritaclient::core::call::{Call, CallKind};
 use kritaclient::core::message::{Request, Response};
 
-use super::alone::Alone;
 use super::cluster::Cluster;
 use super::plan::Plan;
+use super::single_node::NodeClient;
 
 const SHARDS: u32 = 6;
 const ROUND_TRIP: Duration = Duration::from_millis(400);
@@ -46,13 +46,13 @@ pub fn a_snapshot_succeeds(seed: u64) {
     wait(15);
     let address = cluster.nodes[0].address.clone();
     simulation.block_on(client, async move |runtime: SimRuntime| {
-        let mut alone = Alone::reach(&runtime, &address).await.expect("the node serves");
+        let mut node_client = NodeClient::reach(&runtime, &address).await.expect("the node serves");
         let call = Call::new(CallKind::Read, RetryPolicy::default(), Moment(0), BACKUP_TIMEOUT_MS);
         let attempt_ms = call.with_long_attempts().attempt_ms(Moment(0)).expect("it has just begun");
         for shard in 1..=SHARDS {
             let request =
                 Request::Moment(v1::Moment { shard, timeout_ms: attempt_ms as u32, ..Default::default() });
-            let response = alone.link.call(&runtime, &request, Duration::from_millis(attempt_ms)).await;
+            let response = node_client.link.call(&runtime, &request, Duration::from_millis(attempt_ms)).await;
             assert!(matches!(response, Ok(Response::Moment(_))), "shard {shard}: {response:?}");
             runtime.sleep(Duration::from_secs(10)).await;
         }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use krita_runtime::sim::Random;
 
-use super::growth::{CLIENTS, Growing, SHARDS};
-use super::joining::Newcomers;
+use super::growth::{CLIENTS, LoadedCluster, SHARDS};
+use super::joining::JoiningCluster;
 use super::plan::Plan;
 use krita_tests::data;
 
@@ -22,7 +22,7 @@ const BACK: Duration = Duration::from_secs(12);
 pub fn longest_waits(seed: u64) -> Result<Vec<Duration>, String> {
     let mut plan = Plan::draw(&Random::new(seed ^ 0x6661_696c));
     (plan.nodes, plan.shards, plan.cores_max) = (3, SHARDS, 2);
-    let steady = Growing { world: Newcomers::of(seed, &plan), load: Rc::default() };
+    let steady = LoadedCluster { world: JoiningCluster::of(seed, &plan), load: Rc::default() };
     // A lost packet could delay an election, and networks inside a data center rarely lose any.
     steady.world.simulation.network().set_loss_chance(0.0);
     steady.begin_load_on((0..CLIENTS).map(|client| data::key_on("paced", 1 + client as u32, SHARDS, 0)));

@@ -22,8 +22,8 @@ use kritaclient::{Error, RetryPolicy};
 
 use super::client::{ClientOptions, Lane, Shared};
 use super::cluster::CLUSTER_NAME;
-use super::joining::Newcomers;
-use super::meta::ask;
+use super::joining::JoiningCluster;
+use super::meta::call_any_node;
 use super::plan::Plan;
 use krita_tests::data;
 
@@ -50,7 +50,7 @@ const REST: Duration = Duration::from_secs(6);
 
 /// Whether nodes crash meanwhile.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Weather {
+pub enum Faults {
     /// No node crashes, and no call may fail.
     Calm,
     /// Random nodes are killed and restarted, one at a time.
@@ -72,7 +72,7 @@ pub struct Stage {
 
 /// The results of a run.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Grown {
+pub struct GrowthReport {
     /// The 99th percentile before anything changed.
     pub calm_p99: Duration,
     /// Two nodes join.
@@ -153,12 +153,12 @@ impl Load {
 /// Runs a seed from three nodes to five and back.
 ///
 /// # Errors
-/// What went wrong, as text.
-pub fn run(seed: u64, weather: Weather) -> Result<Grown, String> {
+/// The violations, as text.
+pub fn run(seed: u64, faults: Faults) -> Result<GrowthReport, String> {
     let mut plan = Plan::draw(&Random::new(seed ^ 0x6772_6f77));
     (plan.nodes, plan.shards, plan.cores_max) = (3, SHARDS, 2);
-    let growing = Growing { world: Newcomers::of(seed, &plan), load: Rc::default() };
-    if weather == Weather::Calm {
+    let growing = LoadedCluster { world: JoiningCluster::of(seed, &plan), load: Rc::default() };
+    if faults == Faults::Calm {
         // A lost packet delays its connection by up to 400 ms. A few of them would determine the p99 latency, with or
         // without moves.
         growing.world.simulation.network().set_loss_chance(0.0);
@@ -170,9 +170,9 @@ pub fn run(seed: u64, weather: Weather) -> Result<Grown, String> {
     let calm_p99 = growing.load.p99(started, growing.now());
 
     let newcomers = ["node4", "node5"].map(|name| growing.world.start(name, CLUSTER_NAME, name));
-    let crash = || match weather {
-        Weather::Calm => {}
-        Weather::Crashes => growing.world.crash_about(&newcomers.each_ref(), 8),
+    let crash = || match faults {
+        Faults::Calm => {}
+        Faults::Crashes => growing.world.crash_at_random(&newcomers.each_ref(), 8),
     };
     let growth = growing.change(5, crash)?;
     let numbers: Vec<u32> = growth.shares.keys().copied().filter(|number| *number > 3).collect();
@@ -180,20 +180,21 @@ pub fn run(seed: u64, weather: Weather) -> Result<Grown, String> {
         growing.run("decommissioning a node", move |runtime, addresses| async move {
             let change = Some(Change::Decommission(number));
             let request = Request::ClusterChange(v1::ClusterChange { change, timeout_ms: 0 });
-            while !matches!(ask(&runtime, &addresses, &request).await, Response::ClusterChange(_)) {}
+            while !matches!(call_any_node(&runtime, &addresses, &request).await, Response::ClusterChange(_)) {
+            }
         })?;
     }
     let decline = growing.change(3, crash)?;
     let calls = growing.end_load()?;
-    Ok(Grown { calm_p99, growth, decline, calls })
+    Ok(GrowthReport { calm_p99, growth, decline, calls })
 }
 
-pub(super) struct Growing {
-    pub(super) world: Newcomers,
+pub(super) struct LoadedCluster {
+    pub(super) world: JoiningCluster,
     pub(super) load: Rc<Load>,
 }
 
-impl Growing {
+impl LoadedCluster {
     pub(super) fn now(&self) -> Duration {
         self.world.simulation.now()
     }
@@ -205,10 +206,10 @@ impl Growing {
         script: impl FnOnce(krita_runtime::sim::SimRuntime, Vec<String>) -> F + 'static,
     ) -> Result<T, String> {
         let (found, addresses) = (Rc::new(RefCell::new(None)), self.world.cluster.addresses());
-        let told = found.clone();
+        let slot = found.clone();
         self.world.simulation.spawn_on(self.world.client, move |runtime| async move {
             let outcome = script(runtime, addresses).await;
-            *told.borrow_mut() = Some(outcome);
+            *slot.borrow_mut() = Some(outcome);
         });
         let until = self.now() + Duration::from_secs(60);
         while found.borrow().is_none() && self.now() < until {
@@ -282,7 +283,9 @@ impl Growing {
             if self.now() > from + CHANGED_WITHIN {
                 let running = state.jobs.iter().filter(|job| job.state < 3).count();
                 let shares = shares(&state);
-                return Err(format!("the cluster has not settled at {members} members: {shares:?}, {running} jobs run"));
+                return Err(format!(
+                    "the cluster has not settled at {members} members: {shares:?}, {running} jobs run"
+                ));
             }
             self.world.run(Duration::from_millis(200));
         }
@@ -292,7 +295,7 @@ impl Growing {
         self.run("reading the metadata", |runtime, addresses| async move {
             loop {
                 let read = Request::ClusterRead(v1::ClusterRead::default());
-                if let Response::ClusterRead(reply) = ask(&runtime, &addresses, &read).await {
+                if let Response::ClusterRead(reply) = call_any_node(&runtime, &addresses, &read).await {
                     return reply.state.unwrap_or_default();
                 }
             }
@@ -355,7 +358,7 @@ impl Paced {
     async fn read(&mut self) -> Result<(), Error> {
         let request = Request::Get(v1::Get { key: self.key.clone(), ..Default::default() });
         let Response::Get(reply) = self.lane.run(CallKind::Read, self.slice, request).await? else {
-            unreachable!("the connection matches kinds")
+            unreachable!("the connection checks the response kind")
         };
         let name = data::name_of(&self.key, &reply.value).unwrap_or_default();
         let name = String::from_utf8_lossy(&name).into_owned();

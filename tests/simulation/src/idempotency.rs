@@ -22,7 +22,7 @@ use crate::Counts;
 use crate::scenario::client::Client;
 use crate::scenario::{Harness, Phase, Running};
 use crate::sharding::{Resharder, set};
-use crate::trace::{self, Heard};
+use crate::trace::{self, EventLog};
 
 const CALLERS: usize = 4;
 const COUNTERS: usize = 6;
@@ -33,11 +33,11 @@ const RETAIN_MS: u64 = 30 * 86_400_000;
 /// Runs one seed; shards split and merge if it is odd. `shown`: the nodes' logs go to standard error.
 ///
 /// # Errors
-/// Everything that was wrong, as text.
+/// The violations, as text.
 pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
-    let (heard, resharder) = (Heard::default(), Rc::new(Resharder::draw(seed)));
-    let counts = trace::listen(&heard, shown, || {
-        let mut harness = Harness::new(seed, heard.clone());
+    let (event_log, resharder) = (EventLog::default(), Rc::new(Resharder::draw(seed)));
+    let counts = trace::listen(&event_log, shown, || {
+        let mut harness = Harness::new(seed, event_log.clone());
         if seed % 2 == 1 {
             harness = harness.resharded_by(resharder.clone());
         }

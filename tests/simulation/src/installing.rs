@@ -12,9 +12,9 @@ use kritaclient::core::call::CallKind;
 use kritaclient::core::message::Request;
 
 use super::Run;
-use super::missed_removal::{add_learner, insist, script};
+use super::missed_removal::{add_learner, retry_command, script};
 use super::moves::Mover;
-use super::trace::{self, Heard};
+use super::trace::{self, EventLog};
 
 /// The writes to one key: far more than the log retains for a new replica.
 const WRITES: usize = 200;
@@ -50,19 +50,19 @@ async fn elect(mut mover: Mover) {
     }
 }
 
-/// Runs a seed.
+/// Runs one seed.
 ///
 /// # Errors
-/// What went wrong, as text.
+/// The violations, as text.
 pub fn run(seed: u64) -> Result<(), String> {
-    let heard = Heard::default();
-    trace::listen(&heard, false, || {
-        let mut run = Run::new(seed, heard.clone(), crate::Variant::Moves);
+    let event_log = EventLog::default();
+    trace::listen(&event_log, false, || {
+        let mut run = Run::new(seed, event_log.clone(), crate::Variant::Moves);
         (0..run.cluster.nodes.len()).for_each(|position| run.cluster.boot_on(position, 1));
         let shards = run.cluster.plan.shards;
         let group = script(&mut run, move |mut mover| async move {
             fill(&mut mover, shards).await;
-            insist(&mut mover, 1, Action::Look(v1::ShardLook {})).await
+            retry_command(&mut mover, 1, Action::Look(v1::ShardLook {})).await
         });
         let is_free =
             |node: &usize| group.members.iter().all(|member| member.node_number as usize != node + 1);
@@ -72,7 +72,7 @@ pub fn run(seed: u64) -> Result<(), String> {
         script(&mut run, elect);
         disks.iter().for_each(|disk| disk.slow(Duration::ZERO));
         run.nemesis.settle(Duration::from_secs(10));
-        if heard.story().snapshots_installed == 0 {
+        if event_log.counts().snapshots_installed == 0 {
             run.scene.violation("no snapshot was installed".to_owned());
         }
         let violations = run.scene.violations.take();

@@ -7,9 +7,9 @@ use krita_proto::v1;
 use krita_runtime::sim::{Random, SimRuntime, Simulation};
 use kritaclient::core::message::Request;
 
-use super::alone::{Alone, LIMIT};
 use super::cluster::Cluster;
 use super::plan::Plan;
+use super::single_node::{LIMIT, NodeClient};
 
 const SHARDS: u32 = 2;
 
@@ -32,8 +32,8 @@ pub fn a_batch_of_gets_needs_a_quorum() {
                 (shard_of(b"key", SHARDS), vec![v1::Operation { operation: Some(get) }]);
             let batch =
                 Request::Batch(v1::Batch { shard, operations, timeout_ms: 500, ..Default::default() });
-            let mut alone = Alone::reach(&runtime, &address).await.expect("the node serves");
-            alone.link.call(&runtime, &batch, LIMIT).await.is_ok()
+            let mut node_client = NodeClient::reach(&runtime, &address).await.expect("the node serves");
+            node_client.link.call(&runtime, &batch, LIMIT).await.is_ok()
         })
     };
     for node in 0..3 {

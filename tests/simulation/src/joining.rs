@@ -16,20 +16,20 @@ use super::plan::Plan;
 use super::process;
 
 /// How often each node's status is polled.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The latest status of each node, by address.
 type Statuses = Rc<RefCell<BTreeMap<String, v1::NodeStatusReply>>>;
 
 /// A running cluster, to which a test can add nodes.
-pub struct Newcomers {
+pub struct JoiningCluster {
     pub(super) simulation: Simulation,
     pub(super) cluster: Cluster,
     pub(super) client: HostId,
     statuses: Statuses,
 }
 
-impl Newcomers {
+impl JoiningCluster {
     /// Forms a cluster of this many founders, and waits until it serves.
     ///
     /// # Panics
@@ -95,14 +95,14 @@ impl Newcomers {
                     Some(status) => statuses.borrow_mut().insert(address.clone(), status),
                     None => statuses.borrow_mut().remove(&address),
                 };
-                runtime.sleep(LOOK_EVERY).await;
+                runtime.sleep(POLL_INTERVAL).await;
             }
         });
     }
 
     /// Starts a node on a new host, which joins through the first founder.
-    pub fn start(&self, host: &str, cluster_name: &str, node_id: &str) -> Newcomer {
-        let newcomer = Newcomer {
+    pub fn start(&self, host: &str, cluster_name: &str, node_id: &str) -> JoiningNode {
+        let newcomer = JoiningNode {
             host: self.simulation.add_host(host),
             address: format!("{host}:8080"),
             text: format!(
@@ -121,22 +121,28 @@ impl Newcomers {
     /// Starts a node on a new host, with an empty disk and an unchanged copy of a founder's configuration.
     pub fn start_copy_of_founder(&self, position: usize) {
         let (host, boot_id) = (self.simulation.add_host("copy"), self.simulation.random().next());
-        process::start_sound(&self.simulation, host, 2, self.cluster.config(position), boot_id);
+        process::start_infallible(&self.simulation, host, 2, self.cluster.config(position), boot_id);
     }
 
     /// Starts or restarts a joining node.
-    pub fn boot(&self, newcomer: &Newcomer) {
+    pub fn boot(&self, newcomer: &JoiningNode) {
         let boot_id = self.simulation.random().next();
-        process::start_sound(&self.simulation, newcomer.host, 2, process::config(&newcomer.text), boot_id);
+        process::start_infallible(
+            &self.simulation,
+            newcomer.host,
+            2,
+            process::config(&newcomer.text),
+            boot_id,
+        );
     }
 
     /// SIGKILL.
-    pub fn kill(&self, newcomer: &Newcomer) {
+    pub fn kill(&self, newcomer: &JoiningNode) {
         self.simulation.kill(newcomer.host);
     }
 
     /// Kills random founders and joining nodes, one at a time, and restarts each after a short pause.
-    pub fn crash_about(&self, newcomers: &[&Newcomer], times: usize) {
+    pub fn crash_at_random(&self, newcomers: &[&JoiningNode], times: usize) {
         let random = self.simulation.random();
         for _ in 0..times {
             self.run(Duration::from_millis(random.between(50, 1_500)));
@@ -183,12 +189,12 @@ impl Newcomers {
     ///
     /// # Errors
     /// If the wait times out.
-    pub fn await_members(&self, tellers: &[&str], members: &[(u32, &str)]) -> Result<Duration, String> {
+    pub fn await_members(&self, observers: &[&str], members: &[(u32, &str)]) -> Result<Duration, String> {
         let wanted: BTreeMap<u32, String> =
             members.iter().map(|(number, name)| (*number, (*name).to_owned())).collect();
         self.until(Duration::from_secs(30), |statuses| {
-            tellers.iter().all(|teller| {
-                statuses.get(*teller).is_some_and(|status| {
+            observers.iter().all(|observer| {
+                statuses.get(*observer).is_some_and(|status| {
                     let of_members = status.sightings.iter().filter(|it| it.node_number != 0);
                     let known: BTreeMap<u32, String> = of_members
                         .filter(|it| it.state == "alive")
@@ -215,7 +221,7 @@ impl Newcomers {
     }
 
     /// The state that a joining node reports.
-    pub fn state_of(&self, newcomer: &Newcomer) -> String {
+    pub fn state_of(&self, newcomer: &JoiningNode) -> String {
         self.state_at(&newcomer.address)
     }
 
@@ -230,9 +236,9 @@ impl Newcomers {
     }
 
     /// The gossip state of `node_id`, as `observer` reports it.
-    pub fn called_by(&self, teller: &Newcomer, node_id: &str) -> Option<String> {
+    pub fn gossip_state(&self, observer: &JoiningNode, node_id: &str) -> Option<String> {
         let statuses = self.statuses.borrow();
-        let mut sightings = statuses.get(&teller.address)?.sightings.iter();
+        let mut sightings = statuses.get(&observer.address)?.sightings.iter();
         sightings.find(|sighting| sighting.node_id == node_id).map(|sighting| sighting.state.clone())
     }
 
@@ -243,10 +249,10 @@ impl Newcomers {
     fn until(
         &self,
         limit: Duration,
-        look: impl Fn(&BTreeMap<String, v1::NodeStatusReply>) -> bool,
+        is_reached: impl Fn(&BTreeMap<String, v1::NodeStatusReply>) -> bool,
     ) -> Result<Duration, String> {
         let from = self.simulation.now();
-        while !look(&self.statuses.borrow()) {
+        while !is_reached(&self.statuses.borrow()) {
             if self.simulation.now() - from > limit {
                 let shown: Vec<String> = self.statuses.borrow().iter().map(shown).collect();
                 return Err(format!("not within {limit:?}: {shown:?}"));
@@ -267,7 +273,7 @@ fn shown((address, status): (&String, &v1::NodeStatusReply)) -> String {
 }
 
 /// A node that joins after the cluster has formed.
-pub struct Newcomer {
+pub struct JoiningNode {
     host: HostId,
     /// Its address.
     pub address: String,

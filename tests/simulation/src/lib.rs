@@ -37,7 +37,6 @@
 //! - `trace`: counts the events in the nodes' logs.
 
 pub mod adds;
-mod alone;
 pub mod background;
 pub mod busy_move;
 pub mod busy_scans;
@@ -45,15 +44,16 @@ pub(crate) mod checks;
 pub(crate) mod client;
 pub(crate) mod cluster;
 pub mod contention;
+pub mod corrupt_log;
 pub mod corruption;
 pub mod cost;
 pub mod distant_nodes;
 pub mod expiry_watch;
 pub mod failover;
+pub mod gossip;
 pub mod growth;
 pub mod grpc;
-pub mod heat;
-pub mod held_scans;
+pub mod hot_load;
 pub mod idempotency;
 pub mod installing;
 pub mod isolated_reads;
@@ -67,9 +67,9 @@ mod money;
 mod moves;
 mod nemesis;
 pub(crate) mod observer;
-pub mod old_damage;
 pub mod operators;
 pub mod patches;
+pub mod pinned_scans;
 pub(crate) mod plan;
 mod probes;
 pub mod process;
@@ -79,7 +79,7 @@ pub mod scale;
 mod scenario;
 pub mod sharding;
 pub mod shutdown;
-pub mod sightings;
+mod single_node;
 mod site;
 pub mod slow_reads;
 mod tills;
@@ -110,7 +110,7 @@ use observer::Observed;
 use plan::Plan;
 use rot::Rot;
 use sharding::Resharder;
-use trace::Heard;
+use trace::EventLog;
 use workload::{Scene, Worker};
 
 pub use scenario::Counts;
@@ -158,36 +158,36 @@ struct Run {
     resharder: Option<Rc<Resharder>>,
     clients: Vec<HostId>,
     options: Rc<ClientOptions>,
-    heard: Heard,
+    event_log: EventLog,
 }
 
 /// Runs one seed. `shown`: the nodes' logs go to standard error, filtered by `RUST_LOG`.
 ///
 /// # Errors
-/// Everything that was wrong, as text.
+/// The violations, as text.
 pub fn run(seed: u64, shown: bool) -> Result<Report, String> {
-    let heard = Heard::default();
-    trace::listen(&heard, shown, || Run::new(seed, heard.clone(), Variant::Plain).finish())
+    let event_log = EventLog::default();
+    trace::listen(&event_log, shown, || Run::new(seed, event_log.clone(), Variant::Plain).finish())
 }
 
 /// Like [`run`], with more nodes than a shard has replicas, and constant replica moves.
 ///
 /// # Errors
-/// Everything that was wrong, as text.
+/// The violations, as text.
 pub fn run_with_moves(seed: u64, shown: bool) -> Result<Report, String> {
-    let heard = Heard::default();
-    trace::listen(&heard, shown, || Run::new(seed, heard.clone(), Variant::Moves).finish())
+    let event_log = EventLog::default();
+    trace::listen(&event_log, shown, || Run::new(seed, event_log.clone(), Variant::Moves).finish())
 }
 
 /// Like [`run`], with clients that transfer money between accounts on all shards, audit the total, and write several
 /// keys atomically.
 ///
 /// # Errors
-/// Everything that was wrong, as text.
+/// The violations, as text.
 pub fn run_with_money(seed: u64, shown: bool) -> Result<(Report, String), String> {
-    let heard = Heard::default();
-    trace::listen(&heard, shown, || {
-        let mut run = Run::new(seed, heard.clone(), Variant::Plain);
+    let event_log = EventLog::default();
+    trace::listen(&event_log, shown, || {
+        let mut run = Run::new(seed, event_log.clone(), Variant::Plain);
         let bank = Rc::new(Bank::new(run.cluster.plan.shards));
         run.bank = Some(bank.clone());
         run.finish().map(|report| (report, bank.to_string()))
@@ -197,11 +197,11 @@ pub fn run_with_money(seed: u64, shown: bool) -> Result<(Report, String), String
 /// Like [`run`], with clients that contend for a few keys, and little other load.
 ///
 /// # Errors
-/// Everything that was wrong, as text.
+/// The violations, as text.
 pub fn run_with_contention(seed: u64, shown: bool) -> Result<contention::Counts, String> {
-    let heard = Heard::default();
-    trace::listen(&heard, shown, || {
-        let mut run = Run::new(seed, heard.clone(), Variant::Contention);
+    let event_log = EventLog::default();
+    trace::listen(&event_log, shown, || {
+        let mut run = Run::new(seed, event_log.clone(), Variant::Contention);
         let market = Rc::new(Market::new(run.cluster.plan.shards));
         run.market = Some(market.clone());
         run.finish().map(|_| market.counts.take())
@@ -218,20 +218,20 @@ enum Variant {
 }
 
 impl Run {
-    fn new(seed: u64, heard: Heard, variant: Variant) -> Self {
+    fn new(seed: u64, event_log: EventLog, variant: Variant) -> Self {
         let mut plan = Plan::draw(&krita_runtime::sim::Random::new(seed ^ 0x706c_616e));
         match variant {
             Variant::Plain => {}
             Variant::Short => (plan.clients, plan.lanes, plan.load) = (2, 1, Duration::from_secs(25)),
-            Variant::Moves => plan.nodes = 4 + usize::try_from(seed % 3).expect("few"),
+            Variant::Moves => plan.nodes = 4 + usize::try_from(seed % 3).expect("the number is small"),
             Variant::Contention => (plan.clients, plan.lanes, plan.load) = (1, 1, Duration::from_secs(25)),
         }
         let moves = variant == Variant::Moves;
         let rot = if moves { None } else { Rot::draw(seed, plan.nodes) };
-        Self { moves: moves.then(Rc::default), ..Self::with_plan(seed, heard, &plan, rot) }
+        Self { moves: moves.then(Rc::default), ..Self::with_plan(seed, event_log, &plan, rot) }
     }
 
-    fn with_plan(seed: u64, heard: Heard, plan: &Plan, rot: Option<Rot>) -> Self {
+    fn with_plan(seed: u64, event_log: EventLog, plan: &Plan, rot: Option<Rot>) -> Self {
         tracing::info!(?plan, "plan");
         let simulation = Simulation::new(seed, plan.options());
         let cluster = Rc::new(Cluster::new(&simulation, plan));
@@ -266,7 +266,7 @@ impl Run {
             nemesis,
             clients,
             options,
-            heard,
+            event_log,
             moves: None,
             bank: None,
             market: None,
@@ -281,14 +281,14 @@ impl Run {
         if let Some(moves) = self.moves.clone() {
             moves.is_over.set(true);
             let extent = (self.cluster.plan.shards, self.cluster.nodes.len());
-            self.demand(MOVED_WITHIN, "the moves do not end", |worker| {
+            self.require_within(MOVED_WITHIN, "the moves do not end", |worker| {
                 moves::finish(worker, moves, extent)
             });
         }
-        self.demand(SERVES_WITHIN, "the cluster does not serve again", checks::every_key_serves);
+        self.require_within(SERVES_WITHIN, "the cluster does not serve again", checks::every_key_serves);
         if let Some(market) = self.market.clone() {
             self.nemesis.settle(RECOVERS_WITHIN);
-            self.demand(PROGRESS_WITHIN, "transactions on hot keys do not finish", |worker| {
+            self.require_within(PROGRESS_WITHIN, "transactions on hot keys do not finish", |worker| {
                 market.require_progress(worker)
             });
         }
@@ -296,21 +296,21 @@ impl Run {
         self.wait_for_lanes();
         self.finish_resharding();
         if let Some(market) = self.market.clone() {
-            self.demand(SERVES_WITHIN, "the hot keys cannot be read", |worker| market.check(worker));
+            self.require_within(SERVES_WITHIN, "the hot keys cannot be read", |worker| market.check(worker));
         }
         if let Some(bank) = self.bank.clone() {
-            self.demand(SERVES_WITHIN, "the final audit does not succeed", |worker| {
-                money::last_count(bank, worker)
+            self.require_within(SERVES_WITHIN, "the final audit does not succeed", |worker| {
+                money::final_audit(bank, worker)
             });
         }
-        self.read_from_everybody();
+        self.read_from_each_node();
         let statuses = self.wait_for_equality();
         self.scene.is_closed.set(true);
         self.nemesis.settle(Duration::from_secs(1));
         if let Some(moves) = &self.moves {
             moves.check(&self.scene, &statuses);
         }
-        checks::at_the_end(&self.scene, &self.heard, statuses, self.nemesis.bad_disk().is_some());
+        checks::at_the_end(&self.scene, &self.event_log, statuses, self.nemesis.bad_disk().is_some());
         let report = self.report();
         let violations = self.scene.violations.take();
         match violations.is_empty() {
@@ -391,7 +391,7 @@ impl Run {
         let Some(resharder) = self.resharder.clone().filter(|resharder| !resharder.is_finished()) else {
             return;
         };
-        self.demand(RESHARDED_WITHIN, "the transfers do not end", |worker| resharder.finish(worker));
+        self.require_within(RESHARDED_WITHIN, "the transfers do not end", |worker| resharder.finish(worker));
     }
 
     fn worker(&self, host: HostId, number: u64, shared: Rc<RefCell<Shared>>) -> Worker {
@@ -401,7 +401,7 @@ impl Run {
     }
 
     /// Runs a script on a new client. Reports the violation `otherwise` unless it ends within `limit`.
-    fn demand<F: Future<Output = ()> + 'static>(
+    fn require_within<F: Future<Output = ()> + 'static>(
         &mut self,
         limit: Duration,
         otherwise: &str,
@@ -439,11 +439,15 @@ impl Run {
 
     /// Reads everything with each node paused in turn, so that every replica has to serve its data. If a disk is bad,
     /// only its node is paused: a quorum that includes that node may have to wait for a repair.
-    fn read_from_everybody(&mut self) {
+    fn read_from_each_node(&mut self) {
         let bad = self.nemesis.bad_disk();
         for position in (0..self.cluster.nodes.len()).filter(|node| bad.is_none_or(|bad| bad == *node)) {
             self.cluster.pause(position);
-            self.demand(SERVES_WITHIN, "the cluster does not serve with one node paused", checks::everything_is_read);
+            self.require_within(
+                SERVES_WITHIN,
+                "the cluster does not serve with one node paused",
+                checks::everything_is_read,
+            );
             self.cluster.resume(position);
         }
     }
@@ -458,9 +462,13 @@ impl Run {
         loop {
             let statuses = Rc::new(RefCell::new(checks::Statuses::new()));
             let (found, addresses) = (statuses.clone(), self.cluster.addresses());
-            self.demand(Duration::from_secs(5), "not all nodes report their status", |worker| async move {
-                checks::ask_everybody(&worker.lane.runtime, &addresses, &found).await;
-            });
+            self.require_within(
+                Duration::from_secs(5),
+                "not all nodes report their status",
+                |worker| async move {
+                    checks::fetch_statuses(&worker.lane.runtime, &addresses, &found).await;
+                },
+            );
             let statuses = statuses.take();
             if checks::difference(&statuses).is_none() || self.simulation.now() > until {
                 return statuses;
@@ -470,18 +478,19 @@ impl Run {
     }
 
     fn report(&self) -> Report {
-        let (story, world, counts) = (self.heard.story(), self.simulation.statistics(), &self.scene.counts);
+        let (logged, world, counts) =
+            (self.event_log.counts(), self.simulation.statistics(), &self.scene.counts);
         Report {
             seed: self.seed,
-            elections: story.elections,
-            conflicts: story.conflicts,
-            snapshots: story.snapshots_installed,
-            handoffs: story.handoffs,
+            elections: logged.elections,
+            conflicts: logged.conflicts,
+            snapshots: logged.snapshots_installed,
+            handoffs: logged.handoffs,
             moves: self.moves.as_ref().map_or(0, |moves| moves.done.get()),
             swaps: self.moves.as_ref().map_or(0, |moves| moves.swaps.get()),
-            opened: story.opened,
-            dropped: story.dropped,
-            told_removed: story.told_removed,
+            opened: logged.opened,
+            dropped: logged.dropped,
+            missed_removals: logged.missed_removals,
             crashes: world.crashes,
             kills: world.kills,
             bad_disks: u64::from(self.nemesis.bad_disk().is_some()),
@@ -490,7 +499,7 @@ impl Run {
                 + world.misplaced_blocks
                 + world.truncated_files
                 + world.deleted_files,
-            astray_writes: world.forgotten_writes + world.misdirected_writes + world.duplicated_writes,
+            faulty_writes: world.forgotten_writes + world.misdirected_writes + world.duplicated_writes,
             failed_reads: world.failed_reads,
             full_disks: world.full_disk_refusals,
             torn_writes: world.torn_writes,

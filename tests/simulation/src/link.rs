@@ -20,7 +20,7 @@ pub(crate) struct Link {
     stream: SimStream,
     connection: Connection,
     /// Something was received since the last request was sent.
-    is_heard: bool,
+    has_received: bool,
     is_broken: bool,
 }
 
@@ -37,7 +37,7 @@ impl Link {
             let stream =
                 runtime.connect(address, limit).await.map_err(|error| unreachable(error.to_string()))?;
             let connection = Connection::new(greeting);
-            let mut link = Self { stream, connection, is_heard: false, is_broken: false };
+            let mut link = Self { stream, connection, has_received: false, is_broken: false };
             match link.next_event().await {
                 Ok(Event::Ready(reply)) => Ok((link, reply.log_time_ms)),
                 Ok(Event::Answer { .. }) => panic!("{address} answered before the hello"),
@@ -61,7 +61,7 @@ impl Link {
                 return Err(Attempt::NotSent(Error::new(ErrorCode::Unavailable, error.to_string())));
             }
         };
-        self.is_heard = false;
+        self.has_received = false;
         let answered = async {
             loop {
                 match self.next_event().await {
@@ -76,13 +76,13 @@ impl Link {
         let outcome = timeout(runtime, limit, answered).await;
         outcome.unwrap_or_else(|_| {
             // No byte arrived before the timeout, so treat the peer as dead even if the stream is still open.
-            self.is_broken |= !self.is_heard;
+            self.is_broken |= !self.has_received;
             Err(Attempt::TimedOut)
         })
     }
 
     /// Sends requests, and reads nothing.
-    pub(crate) async fn only_send(&mut self, requests: &[Request]) {
+    pub(crate) async fn send_without_reading(&mut self, requests: &[Request]) {
         for request in requests {
             self.connection.send(request).expect("it is open");
         }
@@ -139,7 +139,7 @@ impl Link {
             match Pin::new(&mut self.stream).poll_read(context, self.connection.space()) {
                 Poll::Ready(Ok(0)) => return Poll::Ready(Err("closed by the node".to_owned())),
                 Poll::Ready(Ok(bytes)) => {
-                    self.is_heard = true;
+                    self.has_received = true;
                     self.connection.received(bytes);
                 }
                 Poll::Ready(Err(error)) => return Poll::Ready(Err(error.to_string())),

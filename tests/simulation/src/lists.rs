@@ -46,7 +46,7 @@ impl Lists {
         let range = (Bytes::from_static(PREFIX), Bytes::from_static(b"list0"));
         let Ok((found, check)) = scan(worker, shards, range).await else { return };
         let mut lists: BTreeMap<String, Vec<u64>> =
-            (0..LISTS).map(|place| (format!("list/{place}"), Vec::new())).collect();
+            (0..LISTS).map(|number| (format!("list/{number}"), Vec::new())).collect();
         lists.extend(
             found.iter().map(|item| (String::from_utf8_lossy(&item.key).into_owned(), values(&item.value))),
         );
@@ -64,7 +64,7 @@ impl Lists {
             appends.push((name, value));
         }
         let transaction = Transaction { began, ended: began, reads, appends, outcome: Outcome::Unknown };
-        self.note(worker, shards, transaction, operations).await;
+        self.commit(worker, shards, transaction, operations).await;
     }
 
     fn next_value(&self) -> u64 {
@@ -73,7 +73,7 @@ impl Lists {
     }
 
     /// Commits the operations, and records the outcome.
-    async fn note(
+    async fn commit(
         &self,
         worker: &mut Worker,
         shards: u32,
@@ -94,8 +94,8 @@ impl Lists {
         let began = worker.scene.now();
         let first = worker.lane.random.index(LISTS);
         let (mut reads, mut appends, mut operations) = (Vec::new(), Vec::new(), Vec::new());
-        for place in 0..=worker.lane.random.index(3) {
-            let name = format!("list/{}", (first + place) % LISTS);
+        for number in 0..=worker.lane.random.index(3) {
+            let name = format!("list/{}", (first + number) % LISTS);
             let Ok((mut list, version)) = read(worker, shards, &name).await else { return };
             reads.push((name.clone(), list.clone()));
             let key = Bytes::from(name.clone());
@@ -114,7 +114,7 @@ impl Lists {
             ));
         }
         let transaction = Transaction { began, ended: began, reads, appends, outcome: Outcome::Unknown };
-        self.note(worker, shards, transaction, operations).await;
+        self.commit(worker, shards, transaction, operations).await;
     }
 
     /// Checks that the history is serializable.
@@ -128,7 +128,7 @@ async fn read(worker: &mut Worker, shards: u32, name: &str) -> Result<(Vec<u64>,
     let get = Request::Get(v1::Get { key: key.clone(), ..v1::Get::default() });
     match worker.lane.run(CallKind::Read, shard_of(&key, shards), get).await? {
         Response::Get(reply) => Ok((values(&reply.value), reply.version)),
-        other => panic!("an answer of another kind: {other:?}"),
+        other => panic!("unexpected response: {other:?}"),
     }
 }
 

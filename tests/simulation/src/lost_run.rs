@@ -8,9 +8,9 @@ use krita_proto::routing::shard_of;
 use krita_runtime::Clock;
 use krita_runtime::sim::{HostId, Random, ReadFault, Simulation};
 
-use super::alone::Alone;
 use super::cluster::Cluster;
 use super::plan::Plan;
+use super::single_node::NodeClient;
 
 const SHARDS: u32 = 2;
 
@@ -22,7 +22,7 @@ const SERVES_WITHIN: Duration = Duration::from_secs(20);
 ///
 /// # Panics
 /// If it does not.
-pub fn costs_its_shard_alone() {
+pub fn loses_only_its_shard() {
     [true, false].into_iter().for_each(lose);
 }
 
@@ -71,16 +71,16 @@ fn serves(cluster: &Cluster, client: HostId, shard: u32) -> bool {
     let address = cluster.nodes[0].address.clone();
     cluster.simulation.block_on(client, async move |runtime| {
         let until = runtime.now() + SERVES_WITHIN;
-        let mut alone = loop {
-            match Alone::reach(&runtime, &address).await {
-                Some(alone) => break alone,
+        let mut node_client = loop {
+            match NodeClient::reach(&runtime, &address).await {
+                Some(node_client) => break node_client,
                 None if runtime.now() > until => return false,
                 None => runtime.sleep(Duration::from_millis(100)).await,
             }
         };
         let keys = (0..).map(|number: u32| number.to_string());
         for key in keys.filter(|key| shard_of(key.as_bytes(), SHARDS) == shard).take(300) {
-            while !alone.try_put(&key, Bytes::from(vec![7; 300])).await {
+            while !node_client.try_put(&key, Bytes::from(vec![7; 300])).await {
                 if runtime.now() > until {
                     return false;
                 }

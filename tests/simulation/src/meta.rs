@@ -24,13 +24,13 @@ const CALL: Duration = Duration::from_secs(3);
 const MOVES_MAX: u32 = 5;
 
 /// A cluster without any other load.
-struct Scene {
+struct MetaCluster {
     simulation: Simulation,
     cluster: Cluster,
     client: HostId,
 }
 
-impl Scene {
+impl MetaCluster {
     fn formed(seed: u64, nodes: usize) -> Self {
         let mut plan = Plan::draw(&Random::new(seed ^ 0x6d65_7461));
         plan.nodes = nodes;
@@ -50,10 +50,10 @@ impl Scene {
         script: impl FnOnce(SimRuntime, Vec<String>) -> F + 'static,
     ) -> Result<T, String> {
         let (found, addresses) = (Rc::new(RefCell::new(None)), self.cluster.addresses());
-        let told = found.clone();
+        let slot = found.clone();
         self.simulation.spawn_on(self.client, move |runtime| async move {
             let outcome = script(runtime, addresses).await;
-            *told.borrow_mut() = Some(outcome);
+            *slot.borrow_mut() = Some(outcome);
         });
         let until = self.simulation.now() + Duration::from_secs(60);
         while found.borrow().is_none() && self.simulation.now() < until {
@@ -66,14 +66,14 @@ impl Scene {
     fn read_until(
         &self,
         what: &'static str,
-        is_so: impl Fn(&v1::MetaSnapshot) -> bool + 'static,
+        is_reached: impl Fn(&v1::MetaSnapshot) -> bool + 'static,
     ) -> Result<v1::MetaSnapshot, String> {
         self.run(what, move |runtime, addresses| async move {
             loop {
                 let read = Request::ClusterRead(v1::ClusterRead::default());
-                if let Response::ClusterRead(reply) = ask(&runtime, &addresses, &read).await {
+                if let Response::ClusterRead(reply) = call_any_node(&runtime, &addresses, &read).await {
                     let state = reply.state.unwrap_or_default();
-                    if is_so(&state) {
+                    if is_reached(&state) {
                         return state;
                     }
                 }
@@ -86,7 +86,7 @@ impl Scene {
         self.run(what, move |runtime, addresses| async move {
             let request = Request::ClusterChange(v1::ClusterChange { change: Some(change), timeout_ms: 0 });
             loop {
-                if let Response::ClusterChange(reply) = ask(&runtime, &addresses, &request).await {
+                if let Response::ClusterChange(reply) = call_any_node(&runtime, &addresses, &request).await {
                     return reply;
                 }
             }
@@ -116,7 +116,7 @@ impl Scene {
             for address in addresses {
                 loop {
                     let status = Request::ClusterStatus(v1::ClusterStatus {});
-                    match ask(&runtime, std::slice::from_ref(&address), &status).await {
+                    match call_any_node(&runtime, std::slice::from_ref(&address), &status).await {
                         Response::ClusterStatus(map) if map.epoch >= epoch => break maps.push(map),
                         _ => runtime.sleep(PAUSE).await,
                     }
@@ -147,7 +147,7 @@ impl Scene {
 }
 
 /// Sends a request to these nodes in turn, and returns the first successful response.
-pub(super) async fn ask(runtime: &SimRuntime, addresses: &[String], request: &Request) -> Response {
+pub(super) async fn call_any_node(runtime: &SimRuntime, addresses: &[String], request: &Request) -> Response {
     loop {
         for address in addresses {
             let greeting = Greeting {
@@ -178,57 +178,59 @@ fn down(state: &v1::MetaSnapshot) -> Vec<u32> {
 /// comes back up.
 ///
 /// # Errors
-/// What went wrong.
-pub fn survive(seed: u64, nodes: usize) -> Result<(), String> {
-    let scene = Scene::formed(seed, nodes);
-    let formed = scene.read_until("every member has reported its feature version", move |state| {
+/// The violations, as text.
+pub fn survive_failures(seed: u64, nodes: usize) -> Result<(), String> {
+    let meta = MetaCluster::formed(seed, nodes);
+    let formed = meta.read_until("every member has reported its feature version", move |state| {
         state.members.len() == nodes && state.feature >= 2
     })?;
-    scene
-        .change("a setting is set", Change::Setting(v1::ClusterSetting { setting: MOVES_MAX, value: 33 }))?;
-    let leader = scene.leader()?;
-    let number = u32::try_from(leader).expect("few") + 1;
-    scene.cluster.kill(leader);
-    let state = scene.read_until("the former leader is marked as down", move |state| down(state) == [number])?;
+    meta.change("a setting is set", Change::Setting(v1::ClusterSetting { setting: MOVES_MAX, value: 33 }))?;
+    let leader = meta.leader()?;
+    let number = u32::try_from(leader).expect("the number is small") + 1;
+    meta.cluster.kill(leader);
+    let state =
+        meta.read_until("the former leader is marked as down", move |state| down(state) == [number])?;
     if moves_max(&state) != Some(33) {
         return Err(format!("a setting was lost with the leader: {:?}", state.settings));
     }
-    scene.cluster.boot(leader);
-    scene.read_until("the former leader is marked as up", |state| down(state).is_empty())?;
+    meta.cluster.boot(leader);
+    meta.read_until("the former leader is marked as up", |state| down(state).is_empty())?;
     for position in 0..nodes {
-        scene.cluster.power_cut(position);
+        meta.cluster.power_cut(position);
     }
-    scene.simulation.run_for(Duration::from_secs(1));
+    meta.simulation.run_for(Duration::from_secs(1));
     for position in 0..nodes {
-        scene.cluster.boot(position);
+        meta.cluster.boot(position);
     }
-    let state = scene.read_until("the cluster recovers from a power cut", |state| down(state).is_empty())?;
+    let state = meta.read_until("the cluster recovers from a power cut", |state| down(state).is_empty())?;
     if moves_max(&state) != Some(33) || state.epoch < formed.epoch {
         return Err(format!("the power cut lost metadata: {:?}, {}", state.settings, state.epoch));
     }
-    scene.maps(state.epoch)?;
-    scene.equal()
+    meta.maps(state.epoch)?;
+    meta.equal()
 }
 
 /// On four nodes, an operator moves a replica, and every node's map shows the move. Then the operator moves the leader.
 ///
 /// # Errors
-/// What went wrong.
-pub fn move_by_hand(seed: u64) -> Result<(), String> {
-    let scene = Scene::formed(seed, 4);
-    let formed = scene.read_until("the cluster has formed", |state| state.members.len() == 4 && state.feature >= 2)?;
+/// The violations, as text.
+pub fn move_replica_manually(seed: u64) -> Result<(), String> {
+    let meta = MetaCluster::formed(seed, 4);
+    let formed =
+        meta.read_until("the cluster has formed", |state| state.members.len() == 4 && state.feature >= 2)?;
     let epoch = formed.epoch;
-    let before = scene.maps(epoch)?.remove(0).shards.remove(0);
+    let before = meta.maps(epoch)?.remove(0).shards.remove(0);
     let from_node = before.nodes[0];
-    let to_node = (1..=4).find(|node| !before.nodes.contains(node)).expect("one of the four nodes has no replica");
-    let job = scene.change("a move", Change::Move(v1::ClusterMove { shard: 1, from_node, to_node }))?.job;
-    let state = scene.read_until("the move is done", move |state| {
+    let to_node =
+        (1..=4).find(|node| !before.nodes.contains(node)).expect("one of the four nodes has no replica");
+    let job = meta.change("a move", Change::Move(v1::ClusterMove { shard: 1, from_node, to_node }))?.job;
+    let state = meta.read_until("the move is done", move |state| {
         state.jobs.iter().any(|running| running.job == job && running.state == 3)
     })?;
     let mut wanted: Vec<u32> = before.nodes.iter().copied().filter(|node| *node != from_node).collect();
     wanted.push(to_node);
     wanted.sort_unstable();
-    for map in scene.maps(state.epoch)? {
+    for map in meta.maps(state.epoch)? {
         let mut nodes = map.shards[0].nodes.clone();
         nodes.sort_unstable();
         if nodes != wanted || map.epoch <= epoch {
@@ -236,11 +238,11 @@ pub fn move_by_hand(seed: u64) -> Result<(), String> {
         }
     }
     let node = wanted[0];
-    scene.change("a leader transfer", Change::Lead(v1::ClusterLead { shard: 1, node }))?;
-    scene.run("the new leader is in the map", move |runtime, addresses| async move {
+    meta.change("a leader transfer", Change::Lead(v1::ClusterLead { shard: 1, node }))?;
+    meta.run("the new leader is in the map", move |runtime, addresses| async move {
         loop {
             let status = Request::ClusterStatus(v1::ClusterStatus {});
-            if let Response::ClusterStatus(map) = ask(&runtime, &addresses, &status).await
+            if let Response::ClusterStatus(map) = call_any_node(&runtime, &addresses, &status).await
                 && map.shards[0].leader_node == node
             {
                 return;

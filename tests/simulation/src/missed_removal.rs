@@ -11,9 +11,9 @@ use krita_proto::v1::{MemberRole, OrderOutcome};
 use krita_runtime::Clock;
 use kritaclient::core::message::Request;
 
-use super::alone::Alone;
 use super::moves::{Mover, PAUSE, swap};
-use super::trace::{self, Heard};
+use super::single_node::NodeClient;
+use super::trace::{self, EventLog};
 use super::{Run, checks, installing};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -22,7 +22,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 const SLOW_WRITE: Duration = Duration::from_secs(60);
 
 /// Retries an admin command with the current configuration index until it succeeds.
-pub(crate) async fn insist(mover: &mut Mover, shard: u32, action: Action) -> v1::ShardView {
+pub(crate) async fn retry_command(mover: &mut Mover, shard: u32, action: Action) -> v1::ShardView {
     loop {
         if let Some(view) = mover.look(shard).await {
             let configuration_index = view.configuration_index;
@@ -46,7 +46,7 @@ pub(crate) fn script<T: 'static, F: Future<Output = T> + 'static>(
     let extent = (run.cluster.plan.shards, run.cluster.nodes.len());
     let result = Rc::new(RefCell::new(None));
     let (scene, filled) = (run.scene.clone(), result.clone());
-    run.demand(LIMIT, "the script does not end", |worker| async move {
+    run.require_within(LIMIT, "the script does not end", |worker| async move {
         let outcome = of(Mover::new(scene.clone(), worker.lane, moves, extent)).await;
         *filled.borrow_mut() = Some(outcome);
         scene.lanes.set(scene.lanes.get() - 1);
@@ -56,9 +56,9 @@ pub(crate) fn script<T: 'static, F: Future<Output = T> + 'static>(
 
 /// Adds a learner. Returns its ID and the resulting configuration.
 pub(crate) async fn add_learner(mover: &mut Mover) -> (u64, v1::ShardView) {
-    let first = insist(mover, 1, Action::Look(v1::ShardLook {})).await;
+    let first = retry_command(mover, 1, Action::Look(v1::ShardLook {})).await;
     let Some(Action::AddLearner(enters)) = mover.add(&first) else { panic!("one node has no replica") };
-    (enters, insist(mover, 1, Action::AddLearner(enters)).await)
+    (enters, retry_command(mover, 1, Action::AddLearner(enters)).await)
 }
 
 /// Adds a learner. Returns it, and a follower that it can replace.
@@ -73,25 +73,25 @@ async fn successor(mover: &mut Mover) -> (u64, v1::ShardMember) {
 /// # Panics
 /// If the new configuration is lost, or the removed replica stays.
 pub fn run() {
-    let heard = Heard::default();
-    trace::listen(&heard, false, || {
-        let mut run = Run::new(3, heard.clone(), crate::Variant::Moves);
+    let event_log = EventLog::default();
+    trace::listen(&event_log, false, || {
+        let mut run = Run::new(3, event_log.clone(), crate::Variant::Moves);
         (0..run.cluster.nodes.len()).for_each(|position| run.cluster.boot_on(position, 1));
         let (leaves, position) = script(&mut run, |mut mover| async move {
             let (enters, leaves) = successor(&mut mover).await;
-            insist(&mut mover, 1, swap(enters, leaves.replica_id)).await;
+            retry_command(&mut mover, 1, swap(enters, leaves.replica_id)).await;
             (leaves.replica_id, leaves.node_number as usize - 1)
         });
         // The paused node misses the removal, and restarts with the old configuration.
         run.cluster.pause(position);
         let removed = script(&mut run, move |mut mover| async move {
-            let view = insist(&mut mover, 1, Action::RemoveLearner(leaves)).await;
+            let view = retry_command(&mut mover, 1, Action::RemoveLearner(leaves)).await;
             mover.lane.runtime.sleep(Duration::from_secs(8)).await;
             view
         });
         (0..run.cluster.nodes.len()).for_each(|position| run.cluster.power_cut(position));
         let found = script(&mut run, |mut mover| async move {
-            insist(&mut mover, 1, Action::Look(v1::ShardLook {})).await
+            retry_command(&mut mover, 1, Action::Look(v1::ShardLook {})).await
         });
         assert_eq!(found.configuration_index, removed.configuration_index);
         let ids = |view: &v1::ShardView| {
@@ -101,8 +101,8 @@ pub fn run() {
         assert!(found.members.iter().all(|member| member.replica_id != leaves) && found.members.len() == 3);
         let statuses = run.wait_for_equality();
         assert_eq!(checks::difference(&statuses), None);
-        assert_eq!((heard.story().opened, heard.story().dropped), (1, 1));
-        assert_eq!(heard.story().told_removed, 1);
+        assert_eq!((event_log.counts().opened, event_log.counts().dropped), (1, 1));
+        assert_eq!(event_log.counts().missed_removals, 1);
         assert!(run.scene.violations.take().is_empty());
     });
 }
@@ -111,28 +111,32 @@ pub fn run() {
 ///
 /// # Panics
 /// If the node fails, or the replica stays.
-pub fn run_beside_a_slow_write() {
-    let heard = Heard::default();
-    trace::listen(&heard, false, || {
-        let mut run = Run::new(3, heard.clone(), crate::Variant::Moves);
+pub fn run_with_slow_write() {
+    let event_log = EventLog::default();
+    trace::listen(&event_log, false, || {
+        let mut run = Run::new(3, event_log.clone(), crate::Variant::Moves);
         (0..run.cluster.nodes.len()).for_each(|position| run.cluster.boot_on(position, 1));
         let (enters, leaves) = script(&mut run, |mut mover| async move { successor(&mut mover).await });
         let host = run.cluster.nodes[leaves.node_number as usize - 1].host;
         let disk = run.simulation.disk(host);
         disk.slow(SLOW_WRITE);
         script(&mut run, move |mut mover| async move {
-            insist(&mut mover, 1, swap(enters, leaves.replica_id)).await
+            retry_command(&mut mover, 1, swap(enters, leaves.replica_id)).await
         });
         // The write in flight stays slow.
         disk.slow(Duration::ZERO);
         script(&mut run, move |mut mover| async move {
-            insist(&mut mover, 1, Action::RemoveLearner(leaves.replica_id)).await
+            retry_command(&mut mover, 1, Action::RemoveLearner(leaves.replica_id)).await
         });
         run.nemesis.settle(SLOW_WRITE * 3 / 4);
-        assert_eq!((heard.story().told_removed, heard.story().dropped), (1, 0), "the deletion waits for the replica's writes");
+        assert_eq!(
+            (event_log.counts().missed_removals, event_log.counts().dropped),
+            (1, 0),
+            "the deletion waits for the replica's writes"
+        );
         run.nemesis.settle(SLOW_WRITE);
         assert_eq!(run.scene.violations.take(), Vec::<String>::new());
-        assert_eq!(heard.story().dropped, 1);
+        assert_eq!(event_log.counts().dropped, 1);
     });
 }
 
@@ -141,10 +145,10 @@ pub fn run_beside_a_slow_write() {
 ///
 /// # Panics
 /// If the replica is deleted, or is not repaired.
-pub fn run_back_to_before_it_came() {
-    let heard = Heard::default();
-    trace::listen(&heard, false, || {
-        let mut run = Run::new(3, heard.clone(), crate::Variant::Moves);
+pub fn run_with_old_snapshot() {
+    let event_log = EventLog::default();
+    trace::listen(&event_log, false, || {
+        let mut run = Run::new(3, event_log.clone(), crate::Variant::Moves);
         (0..run.cluster.nodes.len()).for_each(|position| run.cluster.boot_on(position, 1));
         let shards = run.cluster.plan.shards;
         script(&mut run, move |mut mover| async move { installing::fill(&mut mover, shards).await });
@@ -152,8 +156,8 @@ pub fn run_back_to_before_it_came() {
         run.nemesis.settle(Duration::from_secs(10));
         let position = script(&mut run, move |mut mover| async move {
             let (enters, leaves) = successor(&mut mover).await;
-            insist(&mut mover, 1, swap(enters, leaves.replica_id)).await;
-            let view = insist(&mut mover, 1, Action::RemoveLearner(leaves.replica_id)).await;
+            retry_command(&mut mover, 1, swap(enters, leaves.replica_id)).await;
+            let view = retry_command(&mut mover, 1, Action::RemoveLearner(leaves.replica_id)).await;
             let came = view.members.iter().find(|member| member.replica_id == enters);
             came.expect("the new replica is a voter").node_number as usize - 1
         });
@@ -162,17 +166,17 @@ pub fn run_back_to_before_it_came() {
         let (address, disk) = (node.address.clone(), run.simulation.disk(node.host));
         let index = disk.files().into_iter().find(|path| path.to_string_lossy().contains("/run-1-"));
         disk.flip_bit(index.expect("the snapshot has produced a run"), 100, 1);
-        let before = heard.story();
+        let before = event_log.counts();
         script(&mut run, move |mover| async move {
             let runtime = mover.lane.runtime.clone();
-            let mut alone = Alone::reach(&runtime, &address).await.expect("the node serves");
-            let begun = alone.link.call(&runtime, &Request::Scrub(v1::Scrub::default()), LIMIT).await;
+            let mut node_client = NodeClient::reach(&runtime, &address).await.expect("the node serves");
+            let begun = node_client.link.call(&runtime, &Request::Scrub(v1::Scrub::default()), LIMIT).await;
             assert!(begun.is_ok(), "{begun:?}");
         });
         run.nemesis.settle(Duration::from_secs(20));
-        let story = heard.story();
-        assert_eq!(story.snapshots_installed, before.snapshots_installed + 1);
-        assert_eq!((story.opened, story.dropped), (before.opened, before.dropped));
+        let counts = event_log.counts();
+        assert_eq!(counts.snapshots_installed, before.snapshots_installed + 1);
+        assert_eq!((counts.opened, counts.dropped), (before.opened, before.dropped));
         assert_eq!(checks::difference(&run.wait_for_equality()), None);
     });
 }
@@ -181,15 +185,15 @@ pub fn run_back_to_before_it_came() {
 ///
 /// # Panics
 /// If the replica is deleted.
-pub fn run_beside_who_is_behind() {
-    let heard = Heard::default();
-    trace::listen(&heard, false, || {
-        let mut run = Run::new(3, heard.clone(), crate::Variant::Moves);
+pub fn run_with_lagging_peer() {
+    let event_log = EventLog::default();
+    trace::listen(&event_log, false, || {
+        let mut run = Run::new(3, event_log.clone(), crate::Variant::Moves);
         let nodes = 0..run.cluster.nodes.len();
         nodes.clone().for_each(|position| run.cluster.boot_on(position, 1));
         let position = |member: &v1::ShardMember| member.node_number as usize - 1;
         let behind = script(&mut run, move |mut mover| async move {
-            let view = insist(&mut mover, 1, Action::Look(v1::ShardLook {})).await;
+            let view = retry_command(&mut mover, 1, Action::Look(v1::ShardLook {})).await;
             let behind = view.members.iter().find(|member| member.replica_id != view.leader);
             position(behind.expect("there are three voters"))
         });
@@ -203,7 +207,7 @@ pub fn run_beside_who_is_behind() {
         nodes.filter(|node| *node != behind && *node != added).for_each(|node| run.cluster.pause(node));
         run.cluster.resume(behind);
         run.nemesis.settle(SLOW_WRITE);
-        assert_eq!((heard.story().opened, heard.story().dropped), (1, 0));
+        assert_eq!((event_log.counts().opened, event_log.counts().dropped), (1, 0));
         assert_eq!(run.scene.violations.take(), Vec::<String>::new());
     });
 }

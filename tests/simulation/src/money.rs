@@ -43,7 +43,7 @@ pub(crate) struct Bank {
     audits: Cell<u64>,
     written: Cell<u64>,
     settled: Cell<u64>,
-    moments: Cell<u64>,
+    snapshots: Cell<u64>,
     lists: Lists,
     tills: Tills,
 }
@@ -64,7 +64,7 @@ impl Bank {
             audits: zero(),
             written: zero(),
             settled: zero(),
-            moments: zero(),
+            snapshots: zero(),
             lists: Lists::default(),
             tills: Tills::default(),
         }
@@ -75,11 +75,11 @@ impl fmt::Display for Bank {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (transfers, refused, unknown) = (self.transfers.get(), self.refused.get(), self.unknown.get());
         let (audits, written, settled) = (self.audits.get(), self.written.get(), self.settled.get());
-        let moments = self.moments.get();
+        let snapshots = self.snapshots.get();
         write!(
             f,
             "{transfers} transfers, {refused} refused, {unknown} unknown, {audits} audits, {written} written, \
-             {settled} settled, {moments} moments, {} changes of lists, {}",
+             {settled} settled, {snapshots} snapshots, {} changes of lists, {}",
             self.lists.count(),
             self.tills
         )
@@ -110,7 +110,7 @@ pub(super) async fn read(worker: &mut Worker, shards: u32, key: &Bytes) -> Resul
             let number = if reply.found { text.parse().expect("only numbers are written") } else { 0 };
             Ok((number, reply.version))
         }
-        other => panic!("an answer of another kind: {other:?}"),
+        other => panic!("unexpected response: {other:?}"),
     }
 }
 
@@ -131,7 +131,7 @@ pub(super) async fn scan(
             let page = v1::Scan { shard, start, end: end.clone(), ..v1::Scan::default() };
             let page = match worker.lane.run(CallKind::Read, shard, Request::Scan(page)).await? {
                 Response::Scan(page) => page,
-                other => panic!("an answer of another kind: {other:?}"),
+                other => panic!("unexpected response: {other:?}"),
             };
             if page.more {
                 next = page.items.last().map(|last| [&last.key[..], b"\0"].concat().into());
@@ -303,8 +303,8 @@ async fn observe(bank: &Bank, worker: &mut Worker, (clerk, round): (usize, u64))
     if !put_alone(worker, bank.shards, own.clone(), round).await {
         return;
     }
-    let Ok(seen) = read_moment(worker, bank.shards).await else { return };
-    bump(&bank.moments);
+    let Ok(seen) = read_snapshot(worker, bank.shards).await else { return };
+    bump(&bank.snapshots);
     if seen.get(&own) != Some(&round) {
         worker
             .scene
@@ -324,12 +324,12 @@ async fn observe(bank: &Bank, worker: &mut Worker, (clerk, round): (usize, u64))
 }
 
 /// Reads the numbers of all clerks from one snapshot, by key.
-async fn read_moment(worker: &mut Worker, shards: u32) -> Result<BTreeMap<Bytes, u64>, Error> {
+async fn read_snapshot(worker: &mut Worker, shards: u32) -> Result<BTreeMap<Bytes, u64>, Error> {
     let shard = 1 + worker.lane.random.index(shards as usize) as u32;
-    let moment = Request::Moment(v1::Moment { shard, ..v1::Moment::default() });
-    let held = match worker.lane.run(CallKind::Read, shard, moment).await? {
+    let take_snapshot = Request::Moment(v1::Moment { shard, ..v1::Moment::default() });
+    let held = match worker.lane.run(CallKind::Read, shard, take_snapshot).await? {
         Response::Moment(reply) => reply,
-        other => panic!("an answer of another kind: {other:?}"),
+        other => panic!("unexpected response: {other:?}"),
     };
     let mut seen = BTreeMap::new();
     for ((shard, applied_index), held_by) in (1..).zip(held.applied_index).zip(held.held_by) {
@@ -346,7 +346,7 @@ async fn read_moment(worker: &mut Worker, shards: u32) -> Result<BTreeMap<Bytes,
             };
             let page = match worker.lane.run(CallKind::Read, shard, Request::Scan(scan)).await? {
                 Response::Scan(page) => page,
-                other => panic!("an answer of another kind: {other:?}"),
+                other => panic!("unexpected response: {other:?}"),
             };
             assert!(page.held, "a snapshot's page must come from its pinned view");
             if page.more {
@@ -385,7 +385,7 @@ async fn put_alone(worker: &mut Worker, shards: u32, key: Bytes, number: u64) ->
 }
 
 /// After the faults: repeats the audits until they succeed, and checks the lists.
-pub(crate) async fn last_count(bank: Rc<Bank>, mut worker: Worker) {
+pub(crate) async fn final_audit(bank: Rc<Bank>, mut worker: Worker) {
     let mut is_counted = !bank.is_open.get();
     while !is_counted {
         is_counted =

@@ -103,7 +103,7 @@ pub(crate) struct Mover {
 
 impl Mover {
     pub(crate) fn new(scene: Rc<Scene>, lane: Lane, moves: Rc<Moves>, (shards, nodes): (u32, usize)) -> Self {
-        let nodes = u32::try_from(nodes).expect("few");
+        let nodes = u32::try_from(nodes).expect("the number is small");
         Self { scene, lane, moves, shards, nodes, remembered: Vec::new() }
     }
 
@@ -118,7 +118,8 @@ impl Mover {
                 self.order(old).await;
                 continue;
             }
-            let shard = 1 + u32::try_from(self.lane.random.below(u64::from(self.shards))).expect("few");
+            let shard = 1 + u32::try_from(self.lane.random.below(u64::from(self.shards)))
+                .expect("the number is small");
             self.step(shard).await;
         }
         self.moves.working.set(self.moves.working.get() - 1);
@@ -200,7 +201,7 @@ impl Mover {
                 self.moves.take(&self.scene, &view);
                 Some(view)
             }
-            Ok(other) => panic!("an answer of the wrong kind: {other:?}"),
+            Ok(other) => panic!("unexpected response: {other:?}"),
             Err(_) => None,
         }
     }

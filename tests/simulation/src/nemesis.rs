@@ -197,7 +197,7 @@ impl Nemesis {
             self.act(act);
         }
         self.wait_until(end);
-        self.mend();
+        self.end_all_faults();
     }
 
     /// Lets time pass. Restarts nodes that exit, and reports a violation unless a disk fault explains the error.
@@ -209,11 +209,11 @@ impl Nemesis {
                 return;
             }
             simulation.run_for((until - now).min(Duration::from_millis(250)));
-            self.tend();
+            self.supervise();
         }
     }
 
-    fn tend(&mut self) {
+    fn supervise(&mut self) {
         for (position, failure) in self.cluster.take_failures() {
             if self.excused[position] {
                 self.counts.excused_failures += 1;
@@ -235,7 +235,7 @@ impl Nemesis {
     }
 
     /// Ends every fault.
-    fn mend(&mut self) {
+    fn end_all_faults(&mut self) {
         self.acts.clear();
         self.heal_network();
         self.calm_network();
@@ -486,7 +486,7 @@ impl Nemesis {
 
     fn disturb_disk(&mut self, fault: Fault) {
         let delay = self.between(5, 150);
-        let failing = u32::try_from(self.random.between(1, 3)).expect("few");
+        let failing = u32::try_from(self.random.between(1, 3)).expect("the number is small");
         let is_sync = self.random.chance(0.3);
         self.with_one_up(|this, position| {
             let disk = this.cluster.simulation.disk(this.cluster.nodes[position].host);

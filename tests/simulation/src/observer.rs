@@ -35,14 +35,14 @@ pub(crate) struct Observed {
 impl Observed {
     /// Records a node's status, and returns the violations that it shows.
     pub(crate) fn take(&mut self, node: usize, status: &v1::NodeStatusReply) -> Vec<String> {
-        let mut wrong = Vec::new();
+        let mut violations = Vec::new();
         self.samples += 1;
         for shard in &status.shards {
             let at = (shard.shard, shard.term);
             if shard.role == "leader" {
                 let first = *self.leaders.entry(at).or_insert(node);
                 if first != node {
-                    wrong.push(format!(
+                    violations.push(format!(
                         "nodes {} and {} both lead shard {} in term {}",
                         first + 1,
                         node + 1,
@@ -63,7 +63,7 @@ impl Observed {
             let here = (shard.state_hash, node);
             let (hash, other) = *self.states.entry((shard.shard, shard.applied_index)).or_insert(here);
             if hash != shard.state_hash {
-                wrong.push(format!(
+                violations.push(format!(
                     "nodes {} and {} differ in shard {} at index {}",
                     other + 1,
                     node + 1,
@@ -72,7 +72,7 @@ impl Observed {
                 ));
             }
             if shard.applied_index > shard.commit_index || shard.commit_index > shard.last_index {
-                wrong.push(format!(
+                violations.push(format!(
                     "node {} has applied {}, committed {} and logged {} of shard {}",
                     node + 1,
                     shard.applied_index,
@@ -82,7 +82,7 @@ impl Observed {
                 ));
             }
         }
-        wrong
+        violations
     }
 }
 
@@ -99,8 +99,8 @@ pub(crate) async fn observe(
         for (node, address) in addresses.iter().enumerate() {
             let answer = node_status(&runtime, CLUSTER_NAME, address, &mut links[node], STATUS_TIMEOUT).await;
             if let Some(status) = answer {
-                for wrong in observed.borrow_mut().take(node, &status) {
-                    scene.violation(wrong);
+                for violation in observed.borrow_mut().take(node, &status) {
+                    scene.violation(violation);
                 }
             }
         }

@@ -24,7 +24,7 @@ use super::link::Link;
 use super::plan::Plan;
 use super::probes::{CALL_TIMEOUT, Probes};
 use super::site::Site;
-use super::trace::{self, Heard};
+use super::trace::{self, EventLog};
 use krita_tests::seeds;
 
 const SHARDS: u32 = 6;
@@ -37,10 +37,10 @@ const SERVES_WITHIN: Duration = Duration::from_secs(8);
 const GREEN_MAX: Duration = Duration::from_secs(5).saturating_add(CALL_TIMEOUT);
 
 /// Within this time, the cluster must be healthy and fully replicated again.
-const WHOLE_WITHIN: Duration = Duration::from_secs(150);
+const HEALTHY_WITHIN: Duration = Duration::from_secs(150);
 
 /// How long the cluster may take to accept a change. For example, a member is retired only once it is marked as down.
-const ORDERED_WITHIN: Duration = Duration::from_secs(40);
+const ACCEPTED_WITHIN: Duration = Duration::from_secs(40);
 
 /// Between two changes of addresses.
 const BETWEEN_MOVES: Duration = Duration::from_secs(20);
@@ -124,7 +124,7 @@ const ALL: [Action; 16] = [
 
 /// The results of a seed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Operated {
+pub struct OperatorReport {
     /// What was done, in order.
     pub actions: Vec<Action>,
     /// Calls of the prober.
@@ -135,24 +135,24 @@ pub struct Operated {
 ///
 /// # Errors
 /// The violation, and the actions that preceded it.
-pub fn run(seed: u64) -> Result<Operated, String> {
+pub fn run(seed: u64) -> Result<OperatorReport, String> {
     let random = Random::new(seed ^ 0x6f70_6572);
     let mut plan = Plan::draw(&random);
     (plan.nodes, plan.shards) = (random.between(3, 5) as usize, SHARDS);
     let site = Site::build(seed, &plan, 3);
     let probes = Probes::begin(&site, SHARDS);
     let mut operator =
-        Operator { site, probes, random, story: Vec::new(), green_since: None, moved_at: Duration::ZERO };
-    let outcome = trace::listen(&Heard::default(), seeds::one().is_some(), || operator.work());
-    let told = |wrong: String| format!("{wrong}\nafter {}", operator.story.join(", "));
-    outcome.map_err(told)
+        Operator { site, probes, random, steps: Vec::new(), green_since: None, moved_at: Duration::ZERO };
+    let outcome = trace::listen(&EventLog::default(), seeds::one().is_some(), || operator.work());
+    let with_steps = |error: String| format!("{error}\nafter {}", operator.steps.join(", "));
+    outcome.map_err(with_steps)
 }
 
 /// Two of three machines lose their disks at once. Nothing is served until an operator recovers each shard from the
 /// third, by the steps of `kritactl shard recover`. Then the two machines rejoin with empty disks.
 ///
 /// # Errors
-/// What went wrong.
+/// The violations, as text.
 pub fn recover(seed: u64) -> Result<(), String> {
     let random = Random::new(seed ^ 0x7265_636f);
     let mut plan = Plan::draw(&random);
@@ -160,8 +160,8 @@ pub fn recover(seed: u64) -> Result<(), String> {
     let site = Site::build(seed, &plan, 3);
     let probes = Probes::begin(&site, SHARDS);
     let mut operator =
-        Operator { site, probes, random, story: Vec::new(), green_since: None, moved_at: Duration::ZERO };
-    operator.await_whole("the beginning")?;
+        Operator { site, probes, random, steps: Vec::new(), green_since: None, moved_at: Duration::ZERO };
+    operator.await_healthy("the beginning")?;
     let left = operator.random.index(3);
     let lost: Vec<usize> = operator.site.machines().filter(|machine| *machine != left).collect();
     let numbers: Vec<u32> = lost.iter().map(|machine| operator.site.number(*machine)).collect();
@@ -172,16 +172,16 @@ pub fn recover(seed: u64) -> Result<(), String> {
     operator.probes.accept_data_loss();
     // Wait until the reads in flight have ended.
     operator.pass(2 * CALL_TIMEOUT)?;
-    operator.go_on_alone(left, 0, &numbers)?;
+    operator.force_recovery(left, 0, &numbers)?;
     for number in &numbers {
         operator.order(Change::Retire(*number))?;
     }
     for shard in 1..=SHARDS {
-        operator.go_on_alone(left, shard, &[])?;
+        operator.force_recovery(left, shard, &[])?;
     }
     operator.expect_service(operator.site.now())?;
     lost.iter().for_each(|machine| operator.site.boot(*machine));
-    operator.await_whole("two machines have joined again")
+    operator.await_healthy("two machines have joined again")
 }
 
 struct Operator {
@@ -189,7 +189,7 @@ struct Operator {
     probes: Rc<Probes>,
     random: Random,
     /// The actions so far, for error messages.
-    story: Vec<String>,
+    steps: Vec<String>,
     /// Since when all nodes have reported good health.
     green_since: Option<Duration>,
     /// When a node's address last changed.
@@ -197,27 +197,29 @@ struct Operator {
 }
 
 impl Operator {
-    fn work(&mut self) -> Result<Operated, String> {
-        self.await_whole("the beginning")?;
+    fn work(&mut self) -> Result<OperatorReport, String> {
+        self.await_healthy("the beginning")?;
         let mut actions = Vec::new();
         for _ in 0..self.random.between(3, 6) {
             let is_hasty = self.random.chance(0.3) && !actions.is_empty();
             if !is_hasty {
-                self.await_whole("the last step")?;
+                self.await_healthy("the last step")?;
             }
             let choice: &[Action] = if is_hasty { &HASTY } else { &ALL };
             let action = choice[self.random.index(choice.len())];
             let machine = self.random.index(self.site.machines().len());
             if !is_hasty {
-                self.until(WHOLE_WITHIN, "the node does not become safe to stop", |operator| operator.may_stop(machine))?;
+                self.until(HEALTHY_WITHIN, "the node does not become safe to stop", |operator| {
+                    operator.may_stop(machine)
+                })?;
             }
             let hasty = if is_hasty { " at once" } else { "" };
-            self.story.push(format!("{:.0?} {action:?} {}{hasty}", self.site.now(), self.site.name(machine)));
+            self.steps.push(format!("{:.0?} {action:?} {}{hasty}", self.site.now(), self.site.name(machine)));
             actions.push(action);
             self.act(action, machine)?;
         }
-        self.await_whole("all actions")?;
-        Ok(Operated { actions, calls: self.probes.calls.get() })
+        self.await_healthy("all actions")?;
+        Ok(OperatorReport { actions, calls: self.probes.calls.get() })
     }
 
     fn act(&mut self, action: Action, machine: usize) -> Result<(), String> {
@@ -319,8 +321,8 @@ impl Operator {
     /// The check of `kritactl node may-stop`.
     fn may_stop(&self, machine: usize) -> bool {
         let number = self.site.number(machine);
-        let told = self.site.machines().filter_map(|other| self.site.status(other));
-        let led = told.flat_map(|status| status.shards).filter(|shard| shard.role == "leader");
+        let statuses = self.site.machines().filter_map(|other| self.site.status(other));
+        let led = statuses.flat_map(|status| status.shards).filter(|shard| shard.role == "leader");
         let safe = led.filter(|shard| !shard.needed_nodes.contains(&number));
         number != 0 && safe.map(|shard| shard.shard).collect::<BTreeSet<_>>().len() > SHARDS as usize
     }
@@ -348,20 +350,20 @@ impl Operator {
             return self.pass(self.between(0, 2_000));
         }
         self.order(Change::Decommission(self.site.number(machine)))?;
-        self.until(WHOLE_WITHIN, "the node is not removed", |operator| operator.is_removed(machine))?;
-        self.come_back_for_nothing(machine)
+        self.until(HEALTHY_WITHIN, "the node is not removed", |operator| operator.is_removed(machine))?;
+        self.restart_removed_node(machine)
     }
 
     fn retire(&mut self, machine: usize) -> Result<(), String> {
         let number = self.site.number(machine);
         self.site.kill(machine);
         self.order(Change::Retire(number))?;
-        self.come_back_for_nothing(machine)
+        self.restart_removed_node(machine)
     }
 
     /// Restarts a removed node with its old data, which must neither do harm nor readmit it, and then with an empty
     /// disk.
-    fn come_back_for_nothing(&mut self, machine: usize) -> Result<(), String> {
+    fn restart_removed_node(&mut self, machine: usize) -> Result<(), String> {
         self.site.kill(machine);
         self.site.boot(machine);
         self.until(Duration::from_secs(30), "the node does not learn that it was removed", |operator| {
@@ -382,7 +384,7 @@ impl Operator {
         let until = self.site.now() + time;
         while self.site.now() < until {
             self.site.simulation.run_for(STEP.min(until - self.site.now()));
-            self.look()?;
+            self.check()?;
         }
         Ok(())
     }
@@ -416,13 +418,13 @@ impl Operator {
     }
 
     /// Waits until every node reports good health, and every shard is fully replicated and served.
-    fn await_whole(&mut self, what: &str) -> Result<(), String> {
+    fn await_healthy(&mut self, what: &str) -> Result<(), String> {
         let from = self.site.now();
-        while self.complaint().is_some() || self.probes.unserved(from).is_some() {
-            if self.site.now() > from + WHOLE_WITHIN {
-                let complaint = self.complaint().or_else(|| self.probes.unserved(from)).unwrap_or_default();
+        while self.problem().is_some() || self.probes.unserved(from).is_some() {
+            if self.site.now() > from + HEALTHY_WITHIN {
+                let problem = self.problem().or_else(|| self.probes.unserved(from)).unwrap_or_default();
                 return Err(format!(
-                    "not healthy {WHOLE_WITHIN:?} after {what}: {complaint}\nnodes: {}",
+                    "not healthy {HEALTHY_WITHIN:?} after {what}: {problem}\nnodes: {}",
                     self.shown()
                 ));
             }
@@ -432,7 +434,7 @@ impl Operator {
     }
 
     /// The first problem that the nodes' own status shows.
-    fn complaint(&self) -> Option<String> {
+    fn problem(&self) -> Option<String> {
         let mut led = BTreeSet::new();
         for machine in self.site.machines() {
             let name = self.site.name(machine);
@@ -452,15 +454,15 @@ impl Operator {
         (0..=SHARDS).find(|shard| !led.contains(shard)).map(|shard| format!("shard {shard} has no leader"))
     }
 
-    fn look(&mut self) -> Result<(), String> {
-        if let Some(wrong) = self.probes.violations.borrow().first() {
-            return Err(wrong.clone());
+    fn check(&mut self) -> Result<(), String> {
+        if let Some(error) = self.probes.violations.borrow().first() {
+            return Err(error.clone());
         }
-        if let Some(failure) = self.site.look_after() {
+        if let Some(failure) = self.site.supervise() {
             return Err(failure);
         }
         let now = self.site.now();
-        self.green_since = match self.complaint() {
+        self.green_since = match self.problem() {
             Some(_) => None,
             None => self.green_since.or(Some(now)),
         };
@@ -476,8 +478,8 @@ impl Operator {
 
     fn shown(&self) -> String {
         let shown = |machine: usize| {
-            let said = self.site.status(machine);
-            let said = said.map(|status| {
+            let status = self.site.status(machine);
+            let status = status.map(|status| {
                 let problems = status.problems.join("; ");
                 let led = status.shards.iter().filter(|shard| shard.role == "leader");
                 let copies = led.map(|it| {
@@ -489,14 +491,14 @@ impl Operator {
                     status.state, status.shards_with_leader, status.shards_total
                 )
             });
-            format!("{}: {}", self.site.name(machine), said.unwrap_or_else(|| "silent".to_owned()))
+            format!("{}: {}", self.site.name(machine), status.unwrap_or_else(|| "silent".to_owned()))
         };
         self.site.machines().map(shown).collect::<Vec<_>>().join(" | ")
     }
 
     /// Forces the replica on a machine to become the only member of its group.
-    fn go_on_alone(&mut self, machine: usize, shard: u32, lost: &[u32]) -> Result<(), String> {
-        let until = self.site.now() + ORDERED_WITHIN;
+    fn force_recovery(&mut self, machine: usize, shard: u32, lost: &[u32]) -> Result<(), String> {
+        let until = self.site.now() + ACCEPTED_WITHIN;
         while self.site.now() < until {
             let status = self.site.status(machine);
             let replica = status.and_then(|status| status.shards.into_iter().find(|it| it.shard == shard));
@@ -509,14 +511,14 @@ impl Operator {
             let order = v1::ShardOrder { shard, configuration_index: 0, action, timeout_ms: 2_000 };
             let (address, request) = (self.site.addresses()[machine].clone(), Request::ShardOrder(order));
             let outcome = Rc::new(Cell::new(None));
-            let told = outcome.clone();
+            let slot = outcome.clone();
             self.site.simulation.spawn_on(self.site.client, |runtime| async move {
                 let link = Link::open(&runtime, &address, &greeting(), CALL_TIMEOUT).await;
                 let is_done = match link {
                     Ok((mut link, _)) => link.call(&runtime, &request, 2 * CALL_TIMEOUT).await.is_ok(),
                     Err(_) => false,
                 };
-                told.set(Some(is_done));
+                slot.set(Some(is_done));
             });
             self.until(4 * CALL_TIMEOUT, "a recovery request does not end", |_| outcome.get().is_some())?;
             if outcome.get() == Some(true) {
@@ -532,7 +534,7 @@ impl Operator {
             let up = self.site.machines().filter(|machine| self.site.is_up(*machine));
             up.map(|machine| self.site.addresses()[machine].clone()).collect()
         };
-        let told = format!("{change:?}");
+        let description = format!("{change:?}");
         let (is_done, refusal) = (Rc::new(Cell::new(None)), Rc::new(RefCell::new(String::new())));
         let (done, refused) = (is_done.clone(), refusal.clone());
         self.site.simulation.spawn_on(self.site.client, |runtime| async move {
@@ -550,9 +552,9 @@ impl Operator {
                 runtime.sleep(Duration::from_millis(500)).await;
             }
         });
-        let ordered =
-            self.until(ORDERED_WITHIN, &format!("no node accepts {told}"), |_| is_done.get().is_some());
-        ordered.map_err(|wrong| format!("{wrong}: {}", refusal.borrow()))?;
+        let ordered = self
+            .until(ACCEPTED_WITHIN, &format!("no node accepts {description}"), |_| is_done.get().is_some());
+        ordered.map_err(|error| format!("{error}: {}", refusal.borrow()))?;
         Ok(is_done.get().unwrap_or_default())
     }
 }

@@ -8,8 +8,8 @@ use kritaclient::ErrorCode;
 use kritaclient::core::message::{Request, Response};
 
 use super::adds::{PAUSE, begin, call, operations, transaction};
-use super::alone::Alone;
-use super::wrong_clock::{first_of, key, put, settle};
+use super::single_node::NodeClient;
+use super::wrong_clock::{first_request_id, key, put, settle};
 
 /// A patch of the key of shard 1.
 fn patch(
@@ -28,15 +28,15 @@ fn set(value: &'static str) -> Wire {
     Wire::Put(v1::OperationPut { key: key(1), value: value.into(), condition: None })
 }
 
-async fn value(alone: &mut Alone) -> Bytes {
-    match call(alone, &Request::Get(v1::Get { key: key(1), ..Default::default() })).await {
+async fn value(node: &mut NodeClient) -> Bytes {
+    match call(node, &Request::Get(v1::Get { key: key(1), ..Default::default() })).await {
         Ok(Response::Get(reply)) => reply.value,
         other => panic!("unexpected response {other:?}"),
     }
 }
 
-async fn error_of(alone: &mut Alone, request: &Request) -> ErrorCode {
-    ErrorCode::from_number(call(alone, request).await.expect_err("the patch fails").code)
+async fn error_of(node: &mut NodeClient, request: &Request) -> ErrorCode {
+    ErrorCode::from_number(call(node, request).await.expect_err("the patch fails").code)
 }
 
 /// One patch is applied and another is rejected, their responses are lost, and the node restarts.
@@ -44,29 +44,29 @@ async fn error_of(alone: &mut Alone, request: &Request) -> ErrorCode {
 /// # Panics
 /// If a retry does not return the first outcome, or changes the value.
 pub fn a_retry_returns_the_first_outcome(seed: u64) {
-    let scene = begin(seed, 10);
-    let (applied, rejected) = scene.ask(|mut alone, runtime| async move {
-        let ids = (first_of(7, &mut alone).await, first_of(8, &mut alone).await);
+    let cluster = begin(seed, 10);
+    let (applied, rejected) = cluster.run_script(|mut node, runtime| async move {
+        let ids = (first_request_id(7, &mut node).await, first_request_id(8, &mut node).await);
         let requests = [
             patch("1", Some("10"), Some(ids.0)),
             transaction(None, [set("text")]),
             patch("2", None, Some(ids.1)),
         ];
         for request in requests {
-            alone.link.only_send(&[request]).await;
+            node.link.send_without_reading(&[request]).await;
             runtime.sleep(PAUSE).await;
         }
         ids
     });
-    scene.set_clock(0);
-    scene.ask(move |mut alone, _| async move {
-        call(&mut alone, &transaction(None, [set("{}")])).await.expect("it commits");
-        call(&mut alone, &patch("1", Some("10"), Some(applied))).await.expect("it was applied");
-        assert_eq!(error_of(&mut alone, &patch("2", None, Some(rejected))).await, ErrorCode::NotJson);
-        assert!(matches!(settle(&mut alone, applied, PAUSE).await, Ok(true)));
-        assert!(matches!(settle(&mut alone, rejected, PAUSE).await, Ok(false)));
-        assert_eq!(error_of(&mut alone, &patch("3", Some("10"), None)).await, ErrorCode::ConditionFailed);
-        assert_eq!(value(&mut alone).await, "{}");
+    cluster.set_clock(0);
+    cluster.run_script(move |mut node, _| async move {
+        call(&mut node, &transaction(None, [set("{}")])).await.expect("it commits");
+        call(&mut node, &patch("1", Some("10"), Some(applied))).await.expect("it was applied");
+        assert_eq!(error_of(&mut node, &patch("2", None, Some(rejected))).await, ErrorCode::NotJson);
+        assert!(matches!(settle(&mut node, applied, PAUSE).await, Ok(true)));
+        assert!(matches!(settle(&mut node, rejected, PAUSE).await, Ok(false)));
+        assert_eq!(error_of(&mut node, &patch("3", Some("10"), None)).await, ErrorCode::ConditionFailed);
+        assert_eq!(value(&mut node).await, "{}");
     });
 }
 
@@ -75,15 +75,15 @@ pub fn a_retry_returns_the_first_outcome(seed: u64) {
 /// # Panics
 /// If a patch is lost.
 pub fn pipelined_patches_all_apply(seed: u64) {
-    begin(seed, 10).ask(|mut alone, runtime| async move {
+    begin(seed, 10).run_script(|mut node, runtime| async move {
         let touch = Wire::Touch(v1::OperationTouch { key: key(1), persist: true, ..Default::default() });
         let locking =
             v1::Transact { shard: 2, operations: operations([put(2), touch]), ..Default::default() };
         let requests = (0..64)
             .flat_map(|n| [patch(format!(r#"{{"{n}":0}}"#), None, None), Request::Transact(locking.clone())]);
-        alone.link.only_send(&requests.collect::<Vec<_>>()).await;
+        node.link.send_without_reading(&requests.collect::<Vec<_>>()).await;
         runtime.sleep(5 * PAUSE).await;
-        assert_eq!(value(&mut alone).await.iter().filter(|byte| **byte == b':').count(), 64);
+        assert_eq!(value(&mut node).await.iter().filter(|byte| **byte == b':').count(), 64);
     });
 }
 
@@ -92,16 +92,16 @@ pub fn pipelined_patches_all_apply(seed: u64) {
 /// # Panics
 /// If a patch is accepted on the full disk, or its request id cannot be used afterwards.
 pub fn patches_are_rejected_on_a_full_disk(seed: u64) {
-    let scene = begin(seed, 10);
-    let disk = scene.disk();
-    scene.ask(move |mut alone, runtime| async move {
-        let request = patch("{}", None, Some(first_of(7, &mut alone).await));
+    let cluster = begin(seed, 10);
+    let disk = cluster.disk();
+    cluster.run_script(move |mut node, runtime| async move {
+        let request = patch("{}", None, Some(first_request_id(7, &mut node).await));
         disk.set_capacity(Some(disk.used_bytes() + (1 << 20)));
         runtime.sleep(2 * PAUSE).await;
-        assert_eq!(error_of(&mut alone, &request).await, ErrorCode::ResourceExhausted);
+        assert_eq!(error_of(&mut node, &request).await, ErrorCode::ResourceExhausted);
         disk.set_capacity(None);
         runtime.sleep(2 * PAUSE).await;
-        call(&mut alone, &request).await.expect("the disk has space");
-        assert_eq!(value(&mut alone).await, "{}");
+        call(&mut node, &request).await.expect("the disk has space");
+        assert_eq!(value(&mut node).await, "{}");
     });
 }

@@ -151,14 +151,14 @@ impl Probe {
         let before = self.known.borrow().clone();
         let get = Request::Get(v1::Get { key: self.key.clone(), ..Default::default() });
         let Response::Get(reply) = self.lane.run(CallKind::Read, self.shard, get).await? else {
-            unreachable!("the connection matches kinds")
+            unreachable!("the connection checks the response kind")
         };
         let text = std::str::from_utf8(&reply.value).unwrap_or_default();
         let found: u64 = text.parse().unwrap_or(0);
         if found < before.certain && !before.unknown.contains(&found) {
             let (shard, certain, at) = (self.shard, before.certain, self.simulation.now());
-            let wrong = format!("{at:.1?}: the key of shard {shard} held {certain}, and holds {found} now");
-            self.probes.violations.borrow_mut().push(wrong);
+            let error = format!("{at:.1?}: the key of shard {shard} held {certain}, and holds {found} now");
+            self.probes.violations.borrow_mut().push(error);
         }
         Ok(())
     }

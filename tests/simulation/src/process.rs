@@ -28,7 +28,7 @@ pub fn start(
     cores: u16,
     config: Config,
     boot_id: u64,
-    gave_up: impl Fn(CoreId, String) + 'static,
+    on_failure: impl Fn(CoreId, String) + 'static,
 ) -> StopSignal {
     let stop = StopSignal::default();
     let input = Arc::new(NodeInput {
@@ -44,13 +44,13 @@ pub fn start(
         // A fixed version, because gossip carries it and a release must not change what a seed does.
         build: krita_node::Build { version: "0.1.0", console: &[] },
     });
-    let (world, gave_up): (_, Rc<dyn Fn(CoreId, String)>) = (simulation.clone(), Rc::new(gave_up));
+    let (world, on_failure): (_, Rc<dyn Fn(CoreId, String)>) = (simulation.clone(), Rc::new(on_failure));
     let main = move |runtime: SimRuntime, mesh: SimMesh<CoreMessage<SimHandoff>>| {
-        let (input, gave_up, world) = (input.clone(), gave_up.clone(), world.clone());
+        let (input, on_failure, world) = (input.clone(), on_failure.clone(), world.clone());
         async move {
             let core = runtime.core();
             if let Err(failure) = run_core(runtime, mesh, input).await {
-                gave_up(core, failure.to_string());
+                on_failure(core, failure.to_string());
                 world.kill(host);
             }
         }
@@ -63,7 +63,7 @@ pub fn start(
 ///
 /// # Panics
 /// If it does.
-pub fn start_sound(
+pub fn start_infallible(
     simulation: &Simulation,
     host: HostId,
     cores: u16,

@@ -59,7 +59,7 @@ fn spares(path: &Path) -> bool {
 }
 
 /// Whether a duplicated file has no second copy yet. Corrupting it would be like corrupting both copies.
-fn stands_once(disk: &DiskControl) -> bool {
+fn lacks_second_copy(disk: &DiskControl) -> bool {
     let files = disk.files();
     let is_there = |name: &str| files.iter().any(|path| path == Path::new(name));
     ["/data/identity", "/data/cluster"]
@@ -95,13 +95,15 @@ impl Rot {
         });
         let duration = Duration::from_millis(self.random.between(200, 3_000));
         match fault {
-            Fault::Damage(_) if stands_once(disk) => {}
+            Fault::Damage(_) if lacks_second_copy(disk) => {}
             Fault::Damage(damage) => drop(disk.damage_at_random(damage)),
             Fault::Full => {
-                let room = self.random.below(64) * BLOCK_SIZE as u64;
-                disk.set_capacity(Some(disk.used_bytes() + room));
+                let free_bytes = self.random.below(64) * BLOCK_SIZE as u64;
+                disk.set_capacity(Some(disk.used_bytes() + free_bytes));
             }
-            Fault::Slow => disk.slow_by(u32::try_from(self.random.between(5, 50)).expect("small")),
+            Fault::Slow => {
+                disk.slow_by(u32::try_from(self.random.between(5, 50)).expect("the number is small"))
+            }
             Fault::Hang => disk.hang_for(duration),
             Fault::LostWrites
             | Fault::MisdirectedWrites

@@ -10,15 +10,15 @@ use krita_runtime::Clock;
 use krita_runtime::sim::{Random, Simulation};
 use kritaclient::core::message::{Request, Response};
 
-use super::alone::{Alone, LIMIT};
 use super::cluster::Cluster;
 use super::plan::Plan;
+use super::single_node::{LIMIT, NodeClient};
 
 /// The entries that [`replay_after`] writes: half of them puts, half deletes.
 pub const ENTRIES: u64 = 40;
 const KEYS_PER_ENTRY: u64 = 200;
 
-/// `kritad` exits this long after it was told to stop, whatever it is doing.
+/// `kritad` exits this long after a stop signal, whatever it is doing.
 const STOP_MAX: Duration = Duration::from_secs(9);
 
 /// The state of the cluster when its first node is stopped.
@@ -46,7 +46,7 @@ pub fn replay_after(situation: Situation) -> u64 {
     simulation.run_for(Duration::from_secs(10));
     let (address, host) = (cluster.addresses().remove(0), cluster.nodes[0].host);
     simulation.block_on(simulation.add_host("client"), async move |runtime| {
-        let mut client = Alone::reach(&runtime, &address).await.expect("the node serves");
+        let mut client = NodeClient::reach(&runtime, &address).await.expect("the node serves");
         for entry in 0..ENTRIES {
             let response = client.link.call(&runtime, &Request::Batch(batch(entry)), LIMIT).await;
             assert!(matches!(response, Ok(Response::Batch(_))), "entry {entry}");

@@ -17,8 +17,8 @@ use super::plan::{Plan, healthy_network};
 use super::process;
 
 /// How often each node's status is polled, and the timeout of a poll. A status is valid for twice that timeout.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
-const NEWS_MAX: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 const FIRST_PORT: u16 = 8080;
 
@@ -101,19 +101,19 @@ impl Site {
         let simulation = self.simulation.clone();
         self.simulation.spawn_on(self.client, move |runtime| async move {
             let mut link: Option<Link> = None;
-            let mut asked = String::new();
+            let mut polled_address = String::new();
             loop {
                 let address = addresses.borrow()[machine].clone();
-                if address != asked {
+                if address != polled_address {
                     link = None;
-                    asked.clone_from(&address);
+                    polled_address.clone_from(&address);
                 }
-                let status = node_status(&runtime, CLUSTER_NAME, &address, &mut link, NEWS_MAX).await;
+                let status = node_status(&runtime, CLUSTER_NAME, &address, &mut link, POLL_TIMEOUT).await;
                 match status {
                     Some(status) => statuses.borrow_mut().insert(machine, (simulation.now(), status)),
                     None => statuses.borrow_mut().remove(&machine),
                 };
-                runtime.sleep(LOOK_EVERY).await;
+                runtime.sleep(POLL_INTERVAL).await;
             }
         });
     }
@@ -137,7 +137,7 @@ impl Site {
     /// A node's own status, if it is recent.
     pub(super) fn status(&self, machine: usize) -> Option<v1::NodeStatusReply> {
         let statuses = self.statuses.borrow();
-        let news = statuses.get(&machine).filter(|(at, _)| *at + 2 * NEWS_MAX > self.now());
+        let news = statuses.get(&machine).filter(|(at, _)| *at + 2 * POLL_TIMEOUT > self.now());
         news.map(|(_, status)| status.clone())
     }
 
@@ -159,11 +159,12 @@ impl Site {
         config.value_cache_bytes = self.plan.value_cache_bytes;
         config.disk_reserve_bytes = 4 * self.plan.segment_bytes;
         let boot_id = self.random.next();
-        let cores = u16::try_from(self.random.between(1, u64::from(self.plan.cores_max))).expect("few");
+        let cores = u16::try_from(self.random.between(1, u64::from(self.plan.cores_max)))
+            .expect("the number is small");
         let machine = &mut self.machines[machine];
         let failures = machine.failures.clone();
-        let gave_up = move |_, failure| failures.borrow_mut().push(failure);
-        machine.stop = process::start(&self.simulation, machine.host, cores, config, boot_id, gave_up);
+        let on_failure = move |_, failure| failures.borrow_mut().push(failure);
+        machine.stop = process::start(&self.simulation, machine.host, cores, config, boot_id, on_failure);
         (machine.is_up, machine.restarts_at) = (true, None);
     }
 
@@ -282,7 +283,7 @@ impl Site {
 
     /// Returns a node's fatal error since the last call, if any. A node that failed because its disk is full is
     /// restarted instead, as `deploy/kritad.service` does.
-    pub(super) fn look_after(&mut self) -> Option<String> {
+    pub(super) fn supervise(&mut self) -> Option<String> {
         for machine in self.machines() {
             let own = &mut self.machines[machine];
             for failure in own.failures.take() {

@@ -13,9 +13,9 @@ use krita_runtime::{Clock, Spawn, TaskClass};
 use kritaclient::core::call::Attempt;
 use kritaclient::core::message::{Request, Response};
 
-use super::alone::{Alone, LIMIT};
 use super::cluster::Cluster;
 use super::plan::Plan;
+use super::single_node::{LIMIT, NodeClient};
 
 const KEYS: usize = 400;
 const VALUE_BYTES: usize = 20 << 10;
@@ -35,7 +35,7 @@ const SCANS: usize = 64;
 /// Runs `script` against a node with one shard, small segments and no value cache, after writing every key once.
 fn with_a_node<F: Future<Output = ()> + 'static>(
     seed: u64,
-    script: impl FnOnce(Alone, DiskControl) -> F + 'static,
+    script: impl FnOnce(NodeClient, DiskControl) -> F + 'static,
 ) {
     let mut plan = Plan::draw(&Random::new(7));
     (plan.nodes, plan.shards, plan.cores_max) = (1, 1, 1);
@@ -46,17 +46,17 @@ fn with_a_node<F: Future<Output = ()> + 'static>(
     let (address, client) = (cluster.addresses().remove(0), simulation.add_host("client"));
     let disk = simulation.disk(cluster.nodes[0].host);
     simulation.block_on(client, async move |runtime: SimRuntime| {
-        let mut alone = loop {
-            match Alone::reach(&runtime, &address).await {
-                Some(alone) => break alone,
+        let mut node = loop {
+            match NodeClient::reach(&runtime, &address).await {
+                Some(node) => break node,
                 None => runtime.sleep(Duration::from_millis(100)).await,
             }
         };
-        while !alone.try_put("a", Bytes::from_static(b"value")).await {
+        while !node.try_put("a", Bytes::from_static(b"value")).await {
             runtime.sleep(Duration::from_millis(100)).await;
         }
-        write_all(&mut alone, 0).await;
-        script(alone, disk).await;
+        write_all(&mut node, 0).await;
+        script(node, disk).await;
     });
 }
 
@@ -69,14 +69,14 @@ fn key(number: usize) -> Bytes {
     format!("{number:03}").into()
 }
 
-async fn write_all(alone: &mut Alone, round: u8) {
+async fn write_all(node: &mut NodeClient, round: u8) {
     for first in (0..KEYS).step_by(AT_ONCE) {
         let put = |number| {
             let value = Bytes::from(vec![round; VALUE_BYTES]);
             Wire::Put(v1::OperationPut { key: key(number), value, condition: None })
         };
         let request = batch((first..first + AT_ONCE).map(put));
-        let written = alone.link.call(&alone.runtime, &request, 6 * LIMIT).await;
+        let written = node.link.call(&node.runtime, &request, 6 * LIMIT).await;
         assert!(matches!(written, Ok(Response::Batch(_))), "{written:?}");
     }
 }
@@ -85,19 +85,18 @@ async fn write_all(alone: &mut Alone, round: u8) {
 type Awaited = Rc<RefCell<Option<Result<Response, Attempt>>>>;
 
 /// Sends a request on a new connection.
-async fn begin(alone: &Alone, request: Request) -> Awaited {
-    let (mut link, runtime, awaited) =
-        (alone.another_link().await, alone.runtime.clone(), Awaited::default());
+async fn begin(node: &NodeClient, request: Request) -> Awaited {
+    let (mut link, runtime, awaited) = (node.another_link().await, node.runtime.clone(), Awaited::default());
     let answer = awaited.clone();
-    alone.runtime.spawn(TaskClass::Foreground, "reader", async move {
+    node.runtime.spawn(TaskClass::Foreground, "reader", async move {
         answer.replace(Some(link.call(&runtime, &request, 6 * LIMIT).await));
     });
     awaited
 }
 
-async fn end(alone: &Alone, awaited: Awaited) -> Response {
+async fn end(node: &NodeClient, awaited: Awaited) -> Response {
     while awaited.borrow().is_none() {
-        alone.runtime.sleep(DISK_DELAY).await;
+        node.runtime.sleep(DISK_DELAY).await;
     }
     awaited.take().expect("the call has ended").expect("the request succeeds")
 }
@@ -107,18 +106,18 @@ async fn end(alone: &Alone, awaited: Awaited) -> Response {
 ///
 /// # Panics
 /// If it returns other values.
-pub fn a_batch_has_what_was_there_at_first(seed: u64) {
-    with_a_node(seed, |mut alone, disk| async move {
+pub fn slow_batch_ignores_later_writes(seed: u64) {
+    with_a_node(seed, |mut node, disk| async move {
         disk.slow(DISK_DELAY);
         let gets =
             batch((0..KEYS).map(|number| Wire::Get(v1::OperationGet { key: key(number), shared: false })));
-        let gets = begin(&alone, gets).await;
+        let gets = begin(&node, gets).await;
         // By then the batch has looked up its keys, but has read few of the values.
-        alone.runtime.sleep(10 * DISK_DELAY).await;
+        node.runtime.sleep(10 * DISK_DELAY).await;
         for round in 1..=ROUNDS {
-            write_all(&mut alone, round).await;
+            write_all(&mut node, round).await;
         }
-        let Response::Batch(reply) = end(&alone, gets).await else { panic!("an answer of another kind") };
+        let Response::Batch(reply) = end(&node, gets).await else { panic!("unexpected response") };
         let rounds: BTreeSet<u8> =
             reply.results.iter().filter_map(|result| result.value.first().copied()).collect();
         assert_eq!(rounds, BTreeSet::from([0]));
@@ -130,26 +129,26 @@ pub fn a_batch_has_what_was_there_at_first(seed: u64) {
 ///
 /// # Panics
 /// If the page comes from a later state.
-pub fn a_held_page_has_nothing_newer(seed: u64) {
-    with_a_node(seed, |mut alone, disk| async move {
+pub fn waiting_page_reads_from_its_pinned_view(seed: u64) {
+    with_a_node(seed, |mut node, disk| async move {
         let scan = |scan_id| v1::Scan { shard: 1, items_max: 1, scan_id, ..v1::Scan::default() };
-        let first = alone.link.call(&alone.runtime, &Request::Scan(scan(1)), LIMIT).await;
+        let first = node.link.call(&node.runtime, &Request::Scan(scan(1)), LIMIT).await;
         let Ok(Response::Scan(first)) = first else { panic!("no page: {first:?}") };
-        assert!(alone.try_put("000", Bytes::from_static(b"newer")).await);
+        assert!(node.try_put("000", Bytes::from_static(b"newer")).await);
 
-        let mut others = alone.another_link().await;
+        let mut others = node.another_link().await;
         disk.hang();
         let from_disk = Request::Scan(v1::Scan { start: key(1), ..scan(0) });
-        others.only_send(&vec![from_disk; SCANS]).await;
-        alone.runtime.sleep(Duration::from_millis(100)).await;
+        others.send_without_reading(&vec![from_disk; SCANS]).await;
+        node.runtime.sleep(Duration::from_millis(100)).await;
         let applied_index = first.applied_index;
-        let page = begin(&alone, Request::Scan(v1::Scan { applied_index, ..scan(1) })).await;
-        alone.runtime.sleep(Duration::from_millis(100)).await;
+        let page = begin(&node, Request::Scan(v1::Scan { applied_index, ..scan(1) })).await;
+        node.runtime.sleep(Duration::from_millis(100)).await;
         let release = Request::Scan(v1::Scan { release: true, ..scan(1) });
-        let released = alone.link.call(&alone.runtime, &release, LIMIT).await;
+        let released = node.link.call(&node.runtime, &release, LIMIT).await;
         assert!(released.is_ok() && page.borrow().is_none(), "{released:?}");
         disk.unhang();
-        let Response::Scan(page) = end(&alone, page).await else { panic!("an answer of another kind") };
+        let Response::Scan(page) = end(&node, page).await else { panic!("unexpected response") };
         assert_eq!((page.held, page.applied_index), (true, applied_index));
     });
 }

@@ -22,7 +22,7 @@ macro_rules! counts {
             /// Sums over all seeds.
             pub sum: Report,
             /// The number of seeds in which each event occurred.
-            pub met_in: Report,
+            pub seeds_with: Report,
             /// Seeds with an election, a conflict, a snapshot transfer, a crash and a torn write, all of them.
             pub eventful: u64,
         }
@@ -33,7 +33,7 @@ macro_rules! counts {
                 self.seeds += 1;
                 $(
                     self.sum.$name += report.$name;
-                    self.met_in.$name += u64::from(report.$name > 0);
+                    self.seeds_with.$name += u64::from(report.$name > 0);
                 )*
                 self.eventful += u64::from(report.is_eventful());
             }
@@ -45,7 +45,7 @@ macro_rules! counts {
                     torn write", self.seeds, self.eventful)?;
                 writeln!(f, "{:<20} {:>14} {:>10}", "", "total", "in seeds")?;
                 $(writeln!(f, "{:<20} {:>14} {:>10}", stringify!($name).replace('_', " "), self.sum.$name,
-                    self.met_in.$name)?;)*
+                    self.seeds_with.$name)?;)*
                 Ok(())
             }
         }
@@ -70,7 +70,7 @@ counts! {
     /// Replicas that were removed and dropped.
     dropped,
     /// Those replicas that had missed their removal.
-    told_removed,
+    missed_removals,
     /// Power cuts.
     crashes,
     /// Times that a node's processes were killed.
@@ -80,7 +80,7 @@ counts! {
     /// Bits that a bad disk flipped, blocks that it zeroed or misplaced, and files that it truncated or deleted.
     damages,
     /// Writes that a bad disk lost, misdirected or repeated.
-    astray_writes,
+    faulty_writes,
     /// Reads that a bad disk failed.
     failed_reads,
     /// Writes that failed because a disk was full.

@@ -14,7 +14,7 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
 /// The events that have been logged so far. Clones share them.
 #[derive(Clone, Default)]
-pub(crate) struct Heard {
+pub(crate) struct EventLog {
     inner: Arc<Mutex<Counts>>,
 }
 
@@ -30,12 +30,12 @@ struct Counts {
     /// How often each replica was created empty. A second time would lose its votes and entries.
     opened: BTreeMap<u64, u32>,
     dropped: u64,
-    told_removed: u64,
+    missed_removals: u64,
 }
 
-/// Totals of [`Heard`].
+/// Totals of [`EventLog`].
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Story {
+pub(crate) struct EventCounts {
     pub(crate) elections: u64,
     pub(crate) snapshots_installed: u64,
     pub(crate) conflicts: u64,
@@ -43,14 +43,14 @@ pub(crate) struct Story {
     pub(crate) corruptions: u64,
     pub(crate) opened: u64,
     pub(crate) dropped: u64,
-    pub(crate) told_removed: u64,
+    pub(crate) missed_removals: u64,
     /// Replicas that were opened empty more than once.
     pub(crate) opened_again: Vec<u64>,
     /// Shards and terms that had more than one leader.
     pub(crate) double_leaders: Vec<(u64, u64)>,
 }
 
-impl Heard {
+impl EventLog {
     fn lock(&self) -> MutexGuard<'_, Counts> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -60,9 +60,9 @@ impl Heard {
         self.lock().unchecked_index_entries
     }
 
-    pub(crate) fn story(&self) -> Story {
+    pub(crate) fn counts(&self) -> EventCounts {
         let counts = self.lock();
-        Story {
+        EventCounts {
             elections: counts.leads.len() as u64,
             snapshots_installed: counts.snapshots_installed,
             conflicts: counts.conflicts,
@@ -70,7 +70,7 @@ impl Heard {
             corruptions: counts.corruptions,
             opened: counts.opened.len() as u64,
             dropped: counts.dropped,
-            told_removed: counts.told_removed,
+            missed_removals: counts.missed_removals,
             opened_again: counts.opened.iter().filter(|(_, times)| **times > 1).map(|(id, _)| *id).collect(),
             double_leaders: counts.leads.iter().filter(|(_, times)| **times > 1).map(|(at, _)| *at).collect(),
         }
@@ -88,7 +88,7 @@ impl Counts {
             events::INDEX_PAGE_SKIPPED => self.unchecked_index_entries += fields.entries,
             events::REPLICA_CREATED => *self.opened.entry(fields.replica).or_default() += 1,
             events::REPLICA_DELETED => self.dropped += 1,
-            events::REMOVAL_MISSED => self.told_removed += 1,
+            events::REMOVAL_MISSED => self.missed_removals += 1,
             _ => {}
         }
     }
@@ -117,7 +117,7 @@ impl Visit for Fields {
     fn record_debug(&mut self, _: &Field, _: &dyn fmt::Debug) {}
 }
 
-struct Counter(Heard);
+struct Counter(EventLog);
 
 impl<S: Subscriber> Layer<S> for Counter {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
@@ -129,11 +129,11 @@ impl<S: Subscriber> Layer<S> for Counter {
 
 /// Runs `body`, and counts the events that the nodes log in it. `shown`: prints their logs, filtered by `RUST_LOG`,
 /// with the host, core, task and time of each line.
-pub(crate) fn listen<T>(heard: &Heard, shown: bool, body: impl FnOnce() -> T) -> T {
+pub(crate) fn listen<T>(event_log: &EventLog, shown: bool, body: impl FnOnce() -> T) -> T {
     // Elections and missed removals are logged at debug level.
     let debug = ["krita_node::replica", "krita_node::replication"].map(|target| (target, LevelFilter::DEBUG));
     let wanted = Targets::new().with_default(LevelFilter::INFO).with_targets(debug);
-    let counter = Counter(heard.clone()).with_filter(wanted);
+    let counter = Counter(event_log.clone()).with_filter(wanted);
     let counting = tracing_subscriber::registry().with(counter);
     if !shown {
         return tracing::subscriber::with_default(counting, body);

@@ -7,8 +7,8 @@ use krita_proto::v1;
 use krita_runtime::Clock;
 use kritaclient::core::message::Request;
 
-use super::alone::{Alone, beside_one_node};
 use super::background::scrape;
+use super::single_node::{NodeClient, with_one_node};
 
 /// The size of a get's value, and of the one value that each scan returns. Four scans and one get exceed a connection's
 /// send buffer.
@@ -19,11 +19,11 @@ const SCAN_BYTES: usize = 15 << 20;
 ///
 /// # Panics
 /// If the node still works on any of these requests after `limit`.
-pub fn nothing_is_left_behind(seed: u64, scans: usize, gets: usize, limit: Duration) {
+pub fn requests_are_dropped(seed: u64, scans: usize, gets: usize, limit: Duration) {
     // Without a cache, the node receives all requests before it answers the first.
-    beside_one_node(seed, 0, move |mut alone| async move {
+    with_one_node(seed, 0, move |mut node| async move {
         for (key, bytes) in [("get", GET_BYTES), ("scan", SCAN_BYTES)] {
-            assert!(alone.try_put(key, Bytes::from(vec![7; bytes])).await, "{key} is written");
+            assert!(node.try_put(key, Bytes::from(vec![7; bytes])).await, "{key} is written");
         }
         let get = || Request::Get(v1::Get { key: Bytes::from_static(b"get"), ..Default::default() });
         let scan = || {
@@ -31,15 +31,15 @@ pub fn nothing_is_left_behind(seed: u64, scans: usize, gets: usize, limit: Durat
             Request::Scan(v1::Scan { shard: 1, start, items_max: 1, ..Default::default() })
         };
         let requests: Vec<Request> = (0..scans).map(|_| scan()).chain((0..gets).map(|_| get())).collect();
-        let mut silent = alone.another_link().await;
-        silent.only_send(&requests).await;
-        alone.runtime.sleep(limit).await;
-        assert_eq!(in_flight(&alone).await, "0", "{scans} scans and {gets} gets");
+        let mut silent = node.another_link().await;
+        silent.send_without_reading(&requests).await;
+        node.runtime.sleep(limit).await;
+        assert_eq!(in_flight(&node).await, "0", "{scans} scans and {gets} gets");
     });
 }
 
-async fn in_flight(alone: &Alone) -> String {
-    let text = scrape(&alone.runtime, &alone.address).await;
+async fn in_flight(node: &NodeClient) -> String {
+    let text = scrape(&node.runtime, &node.address).await;
     let value = text.lines().find_map(|line| line.strip_prefix("krita_requests_in_flight "));
     value.expect("the metric exists").to_owned()
 }

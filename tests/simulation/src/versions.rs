@@ -6,21 +6,21 @@ use krita_proto::v1;
 use krita_runtime::Clock;
 use kritaclient::core::message::{Request, Response};
 
-use super::alone::{Alone, LIMIT};
-use super::wrong_clock::{SHARDS, Scene, key, put, transact};
+use super::single_node::{LIMIT, NodeClient};
+use super::wrong_clock::{SHARDS, SingleNode, key, put, transact};
 
 const HOUR_MS: i64 = 3_600_000;
 
-async fn call(alone: &mut Alone, request: Request) -> Response {
-    let response = alone.link.call(&alone.runtime, &request, LIMIT).await;
+async fn call(node: &mut NodeClient, request: Request) -> Response {
+    let response = node.link.call(&node.runtime, &request, LIMIT).await;
     response.unwrap_or_else(|error| panic!("{request:?} failed: {error:?}"))
 }
 
 /// The version of each shard's key.
-async fn versions(alone: &mut Alone) -> Vec<u64> {
+async fn versions(node: &mut NodeClient) -> Vec<u64> {
     let mut versions = Vec::new();
     for shard in 1..=SHARDS {
-        match call(alone, Request::Get(v1::Get { key: key(shard), ..v1::Get::default() })).await {
+        match call(node, Request::Get(v1::Get { key: key(shard), ..v1::Get::default() })).await {
             Response::Get(reply) => versions.push(reply.version),
             other => panic!("unexpected response {other:?}"),
         }
@@ -38,19 +38,19 @@ fn put_everywhere() -> Request {
 /// # Panics
 /// If they do not.
 pub fn a_transaction_commits_at_one_version(seed: u64) {
-    let scene = Scene::begin(seed, 0);
-    scene.ask(|mut alone, _| async move { call(&mut alone, put_everywhere()).await });
-    scene.set_clock(HOUR_MS);
-    let mut previous = scene.ask_shard(SHARDS, |mut alone| async move {
-        match call(&mut alone, Request::Put(v1::Put { key: key(SHARDS), ..v1::Put::default() })).await {
+    let cluster = SingleNode::begin(seed, 0);
+    cluster.run_script(|mut node, _| async move { call(&mut node, put_everywhere()).await });
+    cluster.set_clock(HOUR_MS);
+    let mut previous = cluster.run_on_shard(SHARDS, |mut node| async move {
+        match call(&mut node, Request::Put(v1::Put { key: key(SHARDS), ..v1::Put::default() })).await {
             Response::Write(reply) => reply.version,
             other => panic!("unexpected response {other:?}"),
         }
     });
-    scene.set_clock(-HOUR_MS);
-    let first = scene.ask(|mut alone, _| async move {
-        call(&mut alone, put_everywhere()).await;
-        versions(&mut alone).await
+    cluster.set_clock(-HOUR_MS);
+    let first = cluster.run_script(|mut node, _| async move {
+        call(&mut node, put_everywhere()).await;
+        versions(&mut node).await
     });
     assert!(
         first.iter().all(|version| *version == first[0] && *version > previous),
@@ -59,12 +59,12 @@ pub fn a_transaction_commits_at_one_version(seed: u64) {
     let mut commits = 0;
     previous = first[0];
     for pause in (1..=20).map(|number| Duration::from_micros(500 * number)) {
-        scene.ask(move |mut alone, runtime| async move {
-            alone.link.only_send(&[put_everywhere()]).await;
+        cluster.run_script(move |mut node, runtime| async move {
+            node.link.send_without_reading(&[put_everywhere()]).await;
             runtime.sleep(pause).await;
         });
-        scene.set_clock(0);
-        let found = scene.ask(|mut alone, _| async move { versions(&mut alone).await });
+        cluster.set_clock(0);
+        let found = cluster.run_script(|mut node, _| async move { versions(&mut node).await });
         assert!(
             found.iter().all(|version| *version == found[0] && *version >= previous),
             "{pause:?}: {found:?}"
@@ -80,19 +80,19 @@ pub fn a_transaction_commits_at_one_version(seed: u64) {
 /// # Panics
 /// If one does not.
 pub fn advanced_versions_survive_a_restart(seed: u64) {
-    let scene = Scene::begin(seed, 0);
-    let floor = scene.ask(|mut alone, runtime| async move {
+    let cluster = SingleNode::begin(seed, 0);
+    let floor = cluster.run_script(|mut node, runtime| async move {
         let floor = (runtime.wall_clock().0 + HOUR_MS as u64) * 1_000;
         let change = Some(v1::cluster_change::Change::AdvanceVersions(floor));
-        call(&mut alone, Request::ClusterChange(v1::ClusterChange { change, timeout_ms: 0 })).await;
+        call(&mut node, Request::ClusterChange(v1::ClusterChange { change, timeout_ms: 0 })).await;
         floor
     });
-    scene.set_clock(0);
-    let found = scene.ask(|mut alone, _| async move {
+    cluster.set_clock(0);
+    let found = cluster.run_script(|mut node, _| async move {
         for shard in 1..=SHARDS {
-            call(&mut alone, Request::Put(v1::Put { key: key(shard), ..v1::Put::default() })).await;
+            call(&mut node, Request::Put(v1::Put { key: key(shard), ..v1::Put::default() })).await;
         }
-        versions(&mut alone).await
+        versions(&mut node).await
     });
     assert!(found.iter().all(|version| *version > floor), "{found:?} after {floor}");
 }
@@ -103,15 +103,15 @@ pub fn advanced_versions_survive_a_restart(seed: u64) {
 /// # Panics
 /// If it is not.
 pub fn a_page_separates_earlier_from_later_versions(seed: u64) {
-    let scene = Scene::begin(seed, 0);
-    scene.ask(|mut alone, _| async move { call(&mut alone, put_everywhere()).await });
-    scene.set_clock(0);
-    scene.ask(|mut alone, _| async move {
+    let cluster = SingleNode::begin(seed, 0);
+    cluster.run_script(|mut node, _| async move { call(&mut node, put_everywhere()).await });
+    cluster.set_clock(0);
+    cluster.run_script(|mut node, _| async move {
         let mut page = async |values_since| {
             let scan = v1::Scan { shard: 2, values_since, ..v1::Scan::default() };
-            let page = call(&mut alone, Request::Scan(scan)).await;
+            let page = call(&mut node, Request::Scan(scan)).await;
             if values_since != 0 {
-                call(&mut alone, put_everywhere()).await;
+                call(&mut node, put_everywhere()).await;
             }
             match page {
                 Response::Scan(page) => page,

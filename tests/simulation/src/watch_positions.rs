@@ -21,10 +21,10 @@ use krita_runtime::{Clock as _, Network as _};
 use krita_tests::data::key_on;
 use kritaclient::core::message::{Request, Response};
 
-use crate::alone::{Alone, LIMIT};
 use crate::cluster::Cluster;
 use crate::plan::Plan;
 use crate::sharding::scripts::{await_shards, call, change};
+use crate::single_node::{LIMIT, NodeClient};
 
 const SHARDS: u32 = 2;
 const SECOND: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ const AFTER_GRACE: Duration = Duration::from_secs(65);
 
 /// A watch that has not polled for 55 minutes continues. After more than the retention, its recording has stopped.
 pub fn paused_watch_continues_within_the_retention(seed: u64) {
-    let scene = Scene::start(seed, 1);
+    let scene = WatchCluster::start(seed, 1);
     let cursor = scene.on_node(0, start_watch);
     let pause_and_write = |minutes, number| {
         scene.restart(minutes * MINUTE_MS);
@@ -50,7 +50,7 @@ pub fn paused_watch_continues_within_the_retention(seed: u64) {
 
 /// One full disk of three drops no history. A second one does, because every quorum then needs the space.
 pub fn history_outlasts_one_full_disk(seed: u64) {
-    let scene = Scene::start(seed, 3);
+    let scene = WatchCluster::start(seed, 3);
     let cursor = scene.on_node(2, start_watch);
     scene.on_node(2, async |node| put(node, key(1, 0)).await);
     let fill_disk = |position: usize| {
@@ -67,7 +67,7 @@ pub fn history_outlasts_one_full_disk(seed: u64) {
 /// The cursors of a feed stay valid while a shard splits at random positions and is merged again.
 pub fn cursors_survive_repeated_splits_and_merges(seed: u64) {
     const CYCLES: usize = 9;
-    let scene = Scene::start(seed, 1);
+    let scene = WatchCluster::start(seed, 1);
     let cursors = scene.on_node(0, async move |node| {
         let (random, mut cursors) = (Random::new(seed), Vec::new());
         start_watch(node).await;
@@ -94,7 +94,7 @@ pub fn cursors_survive_repeated_splits_and_merges(seed: u64) {
 
 /// A version a minute ahead of the cluster is rejected, for a range and for one key.
 pub fn future_version_is_rejected(seed: u64) {
-    Scene::start(seed, 1).on_node(0, async |node| {
+    WatchCluster::start(seed, 1).on_node(0, async |node| {
         let from = Some(From::AfterVersion(put(node, key(1, 0)).await + 60_000_000));
         for request in [all_keys(from.clone()), only(key(1, 0), from)] {
             assert_eq!(poll(node, request).await, Err(ErrorCode::InvalidArgument));
@@ -104,7 +104,7 @@ pub fn future_version_is_rejected(seed: u64) {
 
 /// After an election, one shard's versions are ahead of time. A watch of a key on another shard accepts them.
 pub fn version_of_a_shard_that_is_ahead_is_accepted(seed: u64) {
-    let scene = Scene::start(seed, 1);
+    let scene = WatchCluster::start(seed, 1);
     scene.on_node(0, async |node| {
         let cursor = start_watch(node).await;
         node.runtime.sleep(5 * SECOND).await;
@@ -126,7 +126,7 @@ pub fn version_of_a_shard_that_is_ahead_is_accepted(seed: u64) {
 
 /// While its node stops and starts, an `EventSource` gets status 200 or no response, with a last ID and without.
 pub fn event_source_survives_a_restart(seed: u64) {
-    let scene = Scene::start(seed, 1);
+    let scene = WatchCluster::start(seed, 1);
     let cursor = scene.on_node(0, start_watch);
     let responses =
         [format!("last-event-id: {cursor}"), "accept: text/event-stream".to_owned()].map(|header| {
@@ -151,13 +151,13 @@ pub fn event_source_survives_a_restart(seed: u64) {
     }
 }
 
-struct Scene {
+struct WatchCluster {
     simulation: Simulation,
     cluster: Cluster,
     client: HostId,
 }
 
-impl Scene {
+impl WatchCluster {
     /// Returns once the cluster has had time to raise its feature version.
     fn start(seed: u64, nodes: usize) -> Self {
         let plan = Plan {
@@ -183,12 +183,16 @@ impl Scene {
         self.cluster.boot_on(0, self.cluster.plan.cores_max);
     }
 
-    fn on_node<T: 'static>(&self, position: usize, script: impl AsyncFnOnce(&mut Alone) -> T + 'static) -> T {
+    fn on_node<T: 'static>(
+        &self,
+        position: usize,
+        script: impl AsyncFnOnce(&mut NodeClient) -> T + 'static,
+    ) -> T {
         let address = self.cluster.nodes[position].address.clone();
         self.simulation.block_on(self.client, async move |runtime: SimRuntime| {
             let until = runtime.now() + LIMIT;
             while runtime.now() < until {
-                match Alone::reach(&runtime, &address).await {
+                match NodeClient::reach(&runtime, &address).await {
                     Some(mut node) => return script(&mut node).await,
                     None => runtime.sleep(SECOND / 20).await,
                 }
@@ -226,7 +230,7 @@ fn only(key: Bytes, from: Option<From>) -> v1::Watch {
     v1::Watch { end: successor(&key), start: key, from, ..Default::default() }
 }
 
-async fn poll(node: &mut Alone, request: v1::Watch) -> Result<v1::WatchReply, ErrorCode> {
+async fn poll(node: &mut NodeClient, request: v1::Watch) -> Result<v1::WatchReply, ErrorCode> {
     match call(node, Request::Watch(request)).await? {
         Response::Watch(reply) => Ok(reply),
         other => panic!("unexpected response to a watch: {other:?}"),
@@ -234,12 +238,12 @@ async fn poll(node: &mut Alone, request: v1::Watch) -> Result<v1::WatchReply, Er
 }
 
 /// Returns the first cursor of a watch of all keys.
-async fn start_watch(node: &mut Alone) -> String {
+async fn start_watch(node: &mut NodeClient) -> String {
     poll(node, all_keys(None)).await.expect("the watch starts").cursor
 }
 
 /// Returns the version.
-async fn put(node: &mut Alone, key: Bytes) -> u64 {
+async fn put(node: &mut NodeClient, key: Bytes) -> u64 {
     match call(node, Request::Put(v1::Put { key, ..Default::default() })).await {
         Ok(Response::Write(reply)) => reply.version,
         other => panic!("unexpected response to a put: {other:?}"),

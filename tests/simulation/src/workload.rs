@@ -65,8 +65,8 @@ impl Scene {
 
     /// Converts a value that was read to its outcome in the history.
     fn read(&self, key: &Bytes, value: &Bytes, version: u64) -> Outcome {
-        let name = data::name_of(key, value).unwrap_or_else(|wrong| {
-            self.violation(wrong);
+        let name = data::name_of(key, value).unwrap_or_else(|error| {
+            self.violation(error);
             Bytes::from_static(b"(never written)")
         });
         Outcome::Read { value: Some(name), version: Some(version) }
@@ -111,14 +111,14 @@ pub(crate) struct Worker {
 }
 
 /// A write's condition, which converts to both the wire format and the history's.
-pub(crate) enum Wish {
+pub(crate) enum WriteCondition {
     None,
     Version(u64),
     /// The whole value.
     Value(Bytes),
 }
 
-impl Wish {
+impl WriteCondition {
     fn to_wire(&self) -> Option<v1::Condition> {
         use v1::condition::Condition as Wire;
         let condition = match self {
@@ -134,7 +134,7 @@ impl Wish {
             Self::None => Condition::None,
             Self::Version(version) => Condition::IfVersion(*version),
             Self::Value(value) => {
-                Condition::IfValue(data::name_of(key, value).unwrap_or_else(|wrong| panic!("{wrong}")))
+                Condition::IfValue(data::name_of(key, value).unwrap_or_else(|error| panic!("{error}")))
             }
         }
     }
@@ -169,11 +169,11 @@ impl Worker {
         let key = scene.keys.plain[self.lane.random.index(scene.keys.plain.len())].clone();
         match self.lane.random.below(100) {
             0..22 => drop(self.get(&key).await),
-            22..44 => drop(self.put(&key, Wish::None).await),
-            44..49 => drop(self.delete(&key, Wish::None).await),
+            22..44 => drop(self.put(&key, WriteCondition::None).await),
+            44..49 => drop(self.delete(&key, WriteCondition::None).await),
             49..59 => self.compare_and_swap(&key, false).await,
             59..66 => self.compare_and_swap(&key, true).await,
-            66..69 => drop(self.put(&key, Wish::Version(0)).await),
+            66..69 => drop(self.put(&key, WriteCondition::Version(0)).await),
             69..72 => self.compare_and_delete(&key).await,
             72..82 => self.increment().await,
             82..87 => self.write_twins().await,
@@ -213,7 +213,7 @@ impl Worker {
                 scene.complete(operation, outcome);
                 Ok(found)
             }
-            Ok(other) => unreachable!("the connection matches kinds: {other:?}"),
+            Ok(other) => unreachable!("the connection checks the response kind: {other:?}"),
             Err(error) => {
                 scene.failed(&error);
                 scene.complete(operation, Outcome::NotApplied);
@@ -222,28 +222,36 @@ impl Worker {
         }
     }
 
-    pub(crate) async fn put(&mut self, key: &Bytes, wish: Wish) -> Result<u64, Error> {
+    pub(crate) async fn put(&mut self, key: &Bytes, condition: WriteCondition) -> Result<u64, Error> {
         let value = self.new_value(key);
-        self.put_value(key, value, wish).await
+        self.put_value(key, value, condition).await
     }
 
-    pub(crate) async fn put_value(&mut self, key: &Bytes, value: Bytes, wish: Wish) -> Result<u64, Error> {
-        let name = data::name_of(key, &value).unwrap_or_else(|wrong| panic!("{wrong}"));
-        let action = Action::Put { value: name, condition: wish.in_history(key) };
+    pub(crate) async fn put_value(
+        &mut self,
+        key: &Bytes,
+        value: Bytes,
+        condition: WriteCondition,
+    ) -> Result<u64, Error> {
+        let name = data::name_of(key, &value).unwrap_or_else(|error| panic!("{error}"));
+        let action = Action::Put { value: name, condition: condition.in_history(key) };
         let request = Request::Put(v1::Put {
             key: key.clone(),
             value,
-            condition: wish.to_wire(),
+            condition: condition.to_wire(),
             ..Default::default()
         });
-        self.write(key, action, wish.kind(), request).await
+        self.write(key, action, condition.kind(), request).await
     }
 
-    async fn delete(&mut self, key: &Bytes, wish: Wish) -> Result<u64, Error> {
-        let action = Action::Delete { condition: wish.in_history(key) };
-        let request =
-            Request::Delete(v1::Delete { key: key.clone(), condition: wish.to_wire(), ..Default::default() });
-        self.write(key, action, wish.kind(), request).await
+    async fn delete(&mut self, key: &Bytes, condition: WriteCondition) -> Result<u64, Error> {
+        let action = Action::Delete { condition: condition.in_history(key) };
+        let request = Request::Delete(v1::Delete {
+            key: key.clone(),
+            condition: condition.to_wire(),
+            ..Default::default()
+        });
+        self.write(key, action, condition.kind(), request).await
     }
 
     async fn write(
@@ -265,7 +273,7 @@ impl Worker {
                 scene.complete(operation, Outcome::Written { version, existed });
                 Ok(reply.version)
             }
-            Ok(other) => unreachable!("the connection matches kinds: {other:?}"),
+            Ok(other) => unreachable!("the connection checks the response kind: {other:?}"),
             Err(error) => {
                 let outcome = scene.failed(&error);
                 scene.complete(operation, outcome);
@@ -276,19 +284,20 @@ impl Worker {
 
     async fn compare_and_swap(&mut self, key: &Bytes, by_value: bool) {
         let Ok(found) = self.get(key).await else { return };
-        let wish = match found {
-            None => Wish::Version(0),
-            Some((value, _)) if by_value => Wish::Value(value),
-            Some((_, version)) => Wish::Version(version),
+        let condition = match found {
+            None => WriteCondition::Version(0),
+            Some((value, _)) if by_value => WriteCondition::Value(value),
+            Some((_, version)) => WriteCondition::Version(version),
         };
-        let _ = self.put(key, wish).await;
+        let _ = self.put(key, condition).await;
     }
 
     async fn compare_and_delete(&mut self, key: &Bytes) {
         let Ok(Some((value, version))) = self.get(key).await else { return };
         let by_value = self.lane.random.chance(0.5);
-        let wish = if by_value { Wish::Value(value) } else { Wish::Version(version) };
-        let _ = self.delete(key, wish).await;
+        let condition =
+            if by_value { WriteCondition::Value(value) } else { WriteCondition::Version(version) };
+        let _ = self.delete(key, condition).await;
     }
 
     async fn increment(&mut self) {
@@ -299,13 +308,13 @@ impl Worker {
         let key = scene.keys.counters[self.lane.random.index(scene.keys.counters.len())].clone();
         let Ok(found) = self.get(&key).await else { return };
         let count = found.as_ref().map_or(0, |(value, _)| count_of(value));
-        let wish = match found {
-            None => Wish::Version(0),
-            Some((value, _)) if self.lane.random.chance(0.5) => Wish::Value(value),
-            Some((_, version)) => Wish::Version(version),
+        let condition = match found {
+            None => WriteCondition::Version(0),
+            Some((value, _)) if self.lane.random.chance(0.5) => WriteCondition::Value(value),
+            Some((_, version)) => WriteCondition::Version(version),
         };
         let value = data::value(&key, &(count + 1).to_string(), 0);
-        let outcome = self.put_value(&key, value, wish).await;
+        let outcome = self.put_value(&key, value, condition).await;
         let mut increments = scene.counts.increments.borrow_mut();
         let (certain, unknown) = increments.entry(key).or_default();
         match outcome {
@@ -327,8 +336,8 @@ impl Worker {
         let name = format!("{}.{}", self.number, self.values);
         let is_delete = self.lane.random.chance(0.15);
         let operations = [left, right].map(|key| match is_delete {
-            true => Part::delete(key, Wish::None),
-            false => Part::put(key.clone(), data::value(&key, &name, 40), Wish::None),
+            true => Part::delete(key, WriteCondition::None),
+            false => Part::put(key.clone(), data::value(&key, &name, 40), WriteCondition::None),
         });
         let _ = self.batch(operations.into()).await;
     }
@@ -365,15 +374,15 @@ impl Worker {
             .collect();
         let other = others[self.lane.random.index(others.len())].clone();
         let value = self.new_value(key);
-        let mut wish = Wish::None;
+        let mut condition = WriteCondition::None;
         if self.lane.random.chance(0.6) {
             let Ok(found) = self.get(key).await else { return };
-            wish = match found {
-                Some((value, _)) if self.lane.random.chance(0.5) => Wish::Value(value),
-                found => Wish::Version(found.map_or(0, |(_, version)| version)),
+            condition = match found {
+                Some((value, _)) if self.lane.random.chance(0.5) => WriteCondition::Value(value),
+                found => WriteCondition::Version(found.map_or(0, |(_, version)| version)),
             };
         }
-        let parts = vec![Part::get(other), Part::put(key.clone(), value, wish)];
+        let parts = vec![Part::get(other), Part::put(key.clone(), value, condition)];
         let _ = self.batch(parts).await;
     }
 
@@ -387,7 +396,7 @@ impl Worker {
             operations: parts.iter().map(Part::to_wire).collect(),
             ..Default::default()
         });
-        let by_value = parts.iter().any(|part| matches!(part.wish, Wish::Value(_)));
+        let by_value = parts.iter().any(|part| matches!(part.condition, WriteCondition::Value(_)));
         let kind = match parts.iter().all(|part| matches!(part.change, Change::Get)) {
             true => CallKind::Read,
             false => CallKind::Write { condition_is_remembered: !by_value },
@@ -407,7 +416,7 @@ impl Worker {
                 }
                 Ok(reply.results)
             }
-            Ok(other) => unreachable!("the connection matches kinds: {other:?}"),
+            Ok(other) => unreachable!("the connection checks the response kind: {other:?}"),
             Err(error) => {
                 self.batch_failed(&parts, operations, &error);
                 Err(error)
@@ -423,7 +432,7 @@ impl Worker {
             _ => None,
         };
         if let Some(culprit) = culprit
-            && parts.get(culprit).is_none_or(|part| matches!(part.wish, Wish::None))
+            && parts.get(culprit).is_none_or(|part| matches!(part.condition, WriteCondition::None))
         {
             scene.violation(format!("operation {culprit} of a batch failed its condition, but has none"));
         }
@@ -468,7 +477,7 @@ impl Worker {
                     scene.complete(operation, outcome);
                 }
             }
-            Ok(other) => unreachable!("the connection matches kinds: {other:?}"),
+            Ok(other) => unreachable!("the connection checks the response kind: {other:?}"),
             Err(error) => {
                 scene.failed(&error);
                 for operation in operations {
@@ -483,7 +492,7 @@ impl Worker {
 pub(crate) struct Part {
     key: Bytes,
     change: Change,
-    wish: Wish,
+    condition: WriteCondition,
 }
 
 enum Change {
@@ -494,23 +503,23 @@ enum Change {
 
 impl Part {
     fn get(key: Bytes) -> Self {
-        Self { key, change: Change::Get, wish: Wish::None }
+        Self { key, change: Change::Get, condition: WriteCondition::None }
     }
 
-    pub(crate) fn put(key: Bytes, value: Bytes, wish: Wish) -> Self {
-        Self { key, change: Change::Put(value), wish }
+    pub(crate) fn put(key: Bytes, value: Bytes, condition: WriteCondition) -> Self {
+        Self { key, change: Change::Put(value), condition }
     }
 
-    fn delete(key: Bytes, wish: Wish) -> Self {
-        Self { key, change: Change::Delete, wish }
+    fn delete(key: Bytes, condition: WriteCondition) -> Self {
+        Self { key, change: Change::Delete, condition }
     }
 
     fn action(&self) -> Action {
-        let condition = self.wish.in_history(&self.key);
+        let condition = self.condition.in_history(&self.key);
         match &self.change {
             Change::Get => Action::Get,
             Change::Put(value) => {
-                let value = data::name_of(&self.key, value).unwrap_or_else(|wrong| panic!("{wrong}"));
+                let value = data::name_of(&self.key, value).unwrap_or_else(|error| panic!("{error}"));
                 Action::Put { value, condition }
             }
             Change::Delete => Action::Delete { condition },
@@ -519,7 +528,7 @@ impl Part {
 
     fn to_wire(&self) -> v1::Operation {
         use v1::operation::Operation as Wire;
-        let (key, condition) = (self.key.clone(), self.wish.to_wire());
+        let (key, condition) = (self.key.clone(), self.condition.to_wire());
         let operation = match &self.change {
             Change::Get => Wire::Get(v1::OperationGet { key, shared: false }),
             Change::Put(value) => Wire::Put(v1::OperationPut { key, value: value.clone(), condition }),

@@ -12,21 +12,21 @@ use kritaclient::ErrorCode;
 use kritaclient::core::call::Attempt;
 use kritaclient::core::message::{Request, Response};
 
-use super::alone::{Alone, LIMIT};
 use super::cluster::Cluster;
 use super::plan::Plan;
+use super::single_node::{LIMIT, NodeClient};
 
 pub(super) const SHARDS: u32 = 4;
 const MINUTE: Duration = Duration::from_secs(60);
 
-pub(super) struct Scene {
+pub(super) struct SingleNode {
     /// Dropping this ends the simulation.
     simulation: Simulation,
     cluster: Cluster,
     client: HostId,
 }
 
-impl Scene {
+impl SingleNode {
     /// Starts a node whose clock is off by `wrong_by_ms`.
     pub(super) fn begin(seed: u64, wrong_by_ms: i64) -> Self {
         let mut plan = Plan::draw(&Random::new(7));
@@ -52,54 +52,54 @@ impl Scene {
     }
 
     /// Runs a client script once all shards serve.
-    pub(super) fn ask<T: 'static, F: Future<Output = T> + 'static>(
+    pub(super) fn run_script<T: 'static, F: Future<Output = T> + 'static>(
         &self,
-        script: impl FnOnce(Alone, SimRuntime) -> F + 'static,
+        script: impl FnOnce(NodeClient, SimRuntime) -> F + 'static,
     ) -> T {
-        self.ask_shards(1..=SHARDS, script)
+        self.run_on_shards(1..=SHARDS, script)
     }
 
     /// Like [`Self::run_script`], but waits for one shard only and writes to no other.
-    pub(super) fn ask_shard<T: 'static, F: Future<Output = T> + 'static>(
+    pub(super) fn run_on_shard<T: 'static, F: Future<Output = T> + 'static>(
         &self,
         shard: u32,
-        script: impl FnOnce(Alone) -> F + 'static,
+        script: impl FnOnce(NodeClient) -> F + 'static,
     ) -> T {
-        self.ask_shards(shard..=shard, |alone, _| script(alone))
+        self.run_on_shards(shard..=shard, |node, _| script(node))
     }
 
-    fn ask_shards<T: 'static, F: Future<Output = T> + 'static>(
+    fn run_on_shards<T: 'static, F: Future<Output = T> + 'static>(
         &self,
         shards: std::ops::RangeInclusive<u32>,
-        script: impl FnOnce(Alone, SimRuntime) -> F + 'static,
+        script: impl FnOnce(NodeClient, SimRuntime) -> F + 'static,
     ) -> T {
         let address = self.cluster.nodes[0].address.clone();
         self.simulation.block_on(self.client, async move |runtime: SimRuntime| {
             let until = runtime.now() + MINUTE;
-            let mut alone = loop {
-                match Alone::reach(&runtime, &address).await {
-                    Some(alone) => break alone,
+            let mut node = loop {
+                match NodeClient::reach(&runtime, &address).await {
+                    Some(node) => break node,
                     None if runtime.now() > until => panic!("the node does not serve"),
                     None => runtime.sleep(Duration::from_millis(100)).await,
                 }
             };
             for shard in shards {
-                while !serves(&mut alone, shard).await {
+                while !serves(&mut node, shard).await {
                     runtime.sleep(Duration::from_millis(100)).await;
                 }
             }
-            script(alone, runtime).await
+            script(node, runtime).await
         })
     }
 }
 
 /// Whether the shard has a leader. Shard 1 must also accept a transaction; the other shards' logs stay unchanged.
-async fn serves(alone: &mut Alone, shard: u32) -> bool {
+async fn serves(node: &mut NodeClient, shard: u32) -> bool {
     let request = match shard {
         1 => transact(1, [get(1)]),
         _ => Request::Get(v1::Get { key: key(shard), ..v1::Get::default() }),
     };
-    match alone.link.call(&alone.runtime, &request, LIMIT).await {
+    match node.link.call(&node.runtime, &request, LIMIT).await {
         Err(Attempt::Refused(error)) => !matches!(error.code, ErrorCode::NotReady | ErrorCode::Unavailable),
         answer => answer.is_ok(),
     }
@@ -117,10 +117,10 @@ fn get(shard: u32) -> Wire {
     Wire::Get(v1::OperationGet { key: key(shard), shared: false })
 }
 
-pub(super) fn transact(home: u32, operations: impl IntoIterator<Item = Wire>) -> Request {
+pub(super) fn transact(coordinator: u32, operations: impl IntoIterator<Item = Wire>) -> Request {
     let operations = operations.into_iter().map(|operation| v1::Operation { operation: Some(operation) });
     let operations = operations.collect();
-    Request::Transact(v1::Transact { shard: home, operations, ..v1::Transact::default() })
+    Request::Transact(v1::Transact { shard: coordinator, operations, ..v1::Transact::default() })
 }
 
 /// The clock is an hour fast while some shards take writes. Once it is corrected, transactions and snapshots must
@@ -129,45 +129,45 @@ pub(super) fn transact(home: u32, operations: impl IntoIterator<Item = Wire>) ->
 ///
 /// # Panics
 /// If a request fails or is delayed.
-pub fn nobody_waits_for_a_clock_that_was_fast(seed: u64) {
+pub fn corrected_fast_clock_delays_no_transaction(seed: u64) {
     let hour_ms = 60 * MINUTE.as_millis() as i64;
-    let scene = Scene::begin(seed, hour_ms);
-    scene.ask(|mut alone, _| async move {
+    let cluster = SingleNode::begin(seed, hour_ms);
+    cluster.run_script(|mut node, _| async move {
         for shard in 1..SHARDS {
-            let written = alone.link.call(&alone.runtime, &transact(shard, [put(shard)]), LIMIT).await;
+            let written = node.link.call(&node.runtime, &transact(shard, [put(shard)]), LIMIT).await;
             assert!(written.is_ok(), "{written:?}");
         }
     });
-    scene.set_clock(-hour_ms);
-    scene.ask(|mut alone, runtime| async move {
+    cluster.set_clock(-hour_ms);
+    cluster.run_script(|mut node, runtime| async move {
         let range = v1::OperationCheckRange { start: Bytes::from_static(b"none"), ..Default::default() };
         let range = v1::OperationCheckRange { end: Bytes::from_static(b"none0"), ..range };
-        let moment = Request::Moment(v1::Moment { shard: SHARDS, ..v1::Moment::default() });
+        let take_snapshot = Request::Moment(v1::Moment { shard: SHARDS, ..v1::Moment::default() });
         for request in [
             transact(1, [put(1)]),
             transact(1, [put(1), put(2)]),
             transact(SHARDS, [put(SHARDS), put(1)]),
             transact(SHARDS, (1..=SHARDS).map(get)),
             transact(SHARDS, [put(SHARDS), Wire::CheckRange(range)]),
-            moment,
+            take_snapshot,
         ] {
             let began = runtime.now();
-            let answer = alone.link.call(&runtime, &request, LIMIT).await;
+            let answer = node.link.call(&runtime, &request, LIMIT).await;
             let took = runtime.now().since(began);
             assert!(answer.is_ok() && took < Duration::from_secs(1), "{request:?} took {took:?}: {answer:?}");
         }
     });
     // Kill the node at successive points of a transaction.
     for pause in (1..=20).map(|number| Duration::from_micros(250 * number)) {
-        scene.ask(move |mut alone, runtime| async move {
-            alone.link.only_send(&[transact(1, [put(1), put(2), put(3)])]).await;
+        cluster.run_script(move |mut node, runtime| async move {
+            node.link.send_without_reading(&[transact(1, [put(1), put(2), put(3)])]).await;
             runtime.sleep(pause).await;
         });
-        scene.set_clock(0);
-        scene.ask(move |mut alone, _| async move {
+        cluster.set_clock(0);
+        cluster.run_script(move |mut node, _| async move {
             for shard in 1..=3 {
                 let put = v1::Put { key: key(shard), ..v1::Put::default() };
-                let written = alone.link.call(&alone.runtime, &Request::Put(put), LIMIT).await;
+                let written = node.link.call(&node.runtime, &Request::Put(put), LIMIT).await;
                 assert!(written.is_ok(), "{pause:?} after a transaction: {written:?}");
             }
         });
@@ -175,7 +175,7 @@ pub fn nobody_waits_for_a_clock_that_was_fast(seed: u64) {
 }
 
 /// Settles the write with this ID, which was sent `age` ago. Returns whether it was applied.
-pub(super) async fn settle(alone: &mut Alone, id: v1::RequestId, age: Duration) -> Result<bool, Attempt> {
+pub(super) async fn settle(node: &mut NodeClient, id: v1::RequestId, age: Duration) -> Result<bool, Attempt> {
     let settle = v1::Settle {
         shard: 1,
         request_id: Some(id),
@@ -183,14 +183,14 @@ pub(super) async fn settle(alone: &mut Alone, id: v1::RequestId, age: Duration) 
         timeout_ms: 2_000,
         ..v1::Settle::default()
     };
-    match alone.link.call(&alone.runtime, &Request::Settle(settle), LIMIT).await? {
+    match node.link.call(&node.runtime, &Request::Settle(settle), LIMIT).await? {
         Response::Settle(reply) => Ok(reply.applied),
-        other => panic!("an answer of another kind: {other:?}"),
+        other => panic!("unexpected response: {other:?}"),
     }
 }
 
 /// Returns the ID for a session's first write, with a registration deadline ten seconds ahead of log time.
-pub(super) async fn first_of(session: u64, alone: &mut Alone) -> v1::RequestId {
+pub(super) async fn first_request_id(session: u64, node: &mut NodeClient) -> v1::RequestId {
     let id = v1::RequestId {
         session,
         sequence: 1,
@@ -198,7 +198,7 @@ pub(super) async fn first_of(session: u64, alone: &mut Alone) -> v1::RequestId {
         register_until_ms: 1,
         ..Default::default()
     };
-    match alone.link.call(&alone.runtime, &put_as(id), LIMIT).await {
+    match node.link.call(&node.runtime, &put_as(id), LIMIT).await {
         Err(Attempt::Refused(error)) if error.session_refused() => {
             v1::RequestId { register_until_ms: error.message.log_time_ms + 10_000, ..id }
         }
@@ -215,16 +215,16 @@ fn put_as(id: v1::RequestId) -> Request {
 ///
 /// # Panics
 /// If the write is not settled as not applied, or still is after that time.
-pub fn a_first_write_that_never_came_is_settled_whoever_leads(seed: u64) {
-    let scene = Scene::begin(seed, 0);
-    scene.ask(|mut alone, runtime| async move {
-        let never_sent = first_of(7, &mut alone).await;
+pub fn lost_first_write_is_settled_by_log_time(seed: u64) {
+    let cluster = SingleNode::begin(seed, 0);
+    cluster.run_script(|mut node, runtime| async move {
+        let never_sent = first_request_id(7, &mut node).await;
         runtime.sleep(Duration::from_secs(12)).await;
         // With this age, the write could have been sent before the current leader was elected.
-        let settled = settle(&mut alone, never_sent, MINUTE).await;
+        let settled = settle(&mut node, never_sent, MINUTE).await;
         assert!(matches!(settled, Ok(false)), "{settled:?}");
         runtime.sleep(Duration::from_secs(30)).await;
-        let settled = settle(&mut alone, never_sent, 2 * MINUTE).await;
+        let settled = settle(&mut node, never_sent, 2 * MINUTE).await;
         match settled {
             Err(Attempt::Refused(error)) => assert_eq!(error.code, ErrorCode::UnknownOutcome, "{error:?}"),
             other => panic!("the outcome must be unknown by now: {other:?}"),
@@ -238,28 +238,28 @@ pub fn a_first_write_that_never_came_is_settled_whoever_leads(seed: u64) {
 ///
 /// # Panics
 /// If either write is settled wrongly.
-pub fn no_write_is_denied_after_a_step_of_log_time(seed: u64) {
+pub fn clock_jump_never_settles_an_applied_write_as_not_applied(seed: u64) {
     let slow_ms = 25 * MINUTE.as_millis() as i64;
-    let scene = Scene::begin(seed, -slow_ms);
-    let id = scene.ask(|mut alone, runtime| async move {
-        let id = first_of(7, &mut alone).await;
-        let written = alone.link.call(&runtime, &put_as(id), LIMIT).await;
+    let cluster = SingleNode::begin(seed, -slow_ms);
+    let id = cluster.run_script(|mut node, runtime| async move {
+        let id = first_request_id(7, &mut node).await;
+        let written = node.link.call(&runtime, &put_as(id), LIMIT).await;
         assert!(written.is_ok(), "{written:?}");
         id
     });
-    let sent = scene.simulation.now();
-    scene.set_clock(slow_ms);
-    let simulation = scene.simulation.clone();
-    scene.ask(move |mut alone, runtime| async move {
+    let sent = cluster.simulation.now();
+    cluster.set_clock(slow_ms);
+    let simulation = cluster.simulation.clone();
+    cluster.run_script(move |mut node, runtime| async move {
         let age = simulation.now() - sent + Duration::from_secs(1);
-        let settled = settle(&mut alone, id, age).await;
+        let settled = settle(&mut node, id, age).await;
         match settled {
             Err(Attempt::Refused(error)) => assert_eq!(error.code, ErrorCode::UnknownOutcome, "{error:?}"),
             other => panic!("the write was applied, but is settled as {other:?}"),
         }
         runtime.sleep(Duration::from_secs(20)).await;
         let never_sent = v1::RequestId { session: 8, ..id };
-        let settled = settle(&mut alone, never_sent, Duration::from_secs(12)).await;
+        let settled = settle(&mut node, never_sent, Duration::from_secs(12)).await;
         assert!(matches!(settled, Ok(false)), "{settled:?}");
     });
 }

@@ -48,12 +48,12 @@ pub(crate) struct Link {
     /// Bytes that may be in flight in one direction.
     pub(crate) capacity: usize,
     /// Most bytes that one read or write moves.
-    pub(crate) piece: usize,
+    pub(crate) chunk: usize,
 }
 
 impl Default for Link {
     fn default() -> Self {
-        Self { capacity: 256 * 1024, piece: usize::MAX }
+        Self { capacity: 256 * 1024, chunk: usize::MAX }
     }
 }
 
@@ -329,7 +329,7 @@ impl AsyncRead for MemoryStream {
             pipe.reader = Some(context.waker().clone());
             return Poll::Pending;
         }
-        let length = buffer.len().min(pipe.bytes.len()).min(self.link.piece);
+        let length = buffer.len().min(pipe.bytes.len()).min(self.link.chunk);
         for (place, byte) in buffer.iter_mut().zip(pipe.bytes.drain(..length)) {
             *place = byte;
         }
@@ -344,7 +344,7 @@ impl AsyncWrite for MemoryStream {
         if pipe.reader_gone || pipe.ended {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        let length = bytes.len().min(self.link.capacity - pipe.bytes.len()).min(self.link.piece);
+        let length = bytes.len().min(self.link.capacity - pipe.bytes.len()).min(self.link.chunk);
         if length == 0 {
             pipe.writer = Some(context.waker().clone());
             return Poll::Pending;
@@ -369,7 +369,7 @@ impl AsyncWrite for MemoryStream {
 
 impl World {
     /// Lets ready tasks run, so that listeners start to listen.
-    pub(crate) async fn sleep_a_moment(&self) {
+    pub(crate) async fn let_tasks_run(&self) {
         self.sleep(Duration::from_millis(1)).await;
     }
 }

@@ -16,9 +16,9 @@ mod world;
 use std::fmt;
 use std::time::Duration;
 
-pub use spot::{Damage, Place};
+pub use spot::{Damage, Location};
 
-use crate::trace::{self, Heard};
+use crate::trace::{self, EventLog};
 use world::World;
 
 /// Within this virtual time after the corruption, the replicas must be equal or the node must have refused to start.
@@ -38,7 +38,7 @@ pub enum Role {
 
 /// When the corruption happens.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Moment {
+pub enum Timing {
     /// After the node was killed, before it is started again.
     AtRest,
     /// While the node runs. It is killed and restarted later.
@@ -49,28 +49,28 @@ pub enum Moment {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Case {
     /// What is corrupted.
-    pub place: Place,
+    pub location: Location,
     /// How it is corrupted.
     pub damage: Damage,
     /// On which node.
     pub role: Role,
     /// When.
-    pub moment: Moment,
+    pub timing: Timing,
 }
 
 impl Case {
     /// Every case.
     pub fn all() -> Vec<Self> {
         let mut cases = Vec::new();
-        for place in Place::ALL {
+        for location in Location::ALL {
             for damage in Damage::ALL {
                 for role in [Role::Leader, Role::Follower] {
-                    for moment in [Moment::AtRest, Moment::Running] {
+                    for timing in [Timing::AtRest, Timing::Running] {
                         // A running node seals its last batch almost at once.
-                        if place == Place::UnsealedBatch && moment == Moment::Running {
+                        if location == Location::UnsealedBatch && timing == Timing::Running {
                             continue;
                         }
-                        cases.push(Self { place, damage, role, moment });
+                        cases.push(Self { location, damage, role, timing });
                     }
                 }
             }
@@ -82,7 +82,7 @@ impl Case {
 /// Formats a case as `KRITA_CASE` expects it: `SegmentHeader/Flipped/Leader/AtRest`.
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}/{:?}/{:?}/{:?}", self.place, self.damage, self.role, self.moment)
+        write!(f, "{:?}/{:?}/{:?}/{:?}", self.location, self.damage, self.role, self.timing)
     }
 }
 
@@ -112,16 +112,18 @@ pub enum Outcome {
 
 impl Outcome {
     /// Explains why this outcome is unacceptable. In every case the node must recover without intervention.
-    pub fn objection(&self, case: &Case) -> Option<String> {
-        let place = case.place;
+    pub fn problem(&self, case: &Case) -> Option<String> {
+        let location = case.location;
         match self {
             Self::Heals { restarts } if *restarts > 1 => Some(format!("it took {restarts} restarts")),
             Self::Heals { .. } => None,
             // The marker is an empty file.
-            Self::Absent if place == Place::Created => None,
+            Self::Absent if location == Location::Created => None,
             Self::Absent => Some("the location does not exist in this cluster's files".to_owned()),
             Self::Refuses { message } => Some(format!("the node refuses to run: {message}")),
-            Self::ReadsFail => Some("clients receive corruption errors although other replicas are intact".to_owned()),
+            Self::ReadsFail => {
+                Some("clients receive corruption errors although other replicas are intact".to_owned())
+            }
             Self::StaysOut { what } => Some(format!("the node has not recovered: {what}")),
         }
     }
@@ -132,14 +134,14 @@ impl Outcome {
 /// to a new log. Then the other nodes return and repair them.
 ///
 /// # Errors
-/// What is wrong, as text.
-pub fn forget_and_move(seed: u64, shown: bool) -> Result<(), String> {
-    let heard = Heard::default();
-    trace::listen(&heard, shown, || {
-        let mut world = World::new(seed, heard.clone());
-        world.begin(Place::ManifestFirst);
-        world.forget_and_move();
-        let violations = world.judge();
+/// The violations, as text.
+pub fn move_suspect_replicas(seed: u64, shown: bool) -> Result<(), String> {
+    let event_log = EventLog::default();
+    trace::listen(&event_log, shown, || {
+        let mut world = World::new(seed, event_log.clone());
+        world.begin(Location::ManifestFirst);
+        world.move_suspect_replicas();
+        let violations = world.finish();
         if violations.is_empty() { Ok(()) } else { Err(violations.join("\n")) }
     })
 }
@@ -149,14 +151,14 @@ pub fn forget_and_move(seed: u64, shown: bool) -> Result<(), String> {
 /// detection, and until the replicas were equal.
 ///
 /// # Errors
-/// What is wrong, as text.
+/// The violations, as text.
 pub fn diverge(seed: u64, shown: bool) -> Result<(Duration, Duration), String> {
-    let heard = Heard::default();
-    trace::listen(&heard, shown, || {
-        let mut world = World::new(seed, heard.clone());
-        world.begin(Place::ManifestFirst);
+    let event_log = EventLog::default();
+    trace::listen(&event_log, shown, || {
+        let mut world = World::new(seed, event_log.clone());
+        world.begin(Location::ManifestFirst);
         let found = world.diverge();
-        let violations = world.judge();
+        let violations = world.finish();
         if violations.is_empty() { found } else { Err(violations.join("\n")) }
     })
 }
@@ -166,12 +168,12 @@ pub fn diverge(seed: u64, shown: bool) -> Result<(Duration, Duration), String> {
 /// # Errors
 /// The violations, as text.
 pub fn run(case: Case, seed: u64, shown: bool) -> Result<Outcome, String> {
-    let heard = Heard::default();
-    trace::listen(&heard, shown, || {
-        let mut world = World::new(seed, heard.clone());
-        world.begin(case.place);
+    let event_log = EventLog::default();
+    trace::listen(&event_log, shown, || {
+        let mut world = World::new(seed, event_log.clone());
+        world.begin(case.location);
         let mut outcome = world.play(case);
-        let mut violations = world.judge();
+        let mut violations = world.finish();
         if violations.iter().any(|violation| violation.contains("CORRUPTION:")) {
             // The error is truthful, but another replica should have served the read.
             outcome = Outcome::ReadsFail;
@@ -179,7 +181,7 @@ pub fn run(case: Case, seed: u64, shown: bool) -> Result<Outcome, String> {
                 .retain(|violation| !violation.contains("CORRUPTION:") && violation != world::NOT_SERVED);
         }
         if let Outcome::Refuses { message } = &outcome
-            && let Some(file) = world.damaged_file()
+            && let Some(file) = world.corrupted_file()
             && !message.contains(&file)
         {
             violations.push(format!("the node refuses without naming {file}: {message}"));

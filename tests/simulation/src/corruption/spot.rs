@@ -16,7 +16,7 @@ const LOG: &str = "/data/log-000";
 
 /// The part of a node's files that is corrupted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Place {
+pub enum Location {
     /// The header of the segment that is being written.
     SegmentHeader,
     /// An entry after the checkpoint, followed by more batches.
@@ -55,7 +55,7 @@ pub enum Place {
     Created,
 }
 
-impl Place {
+impl Location {
     /// Every kind.
     pub const ALL: [Self; 18] = [
         Self::SegmentHeader,
@@ -147,12 +147,12 @@ pub(crate) struct Target {
 
 /// One byte of one file.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Spot {
+pub(crate) struct FilePosition {
     pub(crate) path: PathBuf,
     pub(crate) offset: u64,
 }
 
-impl Spot {
+impl FilePosition {
     /// The file's name without its directory.
     pub(crate) fn file_name(&self) -> String {
         self.path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
@@ -160,31 +160,31 @@ impl Spot {
 }
 
 /// Finds a location of this kind on the disk, if one exists now.
-pub(crate) fn find(disk: &DiskControl, place: Place, target: &Target) -> Option<Spot> {
+pub(crate) fn find(disk: &DiskControl, location: Location, target: &Target) -> Option<FilePosition> {
     let small = |name: &str| {
         let path = PathBuf::from("/data").join(name);
         let length = disk.read(&path)?.len() as u64;
-        Some(Spot { path, offset: length.saturating_sub(1).min(24) })
+        Some(FilePosition { path, offset: length.saturating_sub(1).min(24) })
     };
-    match place {
-        Place::Identity => small("identity"),
-        Place::Cluster => small("cluster"),
-        Place::Ownership => small("ownership"),
-        Place::Created => small("log-000.created"),
-        Place::SegmentHeader
-        | Place::ReplayBatch
-        | Place::LiveValue
-        | Place::LastBatch
-        | Place::UnsealedBatch
-        | Place::Spare
-        | Place::ManifestFirst
-        | Place::ManifestLast
-        | Place::RunData
-        | Place::RunSegments
-        | Place::RunFilter
-        | Place::RunIndex
-        | Place::RunFooter
-        | Place::CheckpointMeta => Image::of(disk)?.find(place, target),
+    match location {
+        Location::Identity => small("identity"),
+        Location::Cluster => small("cluster"),
+        Location::Ownership => small("ownership"),
+        Location::Created => small("log-000.created"),
+        Location::SegmentHeader
+        | Location::ReplayBatch
+        | Location::LiveValue
+        | Location::LastBatch
+        | Location::UnsealedBatch
+        | Location::Spare
+        | Location::ManifestFirst
+        | Location::ManifestLast
+        | Location::RunData
+        | Location::RunSegments
+        | Location::RunFilter
+        | Location::RunIndex
+        | Location::RunFooter
+        | Location::CheckpointMeta => Image::of(disk)?.find(location, target),
     }
 }
 
@@ -194,7 +194,7 @@ pub(crate) fn has_unsealed_batch(disk: &DiskControl) -> bool {
 }
 
 /// Corrupts the block that contains `spot`. Returns false if that changes nothing.
-pub(crate) fn damage(disk: &DiskControl, spot: &Spot, damage: Damage) -> bool {
+pub(crate) fn damage(disk: &DiskControl, spot: &FilePosition, damage: Damage) -> bool {
     let before = disk.read(&spot.path).expect("it was just found");
     let block = spot.offset / BLOCK_SIZE as u64;
     match damage {
@@ -220,7 +220,7 @@ pub(crate) fn damage(disk: &DiskControl, spot: &Spot, damage: Damage) -> bool {
 }
 
 /// Finds a different, non-zero block: in the same file if possible, otherwise in the same directory.
-fn another_block(disk: &DiskControl, spot: &Spot, content: &[u8]) -> Option<(PathBuf, u64)> {
+fn another_block(disk: &DiskControl, spot: &FilePosition, content: &[u8]) -> Option<(PathBuf, u64)> {
     let here = (spot.offset / BLOCK_SIZE as u64) as usize;
     let blocks: Vec<&[u8]> = content.chunks(BLOCK_SIZE).collect();
     let is_other =
@@ -229,14 +229,14 @@ fn another_block(disk: &DiskControl, spot: &Spot, content: &[u8]) -> Option<(Pat
     if let Some(number) = below.chain(here + 1..blocks.len()).find(is_other) {
         return Some((spot.path.clone(), number as u64));
     }
-    let is_beside = |path: &PathBuf| path.parent() == spot.path.parent() && *path != spot.path;
+    let is_sibling = |path: &PathBuf| path.parent() == spot.path.parent() && *path != spot.path;
     let holds = |path: &PathBuf| {
         disk.read(path).is_some_and(|other| {
             let first = &other[..other.len().min(BLOCK_SIZE)];
             first.iter().any(|byte| *byte != 0) && first != blocks[here]
         })
     };
-    disk.files().into_iter().find(|path| is_beside(path) && holds(path)).map(|path| (path, 0))
+    disk.files().into_iter().find(|path| is_sibling(path) && holds(path)).map(|path| (path, 0))
 }
 
 /// A copy of a log's files, and the inspector's report on them.
@@ -291,25 +291,28 @@ impl Image {
             Ok(())
         })
         .expect("memory does not fail");
-        let name_of = |life: u64| report.segments.iter().find(|segment| segment.segment.0 == life);
+        let name_of =
+            |generation: u64| report.segments.iter().find(|segment| segment.segment.0 == generation);
         let batches = found
             .into_iter()
-            .filter_map(|(life, batch)| Some(Batch { file: name_of(life)?.file.clone(), ..batch }))
+            .filter_map(|(generation, batch)| {
+                Some(Batch { file: name_of(generation)?.file.clone(), ..batch })
+            })
             .collect();
         Some(Self { files, report, batches })
     }
 
-    fn find(&self, place: Place, target: &Target) -> Option<Spot> {
-        match place {
-            Place::SegmentHeader => {
+    fn find(&self, location: Location, target: &Target) -> Option<FilePosition> {
+        match location {
+            Location::SegmentHeader => {
                 let used = self.report.segments.iter().filter(|file| file.state == SegmentState::Used);
                 self.spot(&used.max_by_key(|segment| segment.segment.0)?.file, 26)
             }
-            Place::Spare => {
+            Location::Spare => {
                 let lives = &self.report.manifest.as_ref()?.lives;
                 // A used segment is spare too once the manifest no longer lists its generation.
-                let is_over = |life: &SegmentId| {
-                    lives.last().is_some_and(|newest| life < newest) && !lives.contains(life)
+                let is_over = |generation: &SegmentId| {
+                    lives.last().is_some_and(|newest| generation < newest) && !lives.contains(generation)
                 };
                 let is_spare = |file: &&SegmentSummary| {
                     file.state == SegmentState::Spare
@@ -317,15 +320,15 @@ impl Image {
                 };
                 self.spot(&self.report.segments.iter().find(is_spare)?.file, 26)
             }
-            Place::UnsealedBatch if self.is_sealed() => None,
-            Place::LastBatch | Place::UnsealedBatch => {
+            Location::UnsealedBatch if self.is_sealed() => None,
+            Location::LastBatch | Location::UnsealedBatch => {
                 let batch = self.batches.iter().rfind(|batch| !batch.entries.is_empty())?;
                 self.spot(&batch.file, batch.offset + 70)
             }
-            Place::ReplayBatch => self.replay_batch(target),
-            Place::LiveValue => self.live_value(target),
-            Place::ManifestFirst => self.spot(&self.report.manifest.as_ref()?.file, 42),
-            Place::ManifestLast => {
+            Location::ReplayBatch => self.replay_batch(target),
+            Location::LiveValue => self.live_value(target),
+            Location::ManifestFirst => self.spot(&self.report.manifest.as_ref()?.file, 42),
+            Location::ManifestLast => {
                 let name = &self.report.manifest.as_ref()?.file;
                 let mut last = 0;
                 let mut note = |frame: &krita_engine::inspect::FrameInfo| {
@@ -335,13 +338,13 @@ impl Image {
                 inspect_manifest(&self.files[name], name, &mut note).expect("memory does not fail");
                 self.spot(name, last + 42)
             }
-            Place::RunData => self.block(b"KRUN", 1, target),
-            Place::RunSegments => self.block(b"KRUN", 3, target),
-            Place::RunFilter => self.block(b"KRUN", 4, target),
-            Place::RunIndex => self.block(b"KRUN", 5, target),
-            Place::RunFooter => self.block(b"KRUN", 6, target),
-            Place::CheckpointMeta => self.block(b"KCHK", 2, target),
-            Place::Identity | Place::Cluster | Place::Ownership | Place::Created => None,
+            Location::RunData => self.block(b"KRUN", 1, target),
+            Location::RunSegments => self.block(b"KRUN", 3, target),
+            Location::RunFilter => self.block(b"KRUN", 4, target),
+            Location::RunIndex => self.block(b"KRUN", 5, target),
+            Location::RunFooter => self.block(b"KRUN", 6, target),
+            Location::CheckpointMeta => self.block(b"KCHK", 2, target),
+            Location::Identity | Location::Cluster | Location::Ownership | Location::Created => None,
         }
     }
 
@@ -349,8 +352,8 @@ impl Image {
         self.report.chain.is_none_or(|chain| chain.sealed)
     }
 
-    fn spot(&self, file: &str, offset: u64) -> Option<Spot> {
-        Some(Spot { path: PathBuf::from(LOG).join(file), offset })
+    fn spot(&self, file: &str, offset: u64) -> Option<FilePosition> {
+        Some(FilePosition { path: PathBuf::from(LOG).join(file), offset })
     }
 
     fn applied(&self, shard: u32) -> u64 {
@@ -359,7 +362,7 @@ impl Image {
     }
 
     /// The shard's first entry after its checkpoint that is not in the last batch.
-    fn replay_batch(&self, target: &Target) -> Option<Spot> {
+    fn replay_batch(&self, target: &Target) -> Option<FilePosition> {
         let applied = self.applied(target.shard);
         let (_, before_last) = self.batches.split_last()?;
         before_last.iter().find_map(|batch| {
@@ -370,7 +373,7 @@ impl Image {
     }
 
     /// The newest copy of a value that the checkpoint covers.
-    fn live_value(&self, target: &Target) -> Option<Spot> {
+    fn live_value(&self, target: &Target) -> Option<FilePosition> {
         // The cold key is the shard's first write, so any run of the shard covers it.
         let mut shards = self.report.manifest.iter().flat_map(|manifest| &manifest.shards);
         if !shards.any(|found| found.shard.0 == target.shard && !found.runs.is_empty()) {
@@ -388,7 +391,7 @@ impl Image {
 
     /// The first block of this kind in the shard's newest file that has one. A block has `magic` at offset 8, the shard
     /// at 16 and the kind at 20.
-    fn block(&self, magic: &[u8; 4], kind: u32, target: &Target) -> Option<Spot> {
+    fn block(&self, magic: &[u8; 4], kind: u32, target: &Target) -> Option<FilePosition> {
         let word = |block: &[u8], at: usize| {
             block.get(at..at + 4).map(|bytes| u32::from_le_bytes(bytes.try_into().expect("four bytes")))
         };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-use super::{Case, Damage, GAP_MAX, HEALS_WITHIN, Moment, Outcome, Place, Role};
+use super::{Case, Damage, GAP_MAX, HEALS_WITHIN, Location, Outcome, Role, Timing};
 
 /// The text of the golden file.
 pub fn render(outcomes: &BTreeMap<Case, Outcome>) -> String {
@@ -19,12 +19,12 @@ pub fn render(outcomes: &BTreeMap<Case, Outcome>) -> String {
         GAP_MAX.as_secs(),
         HEALS_WITHIN.as_secs()
     );
-    for place in Place::ALL {
+    for location in Location::ALL {
         for damage in Damage::ALL {
-            let _ = write!(text, "| {} | {} |", place.name(), damage.name());
+            let _ = write!(text, "| {} | {} |", location.name(), damage.name());
             for role in [Role::Leader, Role::Follower] {
-                for moment in [Moment::AtRest, Moment::Running] {
-                    let outcome = outcomes.get(&Case { place, damage, role, moment });
+                for timing in [Timing::AtRest, Timing::Running] {
+                    let outcome = outcomes.get(&Case { location, damage, role, timing });
                     let _ = write!(text, " {} |", outcome.map_or("-".to_owned(), cell));
                 }
             }

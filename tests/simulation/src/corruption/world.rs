@@ -10,15 +10,15 @@ use krita_runtime::Clock;
 use krita_runtime::sim::{DiskControl, HostId, Simulation};
 use kritaclient::RetryPolicy;
 
-use super::spot::{self, Spot, Target};
-use super::{Case, Damage, GAP_MAX, HEALS_WITHIN, Moment, Outcome, Place, Role};
+use super::spot::{self, FilePosition, Target};
+use super::{Case, Damage, GAP_MAX, HEALS_WITHIN, Location, Outcome, Role, Timing};
 use crate::checks::{self, Statuses};
 use crate::client::{ClientOptions, Lane, Shared};
 use crate::cluster::{CLUSTER_NAME, Cluster, State};
 use crate::observer::{self, Observed};
 use crate::plan::Plan;
-use crate::trace::Heard;
-use crate::workload::{Counts, Part, Scene, Wish, Worker};
+use crate::trace::EventLog;
+use crate::workload::{Counts, Part, Scene, Worker, WriteCondition};
 use krita_tests::data::{self, Keys, key_on};
 use krita_tests::history::Recorder;
 use krita_tests::linearizability::{self, Verdict};
@@ -59,10 +59,10 @@ pub(crate) struct World {
     client: HostId,
     options: Rc<ClientOptions>,
     shared: Rc<RefCell<Shared>>,
-    heard: Heard,
+    event_log: EventLog,
     /// The value of the target's cold key.
     cold: Rc<RefCell<Bytes>>,
-    spot: Option<Spot>,
+    spot: Option<FilePosition>,
     /// The fatal errors of the corrupted node.
     failures: Vec<String>,
     lanes: u64,
@@ -108,7 +108,7 @@ fn small_keys(shard: u32) -> Vec<Bytes> {
 }
 
 impl World {
-    pub(crate) fn new(seed: u64, heard: Heard) -> Self {
+    pub(crate) fn new(seed: u64, event_log: EventLog) -> Self {
         let plan = plan();
         let simulation = Simulation::new(seed, plan.options());
         let cluster = Rc::new(Cluster::new(&simulation, &plan));
@@ -143,7 +143,7 @@ impl World {
             client,
             options,
             shared,
-            heard,
+            event_log,
             cold: Rc::default(),
             spot: None,
             failures: Vec::new(),
@@ -197,7 +197,7 @@ impl World {
 
     /// Starts the cluster and writes its data: cold and small keys that the checkpoints cover, hot keys over several
     /// segments, and a few writes after the checkpoints.
-    pub(crate) fn begin(&mut self, place: Place) {
+    pub(crate) fn begin(&mut self, location: Location) {
         for position in 0..self.cluster.nodes.len() {
             self.cluster.boot(position);
         }
@@ -208,7 +208,7 @@ impl World {
         let cold = self.cold.clone();
         let filled = self.script(Duration::from_secs(60), None, |worker| fill(worker, cold));
         assert!(filled, "the initial writes time out");
-        if place == Place::CheckpointMeta {
+        if location == Location::CheckpointMeta {
             self.open_sessions();
         }
         self.settle(Duration::from_secs(2), None);
@@ -252,11 +252,11 @@ impl World {
             Role::Leader => leader,
             Role::Follower => (leader + 1) % self.cluster.nodes.len(),
         };
-        if case.place == Place::ReplayBatch {
-            self.write_behind_the_checkpoint(victim);
+        if case.location == Location::ReplayBatch {
+            self.write_after_checkpoint(victim);
         }
-        if case.moment == Moment::AtRest {
-            if case.place == Place::UnsealedBatch {
+        if case.timing == Timing::AtRest {
+            if case.location == Location::UnsealedBatch {
                 self.write_until(victim, spot::has_unsealed_batch);
             }
             self.cluster.kill(victim);
@@ -265,13 +265,13 @@ impl World {
         if !self.damage(case, victim) {
             return Outcome::Absent;
         }
-        if case.moment == Moment::AtRest {
+        if case.timing == Timing::AtRest {
             self.cluster.boot(victim);
         }
         self.load(victim);
         let outcome = self.wait_for_outcome(victim);
         let Outcome::Heals { restarts } = outcome else { return outcome };
-        if case.moment == Moment::AtRest {
+        if case.timing == Timing::AtRest {
             return Outcome::Heals { restarts };
         }
         // The next start detects what the running node has missed.
@@ -309,9 +309,9 @@ impl World {
 
     /// Writes to the target until the node's log has entries after its checkpoint. The last checkpoint may have covered
     /// all earlier writes.
-    pub(super) fn write_behind_the_checkpoint(&mut self, victim: usize) {
+    pub(super) fn write_after_checkpoint(&mut self, victim: usize) {
         let target = self.target();
-        self.write_until(victim, move |disk| spot::find(disk, Place::ReplayBatch, &target).is_some());
+        self.write_until(victim, move |disk| spot::find(disk, Location::ReplayBatch, &target).is_some());
     }
 
     fn target(&self) -> Target {
@@ -321,15 +321,15 @@ impl World {
     /// Corrupts the case's location. Returns false if it does not exist, or if nothing changes.
     fn damage(&mut self, case: Case, victim: usize) -> bool {
         let disk = self.simulation.disk(self.cluster.nodes[victim].host);
-        let Some(spot) = spot::find(&disk, case.place, &self.target()) else { return false };
+        let Some(spot) = spot::find(&disk, case.location, &self.target()) else { return false };
         tracing::info!(%case, node = victim + 1, path = %spot.path.display(), offset = spot.offset, "corrupted");
         let changed = spot::damage(&disk, &spot, case.damage);
         self.spot = Some(spot);
         changed
     }
 
-    pub(crate) fn damaged_file(&self) -> Option<String> {
-        self.spot.as_ref().map(Spot::file_name)
+    pub(crate) fn corrupted_file(&self) -> Option<String> {
+        self.spot.as_ref().map(FilePosition::file_name)
     }
 
     /// Reads and writes all shards, and checks that none is unavailable for long.
@@ -372,7 +372,7 @@ impl World {
                 self.cluster.boot(victim);
             }
             self.settle(Duration::from_millis(500), Some(victim));
-            match self.what_is_missing(victim) {
+            match self.recovery_problem(victim) {
                 None if has_served => return Outcome::Heals { restarts },
                 None if !self.is_gone(victim) => {
                     self.everything_serves(victim);
@@ -388,11 +388,11 @@ impl World {
     }
 
     /// Describes why the replicas are not yet equal and intact.
-    fn what_is_missing(&mut self, victim: usize) -> Option<String> {
+    fn recovery_problem(&mut self, victim: usize) -> Option<String> {
         let statuses = Rc::new(RefCell::new(Statuses::new()));
         let (found, addresses) = (statuses.clone(), self.cluster.addresses());
         let answered = self.script(Duration::from_secs(2), Some(victim), |worker| async move {
-            checks::ask_everybody(&worker.lane.runtime, &addresses, &found).await;
+            checks::fetch_statuses(&worker.lane.runtime, &addresses, &found).await;
         });
         match answered {
             true => checks::difference(&statuses.take()),
@@ -431,8 +431,8 @@ impl World {
         }
     }
 
-    /// See [`super::forget_and_move`].
-    pub(crate) fn forget_and_move(&mut self) {
+    /// See [`super::move_suspect_replicas`].
+    pub(crate) fn move_suspect_replicas(&mut self) {
         const VICTIM: usize = 0;
         for position in 0..self.cluster.nodes.len() {
             self.cluster.kill(position);
@@ -440,7 +440,7 @@ impl World {
         self.settle(Duration::from_millis(200), Some(VICTIM));
         let disk = self.simulation.disk(self.cluster.nodes[VICTIM].host);
         let target = Target { shard: TARGET, cold_value: Bytes::new() };
-        let spot = spot::find(&disk, Place::ManifestFirst, &target).expect("every log has a manifest");
+        let spot = spot::find(&disk, Location::ManifestFirst, &target).expect("every log has a manifest");
         assert!(spot::damage(&disk, &spot, Damage::Missing), "the manifest is deleted");
         for cores in [1, 2] {
             self.cluster.boot_on(VICTIM, cores);
@@ -476,20 +476,20 @@ impl World {
         let statuses = Rc::new(RefCell::new(Statuses::new()));
         let (found, address) = (statuses.clone(), vec![self.cluster.addresses()[position].clone()]);
         self.script(Duration::from_secs(2), Some(position), |worker| async move {
-            checks::ask_everybody(&worker.lane.runtime, &address, &found).await;
+            checks::fetch_statuses(&worker.lane.runtime, &address, &found).await;
         });
         statuses.take().remove(&0)
     }
 
     /// Ends the run, and returns all violations.
-    pub(crate) fn judge(&mut self) -> Vec<String> {
+    pub(crate) fn finish(&mut self) -> Vec<String> {
         self.scene.is_closed.set(true);
         self.simulation.run_for(Duration::from_secs(1));
         let mut violations = self.scene.violations.take();
         // A client that retries reports the same violation again.
         violations.sort_unstable();
         violations.dedup();
-        for (shard, term) in self.heard.story().double_leaders {
+        for (shard, term) in self.event_log.counts().double_leaders {
             violations.push(format!("shard {shard} had two leaders in term {term}"));
         }
         match linearizability::check(&self.scene.history.history()) {
@@ -505,7 +505,7 @@ async fn write_until_done(worker: &mut Worker, key: &Bytes, bytes: usize) -> u64
     loop {
         let name = format!("w{}", worker.lane.random.next());
         let value = data::value(key, &name, bytes);
-        if let Ok(version) = worker.put_value(key, value, Wish::None).await {
+        if let Ok(version) = worker.put_value(key, value, WriteCondition::None).await {
             return version;
         }
     }
@@ -523,7 +523,7 @@ async fn fill(mut worker: Worker, cold: Rc<RefCell<Bytes>>) {
         let small = small_keys(shard);
         loop {
             let name = format!("s{}", worker.lane.random.next());
-            let put = |key: &Bytes| Part::put(key.clone(), data::value(key, &name, 40), Wish::None);
+            let put = |key: &Bytes| Part::put(key.clone(), data::value(key, &name, 40), WriteCondition::None);
             if worker.batch(small.iter().map(put).collect()).await.is_ok() {
                 break;
             }
@@ -548,7 +548,7 @@ async fn keep_busy(mut worker: Worker, shard: u32, longest: Rc<Cell<Duration>>) 
         };
         let is_write = key == hot_key(shard) && worker.lane.random.chance(0.5);
         let served = match is_write {
-            true => worker.put(&key, Wish::None).await.is_ok(),
+            true => worker.put(&key, WriteCondition::None).await.is_ok(),
             false => worker.get(&key).await.is_ok(),
         };
         let now = worker.lane.runtime.now();

@@ -21,7 +21,7 @@ use krita_tests::watch;
 use crate::Counts;
 use crate::RECOVERS_WITHIN;
 use crate::scenario::{Harness, Phase, Running};
-use crate::trace::{self, Heard};
+use crate::trace::{self, EventLog};
 use keys::Keys;
 use locks::Locks;
 use watchers::Watchers;
@@ -41,10 +41,10 @@ pub enum Workloads {
 /// Runs one seed. `shown`: the nodes' logs go to standard error, filtered by `RUST_LOG`.
 ///
 /// # Errors
-/// Everything that was wrong, as text.
+/// The violations, as text.
 pub fn run(seed: u64, workloads: Workloads, shown: bool) -> Result<Counts, String> {
-    let heard = Heard::default();
-    trace::listen(&heard, shown, || run_on(Harness::new(seed, heard.clone()), workloads))
+    let event_log = EventLog::default();
+    trace::listen(&event_log, shown, || run_on(Harness::new(seed, event_log.clone()), workloads))
 }
 
 pub(crate) fn run_on(harness: Harness, workloads: Workloads) -> Result<Counts, String> {

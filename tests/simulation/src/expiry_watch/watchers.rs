@@ -161,7 +161,7 @@ impl Watch {
             timeout_ms: TIMEOUT_MS,
         });
         let limit = Duration::from_millis((wait_ms + TIMEOUT_MS + 300).into());
-        match client.worker.lane.ask_any_node(&request, limit).await {
+        match client.worker.lane.send_to_any_node(&request, limit).await {
             Ok(Response::Watch(_)) if is_faulty && client.random().chance(0.05) => {}
             Ok(Response::Watch(reply)) => self.consume(client, reply),
             Ok(other) => panic!("unexpected response to a watch: {other:?}"),

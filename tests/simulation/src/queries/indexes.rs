@@ -13,7 +13,7 @@ use super::readers::read_pages;
 use crate::scenario::client::{Client, put, wrap};
 use crate::scenario::{Phase, operator};
 use crate::sharding::owning_shards;
-use crate::trace::Heard;
+use crate::trace::EventLog;
 
 const BULK_PREFIX: &str = "bulk/";
 
@@ -86,7 +86,7 @@ pub(super) async fn build_and_verify(mut client: Client) {
 }
 
 /// Waits until no index has a stale entry, except on the pages that a sweep skipped because a value was corrupt.
-pub(super) async fn await_clean(events: Heard, mut client: Client) {
+pub(super) async fn await_clean(events: EventLog, mut client: Client) {
     for index in INDEXES {
         let is_clean = |stale: u64| stale <= events.unchecked_index_entries();
         while !stale_entries(&mut client, index).await.is_some_and(is_clean) {

@@ -17,7 +17,7 @@ use std::ops::ControlFlow;
 use std::rc::Rc;
 
 use crate::scenario::{Harness, Phase, Running};
-use crate::trace::{self, Heard};
+use crate::trace::{self, EventLog};
 use crate::{Counts, RECOVERS_WITHIN};
 use history::{History, Layout};
 use patchers::Patchers;
@@ -25,10 +25,10 @@ use patchers::Patchers;
 /// Runs one seed. `shown`: the nodes' logs go to standard error, filtered by `RUST_LOG`.
 ///
 /// # Errors
-/// Everything that was wrong, as text.
+/// The violations, as text.
 pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
-    let heard = Heard::default();
-    trace::listen(&heard, shown, || run_on(Harness::new(seed, heard.clone())))
+    let event_log = EventLog::default();
+    trace::listen(&event_log, shown, || run_on(Harness::new(seed, event_log.clone())))
 }
 
 pub(crate) fn run_on(mut harness: Harness) -> Result<Counts, String> {
@@ -71,7 +71,7 @@ fn run_phases(harness: &mut Harness, history: &Rc<History>, patchers: &Rc<Patche
     // The indexes are verified by shard number, which must not change meanwhile.
     harness.run.finish_resharding();
     harness.require("an index does not become ready", |(), client| indexes::build_and_verify(client), ())?;
-    harness.require("stale index entries remain", indexes::await_clean, harness.run.heard.clone())?;
+    harness.require("stale index entries remain", indexes::await_clean, harness.run.event_log.clone())?;
     harness.require("the documents cannot be queried", readers::read_final_state, history.clone())?;
     harness.require("the patched document cannot be read", Patchers::read_final_state, patchers.clone())
 }

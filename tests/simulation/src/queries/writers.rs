@@ -68,7 +68,7 @@ async fn delete_range(history: &History, client: &mut Client) {
         let request =
             Request::DeleteRange(v1::DeleteRange { timeout_ms: RANGE_DELETE_TIMEOUT_MS, ..request });
         let limit = Duration::from_millis(u64::from(RANGE_DELETE_TIMEOUT_MS) + 200);
-        match client.worker.lane.ask_any_node(&request, limit).await {
+        match client.worker.lane.send_to_any_node(&request, limit).await {
             Ok(Response::DeleteRange(reply)) => {
                 client.add("keys deleted by range", reply.deleted);
                 delete.received(reply).expect("a stall takes more requests");

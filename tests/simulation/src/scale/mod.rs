@@ -17,7 +17,7 @@ use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, HashRange};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 
-use crate::trace::{self, Heard};
+use crate::trace::{self, EventLog};
 pub use costs::{Cost, Costs};
 use world::{FOUNDERS, SLICES, World, owners};
 
@@ -48,7 +48,7 @@ const WHOLE_SLICE_NODES_MAX: usize = 8;
 
 /// Runs a scenario, and prints the nodes' logs, filtered by `RUST_LOG`, if `KRITA_SEED` is set.
 pub fn logged<T>(scenario: impl FnOnce() -> T) -> T {
-    trace::listen(&Heard::default(), krita_tests::seeds::one().is_some(), scenario)
+    trace::listen(&EventLog::default(), krita_tests::seeds::one().is_some(), scenario)
 }
 
 /// A cluster that has settled at one size.

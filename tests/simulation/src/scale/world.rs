@@ -80,7 +80,7 @@ impl World {
         ));
         let host = self.simulation.add_host(&format!("node{number}"));
         self.hosts.borrow_mut().push(host);
-        process::start_sound(&self.simulation, host, 1, config, self.simulation.random().next());
+        process::start_infallible(&self.simulation, host, 1, config, self.simulation.random().next());
     }
 
     pub(super) fn kill(&self, member: &v1::MetaMember) {

@@ -38,7 +38,7 @@ impl Clocks {
         [Self::Right, Self::MinorityWrong, Self::MajorityWrong][random.index(3)]
     }
 
-    /// A node that reaches no other follows its own clock by a tenth of the time that passes. A node that starts beside
+    /// A node that reaches no other follows its own clock by a tenth of the time that passes. A node that starts with
     /// only one other takes the earlier of their clocks, whatever its error.
     pub(crate) fn tolerance(self, errors: Errors, restarts: u64) -> Tolerance {
         match self {

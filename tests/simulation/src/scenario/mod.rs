@@ -24,7 +24,7 @@ use crate::cluster::State;
 use crate::plan::Plan;
 use crate::rot::Rot;
 use crate::sharding::Resharder;
-use crate::trace::Heard;
+use crate::trace::EventLog;
 use crate::{Run, SERVES_WITHIN, checks};
 use client::Client;
 use clocks::Clocks;
@@ -99,13 +99,13 @@ pub(crate) struct Harness {
 }
 
 impl Harness {
-    pub(crate) fn new(seed: u64, heard: Heard) -> Self {
+    pub(crate) fn new(seed: u64, event_log: EventLog) -> Self {
         let random = Random::new(seed ^ 0x7761_7463);
         let joiners = usize::from(random.chance(0.5));
         let plan = Plan {
             nodes: 3 + joiners,
             joiners,
-            shards: u32::try_from(random.between(2, 4)).expect("few"),
+            shards: u32::try_from(random.between(2, 4)).expect("the number is small"),
             load: LOAD,
             calm_mean: Duration::from_millis(random.between(1_500, 6_000)),
             wall_clock_error_max: clocks::ERROR_MAX,
@@ -123,7 +123,7 @@ impl Harness {
             counts: RefCell::default(),
         });
         tracing::info!(clocks = ?world.clocks, "plan");
-        let run = Run::with_plan(seed, heard, &plan, rot);
+        let run = Run::with_plan(seed, event_log, &plan, rot);
         Self { run, world, disturbing: Running::default(), client_count: Cell::new(0) }
     }
 
@@ -132,7 +132,7 @@ impl Harness {
         for position in self.run.cluster.in_state(State::Down) {
             self.run.cluster.boot(position);
         }
-        self.run.demand(SERVES_WITHIN, "the cluster does not form", checks::every_key_serves);
+        self.run.require_within(SERVES_WITHIN, "the cluster does not form", checks::every_key_serves);
         let (addresses, observed, scene) =
             (self.run.cluster.addresses(), self.run.observed.clone(), self.run.scene.clone());
         self.run.simulation.spawn_on(self.run.clients[0], |runtime| {
@@ -151,7 +151,7 @@ impl Harness {
         self.world.phase.set(Phase::Calm);
         let disturbing = self.disturbing.clone();
         self.await_end(&disturbing, "the operator's changes are not undone")?;
-        self.run.demand(SERVES_WITHIN, "the cluster does not serve again", checks::every_key_serves);
+        self.run.require_within(SERVES_WITHIN, "the cluster does not serve again", checks::every_key_serves);
         ControlFlow::Continue(())
     }
 
@@ -204,7 +204,7 @@ impl Harness {
     pub(crate) fn check_cluster(&mut self) {
         self.run.finish_resharding();
         let statuses = self.run.wait_for_equality();
-        checks::at_the_end(&self.run.scene, &self.run.heard, statuses, self.world.has_bad_disk);
+        checks::at_the_end(&self.run.scene, &self.run.event_log, statuses, self.world.has_bad_disk);
     }
 
     /// By how much this run's clocks may have moved an expiry.

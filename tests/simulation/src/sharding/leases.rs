@@ -143,7 +143,7 @@ fn entries_during(cluster: &mut Scripted, duration: Duration) -> u64 {
         let addresses = cluster.run.cluster.addresses();
         cluster.call(async move |lane| {
             let statuses = Rc::new(RefCell::new(checks::Statuses::new()));
-            checks::ask_everybody(&lane.runtime, &addresses, &statuses).await;
+            checks::fetch_statuses(&lane.runtime, &addresses, &statuses).await;
             let shards = statuses.take().remove(&0).expect("the node responds").shards;
             shards.iter().filter(|shard| shard.shard != 0).map(|shard| shard.applied_index).sum::<u64>()
         })

@@ -15,23 +15,23 @@ use crate::contention::Market;
 use crate::expiry_watch::{self, Workloads};
 use crate::money::Bank;
 use crate::scenario::Harness;
-use crate::trace::{self, Heard};
+use crate::trace::{self, EventLog};
 use crate::{Counts, Run, Variant, queries};
 pub(crate) use resharder::{Resharder, owning_shards, set};
 
 /// Runs one seed. `shown`: the nodes' logs go to standard error, filtered by `RUST_LOG`.
 ///
 /// # Errors
-/// Everything that was wrong, as text.
+/// The violations, as text.
 pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
-    let (heard, resharder) = (Heard::default(), Rc::new(Resharder::draw(seed)));
+    let (event_log, resharder) = (EventLog::default(), Rc::new(Resharder::draw(seed)));
     let reshard = |run: Run| run.resharded_by(resharder.clone());
-    let harness = || Harness::new(seed, heard.clone()).resharded_by(resharder.clone());
-    let outcome = trace::listen(&heard, shown, || match seed % 7 {
-        0 | 1 => with_bank(reshard(Run::new(seed, heard.clone(), Variant::Short))),
+    let harness = || Harness::new(seed, event_log.clone()).resharded_by(resharder.clone());
+    let outcome = trace::listen(&event_log, shown, || match seed % 7 {
+        0 | 1 => with_bank(reshard(Run::new(seed, event_log.clone(), Variant::Short))),
         2..=4 => expiry_watch::run_on(harness(), Workloads::Both),
         5 => queries::run_on(harness()),
-        _ => with_hot_keys(reshard(Run::new(seed, heard.clone(), Variant::Contention))),
+        _ => with_hot_keys(reshard(Run::new(seed, event_log.clone(), Variant::Contention))),
     });
     let counts = outcome.map_err(|violations| format!("{violations}\nwith {resharder}"))?;
     Ok([counts, resharder.counts()].into_iter().sum())

@@ -16,7 +16,7 @@ use super::resharder::{await_jobs, owning_shards, pause, send, set};
 use crate::Run;
 use crate::client::Lane;
 use crate::plan::Plan;
-use crate::trace::{self, Heard};
+use crate::trace::{self, EventLog};
 
 const SEED: u64 = 7;
 
@@ -42,9 +42,9 @@ pub(super) fn run(nodes: usize, script: impl FnOnce(&mut Scripted)) {
         wall_clock_error_max: Duration::from_millis(2),
         ..Plan::draw(&Random::new(SEED))
     };
-    let heard = Heard::default();
-    trace::listen(&heard, krita_tests::seeds::one().is_some(), || {
-        let mut cluster = Scripted { run: Run::with_plan(SEED, heard.clone(), &plan, None) };
+    let event_log = EventLog::default();
+    trace::listen(&event_log, krita_tests::seeds::one().is_some(), || {
+        let mut cluster = Scripted { run: Run::with_plan(SEED, event_log.clone(), &plan, None) };
         (0..nodes).for_each(|position| cluster.run.cluster.boot(position));
         cluster.call(async |lane| {
             set(lane, Setting::Balance, 0).await;
@@ -62,7 +62,7 @@ impl Scripted {
     pub(super) fn call<T: 'static>(&mut self, script: impl AsyncFnOnce(&mut Lane) -> T + 'static) -> T {
         let result = Rc::new(RefCell::new(None));
         let slot = result.clone();
-        self.run.demand(STEP_WITHIN, "a step does not end", |mut worker| async move {
+        self.run.require_within(STEP_WITHIN, "a step does not end", |mut worker| async move {
             slot.replace(Some(script(&mut worker.lane).await));
         });
         result.take().expect("the step ends in time")

@@ -16,9 +16,9 @@ use krita_runtime::sim::Random;
 use kritaclient::core::call::Attempt;
 use kritaclient::core::message::{Request, Response};
 
-use crate::alone::{Alone, LIMIT, beside_planned_node};
 use crate::idempotency::send_http;
 use crate::plan::Plan;
+use crate::single_node::{LIMIT, NodeClient, with_planned_node};
 
 const PAUSE: Duration = Duration::from_millis(100);
 const ATTEMPTS_MAX: usize = 200;
@@ -190,13 +190,13 @@ pub fn wait_continues_across_a_merge() {
     });
 }
 
-fn run(script: impl AsyncFnOnce(&mut Alone) + 'static) {
+fn run(script: impl AsyncFnOnce(&mut NodeClient) + 'static) {
     let mut plan = Plan::draw(&Random::new(7));
     (plan.nodes, plan.shards, plan.cores_max, plan.segment_bytes) = (1, 2, 2, 64 << 20);
-    beside_planned_node(7, &plan, |mut node| async move { script(&mut node).await });
+    with_planned_node(7, &plan, |mut node| async move { script(&mut node).await });
 }
 
-pub(crate) async fn call(node: &mut Alone, request: Request) -> Result<Response, ErrorCode> {
+pub(crate) async fn call(node: &mut NodeClient, request: Request) -> Result<Response, ErrorCode> {
     for _ in 0..ATTEMPTS_MAX {
         match node.link.call(&node.runtime, &request, LIMIT).await {
             Ok(response) => return Ok(response),
@@ -213,7 +213,7 @@ pub(crate) async fn call(node: &mut Alone, request: Request) -> Result<Response,
 }
 
 /// Repeats a change until the cluster accepts it, which it does not while the previous transfer is running.
-pub(crate) async fn change(node: &mut Alone, change: Change) {
+pub(crate) async fn change(node: &mut NodeClient, change: Change) {
     let request = Request::ClusterChange(v1::ClusterChange { change: Some(change), timeout_ms: 0 });
     for _ in 0..ATTEMPTS_MAX {
         if call(node, request.clone()).await.is_ok() {
@@ -225,7 +225,7 @@ pub(crate) async fn change(node: &mut Alone, change: Change) {
 }
 
 /// Splits shard 2 between the third and the fourth quarter of the ring.
-async fn divide_second_slice(node: &mut Alone) {
+async fn divide_second_slice(node: &mut NodeClient) {
     let setting = Setting::ClientLevelMin.number();
     change(node, Change::Setting(v1::ClusterSetting { setting, value: CLIENT_LEVEL_HASH_RANGES.into() }))
         .await;
@@ -234,13 +234,13 @@ async fn divide_second_slice(node: &mut Alone) {
     await_shards(node, 3).await;
 }
 
-async fn merge(node: &mut Alone, shard: u32, neighbour: u32, ranges: usize) {
+async fn merge(node: &mut NodeClient, shard: u32, neighbour: u32, ranges: usize) {
     change(node, Change::Merge(v1::ClusterMerge { shard, neighbour })).await;
     await_shards(node, ranges).await;
 }
 
 /// Waits until the status lists this many ranges; 0 = the ring is plain.
-pub(crate) async fn await_shards(node: &mut Alone, ranges: usize) {
+pub(crate) async fn await_shards(node: &mut NodeClient, ranges: usize) {
     for _ in 0..ATTEMPTS_MAX {
         let status = call!(node, ClusterStatus -> ClusterStatus, v1::ClusterStatus::default());
         assert_eq!(status.shards.len(), 2, "there is always one row for each slice");
@@ -253,7 +253,7 @@ pub(crate) async fn await_shards(node: &mut Alone, ranges: usize) {
 }
 
 /// The first request id of a session.
-async fn new_id(node: &mut Alone, session: u64) -> Option<v1::RequestId> {
+async fn new_id(node: &mut NodeClient, session: u64) -> Option<v1::RequestId> {
     let now_ms = call!(node, ClusterStatus -> ClusterStatus, v1::ClusterStatus::default()).log_time_ms;
     let register_until_ms = now_ms + 25_000;
     Some(v1::RequestId {
@@ -265,7 +265,7 @@ async fn new_id(node: &mut Alone, session: u64) -> Option<v1::RequestId> {
     })
 }
 
-async fn id_header(node: &mut Alone, session: u64) -> String {
+async fn id_header(node: &mut NodeClient, session: u64) -> String {
     let until_ms = new_id(node, session).await.map_or(0, |id| id.register_until_ms);
     format!("krita-request-id: session={session}, sequence=1, register_until_ms={until_ms}")
 }
@@ -275,7 +275,7 @@ fn json_operation(kind: &str, quarter: u32, fields: &str) -> String {
     format!(r#"{{"{kind}":{{"key":"{}"{fields}}}}}"#, String::from_utf8_lossy(&key_in(quarter)))
 }
 
-async fn post_batch(node: &Alone, header: &str, operations: &str) -> (u16, String) {
+async fn post_batch(node: &NodeClient, header: &str, operations: &str) -> (u16, String) {
     let head = format!("POST /v1/batch HTTP/1.1\r\n{header}\r\ncontent-type: application/json");
     let body = format!(r#"{{"operations":[{operations}]}}"#);
     send_http(&node.runtime, &node.address, &head, &body).await.expect("the node responds")
@@ -287,7 +287,7 @@ fn key_in(quarter: u32) -> Bytes {
     keys.find(|key| HashRange::of_slice(quarter, 4).contains_key(key)).expect("one of so many is")
 }
 
-async fn put_all(node: &mut Alone, keys: &[Bytes], value: &'static str) {
+async fn put_all(node: &mut NodeClient, keys: &[Bytes], value: &'static str) {
     for key in keys {
         call!(node, Put -> Write, v1::Put { key: key.clone(), value: value.into(), ..Default::default() });
     }

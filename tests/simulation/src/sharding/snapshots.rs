@@ -36,12 +36,12 @@ pub fn snapshots_outlive_their_replicas() {
             check(cluster, &open, "a chain of merges");
         }
 
-        let deleted = cluster.run.heard.story().dropped;
+        let deleted = cluster.run.event_log.counts().dropped;
         for (snapshot, _) in open {
             cluster.call(async move |lane| release_snapshot(lane, &snapshot).await);
         }
         cluster.pass(Duration::from_secs(1));
-        assert!(cluster.run.heard.story().dropped >= deleted + 3, "each of the three shards had a view");
+        assert!(cluster.run.event_log.counts().dropped >= deleted + 3, "each of the three shards had a view");
     });
 }
 

@@ -23,8 +23,8 @@ fn the_session_records_the_error_of_a_participant() {
 }
 
 #[test]
-fn a_batch_reports_by_position() {
-    adds::a_batch_reports_by_position(1);
+fn batch_results_and_errors_have_the_right_position() {
+    adds::batch_results_and_errors_have_the_right_position(1);
 }
 
 #[test]

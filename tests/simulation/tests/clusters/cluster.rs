@@ -28,7 +28,7 @@ const REGRESSIONS: &[u64] = &[
 ];
 
 #[test]
-fn the_cluster_keeps_its_promises_in_every_seed() {
+fn cluster_is_linearizable_under_faults() {
     if let Some(seed) = seeds::one() {
         match seeds::caught(|| krita_simulation::run(seed, true)) {
             Ok(report) => return println!("{report:#?}"),

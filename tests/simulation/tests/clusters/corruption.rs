@@ -9,9 +9,9 @@
 
 use std::collections::BTreeMap;
 
+use krita_simulation::corrupt_log;
 use krita_simulation::corruption::{self, Case, Outcome, table};
 use krita_simulation::lost_run;
-use krita_simulation::old_damage;
 use krita_tests::seeds::{self, environment};
 use krita_tests::source::root;
 
@@ -21,7 +21,7 @@ const SEED: u64 = 1;
 const ORDINARY_STEP: usize = 3;
 
 #[test]
-fn damage_on_one_node_is_healed_or_refused_and_never_served() {
+fn corruption_on_one_node_is_repaired_and_never_served() {
     let wanted = environment("KRITA_CASE");
     let is_wanted =
         |case: &Case| wanted.as_ref().is_none_or(|wanted| case.to_string().starts_with(wanted.as_str()));
@@ -38,40 +38,45 @@ fn damage_on_one_node_is_healed_or_refused_and_never_served() {
     let found = seeds::all(&cases, ("corruption::", "KRITA_CASE"), run);
     let outcomes: BTreeMap<Case, Outcome> = cases.into_iter().zip(found).collect();
     if wanted.is_none() {
-        hold_equal(&table::render(&outcomes));
+        check_golden_file(&table::render(&outcomes));
     }
-    let object = |(case, outcome): (&Case, &Outcome)| Some(format!("{case}: {}", outcome.objection(case)?));
-    let wrong: Vec<String> = outcomes.iter().filter_map(object).collect();
-    assert!(wrong.is_empty(), "{} outcomes are not what they must be:\n{}", wrong.len(), wrong.join("{} outcomes are unacceptable:\n{}"));
+    let object = |(case, outcome): (&Case, &Outcome)| Some(format!("{case}: {}", outcome.problem(case)?));
+    let error: Vec<String> = outcomes.iter().filter_map(object).collect();
+    assert!(
+        error.is_empty(),
+        "{} outcomes are not what they must be:\n{}",
+        error.len(),
+        error.join("{} outcomes are unacceptable:\n{}")
+    );
 }
 
 #[test]
-fn a_node_without_peers_says_which_shard_it_cannot_read_and_goes_on_without_it() {
-    lost_run::costs_its_shard_alone();
+fn unreadable_run_loses_only_its_shard() {
+    lost_run::loses_only_its_shard();
 }
 
 #[test]
-fn a_bad_place_in_what_is_applied_takes_no_leader_away() {
-    old_damage::costs_a_snapshot(environment("KRITA_SHOW").is_some());
+fn corrupt_applied_entry_does_not_block_a_lagging_follower() {
+    corrupt_log::lagging_node_catches_up(environment("KRITA_SHOW").is_some());
 }
 
 #[test]
-fn a_state_that_differs_is_found_and_replaced() {
+fn diverged_replica_is_detected_and_rebuilt() {
     for seed in SEED..SEED + 4 {
         let took = corruption::diverge(seed, environment("KRITA_SHOW").is_some());
-        let (found, equal) = took.unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
+        let (found, equal) = took.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         println!("seed {seed}: found after {found:.1?}, equal after {equal:.1?}");
     }
 }
 
 #[test]
-fn a_replica_that_has_forgotten_stays_suspect_when_it_moves_to_another_log() {
-    corruption::forget_and_move(SEED, environment("KRITA_SHOW").is_some())
-        .unwrap_or_else(|wrong| panic!("{wrong}"));
+fn suspect_replica_stays_suspect_in_another_log() {
+    corruption::move_suspect_replicas(SEED, environment("KRITA_SHOW").is_some())
+        .unwrap_or_else(|error| panic!("{error}"));
 }
 
 /// Whether a line of the golden file matches the results. A case that was not run matches anything.
-fn says(document: &str, found: &str) -> bool {
+fn line_matches(document: &str, found: &str) -> bool {
     let (cells, wanted) = (document.split('|'), found.split('|'));
     document == found
         || (cells.clone().count() == wanted.clone().count()
@@ -79,7 +84,7 @@ fn says(document: &str, found: &str) -> bool {
 }
 
 /// Compares the results with the golden file, after writing it if `KRITA_BLESS` is set.
-fn hold_equal(found: &str) {
+fn check_golden_file(found: &str) {
     let path = root().join("tests/golden/corruption.txt");
     if environment("KRITA_BLESS").is_some() {
         std::fs::write(&path, found).expect("the golden file is writable");
@@ -88,7 +93,7 @@ fn hold_equal(found: &str) {
     let different: Vec<String> = found
         .lines()
         .zip(document.lines().chain(std::iter::repeat("")))
-        .filter(|(found, document)| !says(document, found))
+        .filter(|(found, document)| !line_matches(document, found))
         .map(|(found, document)| format!("found:    {found}\ndocument: {document}"))
         .collect();
     assert!(

@@ -91,7 +91,7 @@ fn a_transaction_on_one_shard_costs_little_more_than_a_batch() {
         println!("SKIP: valgrind is not installed: Debian's package valgrind has it");
         return;
     };
-    assert_eq!(stages.len(), COMPARED.len(), "callgrind tells the stages apart");
+    assert_eq!(stages.len(), COMPARED.len(), "callgrind reports each stage");
     for (counted, stage) in stages.chunks(2).zip(COMPARED.chunks(2)) {
         let of = |place: usize| {
             counted[place].instructions as f64 / (stage[place].clients * stage[place].calls_each) as f64
@@ -116,7 +116,7 @@ fn instructions_and_allocations_are_within_bounds() {
         println!("SKIP: valgrind is not installed: Debian's package valgrind has it");
         return;
     };
-    assert_eq!(stages.len(), BOUNDS.len(), "callgrind tells the stages apart");
+    assert_eq!(stages.len(), BOUNDS.len(), "callgrind reports each stage");
     let mut exceeded = Vec::new();
     for (counted, bound) in stages.iter().zip(&BOUNDS) {
         let operations = (bound.stage.clients * bound.stage.calls_each) as f64;

@@ -15,9 +15,9 @@ fn batch_of_gets_needs_a_quorum() {
 }
 
 #[test]
-fn calls_go_on_within_three_seconds_when_any_node_dies() {
+fn failover_takes_at_most_three_seconds() {
     for seed in seeds::chosen(1..3) {
-        let waits = failover::longest_waits(seed).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
+        let waits = failover::longest_waits(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         println!("seed {seed}: {waits:?}");
         assert!(waits.iter().all(|wait| *wait <= RESUME_MAX), "seed {seed}: calls waited {waits:?}");
         // Each killed node led some shards, so some call must have waited.

@@ -3,22 +3,23 @@
 
 use std::time::Duration;
 
-use krita_simulation::sightings::{kill_one, lose_much};
+use krita_simulation::gossip::{detect_kill, run_with_packet_loss};
 
 #[test]
-fn a_kill_is_suspected_within_two_seconds_and_declared_within_five() {
+fn killed_node_is_suspected_in_two_seconds_and_dead_in_five() {
     for (seed, nodes) in [(1, 3), (2, 3), (3, 4), (4, 5), (5, 7)] {
-        let noticed =
-            kill_one(seed, nodes).unwrap_or_else(|wrong| panic!("seed {seed}, {nodes} nodes: {wrong}"));
-        println!("seed {seed}, {nodes} nodes: {noticed:?}");
-        assert!(noticed.suspect_after < Duration::from_secs(2), "seed {seed}: {noticed:?}");
-        assert!(noticed.dead_after < Duration::from_secs(5), "seed {seed}: {noticed:?}");
+        let times =
+            detect_kill(seed, nodes).unwrap_or_else(|error| panic!("seed {seed}, {nodes} nodes: {error}"));
+        println!("seed {seed}, {nodes} nodes: {times:?}");
+        assert!(times.suspect_after < Duration::from_secs(2), "seed {seed}: {times:?}");
+        assert!(times.dead_after < Duration::from_secs(5), "seed {seed}: {times:?}");
     }
 }
 
 #[test]
-fn under_loss_no_live_node_is_declared_dead() {
+fn packet_loss_gets_no_live_node_declared_dead() {
     for (seed, nodes) in [(11, 3), (12, 4), (13, 5)] {
-        lose_much(seed, nodes, 0.3).unwrap_or_else(|wrong| panic!("seed {seed}, {nodes} nodes: {wrong}"));
+        run_with_packet_loss(seed, nodes, 0.3)
+            .unwrap_or_else(|error| panic!("seed {seed}, {nodes} nodes: {error}"));
     }
 }

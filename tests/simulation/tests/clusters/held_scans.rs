@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use krita_proto::v1::Consistency;
-use krita_simulation::held_scans::with_a_node;
+use krita_simulation::pinned_scans::with_a_node;
 
 const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
-fn a_scan_that_nobody_continues_is_let_go_after_a_minute() {
+fn idle_scan_view_expires_after_a_minute() {
     with_a_node(|mut scanner| async move {
         let scan = scanner.begin(1).await;
         scanner.wait(55 * SECOND).await;
@@ -21,7 +21,7 @@ fn a_scan_that_nobody_continues_is_let_go_after_a_minute() {
 
 /// A release needs no read permission, so it must return no items.
 #[test]
-fn letting_go_of_a_scan_reads_nothing() {
+fn releasing_a_scan_returns_no_items() {
     with_a_node(|mut scanner| async move {
         for scan_id in [0, 7] {
             for consistency in [Consistency::Linearizable, Consistency::Available, Consistency::Any] {
@@ -33,7 +33,7 @@ fn letting_go_of_a_scan_reads_nothing() {
 }
 
 #[test]
-fn nothing_is_held_for_longer_than_five_minutes() {
+fn active_scan_view_expires_after_five_minutes() {
     with_a_node(|mut scanner| async move {
         let scan = scanner.begin(1).await;
         for _ in 0..9 {
@@ -46,7 +46,7 @@ fn nothing_is_held_for_longer_than_five_minutes() {
 }
 
 #[test]
-fn a_core_that_is_full_of_scans_serves_those_that_are_read() {
+fn view_limit_evicts_only_idle_scans() {
     const VIEWS_MAX: u64 = 4096;
     with_a_node(|mut scanner| async move {
         let first = scanner.begin(1).await;
@@ -65,28 +65,31 @@ fn a_core_that_is_full_of_scans_serves_those_that_are_read() {
 }
 
 #[test]
-fn writers_have_their_turn_however_many_take_snapshots() {
+fn snapshots_do_not_starve_writers() {
     with_a_node(|mut scanner| async move {
-        let (alone, _) = scanner.write_beside_snapshots(1000, 0).await;
-        let (beside, snapshots) = scanner.write_beside_snapshots(1000, 32).await;
-        println!("1,000 writes take {alone:?}, beside {snapshots} snapshots {beside:?}");
+        let (baseline, _) = scanner.write_during_snapshots(1000, 0).await;
+        let (contended, snapshots) = scanner.write_during_snapshots(1000, 32).await;
+        println!("1,000 writes take {baseline:?}, and during {snapshots} snapshots {contended:?}");
         assert!(
-            snapshots > 10 && beside < 10 * alone,
-            "{snapshots} snapshots, {beside:?} instead of {alone:?}"
+            snapshots > 10 && contended < 10 * baseline,
+            "{snapshots} snapshots, {contended:?} instead of {baseline:?}"
         );
     });
 }
 
 #[test]
-fn the_oldest_go_when_they_keep_too_much_memory() {
+fn memory_limit_evicts_the_oldest_views() {
     with_a_node(|mut scanner| async move {
         let first = scanner.begin(1).await;
         let mut last = first;
         // Each view pins the memtable from when its scan began. Eventually they exceed 64 MiB together.
         for round in 2..2_800 {
-            scanner.write_much(round).await;
+            scanner.write_large_keys(round).await;
             last = scanner.begin(u64::from(round)).await;
-            assert!(round > 400 || scanner.is_held(first).await, "the view was evicted too early, in round {round}");
+            assert!(
+                round > 400 || scanner.is_held(first).await,
+                "the view was evicted too early, in round {round}"
+            );
         }
         scanner.wait(SECOND / 5).await;
         assert!(!scanner.is_held(first).await);
@@ -96,6 +99,6 @@ fn the_oldest_go_when_they_keep_too_much_memory() {
 
 /// Some key of the shard is always locked by a payment. Without fairness, a scan would wait until it times out.
 #[test]
-fn scans_have_their_turn_beside_transactions() {
-    krita_simulation::busy_scans::have_their_turn(1);
+fn transactions_do_not_starve_scans() {
+    krita_simulation::busy_scans::scans_are_not_starved(1);
 }

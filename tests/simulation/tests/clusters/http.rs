@@ -30,7 +30,7 @@ fn boot_with(simulation: &Simulation, node: usize, host: HostId, more: &str) {
          advertised_address: \"{}\"\ninsecure: true\nshards: 8\nsegment_bytes: 4MiB\n{more}",
         address(node),
     );
-    process::start_sound(simulation, host, 2, process::config(&text), node as u64);
+    process::start_infallible(simulation, host, 2, process::config(&text), node as u64);
 }
 
 /// Retries until the node listens.
@@ -109,7 +109,7 @@ fn run(seed: u64) -> (Vec<String>, u64) {
 }
 
 #[test]
-fn http_is_served_in_the_simulator_and_a_seed_replays() {
+fn http_and_grpc_run_deterministically() {
     for seed in [1, 2] {
         let first = run(seed);
         assert_eq!(first.0.len(), 13);
@@ -118,7 +118,7 @@ fn http_is_served_in_the_simulator_and_a_seed_replays() {
 }
 
 #[test]
-fn a_request_id_that_comes_with_another_write_is_refused_at_each_door() {
+fn reused_request_id_is_rejected_over_rest_and_grpc() {
     let simulation = Simulation::new(6, SimulationOptions::default());
     for node in 1..=NODES {
         let host = simulation.add_host(&format!("node{node}"));
@@ -154,7 +154,10 @@ fn a_request_id_that_comes_with_another_write_is_refused_at_each_door() {
             ..Default::default()
         };
         let mut stream = connect(&runtime, 1).await;
-        assert!(call_once(&mut stream, "/krita.v1.Krita/Put", &put("two")).await.is_none(), "gRPC rejects it too");
+        assert!(
+            call_once(&mut stream, "/krita.v1.Krita/Put", &put("two")).await.is_none(),
+            "gRPC rejects it too"
+        );
         let again: v1::WriteReply = call(&runtime, 2, "/krita.v1.Krita/Put", &put("one")).await;
         assert_eq!(version(&first), Some(format!("{}}}\n", again.version)));
         let get = v1::Get { key: "once".into(), ..Default::default() };
@@ -211,7 +214,7 @@ fn with_cluster<F: Future<Output = ()> + 'static>(seed: u64, main: impl FnOnce(S
 }
 
 #[test]
-fn pages_of_a_scan_see_each_shard_as_of_one_entry_while_everything_is_overwritten() {
+fn scan_pages_ignore_concurrent_writes() {
     with_cluster(3, |runtime| async move {
         put_all(&runtime, "old").await;
         let mut reply = page(&runtime, 1, b"").await;
@@ -240,7 +243,7 @@ fn pages_of_a_scan_see_each_shard_as_of_one_entry_while_everything_is_overwritte
 }
 
 #[test]
-fn a_scan_whose_time_is_over_goes_on_as_of_a_later_entry_and_says_so() {
+fn expired_scan_continues_and_reports_a_newer_index() {
     with_cluster(4, |runtime| async move {
         put_all(&runtime, "old").await;
         let first = page(&runtime, 1, b"").await;
@@ -260,7 +263,7 @@ fn a_scan_whose_time_is_over_goes_on_as_of_a_later_entry_and_says_so() {
 }
 
 #[test]
-fn a_read_that_takes_any_replica_is_answered_without_a_leader_and_says_as_of_what() {
+fn stale_reads_work_without_a_leader_and_are_marked() {
     let simulation = Simulation::new(5, SimulationOptions::default());
     let mut hosts = Vec::new();
     for node in 1..=NODES {
@@ -329,7 +332,7 @@ async fn take_all_connections(runtime: &SimRuntime, node: usize, held: &mut Vec<
 }
 
 #[test]
-fn clients_that_have_all_connections_of_a_node_keep_no_other_node_out() {
+fn client_connection_limit_does_not_block_peers() {
     const LIMIT: &str = "connections_max: 16\n";
     let simulation = Simulation::new(5, SimulationOptions::default());
     let hosts: Vec<HostId> = (1..=NODES).map(|node| simulation.add_host(&format!("node{node}"))).collect();
@@ -347,6 +350,9 @@ fn clients_that_have_all_connections_of_a_node_keep_no_other_node_out() {
         // Nodes 1 and 3 are the quorum.
         let put = v1::Put { key: "after".into(), value: "value".into(), ..Default::default() };
         let _: v1::WriteReply = call(&runtime, 3, "/krita.v1.Krita/Put", &put).await;
-        assert!(!is_served(&mut connect(&runtime, 1).await).await, "the clients still hold all their connections");
+        assert!(
+            !is_served(&mut connect(&runtime, 1).await).await,
+            "the clients still hold all their connections"
+        );
     });
 }

@@ -3,18 +3,18 @@
 
 use std::time::Duration;
 
-use krita_simulation::joining::Newcomers;
+use krita_simulation::joining::JoiningCluster;
 use krita_tests::seeds;
 
 /// A leader transfer delays concurrent writes, and the first clients arrive right after the start. So the first node
 /// that is ready must not take nearly all leaderships, only to transfer two thirds of them. A node whose disk takes 20
 /// ms per operation may be so late that the others elect leaders for some of its shards, in about one seed in ten.
 #[test]
-fn a_new_cluster_is_led_as_it_should_be_from_the_start() {
+fn new_cluster_starts_with_balanced_leaders() {
     for (disk_delay, uneven_seeds_max, most) in [(0, 0, 4), (5, 0, 4), (20, 2, 4), (40, 4, 5)] {
         let led_in = |seed| {
-            let world = Newcomers::formed_apart(seed, Duration::from_millis(disk_delay));
-            world.await_leaders().unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"))
+            let world = JoiningCluster::formed_apart(seed, Duration::from_millis(disk_delay));
+            world.await_leaders().unwrap_or_else(|error| panic!("seed {seed}: {error}"))
         };
         let is_uneven = |led: &Vec<usize>| led.len() != 3 || led.iter().any(|count| *count > most);
         let uneven: Vec<_> = (1..=10).map(led_in).filter(is_uneven).collect();
@@ -26,84 +26,84 @@ fn a_new_cluster_is_led_as_it_should_be_from_the_start() {
 }
 
 #[test]
-fn a_new_node_becomes_a_member_and_stays_one() {
+fn new_node_joins_and_survives_a_restart() {
     for seed in [1, 2] {
-        let world = Newcomers::formed(seed, 3);
+        let world = JoiningCluster::formed(seed, 3);
         let newcomer = world.start("node4", "simulated", "node4");
         let all = ["node1:8080", "node2:8080", "node3:8080", "node4:8080"];
         let members = [(1, "node1"), (2, "node2"), (3, "node3"), (4, "node4")];
-        let took = world.await_members(&all, &members).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
+        let took = world.await_members(&all, &members).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         println!("seed {seed}: a member after {took:?}");
         world.kill(&newcomer);
         world.run(Duration::from_secs(8));
         world.boot(&newcomer);
         world.run(Duration::from_secs(3));
-        world.await_members(&all, &members).unwrap_or_else(|wrong| panic!("seed {seed}, again: {wrong}"));
+        world.await_members(&all, &members).unwrap_or_else(|error| panic!("seed {seed}, again: {error}"));
     }
 }
 
 #[test]
 fn a_cluster_of_one_grows_to_three() {
-    let world = Newcomers::formed(3, 1);
+    let world = JoiningCluster::formed(3, 1);
     let newcomers = ["node2", "node3"].map(|name| world.start(name, "simulated", name));
     // The node whose request arrives first gets the lower number.
     let all = ["node1:8080", "node2:8080", "node3:8080"];
-    let grown = |second, third| world.await_members(&all, &[(1, "node1"), (2, second), (3, third)]);
-    let is_known = || grown("node2", "node3").or_else(|_| grown("node3", "node2"));
-    is_known().unwrap_or_else(|wrong| panic!("all three are members: {wrong}"));
+    let report = |second, third| world.await_members(&all, &[(1, "node1"), (2, second), (3, third)]);
+    let is_known = || report("node2", "node3").or_else(|_| report("node3", "node2"));
+    is_known().unwrap_or_else(|error| panic!("all three are members: {error}"));
     // The founder's cluster record lists only itself, but its meta group now spans all three nodes.
     for (position, pause) in [(0, 1), (0, 20)] {
         world.run(Duration::from_secs(5));
         world.restart_founder(position, Duration::from_secs(pause));
-        is_known().unwrap_or_else(|wrong| panic!("after a restart of the founder: {wrong}"));
+        is_known().unwrap_or_else(|error| panic!("after a restart of the founder: {error}"));
     }
     newcomers.iter().for_each(|newcomer| world.kill(newcomer));
     world.restart_founder(0, Duration::from_secs(1));
     newcomers.iter().for_each(|newcomer| world.boot(newcomer));
-    is_known().unwrap_or_else(|wrong| panic!("after a restart of all: {wrong}"));
+    is_known().unwrap_or_else(|error| panic!("after a restart of all: {error}"));
 }
 
 /// Whichever nodes crash, each new node is admitted exactly once, and they get the next two numbers.
 #[test]
-fn two_join_at_once_while_nodes_crash() {
+fn concurrent_joins_survive_crashes() {
     for seed in seeds::chosen(10..16) {
-        let world = Newcomers::formed(seed, 3);
+        let world = JoiningCluster::formed(seed, 3);
         let newcomers = ["node4", "node5"].map(|name| world.start(name, "simulated", name));
-        world.crash_about(&newcomers.each_ref(), 6);
+        world.crash_at_random(&newcomers.each_ref(), 6);
         let all = ["node1:8080", "node2:8080", "node3:8080", "node4:8080", "node5:8080"];
         let members = |fourth, fifth| [(1, "node1"), (2, "node2"), (3, "node3"), (4, fourth), (5, fifth)];
         let joined = world
             .await_members(&all, &members("node4", "node5"))
             .or_else(|_| world.await_members(&all, &members("node5", "node4")));
-        joined.unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
+        joined.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
 }
 
 #[test]
-fn a_wiped_node_comes_back_as_another_and_its_old_self_is_retired() {
-    let world = Newcomers::formed(4, 3);
+fn wiped_node_rejoins_under_a_new_number() {
+    let world = JoiningCluster::formed(4, 3);
     world.wipe_founder(2);
     let all = ["node1:8080", "node2:8080", "node3:8080"];
     let members = [(1, "node1"), (2, "node2"), (4, "node3")];
-    world.await_members(&all, &members).unwrap_or_else(|wrong| panic!("{wrong}"));
+    world.await_members(&all, &members).unwrap_or_else(|error| panic!("{error}"));
 }
 
 /// The copy joins with the name and address of a running member, which the cluster must not consider wiped.
 #[test]
-fn a_copied_configuration_retires_nobody() {
-    let world = Newcomers::formed(7, 3);
+fn copied_configuration_does_not_retire_the_original_node() {
+    let world = JoiningCluster::formed(7, 3);
     world.start_copy_of_founder(0);
     world.run(Duration::from_secs(15));
     let all = ["node1:8080", "node2:8080", "node3:8080"];
     let members = [(1, "node1"), (2, "node2"), (3, "node3")];
-    world.await_members(&all, &members).unwrap_or_else(|wrong| panic!("{wrong}"));
+    world.await_members(&all, &members).unwrap_or_else(|error| panic!("{error}"));
 }
 
 /// The founder's configuration lists only itself, so with an empty disk it forms a second cluster. Clients that
 /// connected to it would find no data.
 #[test]
-fn a_founder_that_has_forgotten_its_cluster_serves_no_second_one() {
-    let world = Newcomers::formed(8, 1);
+fn wiped_founder_refuses_to_serve_a_second_cluster() {
+    let world = JoiningCluster::formed(8, 1);
     let newcomers = ["node2", "node3"].map(|name| world.start(name, "simulated", name));
     let are_in = || newcomers.iter().all(|newcomer| world.state_of(newcomer) == "serving");
     world.run(Duration::from_secs(15));
@@ -122,8 +122,8 @@ fn a_founder_that_has_forgotten_its_cluster_serves_no_second_one() {
 
 /// An operator who finds the node empty may restart it, and the other nodes may come up only later.
 #[test]
-fn a_founder_that_has_forgotten_its_cluster_finds_out_after_a_restart_too() {
-    let world = Newcomers::formed(9, 1);
+fn wiped_founder_detects_its_old_cluster_after_a_restart() {
+    let world = JoiningCluster::formed(9, 1);
     let newcomers = ["node2", "node3"].map(|name| world.start(name, "simulated", name));
     world.run(Duration::from_secs(60));
     assert!(newcomers.iter().all(|newcomer| world.state_of(newcomer) == "serving"), "all serve");
@@ -141,8 +141,8 @@ fn a_founder_that_has_forgotten_its_cluster_finds_out_after_a_restart_too() {
 
 /// The disks may merely be unmounted. Retiring both nodes would make their data permanently unusable.
 #[test]
-fn of_two_wiped_nodes_that_are_a_majority_one_waits_for_an_operator() {
-    let world = Newcomers::formed(12, 5);
+fn wiped_node_waits_if_its_retirement_would_lose_a_quorum() {
+    let world = JoiningCluster::formed(12, 5);
     [3, 4].into_iter().for_each(|position| world.wipe_founder(position));
     world.run(Duration::from_secs(20));
     let states = [3, 4].map(|position| world.state_of_founder(position));
@@ -154,21 +154,21 @@ fn of_two_wiped_nodes_that_are_a_majority_one_waits_for_an_operator() {
 
 /// Idle groups have no heartbeats, so they must be notified when their leader has lost its disk.
 #[test]
-fn what_a_wiped_node_led_is_led_again_also_where_all_was_idle() {
+fn idle_shards_replace_a_wiped_leader() {
     for seed in [5, 6] {
-        let world = Newcomers::formed(seed, 3);
+        let world = JoiningCluster::formed(seed, 3);
         world.run(Duration::from_secs(25));
         world.wipe_founder(2);
         let all = ["node1:8080", "node2:8080", "node3:8080"];
         let members = [(1, "node1"), (2, "node2"), (4, "node3")];
-        world.await_members(&all, &members).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
-        world.await_leaders().unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
+        world.await_members(&all, &members).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        world.await_leaders().unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
 }
 
 #[test]
-fn who_does_not_fit_is_refused_with_the_reason() {
-    let world = Newcomers::formed(5, 3);
+fn join_with_a_duplicate_name_or_wrong_cluster_is_rejected() {
+    let world = JoiningCluster::formed(5, 3);
     let twin = world.start("twin", "simulated", "node2");
     world.start("stranger", "elsewhere", "node9");
     world.run(Duration::from_secs(5));
@@ -176,13 +176,13 @@ fn who_does_not_fit_is_refused_with_the_reason() {
     assert!(state.contains("not admitted yet") && state.contains("already named \"node2\""), "{state}");
     let founders = ["node1:8080", "node2:8080", "node3:8080"];
     let members = [(1, "node1"), (2, "node2"), (3, "node3")];
-    world.await_members(&founders, &members).unwrap_or_else(|wrong| panic!("{wrong}"));
+    world.await_members(&founders, &members).unwrap_or_else(|error| panic!("{error}"));
 }
 
 /// As after a power cut. Each node knows the other only from the cluster's metadata, not from its configuration.
 #[test]
-fn those_who_joined_come_back_without_their_founder() {
-    let world = Newcomers::formed(10, 1);
+fn joined_nodes_restart_without_the_founder() {
+    let world = JoiningCluster::formed(10, 1);
     let newcomers = ["node2", "node3"].map(|name| world.start(name, "simulated", name));
     world.run(Duration::from_secs(60));
     assert!(newcomers.iter().all(|newcomer| world.state_of(newcomer) == "serving"), "all serve");
@@ -193,6 +193,6 @@ fn those_who_joined_come_back_without_their_founder() {
     world.run(Duration::from_secs(30));
     let states = newcomers.each_ref().map(|newcomer| world.state_of(newcomer));
     assert_eq!(states, ["serving", "serving"]);
-    let called = [world.called_by(&newcomers[0], "node3"), world.called_by(&newcomers[1], "node2")];
+    let called = [world.gossip_state(&newcomers[0], "node3"), world.gossip_state(&newcomers[1], "node2")];
     assert_eq!(called, [Some("alive".to_owned()), Some("alive".to_owned())], "they find each other");
 }

@@ -48,7 +48,7 @@ where
             address(node),
         );
         let host = simulation.add_host(&format!("node{node}"));
-        process::start_sound(&simulation, host, cores, process::config(&text), node as u64);
+        process::start_infallible(&simulation, host, cores, process::config(&text), node as u64);
     }
     simulation.block_on(simulation.add_host("client"), async move |runtime| {
         // Long enough for the cluster to form, raise its feature version and balance its leaders.
@@ -257,7 +257,7 @@ async fn range_transactions_rejected(app: &[Client; 3]) -> usize {
 }
 
 #[test]
-fn token_that_is_alone_runs_range_transactions_concurrently() {
+fn only_active_token_runs_range_transactions_concurrently() {
     with_cluster(3, 2, async |runtime| {
         assert_eq!(range_transactions_rejected(&tenant(&runtime, "app").await).await, 0);
     });

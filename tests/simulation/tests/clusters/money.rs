@@ -8,7 +8,7 @@ use krita_tests::seeds;
 const REGRESSIONS: [u64; 3] = [1220, 1654, 2697];
 
 #[test]
-fn money_is_neither_lost_nor_made() {
+fn bank_transfers_conserve_the_total_under_faults() {
     let seeds = seeds::chosen((1..9).chain(REGRESSIONS));
     let counts = seeds::all(&seeds, ("money::", "KRITA_SEED"), |seed| {
         krita_simulation::run_with_money(*seed, seeds::one().is_some())

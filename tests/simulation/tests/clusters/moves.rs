@@ -8,17 +8,17 @@ use krita_tests::seeds;
 const SEEDS: std::ops::Range<u64> = 20..24;
 
 /// Seeds that found a bug: a plan panicked where a node held no shard of one of its cores.
-const FOUND_ONCE: [u64; 2] = [276, 364];
+const REGRESSIONS: [u64; 2] = [276, 364];
 
 #[test]
-fn replicas_move_and_the_cluster_keeps_its_promises() {
+fn replicas_move_without_violating_linearizability() {
     if let Some(seed) = seeds::one() {
         match seeds::caught(|| krita_simulation::run_with_moves(seed, true)) {
             Ok(report) => return println!("{report:#?}"),
             Err(violations) => panic!("seed {seed}:\n{violations}"),
         }
     }
-    let (seeds, mut totals) = (seeds::chosen(SEEDS.chain(FOUND_ONCE)), Totals::default());
+    let (seeds, mut totals) = (seeds::chosen(SEEDS.chain(REGRESSIONS)), Totals::default());
     let run = |seed: &u64| krita_simulation::run_with_moves(*seed, false);
     let reports = seeds::all(&seeds, ("moves::", "KRITA_SEED"), run);
     reports.iter().for_each(|report| totals.add(report));
@@ -27,7 +27,7 @@ fn replicas_move_and_the_cluster_keeps_its_promises() {
         let sum = &totals.sum;
         assert!(sum.swaps >= totals.seeds, "replicas moved: {} swaps", sum.swaps);
         assert!(sum.opened >= totals.seeds && sum.dropped >= totals.seeds, "replicas came and went");
-        assert!(sum.told_removed > 0, "some replica missed its removal");
+        assert!(sum.missed_removals > 0, "some replica missed its removal");
     }
 }
 
@@ -40,27 +40,27 @@ fn a_seed_replays() {
 }
 
 #[test]
-fn a_changed_group_outlives_a_restart_of_all_and_who_missed_its_removal_lets_go() {
+fn stale_replica_removes_itself_after_a_full_restart() {
     krita_simulation::missed_removal::run();
 }
 
 #[test]
-fn a_removed_replica_stays_until_its_writes_have_ended() {
-    krita_simulation::missed_removal::run_beside_a_slow_write();
+fn removed_replica_waits_for_its_pending_writes() {
+    krita_simulation::missed_removal::run_with_slow_write();
 }
 
 #[test]
-fn a_new_replica_is_not_removed_by_the_word_of_who_is_behind() {
-    krita_simulation::missed_removal::run_beside_who_is_behind();
+fn lagging_peer_cannot_remove_a_new_replica() {
+    krita_simulation::missed_removal::run_with_lagging_peer();
 }
 
 #[test]
-fn a_voter_that_is_given_a_state_from_before_it_came_stays() {
-    krita_simulation::missed_removal::run_back_to_before_it_came();
+fn voter_survives_a_snapshot_from_before_its_addition() {
+    krita_simulation::missed_removal::run_with_old_snapshot();
 }
 
 #[test]
-fn a_snapshot_is_installed_beside_elections() {
+fn a_snapshot_is_installed_during_elections() {
     seeds::all(&seeds::chosen(1..9), ("moves::a_snapshot", "KRITA_SEED"), |seed| {
         krita_simulation::installing::run(*seed)
     });

@@ -14,16 +14,16 @@ const REGRESSIONS: [u64; 4] = [
 ];
 
 #[test]
-fn operators_do_no_harm_and_are_told_the_truth() {
+fn operator_actions_keep_shards_available_and_health_accurate() {
     for seed in seeds::chosen((1..9).chain(REGRESSIONS)) {
-        let operated = operators::run(seed).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
-        println!("seed {seed}: {operated:?}");
+        let report = operators::run(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        println!("seed {seed}: {report:?}");
     }
 }
 
 #[test]
-fn a_lost_majority_is_recovered_by_order() {
+fn forced_recovery_restores_a_lost_majority() {
     for seed in seeds::chosen(1..5) {
-        operators::recover(seed).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
+        operators::recover(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
 }

@@ -3,11 +3,11 @@
 use krita_simulation::slow_reads;
 
 #[test]
-fn a_slow_batch_has_what_was_there_at_first() {
-    slow_reads::a_batch_has_what_was_there_at_first(1);
+fn slow_batch_ignores_later_writes() {
+    slow_reads::slow_batch_ignores_later_writes(1);
 }
 
 #[test]
-fn a_held_page_that_waits_for_memory_has_nothing_newer() {
-    slow_reads::a_held_page_has_nothing_newer(1);
+fn waiting_page_reads_from_its_pinned_view() {
+    slow_reads::waiting_page_reads_from_its_pinned_view(1);
 }

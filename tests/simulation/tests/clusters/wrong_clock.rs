@@ -3,16 +3,16 @@
 use krita_simulation::wrong_clock;
 
 #[test]
-fn nobody_waits_for_a_clock_that_was_fast() {
-    wrong_clock::nobody_waits_for_a_clock_that_was_fast(1);
+fn corrected_fast_clock_delays_no_transaction() {
+    wrong_clock::corrected_fast_clock_delays_no_transaction(1);
 }
 
 #[test]
-fn no_write_is_denied_after_a_step_of_log_time() {
-    wrong_clock::no_write_is_denied_after_a_step_of_log_time(1);
+fn clock_jump_never_settles_an_applied_write_as_not_applied() {
+    wrong_clock::clock_jump_never_settles_an_applied_write_as_not_applied(1);
 }
 
 #[test]
-fn a_first_write_that_never_came_is_settled_whoever_leads() {
-    wrong_clock::a_first_write_that_never_came_is_settled_whoever_leads(1);
+fn lost_first_write_is_settled_by_log_time() {
+    wrong_clock::lost_first_write_is_settled_by_log_time(1);
 }

@@ -17,8 +17,8 @@ use kritaclient::core::call::CallKind;
 use kritaclient::core::message::Request;
 
 use super::client::Lane;
-use super::growth::{CLIENTS, Growing, SHARDS, put};
-use super::joining::Newcomers;
+use super::growth::{CLIENTS, LoadedCluster, SHARDS, put};
+use super::joining::JoiningCluster;
 use super::plan::Plan;
 use krita_tests::data;
 
@@ -40,7 +40,7 @@ const WARM_UP: Duration = Duration::from_secs(1);
 
 /// The target of the hot load.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Heat {
+pub enum HotSpot {
     /// One key.
     Key,
     /// Many keys of one shard.
@@ -49,7 +49,7 @@ pub enum Heat {
 
 /// The results of a run.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Felt {
+pub struct HotLoadLatency {
     /// The p99 latency of the other clients before the hot load.
     pub calm_p99: Duration,
     /// Their p99 latency during the hot load.
@@ -62,17 +62,17 @@ pub struct Felt {
 
 /// What the hot clients share.
 #[derive(Default)]
-struct Crowd {
+struct HotClients {
     is_over: Cell<bool>,
     answered: Cell<u64>,
     failed: Cell<u64>,
 }
 
-/// Runs a seed.
+/// Runs one seed.
 ///
 /// # Errors
-/// What went wrong, as text.
-pub fn run(seed: u64, heat: Heat) -> Result<Felt, String> {
+/// The violations, as text.
+pub fn run(seed: u64, hot_spot: HotSpot) -> Result<HotLoadLatency, String> {
     let mut plan = Plan::draw(&Random::new(seed ^ 0x6865_6174));
     (plan.nodes, plan.shards, plan.cores_max) = (3, SHARDS, 2);
     // The default sizes, so that calls wait for each other and not for log space.
@@ -82,39 +82,44 @@ pub fn run(seed: u64, heat: Heat) -> Result<Felt, String> {
     // A lost packet delays all later ones on its connection, and a higher load loses more packets.
     options.network.loss_chance = 0.0;
     let simulation = Simulation::new(seed, options);
-    let steady = Growing { world: Newcomers::in_world(simulation, &plan), load: Rc::default() };
+    let steady = LoadedCluster { world: JoiningCluster::in_world(simulation, &plan), load: Rc::default() };
     let elsewhere = |client: usize| data::key_on("calm", HOT + 1 + client as u32, SHARDS, 0);
     steady.begin_load_on((0..CLIENTS).map(elsewhere));
     let started = steady.now();
     steady.world.run(WATCHED);
     let calm_p99 = steady.load.p99(started, steady.now());
 
-    let keys: Vec<Bytes> = match heat {
-        Heat::Key => vec![data::key_on("hot", HOT, SHARDS, 0)],
-        Heat::Shard => (0..50).map(|key| data::key_on("hot", HOT, SHARDS, key)).collect(),
+    let keys: Vec<Bytes> = match hot_spot {
+        HotSpot::Key => vec![data::key_on("hot", HOT, SHARDS, 0)],
+        HotSpot::Shard => (0..50).map(|key| data::key_on("hot", HOT, SHARDS, key)).collect(),
     };
-    let crowd: Rc<Crowd> = Rc::default();
+    let hot_clients: Rc<HotClients> = Rc::default();
     for host in 0..HOT_HOSTS {
         // Separate hosts, so that the hot clients delay the others only through the nodes.
         let host = steady.world.simulation.add_host(&format!("hot{host}"));
         for client in 0..HOT_CLIENTS {
-            let (lane, crowd, keys) = (steady.lane_on(host), crowd.clone(), keys.clone());
-            steady.world.simulation.spawn_on(host, move |_| press(lane, crowd, keys, client));
+            let (lane, hot_clients, keys) = (steady.lane_on(host), hot_clients.clone(), keys.clone());
+            steady.world.simulation.spawn_on(host, move |_| run_hot_client(lane, hot_clients, keys, client));
         }
     }
     steady.world.run(WARM_UP);
     let started = steady.now();
     steady.world.run(WATCHED);
     let p99 = steady.load.p99(started, steady.now());
-    crowd.is_over.set(true);
+    hot_clients.is_over.set(true);
     let calls = steady.end_load()?;
-    Ok(Felt { calm_p99, p99, calls, hot_calls: (crowd.answered.get(), crowd.failed.get()) })
+    Ok(HotLoadLatency {
+        calm_p99,
+        p99,
+        calls,
+        hot_calls: (hot_clients.answered.get(), hot_clients.failed.get()),
+    })
 }
 
 /// A hot client. Every fourth call is a write, and the others are reads.
-async fn press(mut lane: Lane, crowd: Rc<Crowd>, keys: Vec<Bytes>, client: usize) {
+async fn run_hot_client(mut lane: Lane, hot_clients: Rc<HotClients>, keys: Vec<Bytes>, client: usize) {
     for round in client.. {
-        if crowd.is_over.get() {
+        if hot_clients.is_over.get() {
             break;
         }
         let key = keys[round % keys.len()].clone();
@@ -123,8 +128,8 @@ async fn press(mut lane: Lane, crowd: Rc<Crowd>, keys: Vec<Bytes>, client: usize
             _ => get(&mut lane, key).await,
         };
         match outcome {
-            Ok(()) => crowd.answered.set(crowd.answered.get() + 1),
-            Err(_) => crowd.failed.set(crowd.failed.get() + 1),
+            Ok(()) => hot_clients.answered.set(hot_clients.answered.get() + 1),
+            Err(_) => hot_clients.failed.set(hot_clients.failed.get() + 1),
         }
     }
 }

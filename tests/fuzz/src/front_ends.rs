@@ -20,22 +20,22 @@ const ADDRESS: &str = "one:8080";
 const CLUSTER_NAME: &str = "demo";
 
 /// How long to wait for a response.
-const PATIENCE: Duration = Duration::from_millis(50);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Reading stops after this many bytes of a response.
-const ANSWER_BYTES_MAX: usize = 1 << 20;
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// A new node starts after this many inputs, because the simulation's memory grows with each.
 const INPUTS_MAX: u32 = 2_000;
 
-struct Site {
+struct FuzzedNode {
     simulation: Simulation,
     node: HostId,
     client: HostId,
     inputs: u32,
 }
 
-impl Site {
+impl FuzzedNode {
     /// A node that serves.
     fn new() -> Self {
         let simulation = Simulation::new(1, SimulationOptions::default());
@@ -44,7 +44,7 @@ impl Site {
             "cluster_name: {CLUSTER_NAME}\nnode_id: one\npeers:\n  - address: \"{ADDRESS}\"\ndata_directory: /data\n\
              port: 8080\nadvertised_address: \"{ADDRESS}\"\ninsecure: true\nshards: 2\nsegment_bytes: 4MiB\n"
         );
-        process::start_sound(&simulation, node, 1, process::config(&text), 1);
+        process::start_infallible(&simulation, node, 1, process::config(&text), 1);
         let site = Self { simulation, node, client, inputs: 0 };
         site.wait_until_it_serves();
         site
@@ -55,7 +55,7 @@ impl Site {
             for _ in 0..100 {
                 let put =
                     "PUT /v1/kv/here HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\nconnection: close\r\n\r\n1";
-                if say(&runtime, put.into()).await.starts_with(b"HTTP/1.1 200") {
+                if exchange(&runtime, put.into()).await.starts_with(b"HTTP/1.1 200") {
                     return;
                 }
                 runtime.sleep(Duration::from_millis(200)).await;
@@ -64,59 +64,60 @@ impl Site {
         });
     }
 
-    fn hear(&mut self, bytes: Vec<u8>) -> Vec<u8> {
+    fn send(&mut self, bytes: Vec<u8>) -> Vec<u8> {
         self.inputs += 1;
-        self.simulation.block_on(self.client, |runtime| async move { say(&runtime, bytes).await })
+        self.simulation.block_on(self.client, |runtime| async move { exchange(&runtime, bytes).await })
     }
 }
 
 /// Connects, sends the bytes, and returns what arrives until the timeout or the close.
-async fn say(runtime: &SimRuntime, bytes: Vec<u8>) -> Vec<u8> {
-    let Ok(mut stream) = runtime.connect(ADDRESS, PATIENCE).await else { return Vec::new() };
-    let mut answer = Vec::new();
+async fn exchange(runtime: &SimRuntime, bytes: Vec<u8>) -> Vec<u8> {
+    let Ok(mut stream) = runtime.connect(ADDRESS, RESPONSE_TIMEOUT).await else { return Vec::new() };
+    let mut response = Vec::new();
     let talk = async {
         // The node may close before it has read everything.
         if stream.write_all(&bytes).await.is_ok() {
-            hear(&mut stream, &mut answer).await;
+            read_response(&mut stream, &mut response).await;
         }
     };
     // Most connections stay open, so a timeout is the usual end.
-    let _ = timeout(runtime, PATIENCE, talk).await;
-    answer
+    let _ = timeout(runtime, RESPONSE_TIMEOUT, talk).await;
+    response
 }
 
-async fn hear(stream: &mut SimStream, answer: &mut Vec<u8>) {
+async fn read_response(stream: &mut SimStream, response: &mut Vec<u8>) {
     let mut buffer = vec![0; 16 << 10];
-    while answer.len() < ANSWER_BYTES_MAX {
+    while response.len() < RESPONSE_BYTES_MAX {
         match stream.read(&mut buffer).await {
             Ok(0) | Err(_) => return,
-            Ok(read) => answer.extend_from_slice(&buffer[..read]),
+            Ok(read) => response.extend_from_slice(&buffer[..read]),
         }
     }
 }
 
 /// Sends an input to the node, which must continue to serve unless the input has shut it down.
-fn tell(bytes: Vec<u8>) -> Vec<u8> {
+fn send_input(bytes: Vec<u8>) -> Vec<u8> {
     thread_local! {
-        static SITE: RefCell<Option<Site>> = const { RefCell::new(None) };
+        static SITE: RefCell<Option<FuzzedNode>> = const { RefCell::new(None) };
     }
     SITE.with_borrow_mut(|site| {
-        let spent = |site: &mut Site| site.inputs >= INPUTS_MAX || !site.simulation.is_running(site.node);
+        let spent =
+            |site: &mut FuzzedNode| site.inputs >= INPUTS_MAX || !site.simulation.is_running(site.node);
         if site.as_mut().is_none_or(spent) {
             *site = None;
         }
-        let site = site.get_or_insert_with(Site::new);
-        let answer = site.hear(bytes);
+        let site = site.get_or_insert_with(FuzzedNode::new);
+        let response = site.send(bytes);
         if site.inputs % 50 == 0 && site.simulation.is_running(site.node) {
             site.wait_until_it_serves();
         }
-        answer
+        response
     })
 }
 
 /// The small files in the data directory of a node that serves.
 pub(crate) fn small_files() -> Vec<Vec<u8>> {
-    let site = Site::new();
+    let site = FuzzedNode::new();
     let disk = site.simulation.disk(site.node);
     let files = disk.files().into_iter().filter(|path| path.parent() == Some(Path::new("/data")));
     files.filter_map(|path| disk.read(path)).filter(|file| (8..4096).contains(&file.len())).collect()
@@ -124,7 +125,7 @@ pub(crate) fn small_files() -> Vec<Vec<u8>> {
 
 /// Arbitrary bytes from the start of a connection.
 pub fn stranger(input: &[u8]) {
-    tell(input.to_vec());
+    send_input(input.to_vec());
 }
 
 /// The beginnings of each protocol.
@@ -177,7 +178,7 @@ fn frame(input: &[u8]) -> Vec<u8> {
 
 /// An arbitrary request from a client with all permissions.
 pub fn client(input: &[u8]) {
-    tell([hello(None), frame(input)].concat());
+    send_input([hello(None), frame(input)].concat());
 }
 
 /// Kind, flags and message.
@@ -217,7 +218,7 @@ pub fn client_examples() -> Vec<Vec<u8>> {
 
 /// An arbitrary frame from a peer node.
 pub fn node(input: &[u8]) {
-    tell([hello(Some(other_node())), frame(input)].concat());
+    send_input([hello(Some(other_node())), frame(input)].concat());
 }
 
 /// Some requests between nodes.
@@ -278,10 +279,10 @@ fn call_of(method: &str, message: &[u8]) -> Vec<u8> {
         field("te", "trailers"),
     ];
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
-    let mut words = vec![preface, http2(4, 0, 0, &[]), http2(1, 4, 1, &headers.concat())];
-    words.extend(message.chunks(16 << 10).map(|piece| http2(0, 0, 1, piece)));
-    words.push(http2(0, 1, 1, &[]));
-    words.concat()
+    let mut frames = vec![preface, http2(4, 0, 0, &[]), http2(1, 4, 1, &headers.concat())];
+    frames.extend(message.chunks(16 << 10).map(|piece| http2(0, 0, 1, piece)));
+    frames.push(http2(0, 1, 1, &[]));
+    frames.concat()
 }
 
 fn call(method: &str, message: &[u8]) -> Vec<u8> {
@@ -291,7 +292,7 @@ fn call(method: &str, message: &[u8]) -> Vec<u8> {
 /// A gRPC call. The first byte selects the method, and the rest is the body, including its length prefix.
 pub fn grpc(input: &[u8]) {
     let Some((method, body)) = input.split_first() else { return };
-    tell(call_of(METHODS[usize::from(*method) % METHODS.len()], body));
+    send_input(call_of(METHODS[usize::from(*method) % METHODS.len()], body));
 }
 
 /// A call of each method, and a compressed one.
@@ -337,7 +338,7 @@ pub fn rest(input: &[u8]) {
     }
     request.extend(format!("content-length: {}\r\n\r\n", body.len()).into_bytes());
     request.extend_from_slice(body);
-    tell(request);
+    send_input(request);
 }
 
 /// Requests for keys, batches, scans, conditions and cluster administration.

@@ -10,36 +10,36 @@ use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock, Spawn, TaskClass};
 use kritaclient::core::message::{Request, Response};
 
-use super::alone::{Alone, LIMIT, beside_one_node};
 use super::link::Link;
+use super::single_node::{LIMIT, NodeClient, with_one_node};
 
 const SHARD: u32 = 1;
 
 /// A client that scans the shard.
-pub struct Scanner(Alone);
+pub struct Scanner(NodeClient);
 
 /// A scan that has begun.
 #[derive(Clone, Copy, Debug)]
-pub struct Begun {
+pub struct OpenScan {
     scan_id: u64,
     applied_index: u64,
 }
 
 /// Takes a snapshot and releases it.
 async fn snapshot(runtime: &SimRuntime, link: &mut Link) -> bool {
-    let moment = Request::Moment(v1::Moment { shard: SHARD, ..Default::default() });
-    let Ok(Response::Moment(held)) = link.call(runtime, &moment, LIMIT).await else { return false };
+    let take_snapshot = Request::Moment(v1::Moment { shard: SHARD, ..Default::default() });
+    let Ok(Response::Moment(held)) = link.call(runtime, &take_snapshot, LIMIT).await else { return false };
     let scan = v1::Scan { shard: SHARD, scan_id: held.scan_id, release: true, ..Default::default() };
     link.call(runtime, &Request::Scan(scan), LIMIT).await.is_ok()
 }
 
 /// Runs `script` against a node with one shard and a few keys.
 pub fn with_a_node<F: Future<Output = ()> + 'static>(script: impl FnOnce(Scanner) -> F + 'static) {
-    beside_one_node(7, 1 << 20, |mut alone| async move {
+    with_one_node(7, 1 << 20, |mut node| async move {
         for key in ["b", "c", "d"] {
-            assert!(alone.try_put(key, Bytes::from_static(b"value")).await, "the shard has a leader");
+            assert!(node.try_put(key, Bytes::from_static(b"value")).await, "the shard has a leader");
         }
-        script(Scanner(alone)).await;
+        script(Scanner(node)).await;
     });
 }
 
@@ -50,7 +50,7 @@ impl Scanner {
     }
 
     /// Writes new keys of 4 kB each, to fill the memtable.
-    pub async fn write_much(&mut self, round: u32) {
+    pub async fn write_large_keys(&mut self, round: u32) {
         let operations = (0..8).map(|number| {
             let key = Bytes::from(format!("{:x>4000}", format!("{round}-{number}")));
             let put = v1::OperationPut { key, value: Bytes::new(), condition: None };
@@ -63,7 +63,7 @@ impl Scanner {
 
     /// Makes `writes` sequential writes while `readers` clients keep taking snapshots. Returns the duration of the
     /// writes and the number of snapshots.
-    pub async fn write_beside_snapshots(&mut self, writes: u32, readers: usize) -> (Duration, u32) {
+    pub async fn write_during_snapshots(&mut self, writes: u32, readers: usize) -> (Duration, u32) {
         let runtime = self.0.runtime.clone();
         while !snapshot(&runtime, &mut self.0.link).await {
             runtime.sleep(Duration::from_millis(100)).await;
@@ -80,7 +80,10 @@ impl Scanner {
         }
         let began = runtime.now();
         for _ in 0..writes {
-            assert!(self.0.try_put("b", Bytes::from_static(b"value")).await, "the write waits for the snapshots and succeeds");
+            assert!(
+                self.0.try_put("b", Bytes::from_static(b"value")).await,
+                "the write waits for the snapshots and succeeds"
+            );
         }
         is_over.set(true);
         (runtime.now().since(began), taken.get())
@@ -107,14 +110,14 @@ impl Scanner {
     }
 
     /// Reads the first page.
-    pub async fn begin(&mut self, scan_id: u64) -> Begun {
+    pub async fn begin(&mut self, scan_id: u64) -> OpenScan {
         let page = self.page(scan_id, 0, b"").await;
         assert!(page.more && !page.held, "the first page does not come from a pinned view");
-        Begun { scan_id, applied_index: page.applied_index }
+        OpenScan { scan_id, applied_index: page.applied_index }
     }
 
     /// Reads another page, and returns whether it came from the pinned view.
-    pub async fn is_held(&mut self, scan: Begun) -> bool {
+    pub async fn is_held(&mut self, scan: OpenScan) -> bool {
         self.page(scan.scan_id, scan.applied_index, b"b").await.held
     }
 }

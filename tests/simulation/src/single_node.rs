@@ -16,17 +16,17 @@ use super::plan::Plan;
 pub(super) const LIMIT: Duration = Duration::from_secs(10);
 
 /// A client of one node.
-pub(super) struct Alone {
+pub(super) struct NodeClient {
     pub(super) runtime: SimRuntime,
     pub(super) address: String,
     pub(super) link: Link,
 }
 
 /// Runs `script` against a node that leads its only shard.
-pub(super) fn beside_one_node<F: Future<Output = ()> + 'static>(
+pub(super) fn with_one_node<F: Future<Output = ()> + 'static>(
     seed: u64,
     value_cache_bytes: u64,
-    script: impl FnOnce(Alone) -> F + 'static,
+    script: impl FnOnce(NodeClient) -> F + 'static,
 ) {
     let mut plan = Plan::draw(&Random::new(7));
     // Large segments, so that log space is never the limit.
@@ -34,34 +34,34 @@ pub(super) fn beside_one_node<F: Future<Output = ()> + 'static>(
     plan.value_cache_bytes = value_cache_bytes;
     // The memory budget scales with the block cache, and must let one connection reach its own limits.
     plan.block_cache_bytes = 1 << 30;
-    beside_planned_node(seed, &plan, script);
+    with_planned_node(seed, &plan, script);
 }
 
 /// Runs `script` against the only node of a plan, with the plan's maximum number of cores.
-pub(super) fn beside_planned_node<F: Future<Output = ()> + 'static>(
+pub(super) fn with_planned_node<F: Future<Output = ()> + 'static>(
     seed: u64,
     plan: &Plan,
-    script: impl FnOnce(Alone) -> F + 'static,
+    script: impl FnOnce(NodeClient) -> F + 'static,
 ) {
     let simulation = Simulation::new(seed, plan.options());
     let cluster = Cluster::new(&simulation, plan);
     cluster.boot_on(0, plan.cores_max);
     let (address, client) = (cluster.addresses().remove(0), simulation.add_host("client"));
     simulation.block_on(client, move |runtime| async move {
-        let mut alone = loop {
-            match Alone::reach(&runtime, &address).await {
-                Some(alone) => break alone,
+        let mut node = loop {
+            match NodeClient::reach(&runtime, &address).await {
+                Some(node) => break node,
                 None => runtime.sleep(Duration::from_millis(100)).await,
             }
         };
-        while !alone.try_put("a", Bytes::from_static(b"value")).await {
-            alone.runtime.sleep(Duration::from_millis(100)).await;
+        while !node.try_put("a", Bytes::from_static(b"value")).await {
+            node.runtime.sleep(Duration::from_millis(100)).await;
         }
-        script(alone).await;
+        script(node).await;
     });
 }
 
-impl Alone {
+impl NodeClient {
     async fn connect(runtime: &SimRuntime, address: &str) -> Option<Link> {
         let greeting = Greeting {
             cluster_name: CLUSTER_NAME.to_owned(),

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use krita_runtime::Clock;
 use krita_runtime::sim::{HostId, Random, Simulation};
 
-use super::alone::Alone;
 use super::cluster::Cluster;
 use super::plan::Plan;
-use super::trace::{self, Heard};
+use super::single_node::NodeClient;
+use super::trace::{self, EventLog};
 
 /// How long writes may wait for a leader.
 const SERVES_WITHIN: Duration = Duration::from_secs(20);
@@ -24,8 +24,8 @@ const EARLY: &[u8] = b"what the node that was away does not have";
 ///
 /// # Panics
 /// If the two nodes do not accept a write.
-pub fn costs_a_snapshot(shown: bool) {
-    trace::listen(&Heard::default(), shown, run);
+pub fn lagging_node_catches_up(shown: bool) {
+    trace::listen(&EventLog::default(), shown, run);
 }
 
 fn run() {
@@ -63,20 +63,20 @@ fn run() {
 fn put_all(cluster: &Cluster, client: HostId, pairs: Vec<(&'static str, Bytes)>) {
     let addresses = cluster.addresses();
     cluster.simulation.block_on(client, async move |runtime| {
-        let mut link: Option<Alone> = None;
+        let mut link: Option<NodeClient> = None;
         let mut turn = 0;
         for (key, value) in pairs {
             let until = runtime.now() + SERVES_WITHIN;
             loop {
-                if let Some(alone) = &mut link
-                    && alone.try_put(key, value.clone()).await
+                if let Some(node_client) = &mut link
+                    && node_client.try_put(key, value.clone()).await
                 {
                     break;
                 }
                 assert!(runtime.now() < until, "no node accepts {key}");
                 runtime.sleep(Duration::from_millis(100)).await;
                 turn += 1;
-                link = Alone::reach(&runtime, &addresses[turn % addresses.len()]).await;
+                link = NodeClient::reach(&runtime, &addresses[turn % addresses.len()]).await;
             }
         }
     });
