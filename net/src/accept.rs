@@ -171,7 +171,7 @@ impl AcceptFailure {
 
     /// Whether this looks like a load balancer's health check: the peer connected, perhaps completed the TLS handshake,
     /// and left without sending a request.
-    pub fn is_mere_look(&self) -> bool {
+    pub fn is_health_probe(&self) -> bool {
         let is_gone = |error: &io::Error| {
             use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
             matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof)

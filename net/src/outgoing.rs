@@ -29,7 +29,7 @@ const BUFFER_BYTES_KEPT: usize = 256 * 1024;
 /// Why a frame was not queued.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SendError {
-    /// The queue is full: wait with [`FrameSender::room`], or drop the frame.
+    /// The queue is full: wait with [`FrameSender::writable`], or drop the frame.
     #[error("the connection's outgoing queue is full")]
     Full,
     /// The connection is closing or closed.
@@ -151,7 +151,7 @@ impl FrameSender {
     }
 
     /// Waits until the queue accepts a frame, or is closed, which the next send then reports.
-    pub async fn room(&self) {
+    pub async fn writable(&self) {
         self.drained_below(self.queue.bytes_max).await;
     }
 
@@ -169,7 +169,7 @@ impl FrameSender {
 
     /// Waits for queue capacity, then queues the frame. For senders that accept back-pressure. The writer's stall limit
     /// bounds the wait.
-    pub async fn send_when_room<M: FrameMessage>(
+    pub async fn send_when_writable<M: FrameMessage>(
         &self,
         flags: Flags,
         correlation: u64,
@@ -177,7 +177,7 @@ impl FrameSender {
     ) -> Result<(), SendError> {
         loop {
             match self.send(flags, correlation, message) {
-                Err(SendError::Full) => self.room().await,
+                Err(SendError::Full) => self.writable().await,
                 done => return done,
             }
         }

@@ -280,7 +280,7 @@ impl<R: NetRuntime> PeerLink<R> {
             let correlation = inner.next_correlation.get();
             let queued_before = sender.queued_bytes();
             match send(&sender, correlation) {
-                Err(SendError::Full) => sender.room().await,
+                Err(SendError::Full) => sender.writable().await,
                 Err(error) => return Err(RequestError::NotSent(error.to_string())),
                 Ok(()) => {
                     inner.charge(&sender, sender.queued_bytes() - queued_before);

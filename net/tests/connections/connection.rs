@@ -71,7 +71,7 @@ fn the_largest_value_goes_through_a_small_pipe() {
         left.sender().send(Flags::NONE, 1, &put).unwrap();
         let waiting = left.sender().clone();
         world.spawn(TaskClass::Foreground, "waits", async move {
-            waiting.send_when_room(Flags::NONE, 2, &get("after")).await.unwrap();
+            waiting.send_when_writable(Flags::NONE, 2, &get("after")).await.unwrap();
         });
         assert!(right.receive().await.unwrap().decode::<v1::Put>().unwrap() == put);
         assert_eq!(right.receive().await.unwrap().correlation, 2);
@@ -124,7 +124,7 @@ fn full_queue_rejects_sends_and_wakes_waiters() {
         let waiting = sender.clone();
         let last = sent;
         world.spawn(TaskClass::Foreground, "waits", async move {
-            waiting.send_when_room(Flags::NONE, last, &get("key")).await.unwrap();
+            waiting.send_when_writable(Flags::NONE, last, &get("key")).await.unwrap();
         });
         for number in 0..=last {
             assert_eq!(right.receive().await.unwrap().correlation, number);
@@ -142,7 +142,7 @@ fn peer_that_does_not_read_hits_the_stall_timeout() {
         sender.send(Flags::NONE, 1, &v1::Get { key: vec![0; 4000].into(), ..Default::default() }).unwrap();
         assert!(matches!(left.receive().await, Err(ReceiveError::Ended(_))));
         assert!(matches!(sender.send(Flags::NONE, 2, &get("key")), Err(SendError::Closed(_))));
-        sender.room().await;
+        sender.writable().await;
         sender.closed().await;
         assert_eq!(sender.queued_bytes(), 0, "the memory is given back");
     });

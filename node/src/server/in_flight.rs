@@ -108,7 +108,7 @@ impl InFlight {
         }
         if self.sender.queued_bytes() > UNMETERED_BYTES {
             match self.memory.has_capacity(Lane::SmallResponses, UNMETERED_BYTES) {
-                true => self.sender.room().await,
+                true => self.sender.writable().await,
                 false => self.sender.drained_below(UNMETERED_BYTES).await,
             }
         }
@@ -168,7 +168,7 @@ impl InFlight {
     /// Moves waiting responses into the outgoing queue as it drains. Ends soon if the connection does.
     async fn move_waiting(self: Rc<Self>) {
         loop {
-            self.sender.room().await;
+            self.sender.writable().await;
             let Some(response) = self.waiting.borrow_mut().pop_front() else { break };
             let bytes = response.body.len();
             match self.queue(response) {

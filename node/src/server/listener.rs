@@ -120,7 +120,7 @@ impl<R: Runtime, B: Backend + Management + PeerHandler + Clone + 'static> Listen
                 let handoff = self.runtime.detach(stream);
                 self.mesh.send(core, CoreMessage::Connection { handoff, prefix: received });
             }
-            Err(error) if error.failure.is_mere_look() => tracing::debug!("{error}"),
+            Err(error) if error.failure.is_health_probe() => tracing::debug!("{error}"),
             Err(error) => {
                 if matches!(error.failure, AcceptFailure::NotANode) {
                     let failure = Failure::new(ErrorCode::PermissionDenied, error.failure.to_string());

@@ -38,7 +38,7 @@ fn parked_polls_do_not_block_their_connection_and_are_limited() {
     run("", async |server| {
         let mut connection = send(&server, ADMIN_TOKEN, &wait()).await;
         for correlation in 0..LONG_POLL_LIMITS.per_token as u64 {
-            connection.sender().room().await;
+            connection.sender().writable().await;
             connection.sender().send(Flags::NONE, correlation + 2, &wait()).unwrap();
         }
         assert_eq!(receive(&mut connection).await, Err(ErrorCode::Overloaded));
