@@ -1,3 +1,3 @@
-//! Without a build script cargo would leave out what this crate wants for those of others.
+//! Cargo ignores `[build-dependencies]` unless the crate has a build script.
 
 fn main() {}

@@ -21,27 +21,27 @@ const metadata = new grpc.Metadata();
 metadata.set('authorization', `Bearer ${token}`);
 metadata.set('krita-cluster', cluster);
 
-const PASSING = [grpc.status.UNAVAILABLE, grpc.status.UNKNOWN];
+const TRANSIENT = [grpc.status.UNAVAILABLE, grpc.status.UNKNOWN];
 
-// On a machine that is busy with other things leaders may change: what may be tried again is.
-const patiently = async (attempt) => {
+// Retries transient errors, because leaders may change on a busy machine.
+const withRetries = async (attempt) => {
   for (let tries = 1; ; tries += 1) {
     try {
       return await attempt();
     } catch (error) {
-      if (tries === 20 || !PASSING.includes(error.code)) throw error;
+      if (tries === 20 || !TRANSIENT.includes(error.code)) throw error;
       await new Promise((resolve) => { setTimeout(resolve, 500); });
     }
   }
 };
 
-const call = (client, method, request, sent = metadata) => patiently(() => new Promise((resolve, reject) => {
+const call = (client, method, request, sent = metadata) => withRetries(() => new Promise((resolve, reject) => {
   client[method](request, sent, { deadline: Date.now() + 10000 }, (error, reply) => {
     if (error) reject(error); else resolve(reply);
   });
 }));
 
-const scan = (client, request) => patiently(() => new Promise((resolve, reject) => {
+const scan = (client, request) => withRetries(() => new Promise((resolve, reject) => {
   const keys = [];
   const stream = client.Scan(request, metadata);
   stream.on('data', (page) => keys.push(...page.items.map((item) => item.key.toString())));
@@ -49,9 +49,9 @@ const scan = (client, request) => patiently(() => new Promise((resolve, reject) 
   stream.on('error', reject);
 }));
 
-// The status of a body that is longer than any that the node takes, sent to its end over HTTP/2.
-const putTooMuch = (address, bytes) => new Promise((resolve, reject) => {
-  // It sends all at once, which Node.js itself takes for too much otherwise.
+// Sends a complete oversized body over HTTP/2, and returns the response.
+const putOversized = (address, bytes) => new Promise((resolve, reject) => {
+  // Node.js buffers the whole body, which exceeds its default session memory.
   const session = http2.connect(`https://${address}`, { ca: fs.readFileSync(caFile), maxSessionMemory: 200 });
   session.on('error', reject);
   const stream = session.request({
@@ -68,7 +68,7 @@ const putTooMuch = (address, bytes) => new Promise((resolve, reject) => {
 
 async function main() {
   for (const bytes of [17000000, 40000000]) {
-    const { status, answer } = await putTooMuch(addresses[0], bytes);
+    const { status, answer } = await putOversized(addresses[0], bytes);
     assert.strictEqual(status, 413);
     assert.match(answer, /the body must be at most/);
   }
@@ -88,11 +88,11 @@ async function main() {
       code: grpc.status.UNAUTHENTICATED,
     });
     const health = new packages.grpc.health.v1.Health(address, credentials);
-    const look = () => call(health, 'Check', {}, new grpc.Metadata());
-    let state = await look();
-    for (let looks = 1; state.status !== 1 && looks < 300; looks += 1) {
+    const check = () => call(health, 'Check', {}, new grpc.Metadata());
+    let state = await check();
+    for (let checks = 1; state.status !== 1 && checks < 300; checks += 1) {
       await new Promise((resolve) => { setTimeout(resolve, 200); });
-      state = await look();
+      state = await check();
     }
     assert.strictEqual(state.status, 1);
     client.close();

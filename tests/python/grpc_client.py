@@ -33,16 +33,16 @@ STUBS = [service_pb2_grpc.KritaStub(channel) for channel in CHANNELS]
 STUB = STUBS[0]
 
 
-PASSING = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.UNKNOWN)
+TRANSIENT = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.UNKNOWN)
 
 
-def patiently(test):
-    """On a machine that is busy with other things leaders may change: what may be tried again is, from the start."""
+def with_retries(test):
+    """Restarts a test after a transient error, because leaders may change on a busy machine."""
     for _ in range(20):
         try:
             return test()
         except grpc.RpcError as error:
-            if error.code() not in PASSING:
+            if error.code() not in TRANSIENT:
                 raise
             print(f"again, after {error.code()}: {error.details()}", flush=True)
             time.sleep(0.5)
@@ -54,7 +54,7 @@ def refused(call):
     try:
         call()
     except grpc.RpcError as error:
-        if error.code() in PASSING:
+        if error.code() in TRANSIENT:
             raise
         status = rpc_status.from_call(error)
         info, krita = error_details_pb2.ErrorInfo(), data_pb2.Error()
@@ -65,17 +65,17 @@ def refused(call):
     raise AssertionError("it was not refused")
 
 
-def soon(look, expected):
-    """Waits until something is as it should be."""
+def await_value(probe, expected):
+    """Waits until `probe` returns the expected value."""
     deadline = time.monotonic() + 60
-    while (found := look()) != expected:
+    while (found := probe()) != expected:
         assert time.monotonic() < deadline, found
         time.sleep(0.1)
 
 
-def begun(call):
-    """A stream that keeps to a deadline, its first message, and the deadline: longer each time, until a busy machine
-    answers before it has passed."""
+def open_stream(call):
+    """Opens a stream with a deadline, and returns it with its first message and the timeout. The timeout grows until
+    the first message arrives in time."""
     for timeout in (0.3, 1, 3, 10):
         stream = call(timeout)
         try:
@@ -148,10 +148,10 @@ def test_an_index_is_created_and_dropped():
 
     index = service_pb2.IndexCreate(name="by_rank", prefix=b"grpc/ranked/", field=data_pb2.JsonPath(names=["rank"]))
     STUB.CreateIndex(index, metadata=AUTHORIZED)
-    soon(names, ["by_rank"])
+    await_value(names, ["by_rank"])
     assert refused(lambda: drop(""))[0] == grpc.StatusCode.INVALID_ARGUMENT
     drop("by_rank")
-    soon(names, [])
+    await_value(names, [])
 
 
 def test_conditions_and_details():
@@ -165,7 +165,7 @@ def test_conditions_and_details():
     assert second.version > first.version
 
 
-def test_who_may_come_in():
+def test_token_and_cluster_name_are_checked():
     request = data_pb2.Get(key=b"grpc/none")
     assert not STUB.Get(request, metadata=(("token", TOKEN),)).found
     for metadata in [(), (("token", "krita_wrong"),), (("authorization", TOKEN),)]:
@@ -191,7 +191,7 @@ def request_of(call):
     }[call]
 
 
-def test_bad_requests_are_typed():
+def test_bad_requests_get_specific_status_codes():
     for request in [
         data_pb2.Put(key=b""),
         data_pb2.Put(key=b"k" * 4097),
@@ -414,7 +414,7 @@ def all_replies(method, request):
             return
 
 
-def test_a_transaction_depends_on_what_was_scanned():
+def test_range_checks_detect_an_insert_into_a_scanned_page():
     keys = [b"grpc/range/%d" % number for number in range(20)]
     batch(STUB, [operation(put=data_pb2.OperationPut(key=key, value=b"v")) for key in keys])
 
@@ -433,7 +433,7 @@ def test_a_transaction_depends_on_what_was_scanned():
     assert (code, error.code, error.operation) == (grpc.StatusCode.FAILED_PRECONDITION, 5, 0), error
 
 
-def test_a_scan_may_be_given_up():
+def test_a_scan_can_be_cancelled():
     for _ in range(20):
         call = STUB.Scan(service_pb2.KeyScan(prefix=b"grpc/scan/", page_items=10), metadata=AUTHORIZED)
         next(call)
@@ -447,14 +447,14 @@ def test_many_calls_at_once():
         STUBS[number % 3].Put.future(data_pb2.Put(key=key), metadata=AUTHORIZED) for number, key in enumerate(keys)
     ]
     failed = [call for call in calls if call.exception(timeout=60)]
-    assert all(call.code() in PASSING for call in failed), [call.code() for call in failed]
+    assert all(call.code() in TRANSIENT for call in failed), [call.code() for call in failed]
     if len(failed) > 100:
         raise failed[0].exception()
 
 
-def test_deadlines_are_kept():
+def test_streams_end_at_their_deadline():
     request = service_pb2.KeyScan(prefix=b"grpc/scan/", page_items=1)
-    pages, _, timeout = begun(lambda timeout: STUB.Scan(request, metadata=AUTHORIZED, timeout=timeout))
+    pages, _, timeout = open_stream(lambda timeout: STUB.Scan(request, metadata=AUTHORIZED, timeout=timeout))
     time.sleep(timeout + 0.2)
     code, _, _ = refused(lambda: list(pages))
     assert code == grpc.StatusCode.DEADLINE_EXCEEDED, code
@@ -464,21 +464,21 @@ def test_deadlines_are_kept():
 def test_status():
     status = STUB.Status(data_pb2.ClusterStatus(), metadata=AUTHORIZED)
     assert status.cluster_name == CLUSTER and len(status.members) == len(ADDRESSES), status
-    soon(lambda: STUBS[1].NodeStatus(data_pb2.NodeStatus(), metadata=AUTHORIZED).state, "serving")
+    await_value(lambda: STUBS[1].NodeStatus(data_pb2.NodeStatus(), metadata=AUTHORIZED).state, "serving")
 
 
 def test_health():
     stub = health_pb2_grpc.HealthStub(CHANNELS[0])
     serving = health_pb2.HealthCheckResponse.SERVING
     for service in ["", "krita.v1.Krita"]:
-        soon(lambda: stub.Check(health_pb2.HealthCheckRequest(service=service)).status, serving)
+        await_value(lambda: stub.Check(health_pb2.HealthCheckRequest(service=service)).status, serving)
     code, _, _ = refused(lambda: stub.Check(health_pb2.HealthCheckRequest(service="nothing")))
     assert code == grpc.StatusCode.NOT_FOUND, code
     watch = stub.Watch(health_pb2.HealthCheckRequest())
     assert next(watch).status == serving
     watch.cancel()
     nothing = health_pb2.HealthCheckRequest(service="nothing")
-    unknown, answer, _ = begun(lambda timeout: stub.Watch(nothing, timeout=timeout))
+    unknown, answer, _ = open_stream(lambda timeout: stub.Watch(nothing, timeout=timeout))
     assert answer.status == health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
     code, _, _ = refused(lambda: next(unknown))
     assert code == grpc.StatusCode.DEADLINE_EXCEEDED, code
@@ -498,7 +498,7 @@ def test_reflection():
     assert b"krita.v1.Krita" in next(raw(iter([b"\x3a\x00"])))
 
 
-def test_the_death_of_a_node_hides_behind_a_retry():
+def test_retries_succeed_after_a_node_is_killed():
     """The test command kills the last node when it reads this line."""
     print("kill", flush=True)
     sys.stdin.readline()
@@ -513,7 +513,7 @@ def test_the_death_of_a_node_hides_behind_a_retry():
 
     for number in range(60):
         for stub in STUBS[:-1]:
-            patiently(lambda: attempt(stub, number))
+            with_retries(lambda: attempt(stub, number))
         time.sleep(0.05)
     assert len(failures) <= 20, failures
 
@@ -522,7 +522,7 @@ def main():
     tests = [(name, test) for name, test in globals().items() if name.startswith("test_")]
     for name, test in tests:
         started = time.monotonic()
-        patiently(test)
+        with_retries(test)
         print(f"ok {name} in {time.monotonic() - started:.2f} s", flush=True)
     assert threading.active_count() < 100
     print("done", flush=True)

@@ -29,22 +29,22 @@ def frame(kind, flags, stream, payload):
 def read_all(stream):
     received = b""
     try:
-        while piece := stream.recv(65536):
-            received += piece
+        while chunk := stream.recv(65536):
+            received += chunk
     except (ConnectionError, ssl.SSLError):
         pass
     return received
 
 
-def flood(words):
-    """Says it all, or as much as is listened to; how much that was, and whether the other side ended it.
+def flood(payload):
+    """Sends `payload` until the server closes the connection. Returns whether it did, and the bytes sent.
 
-    One thread both says and listens: OpenSSL's connections are not made for two."""
+    One thread both sends and receives, because an OpenSSL connection is not thread-safe."""
     stream, sent, ended = connect("h2"), 0, False
     stream.setblocking(False)
-    left = memoryview(PREFACE + words)
-    give_up_at = time.monotonic() + 20
-    while not ended and time.monotonic() < give_up_at:
+    left = memoryview(PREFACE + payload)
+    deadline = time.monotonic() + 20
+    while not ended and time.monotonic() < deadline:
         wants = [stream] if left else []
         try:
             while True:
@@ -61,8 +61,8 @@ def flood(words):
             break
         try:
             if left:
-                said = stream.send(left[:65536])
-                left, sent = left[said:], sent + said
+                count = stream.send(left[:65536])
+                left, sent = left[count:], sent + count
                 continue
         except ssl.SSLWantReadError:
             wants = []
@@ -79,9 +79,9 @@ def request(stream, path=b"/", headers=b""):
     stream.sendall(b"GET " + path + b" HTTP/1.1\r\nhost: x\r\n" + headers + b"\r\n")
     received = b""
     while b"\r\n\r\n" not in received:
-        piece = stream.recv(65536)
-        assert piece, received
-        received += piece
+        chunk = stream.recv(65536)
+        assert chunk, received
+        received += chunk
     return received
 
 
@@ -92,7 +92,7 @@ def test_http1_with_and_without_alpn():
 
 
 def test_malformed_requests():
-    for words, status in [
+    for payload, status in [
         (b"GET /\x01 HTTP/1.1\r\n\r\n", b"400"),
         (b"GET / HTTP/1.1\r\nno colon\r\n\r\n", b"400"),
         (b"GET / HTTP/1.1\r\nx: " + b"y" * 70000 + b"\r\n\r\n", b"431"),
@@ -100,10 +100,10 @@ def test_malformed_requests():
         (b"BREW / HTTP/1.1\r\nhost: x\r\n\r\n", b"4"),
     ]:
         with connect("http/1.1") as stream:
-            stream.sendall(words)
+            stream.sendall(payload)
             stream.settimeout(20)
             received = stream.recv(65536)
-            assert received.startswith(b"HTTP/1.1 " + status), (words[:40], received)
+            assert received.startswith(b"HTTP/1.1 " + status), (payload[:40], received)
 
 
 def test_plain_text_is_refused():
@@ -112,33 +112,33 @@ def test_plain_text_is_refused():
         assert b"requires TLS" in stream.recv(65536)
 
 
-def test_slow_loris_disturbs_nobody():
+def test_slow_loris_does_not_block_other_clients():
     slow = [connect("http/1.1") for _ in range(64)]
     for stream in slow:
         stream.sendall(b"GET / HTTP/1.1\r\nx: ")
     for _ in range(50):
         with connect("http/1.1") as stream:
             request(stream)
-    # When exactly, is held in virtual time: net/tests/connections/http.rs.
+    # net/tests/connections/http.rs checks the exact timeout, in virtual time.
     slow[0].settimeout(60)
     assert slow[0].recv(1024) == b"", "it is closed"
     for stream in slow:
         stream.close()
 
 
-def test_floods_end():
+def test_http2_floods_close_the_connection():
     headers = bytes([0x82, 0x87, 0x84])
     resets = b"".join(
         frame(1, 5, number, headers) + frame(3, 0, number, bytes([0, 0, 0, 8])) for number in range(1, 8001, 2)
     )
     continuations = frame(1, 0, 1, headers) + frame(9, 0, 1, bytes([0, 1, 97, 1, 98])) * 300_000
-    for name, words in [
+    for name, payload in [
         ("resets", resets * 1),
         ("pings", frame(6, 0, 0, bytes(8)) * 600_000),
         ("settings", frame(4, 0, 0, bytes([0, 4, 0, 1, 0, 0])) * 600_000),
         ("continuations", continuations),
     ]:
-        ended, sent = flood(words)
+        ended, sent = flood(payload)
         assert ended, (name, sent)
         with connect("http/1.1") as stream:
             request(stream)

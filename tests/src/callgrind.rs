@@ -1,10 +1,9 @@
-//! What valgrind's callgrind counts while a test of the calling program runs once more under it: instructions and
-//! allocations, both of the nodes of a simulated cluster alone. Neither depends on the clock or on what else the
-//! machine does.
+//! Counts the instructions and allocations of a simulated cluster's nodes, by running one test of the calling program
+//! again under valgrind's callgrind. Neither count depends on the clock or on the machine's load.
 //!
 //! `valgrind` must be in the path; it is Debian's package of that name.
 
-#![allow(clippy::disallowed_methods, reason = "it runs a real process and reads what that leaves")]
+#![allow(clippy::disallowed_methods, reason = "it runs a real process and reads its output files")]
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,21 +12,21 @@ use std::process::Command;
 
 use crate::process::TestDirectory;
 
-/// Crates whose work counts, and those whose does not although it goes on in between. The others (the standard
-/// library, `bytes`, `prost`, `krita_proto`) work for whoever calls them. Only nodes use hyper, which has a task for
-/// each HTTP/2 request.
+/// The crates whose work is counted, and those whose work is excluded. Work in any other crate (the standard library,
+/// `bytes`, `prost`, `krita_proto`) is attributed to its caller. Only nodes use hyper, which has a task for each HTTP/2
+/// request.
 const NODES: [&str; 6] = ["krita_node::", "krita_engine::", "krita_net::", "krita_raft::", "hyper::", "h2::"];
 const OTHERS: [&str; 4] = ["krita_runtime::sim", "krita_simulation::", "krita_tests::", "kritaclient::"];
 
-/// Callers of an allocation that are told apart: more than there are between it and the crate that wants it.
+/// The depth of the call stack recorded for an allocation. It must reach the crate that requested the memory.
 const CALLERS: usize = 16;
 
 /// What the nodes did in one stage.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Stage {
-    /// Instructions of the nodes' tasks, with what these call of the simulated disk and network.
+    /// Instructions of the nodes' tasks, including their calls into the simulated disk and network.
     pub instructions: u64,
-    /// Allocations and reallocations, by the function that wanted them.
+    /// Allocations and reallocations, by the function that requested them.
     pub allocations: BTreeMap<String, u64>,
 }
 
@@ -48,18 +47,18 @@ pub fn count(test: &str, boundary: &str) -> Option<Vec<Stage>> {
     command.args(["alloc", "realloc"].map(|name| format!("--separate-callers{CALLERS}=*__rdl_{name}*")));
     command.arg(program).args(["--exact", test, "--test-threads=1"]);
     let output = command.output().expect("valgrind starts");
-    let said =
+    let printed =
         format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success() && said.contains("1 passed"), "{said}");
+    assert!(output.status.success() && printed.contains("1 passed"), "{printed}");
     // A file ends at each call: the first before the first stage, the second with it, the third before the next one.
     let parts = (2..).step_by(2).map(|number| directory.path().join(format!("stage.{number}")));
     Some(parts.take_while(|path| path.exists()).map(|path| read(&path)).collect())
 }
 
-/// Reads one file in callgrind's format: `fn=` names the caller, `cfn=` the callee, `calls=` how often it was called;
-/// the line behind that holds what these calls cost, with all that they called in turn.
+/// Parses one file in callgrind's format: `fn=` names the caller, `cfn=` the callee, and `calls=` the number of calls.
+/// The next line has the inclusive cost of those calls.
 fn read(path: &Path) -> Stage {
-    let text = fs::read(path).expect("callgrind has left its figures");
+    let text = fs::read(path).expect("callgrind has written its output");
     let text = String::from_utf8_lossy(&text);
     let (mut stage, mut caller, mut callee) = (Stage::default(), "", "");
     let mut lines = text.lines();
@@ -71,10 +70,10 @@ fn read(path: &Path) -> Stage {
         } else if let Some(calls) = line.strip_prefix("calls=") {
             let cost = lines.next().and_then(|line| number(line, 1)).expect("a call has a cost");
             // The simulator polls a task of a node.
-            if caller.contains("krita_runtime::sim") && is_of_a_node(callee) == Some(true) {
+            if caller.contains("krita_runtime::sim") && is_node_code(callee) == Some(true) {
                 stage.instructions += cost;
             }
-            if let Some(function) = who_allocates(callee) {
+            if let Some(function) = allocating_function(callee) {
                 let count = number(calls, 0).expect("calls are counted");
                 *stage.allocations.entry(function.to_owned()).or_default() += count;
             }
@@ -87,16 +86,17 @@ fn number(line: &str, position: usize) -> Option<u64> {
     line.split(' ').nth(position)?.parse().ok()
 }
 
-/// The function of a node that wants memory, if `function` is the allocator with its callers, innermost first.
-fn who_allocates(function: &str) -> Option<&str> {
+/// Returns the node function that requested the memory, if `function` is the allocator followed by its callers,
+/// innermost first.
+fn allocating_function(function: &str) -> Option<&str> {
     let mut names = function.split('\'');
     names.next().filter(|name| name.contains("__rdl_") && !name.contains("dealloc"))?;
-    names.find_map(|name| is_of_a_node(name).map(|is_it| is_it.then_some(name))).flatten()
+    names.find_map(|name| is_node_code(name).map(|is_it| is_it.then_some(name))).flatten()
 }
 
-/// Whether a function belongs to the nodes, or to what is around them; `None` if it works for either.
-fn is_of_a_node(function: &str) -> Option<bool> {
-    // Generic functions name several crates: the first is their own.
+/// Whether a function belongs to a node or to the test harness. `None` for a library that both use.
+fn is_node_code(function: &str) -> Option<bool> {
+    // The name of a generic function contains several crates. The first one defines it.
     let first = |crates: &[&str]| crates.iter().filter_map(|name| function.find(name)).min();
     match (first(&NODES), first(&OTHERS)) {
         (None, None) => None,
@@ -109,14 +109,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn allocations_belong_to_the_innermost_crate_that_is_no_helper() {
+    fn allocations_are_attributed_to_the_innermost_non_library_crate() {
         let of_a_node =
             "__rustc::__rdl_alloc'bytes::copy'krita_proto::encode'krita_node::reply'krita_runtime::sim::step";
-        assert_eq!(who_allocates(of_a_node), Some("krita_node::reply"));
+        assert_eq!(allocating_function(of_a_node), Some("krita_node::reply"));
         let of_the_network =
             "__rustc::__rdl_alloc'krita_runtime::sim::send'krita_net::write'krita_runtime::sim::step";
-        assert_eq!(who_allocates(of_the_network), None);
-        assert_eq!(who_allocates("__rustc::__rdl_dealloc'krita_node::reply"), None);
-        assert_eq!(who_allocates("malloc"), None);
+        assert_eq!(allocating_function(of_the_network), None);
+        assert_eq!(allocating_function("__rustc::__rdl_dealloc'krita_node::reply"), None);
+        assert_eq!(allocating_function("malloc"), None);
     }
 }

@@ -1,5 +1,5 @@
-//! The keys and values of a run. A value says who wrote it and carries filler that follows from that, so that a
-//! value of another key, a torn or a mixed one is noticed whatever the history says.
+//! The keys and values of a test run. A value consists of a unique name and of filler derived from that name and the
+//! key. A torn, mixed or misplaced value is therefore detected without consulting the history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,11 +11,11 @@ use krita_proto::routing::shard_of;
 pub struct Keys {
     /// Written and read one by one, and in batches.
     pub plain: Vec<Bytes>,
-    /// Pairs on one shard that are only ever written together, equal.
+    /// Pairs of keys on one shard that are always written together, with equal values.
     pub twins: Vec<(Bytes, Bytes)>,
-    /// Hold a number that is only ever increased by compare-and-swap.
+    /// Keys that hold a number, which only compare-and-swap increases.
     pub counters: Vec<Bytes>,
-    /// All of them, by shard.
+    /// All keys, by shard.
     pub by_shard: BTreeMap<u32, BTreeSet<Bytes>>,
     shard_count: u32,
 }
@@ -44,7 +44,7 @@ impl Keys {
         keys
     }
 
-    /// Plain keys of one's own choice, without twins and counters.
+    /// Uses the given plain keys, without twins or counters.
     pub fn of(plain: Vec<Bytes>, shard_count: u32) -> Self {
         let mut keys =
             Self { plain, twins: Vec::new(), counters: Vec::new(), by_shard: BTreeMap::new(), shard_count };
@@ -70,14 +70,14 @@ impl Keys {
     }
 }
 
-/// The `skip`-th key with this name that lies on `shard`.
+/// Returns a key on `shard` that starts with `name`, after skipping `skip` such keys.
 pub fn key_on(name: &str, shard: u32, shard_count: u32, skip: usize) -> Bytes {
     let fits = |key: &String| shard_of(key.as_bytes(), shard_count) == shard;
     let found = (0..).map(|number| format!("{name}{number}")).filter(fits).nth(skip);
-    found.expect("the numbers do not end").into()
+    found.expect("the range is unbounded").into()
 }
 
-/// A value for `key` with a name that nobody else gives, of about `length` bytes.
+/// Builds a value of about `length` bytes for `key`. `name` must be unique in the run.
 pub fn value(key: &[u8], name: &str, length: usize) -> Bytes {
     let mut value = format!("{name}.{length}:").into_bytes();
     let start = u64::from(crc(key)) << 32 | u64::from(crc(&value));
@@ -91,12 +91,12 @@ pub fn value(key: &[u8], name: &str, length: usize) -> Bytes {
     value.into()
 }
 
-/// What the history calls a value: its part before the filler.
+/// Returns the part of a value before its filler, which identifies the value in a history.
 ///
 /// # Errors
-/// The value was never written to this key by anybody.
+/// No client wrote this value to this key.
 pub fn name_of(key: &[u8], found: &Bytes) -> Result<Bytes, String> {
-    let wrong = || format!("key {:?} holds {} bytes that nobody wrote", key, found.len());
+    let wrong = || format!("key {:?} holds {} bytes that no client wrote", key, found.len());
     let end = found.iter().position(|byte| *byte == b':').ok_or_else(wrong)?;
     let head = std::str::from_utf8(&found[..end]).map_err(|_| wrong())?;
     let (name, length) = head.rsplit_once('.').ok_or_else(wrong)?;
@@ -116,11 +116,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_known_by_its_key_and_bytes() {
+    fn misplaced_torn_and_truncated_values_are_detected() {
         let written = value(b"a", "1.2", 100);
         assert_eq!(written.len(), 100);
         assert_eq!(name_of(b"a", &written), Ok(Bytes::from_static(b"1.2.100")));
-        assert!(name_of(b"b", &written).is_err(), "it is another key's");
+        assert!(name_of(b"b", &written).is_err(), "the value belongs to another key");
         let mut torn = written.to_vec();
         torn[60] ^= 1;
         assert!(name_of(b"a", &torn.into()).is_err());
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn every_shard_has_keys_and_twins_share_theirs() {
+    fn every_shard_has_keys_and_twins_share_a_shard() {
         for shards in 1..10 {
             let keys = Keys::new(shards);
             assert_eq!(keys.by_shard.len(), shards as usize);

@@ -1,12 +1,11 @@
-//! Histories: what clients asked of Krita, when, and what they were told.
+//! Histories: the requests of clients, their responses, and the times of both.
 //!
-//! A [`Recorder`] notes the moment at which an operation is invoked and the moment at which its answer arrives.
-//! The times are plain nanoseconds, virtual ones in the simulator and real ones in process tests, so the same
-//! recorder serves both. The [`History`] it yields goes to [`crate::linearizability`], and can be kept as JSON
-//! lines, one operation a line, to be looked at later.
+//! A [`Recorder`] records when each operation is invoked and when its response arrives. Times are plain nanoseconds, so
+//! the same recorder works with the simulator's virtual time and with real time. [`crate::linearizability`] checks the
+//! resulting [`History`], which can also be saved as JSON lines, one operation per line.
 //!
-//! An operation that never got its answer stays *unknown*: the checker lets it take effect at any time after its
-//! invocation, or never.
+//! An operation without a response is *unknown*: the checker lets it take effect at any time after its invocation, or
+//! never.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,7 +19,7 @@ pub type Nanoseconds = u64;
 /// What must hold for a write to be applied.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Condition {
-    /// Nothing.
+    /// The write is unconditional.
     None,
     /// The key's version is this; 0 = the key is absent.
     IfVersion(u64),
@@ -28,7 +27,7 @@ pub enum Condition {
     IfValue(Bytes),
 }
 
-/// What a client asked for.
+/// A client's request.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Action {
     /// Read the key. Only linearizable reads belong in a history.
@@ -37,20 +36,20 @@ pub enum Action {
     Put {
         /// The value; keep it short, for instance a number or a digest.
         value: Bytes,
-        /// When to apply it.
+        /// The condition of the put.
         condition: Condition,
     },
     /// Remove the key.
     Delete {
-        /// When to apply it.
+        /// The condition of the delete.
         condition: Condition,
     },
 }
 
-/// What a client was told.
+/// The response that a client received.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Outcome {
-    /// A Get was answered.
+    /// The result of a Get.
     Read {
         /// The value; `None` = the key is absent.
         value: Option<Bytes>,
@@ -59,17 +58,17 @@ pub enum Outcome {
     },
     /// A Put or Delete was applied.
     Written {
-        /// The version that the write made. `None` if the client did not see it, or if a Delete found nothing.
+        /// The version that the write created. `None` if the client did not see it, or if a Delete found no key.
         version: Option<u64>,
-        /// Whether the key was there before, if the client was told.
+        /// Whether the key existed before, if the response reports it.
         existed: Option<bool>,
     },
     /// A condition did not hold; nothing was applied.
     ConditionFailed {
-        /// The version that the key had instead (0 = absent), if the client was told.
+        /// The key's actual version (0 = absent), if the response reports it.
         current_version: Option<u64>,
     },
-    /// The operation certainly had no effect: refused, or failed before it was proposed. A failed Get, too.
+    /// The operation certainly had no effect: it was rejected, failed before it was proposed, or is a failed Get.
     NotApplied,
     /// It may have taken effect, may do so at any time later, or never.
     Unknown,
@@ -78,17 +77,18 @@ pub enum Outcome {
 /// One operation of one client on one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Operation {
-    /// Who asked. Only for reports: a client may have several operations in flight.
+    /// The client. It is used only in reports, because a client may have several operations in flight.
     pub client: u64,
-    /// On which key.
+    /// The key.
     pub key: Bytes,
-    /// What was asked.
+    /// The request.
     pub action: Action,
-    /// When it was asked.
+    /// When the request was sent.
     pub invoked_at: Nanoseconds,
-    /// When the answer was there; at least `invoked_at`. `None`, or an [`Outcome::Unknown`]: no bound.
+    /// When the response arrived; at least `invoked_at`. With `None` or [`Outcome::Unknown`], the operation may take
+    /// effect at any later time.
     pub responded_at: Option<Nanoseconds>,
-    /// The answer.
+    /// The response.
     pub outcome: Outcome,
 }
 
@@ -99,7 +99,7 @@ pub struct History {
     pub operations: Vec<Operation>,
 }
 
-/// Which operation of a [`Recorder`] an answer belongs to.
+/// Identifies an invoked operation, for [`Recorder::complete`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use = "an operation that is never completed counts as unknown"]
 pub struct OperationId(usize);
@@ -116,7 +116,7 @@ impl Recorder {
         Self::default()
     }
 
-    /// Notes that an operation is about to be sent. Call it *before* anything leaves the client.
+    /// Records that an operation is about to be sent. Call it *before* the client sends anything.
     pub fn invoke(
         &self,
         client: u64,
@@ -136,12 +136,12 @@ impl Recorder {
         OperationId(operations.len() - 1)
     }
 
-    /// Notes an answer. Call it *after* the answer has arrived. Each operation is completed at most once.
+    /// Records a response. Call it *after* the response has arrived, at most once per operation.
     pub fn complete(&self, operation: OperationId, outcome: Outcome, now: Nanoseconds) {
         let mut operations = self.lock();
         let operation = &mut operations[operation.0];
         assert!(operation.responded_at.is_none(), "an operation is completed twice: {operation}");
-        assert!(operation.invoked_at <= now, "an answer came before its question: {operation} at {now}");
+        assert!(operation.invoked_at <= now, "a response precedes its request: {operation} at {now}");
         operation.responded_at = Some(now);
         operation.outcome = outcome;
     }
@@ -151,7 +151,7 @@ impl Recorder {
         self.lock().len()
     }
 
-    /// The history up to now; what is in flight is unknown.
+    /// Returns the history so far. Operations in flight have an unknown outcome.
     pub fn history(&self) -> History {
         let mut operations = self.lock().clone();
         operations.sort_by_key(|operation| operation.invoked_at);
@@ -159,7 +159,7 @@ impl Recorder {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Operation>> {
-        // A client thread that panicked left whole operations behind: the history is still good.
+        // A client thread that panics leaves no partial operation, so the history is still valid.
         self.operations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -175,7 +175,7 @@ impl History {
         text
     }
 
-    /// Reads what [`History::to_json_lines`] wrote; the error names the line.
+    /// Parses the output of [`History::to_json_lines`]. An error names the line.
     pub fn from_json_lines(text: &str) -> Result<Self, String> {
         let mut operations = Vec::new();
         for (position, line) in text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty()) {
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn json_lines_keep_every_kind_of_operation() {
+    fn json_lines_round_trip_every_kind_of_operation() {
         let history = every_kind();
         let text = history.to_json_lines();
         assert_eq!(text.lines().count(), 8);
@@ -398,14 +398,14 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_line_is_named() {
+    fn parse_error_names_the_line() {
         let text = every_kind().to_json_lines().replace("\"get\"", "\"got\"");
         let error = History::from_json_lines(&text).expect_err("the line is broken");
         assert!(error.starts_with("line 1: "), "{error}");
     }
 
     #[test]
-    fn what_is_in_flight_is_unknown() {
+    fn operation_in_flight_has_an_unknown_outcome() {
         let last = every_kind().operations.pop().expect("eight operations");
         assert_eq!((last.responded_at, last.outcome), (None, Outcome::Unknown));
     }

@@ -1,8 +1,7 @@
-//! What Krita's tests share: the recorder of histories and the linearizability checker, which are pure; and helpers
-//! for real processes, networks and tools, which touch the machine.
+//! Shared test code: the history recorder and the checkers, which are pure, and helpers that use real processes,
+//! networks and tools.
 //!
-//! Nothing here names a node: what simulates whole clusters stands in `krita_simulation`, and takes a minute to
-//! compile.
+//! This crate does not depend on the node. The cluster simulation, which is slow to compile, is in `krita_simulation`.
 
 pub mod callgrind;
 pub mod console;

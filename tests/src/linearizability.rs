@@ -1,23 +1,22 @@
-//! Decides whether a history is linearizable: whether some order of its operations, in which each takes effect at
-//! one moment between its invocation and its answer, explains every answer.
+//! Decides whether a history is linearizable: whether some order of its operations explains every response, with each
+//! operation taking effect at one instant between its invocation and its response.
 //!
-//! Keys are independent registers, so each key is searched by itself (Herlihy & Wing 1990: linearizability is
-//! local). The search is Wing & Gong's ("Testing and verifying concurrent objects", 1993): choose an operation that
-//! no unordered operation precedes in real time, apply it to the register, go on, and undo on a dead end. Lowe's
-//! memoization ("Testing for linearizability", 2017) keeps it fast: a set of ordered operations together with the
-//! register they lead to is never entered twice. Lists of calls and returns as in P-compositional checkers
-//! (Horn & Kroening 2015) make choosing and undoing cheap. The search keeps its own stack.
+//! Keys are independent registers, so each key is searched separately (Herlihy & Wing 1990: linearizability is local).
+//! The search is Wing & Gong's ("Testing and verifying concurrent objects", 1993): choose an operation that no
+//! unordered operation precedes in real time, apply it to the register, continue, and backtrack at a dead end. Lowe's
+//! memoization ("Testing for linearizability", 2017) keeps it fast: the search never visits the same set of ordered
+//! operations with the same register state twice. A linked list of calls and returns, as in P-compositional checkers
+//! (Horn & Kroening 2015), makes choosing and backtracking cheap. The search uses an explicit stack.
 //!
-//! The register has a value and a version. The version grows with every change, also over a delete. A write whose
-//! version no client saw leaves a register whose version is only known to be *at least* something; the next answer
-//! that states a version pins it.
+//! The register has a value and a version. The version grows with every change, including a delete. After a write whose
+//! version no client saw, only a lower bound is known, until a later response reports the exact version.
 //!
-//! Unknown outcomes are writes without an end: they may take effect at any time after their invocation, or never.
-//! Two observations keep them from exploding the search, and lose nothing:
+//! A write with an unknown outcome may take effect at any time after its invocation, or never. Two rules keep such
+//! writes from making the search explode, without missing any valid order:
 //!
-//! - An unknown write that the next operation does not need is moved behind that operation, or, if it is
-//!   overwritten by it, left out. So it is only ever tried right before an operation that fails without it.
-//! - Of unknown writes with the same effect the one invoked first can take the place of any other.
+//! - An unknown write that the next operation does not need can be moved after that operation, or omitted if that
+//!   operation overwrites it. So it is tried only directly before an operation that fails without it.
+//! - Among unknown writes with the same effect, the one invoked first can replace any other.
 
 mod register;
 mod report;
@@ -34,12 +33,12 @@ use crate::history::{History, Nanoseconds, Operation, Outcome, escape};
 use register::Problem;
 use search::Found;
 
-/// How much work one key may cost. Reaching a limit never turns into a wrong verdict.
+/// Bounds the work for one key. Reaching a limit never causes a wrong verdict.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// Most operations tried for one key; past it the key is [`Verdict::Undetermined`].
+    /// The maximum number of operations tried for one key. Beyond it, the verdict is [`Verdict::Undetermined`].
     pub steps_max: u64,
-    /// Most remembered dead ends for one key; past it the search goes on without remembering more.
+    /// The maximum number of memoized states for one key. Beyond it, the search continues without adding more.
     pub cache_entries_max: usize,
 }
 
@@ -52,11 +51,11 @@ impl Default for Limits {
 /// What a check found.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// Every key's history has an explanation.
+    /// Every key's history is linearizable.
     Linearizable(Effort),
-    /// One key's history has none. The first such key in key order.
+    /// The first key, in key order, whose history is not linearizable.
     Violation(Box<Violation>),
-    /// No key was found wrong, but this one exceeded [`Limits::steps_max`].
+    /// No violation was found, but this key exceeded [`Limits::steps_max`].
     Undetermined {
         /// The key.
         key: Bytes,
@@ -70,11 +69,11 @@ pub enum Verdict {
 pub struct Effort {
     /// Keys checked.
     pub keys: usize,
-    /// Operations that took part: all but those that certainly had no effect.
+    /// Operations checked, which excludes those that certainly had no effect.
     pub operations: usize,
     /// Of these, writes with an unknown outcome.
     pub unknown: usize,
-    /// Operations tried in all.
+    /// Search steps, each of which tries one operation.
     pub steps: u64,
 }
 
@@ -83,19 +82,19 @@ pub struct Effort {
 pub struct Violation {
     /// The key.
     pub key: Bytes,
-    /// How many operations on the key take part.
+    /// The number of operations on the key.
     pub operations: usize,
-    /// The earliest answer after which no explanation is left.
+    /// The operation with the earliest response that no order explains.
     pub culprit: Operation,
-    /// The end of the longest order that explains all before: the last few of `ordered` operations.
+    /// The last few operations of the longest order that explains the earlier responses.
     pub explained: Vec<Operation>,
     /// How many operations that order has.
     pub ordered: usize,
-    /// The register after it, in words.
+    /// A description of the register after that order.
     pub register: String,
-    /// What might come next but cannot, each with its reason.
+    /// The candidates for the next operation, each with the reason why it does not fit.
     pub stuck: Vec<(Operation, String)>,
-    /// Writes with an unknown outcome that are still open, at most a few.
+    /// A few of the writes with an unknown outcome that are not in the order.
     pub open: Vec<Operation>,
 }
 
@@ -111,7 +110,7 @@ pub fn check_with(history: &History, limits: Limits) -> Verdict {
         if let (Outcome::Unknown, None) | (_, Some(_)) = (&operation.outcome, operation.responded_at) {
             keys.entry(&operation.key).or_default().push(operation);
         } else {
-            panic!("an answer without its time: {operation}");
+            panic!("a response has no time: {operation}");
         }
     }
     let mut effort = Effort::default();
@@ -140,7 +139,7 @@ pub fn check_with(history: &History, limits: Limits) -> Verdict {
 /// Checks a history and panics with the report unless it is linearizable.
 ///
 /// # Panics
-/// If it is not, or if that cannot be decided within the default limits.
+/// If it is not linearizable, or if the check exceeds the default limits.
 #[track_caller]
 pub fn assert_linearizable(history: &History) -> Effort {
     match check(history) {

@@ -1,4 +1,4 @@
-//! What tests ask of the machine itself: time to pass, folders, free ports, and commands that run to their end.
+//! Test helpers that use the real machine: waiting, temporary directories, free ports and running commands.
 
 #![allow(clippy::disallowed_methods, reason = "tests of real programs touch the real machine here")]
 
@@ -12,26 +12,28 @@ use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use serde_json::Value;
+
 use crate::source;
 
 /// How long any one command may take before it counts as hanging.
 const COMMAND_MAX: Duration = Duration::from_secs(300);
 
-/// How often a condition is looked at.
+/// The polling interval of [`wait_until`].
 const POLL_EVERY: Duration = Duration::from_millis(10);
 
-/// Waits, for at most `limit`, until `look` finds something. The only way to wait in tests.
+/// Calls `probe` until it returns a value, for at most `limit`. This is the only way in which tests may wait.
 ///
 /// # Errors
-/// If the time is over; the text names what was waited for.
-pub fn wait_until<T>(what: &str, limit: Duration, mut look: impl FnMut() -> Option<T>) -> Result<T, String> {
+/// The time limit has passed. The message includes `what`.
+pub fn wait_until<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Option<T>) -> Result<T, String> {
     let started = Instant::now();
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = probe() {
             return Ok(found);
         }
         if started.elapsed() >= limit {
-            return Err(format!("waited {limit:?} in vain until {what}"));
+            return Err(format!("timed out after {limit:?} waiting until {what}"));
         }
         thread::sleep(POLL_EVERY);
     }
@@ -47,12 +49,12 @@ impl Stopwatch {
         Self(Instant::now())
     }
 
-    /// What has passed.
+    /// The time since the start.
     pub fn elapsed(self) -> Duration {
         self.0.elapsed()
     }
 
-    /// What has passed, in nanoseconds.
+    /// The time since the start, in nanoseconds.
     pub fn nanoseconds(self) -> u64 {
         u64::try_from(self.0.elapsed().as_nanos()).expect("tests end within centuries")
     }
@@ -72,7 +74,7 @@ pub fn command_path(name: &str) -> PathBuf {
     path
 }
 
-/// A directory for one test: removed at its end, kept (and named) if the test fails.
+/// A directory for one test. It is removed on drop, unless the test has failed; then its path is printed.
 #[derive(Debug)]
 pub struct TestDirectory(PathBuf);
 
@@ -86,12 +88,12 @@ impl TestDirectory {
         Self(path)
     }
 
-    /// This one, which is there already.
+    /// Takes ownership of an existing directory.
     pub fn at(path: PathBuf) -> Self {
         Self(path)
     }
 
-    /// Where it is.
+    /// The directory's path.
     pub fn path(&self) -> &Path {
         &self.0
     }
@@ -102,28 +104,28 @@ impl Drop for TestDirectory {
         if thread::panicking() {
             println!("kept for inspection: {}", self.0.display());
         } else {
-            // Nothing depends on it any more; the system clears temporary files sooner or later.
+            // A failure is harmless: the system eventually deletes temporary files.
             let _ = fs::remove_dir_all(&self.0);
         }
     }
 }
 
-/// The first of `count` neighbouring ports of loopback that are free, for this process alone as long as it runs: its
-/// nodes come and go.
+/// Reserves `count` consecutive free loopback ports and returns the first. The reservation lasts until this process
+/// exits, so that its nodes can restart on them.
 pub fn free_ports(count: u16) -> u16 {
-    // Below the ports that the system gives to outgoing connections; programs that run at once start apart.
+    // Stay below the ephemeral ports. Concurrent test programs start at different offsets.
     static NEXT: AtomicU16 = AtomicU16::new(0);
     static TAKEN: Mutex<Vec<Option<File>>> = Mutex::new(Vec::new());
     let spread = (std::process::id() % 500) as u16 * 20;
     let candidates = (0..600).map(|_| 20_000 + (spread + NEXT.fetch_add(count, Ordering::Relaxed)) % 12_000);
     let found = candidates.into_iter().find_map(|base| Some((base, take_ports(base, count)?)));
     let (base, locks) = found.expect("loopback has free ports between 20000 and 32000");
-    TAKEN.lock().expect("nobody panics with it").extend(locks);
+    TAKEN.lock().expect("the mutex is not poisoned").extend(locks);
     base
 }
 
-/// Locks a file for each of these ports, unless another test has one, or anything listens there. Files of another user
-/// cannot be locked, and need not be: they share no tests.
+/// Locks a file for each port. Returns `None` if another test holds one of the locks, or a port is in use. Another
+/// user's files cannot be locked, and need not be, because users do not share test runs.
 fn take_ports(base: u16, count: u16) -> Option<Vec<Option<File>>> {
     let folder = std::env::temp_dir().join("krita-ports");
     fs::create_dir_all(&folder).expect("the directory for temporary files is writable");
@@ -135,10 +137,10 @@ fn take_ports(base: u16, count: u16) -> Option<Vec<Option<File>>> {
     (base..base + count).map(take).collect()
 }
 
-/// What a command answered.
+/// The result of running a command.
 #[derive(Clone, Debug)]
-pub struct Answer {
-    /// Its exit code; `None` if a signal ended it, or if it hung and was ended.
+pub struct CommandResult {
+    /// Its exit code. `None` if a signal ended it, or if it hung and was killed.
     pub code: Option<i32>,
     /// What it wrote to stdout.
     pub stdout: Vec<u8>,
@@ -148,16 +150,34 @@ pub struct Answer {
     pub took: Duration,
 }
 
-impl Answer {
+impl CommandResult {
     /// Stdout as text without the line feed at its end.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.stdout).trim_end_matches('\n').to_owned()
     }
 
-    /// Fails the test unless the exit code is this one.
+    /// Parses stdout as one JSON value.
     ///
     /// # Panics
-    /// If it is another.
+    /// If it is not JSON.
+    #[track_caller]
+    pub fn json(&self) -> Value {
+        serde_json::from_slice(&self.stdout).unwrap_or_else(|error| panic!("{error}: {self:?}"))
+    }
+
+    /// Parses stdout as one JSON value per line.
+    ///
+    /// # Panics
+    /// If a line is not JSON.
+    pub fn json_lines(&self) -> Vec<Value> {
+        let parse = |line| serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {self:?}"));
+        self.text().lines().map(parse).collect()
+    }
+
+    /// Asserts that the exit code is `code`.
+    ///
+    /// # Panics
+    /// If the exit code differs.
     #[track_caller]
     pub fn expect(self, code: i32) -> Self {
         assert_eq!(self.code, Some(code), "stdout: {}, stderr: {}", self.text(), self.stderr);
@@ -165,15 +185,15 @@ impl Answer {
     }
 }
 
-/// Runs a command to its end, with `input` on its stdin. One that hangs is ended.
-pub fn run(command: &mut Command, input: &[u8]) -> Answer {
+/// Runs a command to completion, with `input` on its stdin. Kills it if it hangs.
+pub fn run(command: &mut Command, input: &[u8]) -> CommandResult {
     let started = Instant::now();
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}"));
     let mut stdin = child.stdin.take().expect("stdin was piped");
     let mut stdout = child.stdout.take().expect("stdout was piped");
     let mut stderr = child.stderr.take().expect("stderr was piped");
-    // Three pipes at once: none of them may fill up and block the others.
+    // Each pipe has its own thread, so that a full pipe cannot block the others.
     thread::scope(|scope| {
         scope.spawn(move || stdin.write_all(input));
         let output = scope.spawn(move || read_all(&mut stdout));
@@ -186,30 +206,31 @@ pub fn run(command: &mut Command, input: &[u8]) -> Answer {
         let stdout = output.join().expect("reading does not panic");
         let stderr = errors.join().expect("reading does not panic");
         let stderr = String::from_utf8_lossy(&stderr).into_owned();
-        Answer { code, stdout, stderr, took: started.elapsed() }
+        CommandResult { code, stdout, stderr, took: started.elapsed() }
     })
 }
 
 fn read_all(pipe: &mut impl Read) -> Vec<u8> {
     let mut bytes = Vec::new();
-    // What came before an error is still worth showing.
+    // The output before a read error is still useful.
     let _ = pipe.read_to_end(&mut bytes);
     bytes
 }
 
-/// Tells threads beside a test to end, also when a check fails: their scope would wait for them for ever.
+/// Sets a stop flag on drop. Without it, a failed assertion would leave a thread scope waiting forever for its
+/// background threads.
 #[derive(Debug)]
-pub struct Ending<'a>(pub &'a AtomicBool);
+pub struct StopOnDrop<'a>(pub &'a AtomicBool);
 
-impl Drop for Ending<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-/// Ends a child of ours and takes note of its end, so that no zombie stays.
+/// Kills a child process and reaps it.
 pub fn end(child: &mut Child) {
-    // Either may fail only because the child has ended before.
+    // These calls fail only if the child has already exited.
     let _ = child.kill();
     let _ = child.wait();
 }
@@ -219,49 +240,49 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waiting_ends_with_what_is_found_or_with_the_time() {
-        let mut looks = 0;
-        let found = wait_until("the third look", Duration::from_secs(10), || {
-            looks += 1;
-            (looks == 3).then_some(looks)
+    fn wait_until_returns_the_value_or_times_out() {
+        let mut calls = 0;
+        let found = wait_until("the third call", Duration::from_secs(10), || {
+            calls += 1;
+            (calls == 3).then_some(calls)
         });
         assert_eq!(found, Ok(3));
         let never = wait_until("never", Duration::from_millis(20), || None::<()>);
-        assert_eq!(never, Err("waited 20ms in vain until never".into()));
+        assert_eq!(never, Err("timed out after 20ms waiting until never".into()));
     }
 
     #[test]
-    fn threads_are_told_to_end_when_a_check_fails() {
+    fn stop_flag_is_set_on_panic() {
         let is_over = AtomicBool::new(false);
         let failed = std::panic::catch_unwind(|| {
-            let _ending = Ending(&is_over);
+            let _stop = StopOnDrop(&is_over);
             panic!("a check fails");
         });
         assert!(failed.is_err() && is_over.into_inner());
     }
 
     #[test]
-    fn a_command_answers_with_all_it_says() {
+    fn run_captures_stdout_stderr_and_the_exit_code() {
         let mut command = Command::new("sh");
         let answer = run(command.args(["-c", "cat; echo bad >&2; exit 3"]), b"in\x00put\n").expect(3);
         assert_eq!((answer.stdout.as_slice(), answer.stderr.as_str()), (&b"in\x00put\n"[..], "bad\n"));
     }
 
     #[test]
-    fn a_large_input_blocks_nothing() {
+    fn large_input_does_not_deadlock() {
         let input = vec![b'x'; 1 << 20];
         assert_eq!(run(&mut Command::new("cat"), &input).expect(0).stdout, input);
     }
 
     #[test]
-    fn ports_are_free_and_differ() {
+    fn reserved_ports_are_free_and_disjoint() {
         let (first, second) = (free_ports(3), free_ports(3));
         assert!(first.abs_diff(second) >= 3, "{first} {second}");
         assert!(TcpListener::bind(("127.0.0.1", first + 2)).is_ok());
     }
 
     #[test]
-    fn a_directory_goes_with_its_test() {
+    fn test_directory_is_removed_on_drop() {
         let directory = TestDirectory::new("unit");
         let path = directory.path().to_owned();
         fs::write(path.join("x"), "x").expect("it is writable");

@@ -1,7 +1,7 @@
-//! The native protocol over TLS for tests that need a connection in their own hands: held open, asked one by one, or
-//! never read from. The client library's own core speaks; only the socket is plain and blocking.
+//! A blocking TLS client of the native protocol, for tests that control a connection directly: they keep it idle, send
+//! single requests, or never read from it. It uses the client library's protocol core.
 
-#![allow(clippy::disallowed_methods, reason = "it speaks to real processes")]
+#![allow(clippy::disallowed_methods, reason = "it connects to real processes")]
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -17,10 +17,10 @@ use rustls_pki_types::pem::PemObject;
 
 use crate::process::Cluster;
 
-/// Longer than any answer of a test takes.
-const ANSWER_MAX: Duration = Duration::from_secs(30);
+/// The socket timeout, longer than any test request takes.
+const RESPONSE_MAX: Duration = Duration::from_secs(30);
 
-/// Where to connect, and as whom.
+/// The address and credentials for connections to one node.
 #[derive(Clone, Debug)]
 pub struct Native {
     address: String,
@@ -29,16 +29,16 @@ pub struct Native {
 }
 
 /// A connection whose hello has been accepted.
-pub struct Held {
+pub struct NativeConnection {
     stream: rustls::StreamOwned<rustls::ClientConnection, TcpStream>,
     connection: Connection,
 }
 
 impl Native {
-    /// One node of a cluster, as its administrator.
+    /// Targets one node of a cluster, with the admin token.
     ///
     /// # Panics
-    /// If the certificates are gone.
+    /// If the CA certificate cannot be read.
     pub fn of(cluster: &Cluster, node: u16) -> Self {
         let mut roots = rustls::RootCertStore::empty();
         let authority =
@@ -59,19 +59,19 @@ impl Native {
         Self { address: cluster.address(node), greeting, tls: Arc::new(tls) }
     }
 
-    /// Connects and says hello.
+    /// Connects and completes the hello exchange.
     ///
     /// # Errors
-    /// If the node does not take the connection, or refuses the hello.
-    pub fn open(&self) -> io::Result<Held> {
+    /// If the connection fails, or the node rejects the hello.
+    pub fn open(&self) -> io::Result<NativeConnection> {
         let socket = TcpStream::connect(&self.address)?;
-        socket.set_read_timeout(Some(ANSWER_MAX))?;
-        socket.set_write_timeout(Some(ANSWER_MAX))?;
+        socket.set_read_timeout(Some(RESPONSE_MAX))?;
+        socket.set_write_timeout(Some(RESPONSE_MAX))?;
         socket.set_nodelay(true)?;
         let name = ServerName::try_from(format!("any.{CORE_DOMAIN}")).expect("a fixed domain is a name");
         let session = rustls::ClientConnection::new(self.tls.clone(), name).map_err(io::Error::other)?;
         let stream = rustls::StreamOwned::new(session, socket);
-        let mut held = Held { stream, connection: Connection::new(&self.greeting) };
+        let mut held = NativeConnection { stream, connection: Connection::new(&self.greeting) };
         held.write()?;
         match held.next_event()? {
             Event::Ready(_) => Ok(held),
@@ -80,29 +80,29 @@ impl Native {
     }
 }
 
-impl Held {
-    /// Sends a request and reads its answer.
+impl NativeConnection {
+    /// Sends a request and reads its response.
     ///
     /// # Errors
-    /// If the connection has ended, or the answer is an error.
+    /// If the connection is closed, or the response is an error.
     pub fn ask(&mut self, request: &Request) -> io::Result<Response> {
         self.send(request)?;
         self.receive()?.map_err(|error| io::Error::other(format!("{error:?}")))
     }
 
-    /// Sends a request, and leaves its answer where it is.
+    /// Sends a request without reading its response.
     ///
     /// # Errors
-    /// If the connection has ended, or carries no more requests.
+    /// If the connection is closed, or accepts no more requests.
     pub fn send(&mut self, request: &Request) -> io::Result<()> {
         self.connection.send(request).map_err(io::Error::other)?;
         self.write()
     }
 
-    /// Reads the next answer, good or bad.
+    /// Reads the next response, which may be a server error.
     ///
     /// # Errors
-    /// If the connection ends before.
+    /// If the connection closes first.
     pub fn receive(&mut self) -> io::Result<Result<Response, ServerError>> {
         match self.next_event()? {
             Event::Answer { answer, .. } => Ok(answer),

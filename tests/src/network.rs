@@ -1,9 +1,9 @@
-//! A network between processes that loses, delays and cuts. Each host is a network namespace with one virtual card, and
-//! all packets pass through this process, which stands for the cables and the switch between them. The test itself is a
-//! host of its own, so that clients reach every node whatever is cut between nodes.
+//! A network between real processes that can drop, delay and partition packets. Each host is a network namespace with
+//! one TUN device. All packets pass through this process, which acts as the switch. The test has its own host, so
+//! clients reach every node even when the nodes are partitioned.
 //!
-//! Needs root. What is made is named after this process, and removed when the network is dropped; if the process was
-//! killed before, by the next one that makes a network.
+//! Requires root. Namespaces and devices are named after this process and removed when the network is dropped. If the
+//! process is killed, the next one that creates a network removes them.
 
 #![allow(clippy::disallowed_methods, reason = "it carries packets between real processes, in real time")]
 
@@ -19,46 +19,47 @@ use std::time::{Duration, Instant};
 
 use tun_rs::{DeviceBuilder, SyncDevice};
 
-/// The test's own host: numbers of the others begin at 1.
+/// The test's own host. The other hosts are numbered from 1.
 pub const TEST_HOST: u16 = 0;
 
-/// What does not fit a host's line waits for so long at most, and is lost otherwise, as in a router.
+/// The longest time that a packet queues for a host's limited bandwidth. Beyond it the packet is dropped, as in a
+/// router.
 const QUEUE_MAX: Duration = Duration::from_millis(50);
 
-/// Packets on their way: what comes beyond is lost, as in a switch.
+/// The maximum number of packets in flight. Further packets are dropped, as in a switch.
 const DELAYED_MAX: usize = 100_000;
 
 const PACKET_BYTES_MAX: usize = 65_536;
 
-/// What the network does to packets.
+/// The faults that are currently injected.
 #[derive(Clone, Default, Debug)]
-struct Weather {
-    /// From whom to whom nothing passes.
+struct Faults {
+    /// The blocked directions, as (sender, receiver).
     cut: BTreeSet<(u16, u16)>,
     lost_per_mille: u64,
     delay: Duration,
-    /// What a host may send in a second; 0: as much as it likes.
+    /// Each host's outgoing bandwidth; 0 = unlimited.
     bytes_per_second: u32,
-    /// Of a small generator: the same losses in each run, as far as packets are the same.
-    chance: u64,
+    /// The xorshift state. The same sequence of packets sees the same losses in every run.
+    random_state: u64,
 }
 
-impl Weather {
+impl Faults {
     fn loses(&mut self) -> bool {
-        self.chance ^= self.chance << 13;
-        self.chance ^= self.chance >> 7;
-        self.chance ^= self.chance << 17;
-        self.chance % 1000 < self.lost_per_mille
+        self.random_state ^= self.random_state << 13;
+        self.random_state ^= self.random_state >> 7;
+        self.random_state ^= self.random_state << 17;
+        self.random_state % 1000 < self.lost_per_mille
     }
 }
 
-/// A packet on its way: when it arrives, its number, to whom, and its bytes. The soonest is the greatest.
+/// A packet in flight: its arrival time, sequence number, destination and bytes. The earliest sorts highest.
 type Delayed = Reverse<(Instant, u64, u16, Vec<u8>)>;
 
 /// What all threads share.
 struct Switch {
-    cards: Vec<SyncDevice>,
-    weather: Mutex<Weather>,
+    devices: Vec<SyncDevice>,
+    faults: Mutex<Faults>,
     delayed: Mutex<BinaryHeap<Delayed>>,
     has_delayed: Condvar,
 }
@@ -82,8 +83,8 @@ impl Id {
         Self { process: std::process::id(), number: NEXT.fetch_add(1, Ordering::Relaxed) }
     }
 
-    /// The name of a host's card; the kernel allows 15 bytes.
-    fn card(self, host: u16) -> String {
+    /// The name of a host's TUN device. The kernel allows 15 bytes.
+    fn device_name(self, host: u16) -> String {
         format!("kr{}.{}-{host}", self.process, self.number)
     }
 
@@ -92,26 +93,26 @@ impl Id {
     }
 }
 
-/// What the names of all namespaces begin with; the number of a process follows.
+/// The prefix of all namespace names. A process ID follows it.
 const NAMESPACES: &str = "krita-";
 
 impl Network {
-    /// A network of this many hosts beside the test's own, with good weather.
+    /// Creates a network without faults, with `hosts` hosts besides the test's own.
     ///
     /// # Errors
-    /// Why there can be none here: no root, or no such devices.
+    /// The process is not root, or TUN devices are unavailable.
     pub fn new(hosts: u16) -> Result<Self, String> {
-        remove_left();
+        remove_stale_namespaces();
         let id = Id::next();
-        let mut cards = Vec::new();
+        let mut devices = Vec::new();
         for host in TEST_HOST..=hosts {
-            let name = id.card(host);
+            let name = id.device_name(host);
             let device = DeviceBuilder::new().name(&name).build_sync();
-            cards.push(device.map_err(|error| format!("no virtual network card: {error}"))?);
+            devices.push(device.map_err(|error| format!("cannot create a TUN device: {error}"))?);
         }
-        let weather = Mutex::new(Weather { chance: 0x9e37_79b9_7f4a_7c15, ..Weather::default() });
+        let faults = Mutex::new(Faults { random_state: 0x9e37_79b9_7f4a_7c15, ..Faults::default() });
         let (delayed, has_delayed) = (Mutex::default(), Condvar::new());
-        let network = Self { switch: Arc::new(Switch { cards, weather, delayed, has_delayed }), id };
+        let network = Self { switch: Arc::new(Switch { devices, faults, delayed, has_delayed }), id };
         for host in TEST_HOST..=hosts {
             network.plug_in(host)?;
             let switch = network.switch.clone();
@@ -122,14 +123,14 @@ impl Network {
         Ok(network)
     }
 
-    /// Puts a host's card where it belongs, and gives it its address.
+    /// Moves a host's device into its namespace and assigns its address.
     fn plug_in(&self, host: u16) -> Result<(), String> {
-        let (card, address) = (self.id.card(host), format!("{}/24", self.address(host)));
+        let (device_name, address) = (self.id.device_name(host), format!("{}/24", self.address(host)));
         let mut prefix = Vec::new();
         if host != TEST_HOST {
             let space = self.namespace(host);
             ip(&["netns", "add", &space])?;
-            ip(&["link", "set", &card, "netns", &space])?;
+            ip(&["link", "set", &device_name, "netns", &space])?;
             prefix = vec!["-n".to_owned(), space];
         }
         let in_space = |arguments: &[&str]| {
@@ -137,13 +138,13 @@ impl Network {
             ip(&all)
         };
         in_space(&["link", "set", "lo", "up"])?;
-        in_space(&["addr", "add", &address, "dev", &card])?;
-        in_space(&["link", "set", &card, "up"])
+        in_space(&["addr", "add", &address, "dev", &device_name])?;
+        in_space(&["link", "set", &device_name, "up"])
     }
 
     /// A host's address.
     pub fn address(&self, host: u16) -> String {
-        // Three networks of one process, or one of each of several, lie apart.
+        // The subnets of different processes, and of up to three networks in one process, do not overlap.
         let Id { process, number } = self.id;
         format!("10.{}.{}.{}", 64 * (1 + number % 3) + process / 256 % 64, process % 256, host + 1)
     }
@@ -153,35 +154,35 @@ impl Network {
         self.id.namespace(host)
     }
 
-    fn weather(&self) -> MutexGuard<'_, Weather> {
-        lock(&self.switch.weather)
+    fn faults(&self) -> MutexGuard<'_, Faults> {
+        lock(&self.switch.faults)
     }
 
-    /// From now on nothing passes from one host to another; the way back is not touched.
+    /// Drops all packets from `from` to `to`. The reverse direction is unaffected.
     pub fn cut_from_to(&self, from: u16, to: u16) {
-        self.weather().cut.insert((from, to));
+        self.faults().cut.insert((from, to));
     }
 
-    /// From now on nothing passes between two hosts.
+    /// Drops all packets between two hosts, in both directions.
     pub fn cut(&self, one: u16, other: u16) {
         self.cut_from_to(one, other);
         self.cut_from_to(other, one);
     }
 
-    /// So many packets of a thousand are lost, wherever they go; each takes so long.
+    /// Sets the loss rate and the one-way delay of all packets.
     pub fn disturb(&self, lost_per_mille: u64, delay: Duration) {
-        let mut weather = self.weather();
-        (weather.lost_per_mille, weather.delay) = (lost_per_mille, delay);
+        let mut faults = self.faults();
+        (faults.lost_per_mille, faults.delay) = (lost_per_mille, delay);
     }
 
-    /// From now on a host sends no more than so many bytes in a second.
+    /// Limits each host's outgoing bandwidth.
     pub fn slow_down(&self, bytes_per_second: u32) {
-        self.weather().bytes_per_second = bytes_per_second;
+        self.faults().bytes_per_second = bytes_per_second;
     }
 
-    /// Good weather again.
+    /// Removes all faults.
     pub fn heal(&self) {
-        self.weather().cut.clear();
+        self.faults().cut.clear();
         self.slow_down(0);
         self.disturb(0, Duration::ZERO);
     }
@@ -189,21 +190,21 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        // With its card gone a host's thread ends.
-        let _ = ip(&["link", "del", &self.id.card(TEST_HOST)]);
-        for host in 1..u16::try_from(self.switch.cards.len()).expect("few") {
+        // A host's thread exits when its device is deleted.
+        let _ = ip(&["link", "del", &self.id.device_name(TEST_HOST)]);
+        for host in 1..u16::try_from(self.switch.devices.len()).expect("few") {
             let _ = ip(&["netns", "del", &self.namespace(host)]);
         }
     }
 }
 
 impl Switch {
-    /// Takes what a host sends, until its card is gone.
+    /// Forwards a host's packets until its device is deleted.
     fn carry_from(&self, host: u16) {
         let mut packet = vec![0; PACKET_BYTES_MAX];
         let mut number = 0;
         let mut free_at = Instant::now();
-        while let Ok(length) = self.cards[usize::from(host)].recv(&mut packet) {
+        while let Ok(length) = self.devices[usize::from(host)].recv(&mut packet) {
             let packet = &packet[..length];
             // IPv4 alone: the destination's last byte is its host's number plus one.
             let Some(to) =
@@ -213,14 +214,14 @@ impl Switch {
             };
             let to = u16::from(to);
             let (delay, bytes_per_second) = {
-                let mut weather = lock(&self.weather);
-                let is_lost = usize::from(to) >= self.cards.len()
-                    || weather.cut.contains(&(host, to))
-                    || weather.loses();
+                let mut faults = lock(&self.faults);
+                let is_lost = usize::from(to) >= self.devices.len()
+                    || faults.cut.contains(&(host, to))
+                    || faults.loses();
                 if is_lost {
                     continue;
                 }
-                (weather.delay, weather.bytes_per_second)
+                (faults.delay, faults.bytes_per_second)
             };
             let now = Instant::now();
             let mut arrives_at = now + delay;
@@ -233,8 +234,8 @@ impl Switch {
                 arrives_at = free_at + delay;
             }
             if arrives_at <= now {
-                // A host that is gone takes nothing.
-                let _ = self.cards[usize::from(to)].send(packet);
+                // The send fails if the host has been removed.
+                let _ = self.devices[usize::from(to)].send(packet);
                 continue;
             }
             number += 1;
@@ -246,7 +247,7 @@ impl Switch {
         }
     }
 
-    /// Waits a moment for a packet whose time has come, and passes it on. Always true.
+    /// Delivers the next delayed packet if it is due; otherwise waits briefly. Always returns true.
     fn deliver_delayed(&self) -> bool {
         let idle = Duration::from_millis(50);
         let mut delayed = lock(&self.delayed);
@@ -259,7 +260,7 @@ impl Switch {
         let packet = delayed.pop();
         drop(delayed);
         if let Some(Reverse((_, _, to, packet))) = packet {
-            let _ = self.cards[usize::from(to)].send(&packet);
+            let _ = self.devices[usize::from(to)].send(&packet);
         }
         true
     }
@@ -269,15 +270,15 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Removes the namespaces of processes that were killed; the rest of their networks went with them.
-fn remove_left() {
+/// Removes the namespaces left by killed processes. Their devices disappeared with them.
+fn remove_stale_namespaces() {
     let listed = Command::new("ip").args(["netns", "list"]).output();
     let listed =
         listed.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
     for name in listed.lines().filter_map(|line| line.split_whitespace().next()) {
         let process = name.strip_prefix(NAMESPACES).and_then(|rest| rest.split('-').next());
         if process.is_some_and(|process| !Path::new("/proc").join(process).exists()) {
-            // Another test may have been faster.
+            // Another test may have removed it first.
             let _ = ip(&["netns", "del", name]);
         }
     }

@@ -1,10 +1,10 @@
-//! Real `kritad` processes on loopback: started in directories of their own, killed by id, always cleaned up.
+//! Runs real `kritad` processes on loopback, each in its own directory, and always cleans them up.
 //!
-//! A [`Cluster`] lets `kritad demo` lay out its folders once (`node1/` and so on, `certs/`, `admin.token`), then
-//! runs each node as a child of the test, so that a test may kill and restart it. Only processes that were
-//! started here are ever signalled. Clusters of one test program run one at a time: two cores are not many.
+//! A [`Cluster`] runs `kritad demo` once to generate its directories (`node1/` and so on, `certs/`, `admin.token`). It
+//! then runs each node as a child of the test, so that the test can kill and restart it. It signals only processes that
+//! it has started. A test program runs one cluster at a time, so that two CPU cores suffice.
 //!
-//! The commands are those that were built next to the test program; `cargo xtask test` builds them first.
+//! The programs must be built next to the test program. `cargo xtask test` builds them first.
 
 #![allow(clippy::disallowed_methods, reason = "tests of real programs touch the real machine here")]
 
@@ -21,38 +21,38 @@ use kritaclient::Options;
 use kritaclient::blocking::Client;
 
 pub use crate::machine::{
-    Answer, Ending, Stopwatch, TestDirectory, command_path, end, free_ports, run, wait_until,
+    CommandResult, StopOnDrop, Stopwatch, TestDirectory, command_path, end, free_ports, run, wait_until,
 };
 use crate::network::Network;
 
-/// How long the start of a cluster may take, and its forming.
+/// How long a cluster may take to start and form.
 const START_MAX: Duration = Duration::from_secs(60);
 
-/// How often `kritad demo` may give up.
-const LAYING_OUT_TRIES: usize = 3;
+/// How many times to try `kritad demo`.
+const SETUP_ATTEMPTS: usize = 3;
 
-/// A cluster of real nodes on loopback. Dropping it ends them; if the test fails, their logs are printed.
+/// A cluster of real nodes on loopback. Dropping it kills them, and prints their logs if the test has failed.
 #[derive(Debug)]
 pub struct Cluster {
     nodes: Vec<Option<Child>>,
-    /// Where each node keeps its data.
+    /// Each node's data directory.
     data: Vec<PathBuf>,
-    /// Settings that all nodes are started with, as variables.
+    /// The environment variables that all nodes start with.
     settings: Vec<(String, String)>,
-    /// Where each node is, if that is not this host: its address and its namespace.
+    /// Each node's address and network namespace. Empty if the nodes run on loopback.
     hosts: Vec<(String, String)>,
     base_port: u16,
     cluster_name: String,
     token: String,
-    // After the nodes: they write into it.
+    // Dropped after the nodes, which write into it.
     directory: TestDirectory,
-    _alone: MutexGuard<'static, ()>,
+    _exclusive: MutexGuard<'static, ()>,
 }
 
 static ONE_CLUSTER_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 impl Cluster {
-    /// Lays out, starts and awaits a cluster of this many nodes, in which shard n owns slice n of 64.
+    /// Starts a cluster in which shard n owns slice n of 64, and waits until it is healthy.
     ///
     /// # Panics
     /// If it does not become healthy in time.
@@ -60,12 +60,12 @@ impl Cluster {
         Self::start_in(TestDirectory::new("cluster"), nodes, &[])
     }
 
-    /// The same in a directory of the test's choice, with settings (`("KRITA_...", value)`) of its own.
+    /// Like [`Cluster::start`], in the given directory and with extra settings (`("KRITA_...", value)`).
     ///
     /// # Panics
     /// If it does not become healthy in time.
     pub fn start_in(directory: TestDirectory, nodes: u16, settings: &[(&str, &str)]) -> Self {
-        Self::lay_out(directory, nodes, nodes, settings, &["--shards", "64"]).start_all()
+        Self::set_up(directory, nodes, nodes, settings, &["--shards", "64"]).start_all()
     }
 
     /// Like [`Cluster::start`], with the default of one shard per core, which split and merge automatically.
@@ -73,7 +73,7 @@ impl Cluster {
     /// # Panics
     /// If it does not become healthy in time.
     pub fn start_automatic(nodes: u16) -> Self {
-        Self::lay_out(TestDirectory::new("cluster"), nodes, nodes, &[], &[]).start_all()
+        Self::set_up(TestDirectory::new("cluster"), nodes, nodes, &[], &[]).start_all()
     }
 
     fn start_all(mut self) -> Self {
@@ -84,8 +84,7 @@ impl Cluster {
         self
     }
 
-    /// A cluster of this many nodes with so many empty shards, to which others may be added up to `nodes_max`: see
-    /// [`Cluster::add_node`].
+    /// Starts a cluster with `shards` empty shards. [`Cluster::add_node`] can grow it to `nodes_max` nodes.
     ///
     /// # Panics
     /// If it does not become healthy in time.
@@ -93,7 +92,7 @@ impl Cluster {
         Self::start_empty_with(nodes, nodes_max, shards, &[])
     }
 
-    /// The same with further settings, which hold until [`Cluster::unset`].
+    /// Like [`Cluster::start_empty`], with extra settings, which apply until [`Cluster::unset`].
     ///
     /// # Panics
     /// If it does not become healthy in time.
@@ -105,11 +104,11 @@ impl Cluster {
         cluster
     }
 
-    /// Starts nodes with empty data directories, and waits for nothing.
+    /// Starts nodes with empty data directories, without waiting for them to become healthy.
     pub fn start_waiting(nodes: u16, nodes_max: u16, settings: &[(&str, &str)]) -> Self {
-        let mut cluster = Self::lay_out(TestDirectory::new("empty"), nodes, nodes_max, settings, &[]);
+        let mut cluster = Self::set_up(TestDirectory::new("empty"), nodes, nodes_max, settings, &[]);
         for node in 1..=nodes {
-            // What the demo has made there has other shards.
+            // The demo's data directory has a different number of shards.
             let fresh = cluster.directory.path().join(format!("node{node}/fresh"));
             cluster.set_data_directory(node, fresh);
             cluster.start_node(node);
@@ -117,14 +116,14 @@ impl Cluster {
         cluster
     }
 
-    /// A cluster whose nodes are the hosts of a network, by their numbers.
+    /// Starts a cluster in which node n runs on host n of `network`.
     ///
     /// # Panics
     /// If it does not become healthy in time.
     pub fn start_on(network: &Network, nodes: u16, shards: u32) -> Self {
         let shards = shards.to_string();
         let mut cluster =
-            Self::lay_out(TestDirectory::new("network"), nodes, nodes, &[("KRITA_SHARDS", &shards)], &[]);
+            Self::set_up(TestDirectory::new("network"), nodes, nodes, &[("KRITA_SHARDS", &shards)], &[]);
         cluster.hosts = (1..=nodes).map(|node| (network.address(node), network.namespace(node))).collect();
         let hosts: Vec<String> = cluster.hosts.iter().map(|(address, _)| address.clone()).collect();
         let set = certificates::generate(&hosts).expect("certificates can be made");
@@ -145,18 +144,18 @@ impl Cluster {
         cluster
     }
 
-    /// Lays out folders, with ports for this many nodes; starts nothing.
-    fn lay_out(
+    /// Generates the directories and reserves ports for `nodes_max` nodes, without starting any.
+    fn set_up(
         directory: TestDirectory,
         nodes: u16,
         nodes_max: u16,
         settings: &[(&str, &str)],
         demo_options: &[&str],
     ) -> Self {
-        // A test that failed leaves nothing behind that another could trip over.
-        let alone = ONE_CLUSTER_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+        // A failed test leaves no shared state, so the poisoned lock is safe to use.
+        let exclusive = ONE_CLUSTER_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
         let base_port = free_ports(nodes_max);
-        lay_out(directory.path(), nodes, base_port, demo_options);
+        set_up(directory.path(), nodes, base_port, demo_options);
         let configuration = read_text(&directory.path().join("node1/krita.yaml"));
         let cluster_name = configuration
             .lines()
@@ -173,11 +172,11 @@ impl Cluster {
             cluster_name,
             token,
             directory,
-            _alone: alone,
+            _exclusive: exclusive,
         }
     }
 
-    /// Starts a further node, which joins the cluster by way of the first one; its number here.
+    /// Starts another node, which joins through node 1, and returns its number.
     ///
     /// # Panics
     /// If its folder cannot be written.
@@ -213,7 +212,7 @@ impl Cluster {
         self.base_port + node - 1
     }
 
-    /// A node's address as clients name it.
+    /// The address at which clients reach a node.
     pub fn address(&self, node: u16) -> String {
         format!("{}:{}", self.host(node), self.port(node))
     }
@@ -222,10 +221,10 @@ impl Cluster {
         self.hosts.get(usize::from(node) - 1).map_or("127.0.0.1", |(address, _)| address)
     }
 
-    /// How the Rust client reaches the cluster, as its administrator, through any of its nodes.
+    /// Options for the Rust client, with the admin token and the addresses of all nodes.
     ///
     /// # Panics
-    /// If the certificates are gone.
+    /// If the certificates cannot be read.
     pub fn client_options(&self) -> Options {
         let nodes = self.numbers().map(|node| self.address(node));
         let options = Options::new(&self.cluster_name, nodes).token(&self.token);
@@ -247,12 +246,12 @@ impl Cluster {
         self.directory.path().join("certs")
     }
 
-    /// Where a node keeps its data.
+    /// A node's data directory.
     pub fn data_directory(&self, node: u16) -> &Path {
         &self.data[usize::from(node) - 1]
     }
 
-    /// Lets a node keep its data elsewhere from its next start on. What is there is not moved.
+    /// Changes a node's data directory for its next start. Existing data is not moved.
     pub fn set_data_directory(&mut self, node: u16, directory: PathBuf) {
         self.data[usize::from(node) - 1] = directory;
     }
@@ -263,7 +262,7 @@ impl Cluster {
         self.settings.push((name.to_owned(), value.to_owned()));
     }
 
-    /// Takes a variable back, for all nodes that are started from now on.
+    /// Removes a variable for all nodes that are started from now on.
     pub fn unset(&mut self, name: &str) {
         self.settings.retain(|(set, _)| set != name);
     }
@@ -292,29 +291,29 @@ impl Cluster {
         *slot = Some(command.spawn().expect("kritad starts"));
     }
 
-    /// Ends a node at once, as a crash of its process would (SIGKILL).
+    /// Kills a node with SIGKILL.
     ///
     /// # Panics
     /// If it is not running.
     pub fn kill(&mut self, node: u16) {
         let mut child = self.nodes[usize::from(node) - 1].take().expect("the node is running");
-        let status = child.try_wait().expect("a child can be asked");
+        let status = child.try_wait().expect("the child's status is readable");
         assert!(status.is_none(), "node {node} had ended by itself: {status:?}");
         end(&mut child);
     }
 
-    /// The same for a node that may end by itself at any moment; its exit code, if it has.
+    /// Like [`Cluster::kill`], for a node that may already have exited. Returns its exit code if it has.
     ///
     /// # Panics
     /// If it was not started.
     pub fn kill_or_find_ended(&mut self, node: u16) -> Option<Option<i32>> {
         let mut child = self.nodes[usize::from(node) - 1].take().expect("the node was started");
-        let status = child.try_wait().expect("a child can be asked");
+        let status = child.try_wait().expect("the child's status is readable");
         end(&mut child);
         status.map(|status| status.code())
     }
 
-    /// Asks a node to stop (SIGTERM), and waits for it; its exit code.
+    /// Stops a node with SIGTERM, waits for it, and returns its exit code.
     ///
     /// # Panics
     /// If it is not running, or does not stop in time.
@@ -328,7 +327,7 @@ impl Cluster {
         status.code()
     }
 
-    /// The exit code of a node that has ended by itself; `Some(None)`: by a signal. It may then be started again.
+    /// Returns the exit code if the node has exited; `Some(None)` if a signal ended it. The node can then be restarted.
     pub fn ended(&mut self, node: u16) -> Option<Option<i32>> {
         let slot = &mut self.nodes[usize::from(node) - 1];
         let status = slot.as_mut()?.try_wait().ok().flatten()?;
@@ -342,7 +341,7 @@ impl Cluster {
         child.is_some_and(|child| matches!(child.try_wait(), Ok(None)))
     }
 
-    /// The number of a node's process.
+    /// A node's process ID.
     ///
     /// # Panics
     /// If it is not running.
@@ -350,7 +349,7 @@ impl Cluster {
         self.nodes[usize::from(node) - 1].as_ref().expect("the node is running").id()
     }
 
-    /// How many bytes of memory that no file backs a node holds now.
+    /// A node's resident anonymous memory, in bytes.
     ///
     /// # Panics
     /// If it is not running.
@@ -360,7 +359,7 @@ impl Cluster {
         1024 * number.and_then(|number| number.trim().parse::<u64>().ok()).expect("it has memory")
     }
 
-    /// Waits until all nodes call themselves healthy.
+    /// Waits until all nodes report that they are healthy.
     ///
     /// # Panics
     /// If they do not within `limit`.
@@ -372,10 +371,11 @@ impl Cluster {
             last = Some(answer);
             healthy
         });
-        healthy.unwrap_or_else(|error| panic!("{error}; the last answer: {last:?}"));
+        healthy.unwrap_or_else(|error| panic!("{error}; the last result: {last:?}"));
     }
 
-    /// Waits until all replicas of each shard have applied the same entries, and asserts that they hold the same.
+    /// Waits until all replicas of each shard have applied the same entries, and asserts that their state hashes are
+    /// equal.
     ///
     /// # Panics
     /// If they do not within `limit`, or differ.
@@ -403,16 +403,16 @@ impl Cluster {
     }
 
     /// Runs `kritaclient` against one node.
-    pub fn client(&self, node: u16, arguments: &[&str]) -> Answer {
+    pub fn client(&self, node: u16, arguments: &[&str]) -> CommandResult {
         run(&mut self.client_command(node, &self.cluster_name, &self.token, arguments), &[])
     }
 
     /// Runs `kritactl` against one node.
-    pub fn control(&self, node: u16, arguments: &[&str]) -> Answer {
+    pub fn control(&self, node: u16, arguments: &[&str]) -> CommandResult {
         run(&mut self.control_command(node, &self.token, arguments), &[])
     }
 
-    /// The command line of `kritactl`, with a token that may be another than the administrator's.
+    /// Builds a `kritactl` command with the given token.
     pub fn control_command(&self, node: u16, token: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new(command_path("kritactl"));
         command.args(["--host", self.host(node), "--port", &self.port(node).to_string()]);
@@ -422,11 +422,11 @@ impl Cluster {
     }
 
     /// Runs `kritaclient` against one node, with `input` on its stdin.
-    pub fn client_with_input(&self, node: u16, arguments: &[&str], input: &[u8]) -> Answer {
+    pub fn client_with_input(&self, node: u16, arguments: &[&str], input: &[u8]) -> CommandResult {
         run(&mut self.client_command(node, &self.cluster_name, &self.token, arguments), input)
     }
 
-    /// The command line of `kritaclient`, with a cluster name and a token that may be wrong.
+    /// Builds a `kritaclient` command with the given cluster name and token, which may be wrong.
     pub fn client_command(&self, node: u16, cluster: &str, token: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new(command_path("kritaclient"));
         command.args(["--host", self.host(node), "--port", &self.port(node).to_string()]);
@@ -439,7 +439,7 @@ impl Cluster {
         for node in self.numbers() {
             let folder = self.directory.path().join(format!("node{node}"));
             for name in ["test.log", "kritad.log"] {
-                print_end(&folder.join(name), 60);
+                print_tail(&folder.join(name), 60);
             }
         }
     }
@@ -456,17 +456,17 @@ impl Drop for Cluster {
     }
 }
 
-/// Lets `kritad demo` write folders, certificates and token, load its examples, and stop. Where it gives up, since the
-/// machine is busy with other things, it goes on with what is there.
-fn lay_out(directory: &Path, nodes: u16, base_port: u16, options: &[&str]) {
-    let made = (0..LAYING_OUT_TRIES).find_map(|_| try_to_lay_out(directory, nodes, base_port, options).ok());
+/// Runs `kritad demo` to generate the directories, certificates and token and to load its examples, then stops it. If
+/// the demo fails on a busy machine, the next attempt reuses its files.
+fn set_up(directory: &Path, nodes: u16, base_port: u16, options: &[&str]) {
+    let made = (0..SETUP_ATTEMPTS).find_map(|_| try_set_up(directory, nodes, base_port, options).ok());
     made.unwrap_or_else(|| {
-        print_end(&directory.join("demo.log"), 100);
+        print_tail(&directory.join("demo.log"), 100);
         panic!("the demo does not get ready");
     });
 }
 
-fn try_to_lay_out(directory: &Path, nodes: u16, base_port: u16, options: &[&str]) -> Result<(), String> {
+fn try_set_up(directory: &Path, nodes: u16, base_port: u16, options: &[&str]) -> Result<(), String> {
     let before = read_text(&directory.join("demo.log")).lines().count();
     let log = directory.join("demo.log");
     let mut command = Command::new(command_path("kritad"));
@@ -480,7 +480,7 @@ fn try_to_lay_out(directory: &Path, nodes: u16, base_port: u16, options: &[&str]
         ended.or(ready.then_some(Ok(())))
     });
     let ready = ready.and_then(|ready| ready);
-    // As Ctrl-C does. If it does not obey it is killed, and its nodes stop by themselves.
+    // Send SIGINT, as Ctrl-C does. If the demo ignores it and is killed, its nodes stop by themselves.
     signal("INT", &demo.id().to_string());
     let stopped = wait_until("the demo stops", START_MAX, || demo.try_wait().ok().flatten());
     end(&mut demo);
@@ -493,10 +493,10 @@ fn log_to(command: &mut Command, path: &Path) {
     command.stdout(log).stderr(clone);
 }
 
-/// Sends a signal to a process. Without unsafe code only a shell can.
+/// Sends a signal to a process. It uses a shell, because the system call needs unsafe code.
 fn signal(name: &str, process: &str) {
     let script = format!("kill -s {name} -- {process}");
-    // It may have ended before: then there is nothing to signal.
+    // The process may already have exited.
     let _ = Command::new("sh").args(["-c", &script]).stderr(Stdio::null()).status();
 }
 
@@ -504,7 +504,7 @@ fn read_text(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
 
-fn print_end(path: &Path, lines_max: usize) {
+fn print_tail(path: &Path, lines_max: usize) {
     let text = read_text(path);
     let lines: Vec<&str> = text.lines().collect();
     println!("--- {} (last {lines_max} lines)", path.display());

@@ -1,8 +1,8 @@
-//! Python for the tests: tools from PyPI, and the package as its users get it, a wheel that maturin builds and pip
-//! installs into a fresh environment.
+//! Python for the tests: tools from PyPI, and Krita's package as users install it. maturin builds the wheel, and pip
+//! installs it into a fresh virtual environment.
 //!
-//! What comes from PyPI (`clients/python/tests/requirements.txt`) is fetched once and kept in the folder `python` of
-//! cargo's target folder. Where it cannot be had, the reason begins with `SKIP`, and tests print it and pass.
+//! The PyPI packages (`clients/python/tests/requirements.txt`) are downloaded once and cached in `target/python`. If
+//! they are unavailable, the tests print a reason that starts with `SKIP` and pass.
 
 #![allow(clippy::disallowed_methods, reason = "it builds a package and runs real processes")]
 
@@ -17,13 +17,13 @@ use crate::process::{end, wait_until};
 use crate::seeds::environment;
 use crate::source::{root, target};
 
-/// How long building and fetching may take where nothing is there yet.
+/// The time limit for one build or download step with an empty cache.
 const PREPARE_MAX: Duration = Duration::from_secs(900);
 
-/// Runs a command to its end, with what it says in a log.
+/// Runs a command to completion, writing its output to `log`, and returns that output.
 ///
 /// # Errors
-/// What it said, if it failed or took too long.
+/// The command failed or timed out. The error includes its output.
 pub fn run(command: &mut Command, log: &Path, limit: Duration) -> Result<String, String> {
     let file = || File::create(log).map_err(|error| format!("{}: {error}", log.display()));
     let out = file()?;
@@ -35,31 +35,31 @@ pub fn run(command: &mut Command, log: &Path, limit: Duration) -> Result<String,
     if ended.is_err() {
         end(&mut child);
     }
-    let said = String::from_utf8_lossy(&fs::read(log).unwrap_or_default()).into_owned();
+    let printed = String::from_utf8_lossy(&fs::read(log).unwrap_or_default()).into_owned();
     match ended {
-        Ok(status) if status.success() => Ok(said),
-        Ok(status) => Err(format!("{command:?}: {status}\n{said}")),
-        Err(error) => Err(format!("{command:?}: {error}\n{said}")),
+        Ok(status) if status.success() => Ok(printed),
+        Ok(status) => Err(format!("{command:?}: {status}\n{printed}")),
+        Err(error) => Err(format!("{command:?}: {error}\n{printed}")),
     }
 }
 
-/// Where everything of Python's is built and kept. One process at a time does the same work there.
-struct Workshop {
+/// The directory for Python builds and downloads, with a file lock on one step.
+struct BuildDirectory {
     base: PathBuf,
-    _alone: File,
+    _lock: File,
 }
 
-impl Workshop {
-    /// Waits until nobody else does this work there.
-    fn enter(work: &str) -> Result<Self, String> {
+impl BuildDirectory {
+    /// Waits until no other process runs the step `work`.
+    fn lock(work: &str) -> Result<Self, String> {
         let base = target().join("python");
         let lock = || {
             fs::create_dir_all(&base)?;
             let lock = File::create(base.join(work).with_extension("lock"))?;
             lock.lock().map(|()| lock)
         };
-        let alone = lock().map_err(|error| format!("{}: {error}", base.display()))?;
-        Ok(Self { base, _alone: alone })
+        let file = lock().map_err(|error| format!("{}: {error}", base.display()))?;
+        Ok(Self { base, _lock: file })
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -70,7 +70,7 @@ impl Workshop {
         let mut command = Command::new(program);
         command.args(arguments).current_dir(root().join("clients/python"));
         command.env("CARGO_TARGET_DIR", target()).env("PIP_DISABLE_PIP_VERSION_CHECK", "1");
-        // What cargo has told this test of its package: crates whose build scripts look at it would be compiled anew.
+        // Remove the variables that cargo set for this test. They would make some build scripts run again.
         for (name, _) in std::env::vars_os() {
             let name = name.to_string_lossy().into_owned();
             if name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_") {
@@ -80,7 +80,7 @@ impl Workshop {
         run(&mut command, &self.path(&format!("{name}.log")), PREPARE_MAX)
     }
 
-    /// What comes from PyPI, unless it is there.
+    /// Downloads the PyPI packages, unless they are cached.
     fn fetch(&self, python: &Path) -> Result<(), String> {
         let requirements = root().join("clients/python/tests/requirements.txt");
         let wanted = fs::read_to_string(&requirements).map_err(|error| error.to_string())?;
@@ -99,12 +99,12 @@ impl Workshop {
         fs::write(&fetched, wanted).map_err(|error| error.to_string())
     }
 
-    /// Builds the wheel and installs it, with what its tests need, into a fresh environment; its Python.
+    /// Builds the wheel and installs it, with its test dependencies, into a fresh environment. Returns the interpreter.
     fn install(&self, python: &Path) -> Result<PathBuf, String> {
         let (fresh, wheels, installed) =
             (self.path("fresh"), self.path("wheels"), self.path("installed.txt"));
         let its_python = fresh.join("bin/python");
-        // Tests that run side by side share it.
+        // The tests of one nextest run share the environment.
         let run = environment("NEXTEST_RUN_ID");
         if run.is_some() && fs::read_to_string(&installed).ok() == run {
             return Ok(its_python);
@@ -114,7 +114,7 @@ impl Workshop {
                 fs::remove_dir_all(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
             }
         }
-        // In the profile of the tests, beside what they have compiled already.
+        // Use the tests' profile, to reuse the crates that are already compiled.
         let mut build: Vec<PathBuf> = [
             "build",
             "--profile=dev",
@@ -141,7 +141,7 @@ impl Workshop {
     }
 }
 
-/// A Python that can make environments, 3.10 or newer.
+/// Finds Python 3.10 or newer with `venv`.
 fn find_python() -> Result<PathBuf, String> {
     let probe = "import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 10)); ";
     let fits = |python: &PathBuf| {
@@ -152,14 +152,14 @@ fn find_python() -> Result<PathBuf, String> {
     found.ok_or_else(|| "SKIP: no Python of 3.10 or newer that has venv".to_owned())
 }
 
-/// The folder of the tools' commands, and the Python that made it.
+/// Returns the directory of the tools, and the interpreter that installed them.
 fn fetched() -> Result<(PathBuf, PathBuf), String> {
-    let (python, workshop) = (find_python()?, Workshop::enter("fetch")?);
-    if let Err(error) = workshop.fetch(&python) {
+    let (python, directory) = (find_python()?, BuildDirectory::lock("fetch")?);
+    if let Err(error) = directory.fetch(&python) {
         println!("{error}");
         return Err("SKIP: Python's tools cannot be fetched from PyPI".to_owned());
     }
-    Ok((workshop.path("tools/bin"), python))
+    Ok((directory.path("tools/bin"), python))
 }
 
 fn or_skip(prepared: Result<PathBuf, String>) -> Option<PathBuf> {
@@ -173,7 +173,7 @@ fn or_skip(prepared: Result<PathBuf, String>) -> Option<PathBuf> {
     }
 }
 
-/// The folder of the tools' commands: ruff and others. `None` if this machine cannot have them; the reason is printed.
+/// Returns the directory with ruff and the other tools. If they are unavailable, prints the reason and returns `None`.
 ///
 /// # Panics
 /// If cargo's target folder cannot be written.
@@ -181,13 +181,13 @@ pub fn tools() -> Option<PathBuf> {
     or_skip(fetched().map(|(tools, _)| tools))
 }
 
-/// The Python of an environment in which the package is installed. `None` if this machine cannot have one; the reason
-/// is printed.
+/// Returns the interpreter of an environment with Krita's package. If that is unavailable, prints the reason and
+/// returns `None`.
 ///
 /// # Panics
 /// If the package does not build.
 pub fn with_package() -> Option<PathBuf> {
     static PYTHON: OnceLock<Result<PathBuf, String>> = OnceLock::new();
-    let prepare = || fetched().and_then(|(_, python)| Workshop::enter("install")?.install(&python));
+    let prepare = || fetched().and_then(|(_, python)| BuildDirectory::lock("install")?.install(&python));
     or_skip(PYTHON.get_or_init(prepare).clone())
 }

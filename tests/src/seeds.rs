@@ -1,7 +1,7 @@
-//! Which seeds a simulated test runs, several at a time, and how a panic inside one becomes its failure.
+//! Selects the seeds of a simulation test, runs them in parallel, and turns panics into failures.
 //!
-//! `KRITA_SEED=n` runs one seed alone, with the nodes' logs on standard error (`RUST_LOG` filters them);
-//! `KRITA_SEEDS=a..b` runs that range, `b` not included. With `KRITA_FAIL_FAST=1` none is begun after one has failed.
+//! `KRITA_SEED=n` runs only that seed, with the nodes' logs on standard error (`RUST_LOG` filters them).
+//! `KRITA_SEEDS=a..b` runs that range, excluding `b`. With `KRITA_FAIL_FAST=1`, no seed starts after a failure.
 
 use std::fmt::Display;
 use std::num::NonZero;
@@ -10,27 +10,27 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-/// A variable, unless it is empty.
+/// Returns an environment variable, unless it is unset or empty.
 pub fn environment(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 fn number(text: &str) -> u64 {
-    text.trim().parse().unwrap_or_else(|_| panic!("{text:?} is no seed"))
+    text.trim().parse().unwrap_or_else(|_| panic!("{text:?} is not a seed"))
 }
 
-/// The one seed that is wanted, if only one is.
+/// Returns the seed in `KRITA_SEED`, if it is set.
 ///
 /// # Panics
-/// If `KRITA_SEED` is no number.
+/// If `KRITA_SEED` is not a number.
 pub fn one() -> Option<u64> {
     environment("KRITA_SEED").as_deref().map(number)
 }
 
-/// The wanted seeds, or else the ordinary ones.
+/// Returns the seeds that the environment selects, or else `ordinary`.
 ///
 /// # Panics
-/// If `KRITA_SEED` is no number, or `KRITA_SEEDS` no range.
+/// If `KRITA_SEED` is not a number, or `KRITA_SEEDS` is not a range.
 pub fn chosen(ordinary: impl IntoIterator<Item = u64>) -> Vec<u64> {
     if let Some(seed) = one() {
         return vec![seed];
@@ -40,10 +40,10 @@ pub fn chosen(ordinary: impl IntoIterator<Item = u64>) -> Vec<u64> {
     (number(from)..number(to)).collect()
 }
 
-/// Runs something; a panic inside is an error like any other.
+/// Calls `run`, and converts a panic into an error.
 ///
 /// # Errors
-/// What it returned, or the text of the panic.
+/// The error that `run` returned, or its panic message.
 pub fn caught<T>(run: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
@@ -51,8 +51,8 @@ pub fn caught<T>(run: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
     })
 }
 
-/// Runs all cases, one on each core, and returns what they found. Those that fail say so, and how to see it again:
-/// `replay` is the test in `krita-simulation`, and the variable that names a case.
+/// Runs all cases, one per CPU core at a time, and returns their results in order. A failing case prints the command
+/// that replays it: `replay` holds the test's name in `krita-simulation` and the variable that selects a case.
 ///
 /// # Panics
 /// If a case fails, once all have been run.
@@ -67,13 +67,13 @@ pub fn all<C: Display + Sync, T: Send>(
     let work = || {
         while let Some((position, case)) = take(&next, cases) {
             match caught(|| run(case)) {
-                Ok(outcome) => found.lock().expect("nobody panics with it").push((position, outcome)),
+                Ok(outcome) => found.lock().expect("the mutex is not poisoned").push((position, outcome)),
                 Err(violations) => {
                     println!(
                         "{case} failed:\n{violations}\nreplay it with\n  {variable}={case} cargo test -p \
                          krita-simulation {test} -- --nocapture"
                     );
-                    failed.lock().expect("nobody panics with it").push(case.to_string());
+                    failed.lock().expect("the mutex is not poisoned").push(case.to_string());
                     if fail_fast {
                         next.store(cases.len(), Ordering::Relaxed);
                     }
@@ -87,7 +87,8 @@ pub fn all<C: Display + Sync, T: Send>(
             scope.spawn(work);
         }
     });
-    let (mut found, failed) = (found.into_inner().expect("whole"), failed.into_inner().expect("whole"));
+    let (mut found, failed) =
+        (found.into_inner().expect("not poisoned"), failed.into_inner().expect("not poisoned"));
     assert!(failed.is_empty(), "{} of {} failed: {failed:?}", failed.len(), cases.len());
     found.sort_by_key(|(position, _)| *position);
     found.into_iter().map(|(_, outcome)| outcome).collect()
@@ -103,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_cases_are_run_and_found_in_their_order() {
+    fn results_are_returned_in_case_order() {
         let cases: Vec<u64> = (0..50).collect();
         assert_eq!(
             all(&cases, ("x", "X"), |case| Ok(case * 2)),
@@ -112,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_is_a_failure_and_the_others_are_run() {
+    fn panicking_case_fails_without_stopping_the_others() {
         let ran = AtomicUsize::new(0);
         let run = |case: &u64| {
             ran.fetch_add(1, Ordering::Relaxed);

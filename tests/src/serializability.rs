@@ -1,12 +1,12 @@
-//! Whether what transactions saw and did fits one order of them, which also respects real time.
+//! Checks strict serializability: whether one order of the transactions explains their reads and respects real time.
 //!
-//! Each key holds a list, and transactions only append to lists, every value once. So whoever reads a list learns in
-//! which order its values came, and from that who must stand before whom:
+//! Each key holds a list. Transactions only append to lists, and each value is unique. A read therefore reveals the
+//! order of the appends, which gives these dependencies:
 //!
-//! - who appended a value, before who appended the next one;
-//! - who appended the last value of a list that was read, before the reader;
-//! - a reader, before who appended the value behind what it read;
-//! - who had ended, before who began later.
+//! - the writer of a value precedes the writer of the next value;
+//! - the writer of the last value in a read precedes the reader;
+//! - a reader precedes the writer of the first value that it did not see;
+//! - a transaction that ended precedes one that began later.
 //!
 //! A cycle means that there is no such order. The method is that of Elle (Kingsbury and Alvaro, "Elle: Inferring
 //! Isolation Anomalies from Experimental Observations", VLDB 2020).
@@ -16,9 +16,9 @@ use std::collections::BTreeMap;
 /// A transaction as its client knows it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Transaction {
-    /// When it was begun, and when its outcome was known; in any unit.
+    /// When the transaction began, in any unit.
     pub began: u64,
-    /// See `began`.
+    /// When its outcome was known, in the same unit.
     pub ended: u64,
     /// Lists that it has read, before it changed any.
     pub reads: Vec<(String, Vec<u64>)>,
@@ -33,34 +33,34 @@ pub struct Transaction {
 pub enum Outcome {
     /// It was applied.
     Applied,
-    /// It was not, and never will be.
+    /// It was not applied, and never will be.
     NotApplied,
-    /// Nobody knows, unless something that it appended is read.
+    /// It counts as applied only if a transaction reads one of its appends.
     Unknown,
 }
 
-/// Looks for an order of all transactions that were applied.
+/// Checks that the applied transactions have a valid order.
 ///
 /// # Errors
-/// Why there is none.
+/// A description of the anomaly.
 pub fn check(history: &[Transaction]) -> Result<(), String> {
     let writers = writers(history)?;
     let lists = lists(history)?;
     let was_read = |(key, value): &(String, u64)| lists.get(key).is_some_and(|list| list.contains(value));
-    let is_in = |transaction: &Transaction| match transaction.outcome {
+    let is_applied = |transaction: &Transaction| match transaction.outcome {
         Outcome::Applied => true,
         Outcome::NotApplied => false,
         Outcome::Unknown => transaction.appends.iter().any(was_read),
     };
-    // Transactions, and moments of real time.
+    // The graph has one node for each transaction, and one for each end time.
     let mut graph = Graph::new(2 * history.len());
     for (key, list) in &lists {
         let mut before = None;
         for value in list {
             let Some(writer) = writers.get(&(key.clone(), *value)).copied() else {
-                return Err(format!("{key} has {value}, which nobody has appended"));
+                return Err(format!("{key} has {value}, which no transaction appended"));
             };
-            if !is_in(&history[writer]) {
+            if !is_applied(&history[writer]) {
                 return Err(format!(
                     "{key} has {value} of a transaction that was not applied: {:?}",
                     history[writer]
@@ -70,21 +70,25 @@ pub fn check(history: &[Transaction]) -> Result<(), String> {
                 graph.add(before, writer);
             }
         }
-        // What nobody has read comes behind all that was: who read the whole list stands before whoever appended it.
+        // An append that was never read follows the last value that was, and every reader of the whole list.
         let is_unseen = |(appended, value): &(String, u64)| appended == key && !list.contains(value);
-        let appended_unseen = |place: &usize| history[*place].appends.iter().any(is_unseen);
-        let are_in = || (0..history.len()).filter(|place| is_in(&history[*place]));
-        for unseen in are_in().filter(appended_unseen) {
-            let saw_all = |place: &usize| {
-                history[*place].reads.iter().any(|(read, values)| read == key && values == list)
+        let appended_unseen = |index: &usize| history[*index].appends.iter().any(is_unseen);
+        let applied = || (0..history.len()).filter(|index| is_applied(&history[*index]));
+        for unseen in applied().filter(appended_unseen) {
+            let saw_all = |index: &usize| {
+                history[*index].reads.iter().any(|(read, values)| read == key && values == list)
             };
-            before.into_iter().chain(are_in().filter(saw_all)).for_each(|earlier| graph.add(earlier, unseen));
+            before
+                .into_iter()
+                .chain(applied().filter(saw_all))
+                .for_each(|earlier| graph.add(earlier, unseen));
         }
     }
-    for (reader, transaction) in history.iter().enumerate().filter(|(_, transaction)| is_in(transaction)) {
+    for (reader, transaction) in history.iter().enumerate().filter(|(_, transaction)| is_applied(transaction))
+    {
         for (key, read) in &transaction.reads {
-            let writer_at = |place: usize| {
-                let value = lists.get(key).and_then(|list| list.get(place))?;
+            let writer_at = |index: usize| {
+                let value = lists.get(key).and_then(|list| list.get(index))?;
                 writers.get(&(key.clone(), *value)).copied()
             };
             if let Some(last) = read.len().checked_sub(1).and_then(writer_at) {
@@ -95,23 +99,23 @@ pub fn check(history: &[Transaction]) -> Result<(), String> {
             }
         }
     }
-    add_real_time(&mut graph, history, is_in);
+    add_real_time(&mut graph, history, is_applied);
     match graph.cycle() {
         None => Ok(()),
         Some(cycle) => {
             let transactions = cycle.into_iter().filter_map(|node| history.get(node));
-            let told: Vec<String> = transactions.map(|transaction| format!("{transaction:?}")).collect();
-            Err(format!("each of these must stand before another one of them:\n{}", told.join("\n")))
+            let lines: Vec<String> = transactions.map(|transaction| format!("{transaction:?}")).collect();
+            Err(format!("these transactions form a dependency cycle:\n{}", lines.join("\n")))
         }
     }
 }
 
-/// Who has appended what.
+/// Maps each appended value to its transaction.
 fn writers(history: &[Transaction]) -> Result<BTreeMap<(String, u64), usize>, String> {
     let mut writers = BTreeMap::new();
-    for (place, transaction) in history.iter().enumerate() {
+    for (index, transaction) in history.iter().enumerate() {
         for append in &transaction.appends {
-            if writers.insert(append.clone(), place).is_some() {
+            if writers.insert(append.clone(), index).is_some() {
                 return Err(format!("the test appends {append:?} twice"));
             }
         }
@@ -122,7 +126,7 @@ fn writers(history: &[Transaction]) -> Result<BTreeMap<(String, u64), usize>, St
 /// The longest list that was read of each key, with which all others must agree.
 fn lists(history: &[Transaction]) -> Result<BTreeMap<String, Vec<u64>>, String> {
     let mut lists: BTreeMap<String, Vec<u64>> = BTreeMap::new();
-    // What a transaction read that was not applied is true as well: nobody lies to it.
+    // The reads of a transaction that was not applied must be valid too.
     for (key, read) in history.iter().flat_map(|transaction| &transaction.reads) {
         let longest = lists.entry(key.clone()).or_default();
         let (shorter, longer) =
@@ -137,32 +141,33 @@ fn lists(history: &[Transaction]) -> Result<BTreeMap<String, Vec<u64>>, String> 
     Ok(lists)
 }
 
-/// A chain of all ends in the order of time, into which each transaction leads at its end, and out of which at its
-/// beginning.
-fn add_real_time(graph: &mut Graph, history: &[Transaction], is_in: impl Fn(&Transaction) -> bool) {
+/// Adds the real-time order as a chain of end times. Each applied transaction precedes its own end time, and each
+/// transaction follows the last end time before its start.
+fn add_real_time(graph: &mut Graph, history: &[Transaction], is_applied: impl Fn(&Transaction) -> bool) {
     let mut ends: Vec<(u64, usize)> = Vec::new();
-    for (place, transaction) in history.iter().enumerate() {
+    for (index, transaction) in history.iter().enumerate() {
         if transaction.outcome == Outcome::Applied {
-            ends.push((transaction.ended, place));
+            ends.push((transaction.ended, index));
         }
     }
     ends.sort_unstable();
-    let moment = |place: usize| history.len() + place;
-    for (place, (_, transaction)) in ends.iter().enumerate() {
-        graph.add(*transaction, moment(place));
-        if place > 0 {
-            graph.add(moment(place - 1), moment(place));
+    let time_node = |index: usize| history.len() + index;
+    for (index, (_, transaction)) in ends.iter().enumerate() {
+        graph.add(*transaction, time_node(index));
+        if index > 0 {
+            graph.add(time_node(index - 1), time_node(index));
         }
     }
-    for (place, transaction) in history.iter().enumerate().filter(|(_, transaction)| is_in(transaction)) {
+    for (index, transaction) in history.iter().enumerate().filter(|(_, transaction)| is_applied(transaction))
+    {
         let ended_before = ends.partition_point(|(ended, _)| *ended < transaction.began);
         if ended_before > 0 {
-            graph.add(moment(ended_before - 1), place);
+            graph.add(time_node(ended_before - 1), index);
         }
     }
 }
 
-/// Who must stand before whom.
+/// The dependency graph: for each node, the nodes that must follow it.
 struct Graph(Vec<Vec<usize>>);
 
 impl Graph {
@@ -241,7 +246,7 @@ mod tests {
         }
     }
 
-    fn judge(history: &[(u64, u64, &str)]) -> Result<(), String> {
+    fn check_script(history: &[(u64, u64, &str)]) -> Result<(), String> {
         let transactions = history.iter().map(|(began, ended, text)| {
             let (text, outcome) = match text.strip_prefix('?') {
                 Some(text) => (text, Outcome::Unknown),
@@ -256,18 +261,18 @@ mod tests {
     }
 
     #[test]
-    fn what_fits_an_order_passes() {
-        judge(&[(0, 1, "a= | a+1"), (2, 3, "a=1 | a+2 b+1"), (4, 5, "a=1,2 b=1 |")]).unwrap();
-        judge(&[(0, 1, "a= | a+1"), (2, 3, "a=1 | a+2")]).unwrap();
-        // At the same time, either may have been first.
-        judge(&[(0, 9, "a= | b+1"), (0, 9, "b=1 | a+1"), (10, 11, "a=1 b=1 |")]).unwrap();
-        // Nobody knows, and then somebody does.
-        judge(&[(0, 1, "?a= | a+1"), (2, 3, "a= |"), (4, 5, "a=1 |")]).unwrap();
-        judge(&[(0, 1, "!a= | a+1"), (0, 1, "a= | a+2"), (2, 3, "a=2 |")]).unwrap();
+    fn serializable_histories_pass() {
+        check_script(&[(0, 1, "a= | a+1"), (2, 3, "a=1 | a+2 b+1"), (4, 5, "a=1,2 b=1 |")]).unwrap();
+        check_script(&[(0, 1, "a= | a+1"), (2, 3, "a=1 | a+2")]).unwrap();
+        // Concurrent transactions may take either order.
+        check_script(&[(0, 9, "a= | b+1"), (0, 9, "b=1 | a+1"), (10, 11, "a=1 b=1 |")]).unwrap();
+        // An unknown outcome that a later read shows to be applied.
+        check_script(&[(0, 1, "?a= | a+1"), (2, 3, "a= |"), (4, 5, "a=1 |")]).unwrap();
+        check_script(&[(0, 1, "!a= | a+1"), (0, 1, "a= | a+2"), (2, 3, "a=2 |")]).unwrap();
     }
 
     #[test]
-    fn what_fits_none_fails() {
+    fn anomalies_are_detected() {
         for (name, history) in [
             ("a lost update", &[(0, 9, "a= | a+1"), (0, 9, "a= | a+2"), (10, 11, "a=1,2 |")][..]),
             ("write skew", &[(0, 9, "a= b= | a+1"), (0, 9, "a= b= | b+1"), (10, 11, "a=1 b=1 |")]),
@@ -276,14 +281,14 @@ mod tests {
             ("an older state after a newer one", &[(0, 1, "| a+1"), (2, 3, "a= |"), (4, 5, "a=1 |")]),
             ("two orders", &[(0, 9, "| a+1"), (0, 9, "| a+2"), (0, 9, "a=1,2 |"), (0, 9, "a=2,1 |")]),
             ("an append that is gone", &[(0, 1, "| a+1"), (2, 3, "a= |")]),
-            ("what was not applied", &[(0, 1, "!| a+1"), (2, 3, "a=1 |")]),
-            ("what nobody wrote", &[(2, 3, "a=1 |")]),
+            ("a read of an aborted write", &[(0, 1, "!| a+1"), (2, 3, "a=1 |")]),
+            ("a value that was never written", &[(2, 3, "a=1 |")]),
             (
                 "a report that is too late for one and too early for the other",
                 &[(0, 1, "| a+1"), (2, 3, "| b+1"), (0, 9, "a= b=1 |"), (10, 11, "a=1 |")],
             ),
         ] {
-            assert!(judge(history).is_err(), "{name}");
+            assert!(check_script(history).is_err(), "{name}");
         }
     }
 }

@@ -16,29 +16,29 @@ pub struct SourceFile {
 
 /// The root of the project.
 pub fn root() -> PathBuf {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("this crate stands in the workspace");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("this crate is in the workspace");
     root.to_owned()
 }
 
-/// Where cargo puts what it builds with the profile of this test: `target/debug` or the like.
+/// The output directory of this test's cargo profile, such as `target/debug`.
 ///
 /// # Panics
-/// If this is no test that cargo has built.
+/// If cargo did not build this test.
 pub fn profile() -> PathBuf {
     let test = std::env::current_exe().expect("a running program has a path");
-    test.ancestors().nth(2).expect("a test stands in target/<profile>/deps").to_owned()
+    test.ancestors().nth(2).expect("a test is in target/<profile>/deps").to_owned()
 }
 
-/// Where cargo puts all that it builds, and tests what they fetch.
+/// Cargo's target directory, where tests also cache their downloads.
 ///
 /// # Panics
-/// If this is no test that cargo has built.
+/// If cargo did not build this test.
 pub fn target() -> PathBuf {
     profile().parent().expect("a profile has a folder in the target folder").to_owned()
 }
 
-/// All text files of the project whose name ends in one of `endings`, sorted by path. What is built, generated, or
-/// hidden is left out, but for `.ci`, `.cargo` and `.github`.
+/// Returns the project's text files whose names end in one of `endings`, sorted by path. Skips build output, generated
+/// code and hidden files, except for `.ci`, `.cargo` and `.github`.
 pub fn files(endings: &[&str]) -> Vec<SourceFile> {
     let root = root();
     let mut paths = Vec::new();
@@ -94,7 +94,7 @@ impl SourceFile {
             || self.path == "node/src/history/manual_transfer.rs"
     }
 
-    /// The lines (numbered from 1) in front of the unit tests that end the file.
+    /// The lines (numbered from 1) before the unit tests that end the file.
     pub fn lines_before_tests(&self) -> Vec<(usize, &str)> {
         let lines: Vec<&str> = self.text.lines().collect();
         let starts_tests = |position: &usize| {
@@ -105,8 +105,7 @@ impl SourceFile {
         (1..).zip(lines[..end].iter().copied()).collect()
     }
 
-    /// The code (without comments and what is quoted) in front of the unit tests, by numbered lines; nothing if
-    /// the whole file is test code.
+    /// The numbered lines before the unit tests, without comments and string literals. Empty for a test file.
     pub fn product_code(&self) -> Vec<(usize, String)> {
         if self.is_test() {
             return Vec::new();
@@ -114,13 +113,13 @@ impl SourceFile {
         self.lines_before_tests().into_iter().map(|(number, line)| (number, code(line))).collect()
     }
 
-    /// The code (without comments and what is quoted) of the whole file, by numbered lines.
+    /// The numbered lines of the whole file, without comments and string literals.
     pub fn code(&self) -> Vec<(usize, String)> {
         (1..).zip(self.text.lines().map(code)).collect()
     }
 }
 
-/// A line without its comment and without what is quoted on it. Strings over several lines are taken for code.
+/// Strips the comment and string literals from a line. Multi-line strings are treated as code.
 fn code(line: &str) -> String {
     let mut code = String::with_capacity(line.len());
     let mut characters = line.chars().peekable();
@@ -138,7 +137,7 @@ fn code(line: &str) -> String {
     code
 }
 
-/// Whether `word` stands in `line` by itself, not as a part of a longer name.
+/// Whether `line` contains `word` as a whole identifier.
 pub fn names(line: &str, word: &str) -> bool {
     let part_of_name =
         |character: Option<char>| character.is_some_and(|it| it.is_alphanumeric() || it == '_');
@@ -161,20 +160,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn comments_and_quotes_are_no_code() {
+    fn comments_and_strings_are_stripped() {
         assert_eq!(code("let x = \"a // b\"; // c"), "let x = ; ");
         assert_eq!(code("f('\"', y) // \"z"), "f(', y) ");
         assert_eq!(code("\"\\\"unsafe\" + a"), " + a");
     }
 
     #[test]
-    fn a_name_is_whole() {
+    fn names_matches_whole_identifiers_only() {
         assert!(names("unsafe {", "unsafe") && names("(unsafe)", "unsafe"));
         assert!(!names("unsafe_code", "unsafe") && !names("not_unsafe", "unsafe"));
     }
 
     #[test]
-    fn unit_tests_end_the_product() {
+    fn product_code_ends_at_the_inline_test_module() {
         let text = "//! x\nfn f() {}\n#[cfg(test)]\nmod tests {\n}\n".to_owned();
         let file = SourceFile { path: "net/src/x.rs".into(), text };
         assert_eq!(file.lines_before_tests().len(), 2);

@@ -1,4 +1,4 @@
-//! A stage of a measurement: clients that each do one thing again and again.
+//! The stages of a cost measurement. In each stage, the clients repeat one operation.
 
 use std::fmt::{self, Display, Formatter};
 
@@ -15,7 +15,7 @@ pub enum Work {
     GrpcGet,
     /// Each client puts two keys of one shard together, by a batch.
     Batch,
-    /// The same by a transaction.
+    /// Like [`Self::Batch`], in a transaction.
     Transaction,
     /// Each client gets two keys of different shards, and puts both by a transaction that checks their versions.
     Transfer,
@@ -32,7 +32,7 @@ impl Work {
     }
 }
 
-/// Clients that each have one call under way at a time.
+/// A number of clients, each with one call in flight at a time.
 #[derive(Clone, Copy, Debug)]
 pub struct Stage {
     /// What they do.

@@ -1,7 +1,7 @@
-//! Counts the system calls of running nodes by `strace`, which must be in the path (Debian's package strace) and
-//! allowed to look at processes that it has not started: as root, or where `kernel.yama.ptrace_scope` is 0.
+//! Counts the system calls of running nodes with `strace` (Debian package `strace`). It must be on the path and
+//! permitted to attach to other processes: as root, or with `kernel.yama.ptrace_scope` set to 0.
 
-#![allow(clippy::disallowed_methods, reason = "it runs a real process and reads what that leaves")]
+#![allow(clippy::disallowed_methods, reason = "it runs a real process and reads its output file")]
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use crate::process::{Cluster, TestDirectory, wait_until};
 
-/// Attaching to a few dozen threads takes milliseconds, and so does letting them go.
+/// The time limit for attaching and for detaching. Each normally takes milliseconds.
 const ATTACHED_WITHIN: Duration = Duration::from_secs(20);
 
-/// Counts while it lives.
+/// A running `strace`, which counts until it is detached or dropped.
 #[derive(Debug)]
 pub struct Strace {
     process: Child,
@@ -22,10 +22,10 @@ pub struct Strace {
 }
 
 impl Strace {
-    /// Looks at all threads of all nodes from now on.
+    /// Attaches to all threads of all nodes.
     ///
     /// # Errors
-    /// If there is no `strace`, or it may not do that.
+    /// If `strace` is missing, or is not permitted to attach.
     pub fn attach(cluster: &Cluster) -> Result<Self, String> {
         let directory = TestDirectory::new("strace");
         let mut command = Command::new("strace");
@@ -44,12 +44,12 @@ impl Strace {
         attached.and_then(|attached| attached).map(|()| strace)
     }
 
-    /// Lets the nodes go. Returns how often each system call was made.
+    /// Detaches, and returns the count of each system call.
     ///
     /// # Panics
-    /// If `strace` does not end as it should.
+    /// If `strace` does not exit in time, or writes no table.
     pub fn detach(mut self) -> BTreeMap<String, u64> {
-        // Without unsafe code only a shell can send this signal.
+        // Use a shell, because sending a signal directly needs unsafe code.
         let interrupt = format!("kill -s INT {}", self.process.id());
         Command::new("sh").args(["-c", &interrupt]).status().expect("there is a shell");
         wait_until("strace ends", ATTACHED_WITHIN, || self.process.try_wait().ok().flatten())
@@ -66,7 +66,7 @@ impl Strace {
 
 impl Drop for Strace {
     fn drop(&mut self) {
-        // It has ended unless a test has failed; the kernel lets the nodes go on.
+        // It is still running only if a test has failed. The kernel then resumes the nodes.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }

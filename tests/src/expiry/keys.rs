@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ttl_of_a_transaction_ends_at_the_latest_after_its_first_read() {
+    fn first_read_bounds_the_expiry_of_a_transactional_put() {
         let then = |read| is_legal(&[write(20, Action::Put(SIX, TTL)), found(500, SIX, Some(1)), read]);
         assert!(then(found(610, SIX, Some(1))) && !then(found(611, SIX, Some(1))));
     }

@@ -11,13 +11,13 @@ use crate::history::{Action, Condition, Nanoseconds, Operation, Outcome};
 pub(super) struct ValueId(u32);
 
 impl ValueId {
-    /// The number itself.
+    /// Returns the value's number.
     pub(super) fn number(self) -> u64 {
         u64::from(self.0)
     }
 }
 
-/// All written values that no answer and no condition ever names: nobody can tell them apart.
+/// Stands for every written value that appears in no response and no condition. They are indistinguishable.
 const UNSEEN: ValueId = ValueId(0);
 
 /// What the register holds after some operations.
@@ -25,7 +25,7 @@ const UNSEEN: ValueId = ValueId(0);
 pub(super) struct Register {
     /// The value; `None` = absent.
     pub(super) value: Option<ValueId>,
-    /// The version of the last change if `exact`; otherwise the least that it can be.
+    /// The version of the last change if `exact`; otherwise a lower bound.
     pub(super) version: u64,
     /// Whether `version` is the version, not only a lower bound.
     pub(super) exact: bool,
@@ -35,13 +35,13 @@ impl Register {
     /// Before the first operation.
     pub(super) const ABSENT: Self = Self { value: None, version: 0, exact: true };
 
-    /// The register once it is known that its version is `version`; `None` if that cannot be.
+    /// Returns the register with its version fixed to `version`, or `None` if that is impossible.
     fn pinned(self, version: u64) -> Option<Self> {
         let possible = if self.exact { version == self.version } else { version >= self.version };
         possible.then_some(Self { version, exact: true, ..self })
     }
 
-    /// The register after a change that made `version`, if the client was told.
+    /// Returns the register after a change. `version` is the new version, if the response reports it.
     fn changed(self, value: Option<ValueId>, version: Option<u64>) -> Option<Self> {
         match version {
             Some(version) => (version > self.version).then_some(Self { value, version, exact: true }),
@@ -59,7 +59,7 @@ pub(super) enum Requirement {
 }
 
 impl Requirement {
-    /// The register, if the requirement holds for it, with what is known by that.
+    /// If the requirement holds, returns the register with any version that the requirement reveals.
     fn met_by(self, register: Register) -> Option<Register> {
         match self {
             Self::None => Some(register),
@@ -82,7 +82,7 @@ impl Requirement {
     }
 }
 
-/// One operation together with its answer: what it demands of the register, and what it makes of it.
+/// One operation with its response: what it requires of the register, and how it changes it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Step {
     Read { value: Option<ValueId>, version: Option<u64> },
@@ -92,7 +92,7 @@ pub(super) enum Step {
 }
 
 impl Step {
-    /// The register after the operation, or `None` if the operation cannot have had this answer here.
+    /// Returns the register after the operation, or `None` if its response is impossible in this state.
     pub(super) fn apply(self, register: Register) -> Option<Register> {
         let existed_fits =
             |existed: Option<bool>| existed.is_none_or(|existed| existed == register.value.is_some());
@@ -111,7 +111,7 @@ impl Step {
                 let register = requirement.met_by(register).filter(|_| existed_fits(existed))?;
                 match register.value {
                     Some(_) => register.changed(None, version),
-                    // Nothing was there: nothing changes, and no version is made.
+                    // The key is absent, so the delete changes nothing and creates no version.
                     None => version.is_none_or(|version| version == 0).then_some(register),
                 }
             }
@@ -130,18 +130,18 @@ impl Step {
         }
     }
 
-    /// The version that the register has right after the operation, if the answer states one.
+    /// The register's version directly after the operation, if the response reports one.
     pub(super) fn stated_version(self) -> Option<u64> {
         let version = match self {
             Self::Read { value: None, .. } => None,
             Self::Read { version, .. } | Self::Put { version, .. } | Self::Delete { version, .. } => version,
             Self::Failed { current_version, .. } => current_version,
         };
-        // 0 says that the key is absent, not when that came about.
+        // 0 means that the key is absent, but not at which version it was deleted.
         version.filter(|&version| version > 0)
     }
 
-    /// Whether the operation only looks.
+    /// Whether the operation never writes.
     pub(super) fn observes_only(self) -> bool {
         matches!(self, Self::Read { .. } | Self::Failed { .. })
     }
@@ -166,8 +166,8 @@ pub(super) struct Problem {
 }
 
 impl Problem {
-    /// The part of the operations (sorted by invocation) that had happened at the time `until`: what was not
-    /// answered by then is unknown, and what certainly had no effect is left out.
+    /// Builds the problem from the operations (sorted by invocation) as of the time `until`. An operation without a
+    /// response by then is unknown, and one that certainly had no effect is omitted.
     pub(super) fn new(operations: &[&Operation], until: Nanoseconds) -> Self {
         assert!(operations.is_sorted_by_key(|operation| operation.invoked_at));
         let numbers = Numbers::new(operations, until);
@@ -195,7 +195,7 @@ impl Problem {
     }
 }
 
-/// When an operation was answered with a certain outcome, if it was by the time `until`.
+/// When an operation's definite outcome arrived, if that was no later than `until`.
 fn answered_at(operation: &Operation, until: Nanoseconds) -> Option<Nanoseconds> {
     match operation.outcome {
         Outcome::Unknown => None,
@@ -209,7 +209,7 @@ struct Numbers<'a> {
 }
 
 impl<'a> Numbers<'a> {
-    /// Numbers the values that some answer or condition names.
+    /// Numbers the values that appear in a response or a condition.
     fn new(operations: &[&'a Operation], until: Nanoseconds) -> Self {
         let mut seen = BTreeSet::new();
         for operation in operations {
@@ -224,7 +224,7 @@ impl<'a> Numbers<'a> {
                 seen.insert(value);
             }
         }
-        // Number 0 is taken.
+        // 0 is reserved for `UNSEEN`.
         let numbers = seen.into_iter().zip(1..).map(|(value, number)| (value, ValueId(number))).collect();
         Self { numbers }
     }
@@ -241,7 +241,7 @@ impl<'a> Numbers<'a> {
         }
     }
 
-    /// The operation as a step; `None` if it has no effect and says nothing.
+    /// Converts an operation to a step. `None` if it neither changes nor observes the register.
     fn step(&self, operation: &Operation, answered: bool) -> Option<Step> {
         let outcome = if answered { &operation.outcome } else { &Outcome::Unknown };
         let (version, existed) = match (&operation.action, outcome) {
@@ -261,11 +261,11 @@ impl<'a> Numbers<'a> {
                 (*version, *existed)
             }
             (Action::Put { .. }, Outcome::Unknown) => (None, None),
-            // An unknown delete that finds nothing changes nothing, so only one that finds something matters.
+            // An unknown delete of an absent key changes nothing, so only the case of an existing key matters.
             (Action::Delete { .. }, Outcome::Unknown) => (None, Some(true)),
             (Action::Get, Outcome::Written { .. } | Outcome::ConditionFailed { .. })
             | (Action::Put { .. } | Action::Delete { .. }, Outcome::Read { .. }) => {
-                panic!("an answer of the wrong kind: {operation}")
+                panic!("the response does not match the request: {operation}")
             }
         };
         match &operation.action {

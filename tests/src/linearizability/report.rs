@@ -1,8 +1,8 @@
-//! Turns a history without an explanation into a few lines that a person can follow.
+//! Explains in a few lines why a history is not linearizable.
 //!
-//! The earliest answer that cannot be explained is found by cutting the history off at an answer: what was not
-//! answered by then is unknown, so a longer history only ever demands more. Around that answer the report shows
-//! the end of the longest order that works and what gets stuck behind it.
+//! A binary search finds the earliest unexplained response by truncating the history. Operations without a response at
+//! the cut are unknown, so a longer history only adds constraints. The report shows the end of the longest valid order,
+//! and the operations that cannot follow it.
 
 use std::fmt;
 
@@ -13,10 +13,10 @@ use super::search::{Found, Longest, search, search_longest};
 use super::{Limits, Violation};
 use crate::history::{Action, Nanoseconds, Operation, escape};
 
-/// Most operations shown of each kind.
+/// The maximum number of operations in each list of the report.
 const SHOWN_MAX: usize = 8;
 
-/// Explains operations of one key, sorted by invocation, of which it is known that no order explains them.
+/// Builds the report for one key's operations, which are sorted by invocation and known not to be linearizable.
 pub(super) fn explain(key: &Bytes, operations: &[&Operation], limits: Limits) -> Violation {
     let until = first_unexplained(operations, limits);
     let problem = Problem::new(operations, until);
@@ -26,7 +26,7 @@ pub(super) fn explain(key: &Bytes, operations: &[&Operation], limits: Limits) ->
         ordered[call] = true;
     }
     let operation = |call: usize| operations[problem.calls[call].source].clone();
-    // What may come next: invoked before the first return that is left.
+    // The candidates for the next operation are those invoked before the first remaining return.
     let left = || (0..problem.calls.len()).filter(|&call| !ordered[call]);
     let first_return = left().filter_map(|call| problem.calls[call].responded_at).min();
     let next = left().filter(|&call| first_return.is_none_or(|at| problem.calls[call].invoked_at <= at));
@@ -35,7 +35,7 @@ pub(super) fn explain(key: &Bytes, operations: &[&Operation], limits: Limits) ->
     let culprit = operations
         .iter()
         .find(|operation| operation.responded_at == Some(until))
-        .expect("the history was cut off at an answer");
+        .expect("the history was truncated at a response");
     let skipped = longest.order.len().saturating_sub(SHOWN_MAX);
     let reason = |call: usize| why_not(problem.calls[call].step, longest.register).to_owned();
     Violation {
@@ -50,14 +50,14 @@ pub(super) fn explain(key: &Bytes, operations: &[&Operation], limits: Limits) ->
     }
 }
 
-/// The time of the earliest answer up to which the operations have no explanation.
+/// Returns the time of the earliest response at which the history stops being linearizable.
 fn first_unexplained(operations: &[&Operation], limits: Limits) -> Nanoseconds {
     let known = |operation: &&Operation| Problem::new(&[operation], Nanoseconds::MAX).known() > 0;
     let mut answers: Vec<Nanoseconds> =
         operations.iter().filter(|operation| known(operation)).filter_map(|it| it.responded_at).collect();
     answers.sort_unstable();
     answers.dedup();
-    // The first answer that fails is sought in [low, high]; the last one is known to fail.
+    // The first failing response is in [low, high]. The last response is known to fail.
     let (mut low, mut high) = (0, answers.len() - 1);
     while low < high {
         let middle = low + (high - low) / 2;
@@ -69,7 +69,7 @@ fn first_unexplained(operations: &[&Operation], limits: Limits) -> Nanoseconds {
     answers[low]
 }
 
-/// The register at the end of the longest order, in words.
+/// Describes the register at the end of the longest order.
 fn describe(operations: &[&Operation], problem: &Problem, longest: &Longest) -> String {
     let bound = if longest.register.exact { "" } else { "at least " };
     let version = longest.register.version;
@@ -97,14 +97,14 @@ fn why_not(step: Step, register: Register) -> &'static str {
             "its version is not above the register's"
         }
         (None, Step::Put { .. } | Step::Delete { .. }) => "its condition, or what it found, does not fit",
-        (None, Step::Failed { .. }) => "its condition holds, or the version it met is another",
+        (None, Step::Failed { .. }) => "its condition holds, or it reports another version",
     }
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "not linearizable: key {} ({} operations)", escape(&self.key), self.operations)?;
-        writeln!(f, "  the earliest answer that nothing explains:")?;
+        writeln!(f, "  the earliest response that nothing explains:")?;
         writeln!(f, "    {}", self.culprit)?;
         match self.ordered {
             0 => writeln!(f, "  nothing can come first")?,

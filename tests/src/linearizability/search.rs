@@ -12,24 +12,24 @@ pub(super) enum Found {
     Order,
     /// There is none.
     Nothing,
-    /// The steps did not suffice to tell.
+    /// The search exceeded its step limit.
     TooHard,
 }
 
-/// The longest order that a failed search came to, as positions in [`Problem::calls`], and the register after it.
+/// The longest order that a failed search reached, as positions in [`Problem::calls`], and the register after it.
 pub(super) struct Longest {
     pub(super) order: Vec<usize>,
     pub(super) register: Register,
 }
 
-/// Searches, and says how many operations it tried.
+/// Searches, and also returns the number of steps.
 pub(super) fn search(problem: &Problem, limits: Limits) -> (Found, u64) {
     let mut search = Search::new(problem, limits);
     let found = search.run();
     (found, search.steps)
 }
 
-/// Searches, and remembers the longest order on the way. Slower than [`search`].
+/// Searches, and returns the longest order found. Slower than [`search`].
 pub(super) fn search_longest(problem: &Problem, limits: Limits) -> Longest {
     let mut search = Search::new(problem, limits);
     search.longest = Some(Longest { order: Vec::new(), register: Register::ABSENT });
@@ -37,15 +37,15 @@ pub(super) fn search_longest(problem: &Problem, limits: Limits) -> Longest {
     search.longest.expect("set above, and only replaced since")
 }
 
-/// Calls and returns in the order of time, as a doubly linked list from which an operation can be lifted out and
-/// put back in constant time. Entry 0 is the head, and both ends.
+/// Calls and returns in time order, as a circular doubly linked list. An operation can be removed and reinserted in
+/// constant time. Entry 0 is the sentinel.
 struct Timeline {
     next: Vec<u32>,
     previous: Vec<u32>,
     /// The operation, and whether this is its return.
     entries: Vec<(u32, bool)>,
     /// For each operation its entries: the call and, if its outcome is known, the return.
-    places: Vec<(u32, Option<u32>)>,
+    positions: Vec<(u32, Option<u32>)>,
 }
 
 const HEAD: u32 = 0;
@@ -53,21 +53,21 @@ const HEAD: u32 = 0;
 impl Timeline {
     fn new(problem: &Problem) -> Self {
         // At equal times calls come before returns: touching operations count as concurrent.
-        let mut moments = Vec::with_capacity(2 * problem.calls.len());
+        let mut events = Vec::with_capacity(2 * problem.calls.len());
         for (position, call) in problem.calls.iter().enumerate() {
-            let position = u32::try_from(position).expect("fewer than four thousand million operations");
-            moments.push((call.invoked_at, false, position));
+            let position = u32::try_from(position).expect("fewer than 2^32 operations");
+            events.push((call.invoked_at, false, position));
             if let Some(at) = call.responded_at {
-                moments.push((at, true, position));
+                events.push((at, true, position));
             }
         }
-        moments.sort_unstable();
-        let count = u32::try_from(moments.len() + 1).expect("fewer than four thousand million moments");
-        let mut places = vec![(HEAD, None); problem.calls.len()];
+        events.sort_unstable();
+        let count = u32::try_from(events.len() + 1).expect("fewer than 2^32 events");
+        let mut positions = vec![(HEAD, None); problem.calls.len()];
         let mut entries = vec![(u32::MAX, false)];
-        for (entry, (_, is_return, position)) in (1..count).zip(moments) {
+        for (entry, (_, is_return, position)) in (1..count).zip(events) {
             entries.push((position, is_return));
-            let place = &mut places[position as usize];
+            let place = &mut positions[position as usize];
             if is_return {
                 place.1 = Some(entry);
             } else {
@@ -76,7 +76,7 @@ impl Timeline {
         }
         let next = (0..count).map(|entry| (entry + 1) % count).collect();
         let previous = (0..count).map(|entry| (entry + count - 1) % count).collect();
-        Self { next, previous, entries, places }
+        Self { next, previous, entries, positions }
     }
 
     fn unlink(&mut self, entry: u32) {
@@ -92,7 +92,7 @@ impl Timeline {
     }
 
     fn lift(&mut self, call: usize) {
-        let (invocation, response) = self.places[call];
+        let (invocation, response) = self.positions[call];
         self.unlink(invocation);
         if let Some(response) = response {
             self.unlink(response);
@@ -101,7 +101,7 @@ impl Timeline {
 
     /// Undoes the last `lift` that has not been undone.
     fn put_back(&mut self, call: usize) {
-        let (invocation, response) = self.places[call];
+        let (invocation, response) = self.positions[call];
         if let Some(response) = response {
             self.link(response);
         }
@@ -113,9 +113,9 @@ impl Timeline {
 struct Stated {
     /// (version, operation), sorted.
     by_version: Vec<(u64, usize)>,
-    /// For each operation its place in `by_version`.
-    places: Vec<Option<usize>>,
-    /// Everything before this place is ordered.
+    /// Each operation's position in `by_version`.
+    positions: Vec<Option<usize>>,
+    /// Every operation before this position is ordered.
     first_left: usize,
 }
 
@@ -127,14 +127,14 @@ impl Stated {
         };
         let mut by_version: Vec<(u64, usize)> = problem.calls.iter().enumerate().filter_map(stated).collect();
         by_version.sort_unstable();
-        let mut places = vec![None; problem.calls.len()];
+        let mut positions = vec![None; problem.calls.len()];
         for (place, &(_, position)) in by_version.iter().enumerate() {
-            places[position] = Some(place);
+            positions[position] = Some(place);
         }
-        Self { by_version, places, first_left: 0 }
+        Self { by_version, positions, first_left: 0 }
     }
 
-    /// The lowest version that an operation states which is not `ordered`.
+    /// Returns the lowest version stated by an operation that is not `ordered`.
     fn lowest_left(&mut self, ordered: &[bool]) -> u64 {
         while let Some(&(version, position)) = self.by_version.get(self.first_left) {
             if !ordered[position] {
@@ -146,35 +146,35 @@ impl Stated {
     }
 
     fn put_back(&mut self, call: usize) {
-        if let Some(place) = self.places[call] {
+        if let Some(place) = self.positions[call] {
             self.first_left = self.first_left.min(place);
         }
     }
 }
 
-/// Which operations the scan looks at: first those whose outcome is known, then the unknown writes, so that an
-/// unknown write is only thought of where the known operations have come to an end.
+/// Which operations the scan considers. Those with a known outcome come first, so that an unknown write is tried only
+/// when they are exhausted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Pass {
     Known,
     Unknown,
 }
 
-/// What became of an operation that was looked at.
+/// The result of trying one operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Look {
+enum Attempt {
     /// It is the next in the order.
     Chosen,
-    /// Another must come first, or this one was tried here before.
+    /// It does not fit here, or leads to a state that was already visited.
     Passed,
-    /// It fits and would change nothing, but leads nowhere; then nothing else does.
+    /// It fits and changes nothing, but leads to no valid order. Then no other operation can either.
     DeadEnd,
 }
 
 /// One chosen operation, and what it was applied to.
 struct Choice {
     call: usize,
-    /// It observes and changes nothing: every order that goes on from here can begin with it, so there is no
+    /// The operation leaves the register unchanged. Every valid order from here can begin with it, so there is no
     /// alternative to try.
     without_alternative: bool,
     register_before: Register,
@@ -188,15 +188,15 @@ struct Search<'a> {
     ordered: Vec<bool>,
     /// Known operations that are not ordered yet.
     known_left: usize,
-    /// Which known operations state a version of the key, by that version. Versions grow, so the register's
-    /// may never pass the lowest one that is left.
+    /// The known operations that state a version, sorted by that version. Versions grow, so the register's version must
+    /// not exceed the lowest remaining one.
     stated: Stated,
     choices: Vec<Choice>,
     register: Register,
     /// After an unknown write: the register without it. The next operation must be one that needs the write.
     needed: Option<Register>,
-    /// Identifies the set of ordered operations: the exclusive or of a number of 128 pseudo-random bits for each.
-    /// Two different sets collide with a probability that is negligible next to that of a memory fault.
+    /// Identifies the set of ordered operations: the XOR of a pseudo-random 128-bit number for each. A collision is far
+    /// less likely than a memory fault.
     set: u128,
     entered: BTreeSet<u128>,
     steps: u64,
@@ -229,23 +229,23 @@ impl<'a> Search<'a> {
             let (call, is_return) = self.timeline.entries[entry as usize];
             let over = entry == HEAD || is_return;
             if over && pass == Pass::Known {
-                // Nothing behind a return may come before it: this pass is over.
+                // An operation invoked after this return cannot be ordered before it, so the pass ends.
                 (pass, entry) = (Pass::Unknown, self.timeline.next[HEAD as usize]);
                 continue;
             }
-            let look = match over {
-                true => Look::DeadEnd,
+            let attempt = match over {
+                true => Attempt::DeadEnd,
                 false if self.pass_of(call as usize) == pass => self.choose(call as usize),
-                false => Look::Passed,
+                false => Attempt::Passed,
             };
-            match look {
-                Look::Chosen => (pass, entry) = (Pass::Known, self.timeline.next[HEAD as usize]),
-                Look::Passed => entry = self.timeline.next[entry as usize],
-                Look::DeadEnd => {
-                    self.note_longest();
+            match attempt {
+                Attempt::Chosen => (pass, entry) = (Pass::Known, self.timeline.next[HEAD as usize]),
+                Attempt::Passed => entry = self.timeline.next[entry as usize],
+                Attempt::DeadEnd => {
+                    self.record_longest();
                     let Some(undone) = self.undo_to_alternative() else { return Found::Nothing };
                     pass = self.pass_of(undone);
-                    entry = self.timeline.next[self.timeline.places[undone].0 as usize];
+                    entry = self.timeline.next[self.timeline.positions[undone].0 as usize];
                 }
             }
             if self.steps > self.limits.steps_max {
@@ -262,17 +262,17 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Orders the operation next if that may lead anywhere new.
-    fn choose(&mut self, call: usize) -> Look {
+    /// Appends the operation to the order, if it fits and leads to an unvisited state.
+    fn choose(&mut self, call: usize) -> Attempt {
         self.steps += 1;
         let step = self.problem.calls[call].step;
         if self.problem.calls[call].twin_before.is_some_and(|twin| !self.ordered[twin]) {
-            return Look::Passed;
+            return Attempt::Passed;
         }
         if self.needed.is_some_and(|without| fits_as_well(step, without)) {
-            return Look::Passed;
+            return Attempt::Passed;
         }
-        let Some(register) = step.apply(self.register) else { return Look::Passed };
+        let Some(register) = step.apply(self.register) else { return Attempt::Passed };
         let known = self.problem.calls[call].responded_at.is_some();
         let needed = (!known).then_some(self.register);
         let without_alternative = step.observes_only() && register == self.register;
@@ -281,13 +281,13 @@ impl<'a> Search<'a> {
         let possible = register.version <= self.stated.lowest_left(&self.ordered);
         if !possible || !self.enter(set, register, needed) {
             self.order(call, false);
-            return if without_alternative { Look::DeadEnd } else { Look::Passed };
+            return if without_alternative { Attempt::DeadEnd } else { Attempt::Passed };
         }
         let (register_before, needed_before) = (self.register, self.needed);
         self.choices.push(Choice { call, without_alternative, register_before, needed_before });
         self.timeline.lift(call);
         (self.set, self.register, self.needed) = (set, register, needed);
-        Look::Chosen
+        Attempt::Chosen
     }
 
     fn order(&mut self, call: usize, ordered: bool) {
@@ -301,7 +301,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Remembers a place of the search; false if it was there before.
+    /// Memoizes a search state. Returns false if it was already visited.
     fn enter(&mut self, set: u128, register: Register, needed: Option<Register>) -> bool {
         let place = set ^ fingerprint(register, 1) ^ needed.map_or(0, |needed| fingerprint(needed, 2));
         if self.entered.len() < self.limits.cache_entries_max {
@@ -311,7 +311,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Undoes choices up to and with the last one to which there may be an alternative.
+    /// Backtracks through the most recent choice that may have an alternative.
     fn undo_to_alternative(&mut self) -> Option<usize> {
         loop {
             let choice = self.choices.pop()?;
@@ -325,9 +325,9 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn note_longest(&mut self) {
+    fn record_longest(&mut self) {
         let Some(longest) = &mut self.longest else { return };
-        // An unknown write that nothing needed yet explains nothing.
+        // Omit a trailing unknown write, because no operation has needed it yet.
         let useful = self.choices.len() - usize::from(self.needed.is_some());
         if useful > longest.order.len() {
             longest.order = self.choices[..useful].iter().map(|choice| choice.call).collect();
@@ -336,8 +336,8 @@ impl<'a> Search<'a> {
     }
 }
 
-/// Whether an operation could as well come before an unknown write, whose register without it is given: it is
-/// possible there, and either overwrites the write anyway, or neither changes nor learns anything.
+/// Whether `step` could equally come before an unknown write, where the register is `without`. It could if it is
+/// possible there, and either overwrites that write or neither changes the register nor reveals its version.
 fn fits_as_well(step: Step, without: Register) -> bool {
     match step.apply(without) {
         None => false,

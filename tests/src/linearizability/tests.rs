@@ -1,5 +1,5 @@
-//! The checker is itself checked: on small histories of known verdict, on every history of a correct simulated
-//! register, on damaged copies of those, and against a naive search that tries all orders.
+//! Tests the checker on small histories with known verdicts, on random histories of a correct register, on corrupted
+//! copies of those, and against a naive search of all orders.
 
 use bytes::Bytes;
 
@@ -68,7 +68,7 @@ fn illegal(script: &str) -> String {
 }
 
 #[test]
-fn nothing_and_one_after_another() {
+fn empty_and_sequential_histories_pass() {
     legal("");
     legal("0 0..1 get -\n 0 2..3 put a @1\n 0 4..5 get a @1\n 0 6..7 delete @2\n 0 8..9 get -");
 }
@@ -88,14 +88,14 @@ fn touching_operations_are_concurrent() {
 }
 
 #[test]
-fn a_stale_read_is_found_and_told() {
+fn stale_read_is_reported() {
     let report = illegal("0 0..1 put a\n 0 2..3 put b\n 1 4..5 get a");
     assert!(report.contains("client 1 get k -> a [4 .. 5]: reads something else"), "{report}");
     assert!(report.contains("leaves the register at b, version at least 2"), "{report}");
 }
 
 #[test]
-fn two_reads_may_not_go_back() {
+fn later_read_must_not_see_an_older_value() {
     illegal("0 0..20 put a\n 1 1..2 get a\n 2 3..4 get -");
     illegal("0 0..1 put a\n 0 2..20 put b\n 1 3..4 get b\n 2 5..6 get a");
 }
@@ -152,7 +152,7 @@ fn two_compare_and_swaps_from_one_value_do_not_both_succeed() {
 }
 
 #[test]
-fn a_condition_that_held_may_not_fail() {
+fn condition_that_holds_must_not_fail() {
     illegal("0 0..1 put a\n 1 2..3 cas a b !");
     illegal("0 0..1 if 0 a !");
     illegal("0 0..1 put a @3\n 0 2..3 if 3 b !");
@@ -169,7 +169,7 @@ fn versions_never_go_back() {
 }
 
 #[test]
-fn versions_pin_what_is_read() {
+fn reads_must_agree_on_the_version() {
     illegal("0 0..1 put a @5\n 0 2..3 get a @6");
     legal("0 0..1 put a @5\n 1 2..3 put a ?\n 0 2..3 get a @8\n 0 4..5 get a @8");
     illegal("0 0..1 put a @5\n 1 2..3 put a ?\n 0 2..3 get a @8\n 0 4..5 get a @9");
@@ -179,7 +179,7 @@ fn versions_pin_what_is_read() {
 }
 
 #[test]
-fn a_failed_condition_reports_a_version_that_was_there() {
+fn failed_condition_must_report_the_current_version() {
     let met = |version| {
         let mut history = history("0 0..1 put a @5\n 0 2..3 if 9 b !");
         history.operations[1].outcome = Outcome::ConditionFailed { current_version: Some(version) };
@@ -190,7 +190,7 @@ fn a_failed_condition_reports_a_version_that_was_there() {
 }
 
 #[test]
-fn existence_is_believed() {
+fn existed_flag_must_match_the_register() {
     let with = |script: &str, existed: bool| {
         let mut history = history(script);
         let last = history.operations.last_mut().expect("operations");
@@ -203,7 +203,7 @@ fn existence_is_believed() {
 }
 
 #[test]
-fn keys_are_independent_and_the_wrong_one_is_named() {
+fn report_names_the_failing_key() {
     let mut all = history("0 0..1 put a\n 0 2..3 get a");
     let mut wrong = history("0 0..1 put a\n 0 2..3 get b");
     wrong.operations.iter_mut().for_each(|operation| operation.key = "wrong".into());
@@ -212,7 +212,7 @@ fn keys_are_independent_and_the_wrong_one_is_named() {
 }
 
 #[test]
-fn the_report_starts_at_the_earliest_answer_that_is_wrong() {
+fn report_starts_at_the_earliest_unexplained_response() {
     let script: String = (0..50).map(|n| format!("0 {}..{} put v{n}\n", 10 * n, 10 * n + 1)).collect();
     let report = illegal(&format!("{script}1 95..96 get v9\n 1 305..306 get v12\n 1 495..496 get v3"));
     assert!(report.contains("nothing explains:\n    client 1 get k -> v12 [305 .. 306]"), "{report}");
@@ -220,7 +220,7 @@ fn the_report_starts_at_the_earliest_answer_that_is_wrong() {
 }
 
 #[test]
-fn too_hard_is_said_not_guessed() {
+fn exceeding_the_step_limit_is_undetermined() {
     let limits = Limits { steps_max: 3, cache_entries_max: 10 };
     let script = "0 0..9 put a\n 1 0..9 put b\n 2 0..9 put c\n 3 10..11 get a";
     assert!(matches!(check_with(&history(script), limits), Verdict::Undetermined { operations: 4, .. }));
@@ -230,7 +230,7 @@ fn too_hard_is_said_not_guessed() {
 
 // Random histories.
 
-/// A small generator of our own (SplitMix64): a failing seed is all that is needed to see the case again.
+/// SplitMix64. The seed alone reproduces a failing case.
 struct Random(u64);
 
 impl Random {
@@ -257,7 +257,8 @@ struct Shape {
     unknown_percent: u64,
 }
 
-/// What a correct register would answer to concurrent clients: each operation takes effect at one random moment.
+/// Generates the history of a correct register with concurrent clients. Each operation takes effect at a random
+/// instant.
 fn simulate(seed: u64, shape: Shape) -> History {
     let mut random = Random(seed);
     let mut free_at = vec![0; shape.clients as usize];
@@ -339,7 +340,7 @@ fn simulate(seed: u64, shape: Shape) -> History {
 const SMALL: Shape = Shape { operations: 60, clients: 4, keys: 2, values: 3, unknown_percent: 10 };
 
 #[test]
-fn whatever_a_correct_register_does_passes() {
+fn histories_of_a_correct_register_pass() {
     for seed in 0..400 {
         let shape = Shape {
             operations: 20 + seed % 200,
@@ -361,7 +362,7 @@ fn the_naive_search_agrees_on_small_histories() {
         let mut history = simulate(seed, shape);
         let mut random = Random(seed ^ 0xfeed);
         let mut tries = if seed % 2 == 0 { 0 } else { 10 };
-        while tries > 0 && !damage(&mut history, &mut random) {
+        while tries > 0 && !inject_stale_read(&mut history, &mut random) {
             tries -= 1;
         }
         let expected = all_orders(&history);
@@ -372,8 +373,8 @@ fn the_naive_search_agrees_on_small_histories() {
     assert!(passed > 1_000 && failed > 100, "{passed} passed, {failed} failed");
 }
 
-/// Lets one read of a present value answer with an older value of the same key; false if there is none such.
-fn damage(history: &mut History, random: &mut Random) -> bool {
+/// Gives one random read the result of an earlier read of the same key. Returns false if the chosen pair is unsuitable.
+fn inject_stale_read(history: &mut History, random: &mut Random) -> bool {
     let reads: Vec<usize> = (0..history.operations.len())
         .filter(|&position| {
             matches!(history.operations[position].outcome, Outcome::Read { value: Some(_), .. })
@@ -395,21 +396,21 @@ fn damage(history: &mut History, random: &mut Random) -> bool {
 }
 
 #[test]
-fn older_answers_are_mostly_found() {
-    let (mut damaged, mut found) = (0, 0);
+fn most_injected_stale_reads_are_detected() {
+    let (mut injected, mut found) = (0, 0);
     for seed in 0..1_000 {
-        // Values are unique, or an older answer may be as good as the right one.
+        // Values must be unique, or a stale result could equal the correct one.
         let mut history = simulate(seed, Shape { values: 1 << 40, unknown_percent: 5, ..SMALL });
-        if damage(&mut history, &mut Random(!seed)) {
-            damaged += 1;
+        if inject_stale_read(&mut history, &mut Random(!seed)) {
+            injected += 1;
             found += u64::from(matches!(check(&history), Verdict::Violation(_)));
         }
     }
-    assert!(damaged > 200 && found * 100 >= damaged * 75, "{found} of {damaged} found");
+    assert!(injected > 200 && found * 100 >= injected * 75, "{found} of {injected} found");
 }
 
 #[test]
-fn a_hundred_thousand_operations_take_seconds() {
+fn large_history_is_checked_in_bounded_steps() {
     let shape = Shape { operations: 100_000, clients: 32, keys: 200, values: 1 << 40, unknown_percent: 2 };
     let history = simulate(7, shape);
     let effort = assert_linearizable(&history);
@@ -418,19 +419,19 @@ fn a_hundred_thousand_operations_take_seconds() {
 }
 
 #[test]
-fn one_busy_key_with_many_unknown_writes_is_no_explosion() {
+fn hot_key_with_many_unknown_writes_stays_within_the_limits() {
     let shape = Shape { operations: 5_000, clients: 16, keys: 1, values: 1 << 40, unknown_percent: 10 };
     let effort = assert_linearizable(&simulate(3, shape));
     assert!(effort.unknown > 200, "{effort:?}");
 }
 
-/// The definition itself: tries every order, and every choice of unknown writes. For a dozen operations at most.
+/// Applies the definition directly: tries every order and every subset of unknown writes. Only for small histories.
 fn all_orders(history: &History) -> bool {
     let mut operations: Vec<&Operation> = history.operations.iter().collect();
     operations.sort_by_key(|operation| operation.invoked_at);
     let problem = Problem::new(&operations, Nanoseconds::MAX);
     if problem.calls.len() > 14 {
-        // Too many to try: such scripts stand on their own.
+        // There are too many orders to try, so skip the cross-check.
         return matches!(check(history), Verdict::Linearizable(_));
     }
     try_all(&problem, &mut vec![false; problem.calls.len()], register::Register::ABSENT)

@@ -1,6 +1,6 @@
-//! A small HTTP/1.1 client over TLS for tests: it sends exactly what it is told, also what no library would.
+//! A small HTTP/1.1 client over TLS for tests. It can send malformed requests that a library would reject.
 
-#![allow(clippy::disallowed_methods, reason = "it speaks to real processes")]
+#![allow(clippy::disallowed_methods, reason = "it connects to real processes")]
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -13,17 +13,17 @@ use serde_json::Value;
 
 use crate::process::{Cluster, Stopwatch, wait_until};
 
-/// Longer than any request of a test takes.
-const ANSWER_MAX: Duration = Duration::from_secs(30);
+/// The socket timeout, longer than any test request takes.
+const RESPONSE_MAX: Duration = Duration::from_secs(30);
 
-/// Longer than a shard is without a leader that can be reached, if its quorum is there.
-const PASSING_MAX: Duration = Duration::from_secs(30);
+/// How long to retry. A shard that has a quorum elects a leader within this time.
+const RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// As long as a leader that was replaced waits for its successor's word on a write. Whoever says sooner that nobody
-/// knows what became of one is wrong.
+/// How long a deposed leader waits to learn a write's outcome from its successor. Reporting an unknown outcome sooner
+/// is a bug.
 const SETTLED_WITHIN: Duration = Duration::from_millis(500);
 
-/// An answer.
+/// An HTTP response.
 #[derive(Clone, Debug)]
 pub struct Response {
     /// Its status.
@@ -43,17 +43,17 @@ impl Response {
     /// The body as JSON.
     ///
     /// # Panics
-    /// If it is none.
+    /// If the body is not JSON.
     #[track_caller]
     pub fn json(&self) -> Value {
         let text = String::from_utf8_lossy(&self.body);
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {text}"))
     }
 
-    /// Fails the test unless the status is this one.
+    /// Asserts that the response has this status.
     ///
     /// # Panics
-    /// If it is another.
+    /// If the status differs.
     #[track_caller]
     pub fn expect(self, status: u16) -> Self {
         assert_eq!(self.status, status, "{:?} {}", self.headers, String::from_utf8_lossy(&self.body));
@@ -71,7 +71,7 @@ impl Response {
     }
 }
 
-/// Where to send requests, and as whom.
+/// The port and credentials for requests to one node.
 #[derive(Clone, Debug)]
 pub struct Rest {
     port: u16,
@@ -80,10 +80,10 @@ pub struct Rest {
 }
 
 impl Rest {
-    /// One node of a cluster, as its administrator.
+    /// Targets one node of a cluster, with the admin token.
     ///
     /// # Panics
-    /// If the certificates are gone.
+    /// If the CA certificate cannot be read.
     pub fn of(cluster: &Cluster, node: u16) -> Self {
         let mut roots = rustls::RootCertStore::empty();
         let authorities = CertificateDer::pem_file_iter(cluster.certificates().join("ca.crt"));
@@ -99,7 +99,7 @@ impl Rest {
         Self { port: cluster.port(node), token: cluster.token().to_owned(), tls: Arc::new(tls) }
     }
 
-    /// The same with another token; an empty one is not sent.
+    /// Returns a copy with another token. An empty token is not sent.
     #[must_use]
     pub fn with_token(&self, token: &str) -> Self {
         Self { token: token.to_owned(), ..self.clone() }
@@ -115,7 +115,7 @@ impl Rest {
         &self.token
     }
 
-    /// What trusts the cluster's certificates, for connections that speak another protocol.
+    /// A TLS configuration that trusts the cluster's CA and negotiates `protocol`.
     pub fn tls_for(&self, protocol: &[u8]) -> Arc<rustls::ClientConfig> {
         let mut tls = rustls::ClientConfig::clone(&self.tls);
         tls.alpn_protocols = vec![protocol.to_vec()];
@@ -125,11 +125,11 @@ impl Rest {
     /// Opens a connection.
     ///
     /// # Errors
-    /// If the node does not take it.
+    /// If the connection fails.
     pub fn connect(&self) -> io::Result<Connection> {
         let socket = TcpStream::connect(("127.0.0.1", self.port))?;
-        socket.set_read_timeout(Some(ANSWER_MAX))?;
-        socket.set_write_timeout(Some(ANSWER_MAX))?;
+        socket.set_read_timeout(Some(RESPONSE_MAX))?;
+        socket.set_write_timeout(Some(RESPONSE_MAX))?;
         socket.set_nodelay(true)?;
         let name = ServerName::try_from("127.0.0.1").expect("an address is a name");
         let session = rustls::ClientConnection::new(self.tls.clone(), name).map_err(io::Error::other)?;
@@ -137,19 +137,19 @@ impl Rest {
         Ok(Connection { stream, token: self.token.clone() })
     }
 
-    /// Sends one request on a connection of its own; again, for a while, where that may help and does no harm.
+    /// Sends one request on a new connection, and retries transient errors where that is safe.
     ///
     /// # Panics
-    /// If it is not answered.
+    /// If no response arrives.
     #[track_caller]
     pub fn call(&self, method: &str, target: &str, headers: &[(&str, &str)], body: &[u8]) -> Response {
-        patiently(method, headers, || self.connect()?.call(method, target, headers, body))
+        with_retries(method, headers, || self.connect()?.call(method, target, headers, body))
     }
 
     /// `GET`.
     ///
     /// # Panics
-    /// If it is not answered.
+    /// If no response arrives.
     #[track_caller]
     pub fn get(&self, target: &str) -> Response {
         self.call("GET", target, &[], b"")
@@ -158,17 +158,17 @@ impl Rest {
     /// `PUT` of bytes.
     ///
     /// # Panics
-    /// If it is not answered.
+    /// If no response arrives.
     #[track_caller]
     pub fn put(&self, target: &str, headers: &[(&str, &str)], body: &[u8]) -> Response {
         self.call("PUT", target, headers, body)
     }
 }
 
-/// Calls until an answer stands: a shard may just be led by another node. The node says so where nothing was applied;
-/// where nobody knows, a write may be repeated that has no condition, or carries its id.
+/// Retries the errors that a leader change causes. A 503 with `Retry-After` applied nothing, so it is always retried.
+/// An unknown outcome is retried only if the request has an ID, or is neither conditional nor a POST.
 #[track_caller]
-fn patiently(
+fn with_retries(
     method: &str,
     headers: &[(&str, &str)],
     mut call: impl FnMut() -> io::Result<Response>,
@@ -176,50 +176,50 @@ fn patiently(
     let is_repeatable = method != "POST" && headers.iter().all(|(name, _)| !name.starts_with("If-"))
         || headers.iter().any(|(name, _)| *name == "Krita-Request-Id");
     let mut last = None;
-    let settled = wait_until("an answer that stands", PASSING_MAX, || {
+    let settled = wait_until("a final response", RETRY_MAX, || {
         let watch = Stopwatch::start();
-        let answer = call().unwrap_or_else(|error| panic!("{method}: {error}"));
-        let is_passing = match answer.status {
-            503 => answer.header("retry-after").is_some(),
+        let response = call().unwrap_or_else(|error| panic!("{method}: {error}"));
+        let is_transient = match response.status {
+            503 => response.header("retry-after").is_some(),
             520 => is_repeatable && is_late(watch),
             _ => false,
         };
-        last = Some(answer);
-        (!is_passing).then_some(())
+        last = Some(response);
+        (!is_transient).then_some(())
     });
     last.unwrap_or_else(|| panic!("{method}: {settled:?}"))
 }
 
-/// Whether a leader may say by now that nobody knows what became of a write.
+/// Whether enough time has passed for a leader to report an unknown outcome.
 pub fn is_late(since: Stopwatch) -> bool {
     since.elapsed() >= SETTLED_WITHIN
 }
 
-/// Waits until every node knows a token: each takes it up when its own disk has it.
+/// Waits until every node accepts a token. A node does so once the token is on its own disk.
 ///
 /// # Panics
-/// If one never does.
+/// If a node does not accept it in time.
 pub fn await_token(cluster: &Cluster, token: &str) {
     for node in cluster.numbers() {
         let holder = Rest::of(cluster, node).with_token(token);
-        let known = wait_until("the token is known", 2 * PASSING_MAX, || {
+        let known = wait_until("the token is known", 2 * RETRY_MAX, || {
             (holder.get("/v1/kv/token").status != 401).then_some(())
         });
         known.unwrap_or_else(|error| panic!("node {node}: {error}"));
     }
 }
 
-/// One connection; requests follow each other.
+/// One connection, with one request at a time.
 pub struct Connection {
     stream: BufReader<rustls::StreamOwned<rustls::ClientConnection, TcpStream>>,
     token: String,
 }
 
 impl Connection {
-    /// Sends a request and reads its answer.
+    /// Sends a request and reads its response.
     ///
     /// # Errors
-    /// If the connection ends before the answer does.
+    /// If the connection closes before the response is complete.
     pub fn call(
         &mut self,
         method: &str,
@@ -238,24 +238,24 @@ impl Connection {
         head.push_str("\r\n");
         let mut request = head.into_bytes();
         request.extend_from_slice(body);
-        // The node may answer and close before it has read all: its answer counts then.
+        // The node may respond and close before it has read the whole request. Then the send error is ignored.
         let sent = self.send(&request);
         self.receive(method == "HEAD").map_err(|error| sent.err().unwrap_or(error))
     }
 
-    /// The same until the answer stands, as [`Rest::call`] does.
+    /// Like [`Connection::call`], with the retries of [`Rest::call`].
     ///
     /// # Panics
-    /// If it is not answered.
+    /// If no response arrives.
     #[track_caller]
-    pub fn call_patiently(
+    pub fn call_with_retries(
         &mut self,
         method: &str,
         target: &str,
         headers: &[(&str, &str)],
         body: &[u8],
     ) -> Response {
-        patiently(method, headers, || self.call(method, target, headers, body))
+        with_retries(method, headers, || self.call(method, target, headers, body))
     }
 
     /// Sends bytes as they are.
@@ -267,11 +267,11 @@ impl Connection {
         self.stream.get_mut().flush()
     }
 
-    /// Reads an answer.
+    /// Reads a response.
     ///
     /// # Errors
-    /// If the connection ends before the answer does.
-    pub fn receive(&mut self, head_alone: bool) -> io::Result<Response> {
+    /// If the connection closes before the response is complete.
+    pub fn receive(&mut self, head_only: bool) -> io::Result<Response> {
         let status_line = self.line()?;
         let status = status_line.split(' ').nth(1).and_then(|status| status.parse().ok());
         let status = status.ok_or_else(|| io::Error::other(format!("no status: {status_line:?}")))?;
@@ -282,7 +282,7 @@ impl Connection {
             headers.push((name.to_ascii_lowercase(), value.trim().to_owned()));
         }
         let mut response = Response { status, headers, body: Vec::new() };
-        if head_alone || status == 304 {
+        if head_only || status == 304 {
             return Ok(response);
         }
         if response.header("transfer-encoding") == Some("chunked") {

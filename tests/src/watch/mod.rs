@@ -1,4 +1,4 @@
-//! Checks what watchers received against what writers were told, against each other, and against the final state.
+//! Checks what watchers received against the writers' responses, against each other, and against the final state.
 //! It is pure: the cluster simulation records the histories.
 //!
 //! No watcher is trusted as the reference. A change is *known* if its write was acknowledged with a version, if any

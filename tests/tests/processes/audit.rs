@@ -1,6 +1,6 @@
-//! The audit log of a real node: who was refused, who changed what, and, if that is wanted, who wrote which keys.
+//! The audit log of a real node: denied requests, administrative changes and, if enabled, writes.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -30,8 +30,8 @@ impl World {
         fs::read_to_string(&self.file).expect("the node has made it")
     }
 
-    /// What the log says: who, by which door, what, of which key or with which details, and the outcome.
-    fn deeds(&self) -> Vec<String> {
+    /// Returns the caller, front end, operation, key or details, and outcome of each record.
+    fn records(&self) -> Vec<String> {
         let text = self.text();
         let of_line = |line: &str| {
             let record: Value = serde_json::from_str(line).unwrap_or_else(|error| panic!("{line}: {error}"));
@@ -45,9 +45,9 @@ impl World {
         text.lines().map(of_line).collect()
     }
 
-    fn await_deed(&self, wanted: &str) {
-        let seen = wait_until("it is noted", WRITTEN_WITHIN, || {
-            self.deeds().iter().any(|deed| deed == wanted).then_some(())
+    fn await_record(&self, wanted: &str) {
+        let seen = wait_until("the record is written", WRITTEN_WITHIN, || {
+            self.records().iter().any(|record| record == wanted).then_some(())
         });
         seen.unwrap_or_else(|error| panic!("{wanted}: {error}: {}", self.text()));
     }
@@ -58,25 +58,25 @@ impl World {
 }
 
 #[test]
-fn refusals_administration_and_writes_are_noted() {
+fn audit_log_records_denials_admin_changes_and_writes() {
     let world = World::start();
-    let secret = refusals_and_changes_are_noted(&world);
-    writes_are_noted_once_that_is_wanted(&world);
-    whoever_leaves_early_is_noted(&world);
+    let secret = denials_and_admin_changes_are_audited(&world);
+    writes_are_audited_once_enabled(&world);
+    write_is_audited_after_its_client_disconnects(&world);
     let text = world.text();
     // A client's port may contain the same digits as the value.
     let text = text.replace("127.0.0.1:4711", "").replace("4711\",\"door", "");
     for hidden in [world.cluster.token(), &secret, "krita_wrong", "4711"] {
         assert!(!text.contains(hidden), "{hidden}: {text}");
     }
-    let mode = fs::metadata(&world.file).expect("it is there").permissions().mode();
+    let mode = fs::metadata(&world.file).expect("it exists").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
     let metrics = Rest::of(&world.cluster, 1).get("/metrics").expect(200).body;
     let metrics = String::from_utf8(metrics).expect("metrics are text");
     assert!(metrics.contains("\nkrita_audit_records_dropped_total 0\n"), "{metrics}");
 }
 
-fn refusals_and_changes_are_noted(world: &World) -> String {
+fn denials_and_admin_changes_are_audited(world: &World) -> String {
     let rest = Rest::of(&world.cluster, 1);
     assert_eq!(world.client(world.cluster.token(), &["put", "shop/a", "4711"]), Some(0));
     world.cluster.control(1, &["cluster", "set", "balance", "0"]).expect(0);
@@ -91,9 +91,9 @@ fn refusals_and_changes_are_noted(world: &World) -> String {
     till.call("POST", "/v1/cluster/rebalance", &[], b"").expect(403);
     rest.with_token("krita_wrong").get("/v1/kv/shop/a?token=krita_wrong").expect(401);
     rest.call("DELETE", "/v1/tokens/till", &[], b"").expect(200);
-    // Nothing is noted of those who ask for what everybody may see.
+    // Requests to public endpoints are not audited.
     rest.with_token("").get("/livez").expect(200);
-    world.await_deed("admin | http | token revoke | till | OK");
+    world.await_record("admin | http | token revoke | till | OK");
     let wanted = [
         "admin | native | cluster set | balance 0 | OK",
         "admin | native | token create | till, write \"shop/\" | OK",
@@ -105,40 +105,40 @@ fn refusals_and_changes_are_noted(world: &World) -> String {
         "unknown | http | GET /v1/kv/shop/a | - | UNAUTHENTICATED",
         "admin | http | token revoke | till | OK",
     ];
-    let deeds = world.deeds();
-    let (connects, others): (Vec<_>, Vec<_>) = deeds.iter().partition(|deed| deed.contains(" | connect | "));
+    let records = world.records();
+    let (connects, others): (Vec<_>, Vec<_>) =
+        records.iter().partition(|record| record.contains(" | connect | "));
     assert_eq!(others, wanted);
     assert!(
-        !connects.is_empty() && connects.iter().all(|deed| deed.ends_with("UNAUTHENTICATED")),
+        !connects.is_empty() && connects.iter().all(|record| record.ends_with("UNAUTHENTICATED")),
         "{connects:?}"
     );
     secret
 }
 
-fn writes_are_noted_once_that_is_wanted(world: &World) {
-    let folder =
-        world.cluster.certificates().parent().expect("it stands in a folder").join("node1/krita.yaml");
+fn writes_are_audited_once_enabled(world: &World) {
+    let folder = world.cluster.certificates().parent().expect("it has a parent").join("node1/krita.yaml");
     let text = fs::read_to_string(&folder).expect("it is readable");
     fs::write(&folder, format!("{text}audit_writes: true\n")).expect("it is writable");
     let admin = world.cluster.token();
-    let counts = wait_until("the change counts", WRITTEN_WITHIN, || {
+    let counts = wait_until("the setting takes effect", WRITTEN_WITHIN, || {
         assert_eq!(world.client(admin, &["put", "shop/b", "4711"]), Some(0));
         world.text().contains("shop/b").then_some(())
     });
     counts.unwrap_or_else(|error| panic!("{error}"));
-    let forged = "x\"}\n{\"who\":\"nobody\"}";
+    let forged = "x\"}\n{\"who\":\"forged\"}";
     assert_eq!(world.client(admin, &["put", forged, "4711"]), Some(0));
     let rest = Rest::of(&world.cluster, 1);
     rest.call("DELETE", "/v1/kv/shop/b", &[], b"").expect(200);
     rest.get("/v1/kv/shop/a").expect(200);
-    world.await_deed("admin | http | delete | shop/b | OK");
-    let deeds = world.deeds();
-    assert!(deeds.contains(&format!("admin | native | put | {forged} | OK")), "{deeds:?}");
-    assert!(!deeds.iter().any(|deed| deed.contains("http | get")), "{deeds:?}");
+    world.await_record("admin | http | delete | shop/b | OK");
+    let records = world.records();
+    assert!(records.contains(&format!("admin | native | put | {forged} | OK")), "{records:?}");
+    assert!(!records.iter().any(|record| record.contains("http | get")), "{records:?}");
 }
 
-/// A write is done whether or not its caller waits for the answer.
-fn whoever_leaves_early_is_noted(world: &World) {
+/// A write is applied even if its client does not wait for the response.
+fn write_is_audited_after_its_client_disconnects(world: &World) {
     let rest = Rest::of(&world.cluster, 1);
     for number in 0..20 {
         let request = format!(
@@ -149,11 +149,11 @@ fn whoever_leaves_early_is_noted(world: &World) {
         let sent = rest.connect().and_then(|mut connection| connection.send(request.as_bytes()));
         sent.expect("the node listens");
     }
-    let noted = wait_until("each is noted", WRITTEN_WITHIN, || {
+    let audited = wait_until("every write is audited", WRITTEN_WITHIN, || {
         let found = rest.get("/v1/scan?prefix=left/&keys_only=true").expect(200).json();
         let (found, text) = (found["items"].as_array().expect("items").clone(), world.text());
-        let is_noted = |item: &Value| text.contains(&format!("\"key\":{}", item["key"]));
-        (!found.is_empty() && found.iter().all(is_noted)).then_some(())
+        let is_audited = |item: &Value| text.contains(&format!("\"key\":{}", item["key"]));
+        (!found.is_empty() && found.iter().all(is_audited)).then_some(())
     });
-    noted.unwrap_or_else(|error| panic!("{error}: {}", world.text()));
+    audited.unwrap_or_else(|error| panic!("{error}: {}", world.text()));
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use krita_tests::process::{Cluster, Ending, Stopwatch, wait_until};
+use krita_tests::process::{Cluster, StopOnDrop, Stopwatch, wait_until};
 use kritaclient::ScanOptions;
 use kritaclient::admin::is_active;
 use kritaclient::blocking::Client;
@@ -40,17 +40,18 @@ fn long_shard_count_follows_growth_and_shrinkage() {
 fn resize_under_load(resize: impl FnOnce(&mut Cluster, &Client)) {
     let mut cluster = Cluster::start_waiting(1, 5, &[("KRITA_CORES", "1")]);
     cluster.await_health(LIMIT);
-    let client = Client::connect(cluster.client_options()).expect("it serves");
+    let client = Client::connect(cluster.client_options()).expect("the cluster is available");
     let is_over = AtomicBool::new(false);
     let written = thread::scope(|scope| {
-        let ending = Ending(&is_over);
+        let stop = StopOnDrop(&is_over);
         let writer = scope.spawn(|| write_until(&client, &is_over));
         await_size(&client, 1, 1);
         resize(&mut cluster, &client);
-        drop(ending);
+        drop(stop);
         writer.join().expect("no call fails")
     });
-    let found = client.scan(ScanOptions::prefix("written/")).map(|item| item.expect("it serves").key);
+    let found =
+        client.scan(ScanOptions::prefix("written/")).map(|item| item.expect("the cluster is available").key);
     assert!(found.eq((0..written).map(key)), "the {written} keys differ from those that were written");
 }
 
@@ -84,7 +85,7 @@ fn decommission(cluster: &Cluster, nodes: [u16; 2]) {
     }
 }
 
-/// Waits until the cluster has so many members and shards, and no job runs.
+/// Waits until the cluster has the given numbers of members and shards, and no job runs.
 fn await_size(client: &Client, nodes: usize, shards: usize) {
     let (watch, mut last) = (Stopwatch::start(), None);
     let reached = wait_until("the cluster has its size", LIMIT, || {

@@ -1,6 +1,6 @@
-//! Backups of a cluster under load, and what comes back from them elsewhere.
+//! Backups of a cluster under load, restored into another cluster.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,10 +18,10 @@ use crate::snapshots::{ALL_COINS, coins, with_tellers};
 const OK: i32 = 0;
 const FAILED: i32 = 1;
 const DENIED: i32 = 4;
-const DAMAGED: i32 = 11;
+const CORRUPT: i32 = 11;
 
-/// Keys beside the accounts, enough for several pages of a shard.
-const FILLING: u32 = 3_000;
+/// The number of keys besides the accounts, enough for several pages per shard.
+const FILLER_KEYS: u32 = 3_000;
 
 fn path(path: &Path) -> &str {
     path.to_str().expect("the test's paths are text")
@@ -35,31 +35,32 @@ fn backup(cluster: &Cluster, folder: &Path, more: &[&str]) -> (PathBuf, Value) {
 
 fn contents(client: &Client) -> BTreeMap<Bytes, Bytes> {
     let items = client.scan(ScanOptions::default());
-    items.map(|item| item.map(|item| (item.key, item.value)).expect("it serves")).collect()
+    items.map(|item| item.map(|item| (item.key, item.value)).expect("the cluster is available")).collect()
 }
 
 fn part_in(folder: &Path) -> PathBuf {
-    let entries = fs::read_dir(folder).expect("it is there").map(|entry| entry.expect("it is there").path());
+    let entries = fs::read_dir(folder).expect("it exists").map(|entry| entry.expect("it exists").path());
     let mut parts: Vec<PathBuf> = entries.filter(|path| path.to_string_lossy().contains("/shard-")).collect();
     parts.sort();
     parts.pop().expect("a backup has parts")
 }
 
 #[test]
-fn what_is_backed_up_under_load_comes_back_whole() {
+fn backups_taken_under_load_restore_consistently() {
     let (cluster, directory) = (Cluster::start_automatic(3), TestDirectory::new("backups"));
-    let client = Client::connect(cluster.client_options()).expect("it serves");
+    let client = Client::connect(cluster.client_options()).expect("the cluster is available");
     let folder = directory.path().join("all");
     let filling = |number: u32| (Bytes::from(format!("fill/{number}")), Bytes::from(vec![b'v'; 100]));
     client
-        .put_many((0..FILLING).map(filling).collect())
+        .put_many((0..FILLER_KEYS).map(filling).collect())
         .into_iter()
         .for_each(|put| assert!(put.is_ok(), "{put:?}"));
-    client.put("large", vec![7; 3 << 20]).expect("it serves");
+    client.put("large", vec![7; 3 << 20]).expect("the cluster is available");
 
     let (first, second) = with_tellers(&client, |_| {
         let (first, whole) = backup(&cluster, &folder, &[]);
-        let removed = (0..FILLING / 3).map(|number| Operation::delete(format!("fill/{number}"))).collect();
+        let removed =
+            (0..FILLER_KEYS / 3).map(|number| Operation::delete(format!("fill/{number}"))).collect();
         client.batch(removed).into_iter().for_each(|removed| assert!(removed.is_ok(), "{removed:?}"));
         let (second, changes) = backup(&cluster, &folder, &[]);
         assert_eq!(changes["needs"].as_array().map(Vec::len), Some(1), "{changes}");
@@ -67,8 +68,8 @@ fn what_is_backed_up_under_load_comes_back_whole() {
         assert!(bytes(&changes) < bytes(&whole) / 3, "only what has changed: {changes} after {whole}");
         (first, second)
     });
-    // Nobody writes any more: it holds exactly what is there.
-    client.delete("large").expect("it serves");
+    // The writers have stopped, so this backup must equal the cluster's contents.
+    client.delete("large").expect("the cluster is available");
     let (third, _) = backup(&cluster, &folder, &[]);
     let (whole, made) = backup(&cluster, &folder, &["--full"]);
     assert_eq!(made["needs"].as_array().map(Vec::len), Some(0), "{made}");
@@ -77,36 +78,40 @@ fn what_is_backed_up_under_load_comes_back_whole() {
     assert_eq!(cluster.control(1, &["backup", "list", path(&folder)]).expect(OK).text().lines().count(), 4);
     drop((client, cluster));
 
-    // Fewer nodes, another number of shards.
+    // Restore into a cluster with fewer nodes and a different number of shards.
     let other = Cluster::start_empty(1, 3, 5);
-    let there = Client::connect(other.client_options()).expect("it serves");
+    let there = Client::connect(other.client_options()).expect("the cluster is available");
     let restore = |backup: &Path, more: &[&str]| {
         other.control(1, &[&["backup", "restore", path(backup)], more].concat())
     };
     restore(&third, &["--dry-run"]).expect(OK);
     assert!(contents(&there).is_empty(), "a dry run changes nothing");
     restore(&third, &[]).expect(OK);
-    assert!(contents(&there) == now, "the last one is what was there");
+    assert!(contents(&there) == now, "the last backup equals the source");
     let refused = restore(&first, &[]).expect(FAILED);
     assert!(refused.stderr.contains("--mix"), "{refused:?}");
-    for (earlier, filling) in [(&first, FILLING), (&second, FILLING - FILLING / 3)] {
+    for (earlier, filling) in [(&first, FILLER_KEYS), (&second, FILLER_KEYS - FILLER_KEYS / 3)] {
         there.batch(contents(&there).into_keys().map(Operation::delete).collect());
         restore(earlier, &[]).expect(OK);
         let found = contents(&there);
-        assert_eq!(coins(&found), ALL_COINS, "of one moment, though money moved all the time");
+        assert_eq!(coins(&found), ALL_COINS, "the backup is consistent despite concurrent transfers");
         assert_eq!(found.keys().filter(|key| key.starts_with(b"fill/")).count() as u32, filling);
         assert_eq!(found.get("large".as_bytes()).map(Bytes::len), Some(3 << 20));
     }
     let (_, made) = backup(&other, &folder, &[]);
-    assert_eq!(made["needs"].as_array().map(Vec::len), Some(0), "another cluster builds on nothing: {made}");
+    assert_eq!(
+        made["needs"].as_array().map(Vec::len),
+        Some(0),
+        "another cluster's first backup is full: {made}"
+    );
 
-    // One changed byte is found, and nothing that needs it is restored.
+    // A flipped bit is detected, and a backup that depends on the corrupt file is not restored.
     let part = part_in(&first);
-    let mut bytes = fs::read(&part).expect("it is there");
+    let mut bytes = fs::read(&part).expect("it exists");
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     fs::write(&part, bytes).expect("it is writable");
-    let damaged = other.control(1, &["backup", "verify", path(&folder)]).expect(DAMAGED).text();
+    let damaged = other.control(1, &["backup", "verify", path(&folder)]).expect(CORRUPT).text();
     assert!(damaged.contains(path(&part)), "{damaged}");
     let refused = restore(&third, &["--mix"]).expect(FAILED);
     assert!(refused.stderr.contains("damaged"), "{refused:?}");
@@ -131,7 +136,8 @@ fn backups_scans_and_snapshots_span_splits_and_merges() {
         return;
     }
     let (cluster, directory) = (Cluster::start_empty(1, 1, 3), TestDirectory::new("backups-resharded"));
-    let connect = |cluster: &Cluster| Client::connect(cluster.client_options()).expect("it serves");
+    let connect =
+        |cluster: &Cluster| Client::connect(cluster.client_options()).expect("the cluster is available");
     let (client, stale, folder) = (connect(&cluster), connect(&cluster), directory.path().join("all"));
     let fill = |client: &Client, count: u32, value: u8| {
         let pairs = (0..count).map(|number| (format!("fill/{number}").into(), vec![value; 100].into()));
@@ -139,7 +145,7 @@ fn backups_scans_and_snapshots_span_splits_and_merges() {
     };
     let keys_of =
         |scan: kritaclient::blocking::Scan| -> Vec<Bytes> { scan.map(|item| item.unwrap().key).collect() };
-    fill(&stale, FILLING, b'a');
+    fill(&stale, FILLER_KEYS, b'a');
     let keys = keys_of(client.scan(ScanOptions::prefix("fill/")));
     let (_, full) = backup(&cluster, &folder, &[]);
     let snapshot = client.snapshot().unwrap();
@@ -176,23 +182,23 @@ fn backups_scans_and_snapshots_span_splits_and_merges() {
 }
 
 #[test]
-fn a_link_suffices_and_what_a_copy_has_lost_is_found() {
+fn backup_commands_follow_symlinks_and_detect_missing_files() {
     let (cluster, directory) = (Cluster::start_empty(1, 1, 3), TestDirectory::new("backups-copied"));
-    let client = Client::connect(cluster.client_options()).expect("it serves");
+    let client = Client::connect(cluster.client_options()).expect("the cluster is available");
     let folder = directory.path().join("all");
-    client.put("key", "first").expect("it serves");
+    client.put("key", "first").expect("the cluster is available");
     let (first, _) = backup(&cluster, &folder, &[]);
-    client.put("key", "second").expect("it serves");
+    client.put("key", "second").expect("the cluster is available");
     let (second, made) = backup(&cluster, &folder, &[]);
     assert_eq!(made["needs"].as_array().map(Vec::len), Some(1), "{made}");
 
     let control = |arguments: &[&str]| cluster.control(1, arguments);
     let linked = directory.path().join("latest");
     symlink(&second, &linked).expect("a link can be made");
-    client.put("key", "third").expect("it serves");
+    client.put("key", "third").expect("the cluster is available");
     control(&["backup", "restore", path(&linked), "--mix"]).expect(OK);
-    assert_eq!(client.get("key").expect("it serves").expect("it is there").value, "second");
-    // One that was moved, with a link in its place, needs what is beside the link.
+    assert_eq!(client.get("key").expect("the cluster is available").expect("it exists").value, "second");
+    // If a backup was moved and replaced by a link, its base backups are found next to the link.
     let moved = directory.path().join("moved");
     fs::rename(&second, &moved).expect("it can be moved");
     symlink(&moved, &second).expect("a link can be made");
@@ -204,14 +210,14 @@ fn a_link_suffices_and_what_a_copy_has_lost_is_found() {
         fs::remove_file(first.join(lost)).expect("it was there");
         let name = first.file_name().and_then(|name| name.to_str()).expect("a name");
         for named in [&folder, &first] {
-            let found = control(&["backup", "verify", path(named)]).expect(DAMAGED).text();
-            let is_told = |line: &str| line.starts_with(name) && line.contains("manifest.json");
-            assert!(found.lines().any(is_told), "{found}");
+            let found = control(&["backup", "verify", path(named)]).expect(CORRUPT).text();
+            let is_reported = |line: &str| line.starts_with(name) && line.contains("manifest.json");
+            assert!(found.lines().any(is_reported), "{found}");
         }
-        let listed = control(&["backup", "list", path(&folder)]).expect(OK).text();
-        assert!(listed.contains(&format!("{name}  unreadable")), "{listed}");
+        let listed = control(&["backup", "list", path(&folder), "-o", "json"]).expect(OK).json_lines();
+        assert!(listed.iter().any(|row| row["backup"] == name && row["state"] == "unreadable"), "{listed:?}");
     }
-    // A folder that cannot be looked into is no empty one; this link leads to itself.
+    // An unreadable directory is an error, not an empty one. This link points to itself.
     let closed = directory.path().join("closed");
     fs::create_dir(&closed).expect("a folder can be made");
     symlink("old", closed.join("old")).expect("a link can be made");
@@ -222,43 +228,46 @@ fn a_link_suffices_and_what_a_copy_has_lost_is_found() {
 }
 
 #[test]
-fn a_full_backup_that_was_broken_off_says_how_to_go_on() {
-    let (cluster, directory) = (Cluster::start_empty(1, 1, 3), TestDirectory::new("backups-broken-off"));
+fn interrupted_full_backup_explains_how_to_resume() {
+    let (cluster, directory) = (Cluster::start_empty(1, 1, 3), TestDirectory::new("backups-interrupted"));
     let folder = directory.path().join("all");
     let watcher = cluster.control(1, &["token", "create", "watcher", "--monitor"]).expect(OK).text();
     let create = ["backup", "create", path(&folder)];
     let full = [&create[..], &["--full"]].concat();
-    // It may see how the cluster is, and not its keys.
-    let broken_off = run(&mut cluster.control_command(1, watcher.trim(), &full), &[]).expect(DENIED);
-    assert!(broken_off.stderr.contains("the same command without --full to resume"), "{broken_off:?}");
-    let listed = cluster.control(1, &["backup", "list", path(&folder)]).expect(OK).text();
-    assert!(listed.contains("unfinished: the next backup resumes it"), "{listed}");
+    // The token may read the cluster's state but no keys, so the backup fails after it has started.
+    let interrupted = run(&mut cluster.control_command(1, watcher.trim(), &full), &[]).expect(DENIED);
+    assert!(interrupted.stderr.contains("the same command without --full to resume"), "{interrupted:?}");
+    let list =
+        || cluster.control(1, &["backup", "list", path(&folder), "-o", "json"]).expect(OK).json_lines();
+    let listed = list();
+    assert!(listed.iter().any(|row| row["state"] == "unfinished"), "{listed:?}");
 
     let again = run(&mut cluster.control_command(1, watcher.trim(), &full), &[]).expect(DENIED);
     assert!(again.stderr.contains("--full starts from scratch"), "{again:?}");
-    let gone_on = cluster.control(1, &create).expect(OK);
-    assert!(gone_on.stderr.contains("resuming"), "{gone_on:?}");
-    let listed = cluster.control(1, &["backup", "list", path(&folder)]).expect(OK).text();
-    assert!(listed.lines().count() == 1 && listed.contains("whole"), "{listed}");
+    let resumed = cluster.control(1, &create).expect(OK);
+    assert!(resumed.stderr.contains("resuming"), "{resumed:?}");
+    let listed = list();
+    let is_full = |row: &Value| row["needs"].as_array().is_some_and(Vec::is_empty);
+    assert!(matches!(&listed[..], [row] if row["state"] == "complete" && is_full(row)), "{listed:?}");
 
-    // One that was made while a clock was wrong hides all later ones from whoever goes by names.
+    // A backup dated in the future sorts after all newer ones, so the command warns about it.
     fs::create_dir(folder.join("2999-01-01T00-00-00Z")).expect("a folder can be made");
-    let told = cluster.control(1, &create).expect(OK);
-    assert!(told.stderr.contains("2999") && told.stderr.contains("a clock was wrong"), "{told:?}");
+    let warned = cluster.control(1, &create).expect(OK);
+    assert!(warned.stderr.contains("2999") && warned.stderr.contains("a clock was wrong"), "{warned:?}");
 }
 
 #[test]
 fn a_backup_that_outlives_its_snapshots_is_consistent_and_keeps_deadlines() {
     let cluster = Cluster::start_empty_with(1, 3, 4, &[("KRITA_SNAPSHOT_TTL_MS", "1000")]);
-    let client = Client::connect(cluster.client_options()).expect("it serves");
+    let client = Client::connect(cluster.client_options()).expect("the cluster is available");
     let directory = TestDirectory::new("long-backup");
     let hour = Duration::from_secs(3_600);
-    client.put_expiring("session", "ann", hour).expect("it serves");
-    client.add("visits", 5).expect("it serves");
+    client.put_expiring("session", "ann", hour).expect("the cluster is available");
+    client.add("visits", 5).expect("the cluster is available");
     let held = client.lock("leader", hour).expect("it is free");
     let uses_change_log = |backup: &PathBuf| {
-        let mut files = fs::read_dir(backup).expect("it is there");
-        files.any(|file| file.expect("it is there").file_name().to_string_lossy().contains("-after-"))
+        let mut files = fs::read_dir(backup).expect("it exists");
+        files.any(|file| file.expect("it exists").file_name().to_string_lossy().contains("-after-"))
     };
     // How much data outlasts a snapshot depends on the machine.
     let grow_and_back_up = |round: u32| {
@@ -270,14 +279,15 @@ fn a_backup_that_outlives_its_snapshots_is_consistent_and_keeps_deadlines() {
     let (long, made) =
         (0..6).map(grow_and_back_up).find(|(long, _)| uses_change_log(long)).expect("one is slow");
 
-    let deadline =
-        |client: &Client| Some(client.get_record("session").expect("it serves")?.deadline?.at_ms());
+    let deadline = |client: &Client| {
+        Some(client.get_record("session").expect("the cluster is available")?.deadline?.at_ms())
+    };
     let original = deadline(&client).expect("it expires");
     drop((held, client, cluster));
 
     let other = Cluster::start_empty(1, 3, 3);
     other.control(1, &["backup", "restore", path(&long)]).expect(OK);
-    let there = Client::connect(other.client_options()).expect("it serves");
+    let there = Client::connect(other.client_options()).expect("the cluster is available");
     let restored = contents(&there);
     assert_eq!((coins(&restored), Some(restored.len() as u64)), (ALL_COINS, made["keys"].as_u64()));
     assert_eq!(deadline(&there), Some(original));

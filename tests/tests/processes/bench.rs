@@ -1,4 +1,4 @@
-//! `krita-bench` on a real cluster: every workload and every door, with every value checked, and what it leaves behind.
+//! `krita-bench` on a real cluster: every workload and protocol with all values verified, and its output files.
 
 #![allow(clippy::disallowed_methods, reason = "these tests run real processes")]
 
@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::Duration;
 
-use krita_tests::process::{Answer, Cluster, TestDirectory, command_path, run, wait_until};
+use krita_tests::process::{Cluster, CommandResult, TestDirectory, command_path, run, wait_until};
 use krita_tests::scenarios::Scenarios;
 use serde_json::Value;
 
@@ -30,11 +30,11 @@ fn connected(cluster: &Cluster, words: &str, seconds: u32) -> Command {
     command
 }
 
-fn bench(cluster: &Cluster, words: &str, seconds: u32) -> Answer {
+fn bench(cluster: &Cluster, words: &str, seconds: u32) -> CommandResult {
     run(&mut command(cluster, words, seconds), &[]).expect(0)
 }
 
-/// The row of a run that did something: on a busy machine a second may be too short for it.
+/// Returns the result row of a run with at least one operation. On a busy machine, that may take several seconds.
 fn row(cluster: &Cluster, words: &str) -> Value {
     let run = |seconds| {
         let answer = bench(cluster, words, seconds);
@@ -47,7 +47,7 @@ fn row(cluster: &Cluster, words: &str) -> Value {
 }
 
 #[test]
-fn every_workload_and_door_reads_what_was_written() {
+fn every_workload_and_protocol_reads_correct_values() {
     let cluster = Cluster::start(3);
     let mut lines = vec![
         "put --clients 8".to_owned(),
@@ -61,10 +61,10 @@ fn every_workload_and_door_reads_what_was_written() {
         ["scan", "batch", "batch-get", "cas", "transfer"].map(|workload| format!("{workload} --clients 4")),
     );
     lines.extend(["a", "b", "c", "d", "e", "f"].map(|letter| format!("ycsb-{letter} --clients 4")));
-    for door in ["krita-grpc", "krita-rest"] {
+    for target in ["krita-grpc", "krita-rest"] {
         lines.extend(
             ["ycsb-a", "ycsb-e", "batch", "batch-get", "cas", "transfer"]
-                .map(|workload| format!("{workload} --clients 4 --target {door}")),
+                .map(|workload| format!("{workload} --clients 4 --target {target}")),
         );
     }
     for line in lines {
@@ -98,10 +98,10 @@ fn payments_keep_their_totals_over_every_protocol() {
 }
 
 #[test]
-fn what_an_earlier_run_left_is_read_whatever_its_lengths() {
+fn values_from_an_earlier_run_verify_despite_other_sizes() {
     let cluster = Cluster::start(1);
     row(&cluster, "put --clients 4 --keys 2000 --value-size 1000");
-    // It loads half of the keys anew, and meets the others.
+    // The first run reloads half of the keys, and also reads the older half.
     for line in ["scan --clients 4", "get --clients 4 --no-load --keys 2000 --value-size uniform:16-50"] {
         let row = row(&cluster, line);
         assert_eq!(row["values_wrong"], 0, "{line}: {row}");
@@ -127,7 +127,7 @@ fn native_target_retries_across_a_leader_handover() {
 }
 
 #[test]
-fn a_run_leaves_a_log_and_a_chart() {
+fn run_writes_a_histogram_log_and_a_chart() {
     let cluster = Cluster::start(1);
     let directory = TestDirectory::new("bench");
     let (log, chart) = (directory.path().join("run.hlog"), directory.path().join("run.svg"));
@@ -149,9 +149,9 @@ fn a_run_leaves_a_log_and_a_chart() {
 }
 
 #[test]
-fn a_result_that_nobody_reads_is_no_failure() {
+fn closed_stdout_does_not_fail_the_benchmark() {
     let cluster = Cluster::start(1);
-    let (reader, writer) = std::io::pipe().expect("there is room for a pipe");
+    let (reader, writer) = std::io::pipe().expect("a pipe can be created");
     drop(reader);
     let ended = command(&cluster, "put", 1).stdout(writer).output().expect("it starts");
     assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));

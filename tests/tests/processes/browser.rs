@@ -10,11 +10,11 @@ use krita_tests::console::with_tools;
 use krita_tests::process::Cluster;
 use krita_tests::source::profile;
 
-use crate::grpc::{drive, is_there};
+use crate::grpc::{drive, is_installed};
 
 #[test]
 fn console_works_end_to_end() {
-    if !is_there("chromium") {
+    if !is_installed("chromium") {
         return println!("SKIP: chromium is not on PATH");
     }
     let Some(console) = with_tools() else { return };

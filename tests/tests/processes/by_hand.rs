@@ -1,7 +1,7 @@
-//! A cluster's beginning and end by hand, on real processes: fresh nodes that wait form a cluster when they are told
-//! to, another joins, and in the end nothing is left on any disk.
+//! Manual bootstrap and teardown on real processes: waiting nodes form a cluster on command, another node joins, and
+//! destroying the cluster empties every data directory.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 use std::fs;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use krita_tests::process::{Cluster, wait_until};
 const LIMIT: Duration = Duration::from_secs(60);
 
 #[test]
-fn nodes_wait_form_join_and_go_when_they_are_told_to() {
+fn cluster_is_created_joined_and_destroyed_by_commands() {
     let mut cluster =
         Cluster::start_waiting(3, 4, &[("KRITA_WAIT_FOR_ORDER", "true"), ("KRITA_SHARDS", "8")]);
     let addresses: Vec<String> = cluster.numbers().map(|node| cluster.address(node)).collect();
@@ -24,25 +24,25 @@ fn nodes_wait_form_join_and_go_when_they_are_told_to() {
 
     let create =
         [&["cluster", "create"], &*addresses.iter().map(String::as_str).collect::<Vec<_>>()].concat();
-    let created = cluster.control(1, &create).expect(0);
-    assert!(created.text().contains("a cluster of 3 nodes serves"), "{created:?}");
+    let created = cluster.control(1, &[&create[..], &["-o", "json"]].concat()).expect(0).json();
+    assert_eq!(created, serde_json::json!({ "nodes": addresses, "serving": true }));
     cluster.await_health(LIMIT);
     cluster.client(2, &["put", "key", "value"]).expect(0);
-    // Once is enough.
+    // A second attempt is rejected.
     let again = cluster.control(1, &create);
     assert!(again.code != Some(0) && again.stderr.contains("is not waiting"), "{again:?}");
 
     let newcomer = cluster.add_node();
-    let joined = wait_until("the fourth is told to join", LIMIT, || {
-        let told = cluster.control(newcomer, &["node", "join", &addresses[0]]);
-        (told.code == Some(0)).then_some(told)
+    let joined = wait_until("the fourth accepts the join command", LIMIT, || {
+        let result = cluster.control(newcomer, &["node", "join", &addresses[0]]);
+        (result.code == Some(0)).then_some(result)
     });
     joined.unwrap_or_else(|error| panic!("{error}"));
-    let whole = wait_until("four are active", LIMIT, || {
-        let status = cluster.control(newcomer, &["cluster", "status"]);
-        status.text().contains("4 active").then_some(())
+    let active = wait_until("four are active", LIMIT, || {
+        let status = cluster.control(newcomer, &["cluster", "status", "-o", "json"]);
+        status.json_lines().iter().any(|status| status["members"]["active"] == 4).then_some(())
     });
-    whole.unwrap_or_else(|error| panic!("{error}"));
+    active.unwrap_or_else(|error| panic!("{error}"));
 
     let wrong = cluster.control(1, &["cluster", "destroy", "--name", "another"]);
     assert!(wrong.code != Some(0) && wrong.stderr.contains("not another"), "{wrong:?}");

@@ -1,4 +1,4 @@
-//! Unary gRPC calls to a real node, for their status.
+//! A minimal gRPC client for real nodes, which returns the status code of a call.
 
 use std::error::Error;
 use std::time::Duration;
@@ -16,22 +16,21 @@ use tokio_rustls::TlsConnector;
 
 const UNAVAILABLE: u32 = 14;
 
-/// Longer than a shard is without a leader, if its quorum is there.
-const PASSING_MAX: Duration = Duration::from_secs(30);
+/// How long to retry. A shard that has a quorum elects a leader within this time.
+const RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// Longer than a call takes.
-const ANSWER_MAX: Duration = Duration::from_secs(30);
+/// The time limit for one call.
+const RESPONSE_MAX: Duration = Duration::from_secs(30);
 
-/// The status of a unary call, to the node and with the token that `to` has. While no node leads the shard, it calls
-/// again.
+/// Makes a unary call with the node and token of `to`, and returns its status. Retries while the shard has no leader.
 #[track_caller]
 pub(crate) fn status_of(to: &Rest, method: &str, message: &impl Message) -> u32 {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let message = message.encode_to_vec();
     let mut last = UNAVAILABLE;
-    let settled = wait_until("an answer that stands", PASSING_MAX, || {
+    let settled = wait_until("a final response", RETRY_MAX, || {
         let answer =
-            runtime.block_on(async { tokio::time::timeout(ANSWER_MAX, call(to, method, &message)).await });
+            runtime.block_on(async { tokio::time::timeout(RESPONSE_MAX, call(to, method, &message)).await });
         last = answer.expect("it is answered").unwrap_or_else(|error| panic!("{method}: {error}"));
         (last != UNAVAILABLE).then_some(())
     });
@@ -95,8 +94,8 @@ async fn final_status(response: Response<RecvStream>) -> Result<u32, Box<dyn Err
     // A call that fails at once has its status among the headers.
     let mut status = status(response.headers());
     let mut body = response.into_body();
-    while let Some(piece) = body.data().await {
-        let length = piece?.len();
+    while let Some(chunk) = body.data().await {
+        let length = chunk?.len();
         body.flow_control().release_capacity(length)?;
     }
     if let Some(trailers) = body.trailers().await? {

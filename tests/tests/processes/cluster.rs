@@ -1,7 +1,7 @@
-//! A real cluster of three `kritad` processes on loopback, driven by `kritaclient`: what a user relies on, and
-//! what must hold when processes are killed.
+//! A real cluster of three `kritad` processes on loopback, driven by `kritaclient`: the basic operations, and the
+//! guarantees when processes are killed.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use krita_tests::history::{Action, Condition, History, Outcome, Recorder};
 use krita_tests::linearizability::assert_linearizable;
-use krita_tests::process::{Answer, Cluster, Stopwatch, run, wait_until};
+use krita_tests::process::{Cluster, CommandResult, Stopwatch, run, wait_until};
 
 const OK: i32 = 0;
 const FAILED: i32 = 1;
@@ -23,17 +23,17 @@ const UNAVAILABLE: i32 = 5;
 const UNKNOWN_OUTCOME: i32 = 6;
 const UNHEALTHY: i32 = 10;
 
-/// Within what a cluster serves again after all of its nodes were restarted. It takes seconds; a machine with much else
-/// to do may need far longer.
+/// How long a cluster may take to serve after all nodes restart. It normally takes seconds, but far longer on a busy
+/// machine.
 const RECOVER_MAX: Duration = Duration::from_secs(60);
 
-/// Longer than any command waits before it gives up by itself.
+/// Longer than any command's own timeout.
 const DEADLINE_MAX: Duration = Duration::from_secs(20);
 
-/// Within what a command with a time-out of two seconds ends on a busy machine; without one it would take ten.
+/// How long a command with a 2 s timeout may take on a busy machine. The default timeout is 10 s.
 const TIMEOUT_TOLERATED: Duration = Duration::from_secs(8);
 
-/// Keys that fall on different shards, so that any node leads the shard of some of them.
+/// Keys on different shards, so that every node leads some of them.
 fn spread_keys(prefix: &str) -> Vec<String> {
     (0..8).map(|number| format!("{prefix}-{number}")).collect()
 }
@@ -46,10 +46,10 @@ fn put_until_accepted(cluster: &Cluster, node: u16, key: &str, value: &str, limi
         last = Some(answer);
         accepted
     });
-    accepted.unwrap_or_else(|error| panic!("{key}: {error}; the last answer: {last:?}"));
+    accepted.unwrap_or_else(|error| panic!("{key}: {error}; the last result: {last:?}"));
 }
 
-fn get_until_served(cluster: &Cluster, node: u16, key: &str, limit: Duration) -> Answer {
+fn get_until_served(cluster: &Cluster, node: u16, key: &str, limit: Duration) -> CommandResult {
     wait_until("a get is served", limit, || {
         let answer = cluster.client(node, &["get", key]);
         matches!(answer.code, Some(OK | ABSENT)).then_some(answer)
@@ -77,16 +77,16 @@ fn every_node_serves_every_command() {
         let absent = cluster.client(node, &["get", "fruit-3"]).expect(ABSENT);
         assert!(absent.stdout.is_empty(), "only data goes to stdout: {absent:?}");
     }
-    binary_values_stay_what_they_are(&cluster);
-    bad_callers_are_told(&cluster);
-    strangers_disturb_nothing(&cluster);
+    binary_values_round_trip(&cluster);
+    invalid_requests_get_their_exit_codes(&cluster);
+    invalid_connections_do_not_affect_other_clients(&cluster);
     for node in cluster.numbers() {
         assert!(cluster.is_running(node), "node {node} has ended");
     }
     cluster.await_health(RECOVER_MAX);
 }
 
-fn binary_values_stay_what_they_are(cluster: &Cluster) {
+fn binary_values_round_trip(cluster: &Cluster) {
     let value: Vec<u8> = (0..=255).cycle().take(100_000).collect();
     cluster.client_with_input(1, &["put", "binary", "-"], &value).expect(OK);
     let answer = cluster.client(3, &["get", "binary", "-o", "raw"]).expect(OK);
@@ -95,7 +95,7 @@ fn binary_values_stay_what_they_are(cluster: &Cluster) {
     assert!(cluster.client(2, &["get", "empty", "-o", "raw"]).expect(OK).stdout.is_empty());
 }
 
-fn bad_callers_are_told(cluster: &Cluster) {
+fn invalid_requests_get_their_exit_codes(cluster: &Cluster) {
     for node in cluster.numbers() {
         let (name, token) = (cluster.cluster_name(), cluster.token());
         let call = |name: &str, token: &str, arguments: &[&str]| {
@@ -113,23 +113,23 @@ fn bad_callers_are_told(cluster: &Cluster) {
     }
 }
 
-/// Plain text, garbage, half a hello and silence on the TLS port. Each is refused or left waiting, and meanwhile
-/// others are served.
-fn strangers_disturb_nothing(cluster: &Cluster) {
-    // A TLS record that promises 16 KiB and brings nothing; and bytes that are no TLS at all.
+/// Sends plaintext, garbage, a partial handshake and nothing at all to the TLS port. The node must keep serving other
+/// clients.
+fn invalid_connections_do_not_affect_other_clients(cluster: &Cluster) {
+    // A TLS record that announces 16 KiB but is truncated, and bytes that are not TLS.
     let half_a_record = b"\x16\x03\x01\x40\x00\x01\x00".to_vec();
     let garbage: Vec<u8> =
         (0..65_536_u32).map(|number| (number.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
     let openings = [b"GET / HTTP/1.1\r\nHost: x\r\n\r\n".to_vec(), garbage, half_a_record, Vec::new()];
-    let mut strangers = Vec::new();
+    let mut connections = Vec::new();
     for node in cluster.numbers() {
         for _ in 0..8 {
             for opening in &openings {
-                let mut stranger =
+                let mut connection =
                     TcpStream::connect(("127.0.0.1", cluster.port(node))).expect("the port is open");
-                // The node may close at any moment, also while this is written.
-                let _ = stranger.write_all(opening);
-                strangers.push((stranger, opening.starts_with(b"GET")));
+                // The node may close the connection at any time, even during this write.
+                let _ = connection.write_all(opening);
+                connections.push((connection, opening.starts_with(b"GET")));
             }
         }
     }
@@ -137,13 +137,13 @@ fn strangers_disturb_nothing(cluster: &Cluster) {
         cluster.client(node, &["put", "undisturbed", "yes"]).expect(OK);
         assert_eq!(cluster.client(node, &["get", "undisturbed"]).expect(OK).text(), "yes");
     }
-    for (stranger, plain_text) in &mut strangers {
+    for (connection, plain_text) in &mut connections {
         if *plain_text {
-            stranger.set_read_timeout(Some(DEADLINE_MAX)).expect("a time-out can be set");
+            connection.set_read_timeout(Some(DEADLINE_MAX)).expect("a time-out can be set");
             let mut answer = Vec::new();
-            let closed = stranger.read_to_end(&mut answer);
+            let closed = connection.read_to_end(&mut answer);
             let waiting = closed.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock);
-            assert!(!waiting, "a connection that is no TLS stays open");
+            assert!(!waiting, "a connection that is not TLS stays open");
         }
     }
 }
@@ -159,7 +159,7 @@ fn writes_resume_when_any_node_is_killed() {
         let survivor = victim % 3 + 1;
         cluster.kill(victim);
         let since = Stopwatch::start();
-        // All at once: each waits for its own shard's new leader.
+        // Write concurrently, because each put waits for its own shard's new leader.
         thread::scope(|scope| {
             for key in &keys {
                 let (cluster, value) = (&cluster, format!("after-{victim}"));
@@ -167,7 +167,7 @@ fn writes_resume_when_any_node_is_killed() {
             }
         });
         let took = since.elapsed();
-        // How soon they must is for `kills::`, whose client is there already: these are processes that start first.
+        // The `kills` tests bound this time. Here it includes starting the client processes.
         println!("node {victim} killed: all writes resumed after {took:?}");
         for key in &keys {
             let answer = cluster.client(survivor, &["get", key]).expect(OK);
@@ -180,7 +180,7 @@ fn writes_resume_when_any_node_is_killed() {
 }
 
 #[test]
-fn everything_is_there_after_all_nodes_were_killed() {
+fn data_survives_killing_all_nodes() {
     let mut cluster = Cluster::start(3);
     let keys: Vec<String> = (0..40).map(|number| format!("kept-{number:02}")).collect();
     for (key, node) in keys.iter().zip((1..=3).cycle()) {
@@ -214,12 +214,12 @@ fn everything_is_there_after_all_nodes_were_killed() {
 }
 
 #[test]
-fn a_minority_says_unavailable() {
+fn minority_returns_unavailable() {
     let mut cluster = Cluster::start(3);
     cluster.client(1, &["put", "quorum", "before"]).expect(OK);
     cluster.kill(2);
     cluster.kill(3);
-    // The survivor may lead, and serve reads until its lease is over; it soon learns that it is alone.
+    // The survivor may be the leader, and serves reads until its lease expires.
     let alone = wait_until("the survivor knows that it is alone", DEADLINE_MAX, || {
         let answer = cluster.client(1, &["get", "quorum", "--timeout", "2s"]);
         (answer.code == Some(UNAVAILABLE)).then_some(())
@@ -228,8 +228,8 @@ fn a_minority_says_unavailable() {
     let mut is_certain = true;
     for arguments in [&["get", "quorum"][..], &["put", "quorum", "after"], &["delete", "quorum"]] {
         let arguments = [arguments, &["--timeout", "2s"]].concat();
-        // If the survivor is too slow to answer the last attempt, nobody knows yet.
-        let answer = wait_until("it knows", RECOVER_MAX, || {
+        // If the survivor responds too slowly to the last attempt, the outcome is unknown.
+        let answer = wait_until("the outcome is definite", RECOVER_MAX, || {
             let answer = cluster.client(1, &arguments);
             is_certain &= answer.code != Some(UNKNOWN_OUTCOME);
             Some(answer).filter(|answer| answer.code != Some(UNKNOWN_OUTCOME))
@@ -249,7 +249,7 @@ fn a_minority_says_unavailable() {
 }
 
 #[test]
-fn a_node_stops_cleanly_when_asked() {
+fn node_stops_cleanly_on_sigterm() {
     let mut cluster = Cluster::start(3);
     cluster.client(1, &["put", "polite", "yes"]).expect(OK);
     assert_eq!(cluster.stop(1, Duration::from_secs(10)), Some(0));
@@ -291,10 +291,10 @@ fn a_history_under_kills_is_linearizable() {
     println!("{:?}", assert_linearizable(&history));
 }
 
-/// A get or a put of a value that nobody else writes, through whichever node comes next.
+/// Runs a get, or a put of a unique value, through a pseudo-random node.
 fn one_operation(cluster: &Cluster, recorder: &Recorder, watch: Stopwatch, client: u64, keys: &[String]) {
     let number = recorder.invoked() as u64;
-    // Spreads keys, nodes and kinds; nothing depends on how.
+    // The hash only spreads the keys, nodes and operations; the test does not depend on it.
     let choice = (number + 7 * client).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
     let key = &keys[(choice % keys.len() as u64) as usize];
     let node = (choice / 7 % 3) as u16 + 1;
@@ -323,7 +323,7 @@ fn one_operation(cluster: &Cluster, recorder: &Recorder, watch: Stopwatch, clien
     }
 }
 
-/// How many operations were served, refused, unknown.
+/// Counts the operations that were served, were not applied, or have an unknown outcome.
 fn outcomes(history: &History) -> (usize, usize, usize) {
     let count = |wanted: fn(&Outcome) -> bool| {
         history.operations.iter().filter(|operation| wanted(&operation.outcome)).count()

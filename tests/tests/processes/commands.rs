@@ -1,7 +1,7 @@
 //! `kritaclient` and `kritactl` against a real cluster: every command in every format, exit codes, profiles, colour,
-//! prompts, and that what is interrupted goes on.
+//! prompts, and resuming after an interruption.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 mod counters;
 mod files;
@@ -13,7 +13,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use krita_tests::process::{Answer, Cluster, TestDirectory, command_path, free_ports, run, wait_until};
+use krita_tests::process::{
+    Cluster, CommandResult, TestDirectory, command_path, free_ports, run, wait_until,
+};
 use krita_tests::run_scenarios;
 use serde_json::{Value, json};
 
@@ -24,13 +26,13 @@ const ABSENT: i32 = 3;
 const DENIED: i32 = 4;
 const UNAVAILABLE: i32 = 5;
 const UNHEALTHY: i32 = 10;
-const DAMAGED: i32 = 11;
+const CORRUPT: i32 = 11;
 
-/// Keys enough that removing or importing them takes several pieces.
+/// Enough keys that an import or a delete takes several batches.
 const MANY: usize = 12_000;
 
-/// How long anything may take here.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The time limit for every wait.
+const WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// A cluster, the folder of its profile, and a folder for files.
 struct World {
@@ -40,40 +42,40 @@ struct World {
 
 impl World {
     fn profile(&self) -> PathBuf {
-        self.cluster.certificates().parent().expect("certificates stand in the profile").to_owned()
+        self.cluster.certificates().parent().expect("the certificates are in the profile").to_owned()
     }
 
     fn file(&self, name: &str) -> String {
         self.files.path().join(name).display().to_string()
     }
 
-    /// A command that knows the cluster by its profile alone.
+    /// Builds a command that finds the cluster only through its profile.
     fn command(&self, name: &str, arguments: &[&str]) -> Command {
         let mut command = bare(name, arguments);
         command.current_dir(self.files.path()).arg("--profile").arg(self.profile());
         command
     }
 
-    fn client(&self, arguments: &[&str]) -> Answer {
+    fn client(&self, arguments: &[&str]) -> CommandResult {
         run(&mut self.command("kritaclient", arguments), &[])
     }
 
-    fn client_with_input(&self, arguments: &[&str], input: &[u8]) -> Answer {
+    fn client_with_input(&self, arguments: &[&str], input: &[u8]) -> CommandResult {
         run(&mut self.command("kritaclient", arguments), input)
     }
 
-    fn ctl(&self, arguments: &[&str]) -> Answer {
+    fn ctl(&self, arguments: &[&str]) -> CommandResult {
         run(&mut self.command("kritactl", arguments), &[])
     }
 
-    /// How many keys begin like this, as `delete --dry-run` counts them.
+    /// Counts the keys with a prefix, using `delete --dry-run`.
     fn count(&self, prefix: &str) -> u64 {
         let answer = self.client(&["delete", "--prefix", prefix, "--dry-run", "-o", "json"]).expect(OK);
         json_of(&answer)["keys"].as_u64().expect("it counts")
     }
 }
 
-/// A command in an environment that says nothing of clusters and colours.
+/// Builds a command without the environment variables that select a cluster or control colour.
 fn bare(name: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new(command_path(name));
     for variable in ["PROFILE", "HOST", "PORT", "CLUSTER_NAME", "TOKEN", "TLS_CERT_PATH"] {
@@ -83,12 +85,12 @@ fn bare(name: &str, arguments: &[&str]) -> Command {
     command
 }
 
-fn json_of(answer: &Answer) -> Value {
+fn json_of(answer: &CommandResult) -> Value {
     serde_json::from_slice(&answer.stdout).unwrap_or_else(|error| panic!("{error}: {answer:?}"))
 }
 
 #[test]
-fn commands_do_what_they_say_on_a_cluster() {
+fn cli_scenarios_pass_on_a_three_node_cluster() {
     let mut world = World { cluster: Cluster::start(3), files: TestDirectory::new("commands") };
     for number in 1..=3 {
         world.client(&["put", &format!("fruit-{number}"), &format!("value {number}")]).expect(OK);
@@ -105,43 +107,43 @@ fn commands_do_what_they_say_on_a_cluster() {
         queries::index_orders_a_query_until_it_is_dropped(&world);
         queries::range_is_reversed_counted_and_deleted(&world);
         queries::patch_keeps_other_fields_exact(&world);
-        a_call_tells_where_its_time_went(&world);
-        what_is_exported_is_imported(&world);
-        a_table_comes_in_and_goes_out(&world);
-        an_interrupted_import_goes_on(&world);
-        an_interrupted_delete_goes_on(&world);
-        files::rows_with_one_key_are_not_lost(&world);
-        files::a_note_that_cannot_be_written_is_all_that_is_lost(&world);
-        files::an_import_that_cannot_note_how_far_it_is_does_not_begin(&world);
-        files::nothing_goes_on_in_another_cluster(&world);
-        files::two_exports_do_not_write_one_file(&world);
-        files::an_export_replaces_a_file_and_nothing_else(&world);
-        files::a_script_in_the_shell_does_not_wait_for_itself(&world);
-        files::a_shell_that_prints_to_a_file_asks_the_person(&world);
-        files::what_was_not_run_is_said_where_nobody_reads(&world);
-        nobody_is_asked_where_nobody_is(&world);
-        exit_codes_follow_the_table(&world);
-        the_shell_runs_lines(&world);
-        input_is_read_as_it_was_saved(&world);
-        variables_do_no_harm(&world);
-        colour_is_for_terminals(&world);
+        trace_prints_the_timing_of_a_call(&world);
+        export_and_import_round_trip(&world);
+        csv_round_trips_and_escapes_formulas(&world);
+        interrupted_import_resumes(&world);
+        interrupted_delete_can_be_repeated(&world);
+        files::import_reports_duplicate_keys(&world);
+        files::import_succeeds_when_stderr_is_full(&world);
+        files::import_does_not_start_without_a_writable_state_file(&world);
+        files::resume_is_rejected_on_another_cluster(&world);
+        files::concurrent_exports_to_one_file_are_rejected(&world);
+        files::export_keeps_links_and_modes_and_rejects_devices(&world);
+        files::shell_script_rejects_commands_that_read_stdin(&world);
+        files::shell_prompts_when_only_stdout_is_redirected(&world);
+        files::closed_stdout_does_not_hide_skipped_or_failed_work(&world);
+        confirmation_requires_a_terminal_or_yes(&world);
+        failures_have_the_documented_exit_codes(&world);
+        shell_runs_a_script_until_the_first_error(&world);
+        input_encodings_are_detected(&world);
+        invalid_environment_variables_are_handled(&world);
+        colour_follows_the_terminal_and_environment(&world);
         formats::every_client_command_has_every_format(&world);
         formats::every_control_command_has_every_format(&world);
-        doctor_looks_at_everything(&world);
+        doctor_runs_every_check(&world);
         formats::jobs_are_listed_and_cancelled_in_every_format(&world);
         formats::leadership_commands_have_every_format(&world);
-        changes_that_cannot_be_are_refused(&world);
-        a_lost_node_is_told_of(&mut world);
+        invalid_cluster_changes_are_rejected(&world);
+        health_commands_report_a_lost_node(&mut world);
     }
 }
 
-fn a_call_tells_where_its_time_went(world: &World) {
+fn trace_prints_the_timing_of_a_call(world: &World) {
     let put = world.client(&["put", "traced", "v", "--trace"]).expect(OK);
     for part in ["Put: ", "to node ", ": queue ", ", flush ", ", replicate "] {
         assert!(put.stderr.contains(part), "no {part:?} in {}", put.stderr);
     }
     let got = world.client(&["get", "traced", "--trace"]).expect(OK);
-    assert_eq!(got.text(), "v", "the timeline goes elsewhere");
+    assert_eq!(got.text(), "v", "the trace is not on stdout");
     assert!(got.stderr.contains("Get: ") && got.stderr.contains(", core "), "{}", got.stderr);
     assert_eq!(world.client(&["get", "traced"]).expect(OK).stderr, "");
 }
@@ -192,7 +194,7 @@ fn dry_runs_change_nothing(world: &World) {
     assert_eq!(world.client(&["get", "fruit-1"]).expect(OK).text(), "value 1");
 }
 
-/// An export's pairs, without versions, which an import gives anew.
+/// Returns an export's lines without their versions, because an import assigns new ones.
 fn pairs(path: &str) -> Vec<Value> {
     let text = fs::read_to_string(path).expect("an export is text");
     let pairs = text.lines().map(|line| serde_json::from_str::<Value>(line).expect("each line is JSON"));
@@ -203,8 +205,8 @@ fn pairs(path: &str) -> Vec<Value> {
     pairs.collect()
 }
 
-fn what_is_exported_is_imported(world: &World) {
-    // Keys and values that are no text, that look like lines, that steer terminals, that are empty.
+fn export_and_import_round_trip(world: &World) {
+    // Include binary data, line feeds, terminal escapes, JSON fragments and an empty value.
     let odd = ["YmluL/8=", "YmluLwA=", "YmluLwo=", "YmluLxtbMzFt", "YmluL3sia2V5Ijox"];
     let mut lines: Vec<String> =
         odd.iter().map(|key| json!({"key_base64": key, "value_base64": "AP8K/w=="}).to_string()).collect();
@@ -219,7 +221,7 @@ fn what_is_exported_is_imported(world: &World) {
     assert!(piped.stdout == fs::read(&first).expect("it was written"), "both ways write the same");
     world.client(&["delete", "--prefix", "bin/", "--yes"]).expect(OK);
     assert_eq!(world.count("bin/"), 0);
-    // Cut off, it is refused whole.
+    // A truncated export is rejected without importing anything.
     let whole = fs::read(&first).expect("it was written");
     fs::write(world.file("cut.jsonl"), &whole[..whole.len() / 2]).expect("it is writable");
     let cut = world.client(&["import", &world.file("cut.jsonl")]).expect(FAILED);
@@ -228,7 +230,7 @@ fn what_is_exported_is_imported(world: &World) {
     world.client(&["import", &first]).expect(OK);
     world.client(&["export", &second, "--prefix", "bin/"]).expect(OK);
     assert!(pairs(&first) == pairs(&second), "what comes back is what was exported");
-    // An export that was interrupted in the middle of a line goes on to the same end.
+    // An export that was interrupted within a line resumes and produces the same file.
     let whole = fs::read(&second).expect("it was written");
     let third = world.file("third.jsonl");
     let half = whole.iter().position(|byte| *byte == b'\n').expect("it has lines") + 20;
@@ -239,8 +241,8 @@ fn what_is_exported_is_imported(world: &World) {
     assert!(fs::read(&third).expect("it was written") == whole, "the whole is the same");
 }
 
-/// A sheet of accounts comes in, goes out and comes in again, and no text becomes a formula.
-fn a_table_comes_in_and_goes_out(world: &World) {
+/// Imports a spreadsheet, exports it and imports it again. No exported cell may be a formula.
+fn csv_round_trips_and_escapes_formulas(world: &World) {
     let sheet = "\u{feff}Account;Balance;Note\r\nsheet/ann;-5;=1+1\r\nsheet/bob;7;\"a \"\"b\"\"; c\"\r\n";
     let wide: Vec<u8> = sheet.encode_utf16().flat_map(u16::to_le_bytes).collect();
     for bytes in [sheet.as_bytes(), &wide] {
@@ -261,19 +263,19 @@ fn a_table_comes_in_and_goes_out(world: &World) {
         world.client(&["delete", "--prefix", "sheet/", "--yes"]).expect(OK);
     }
     world.client(&["export", &world.file("none.csv"), "--csv", "--prefix", "bin/"]).expect(FAILED);
-    assert!(!std::path::Path::new(&world.file("none.csv")).exists(), "nothing is half a table");
+    assert!(!std::path::Path::new(&world.file("none.csv")).exists(), "a failed export leaves no file");
 }
 
 fn many_lines(prefix: &str) -> String {
     (0..MANY).map(|number| format!("{{\"key\":\"{prefix}{number:06}\",\"value\":\"{number}\"}}\n")).collect()
 }
 
-/// Starts a command, and kills it (SIGKILL) as soon as something is seen. True if it was still running then.
+/// Starts a command, and kills it (SIGKILL) as soon as `seen` returns true. Returns whether it was still running.
 fn interrupted(mut command: Command, what: &str, mut seen: impl FnMut() -> bool) -> bool {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let mut child = command.spawn().expect("the command starts");
     let mut has_ended = || !matches!(child.try_wait(), Ok(None));
-    let waited = wait_until(what, PATIENCE, || (seen() || has_ended()).then_some(()));
+    let waited = wait_until(what, WAIT_MAX, || (seen() || has_ended()).then_some(()));
     let was_running = matches!(child.try_wait(), Ok(None));
     // It may have ended by itself.
     let _ = child.kill();
@@ -282,13 +284,14 @@ fn interrupted(mut command: Command, what: &str, mut seen: impl FnMut() -> bool)
     was_running
 }
 
-fn an_interrupted_import_goes_on(world: &World) {
+fn interrupted_import_resumes(world: &World) {
     let file = world.file("many.jsonl");
     fs::write(&file, many_lines("many/")).expect("it is writable");
     let state = format!("{file}.import-state");
-    let was_running = interrupted(world.command("kritaclient", &["import", &file]), "a piece is put", || {
-        fs::read_to_string(&state).is_ok_and(|state| !state.contains("\"keys\":0,"))
-    });
+    let was_running =
+        interrupted(world.command("kritaclient", &["import", &file]), "a batch is imported", || {
+            fs::read_to_string(&state).is_ok_and(|state| !state.contains("\"keys\":0,"))
+        });
     println!("import killed while running: {was_running}; {} keys of {MANY} are there", world.count("many/"));
     if was_running {
         world.client(&["import", &file]).expect(FAILED);
@@ -299,13 +302,13 @@ fn an_interrupted_import_goes_on(world: &World) {
     assert_eq!(world.count("many/"), MANY as u64);
 }
 
-fn an_interrupted_delete_goes_on(world: &World) {
+fn interrupted_delete_can_be_repeated(world: &World) {
     world.client(&["put", "many0", "a neighbour"]).expect(OK);
     let delete = ["delete", "--prefix", "many/", "--yes"];
     let was_running = interrupted(world.command("kritaclient", &delete), "the first keys are gone", || {
         world.client(&["get", "many/000000"]).code == Some(ABSENT)
     });
-    // Whatever it had sent is done by the time that these are written, on every shard.
+    // Write to every shard, so that the deletes already sent have been applied before counting.
     world.client_with_input(&["import", "-"], many_lines("behind/").as_bytes()).expect(OK);
     let left = world.count("many/");
     println!("delete killed while running: {was_running}; {left} of {MANY} keys are left");
@@ -316,16 +319,16 @@ fn an_interrupted_delete_goes_on(world: &World) {
     assert_eq!(world.client(&["get", "many0"]).expect(OK).text(), "a neighbour");
 }
 
-fn nobody_is_asked_where_nobody_is(world: &World) {
+fn confirmation_requires_a_terminal_or_yes(world: &World) {
     let refused = world.client(&["delete", "--prefix", "fruit-"]).expect(USAGE);
     assert!(refused.stderr.contains("--yes"), "{}", refused.stderr);
     let yes = world.client_with_input(&["delete", "--prefix", "fruit-"], b"y\n").expect(USAGE);
-    assert!(yes.stdout.is_empty(), "an answer from a pipe is no answer: {yes:?}");
+    assert!(yes.stdout.is_empty(), "a pipe cannot confirm: {yes:?}");
     assert_eq!(world.count("fruit-"), 3);
 }
 
-fn exit_codes_follow_the_table(world: &World) {
-    let nobody = free_ports(1).to_string();
+fn failures_have_the_documented_exit_codes(world: &World) {
+    let unused_port = free_ports(1).to_string();
     for (arguments, code, word) in [
         (&["get", "absent"][..], ABSENT, "absent"),
         (&["get", "fruit-1", "--token", "wrong"], DENIED, "KRITA_TOKEN"),
@@ -333,7 +336,7 @@ fn exit_codes_follow_the_table(world: &World) {
         (&["get", "fruit-1", "--cluster-name", "other"], FAILED, "--cluster-name"),
         (&["get", "fruit-1", "--insecure"], FAILED, "pass the cluster's ca.crt"),
         (
-            &["get", "fruit-1", "--host", "127.0.0.1", "--port", &nobody, "--timeout", "1s"],
+            &["get", "fruit-1", "--host", "127.0.0.1", "--port", &unused_port, "--timeout", "1s"],
             UNAVAILABLE,
             "retry",
         ),
@@ -344,7 +347,7 @@ fn exit_codes_follow_the_table(world: &World) {
         (&["import", "-", "--resume"], USAGE, "stdin"),
         (&["export", "-", "--resume"], USAGE, "stdout"),
     ] {
-        // The flags that are typed last win over the harness' own profile, where they may be given once only.
+        // `--profile` may be given only once, so omit the default profile if the case has its own.
         let mut command = match arguments.contains(&"--profile") {
             true => bare("kritaclient", arguments),
             false => world.command("kritaclient", arguments),
@@ -352,15 +355,15 @@ fn exit_codes_follow_the_table(world: &World) {
         let answer = run(command.current_dir(world.files.path()), &[]).expect(code);
         assert!(answer.stdout.is_empty(), "{answer:?}");
         assert!(answer.stderr.contains(word), "{arguments:?}: {}", answer.stderr);
-        assert_eq!(answer.stderr.lines().count(), 1, "one line says it: {}", answer.stderr);
+        assert_eq!(answer.stderr.lines().count(), 1, "the error is one line: {}", answer.stderr);
     }
     let wrong = world.client(&["list-kyes"]).expect(USAGE);
-    assert!(wrong.stderr.contains("'list-keys'"), "what was meant is said: {}", wrong.stderr);
+    assert!(wrong.stderr.contains("'list-keys'"), "it suggests the command: {}", wrong.stderr);
     let wrong = world.client(&["list-keys", "--limti", "3"]).expect(USAGE);
     assert!(wrong.stderr.contains("'--limit'"), "{}", wrong.stderr);
 }
 
-fn the_shell_runs_lines(world: &World) {
+fn shell_runs_a_script_until_the_first_error(world: &World) {
     let lines = "put shell-key 'a b'\n# a comment\n\nget shell-key -o json\nget absent\nput never x\n";
     let answer = world.client_with_input(&["shell"], lines.as_bytes()).expect(ABSENT);
     let text = answer.text();
@@ -371,8 +374,8 @@ fn the_shell_runs_lines(world: &World) {
     assert!(wrong.stderr.contains("line 2"), "{}", wrong.stderr);
 }
 
-/// `import` has its own test; what goes into the others may come from the same programs.
-fn input_is_read_as_it_was_saved(world: &World) {
+/// `shell` and `batch` accept the same encodings and line endings as `import`, which has its own test.
+fn input_encodings_are_detected(world: &World) {
     let wide =
         |text: &str| format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
     let lines = "put saved 'a b'\r\nget saved\r\n";
@@ -394,15 +397,15 @@ fn input_is_read_as_it_was_saved(world: &World) {
             assert!(refused.stderr.contains(reason), "{command:?}: {}", refused.stderr);
         }
     }
-    // A value is bytes, whatever they look like.
+    // A value is stored as raw bytes, without decoding.
     fs::write(world.file("value"), wide("a\r\n")).expect("it is writable");
     world.client(&["put", "saved", "--file", &world.file("value")]).expect(OK);
     assert_eq!(world.client(&["get", "saved", "-o", "raw"]).expect(OK).stdout, wide("a\r\n"));
     world.client(&["delete", "saved"]).expect(OK);
 }
 
-/// Kubernetes sets some variables, and people mistype others.
-fn variables_do_no_harm(world: &World) {
+/// Kubernetes sets `KRITA_PORT` to a URL, and users mistype variables.
+fn invalid_environment_variables_are_handled(world: &World) {
     let with_port = |port: &str, arguments: &[&str]| {
         run(
             world
@@ -418,19 +421,20 @@ fn variables_do_no_harm(world: &World) {
     let address = format!("localhost:{}", world.cluster.port(2));
     with_port("many", &["--host", &address]).expect(OK);
     with_port("many", &["--port", &world.cluster.port(2).to_string()]).expect(OK);
-    // An empty token is none: the profile's own is not sent in its place.
+    // An empty token means no token. It does not fall back to the profile's token.
     let mut without_token = world.command("kritaclient", &["get", "fruit-1"]);
     run(without_token.env("KRITA_TOKEN", ""), &[]).expect(DENIED);
 }
 
-/// What a look at the cluster says once all is well: a shard may just be led by another node.
-fn healthy(look: &mut Command) -> Answer {
-    let answer =
-        wait_until("all is well", PATIENCE, || Some(run(look, &[])).filter(|it| it.code == Some(OK)));
-    answer.unwrap_or_else(|error| panic!("{look:?}: {error}"))
+/// Repeats a health command until it succeeds, because a leader may be changing.
+fn healthy(command: &mut Command) -> CommandResult {
+    let answer = wait_until("the cluster is healthy", WAIT_MAX, || {
+        Some(run(command, &[])).filter(|it| it.code == Some(OK))
+    });
+    answer.unwrap_or_else(|error| panic!("{command:?}: {error}"))
 }
 
-fn colour_is_for_terminals(world: &World) {
+fn colour_follows_the_terminal_and_environment(world: &World) {
     let coloured = |variables: &[(&str, &str)]| {
         let mut command = world.command("kritaclient", &["health-check", "--all"]);
         command.envs(variables.iter().copied());
@@ -441,12 +445,12 @@ fn colour_is_for_terminals(world: &World) {
     assert!(!coloured(&[("CLICOLOR_FORCE", "1"), ("NO_COLOR", "1")]));
 }
 
-fn changes_that_cannot_be_are_refused(world: &World) {
+fn invalid_cluster_changes_are_rejected(world: &World) {
     for (arguments, code, word) in [
         (&["node", "drain", "node3"][..], USAGE, "--yes"),
         (&["node", "decommission", "node3"], USAGE, "--yes"),
-        (&["node", "drain", "nobody", "--yes"], FAILED, "the nodes are node1, node2, node3"),
-        (&["node", "drain", "nobody", "--dry-run"], FAILED, "unknown node nobody"),
+        (&["node", "drain", "missing", "--yes"], FAILED, "the nodes are node1, node2, node3"),
+        (&["node", "drain", "missing", "--dry-run"], FAILED, "unknown node missing"),
         (&["node", "decommission", "node3", "--dry-run"], FAILED, "needs 3 replicas"),
         (&["node", "retire", "node3", "--yes"], FAILED, "node3: it is still running"),
         (&["node", "call-back", "9"], FAILED, "unknown node 9"),
@@ -461,7 +465,7 @@ fn changes_that_cannot_be_are_refused(world: &World) {
     }
 }
 
-fn doctor_looks_at_everything(world: &World) {
+fn doctor_runs_every_check(world: &World) {
     let doctor = healthy(&mut world.command("kritactl", &["doctor", "-o", "yaml"]));
     let checks: Vec<Value> = serde_saphyr::from_str(&doctor.text()).expect("YAML");
     for name in
@@ -473,10 +477,10 @@ fn doctor_looks_at_everything(world: &World) {
     assert_eq!(checks.iter().filter(|check| check["check"] == "peer").count(), 3);
 }
 
-/// The profile names all nodes, so that losing the first is no loss of the way.
-fn a_lost_node_is_told_of(world: &mut World) {
+/// The profile lists all nodes, so the commands still work when the first one is down.
+fn health_commands_report_a_lost_node(world: &mut World) {
     world.cluster.kill(1);
-    let served = wait_until("the others serve", PATIENCE, || {
+    let served = wait_until("the others serve", WAIT_MAX, || {
         (world.client(&["get", "fruit-1"]).code == Some(OK)).then_some(())
     });
     served.unwrap_or_else(|error| panic!("{error}"));
@@ -486,9 +490,9 @@ fn a_lost_node_is_told_of(world: &mut World) {
     assert_eq!(members[0]["state"], "unreachable");
     let nodes = world.ctl(&["node", "list"]).expect(UNHEALTHY).text();
     assert_eq!(nodes.lines().filter(|line| line.contains("unreachable")).count(), 1, "{nodes}");
-    // Who polls one node alone hears of it, too.
+    // A health check of a single node reports the loss too.
     let one = format!("localhost:{}", world.cluster.port(2));
-    let missed = wait_until("node2 misses node1", PATIENCE, || {
+    let missed = wait_until("node2 misses node1", WAIT_MAX, || {
         let answer = world.client(&["health-check", "--host", &one]);
         answer.text().contains("cannot talk to node1").then_some(answer)
     });
@@ -496,7 +500,7 @@ fn a_lost_node_is_told_of(world: &mut World) {
     let doctor = world.ctl(&["doctor"]).expect(UNHEALTHY).text();
     let gone = world.cluster.address(1);
     assert!(doctor.lines().any(|line| line.starts_with("bad") && line.contains(&gone)), "{doctor}");
-    // With nobody left, all that the profile names are unreachable, which is a state and no failure to look.
+    // With all nodes down, the command lists them as unreachable instead of failing to connect.
     world.cluster.kill(2);
     world.cluster.kill(3);
     let health = json_of(&world.client(&["health-check", "--all", "-o", "json"]).expect(UNHEALTHY));
@@ -504,7 +508,7 @@ fn a_lost_node_is_told_of(world: &mut World) {
 }
 
 #[test]
-fn without_a_cluster_the_commands_still_explain_themselves() {
+fn help_and_completions_work_without_a_cluster() {
     for (program, commands) in [
         ("kritaclient", &["put", "get", "delete", "list-keys", "scan", "batch", "export", "import"][..]),
         ("kritactl", &["status", "doctor", "verify", "scrub"]),

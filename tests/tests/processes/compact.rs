@@ -1,6 +1,6 @@
 //! `kritactl compact` and its REST route, against one cluster of two nodes.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 use std::fs;
 use std::path::Path;
@@ -12,10 +12,10 @@ use krita_tests::rest::{Rest, await_token};
 use kritaclient::blocking::Client;
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_MAX: Duration = Duration::from_secs(60);
 
 #[test]
-fn compaction_on_demand() {
+fn compact_command_and_route_work() {
     let directory = TestDirectory::new("compact");
     let audit_file = directory.path().join("audit.log");
     let settings = [("KRITA_AUDIT_FILE", audit_file.to_str().expect("it is UTF-8")), ("KRITA_CORES", "2")];
@@ -40,10 +40,10 @@ fn every_node_frees_deleted_keys(cluster: &Cluster) {
     let pairs = (0..600).map(|number| (format!("old/{number}").into(), Bytes::from(vec![7; 500])));
     assert!(client.put_many(pairs.collect()).iter().all(Result::is_ok));
     client.put("new", "value").expect("it is written");
-    cluster.await_equal_replicas(&client, PATIENCE);
+    cluster.await_equal_replicas(&client, WAIT_MAX);
     compact(cluster, &[]);
     cluster.client(1, &["delete", "--prefix", "old/", "--yes"]).expect(0);
-    cluster.await_equal_replicas(&client, PATIENCE);
+    cluster.await_equal_replicas(&client, WAIT_MAX);
     let reports = compact(cluster, &[]);
     assert_eq!(reports.len(), 2);
     for report in reports {
@@ -65,7 +65,7 @@ fn one_replica_can_be_chosen(cluster: &Cluster) {
 fn rest_reaches_another_node(cluster: &Cluster) {
     let rest = Rest::of(cluster, 1);
     rest.call("POST", "/v1/nodes/node2/compact?shard=2", &[], b"").expect(200);
-    let done = wait_until("the compaction ends", PATIENCE, || {
+    let done = wait_until("the compaction ends", WAIT_MAX, || {
         Some(rest.get("/v1/nodes/node2/compact").expect(200).json()).filter(|it| it["state"] != "running")
     });
     let done = done.expect("it ends");
@@ -112,6 +112,6 @@ fn starts_and_refusals_are_audited(audit_file: &Path) {
         records
     };
     let written =
-        wait_until("all is audited", PATIENCE, || (records().len() >= expected.len()).then_some(()));
+        wait_until("all is audited", WAIT_MAX, || (records().len() >= expected.len()).then_some(()));
     assert_eq!(records(), expected, "{written:?}");
 }

@@ -1,5 +1,5 @@
-//! Wrong configurations, and what `kritactl config check` says of each: `tests/golden/configurations.txt`. The
-//! following writes what it says now; read the difference before keeping it:
+//! Compares the output of `kritactl config check` for invalid files with `tests/golden/configurations.txt`. To
+//! regenerate that file, run this command and review the diff:
 //! `KRITA_REWRITE=1 cargo test -p krita-tests --test processes configurations::`.
 
 #![allow(clippy::disallowed_methods, reason = "this test writes files and runs a command on them")]
@@ -11,13 +11,13 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use krita_tests::process::{Answer, TestDirectory, command_path, end, free_ports, run, wait_until};
+use krita_tests::process::{CommandResult, TestDirectory, command_path, end, free_ports, run, wait_until};
 use serde_json::Value;
 
-/// What a sound file begins with. It has four lines.
-const SOUND: &str = "cluster_name: bank\nnode_id: node1\ndata_directory: data\ntoken: secret\n";
+/// A valid configuration of four lines.
+const VALID: &str = "cluster_name: bank\nnode_id: node1\ndata_directory: data\ntoken: secret\n";
 
-/// What stands behind it, each with the mistake that somebody makes.
+/// Common mistakes, each with the lines that are appended to [`VALID`].
 const MISTAKES: [(&str, &str); 30] = [
     ("a misspelt key", "prot: 8080"),
     ("a key as other programs have it", "electionTimeoutMs: 750"),
@@ -40,7 +40,7 @@ const MISTAKES: [(&str, &str); 30] = [
     ("a peer without its port", "peers: [\"node1.example:8080\", \"node2.example\"]"),
     ("no peer is this node", "peers: [\"node1.example:8080\"]\nport: 8081"),
     ("to form a cluster and to join one", "peers: [\"node1.example:8080\"]\njoin: [\"node2.example:8080\"]"),
-    // An address for documents, which no machine has.
+    // This address is reserved for documentation, so no machine has it.
     ("an address that members elsewhere cannot reach", "join: [\"192.0.2.1:8080\"]"),
     ("a tab", "peers:\n\t- address: \"node1.example:8080\""),
     ("a line that is indented", " port: 8080"),
@@ -52,21 +52,21 @@ const MISTAKES: [(&str, &str); 30] = [
     ("several mistakes", "prot: 8080\nshards: 0\ncores: many\nheartbeat_interval_ms: 500"),
 ];
 
-/// Files that are wrong as a whole.
+/// Files that are invalid as a whole, and do not start with [`VALID`].
 fn files() -> Vec<(&'static str, Vec<u8>)> {
     let wide = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
-    let old = [SOUND.as_bytes(), b"zone: Z\xfcrich\n"].concat();
+    let old = [VALID.as_bytes(), b"zone: Z\xfcrich\n"].concat();
     vec![
         ("an empty file", Vec::new()),
         ("settings as an .ini file has them", b"cluster_name = bank\nport = 8080\n".to_vec()),
-        ("a misspelt key in UTF-16", wide(&format!("\u{feff}{SOUND}prot: 8080\n").replace('\n', "\r\n"))),
-        ("UTF-16 that was cut off", [wide(&format!("\u{feff}{SOUND}")), vec![b'p']].concat()),
+        ("a misspelt key in UTF-16", wide(&format!("\u{feff}{VALID}prot: 8080\n").replace('\n', "\r\n"))),
+        ("UTF-16 that was cut off", [wide(&format!("\u{feff}{VALID}")), vec![b'p']].concat()),
         ("Windows-1252", old),
         ("a compressed file", b"\x1f\x8b\x08\0".to_vec()),
     ]
 }
 
-fn check(folder: &Path, content: &[u8], format: &str) -> Answer {
+fn check(folder: &Path, content: &[u8], format: &str) -> CommandResult {
     fs::write(folder.join("krita.yaml"), content).expect("the test's directory is writable");
     let mut command = Command::new(command_path("kritactl"));
     run(command.current_dir(folder).args(["config", "check", "krita.yaml", "-o", format]), &[])
@@ -75,18 +75,20 @@ fn check(folder: &Path, content: &[u8], format: &str) -> Answer {
 #[test]
 fn wrong_configurations_are_explained() {
     let folder = TestDirectory::new("configurations");
-    let mut story = format!("Each file begins with these lines, unless it is wrong as a whole:\n\n{SOUND}");
-    let lines = MISTAKES.map(|(what, lines)| (what, format!("{SOUND}{lines}\n").into_bytes()));
+    let mut transcript =
+        format!("Each file begins with these lines, unless it is wrong as a whole:\n\n{VALID}");
+    let lines = MISTAKES.map(|(what, lines)| (what, format!("{VALID}{lines}\n").into_bytes()));
     for (what, content) in lines.into_iter().chain(files()) {
         let answer = check(folder.path(), &content, "text").expect(1);
         assert_eq!(answer.stderr, "kritactl: krita.yaml is refused\n", "{what}: {}", answer.text());
-        let shown = content.strip_prefix(SOUND.as_bytes()).and_then(|rest| std::str::from_utf8(rest).ok());
-        write!(story, "\n# {what}\n").expect("memory takes it");
+        let shown = content.strip_prefix(VALID.as_bytes()).and_then(|rest| std::str::from_utf8(rest).ok());
+        write!(transcript, "\n# {what}\n").expect("writing to a String succeeds");
         for line in shown.unwrap_or_default().lines() {
-            writeln!(story, "    {}", line.replace('\t', "<tab>")).expect("memory takes it");
+            writeln!(transcript, "    {}", line.replace('\t', "<tab>"))
+                .expect("writing to a String succeeds");
         }
-        writeln!(story, "{}", answer.text().trim_end()).expect("memory takes it");
-        // Programs learn the same, place by place.
+        writeln!(transcript, "{}", answer.text().trim_end()).expect("writing to a String succeeds");
+        // The JSON output reports the same problems and positions.
         let found: Value =
             serde_json::from_str(&check(folder.path(), &content, "json").expect(1).text()).unwrap();
         let found = found["found"].as_array().expect("a list");
@@ -99,13 +101,13 @@ fn wrong_configurations_are_explained() {
     }
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden/configurations.txt");
     if std::env::var_os("KRITA_REWRITE").is_some() {
-        fs::write(&path, &story).expect("the golden file can be written");
+        fs::write(&path, &transcript).expect("the golden file can be written");
     }
     let expected = fs::read_to_string(&path).unwrap_or_default();
-    assert_eq!(story, expected, "KRITA_REWRITE=1 writes what is said now");
+    assert_eq!(transcript, expected, "KRITA_REWRITE=1 regenerates the golden file");
 }
 
-/// A command in a folder where `init` was run, which takes everything from there.
+/// Builds a command that takes all its settings from a directory created by `init`.
 fn command(folder: &TestDirectory, name: &str) -> Command {
     let mut command = Command::new(command_path(name));
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("KRITA_")) {
@@ -116,7 +118,7 @@ fn command(folder: &TestDirectory, name: &str) -> Command {
 }
 
 #[test]
-fn a_node_and_its_clients_take_files_that_windows_has_saved() {
+fn node_and_clients_accept_utf16_files_with_crlf() {
     let folder = TestDirectory::new("windows");
     let port = free_ports(1).to_string();
     run(command(&folder, "kritad").args(["init", "--no-examples", "--port", &port]), b"").expect(0);
@@ -137,7 +139,7 @@ fn a_node_and_its_clients_take_files_that_windows_has_saved() {
 }
 
 #[test]
-fn a_second_init_says_what_it_does_not_change() {
+fn second_init_reports_options_that_it_ignores() {
     let folder = TestDirectory::new("init-again");
     let init = |port: &str| {
         run(command(&folder, "kritad").args(["init", "--no-examples", "--port", port]), b"").expect(0)
@@ -149,14 +151,14 @@ fn a_second_init_says_what_it_does_not_change() {
 }
 
 #[test]
-fn an_init_that_was_broken_off_is_finished_by_the_next() {
-    let folder = TestDirectory::new("init-broken-off");
+fn interrupted_init_is_completed_by_the_next() {
+    let folder = TestDirectory::new("init-interrupted");
     let port = free_ports(1).to_string();
     let init = |more: &[&str]| run(command(&folder, "kritad").arg("init").args(more), b"");
     init(&["--no-examples", "--port", &port]).expect(0);
     let unfinished = folder.path().join("examples.unfinished");
     fs::write(&unfinished, "").unwrap();
-    // It goes by the krita.yaml that is there.
+    // The second run uses the existing krita.yaml.
     assert!(init(&[]).expect(0).text().contains("loaded    1000 example keys"));
     assert!(!unfinished.exists() && !init(&[]).expect(0).text().contains("loaded"));
 
@@ -165,7 +167,7 @@ fn an_init_that_was_broken_off_is_finished_by_the_next() {
 }
 
 #[test]
-fn folders_for_several_machines_are_completed_by_a_second_init() {
+fn second_init_restores_missing_host_certificates() {
     let folder = TestDirectory::new("init-hosts");
     let init =
         || run(command(&folder, "kritad").args(["init", "--hosts", "a.example,b.example"]), b"").expect(0);
@@ -179,19 +181,19 @@ fn folders_for_several_machines_are_completed_by_a_second_init() {
 }
 
 #[test]
-fn an_address_that_the_machine_does_not_have_is_named_with_the_way_out() {
+fn unavailable_bind_address_fails_with_advice() {
     let folder = TestDirectory::new("no-such-address");
     let port = free_ports(1).to_string();
     run(command(&folder, "kritad").args(["init", "--no-examples", "--port", &port]), b"").expect(0);
     let mut node = command(&folder, "kritad");
-    // For documents: no machine has it. It is not spoken to, since the node is reached by another.
+    // This address is reserved for documentation. Nothing connects to it, because the node advertises another.
     node.env("KRITA_BIND_ADDRESS", "192.0.2.1").env("KRITA_ADVERTISED_ADDRESS", format!("127.0.0.1:{port}"));
     let refused = run(&mut node, b"").expect(1);
     assert!(refused.stderr.contains("no such address: set bind_address"), "{}", refused.stderr);
 }
 
 #[test]
-fn a_node_that_is_known_by_a_name_is_reached_by_both_families() {
+fn node_advertised_by_name_listens_on_ipv4_and_ipv6() {
     let folder = TestDirectory::new("both-families");
     let port = free_ports(1);
     run(command(&folder, "kritad").args(["init", "--no-examples", "--port", &port.to_string()]), b"")

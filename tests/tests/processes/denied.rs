@@ -1,8 +1,8 @@
 //! A command that lacks a permission reports that and exits with 4, instead of showing an empty or unhealthy cluster.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
-use krita_tests::process::{Answer, Cluster, TestDirectory, run};
+use krita_tests::process::{Cluster, CommandResult, TestDirectory, run};
 use krita_tests::rest::await_token;
 
 /// `kritactl` commands that need more than permissions on some keys.
@@ -75,7 +75,7 @@ fn create_token(cluster: &Cluster, arguments: &[&str]) -> String {
     token
 }
 
-fn is_denied(answer: &Answer) -> bool {
+fn is_denied(answer: &CommandResult) -> bool {
     answer.code == Some(4) && answer.stderr.contains("PERMISSION_DENIED")
 }
 

@@ -1,7 +1,7 @@
-//! A person's desk, at which the commands of documents are typed as they stand: an empty folder, a shell, and Krita's
-//! programs on the PATH. Stand-ins for other tools may lie before them.
+//! A simulated workstation that runs the manual's commands as written: an empty directory, a shell, and Krita's
+//! programs on the PATH. Tests can add stubs for other tools.
 
-#![allow(clippy::disallowed_methods, reason = "the desk's commands are real processes")]
+#![allow(clippy::disallowed_methods, reason = "the commands are real processes")]
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -12,21 +12,21 @@ use std::time::Duration;
 use krita_tests::process::{TestDirectory, command_path, run};
 use krita_tests::source::root;
 
-/// All of a block's commands; on a busy machine a node may take a while.
+/// The time limit for one code block. On a busy machine, a node starts slowly.
 const BLOCK_MAX: Duration = Duration::from_secs(180);
 
-/// The folder of one desk, and how to get there.
-pub(crate) struct Desk {
+/// The directory and environment in which the manual's commands run.
+pub(crate) struct Workstation {
     pub(crate) folder: TestDirectory,
-    /// Words of the documents that are others here, such as names of machines.
+    /// Substitutions for the manual's text, such as host names.
     pub(crate) words: Vec<(String, String)>,
-    /// What stands before each shell's command, such as the way into a network of its own.
-    pub(crate) way_in: Vec<String>,
+    /// The prefix of every command, for example to enter a network namespace.
+    pub(crate) command_prefix: Vec<String>,
 }
 
-impl Desk {
+impl Workstation {
     pub(crate) fn new(name: &str) -> Self {
-        let desk = Self { folder: TestDirectory::new(name), words: Vec::new(), way_in: Vec::new() };
+        let desk = Self { folder: TestDirectory::new(name), words: Vec::new(), command_prefix: Vec::new() };
         fs::create_dir_all(desk.tools()).unwrap();
         fs::create_dir_all(desk.folder.path().join("desk")).unwrap();
         for name in ["kritad", "kritactl", "kritaclient"] {
@@ -39,23 +39,23 @@ impl Desk {
         self.folder.path().join("tools")
     }
 
-    /// Where machines other than the desk keep what is theirs.
+    /// The directory that holds the files of the simulated remote machines.
     pub(crate) fn machines(&self) -> PathBuf {
         self.folder.path().join("machines")
     }
 
-    /// Puts a stand-in before the desk's tools.
+    /// Installs a stub script at the front of the PATH.
     pub(crate) fn tool(&self, name: &str, text: &str) {
         let path = self.tools().join(name);
-        // There may be none yet.
+        // The file may not exist yet.
         let _ = fs::remove_file(&path);
         fs::write(&path, text).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
     }
 
-    /// A command in the desk's folder, with a user's variables and not with a test's.
+    /// Builds a command in the working directory, without the test's Krita and cargo variables.
     pub(crate) fn command(&self, words: &[&str]) -> Command {
-        let mut all = self.way_in.iter().map(String::as_str).chain(words.iter().copied());
+        let mut all = self.command_prefix.iter().map(String::as_str).chain(words.iter().copied());
         let mut command = Command::new(all.next().expect("a command has a name"));
         command.args(all).current_dir(self.folder.path().join("desk"));
         let path = std::env::var("PATH").unwrap_or_default();
@@ -68,16 +68,16 @@ impl Desk {
         command
     }
 
-    /// A document's text with the words that hold here.
-    pub(crate) fn here(&self, text: &str) -> String {
+    /// Applies the substitutions to text from the manual.
+    pub(crate) fn substitute(&self, text: &str) -> String {
         self.words.iter().fold(text.to_owned(), |text, (written, meant)| text.replace(written, meant))
     }
 
-    /// Runs a whole block, which must go well. Returns what it printed.
+    /// Runs a code block, asserts that it succeeds, and returns its stdout.
     pub(crate) fn type_in(&self, block: &str) -> String {
-        let text = self.here(block);
+        let text = self.substitute(block);
         let limit = BLOCK_MAX.as_secs().to_string();
-        // In this test's own group, so that what ends the test ends the block, too.
+        // Stay in the test's process group, so that killing the test also kills the block.
         let mut shell =
             self.command(&["timeout", "--foreground", &limit, "bash", "-euo", "pipefail", "-c", &text]);
         let answer = run(&mut shell, b"");
@@ -87,7 +87,7 @@ impl Desk {
     }
 }
 
-/// A document of the project.
+/// Reads a document by its path from the repository root.
 pub(crate) fn document(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }

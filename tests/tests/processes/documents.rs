@@ -20,19 +20,19 @@ use krita_tests::process::{end, wait_until};
 use krita_tests::python::with_package;
 use krita_tests::source::files;
 
-use crate::desk::{Desk, document, fences};
+use crate::desk::{Workstation, document, fences};
 use crate::grpc::python_packages;
 
 /// How long one command may take on a busy machine.
 const COMMAND_MAX: Duration = Duration::from_secs(120);
 
-/// How often a command is typed again that was told to come back.
+/// How many times a command is retried after `UNAVAILABLE`.
 const TRIES: usize = 10;
 
-/// Numbers behind these words differ from run to run: versions follow the log, leaders are elected, time passes.
+/// The numbers after these words differ between runs: versions, leader counts and durations.
 const VARYING: [&str; 4] = ["version ", "\"version\":", "leads ", "after "];
 
-/// Text that differs from run to run, as documents write it.
+/// The wildcard that the manual uses for output that differs between runs.
 const ANYTHING: &str = "...";
 
 /// Stands in for `cargo` and `pip`.
@@ -40,12 +40,12 @@ const INSTALLER: &str = "#!/bin/bash
 [ \"$1\" = install ] || { echo \"unsupported command: $0 $*\" >&2; exit 127; }
 ";
 
-/// A network of its own, in which nothing but the desk's programs listens. It lasts as long as this process.
-struct Quiet(Child);
+/// A private network namespace, which exists until this value is dropped.
+struct Namespace(Child);
 
-impl Quiet {
-    /// Takes the desk there.
-    fn enter(desk: &mut Desk) -> Result<Self, String> {
+impl Namespace {
+    /// Creates the namespace, and makes the workstation's commands run in it.
+    fn enter(desk: &mut Workstation) -> Result<Self, String> {
         let is_root = fs::metadata("/proc/self").is_ok_and(|it| it.uid() == 0);
         let (make, enter): (&[&str], &[&str]) = match is_root {
             true => (&["--net"], &["--net"]),
@@ -54,69 +54,69 @@ impl Quiet {
         let mut holder = Command::new("unshare");
         holder.args(make).args(["bash", "-c", "ip link set lo up && echo up && exec sleep infinity"]);
         let holder = holder.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::inherit()).spawn();
-        let mut quiet = Self(holder.map_err(|error| format!("unshare: {error}"))?);
-        let mut said = String::new();
-        let mut stdout = BufReader::new(quiet.0.stdout.take().expect("stdout was piped"));
-        stdout.read_line(&mut said).map_err(|error| error.to_string())?;
-        if said.trim() != "up" {
-            return Err("no network of its own can be made: see above".to_owned());
+        let mut namespace = Self(holder.map_err(|error| format!("unshare: {error}"))?);
+        let mut printed = String::new();
+        let mut stdout = BufReader::new(namespace.0.stdout.take().expect("stdout was piped"));
+        stdout.read_line(&mut printed).map_err(|error| error.to_string())?;
+        if printed.trim() != "up" {
+            return Err("cannot create a network namespace: see above".to_owned());
         }
-        let words = ["nsenter", "--target", &quiet.0.id().to_string()].map(str::to_owned);
-        desk.way_in = words.into_iter().chain(enter.iter().map(|it| (*it).to_owned())).collect();
-        Ok(quiet)
+        let words = ["nsenter", "--target", &namespace.0.id().to_string()].map(str::to_owned);
+        desk.command_prefix = words.into_iter().chain(enter.iter().map(|it| (*it).to_owned())).collect();
+        Ok(namespace)
     }
 }
 
-impl Drop for Quiet {
+impl Drop for Namespace {
     fn drop(&mut self) {
         end(&mut self.0);
     }
 }
 
-/// A shell whose output can be looked at while it runs.
+/// A shell whose output can be read while it runs.
 struct Terminal {
     shell: Child,
-    said: PathBuf,
-    /// How much of it has been looked at.
+    printed: PathBuf,
+    /// The number of output bytes already consumed.
     seen: usize,
 }
 
 impl Terminal {
-    /// With a command, the terminal is that command's alone.
-    fn open(desk: &Desk, name: &str, command: Option<&str>) -> Self {
-        let said = desk.folder.path().join(name);
-        let file = File::create(&said).expect("the test's directory is writable");
+    /// Opens a shell, or runs only `command` if one is given.
+    fn open(desk: &Workstation, name: &str, command: Option<&str>) -> Self {
+        let printed = desk.folder.path().join(name);
+        let file = File::create(&printed).expect("the test's directory is writable");
         let mut shell = match command {
             None => desk.command(&["bash", "-O", "expand_aliases"]),
             Some(command) => desk.command(&["bash", "-c", &format!("exec {command}")]),
         };
         shell.stdin(Stdio::piped()).stderr(file.try_clone().expect("a file can be shared")).stdout(file);
-        // A group of its own, as a terminal gives it, which Ctrl-C reaches.
+        // Use a separate process group, as a terminal does, so that Ctrl-C reaches all its processes.
         let shell = shell.process_group(0).spawn().expect("there is bash");
-        Self { shell, said, seen: 0 }
+        Self { shell, printed, seen: 0 }
     }
 
     fn unseen(&self) -> String {
-        let all = fs::read(&self.said).expect("the test's own file is there");
+        let all = fs::read(&self.printed).expect("the test's own file is there");
         String::from_utf8_lossy(&all[self.seen..]).into_owned()
     }
 
-    /// Types a command, waits for its end, and returns what it said.
+    /// Types a command, waits for it to finish, and returns its output.
     fn type_in(&mut self, command: &str) -> String {
         const PROMPT: &str = "\n=== next ===\n";
         let stdin = self.shell.stdin.as_mut().expect("stdin was piped");
         write!(stdin, "{command}\nprintf '\\n=== next ===\\n'\n").expect("the shell reads");
         let ended =
             wait_until("the command ends", COMMAND_MAX, || self.unseen().ends_with(PROMPT).then_some(()));
-        let said = self.unseen();
-        ended.unwrap_or_else(|error| panic!("{error}: {command}\n{said}"));
-        self.seen += said.len();
-        said.strip_suffix(PROMPT).expect("it was seen").to_owned()
+        let printed = self.unseen();
+        ended.unwrap_or_else(|error| panic!("{error}: {command}\n{printed}"));
+        self.seen += printed.len();
+        printed.strip_suffix(PROMPT).expect("it was seen").to_owned()
     }
 
     fn signal(&self, signal: &str) {
         let group = format!("-{}", self.shell.id());
-        // All of it may have ended by itself.
+        // The processes may already have exited.
         let _ = Command::new("kill").args([signal, "--", &group]).stderr(Stdio::null()).status();
     }
 
@@ -134,7 +134,7 @@ impl Drop for Terminal {
     }
 }
 
-/// A command as a document shows it, and what it says.
+/// A command from the manual, and its expected output.
 struct Step {
     command: String,
     shown: Vec<String>,
@@ -171,12 +171,12 @@ fn without_varying(line: &str) -> String {
     })
 }
 
-/// Whether a line says what is shown, in which `...` stands for anything.
-fn fits(shown: &str, said: &str) -> bool {
-    let (shown, said) = (without_varying(shown), without_varying(said));
+/// Whether an output line matches the expected one, in which `...` matches any text.
+fn fits(shown: &str, printed: &str) -> bool {
+    let (shown, printed) = (without_varying(shown), without_varying(printed));
     let parts: Vec<&str> = shown.split(ANYTHING).collect();
-    let [first, middle @ .., last] = &parts[..] else { return shown == said };
-    let Some(mut rest) = said.strip_prefix(first) else { return false };
+    let [first, middle @ .., last] = &parts[..] else { return shown == printed };
+    let Some(mut rest) = printed.strip_prefix(first) else { return false };
     for part in middle {
         let Some(at) = rest.find(part) else { return false };
         rest = &rest[at + part.len()..];
@@ -184,84 +184,84 @@ fn fits(shown: &str, said: &str) -> bool {
     rest.ends_with(last)
 }
 
-/// Whether all lines are there in order, a line of `...` standing for any number of them.
-fn all_fit(shown: &[String], said: &[&str]) -> bool {
-    match (shown, said) {
-        ([], said) => said.is_empty(),
-        ([line, shown @ ..], said) if line.as_str() == ANYTHING => {
-            (0..=said.len()).any(|skipped| all_fit(shown, &said[skipped..]))
+/// Whether all output lines match in order. An expected line of `...` matches any number of lines.
+fn all_fit(shown: &[String], printed: &[&str]) -> bool {
+    match (shown, printed) {
+        ([], printed) => printed.is_empty(),
+        ([line, shown @ ..], printed) if line.as_str() == ANYTHING => {
+            (0..=printed.len()).any(|skipped| all_fit(shown, &printed[skipped..]))
         }
-        ([line, shown @ ..], [first, said @ ..]) => fits(line, first) && all_fit(shown, said),
+        ([line, shown @ ..], [first, printed @ ..]) => fits(line, first) && all_fit(shown, printed),
         (_, []) => false,
     }
 }
 
-fn says_what_is_shown(step: &Step, said: &str) -> bool {
-    all_fit(&step.shown, &said.trim_end().lines().collect::<Vec<_>>())
+fn output_matches(step: &Step, printed: &str) -> bool {
+    all_fit(&step.shown, &printed.trim_end().lines().collect::<Vec<_>>())
 }
 
-/// A command that goes on until Ctrl-C.
-fn serves(command: &str) -> bool {
+/// Whether the command runs until Ctrl-C.
+fn is_server(command: &str) -> bool {
     command == "kritad" || command.starts_with("kritad demo")
 }
 
-/// One that wants the ports of whatever serves: the documents tell the reader to end that.
-fn wants_ports(command: &str) -> bool {
-    serves(command) || command.starts_with("kritad init")
+/// Whether the command needs the running server's ports. The manual tells the reader to stop that server first.
+fn needs_ports(command: &str) -> bool {
+    is_server(command) || command.starts_with("kritad init")
 }
 
-/// Nodes come and go within seconds: people look again.
-fn is_a_look(command: &str) -> bool {
+/// Whether the command checks health. It is repeated, as a user would while nodes start or stop.
+fn is_health_check(command: &str) -> bool {
     command.starts_with("kritaclient health-check") || command.ends_with("/readyz")
 }
 
-/// Does a step, and returns what it said: what is shown, or what came last.
-fn take(step: &Step, desk: &Desk, first: &mut Option<Terminal>, second: &mut Terminal) -> String {
-    if let Some(mut before) = first.take_if(|_| wants_ports(&step.command)) {
+/// Runs a step. Returns the matching output, or else the output of the last attempt.
+fn take(step: &Step, desk: &Workstation, first: &mut Option<Terminal>, second: &mut Terminal) -> String {
+    if let Some(mut before) = first.take_if(|_| needs_ports(&step.command)) {
         before.press_control_c();
     }
-    let fitting = |said: String| Some(said).filter(|said| says_what_is_shown(step, said));
-    if serves(&step.command) {
+    let fitting = |printed: String| Some(printed).filter(|printed| output_matches(step, printed));
+    if is_server(&step.command) {
         let server = first.insert(Terminal::open(desk, "first", Some(&step.command)));
-        // It never ends by itself, and may say more before anybody looks.
-        let said = wait_until("it serves", COMMAND_MAX, || {
-            let said = server.unseen();
-            let ends = said.match_indices('\n').map(|(end, _)| end).chain([said.len()]);
-            ends.map(|end| said[..end].to_owned()).find_map(fitting)
+        // A server does not exit, and may print more lines than the manual shows.
+        let printed = wait_until("the server is ready", COMMAND_MAX, || {
+            let printed = server.unseen();
+            let ends = printed.match_indices('\n').map(|(end, _)| end).chain([printed.len()]);
+            ends.map(|end| printed[..end].to_owned()).find_map(fitting)
         });
-        return said.unwrap_or_else(|_| server.unseen());
+        return printed.unwrap_or_else(|_| server.unseen());
     }
-    if is_a_look(&step.command) {
-        let said = wait_until("it is as shown", COMMAND_MAX, || fitting(second.type_in(&step.command)));
-        return said.unwrap_or_else(|_| second.type_in(&step.command));
+    if is_health_check(&step.command) {
+        let printed = wait_until("it is as shown", COMMAND_MAX, || fitting(second.type_in(&step.command)));
+        return printed.unwrap_or_else(|_| second.type_in(&step.command));
     }
-    let mut said = second.type_in(&step.command);
+    let mut printed = second.type_in(&step.command);
     for _ in 0..TRIES {
-        // Nothing was done: a shard may just be led by another node.
-        if !said.contains("\"UNAVAILABLE\"") || says_what_is_shown(step, &said) {
+        // `UNAVAILABLE` means that nothing was applied, for example during a leader change.
+        if !printed.contains("\"UNAVAILABLE\"") || output_matches(step, &printed) {
             break;
         }
-        said = second.type_in(&step.command);
+        printed = second.type_in(&step.command);
     }
-    said
+    printed
 }
 
 /// A user who follows the manual. The terminals are dropped before their network and directory.
 struct Reader {
     first: Option<Terminal>,
     second: Terminal,
-    _quiet: Quiet,
-    desk: Desk,
+    _namespace: Namespace,
+    desk: Workstation,
 }
 
 impl Reader {
     /// `None` if this machine cannot create a network namespace; the reason is printed.
     fn new() -> Option<Self> {
-        let mut desk = Desk::new("document");
+        let mut desk = Workstation::new("document");
         desk.tool("cargo", INSTALLER);
         desk.tool("pip", INSTALLER);
-        let quiet = Quiet::enter(&mut desk).inspect_err(|reason| println!("SKIP: {reason}")).ok()?;
-        Some(Self { first: None, second: Terminal::open(&desk, "second", None), _quiet: quiet, desk })
+        let namespace = Namespace::enter(&mut desk).inspect_err(|reason| println!("SKIP: {reason}")).ok()?;
+        Some(Self { first: None, second: Terminal::open(&desk, "second", None), _namespace: namespace, desk })
     }
 
     /// A reader whose `python3` has Krita's client, and the packages in `extra`.
@@ -287,11 +287,11 @@ impl Reader {
     fn run_commands(&mut self, path: &str, block: &str) {
         for step in steps(block) {
             println!("$ {}", step.command);
-            let said = take(&step, &self.desk, &mut self.first, &mut self.second);
-            println!("{said}");
+            let printed = take(&step, &self.desk, &mut self.first, &mut self.second);
+            println!("{printed}");
             assert!(
-                says_what_is_shown(&step, &said),
-                "{path}: {}\nexpected:\n{}\nactual:\n{said}",
+                output_matches(&step, &printed),
+                "{path}: {}\nexpected:\n{}\nactual:\n{printed}",
                 step.command,
                 step.shown.join("\n")
             );
@@ -303,9 +303,9 @@ impl Reader {
         assert!(!expected.is_empty(), "{path}: an example must show its output with `# prints`:\n{program}");
         fs::write(self.desk.folder.path().join("desk/example.py"), program)
             .expect("the directory is writable");
-        let said =
+        let printed =
             self.second.type_in("python3 example.py 2>example.err || { echo failed; cat example.err; }");
-        assert_eq!(said.lines().collect::<Vec<_>>(), expected, "{path}:\n{program}\n{said}");
+        assert_eq!(printed.lines().collect::<Vec<_>>(), expected, "{path}:\n{program}\n{printed}");
     }
 
     /// Stops the server with Ctrl-C.
@@ -356,15 +356,15 @@ fn a_quoted_argument_can_span_lines() {
 }
 
 #[test]
-fn only_what_differs_from_run_to_run_may_differ() {
+fn output_matching_ignores_only_wildcards_and_varying_numbers() {
     let step = |shown: &str| steps(&format!("$ x\n{shown}\n")).remove(0);
-    assert!(says_what_is_shown(&step("OK version 1798246914000000"), "OK version 17\n"));
-    assert!(!says_what_is_shown(&step("loaded 1000 keys"), "loaded 999 keys\n"));
-    assert!(says_what_is_shown(&step("{\"a\":1,...}"), "{\"a\":1,\"b\":2}"));
-    assert!(!says_what_is_shown(&step("{\"a\":1,...}"), "{\"a\":2,\"b\":2}"));
-    assert!(says_what_is_shown(&step("one\n...\nfour"), "one\ntwo\nthree\nfour"));
-    assert!(!says_what_is_shown(&step("one\n...\nfour"), "one\ntwo\nfour\nfive"));
-    assert!(!says_what_is_shown(&step("one"), "one\nan error"));
+    assert!(output_matches(&step("OK version 1798246914000000"), "OK version 17\n"));
+    assert!(!output_matches(&step("loaded 1000 keys"), "loaded 999 keys\n"));
+    assert!(output_matches(&step("{\"a\":1,...}"), "{\"a\":1,\"b\":2}"));
+    assert!(!output_matches(&step("{\"a\":1,...}"), "{\"a\":2,\"b\":2}"));
+    assert!(output_matches(&step("one\n...\nfour"), "one\ntwo\nthree\nfour"));
+    assert!(!output_matches(&step("one\n...\nfour"), "one\ntwo\nfour\nfive"));
+    assert!(!output_matches(&step("one"), "one\nan error"));
     let long = &steps("$ a \\\n    b\nc\n")[0];
     assert_eq!((long.command.as_str(), &long.shown[..]), ("a \\\n    b", &["c".to_owned()][..]));
 }

@@ -172,7 +172,7 @@ fn certificate_outside_the_name_constraints_is_not_written() {
 }
 
 #[test]
-fn renewal_does_not_inherit_the_short_life_of_the_old_ca() {
+fn renewal_does_not_inherit_the_short_validity_of_the_old_ca() {
     let service = Service::new("short-ca", 1);
     for line in [
         "authority short --expires 10d",

@@ -1,4 +1,4 @@
-//! Real `kritad` processes that are pointed at a directory which is not theirs: refused by name, and left as it was.
+//! `kritad` refuses a data directory that is not its own, explains why, and leaves it unchanged.
 
 #![allow(clippy::disallowed_methods, reason = "these tests look at real files")]
 
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use krita_tests::process::{Cluster, TestDirectory, command_path, free_ports, run, wait_until};
 
-/// Longer than a start waits for a lock.
+/// Longer than a starting node waits for the directory lock.
 const REFUSED_MAX: Duration = Duration::from_secs(60);
 
 /// Everything below a directory, with the content of files.
@@ -31,24 +31,24 @@ fn content(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     found
 }
 
-/// Starts node 1 on `directory`, which it refuses; what it says. Nothing in there changes.
+/// Starts node 1 on `directory`, asserts that it fails without changing anything, and returns its output.
 fn refused(cluster: &mut Cluster, directory: &Path) -> String {
     let own = cluster.data_directory(1).to_owned();
-    let log = own.parent().expect("it lies in the node's folder").join("test.log");
-    let said_before = fs::read_to_string(&log).unwrap().len();
+    let log = own.parent().expect("it is in the node's folder").join("test.log");
+    let printed_before = fs::read_to_string(&log).unwrap().len();
     let before = content(directory);
     cluster.set_data_directory(1, directory.to_owned());
     cluster.start_node(1);
-    let code = wait_until("the node gives up", REFUSED_MAX, || cluster.ended(1)).unwrap();
+    let code = wait_until("the node exits", REFUSED_MAX, || cluster.ended(1)).unwrap();
     cluster.set_data_directory(1, own);
-    let said = fs::read_to_string(&log).unwrap().split_off(said_before);
-    assert!(code.is_some_and(|code| code != 0), "it ends with an error: {code:?}: {said}");
+    let printed = fs::read_to_string(&log).unwrap().split_off(printed_before);
+    assert!(code.is_some_and(|code| code != 0), "it ends with an error: {code:?}: {printed}");
     assert!(content(directory) == before, "{} is as it was", directory.display());
-    said
+    printed
 }
 
 #[test]
-fn what_is_not_this_nodes_directory_is_refused_and_left_alone() {
+fn foreign_newer_or_corrupt_directory_is_refused_unchanged() {
     let mut cluster = Cluster::start(1);
     cluster.client(1, &["put", "key", "value"]).expect(0);
     assert_eq!(cluster.stop(1, Duration::from_secs(20)), Some(0));
@@ -57,26 +57,26 @@ fn what_is_not_this_nodes_directory_is_refused_and_left_alone() {
     let letters = own.with_file_name("letters");
     fs::create_dir(&letters).unwrap();
     fs::write(letters.join("mother.txt"), "dear mother").unwrap();
-    let said = refused(&mut cluster, &letters);
-    assert!(said.contains("mother.txt") && said.contains("letters"), "{said}");
+    let printed = refused(&mut cluster, &letters);
+    assert!(printed.contains("mother.txt") && printed.contains("letters"), "{printed}");
 
     let newer = own.with_file_name("newer");
     fs::create_dir(&newer).unwrap();
     let mut identity = fs::read(own.join("identity")).unwrap();
     identity[8] = 99;
     fs::write(newer.join("identity"), &identity).unwrap();
-    let said = refused(&mut cluster, &newer);
-    assert!(said.contains("format 99"), "{said}");
+    let printed = refused(&mut cluster, &newer);
+    assert!(printed.contains("format 99"), "{printed}");
 
     let garbled = own.with_file_name("garbled");
     fs::create_dir(&garbled).unwrap();
     identity[8] = 1;
     identity[25] ^= 1;
     fs::write(garbled.join("identity"), &identity).unwrap();
-    let said = refused(&mut cluster, &garbled);
-    assert!(said.contains("identity is corrupt"), "{said}");
+    let printed = refused(&mut cluster, &garbled);
+    assert!(printed.contains("identity is corrupt"), "{printed}");
 
-    // Its own directory still serves.
+    // The node still starts on its own directory.
     cluster.start_node(1);
     cluster.await_health(Duration::from_secs(30));
     assert_eq!(cluster.client(1, &["get", "key"]).expect(0).text(), "value");
@@ -89,15 +89,15 @@ fn a_directory_in_use_is_refused() {
     let directory = cluster.data_directory(1).to_owned();
     let lock = fs::File::open(directory.join("lock")).unwrap();
     lock.lock().unwrap();
-    let said = refused(&mut cluster, &directory);
-    assert!(said.contains("another kritad is using it"), "{said}");
+    let printed = refused(&mut cluster, &directory);
+    assert!(printed.contains("another kritad is using it"), "{printed}");
     lock.unlock().unwrap();
     cluster.start_node(1);
     cluster.await_health(Duration::from_secs(30));
 }
 
 #[test]
-fn a_start_that_is_refused_leaves_the_pid_file_alone() {
+fn refused_start_does_not_overwrite_the_pid_file() {
     let folder = TestDirectory::new("pid-file");
     let here = folder.path();
     let command = |name: &str| {

@@ -1,19 +1,19 @@
-//! What each format of the commands looks like, whatever they print.
+//! Checks of the commands' output formats, independent of the content.
 
-use krita_tests::process::Answer;
+use krita_tests::process::CommandResult;
 use serde_json::Value;
 
-/// All of them.
+/// All values of `--output`.
 pub(crate) const FORMATS: [&str; 5] = ["text", "table", "json", "yaml", "raw"];
 
-/// Looks whether what a command has printed is in the format that was asked for.
-pub(crate) fn is_in_format(name: &str, format: &str, answer: &Answer) {
+/// Asserts that a command's output is valid in the requested format.
+pub(crate) fn assert_format(name: &str, format: &str, answer: &CommandResult) {
     let text = answer.text();
     let what = format!("{program} -o {format}: {answer:?}", program = name);
     if answer.code != Some(0) && text.is_empty() {
         return assert!(!answer.stderr.is_empty(), "a refusal has a reason: {what}");
     }
-    // A write that was acknowledged has nothing to add in raw form.
+    // A successful write prints nothing in the raw format.
     assert!(
         !text.is_empty() || (format == "raw" && ["put", "patch", "touch", "delete"].contains(&name)),
         "{what}"

@@ -1,15 +1,15 @@
 //! The example of the Rust client, run on a real cluster of three nodes with TLS.
 
-#![allow(clippy::disallowed_methods, reason = "this test speaks to real processes")]
+#![allow(clippy::disallowed_methods, reason = "this test uses real processes")]
 
 use krita_tests::process::Cluster;
 
-#[allow(dead_code, reason = "its main function is for people")]
+#[allow(dead_code, reason = "the test does not call its main function")]
 #[path = "../../../clients/rust/examples/front_page.rs"]
 mod example;
 
 #[test]
-fn the_example_of_the_front_page_runs() {
+fn rust_front_page_example_runs() {
     let cluster = Cluster::start_automatic(3);
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime starts");

@@ -1,28 +1,28 @@
-//! Gossip between real processes: a node that is killed is found dead by the others, one that stops has left, and one
-//! that comes back is alive.
+//! Gossip between real processes: the other nodes report a killed node as dead, a stopped one as left, and a restarted
+//! one as alive.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 use std::time::Duration;
 
 use krita_tests::process::{Cluster, Stopwatch, wait_until};
 use kritaclient::blocking::Client;
 
-/// What it takes in virtual time is 5 s; a machine that runs other tests beside this one may need more.
+/// Detection takes 5 s in the simulator, but longer on a busy machine.
 const DEAD_MAX: Duration = Duration::from_secs(60);
 
 /// How long a node that stops may take.
 const STOP_MAX: Duration = Duration::from_secs(60);
 
-/// Waits until all `tellers` call the node so.
-fn await_state(cluster: &Cluster, client: &Client, tellers: &[u16], node: u16, wanted: &str) -> Duration {
+/// Waits until all `observers` report `node` in the state `wanted`.
+fn await_state(cluster: &Cluster, client: &Client, observers: &[u16], node: u16, wanted: &str) -> Duration {
     let since = Stopwatch::start();
     let mut last = Vec::new();
     let reached = wait_until("gossip knows", DEAD_MAX, || {
-        last = tellers
+        last = observers
             .iter()
-            .map(|teller| {
-                let status = client.node_status(&cluster.address(*teller)).ok()?;
+            .map(|observer| {
+                let status = client.node_status(&cluster.address(*observer)).ok()?;
                 let mut seen = status.sightings.into_iter();
                 seen.find(|sighting| sighting.node_number == u32::from(node)).map(|sighting| sighting.state)
             })
@@ -34,13 +34,13 @@ fn await_state(cluster: &Cluster, client: &Client, tellers: &[u16], node: u16, w
 }
 
 #[test]
-fn a_killed_node_is_dead_a_stopped_one_has_left_and_both_come_back() {
+fn gossip_tracks_killed_stopped_and_restarted_nodes() {
     let mut cluster = Cluster::start(3);
     let client = Client::connect(cluster.client_options()).expect("the cluster serves");
     for node in cluster.numbers() {
         await_state(&cluster, &client, &[1, 2, 3], node, "alive");
     }
-    // Nodes are numbered by their addresses, and so are these.
+    // Nodes are numbered in address order, so their numbers match those of the test.
     cluster.kill(3);
     let dead_after = await_state(&cluster, &client, &[1, 2], 3, "dead");
     println!("dead after {dead_after:?}");

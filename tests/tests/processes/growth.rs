@@ -1,14 +1,14 @@
-//! Real processes: three nodes become five and three again, while clients write and nodes are killed. No write is lost,
-//! and everybody has an even share. One node is let go by `kritactl`, the other over REST.
+//! A real cluster grows from three nodes to five and shrinks again, while clients write and nodes are killed. No write
+//! is lost, and the replicas are balanced. One node is decommissioned with `kritactl`, the other over REST.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use krita_tests::process::{Cluster, Ending, wait_until};
+use krita_tests::process::{Cluster, StopOnDrop, wait_until};
 use krita_tests::rest::Rest;
 use kritaclient::Error;
 use kritaclient::admin::node_of_replica;
@@ -17,16 +17,16 @@ use kritaclient::v1::MetaSnapshot;
 
 const SHARDS: u32 = 20;
 
-/// What has to move: keys, and bytes of each.
+/// The number and size of the values that must move.
 const COLD_KEYS: u32 = 1_000;
 const COLD_BYTES: usize = 4_000;
 
 const WRITERS: usize = 4;
 
-/// It takes seconds; a machine with much else to do may need far longer.
+/// It normally takes seconds, but far longer on a busy machine.
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// Replicas of data on each member.
+/// The number of data replicas on each member.
 fn shares(state: &MetaSnapshot) -> BTreeMap<u32, usize> {
     let mut shares: BTreeMap<u32, usize> =
         state.members.iter().map(|member| (member.node_number, 0)).collect();
@@ -36,11 +36,11 @@ fn shares(state: &MetaSnapshot) -> BTreeMap<u32, usize> {
     shares
 }
 
-/// Waits until so many members have an even share each, and nothing moves any more.
+/// Waits until the cluster has `members` members with balanced replicas, and no job is running.
 fn await_shares(client: &Client, members: usize) -> BTreeMap<u32, usize> {
     let even = 3.0 * f64::from(SHARDS) / members as f64;
     let mut last = None;
-    let settled = wait_until("everybody has an even share", LIMIT, || {
+    let settled = wait_until("the replicas are balanced", LIMIT, || {
         last = client.read_cluster(false).ok();
         let (state, shares) = (last.as_ref()?, shares(last.as_ref()?));
         let is_even = shares.values().all(|share| (*share as f64 - even).abs() <= even / 10.0);
@@ -51,8 +51,8 @@ fn await_shares(client: &Client, members: usize) -> BTreeMap<u32, usize> {
     settled.unwrap_or_else(|error| panic!("{error}: {:?}", last.as_ref().map(shares)))
 }
 
-/// Writes growing numbers to a key of its own until it is told to stop. Returns the last that was acknowledged, and the
-/// last that may have been written.
+/// Writes increasing numbers to `key` until `is_over` is set. Returns the last acknowledged number and the last
+/// attempted one.
 fn write_on(client: &Client, key: &str, is_over: &AtomicBool) -> (u64, u64) {
     let (mut certain, mut tried) = (0, 0);
     while !is_over.load(Ordering::Relaxed) {
@@ -67,9 +67,9 @@ fn write_on(client: &Client, key: &str, is_over: &AtomicBool) -> (u64, u64) {
 }
 
 #[test]
-fn three_nodes_become_five_and_three_again_under_load_and_kills() {
+fn cluster_grows_and_shrinks_under_load_and_kills() {
     let mut cluster = Cluster::start_empty(3, 5, SHARDS);
-    let client = Client::connect(cluster.client_options()).expect("it serves");
+    let client = Client::connect(cluster.client_options()).expect("the cluster is available");
     let cold = |number: u32| (format!("cold-{number}"), format!("{number}/").repeat(COLD_BYTES / 5));
     let pairs: Vec<_> = (0..COLD_KEYS).map(cold).map(|(key, value)| (key.into(), value.into())).collect();
     for written in client.put_many(pairs) {
@@ -77,11 +77,11 @@ fn three_nodes_become_five_and_three_again_under_load_and_kills() {
     }
     let is_over = AtomicBool::new(false);
     let written: Vec<(u64, u64)> = thread::scope(|scope| {
-        let ending = Ending(&is_over);
+        let stop = StopOnDrop(&is_over);
         let writers: Vec<_> = (0..WRITERS)
             .map(|writer| {
                 let (options, is_over) = (cluster.client_options(), &is_over);
-                let client = Client::connect(options).expect("it serves");
+                let client = Client::connect(options).expect("the cluster is available");
                 scope.spawn(move || write_on(&client, &format!("writer-{writer}"), is_over))
             })
             .collect();
@@ -113,7 +113,7 @@ fn three_nodes_become_five_and_three_again_under_load_and_kills() {
 
         cluster.control(1, &["node", "decommission", "node4", "--yes"]).expect(0);
         let rest = Rest::of(&cluster, 1);
-        let begun = wait_until("the other is let go over REST", LIMIT, || {
+        let begun = wait_until("node5 is decommissioned over REST", LIMIT, || {
             let answer = rest.call("POST", "/v1/nodes/node5/decommission", &[], b"");
             (answer.status == 200).then_some(())
         });
@@ -121,11 +121,11 @@ fn three_nodes_become_five_and_three_again_under_load_and_kills() {
         cluster.kill(3);
         cluster.start_node(3);
         println!("three nodes share {:?}", await_shares(&client, 3));
-        drop(ending);
+        drop(stop);
         writers.into_iter().map(|writer| writer.join().expect("it does not panic")).collect()
     });
     println!("acknowledged and tried: {written:?}");
-    // A node that was let go says so, now and after a restart, and points its clients to the others.
+    // A decommissioned node reports that it was removed, also after a restart.
     for is_restarted in [false, true] {
         if is_restarted {
             cluster.kill(4);
@@ -133,7 +133,7 @@ fn three_nodes_become_five_and_three_again_under_load_and_kills() {
         }
         let rest = Rest::of(&cluster, 4);
         let removed = wait_until("it knows that it was removed", LIMIT, || {
-            // One that is just starting refuses connections.
+            // A starting node refuses connections.
             let answer = rest.connect().and_then(|mut node| node.call("GET", "/readyz", &[], b"")).ok()?;
             (answer.status == 503 && answer.json()["state"] == "removed").then_some(())
         });
@@ -145,7 +145,7 @@ fn three_nodes_become_five_and_three_again_under_load_and_kills() {
         }
     }
     for (writer, (certain, tried)) in written.into_iter().enumerate() {
-        let found = client.get(format!("writer-{writer}")).expect("read").expect("it is there").value;
+        let found = client.get(format!("writer-{writer}")).expect("read").expect("it exists").value;
         let number: u64 = String::from_utf8_lossy(&found).parse().expect("a number");
         assert!((certain..=tried).contains(&number), "{number} is not of {certain} to {tried}");
         assert!(certain > 0, "it wrote");

@@ -1,10 +1,10 @@
-//! Stock gRPC clients, and hostile HTTP, on a real cluster of three nodes with TLS: Python's `grpcio` and Node's
-//! `@grpc/grpc-js` as their registries give them, and raw sockets.
+//! Stock gRPC clients and malformed HTTP against a real cluster of three nodes with TLS. The clients are Python's
+//! `grpcio`, Node's `@grpc/grpc-js` and raw sockets.
 //!
-//! What comes from PyPI and npm is fetched once and kept in `target/grpc-clients`; where it cannot be had, the part
-//! that needs it says `SKIP` and why.
+//! The PyPI and npm packages are downloaded once and cached in `target/grpc-clients`. If one is unavailable, the part
+//! that needs it prints `SKIP` and the reason.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 mod examples;
 
@@ -16,13 +16,13 @@ use std::process::{Command, Stdio};
 use krita_tests::process::Cluster;
 use krita_tests::source::{root, target};
 
-/// What the Python client is made of. Newer ones work as well; these are known to.
+/// The packages of the Python client, in versions that are known to work.
 const PYTHON_PACKAGES: [&str; 4] =
     ["grpcio-tools~=1.76", "grpcio-status", "grpcio-reflection", "grpcio-health-checking"];
 
 const NODE_PACKAGES: [&str; 2] = ["@grpc/grpc-js@1", "@grpc/proto-loader@0.8"];
 
-/// How much a failure repeats of what a client said.
+/// How many lines of a client's output a failure shows.
 const LAST_LINES: usize = 12;
 
 /// The published .proto files that clients need.
@@ -32,7 +32,7 @@ fn tools() -> PathBuf {
     target().join("grpc-clients")
 }
 
-/// Runs a command to its end; what it said, if it failed.
+/// Runs a command to completion. The error contains its stderr.
 fn run(command: &mut Command) -> Result<(), String> {
     let output = command.stdin(Stdio::null()).output().map_err(|error| format!("{command:?}: {error}"))?;
     match output.status.success() {
@@ -41,27 +41,27 @@ fn run(command: &mut Command) -> Result<(), String> {
     }
 }
 
-/// Makes something once: into a fresh folder, which gets its name when it is whole.
-fn made_once(name: &str, make: impl FnOnce(&Path) -> Result<(), String>) -> Result<PathBuf, String> {
-    let whole = tools().join(name);
-    if whole.exists() {
-        return Ok(whole);
+/// Creates a cached directory once. It is built under a temporary name and renamed when complete.
+fn cached_directory(name: &str, make: impl FnOnce(&Path) -> Result<(), String>) -> Result<PathBuf, String> {
+    let complete = tools().join(name);
+    if complete.exists() {
+        return Ok(complete);
     }
     let fresh = tools().join(format!("{name}-{}", std::process::id()));
     std::fs::create_dir_all(&fresh).map_err(|error| error.to_string())?;
     let made = make(&fresh);
-    let made = made.and_then(|()| std::fs::rename(&fresh, &whole).map_err(|error| error.to_string()));
+    let made = made.and_then(|()| std::fs::rename(&fresh, &complete).map_err(|error| error.to_string()));
     if made.is_err() {
-        // Nothing depends on the half of it.
+        // Remove the partial directory.
         let _ = std::fs::remove_dir_all(&fresh);
     }
-    // Another test may have been faster.
-    made.or_else(|error| whole.exists().then_some(()).ok_or(error)).map(|()| whole)
+    // Another test may have created it first.
+    made.or_else(|error| complete.exists().then_some(()).ok_or(error)).map(|()| complete)
 }
 
 /// The folder of installed Python packages.
 pub(crate) fn python_packages() -> Result<PathBuf, String> {
-    made_once("python", |folder| pip_install(folder, &PYTHON_PACKAGES))
+    cached_directory("python", |folder| pip_install(folder, &PYTHON_PACKAGES))
 }
 
 fn pip_install(folder: &Path, packages: &[&str]) -> Result<(), String> {
@@ -72,7 +72,7 @@ fn pip_install(folder: &Path, packages: &[&str]) -> Result<(), String> {
 
 /// The folder of installed Node packages.
 fn node_packages() -> Result<PathBuf, String> {
-    let folder = made_once("node", |folder| {
+    let folder = cached_directory("node", |folder| {
         let mut npm = Command::new("npm");
         npm.args(["install", "--silent", "--no-audit", "--no-fund", "--ignore-scripts", "--prefix"]);
         run(npm.arg(folder).args(NODE_PACKAGES))
@@ -96,32 +96,32 @@ fn names(cluster: &Cluster) -> [String; 3] {
     [ca, cluster.token().to_owned(), cluster.cluster_name().to_owned()]
 }
 
-/// Runs a client; in the end it says `done`. It can print `kill N` or `start N` to have a node killed or started, and
-/// then reads a line. `kill` alone kills the last node.
+/// Runs a client, which must print `done` at the end. To have a node killed or started, it prints `kill N` or `start N`
+/// and then waits for a line on stdin. `kill` alone kills the last node.
 pub(crate) fn drive(cluster: &mut Cluster, mut command: Command) {
-    // Both of its voices in one: what went wrong belongs into this test's own words, which a summary repeats.
+    // Merge stdout and stderr, so that the failure message in the test summary includes the client's error.
     let (reader, writer) = std::io::pipe().expect("a pipe");
     command.stdin(Stdio::piped()).stdout(writer.try_clone().expect("a second end")).stderr(writer);
     let mut child = command.spawn().expect("the client starts");
-    // It holds ends of the pipe, which would never close.
+    // The command holds the write ends of the pipe, which must close for the reader to finish.
     drop(command);
-    let mut words = child.stdin.take().expect("it is piped");
-    let mut said = Vec::new();
+    let mut stdin = child.stdin.take().expect("it is piped");
+    let mut printed = Vec::new();
     for line in BufReader::new(reader).lines() {
         let line = line.expect("clients speak UTF-8");
         println!("{line}");
-        if obey(cluster, &line) {
-            words.write_all(b"\n").expect("the client listens");
+        if execute_request(cluster, &line) {
+            stdin.write_all(b"\n").expect("the client listens");
         }
-        said.push(line);
+        printed.push(line);
     }
     let status = child.wait().expect("a child can be awaited");
-    let end = &said[said.len().saturating_sub(LAST_LINES)..];
-    assert!(status.success() && said.iter().any(|line| line == "done"), "{status}: {end:#?}");
+    let end = &printed[printed.len().saturating_sub(LAST_LINES)..];
+    assert!(status.success() && printed.iter().any(|line| line == "done"), "{status}: {end:#?}");
 }
 
-/// Carries out a line of a client, and returns whether it was a command.
-fn obey(cluster: &mut Cluster, line: &str) -> bool {
+/// Executes a `kill` or `start` line from a client. Returns false for any other line.
+fn execute_request(cluster: &mut Cluster, line: &str) -> bool {
     let (verb, node) = line.split_once(' ').unwrap_or((line, "3"));
     match (verb, node.parse()) {
         ("kill", Ok(node)) => cluster.kill(node),
@@ -131,14 +131,14 @@ fn obey(cluster: &mut Cluster, line: &str) -> bool {
     true
 }
 
-pub(crate) fn is_there(program: &str) -> bool {
+pub(crate) fn is_installed(program: &str) -> bool {
     run(Command::new(program).arg("--version")).is_ok()
 }
 
-/// One cluster for all of it: starting one takes longer than any part.
+/// All parts share one cluster, because starting it takes longer than any of them.
 #[test]
-fn stock_clients_are_served_and_hostile_ones_disturb_nobody() {
-    if !is_there("python3") {
+fn stock_grpc_clients_work_and_malformed_http_is_rejected() {
+    if !is_installed("python3") {
         return println!("SKIP: there is no python3");
     }
     let mut cluster = Cluster::start_automatic(3);
@@ -154,7 +154,7 @@ fn stock_clients_are_served_and_hostile_ones_disturb_nobody() {
     examples::generated_python_client_works(&mut cluster);
 
     match packages {
-        Err(reason) => println!("SKIP: the client for Node.js cannot be had: {reason}"),
+        Err(reason) => println!("SKIP: the client for Node.js is unavailable: {reason}"),
         Ok(packages) => {
             let mut client = Command::new("node");
             client.arg(root().join("tests/node/grpc_client.js")).arg(packages);
@@ -163,9 +163,9 @@ fn stock_clients_are_served_and_hostile_ones_disturb_nobody() {
         }
     }
 
-    // Last: it kills a node.
+    // This runs last, because it kills a node.
     match python_packages() {
-        Err(reason) => println!("SKIP: the client for Python cannot be had: {reason}"),
+        Err(reason) => println!("SKIP: the client for Python is unavailable: {reason}"),
         Ok(packages) => {
             let stubs = tools().join("stubs");
             std::fs::create_dir_all(&stubs).expect("target is writable");

@@ -1,7 +1,7 @@
 //! Health probes on real nodes: `/readyz` follows what the node can serve, and `/healthz` agrees with
 //! `kritactl status`.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use krita_tests::rest::{Response, Rest};
 use kritaclient::blocking::Client;
 use serde_json::json;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// Probes until the node responds as wanted. A starting node refuses connections.
 fn await_probe(node: &Rest, target: &str, is_wanted: impl Fn(&Response) -> bool) -> Response {
     let probe = || node.connect().and_then(|mut connection| connection.call("GET", target, &[], b"")).ok();
-    wait_until(target, PATIENCE, || probe().filter(&is_wanted)).unwrap_or_else(|error| panic!("{error}"))
+    wait_until(target, WAIT_MAX, || probe().filter(&is_wanted)).unwrap_or_else(|error| panic!("{error}"))
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn survivors_stay_ready_with_two_of_five_nodes_down() {
 
     // The node's own state shows that shards have lost their quorum.
     let shows_loss = |node: &Rest| node.get("/readyz").json()["state"] != "serving";
-    wait_until("a shard has no leader", PATIENCE, || survivors.iter().any(shows_loss).then_some(()))
+    wait_until("a shard has no leader", WAIT_MAX, || survivors.iter().any(shows_loss).then_some(()))
         .unwrap_or_else(|error| panic!("{error}"));
     for node in &survivors {
         await_probe(node, "/readyz", |answer| answer.status == 200);

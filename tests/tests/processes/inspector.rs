@@ -1,7 +1,7 @@
-//! `kritactl debug` as a command: its output over small logs, its exit codes, and that it leaves everything as it was.
+//! `kritactl debug` on small logs: its output, its exit codes, and that it changes no file.
 //!
-//! The logs are made by the store in the simulator from a fixed seed. The following writes what the commands print
-//! now to `tests/golden/inspector`; read the difference before keeping it:
+//! The store writes the logs in the simulator, from a fixed seed. To regenerate `tests/golden/inspector`, run this
+//! command and review the diff:
 //! `KRITA_REWRITE=1 cargo test -p krita-tests --test processes inspector::`.
 
 #![allow(
@@ -20,13 +20,13 @@ use krita_engine::{
     ShardId, Store, Term, open, value_checksum,
 };
 use krita_runtime::sim::{SimRuntime, Simulation, SimulationOptions};
-use krita_tests::process::{Answer, Cluster, TestDirectory, command_path, run};
+use krita_tests::process::{Cluster, CommandResult, TestDirectory, command_path, run};
 
-const DAMAGED: i32 = 11;
+const CORRUPT: i32 = 11;
 const SHARD: ShardId = ShardId(1);
 
-/// Lays a small log out in a folder `log-000` of a fresh directory.
-fn laid_out() -> TestDirectory {
+/// Writes a small log to `log-000` in a fresh directory.
+fn sample_log() -> TestDirectory {
     let simulation = Simulation::new(7, SimulationOptions::default());
     let host = simulation.add_host("node1");
     simulation.block_on(host, |runtime| async move {
@@ -105,12 +105,12 @@ async fn delete(store: &Store<SimRuntime>, index: u64, key: &'static str) {
     store.apply(SHARD, Index(index), vec![Change::Delete { key: Bytes::from_static(key.as_bytes()) }]);
 }
 
-fn kritactl(directory: &Path, arguments: &str) -> Answer {
+fn kritactl(directory: &Path, arguments: &str) -> CommandResult {
     let mut command = Command::new(command_path("kritactl"));
     run(command.current_dir(directory).args(arguments.split_whitespace()), &[])
 }
 
-/// The first file of the log whose name begins like this.
+/// The first file of the log whose name starts with `prefix`.
 fn file(directory: &Path, prefix: &str) -> String {
     let entries = fs::read_dir(directory.join("log-000")).unwrap();
     let names = entries.map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned());
@@ -130,8 +130,8 @@ fn golden(name: &str, found: &str) {
 }
 
 #[test]
-fn the_output_is_the_golden_one() {
-    let directory = laid_out();
+fn debug_output_matches_the_golden_files() {
+    let directory = sample_log();
     let path = directory.path();
     let manifest = file(path, "manifest-");
     let run_file = file(path, "run-");
@@ -152,30 +152,30 @@ fn the_output_is_the_golden_one() {
 }
 
 #[test]
-fn damage_has_its_own_exit_code_and_its_place() {
-    let directory = laid_out();
+fn corruption_is_reported_with_its_exit_code_and_offset() {
+    let directory = sample_log();
     let path = directory.path();
     let segment = path.join("log-000/segment-1");
     let mut bytes = fs::read(&segment).unwrap();
     bytes[8_192 + 100] ^= 1;
     fs::write(&segment, &bytes).unwrap();
     for command in ["debug log .", "debug log log-000", "debug segment log-000/segment-1"] {
-        let answer = kritactl(path, command).expect(DAMAGED);
+        let answer = kritactl(path, command).expect(CORRUPT);
         let text = answer.text();
         let line = text.lines().find(|line| line.starts_with("DAMAGE ")).unwrap_or_else(|| panic!("{text}"));
         assert!(line.starts_with("DAMAGE segment-1 byte 8"), "{line}");
         assert!(text.ends_with("damaged in 1 place"), "{text}");
-        let answer = kritactl(path, &format!("{command} -o json")).expect(DAMAGED);
+        let answer = kritactl(path, &format!("{command} -o json")).expect(CORRUPT);
         let report: serde_json::Value = serde_json::from_slice(&answer.stdout).unwrap();
         assert_eq!((&report["sound"], &report["damages"]), (&false.into(), &1.into()));
         assert_eq!(report["findings"][0]["file"], "segment-1");
     }
-    assert_eq!(fs::read(&segment).unwrap(), bytes, "nothing is mended");
+    assert_eq!(fs::read(&segment).unwrap(), bytes, "the file is not repaired");
 }
 
 #[test]
-fn what_cannot_be_read_is_a_failure_with_its_name() {
-    let directory = laid_out();
+fn unreadable_input_fails_and_is_named() {
+    let directory = sample_log();
     let path = directory.path();
     fs::create_dir(path.join("empty")).unwrap();
     for (arguments, code, message) in [
@@ -200,7 +200,7 @@ fn what_cannot_be_read_is_a_failure_with_its_name() {
 
 #[test]
 fn a_directory_in_use_is_refused_unless_forced() {
-    let directory = laid_out();
+    let directory = sample_log();
     let path = directory.path();
     let lock = fs::File::create(path.join("lock")).unwrap();
     kritactl(path, "debug log log-000").expect(0);
@@ -214,13 +214,13 @@ fn a_directory_in_use_is_refused_unless_forced() {
 }
 
 #[test]
-fn the_files_of_a_real_node_are_sound_once_it_has_stopped() {
+fn log_of_a_killed_or_stopped_node_is_intact() {
     let mut cluster = Cluster::start(1);
     for number in 0..20 {
         cluster.client(1, &["put", &format!("key-{number}"), "value"]).expect(0);
     }
     let data = cluster.data_directory(1).to_owned();
-    let folder = data.parent().expect("it lies in the node's folder").to_owned();
+    let folder = data.parent().expect("it is in the node's folder").to_owned();
     let answer = kritactl(&folder, "debug log data").expect(1);
     assert!(answer.stderr.contains("is in use by a running node"), "{}", answer.stderr);
     cluster.kill(1);

@@ -1,7 +1,7 @@
-//! A cluster that grows, on real processes: one node takes in two others, and has them hold what it holds, so that it
-//! is not missed when it dies. Nobody says more than where the one node is.
+//! Two nodes join a real one-node cluster, given only its address. They receive replicas of all data, so the cluster
+//! survives the loss of the first node.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 use std::time::Duration;
 
@@ -9,12 +9,12 @@ use krita_tests::process::{Cluster, wait_until};
 use kritaclient::blocking::Client;
 use kritaclient::v1::MetaSnapshot;
 
-/// Shards with data; each gets two replicas more.
+/// The number of data shards. Each gains two replicas.
 const SHARDS: u32 = 8;
 
 const KEYS: u32 = 200;
 
-/// It takes seconds; a machine with much else to do may need far longer.
+/// It normally takes seconds, but far longer on a busy machine.
 const LIMIT: Duration = Duration::from_secs(120);
 
 /// How many replicas of each shard vote.
@@ -23,17 +23,17 @@ fn voters(state: &MetaSnapshot) -> Vec<usize> {
     state.shards.iter().map(|shard| voters(&shard.roles)).collect()
 }
 
-/// The number of the role in a map.
+/// The code of the voter role in the shard map.
 const VOTER: u8 = 1;
 
 #[test]
-fn a_cluster_of_one_grows_to_three_and_does_not_miss_the_first() {
+fn cluster_grows_to_three_nodes_and_survives_losing_the_first() {
     let mut cluster = Cluster::start_empty(1, 3, SHARDS);
-    let client = Client::connect(cluster.client_options()).expect("it serves");
+    let client = Client::connect(cluster.client_options()).expect("the cluster is available");
     for number in 0..KEYS {
         client.put(format!("key-{number}"), format!("value {number}")).expect("written");
     }
-    assert_eq!(voters(&client.read_cluster(false).expect("told")), [1; 1 + SHARDS as usize]);
+    assert_eq!(voters(&client.read_cluster(false).expect("the state is readable")), [1; 1 + SHARDS as usize]);
     cluster.add_node();
     cluster.add_node();
     let mut last = None;
@@ -42,7 +42,7 @@ fn a_cluster_of_one_grows_to_three_and_does_not_miss_the_first() {
         (voters(last.as_ref()?) == [3; 1 + SHARDS as usize]).then_some(())
     });
     grown.unwrap_or_else(|error| panic!("{error}: {last:?}"));
-    let client = Client::connect(cluster.client_options()).expect("it serves");
+    let client = Client::connect(cluster.client_options()).expect("the cluster is available");
     cluster.await_equal_replicas(&client, LIMIT);
     cluster.await_health(LIMIT);
 
@@ -56,7 +56,7 @@ fn a_cluster_of_one_grows_to_three_and_does_not_miss_the_first() {
     }
     client.put("after", "it").expect("the others are a quorum");
 
-    // A node that joined knows after a restart who it is, also where nobody is there who formed the cluster.
+    // A node that joined remembers its membership after a restart, even while the founding node is down.
     cluster.kill(2);
     cluster.start_node(2);
     let served = wait_until("it serves again", LIMIT, || client.get("after").ok().flatten());

@@ -1,9 +1,9 @@
-//! Real processes that are killed under load, driven by the Rust client: a leader of a busy cluster again and again,
-//! and all nodes at once behind a large load of text.
+//! Kills real processes under load from the Rust client: the leaders of a busy cluster one after another, and all nodes
+//! at once after a bulk load.
 //!
 //! The ordinary suite kills six leaders; `KRITA_LONG=1` makes it twenty.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,39 +15,40 @@ use bytes::Bytes;
 use krita_proto::routing::shard_of;
 use krita_tests::history::{Action, Condition, History, OperationId, Outcome, Recorder};
 use krita_tests::linearizability::{Verdict, check};
-use krita_tests::process::{Cluster, Ending, Stopwatch, wait_until};
+use krita_tests::process::{Cluster, StopOnDrop, Stopwatch, wait_until};
 use krita_tests::source::files;
 use kritaclient::blocking::Client;
 use kritaclient::{Entry, Error, MemberHealth, WriteOptions};
 
-/// Within what writes go on when one of three nodes has died; `clusters/failover.rs` holds it, in virtual time.
+/// The target time for writes to resume after one of three nodes dies. `clusters/failover.rs` enforces it in virtual
+/// time.
 const RESUME_MAX: Duration = Duration::from_secs(3);
 
-/// By then they go on also on a machine that has more to do than to run this test.
+/// The bound that this test enforces, which allows for a busy machine.
 const RESUME_TOLERATED: Duration = Duration::from_secs(15);
 
-/// Within what a node that was started again has caught up, on a busy machine.
+/// How long a restarted node may take to catch up on a busy machine.
 const HEALTH_MAX: Duration = Duration::from_secs(60);
 
-/// Keys of the load of text.
+/// The number of keys in the bulk load.
 const TEXT_KEYS: usize = 100_000;
 
-/// Shards of a cluster, unless it is told otherwise.
+/// The number of shards that `Cluster::start` creates.
 const SHARDS: u32 = 64;
 
-/// Threads that work through the kills, each an operation at a time.
+/// The threads that read and write during the kills, each with one operation at a time.
 const WORKERS: u64 = 8;
 
-/// Threads that count.
+/// The threads that increment the counters.
 const COUNTERS: u64 = 3;
 
-/// Keys that the workers share: few, so that they meet.
+/// The workers share few keys, so that they conflict.
 const KEYS: usize = 20;
 
 /// Writes that the survivors acknowledge before the killed node comes back.
 const WRITES_WITHOUT_THE_NODE: u64 = 300;
 
-/// How often a leader is killed: as often as the ordinary suite has time for, or more with `KRITA_LONG=1`.
+/// The number of leader kills, which is higher with `KRITA_LONG=1`.
 fn kills() -> usize {
     let long = std::env::var("KRITA_LONG").is_ok_and(|value| value == "1");
     if long { 20 } else { 6 }
@@ -73,10 +74,10 @@ fn await_health(client: &Client) {
         last = Some(health);
         healthy
     });
-    healthy.unwrap_or_else(|error| panic!("{error}; the last answer: {last:?}"));
+    healthy.unwrap_or_else(|error| panic!("{error}; the last result: {last:?}"));
 }
 
-/// Waits until all replicas of each shard have applied the same entries, and asserts that they hold the same.
+/// Waits until all replicas of each shard have applied the same entries, and asserts that their state hashes are equal.
 fn assert_replicas_become_equal(cluster: &Cluster, client: &Client) {
     let mut last = BTreeMap::new();
     let equal = wait_until("all replicas have applied the same", HEALTH_MAX, || {
@@ -101,7 +102,7 @@ fn assert_replicas_become_equal(cluster: &Cluster, client: &Client) {
     assert!(differing.is_empty(), "replicas differ: {differing:?}");
 }
 
-/// This many lines of the project's own files, each under a key of its own; from the first file again when they end.
+/// Returns `count` lines of the project's source files, each under its own key. The files repeat if necessary.
 fn real_text(count: usize) -> Vec<(Bytes, Bytes)> {
     let files = files(&[".rs", ".md", ".proto", ".toml", ".lock"]);
     let lines: Vec<(&str, &str)> =
@@ -114,7 +115,7 @@ fn real_text(count: usize) -> Vec<(Bytes, Bytes)> {
 }
 
 #[test]
-fn a_large_load_of_text_survives_the_death_of_all_nodes() {
+fn bulk_load_survives_killing_all_nodes() {
     const PAIRS_AT_ONCE: usize = 5_000;
     let mut cluster = Cluster::start(3);
     let pairs = real_text(TEXT_KEYS);
@@ -122,12 +123,12 @@ fn a_large_load_of_text_survives_the_death_of_all_nodes() {
     let loader = client(&cluster);
     let watch = Stopwatch::start();
     let mut versions = Vec::new();
-    for piece in pairs.chunks(PAIRS_AT_ONCE) {
-        let written = loader.put_many(piece.to_vec()).into_iter();
+    for chunk in pairs.chunks(PAIRS_AT_ONCE) {
+        let written = loader.put_many(chunk.to_vec()).into_iter();
         versions.extend(written.map(|result| result.unwrap_or_else(|error| panic!("{error}")).version));
     }
     let loaded = watch.elapsed();
-    // Right behind the last acknowledgement, all at once.
+    // Kill all nodes immediately after the last acknowledgement.
     for node in cluster.numbers() {
         cluster.kill(node);
     }
@@ -141,9 +142,9 @@ fn a_large_load_of_text_survives_the_death_of_all_nodes() {
     await_health(&reader);
     let recovered = down.elapsed();
     let watch = Stopwatch::start();
-    for (piece, versions) in pairs.chunks(PAIRS_AT_ONCE).zip(versions.chunks(PAIRS_AT_ONCE)) {
-        let keys = piece.iter().map(|(key, _)| key.clone()).collect();
-        for (((key, value), version), found) in piece.iter().zip(versions).zip(reader.get_many(keys)) {
+    for (chunk, versions) in pairs.chunks(PAIRS_AT_ONCE).zip(versions.chunks(PAIRS_AT_ONCE)) {
+        let keys = chunk.iter().map(|(key, _)| key.clone()).collect();
+        for (((key, value), version), found) in chunk.iter().zip(versions).zip(reader.get_many(keys)) {
             let expected = Entry { value: value.clone(), version: *version };
             assert_eq!(found, Ok(Some(expected)), "{key:?}");
         }
@@ -160,8 +161,8 @@ fn a_large_load_of_text_survives_the_death_of_all_nodes() {
     );
 }
 
-/// What all threads of the busy cluster share.
-struct Scene {
+/// The state that all client threads share.
+struct Workload {
     clients: Vec<Client>,
     keys: Vec<String>,
     recorder: Recorder,
@@ -170,7 +171,7 @@ struct Scene {
     tally: Tally,
 }
 
-/// How operations ended.
+/// The number of operations with each outcome.
 #[derive(Default)]
 struct Tally {
     reads: AtomicU64,
@@ -201,7 +202,7 @@ impl Tally {
         )
     }
 
-    /// What an error says of a write; a read that fails certainly had no effect.
+    /// Counts an error and converts it to a history outcome.
     ///
     /// # Panics
     /// If no kill explains the error.
@@ -224,7 +225,7 @@ impl Tally {
     }
 }
 
-/// A stream of choices; nothing depends on which ones.
+/// A pseudo-random generator. The test does not depend on its sequence.
 struct Choices(u64);
 
 impl Choices {
@@ -235,9 +236,9 @@ impl Choices {
     }
 }
 
-/// One thread at work; it has one operation under way at a time.
+/// One client thread, with one operation in flight at a time.
 struct Worker<'a> {
-    scene: &'a Scene,
+    workload: &'a Workload,
     client: Client,
     number: u64,
     values: u64,
@@ -245,14 +246,14 @@ struct Worker<'a> {
 }
 
 impl<'a> Worker<'a> {
-    fn new(scene: &'a Scene, number: u64) -> Self {
-        let client = scene.clients[number as usize % scene.clients.len()].clone();
-        Self { scene, client, number, values: 0, choices: Choices(number) }
+    fn new(workload: &'a Workload, number: u64) -> Self {
+        let client = workload.clients[number as usize % workload.clients.len()].clone();
+        Self { workload, client, number, values: 0, choices: Choices(number) }
     }
 
     fn work(mut self) {
-        while !self.scene.is_done.load(Ordering::Relaxed) {
-            let key = &self.scene.keys[self.choices.below(KEYS as u64) as usize];
+        while !self.workload.is_done.load(Ordering::Relaxed) {
+            let key = &self.workload.keys[self.choices.below(KEYS as u64) as usize];
             match self.choices.below(10) {
                 0..3 => drop(self.get(key)),
                 3..6 => drop(self.put(key, Condition::None)),
@@ -265,27 +266,27 @@ impl<'a> Worker<'a> {
     }
 
     fn invoke(&self, key: &str, action: Action) -> OperationId {
-        self.scene.recorder.invoke(self.number, key.to_owned(), action, self.scene.watch.nanoseconds())
+        self.workload.recorder.invoke(self.number, key.to_owned(), action, self.workload.watch.nanoseconds())
     }
 
     fn complete(&self, operation: OperationId, outcome: Outcome) {
-        self.scene.recorder.complete(operation, outcome, self.scene.watch.nanoseconds());
+        self.workload.recorder.complete(operation, outcome, self.workload.watch.nanoseconds());
     }
 
-    /// `None` if it failed, else what was found.
+    /// Returns the result of the read, or `None` if it failed.
     fn get(&self, key: &str) -> Option<Option<Entry>> {
         let operation = self.invoke(key, Action::Get);
         let found = self.client.get(key.to_owned());
         let outcome = match &found {
             Ok(entry) => {
-                count(&self.scene.tally.reads);
+                count(&self.workload.tally.reads);
                 let entry = entry.as_ref();
                 Outcome::Read {
                     value: entry.map(|entry| entry.value.clone()),
                     version: entry.map(|entry| entry.version),
                 }
             }
-            Err(error) => match self.scene.tally.failed(error) {
+            Err(error) => match self.workload.tally.failed(error) {
                 Outcome::NotApplied => Outcome::NotApplied,
                 other => panic!("a get ended as {other}: {error}"),
             },
@@ -294,7 +295,7 @@ impl<'a> Worker<'a> {
         found.ok()
     }
 
-    /// Puts a value that nobody else puts; whether it was acknowledged.
+    /// Puts a unique value, and returns whether the write was acknowledged.
     fn put(&mut self, key: &str, condition: Condition) -> bool {
         self.values += 1;
         let value = Bytes::from(format!("{}.{}", self.number, self.values));
@@ -303,10 +304,10 @@ impl<'a> Worker<'a> {
         let written = self.client.put_with(key.to_owned(), value, options);
         let outcome = match &written {
             Ok(written) => {
-                count(&self.scene.tally.writes);
+                count(&self.workload.tally.writes);
                 Outcome::Written { version: Some(written.version), existed: None }
             }
-            Err(error) => self.scene.tally.failed(error),
+            Err(error) => self.workload.tally.failed(error),
         };
         self.complete(operation, outcome);
         written.is_ok()
@@ -317,11 +318,11 @@ impl<'a> Worker<'a> {
         let operation = self.invoke(key, Action::Delete { condition });
         let outcome = match self.client.delete_with(key.to_owned(), options) {
             Ok(deleted) => {
-                count(&self.scene.tally.writes);
+                count(&self.workload.tally.writes);
                 let version = (deleted.version != 0).then_some(deleted.version);
                 Outcome::Written { version, existed: Some(deleted.existed) }
             }
-            Err(error) => self.scene.tally.failed(&error),
+            Err(error) => self.workload.tally.failed(&error),
         };
         self.complete(operation, outcome);
     }
@@ -338,7 +339,7 @@ impl<'a> Worker<'a> {
     }
 }
 
-/// That the key is still as it was found.
+/// The condition that the key has not changed since it was read.
 fn condition_on(found: Option<&Entry>, by_value: bool) -> Condition {
     match found {
         None => Condition::IfVersion(0),
@@ -356,7 +357,7 @@ fn options(condition: &Condition) -> WriteOptions {
     WriteOptions { condition, ..WriteOptions::default() }
 }
 
-/// A number that several threads count up by compare-and-swap.
+/// A counter that several threads increment by compare-and-swap.
 struct Counter {
     key: &'static str,
     by_value: bool,
@@ -386,7 +387,8 @@ impl Counter {
         }
     }
 
-    /// Asserts that every acknowledged increment counts, once, and that no other does, but for unknown ones.
+    /// Asserts that the value includes each acknowledged increment once, and otherwise only increments with an unknown
+    /// outcome.
     fn assert_exact(&self, client: &Client) {
         let found = client.get(self.key).unwrap_or_else(|error| panic!("{error}"));
         let value = Self::value(found.as_ref());
@@ -416,22 +418,22 @@ fn leader_of(cluster: &Cluster, client: &Client, key: &str) -> (u16, BTreeSet<u3
 /// How long it took until writes were acknowledged again on the shards that a killed node led.
 struct Recovery {
     shards: usize,
-    /// On the first of them.
+    /// Until the first shard recovered.
     first: Duration,
-    /// On the last of them.
+    /// Until the last shard recovered.
     last: Duration,
 }
 
 /// Puts a key on each of the shards at once, and waits for all acknowledgements.
-fn recovery_of(scene: &Scene, shards: &BTreeSet<u32>, round: usize) -> Recovery {
+fn recovery_of(workload: &Workload, shards: &BTreeSet<u32>, round: usize) -> Recovery {
     let since = Stopwatch::start();
     let took: Vec<Duration> = thread::scope(|scope| {
         let probes = shards.iter().map(|shard| {
             let key = key_on(*shard);
             let number = 1_000 * (round as u64 + 1) + u64::from(*shard);
             scope.spawn(move || {
-                let mut worker = Worker::new(scene, number);
-                // Longer than is tolerated below.
+                let mut worker = Worker::new(workload, number);
+                // The timeout exceeds the asserted bound, so that a slow recovery is measured.
                 worker.client = worker.client.with_timeout(2 * RESUME_TOLERATED);
                 let accepted = worker.put(&key, Condition::None);
                 assert!(accepted, "shard {shard}: a write that began after the kill was not acknowledged");
@@ -439,27 +441,27 @@ fn recovery_of(scene: &Scene, shards: &BTreeSet<u32>, round: usize) -> Recovery 
             })
         });
         let probes: Vec<_> = probes.collect();
-        probes.into_iter().map(|probe| probe.join().expect("writes go on after a kill")).collect()
+        probes.into_iter().map(|probe| probe.join().expect("writes resume after a kill")).collect()
     });
     let first = took.iter().min().expect("a leader leads a shard");
     let last = took.iter().max().expect("a leader leads a shard");
     Recovery { shards: shards.len(), first: *first, last: *last }
 }
 
-/// A key that falls on this one of the shards.
+/// Returns a key on `shard`.
 fn key_on(shard: u32) -> String {
     let mut keys = (0..).map(|number| format!("probe-{number}"));
     keys.find(|key| shard_of(key.as_bytes(), SHARDS) == shard).expect("keys spread over all shards")
 }
 
-/// Kills a leader this many times while others work; how writes recovered, for each kill.
-fn kill_leaders(cluster: &mut Cluster, scene: &Scene, kills: usize) -> Vec<Recovery> {
+/// Kills a leader `kills` times during the workload, and returns the recovery times of each kill.
+fn kill_leaders(cluster: &mut Cluster, workload: &Workload, kills: usize) -> Vec<Recovery> {
     let observer = client(cluster);
     let mut recoveries = Vec::new();
     for round in 0..kills {
-        let (victim, led) = leader_of(cluster, &observer, &scene.keys[round % KEYS]);
+        let (victim, led) = leader_of(cluster, &observer, &workload.keys[round % KEYS]);
         cluster.kill(victim);
-        let recovery = recovery_of(scene, &led, round);
+        let recovery = recovery_of(workload, &led, round);
         println!(
             "kill {}: node {victim}, leader of {} shards; writes on them after {:.2?}, on all after {:.2?} \
              (wanted: {RESUME_MAX:?})",
@@ -468,9 +470,10 @@ fn kill_leaders(cluster: &mut Cluster, scene: &Scene, kills: usize) -> Vec<Recov
             recovery.first,
             recovery.last
         );
-        let enough = scene.tally.writes() + WRITES_WITHOUT_THE_NODE;
-        let worked =
-            wait_until("the survivors work", HEALTH_MAX, || (scene.tally.writes() >= enough).then_some(()));
+        let enough = workload.tally.writes() + WRITES_WITHOUT_THE_NODE;
+        let worked = wait_until("the survivors work", HEALTH_MAX, || {
+            (workload.tally.writes() >= enough).then_some(())
+        });
         worked.unwrap_or_else(|error| panic!("{error}"));
         cluster.start_node(victim);
         await_health(&observer);
@@ -480,9 +483,9 @@ fn kill_leaders(cluster: &mut Cluster, scene: &Scene, kills: usize) -> Vec<Recov
 }
 
 #[test]
-fn a_busy_cluster_survives_the_death_of_its_leaders() {
+fn history_stays_linearizable_under_repeated_leader_kills() {
     let mut cluster = Cluster::start(3);
-    let scene = Scene {
+    let workload = Workload {
         clients: (0..4).map(|_| client(&cluster)).collect(),
         keys: (0..KEYS).map(|number| format!("busy-{number}")).collect(),
         recorder: Recorder::new(),
@@ -492,36 +495,36 @@ fn a_busy_cluster_survives_the_death_of_its_leaders() {
     };
     let counters = [Counter::new("counter-by-version", false), Counter::new("counter-by-value", true)];
     let recoveries = thread::scope(|scope| {
-        let ending = Ending(&scene.is_done);
+        let stop = StopOnDrop(&workload.is_done);
         for number in 0..WORKERS {
-            let worker = Worker::new(&scene, number);
+            let worker = Worker::new(&workload, number);
             scope.spawn(move || worker.work());
         }
         for number in 0..COUNTERS {
-            let (scene, counters) = (&scene, &counters);
+            let (workload, counters) = (&workload, &counters);
             scope.spawn(move || {
-                let client = &scene.clients[number as usize];
-                while !scene.is_done.load(Ordering::Relaxed) {
+                let client = &workload.clients[number as usize];
+                while !workload.is_done.load(Ordering::Relaxed) {
                     counters.iter().for_each(|counter| counter.increment(client));
                 }
             });
         }
-        let recoveries = kill_leaders(&mut cluster, &scene, kills());
-        drop(ending);
+        let recoveries = kill_leaders(&mut cluster, &workload, kills());
+        drop(stop);
         recoveries
     });
-    let took = scene.watch.elapsed();
+    let took = workload.watch.elapsed();
     let worst = recoveries.iter().map(|recovery| recovery.last).max().expect("a leader was killed");
     let worst_first = recoveries.iter().map(|recovery| recovery.first).max().expect("a leader was killed");
-    println!("{} kills in {took:.2?}: {}", recoveries.len(), scene.tally.text());
+    println!("{} kills in {took:.2?}: {}", recoveries.len(), workload.tally.text());
     println!(
         "worst recovery: first shard {worst_first:.2?}, all shards {worst:.2?} (wanted: {RESUME_MAX:?})"
     );
     let observer = client(&cluster);
     counters.iter().for_each(|counter| counter.assert_exact(&observer));
     assert_replicas_become_equal(&cluster, &observer);
-    assert_explained(&scene.recorder.history());
-    assert!(worst <= RESUME_TOLERATED, "writes went on only after {worst:.2?}");
+    assert_explained(&workload.recorder.history());
+    assert!(worst <= RESUME_TOLERATED, "writes resumed only after {worst:.2?}");
 }
 
 /// Asserts that the history is linearizable; keeps it for inspection if it is not.

@@ -1,7 +1,7 @@
-//! Load from some clients leaves the others undisturbed: a thousand connections that are held open, and answers that
-//! nobody reads. `krita-simulation` has more, in virtual time.
+//! Load from some clients must not disturb others: a thousand idle connections, and responses that are never read.
+//! `krita-simulation` has more such tests, in virtual time.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -9,51 +9,54 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::v1;
-use krita_tests::native::{Held, Native};
-use krita_tests::process::{Cluster, Ending, TestDirectory, wait_until};
+use krita_tests::native::{Native, NativeConnection};
+use krita_tests::process::{Cluster, StopOnDrop, TestDirectory, wait_until};
 use kritaclient::blocking::Client;
 use kritaclient::core::message::{Request, Response};
 
 /// Connections that are held open against one node.
 const CONNECTIONS: u64 = 1000;
 
-/// What an idle connection may take of a node's memory: buffers of TLS and of frames. 130 KiB were seen.
+/// The memory bound for an idle connection's TLS and frame buffers. The measured size is 130 KiB.
 const CONNECTION_BYTES_MAX: u64 = 192 << 10;
 
-/// Answers that nobody reads: 1 GiB of them.
+/// The number and size of the unread responses, 1 GiB in total.
 const UNREAD: usize = 256;
 const UNREAD_BYTES: usize = 4 << 20;
 
-/// What they may take of any node's memory. 64 MiB of a connection's answers may wait for room in its queue; the same
-/// again for what is being read and encoded, and twice that for what the allocator keeps.
+/// The memory bound for them on any node. A connection can queue 64 MiB of responses, and as much again is being read
+/// and encoded. The total is doubled for memory that the allocator retains.
 const UNREAD_BYTES_MAX: u64 = 256 << 20;
 
-/// Nothing here takes as long, however busy the machine is, unless it hangs.
-const HANGS: Duration = Duration::from_secs(180);
+/// A step that takes this long has hung, even on a busy machine.
+const HANG_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Another client, which writes and reads all the time. None of its calls may fail.
-struct Other {
+/// A background client that writes and reads continuously. None of its calls may fail.
+struct BackgroundClient {
     rounds: AtomicU64,
-    /// The most that any node held meanwhile.
+    /// The peak memory use of any node.
     peak_bytes: AtomicU64,
 }
 
-impl Other {
-    /// Waits until it has written and read so many keys more.
+impl BackgroundClient {
+    /// Waits until the client has written and read `rounds` more keys.
     #[track_caller]
-    fn goes_on(&self, rounds: u64) {
+    fn await_rounds(&self, rounds: u64) {
         let goal = self.rounds.load(Ordering::Relaxed) + rounds;
         let done = || (self.rounds.load(Ordering::Relaxed) >= goal).then_some(());
-        wait_until("the other client goes on", HANGS, done).unwrap_or_else(|error| panic!("{error}"));
+        wait_until("the other client makes progress", HANG_TIMEOUT, done)
+            .unwrap_or_else(|error| panic!("{error}"));
     }
 }
 
-fn beside_another_client(cluster: &Cluster, work: impl FnOnce(&Other)) {
+fn with_background_client(cluster: &Cluster, work: impl FnOnce(&BackgroundClient)) {
     let client = Client::connect(cluster.client_options()).expect("the cluster serves");
-    let (other, is_over) =
-        (Other { rounds: AtomicU64::new(0), peak_bytes: AtomicU64::new(0) }, AtomicBool::new(false));
+    let (other, is_over) = (
+        BackgroundClient { rounds: AtomicU64::new(0), peak_bytes: AtomicU64::new(0) },
+        AtomicBool::new(false),
+    );
     thread::scope(|scope| {
-        let _ending = Ending(&is_over);
+        let _stop = StopOnDrop(&is_over);
         scope.spawn(|| {
             while !is_over.load(Ordering::Relaxed) {
                 let round = other.rounds.load(Ordering::Relaxed);
@@ -65,12 +68,13 @@ fn beside_another_client(cluster: &Cluster, work: impl FnOnce(&Other)) {
             }
         });
         scope.spawn(|| {
-            let look = || {
+            let sample = || {
                 let most = cluster.numbers().map(|node| cluster.anonymous_bytes(node)).max();
                 other.peak_bytes.fetch_max(most.unwrap_or(0), Ordering::Relaxed);
                 is_over.load(Ordering::Relaxed).then_some(())
             };
-            wait_until("the test is over", 3 * HANGS, look).unwrap_or_else(|error| panic!("{error}"));
+            wait_until("the test is over", 3 * HANG_TIMEOUT, sample)
+                .unwrap_or_else(|error| panic!("{error}"));
         });
         work(&other);
     });
@@ -81,32 +85,32 @@ fn get(key: &str) -> Request {
 }
 
 #[test]
-fn a_thousand_idle_connections_cost_little_and_each_is_answered() {
+fn idle_connections_use_bounded_memory_and_stay_usable() {
     let cluster = Cluster::start_automatic(3);
     let native = Native::of(&cluster, 1);
-    beside_another_client(&cluster, |other| {
-        other.goes_on(200);
+    with_background_client(&cluster, |other| {
+        other.await_rounds(200);
         let before = cluster.anonymous_bytes(1);
         let open = |_| native.open().unwrap_or_else(|error| panic!("the node takes it: {error}"));
-        let mut held: Vec<Held> = (0..CONNECTIONS).map(open).collect();
-        other.goes_on(200);
+        let mut held: Vec<NativeConnection> = (0..CONNECTIONS).map(open).collect();
+        other.await_rounds(200);
         let each = cluster.anonymous_bytes(1).saturating_sub(before) / CONNECTIONS;
         println!("a connection takes {each} bytes");
         assert!(each <= CONNECTION_BYTES_MAX, "a connection takes {each} bytes");
         for connection in &mut held {
-            // The shard may just be led by another node; a connection that has ended stays so.
+            // Retry during a leader change. A closed connection fails every retry.
             let answer = || connection.ask(&get("capital:France")).ok();
-            let answer = wait_until("it is answered", HANGS / 4, answer);
+            let answer = wait_until("it is answered", HANG_TIMEOUT / 4, answer);
             assert!(matches!(answer, Ok(Response::Get(reply)) if reply.value == "Paris"));
         }
     });
 }
 
-/// When a connection's requests were bounded by number alone, all values were read and encoded at once, whatever their
-/// size: nodes took 500 MiB to 1.8 GiB more, and lost their connections to each other.
+/// Responses must be bounded by size. With a bound on their number alone, a node reads and encodes all values at once,
+/// uses 500 MiB to 1.8 GiB more, and loses its peer connections.
 #[test]
-fn answers_that_nobody_reads_take_little_and_keep_nobody_waiting() {
-    // Each is read from the disk.
+fn unread_responses_use_bounded_memory_and_block_no_other_client() {
+    // Disable the cache, so that every value is read from disk.
     let settings = [("KRITA_VALUE_CACHE_BYTES", "0")];
     let cluster = Cluster::start_in(TestDirectory::new("load"), 3, &settings);
     let client = Client::connect(cluster.client_options()).expect("the cluster serves");
@@ -114,15 +118,15 @@ fn answers_that_nobody_reads_take_little_and_keep_nobody_waiting() {
     for key in &keys {
         client.put(key.clone(), vec![7; UNREAD_BYTES]).expect("it is written");
     }
-    beside_another_client(&cluster, |other| {
-        other.goes_on(200);
+    with_background_client(&cluster, |other| {
+        other.await_rounds(200);
         let before = other.peak_bytes.swap(0, Ordering::Relaxed);
         let mut silent = Native::of(&cluster, 1).open().expect("the node takes it");
         for number in 0..UNREAD {
             silent.send(&get(&keys[number % keys.len()])).expect("requests are short");
         }
-        other.goes_on(1_000);
-        // At last it reads: errors or whole values, and perhaps the end of the connection before the last of them.
+        other.await_rounds(1_000);
+        // Now read the responses. Each is an error or a complete value, and the connection may close early.
         let answers = (0..UNREAD).map_while(|_| silent.receive().ok());
         let whole = answers.inspect(|answer| {
             let is_whole = |reply: &v1::GetReply| reply.value.len() == UNREAD_BYTES;

@@ -1,7 +1,7 @@
-//! The ordinary log of a real node: as JSON, by levels under their usual names, and without a line for each look of a
-//! load balancer. And a demo whose output nobody reads.
+//! The log of a real node: JSON lines, the usual level names, and no entries for a load balancer's probes. Also runs a
+//! demo with a closed stdout.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 use std::fs;
 use std::io::Write as _;
@@ -13,17 +13,17 @@ use krita_tests::process::{Cluster, TestDirectory, command_path, end, free_ports
 use krita_tests::rest::Rest;
 use serde_json::Value;
 
-const TOLD_WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn lines_are_json_and_mere_looks_are_no_news() {
+fn log_is_json_and_omits_connection_probes() {
     let directory = TestDirectory::new("logging");
     let file = directory.path().join("json.log");
     let settings = [("KRITA_LOG_FILE", file.to_str().expect("it is UTF-8")), ("KRITA_LOG_FORMAT", "json")];
     let mut cluster = Cluster::start_in(directory, 1, &settings);
     let lines = || -> Vec<Value> {
         let text = fs::read_to_string(&file).expect("the node has made it");
-        // The last line may be half there.
+        // The last line may be incomplete.
         let whole = text.rfind('\n').map_or("", |end| &text[..end]);
         whole.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|_| panic!("{line}"))).collect()
     };
@@ -37,8 +37,8 @@ fn lines_are_json_and_mere_looks_are_no_news() {
         session.expect("the node shakes hands");
     }
     connect().write_all(b"GARBAGE\r\n\r\n").expect("the node listens");
-    let told = wait_until("garbage is told of", TOLD_WITHIN, || (!refused().is_empty()).then_some(()));
-    told.unwrap_or_else(|error| panic!("{error}: {:?}", lines()));
+    let logged = wait_until("the garbage is logged", TIMEOUT, || (!refused().is_empty()).then_some(()));
+    logged.unwrap_or_else(|error| panic!("{error}: {:?}", lines()));
     let refused = refused();
     assert_eq!(refused.len(), 1, "{refused:?}");
     assert!(refused[0]["level"] == "INFO" && refused[0]["timestamp"].is_string(), "{refused:?}");
@@ -48,12 +48,12 @@ fn lines_are_json_and_mere_looks_are_no_news() {
     let before = lines().len();
     cluster.set("RUST_LOG", "warning");
     cluster.start_node(1);
-    cluster.await_health(TOLD_WITHIN);
+    cluster.await_health(TIMEOUT);
     assert!(lines()[before..].iter().all(|line| line["level"] != "INFO"), "{:?}", &lines()[before..]);
 }
 
 #[test]
-fn a_demo_serves_whether_or_not_anybody_reads_what_it_says() {
+fn demo_runs_with_a_closed_stdout() {
     let directory = TestDirectory::new("unread");
     let mut command = Command::new(command_path("kritad"));
     command.args(["demo", "--nodes", "1", "--port", &free_ports(1).to_string(), "--directory"]);
@@ -61,11 +61,11 @@ fn a_demo_serves_whether_or_not_anybody_reads_what_it_says() {
     let mut demo = command.spawn().expect("kritad starts");
     drop(demo.stdout.take());
     let loaded = directory.path().join("examples.loaded");
-    let ready = wait_until("it is ready", TOLD_WITHIN, || loaded.exists().then_some(()));
+    let ready = wait_until("it is ready", TIMEOUT, || loaded.exists().then_some(()));
     let interrupt = format!("kill -s INT {}", demo.id());
     let interrupted = Command::new("sh").args(["-c", &interrupt]).status();
-    let ended = wait_until("it ends", TOLD_WITHIN, || demo.try_wait().ok().flatten());
+    let ended = wait_until("it ends", TIMEOUT, || demo.try_wait().ok().flatten());
     end(&mut demo);
-    ready.expect("nobody has to read that it starts");
+    ready.expect("the demo starts with a closed stdout");
     assert!(interrupted.is_ok_and(|status| status.success()) && ended.is_ok_and(|status| status.success()));
 }

@@ -1,7 +1,7 @@
-//! Two of three nodes are lost for ever, with their disks: by an operator's order the third goes on alone with what it
-//! has, and two new ones take the places of the lost.
+//! Two of three nodes are permanently lost, with their disks. The operator recovers the cluster from the survivor's
+//! data, and two new nodes replace the lost ones.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 use std::fs;
 use std::time::Duration;
@@ -13,12 +13,12 @@ use kritaclient::v1::MetaSnapshot;
 const SHARDS: usize = 8;
 const KEYS: u32 = 200;
 
-/// It takes seconds; a machine with much else to do may need far longer.
+/// It normally takes seconds, but far longer on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
 
 const LOST: [&str; 6] = ["shard", "recover", "--lost", "node2", "--lost", "node3"];
 
-/// The number of the role in a map.
+/// The code of the voter role in the shard map.
 const VOTER: u8 = 1;
 
 fn voters(state: &MetaSnapshot) -> Vec<usize> {
@@ -26,7 +26,7 @@ fn voters(state: &MetaSnapshot) -> Vec<usize> {
     state.shards.iter().map(|shard| voters(&shard.roles)).collect()
 }
 
-/// Waits until the map names so many voters of each shard.
+/// Waits until the shard map lists `count` voters for each shard.
 fn await_voters(client: &Client, count: usize) {
     let mut last = None;
     let known = wait_until("each shard has its voters", LIMIT, || {
@@ -45,48 +45,53 @@ fn read_all(client: &Client) {
 }
 
 #[test]
-fn one_of_three_goes_on_with_what_it_has_and_two_others_join_it() {
+fn cluster_recovers_from_one_survivor_and_grows_back() {
     let mut cluster = Cluster::start_empty(3, 3, SHARDS as u32);
-    let client = Client::connect(cluster.client_options()).expect("it serves");
+    let client = Client::connect(cluster.client_options()).expect("the cluster is available");
     for number in 0..KEYS {
         client.put(format!("key-{number}"), format!("value {number}")).expect("written");
     }
     cluster.await_equal_replicas(&client, LIMIT);
     let accept = |arguments: &[&'static str]| [arguments, &["--accept-data-loss"]].concat();
 
-    // While the others are there, nothing is to be recovered.
+    // Recovery is refused while the other nodes are running.
     let refused = cluster.control(1, &accept(&LOST));
     assert_ne!(refused.code, Some(0), "{refused:?}");
     for node in [2, 3] {
         cluster.kill(node);
         fs::remove_dir_all(cluster.data_directory(node)).unwrap();
     }
-    // Only told, and nothing done.
+    // Without `--accept-data-loss`, the command only prints its plan.
     let mut last = None;
-    let would = wait_until("the survivor notices", LIMIT, || {
-        last = Some(cluster.control(1, &LOST));
-        last.take_if(|told| told.text().lines().count() == 1 + SHARDS)
+    let plan = wait_until("the survivor notices", LIMIT, || {
+        last = Some(cluster.control(1, &[&LOST[..], &["-o", "json"]].concat()));
+        last.take_if(|result| result.text().lines().count() == 1 + SHARDS)
     });
-    let would = would.unwrap_or_else(|error| panic!("{error}: {last:?}")).expect(1);
-    assert!(would.text().lines().all(|line| line.contains("would go on from node1")), "{would:?}");
-    assert!(would.stderr.contains("can leave a transaction half applied"), "{would:?}");
+    let plan = plan.unwrap_or_else(|error| panic!("{error}: {last:?}")).expect(1);
+    assert!(
+        plan.json_lines().iter().all(|row| row["node_id"] == "node1" && row["done"] == false),
+        "{plan:?}"
+    );
+    assert!(plan.stderr.contains("can leave a transaction half applied"), "{plan:?}");
     let impatient = Client::connect(cluster.client_options().timeout(Duration::from_secs(1)));
     let refused = impatient.expect("it answers").put("lost", "majority");
     assert!(refused.is_err(), "no quorum, no write");
 
-    // One shard first, and shard 0 with it, which retires the lost: their names go on to be known.
-    let goes_on = |shards: &[&'static str]| {
-        let done = cluster.control(1, &accept(&[&LOST[..2], shards, &LOST[2..]].concat())).expect(0);
-        done.text().lines().filter(|line| line.contains(" goes on from node1")).count()
+    // Recover one data shard first. That also recovers shard 0, which retires the lost nodes; their names must still
+    // resolve afterwards.
+    let recover = |shards: &[&'static str]| {
+        let arguments = [&LOST[..2], shards, &LOST[2..], &["-o", "json"]].concat();
+        let rows = cluster.control(1, &accept(&arguments)).expect(0).json_lines();
+        rows.iter().filter(|row| row["node_id"] == "node1" && row["done"] == true).count()
     };
-    assert_eq!(goes_on(&["5"]), 2);
-    // The map learns it seconds later: until then that one is told of again.
-    let others = goes_on(&[]);
+    assert_eq!(recover(&["5"]), 2);
+    // The shard map is updated seconds later. Until then, the command lists shard 5 again.
+    let others = recover(&[]);
     assert!((SHARDS - 1..=SHARDS).contains(&others), "{others}");
-    let client = Client::connect(cluster.client_options()).expect("it serves");
+    let client = Client::connect(cluster.client_options()).expect("the cluster is available");
     read_all(&client);
     client.put("alone", "it writes").expect("written");
-    // The map learns it a moment later: until then it names the three of before.
+    // The shard map lists the three old voters until it is updated.
     await_voters(&client, 1);
 
     // New data directories under the old names.

@@ -1,8 +1,8 @@
-//! The manual's way from three empty machines to a cluster, as written. Each machine is a host of its own on a network
-//! between them, with a system of its own: its files, users and processes are not the desk's. All know their names.
+//! Follows the manual's deployment of three machines, as written. Each machine has its own network address, file
+//! system, users and processes, and can resolve the others by name.
 //!
-//! `ssh` and `scp` are stand-ins that go there without a login. `systemctl` is one that starts what the unit says, as
-//! the user that the unit names. Needs root, for namespaces.
+//! `ssh` and `scp` are stubs that enter a machine without a login. The `systemctl` stub runs the unit's command as the
+//! unit's user. Namespaces require root.
 
 #![allow(clippy::disallowed_methods, reason = "this test runs real processes")]
 
@@ -14,14 +14,14 @@ use krita_tests::network::{Network, TEST_HOST};
 use krita_tests::process::{end, wait_until};
 use krita_tests::source::root;
 
-use crate::desk::{Desk, blocks, document};
+use crate::desk::{Workstation, blocks, document};
 
 const MACHINES: u16 = 3;
 
-/// How long an empty machine takes to be there.
+/// How long a machine may take to start.
 const START_MAX: Duration = Duration::from_secs(30);
 
-/// A machine: what this system has, and whatever is changed is the machine's own. `$0`: its folder.
+/// Starts a machine on a private overlay of the host's file system. `$0` is the machine's directory.
 const MACHINE: &str = r#"
 mkdir -p "$0"/{upper,work,root}; root=$0/root
 mount -t overlay overlay -o "lowerdir=/,upperdir=$0/upper,workdir=$0/work" "$root"
@@ -37,7 +37,7 @@ echo up
 exec chroot "$root" sleep infinity
 "#;
 
-/// Takes `root@HOST` and a command line.
+/// The `ssh` stub. It takes `root@HOST` and a command line.
 const SSH: &str = r#"#!/bin/bash
 holder=$(cat "$MACHINES/${1#*@}/holder") || exit 255
 shift
@@ -45,7 +45,7 @@ exec nsenter --target "$(pgrep -P "$holder")" --mount --net --pid --root --wd \
     env -i HOME=/root PATH=/usr/sbin:/usr/bin:/sbin:/bin bash -c "$*"
 "#;
 
-/// Takes files, or `-r` and folders, and `root@HOST:FOLDER`, which must be there.
+/// The `scp` stub. It takes files, or `-r` and directories, and `root@HOST:DIRECTORY`, which must exist.
 const SCP: &str = r#"#!/bin/bash
 set -eo pipefail
 [ "$1" != -r ] || shift
@@ -56,7 +56,7 @@ for from in "${@:1:$#-1}"; do
 done
 "#;
 
-/// Knows one unit. A small log and few shards spare the machine that all of this runs on.
+/// The `systemctl` stub, for one unit. Small settings limit the load on the host.
 const SYSTEMCTL: &str = r#"#!/bin/bash
 set -e
 unit=/etc/systemd/system/kritad.service
@@ -73,15 +73,15 @@ case "$*" in
 esac
 "#;
 
-/// Machines that end when this is dropped, with all that runs on them.
+/// The machines. Dropping this kills all their processes.
 struct Machines {
     holders: Vec<Child>,
     network: Network,
 }
 
 impl Machines {
-    /// Empty ones, called node1.example and so on, which the desk reaches.
-    fn new(desk: &mut Desk) -> Result<Self, String> {
+    /// Starts empty machines named node1.example and so on, which the workstation can reach.
+    fn new(desk: &mut Workstation) -> Result<Self, String> {
         let network = Network::new(MACHINES)?;
         let folder = desk.machines();
         fs::create_dir_all(&folder).unwrap();
@@ -92,21 +92,22 @@ impl Machines {
         fs::write(folder.join("systemctl"), SYSTEMCTL).unwrap();
         desk.tool("ssh", SSH);
         desk.tool("scp", SCP);
-        // The desk knows the machines by name, too.
+        // The workstation resolves the machines' names too.
         let script = "mount --bind \"$MACHINES/hosts\" /etc/hosts; exec \"$@\"";
         let mut machines = Self { holders: Vec::new(), network };
         for (number, name) in (1..).zip(&names) {
             machines.start(desk, number, name);
         }
-        desk.way_in = ["unshare", "--mount", "bash", "-ec", script, "desk"].map(str::to_owned).to_vec();
+        desk.command_prefix =
+            ["unshare", "--mount", "bash", "-ec", script, "desk"].map(str::to_owned).to_vec();
         Ok(machines)
     }
 
-    fn start(&mut self, desk: &Desk, number: u16, name: &str) {
+    fn start(&mut self, desk: &Workstation, number: u16, name: &str) {
         let folder = desk.machines().join(name);
         fs::create_dir_all(&folder).unwrap();
-        let said = folder.join("said");
-        let file = File::create(&said).unwrap();
+        let printed = folder.join("printed");
+        let file = File::create(&printed).unwrap();
         let space = self.network.namespace(number);
         let mut holder =
             desk.command(&["ip", "netns", "exec", &space, "unshare", "--mount", "--pid", "--fork"]);
@@ -114,7 +115,7 @@ impl Machines {
         let holder = holder.stderr(file.try_clone().unwrap()).stdout(file).spawn().unwrap();
         fs::write(folder.join("holder"), holder.id().to_string()).unwrap();
         self.holders.push(holder);
-        let read = || fs::read_to_string(&said).unwrap_or_default();
+        let read = || fs::read_to_string(&printed).unwrap_or_default();
         let is_up = wait_until("the machine is up", START_MAX, || read().ends_with("up\n").then_some(()));
         is_up.unwrap_or_else(|error| panic!("{error}: {}", read()));
     }
@@ -127,8 +128,8 @@ impl Drop for Machines {
 }
 
 #[test]
-fn three_empty_machines_become_a_cluster() {
-    let mut desk = Desk::new("machines");
+fn deployment_guide_creates_a_cluster_on_three_machines() {
+    let mut desk = Workstation::new("machines");
     let _machines = match Machines::new(&mut desk) {
         Ok(machines) => machines,
         Err(reason) => return println!("SKIP: {reason}"),
@@ -137,10 +138,10 @@ fn three_empty_machines_become_a_cluster() {
     fs::copy(unit, desk.folder.path().join("desk/kritad.service")).unwrap();
     let manual = document("docs/operate/deployment.md");
     let section = manual.split("\n## ").find(|section| section.starts_with("Three machines\n"));
-    for block in blocks(section.expect("the manual tells of three machines"), &["sh", "sh empty-machines"]) {
+    for block in blocks(section.expect("the manual has this section"), &["sh", "sh empty-machines"]) {
         desk.type_in(&block);
     }
-    let said =
+    let printed =
         desk.type_in("for number in 1 2 3; do ssh root@node$number.example 'ps -o user= -C kritad'; done");
-    assert_eq!(said.split_whitespace().collect::<Vec<_>>(), ["krita"; 3], "no node runs as root");
+    assert_eq!(printed.split_whitespace().collect::<Vec<_>>(), ["krita"; 3], "no node runs as root");
 }

@@ -1,6 +1,7 @@
-//! Real processes: `kritad` over TLS on loopback, killed, filled, cut off and upgraded, and what people use beside it.
+//! Tests of real `kritad` processes over TLS, and of the tools and clients: crashes, full disks, partitions and
+//! upgrades.
 //!
-//! The programs must have been built before: `cargo xtask test` does so, or `cargo build --workspace --bins`.
+//! Build the programs first, with `cargo xtask test` or `cargo build --workspace --bins`.
 
 mod audit;
 mod auto_sharding;

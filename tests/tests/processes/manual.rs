@@ -1,8 +1,8 @@
 //! Runs the `sh` blocks of the pages in `docs/operate`, in order and as written, from an operator's workstation. A word
 //! after `sh` selects the test that runs a block.
 //!
-//! The machines are folders here, on addresses of their own (127.0.0.1 and the next ones); `ssh`, `scp` and `systemctl`
-//! are stand-ins that copy there and start nodes there. Names of machines and ports are put into the text.
+//! Each machine is a directory with its own loopback address (127.0.0.1 and up). `ssh`, `scp` and `systemctl` are stubs
+//! that copy files and start nodes there. The test substitutes host names and ports in the text.
 
 #![allow(clippy::disallowed_methods, reason = "this test runs real processes")]
 
@@ -11,9 +11,9 @@ use std::process::Command;
 
 use krita_tests::process::free_ports;
 
-use crate::desk::{self, Desk};
+use crate::desk::{self, Workstation};
 
-/// The pages whose blocks are run, in the order in which a cluster's life needs them.
+/// The pages whose blocks are run, in the order of a cluster's life cycle.
 const PAGES: [&str; 8] = [
     "sizing",
     "deployment",
@@ -25,7 +25,7 @@ const PAGES: [&str; 8] = [
     "disaster_recovery",
 ];
 
-/// Takes `root@HOST` and a command line, and carries out there what concerns `kritad`.
+/// The `ssh` stub. It takes `root@HOST` and a command line, and supports only starting and restarting `kritad`.
 const SSH: &str = r#"#!/bin/bash
 machine=$MACHINES/${1#*@}; shift
 pid=$(cat "$machine/pid" 2>/dev/null)
@@ -40,14 +40,14 @@ case "$*" in *"systemctl "*"kritad"*)
 esac
 "#;
 
-/// Takes files, or `-r` and folders, and `root@HOST:FOLDER`.
+/// The `scp` stub. It takes files, or `-r` and directories, and `root@HOST:DIRECTORY`.
 const SCP: &str = r#"#!/bin/bash
 host=${!#}; host=${host#*@}; to=$MACHINES/${host%%:*}/${host#*:}
 [ "$1" != -r ] || shift
 mkdir -p "$to" && cp -r "${@:1:$#-1}" "$to"
 "#;
 
-/// `kritad` where the desk is the only machine: without arguments it starts a node, and leaves it running.
+/// A `kritad` wrapper for the single-machine examples. Without arguments, it starts a node in the background.
 const KRITAD: &str = r#"#!/bin/bash
 [ $# = 0 ] || exec "$KRITAD" "$@"
 mkdir -p "$MACHINES/$$"
@@ -55,15 +55,15 @@ mkdir -p "$MACHINES/$$"
 echo $! >"$MACHINES/$$/pid"
 "#;
 
-/// The desk, and the machines below it.
-struct Office {
-    desk: Desk,
+/// A workstation and its machines.
+struct Site {
+    desk: Workstation,
     port: u16,
 }
 
-impl Office {
+impl Site {
     fn new(name: &str) -> Self {
-        let (mut desk, port) = (Desk::new(&format!("manual-{name}")), free_ports(2));
+        let (mut desk, port) = (Workstation::new(&format!("manual-{name}")), free_ports(2));
         desk.words = vec![
             ("8080".to_owned(), port.to_string()),
             ("8081".to_owned(), (port + 1).to_string()),
@@ -80,36 +80,36 @@ impl Office {
     }
 }
 
-impl Drop for Office {
+impl Drop for Site {
     fn drop(&mut self) {
         for machine in fs::read_dir(self.desk.machines()).into_iter().flatten().flatten() {
             let id = fs::read_to_string(machine.path().join("pid")).unwrap_or_default();
-            // It may have ended by itself.
+            // The node may already have exited.
             let _ = Command::new("kill").args(["-9", id.trim()]).status();
         }
     }
 }
 
-/// The blocks of the manual that are marked so.
+/// Returns the manual's code blocks with the given mark.
 fn blocks(mark: &str) -> Vec<String> {
     let pages = PAGES.map(|page| desk::document(&format!("docs/operate/{page}.md")));
     desk::blocks(&pages.concat(), &[mark])
 }
 
 #[test]
-fn the_commands_of_the_manual_do_what_it_says() {
-    let office = Office::new("commands");
+fn operator_manual_commands_run_as_written() {
+    let site = Site::new("commands");
     // Blocks that only run `kritactl` come last, because some of them need a fourth node.
-    let (making, looking): (Vec<_>, Vec<_>) =
+    let (setup_blocks, admin_blocks): (Vec<_>, Vec<_>) =
         blocks("sh").into_iter().partition(|block| !block.starts_with("kritactl"));
-    assert!(making.len() >= 4 && looking.len() >= 2, "{making:?} {looking:?}");
-    for block in &making {
-        // A shard may just be led by another node.
-        office.type_in(&block.replace("curl --fail", "curl --fail --retry 20"));
+    assert!(setup_blocks.len() >= 4 && admin_blocks.len() >= 2, "{setup_blocks:?} {admin_blocks:?}");
+    for block in &setup_blocks {
+        // Retry, because a leader may be changing.
+        site.type_in(&block.replace("curl --fail", "curl --fail --retry 20"));
     }
-    // A fourth node, so that one may go.
-    let port = office.port + 1;
-    office.type_in(&format!(
+    // Add a fourth node, so that one can be decommissioned.
+    let port = site.port + 1;
+    site.type_in(&format!(
         "cp -r node1 node4\n\
          sed -i -e 's/^node_id:.*/node_id: node4/; s/^peers:/join:/; s/^port:.*/port: {port}/' \\\n\
              -e 's/^advertised_address:.*/advertised_address: \"127.0.0.1:{port}\"/' node4/krita.yaml\n\
@@ -117,18 +117,18 @@ fn the_commands_of_the_manual_do_what_it_says() {
          until kritactl cluster status | grep -q '4 active'; do sleep 0.5; done\n\
          until kritactl node may-stop node2; do sleep 0.5; done",
     ));
-    for block in &looking {
-        office.type_in(block);
+    for block in &admin_blocks {
+        site.type_in(block);
     }
-    let said = office
-        .type_in("until ! kritactl node list | grep -q node3; do sleep 0.5; done; kritaclient get hello");
-    assert!(said.trim_end().ends_with("world"), "{said}");
+    let printed =
+        site.type_in("until ! kritactl node list | grep -q node3; do sleep 0.5; done; kritaclient get hello");
+    assert!(printed.trim_end().ends_with("world"), "{printed}");
 }
 
 #[test]
-fn certificates_and_their_authority_are_replaced_while_the_cluster_serves() {
-    let office = Office::new("certificates");
-    office.type_in(
+fn certificates_and_ca_are_rotated_while_the_cluster_serves() {
+    let site = Site::new("certificates");
+    site.type_in(
         "kritad init --hosts node1.example,node2.example,node3.example --port 8080\n\
          for number in 1 2 3; do\n\
              scp -r node$number/. root@node$number.example:/etc/krita/\n\
@@ -138,31 +138,31 @@ fn certificates_and_their_authority_are_replaced_while_the_cluster_serves() {
          kritaclient put hello world; cp certs/ca.crt old.crt",
     );
     for block in blocks("sh certificates") {
-        office.type_in(&block);
+        site.type_in(&block);
     }
-    // They are good at a start, too, and nobody goes by the old authority any more.
-    let said = office.type_in(
+    // The new certificates also work after a restart, and the old CA no longer verifies a node.
+    let printed = site.type_in(
         "ssh root@node2.example 'systemctl restart kritad'\n\
          until kritactl status; do sleep 0.2; done\n\
          if curl --silent --cacert old.crt https://node1.example:8080/readyz; then exit 1; fi\n\
          curl --fail --retry 20 --silent --cacert certs/ca.crt https://node1.example:8080/readyz\n\
          kritaclient get hello",
     );
-    assert!(said.trim_end().ends_with("world"), "{said}");
+    assert!(printed.trim_end().ends_with("world"), "{printed}");
 }
 
 #[test]
 fn a_second_node_on_the_same_machine_joins() {
-    let office = Office::new("one-machine");
-    office.desk.tool("kritad", KRITAD);
-    office.type_in("kritad init --port 8080; kritad; until kritactl status; do sleep 0.2; done");
+    let site = Site::new("one-machine");
+    site.desk.tool("kritad", KRITAD);
+    site.type_in("kritad init --port 8080; kritad; until kritactl status; do sleep 0.2; done");
     for block in blocks("sh one-machine") {
-        office.type_in(&block);
+        site.type_in(&block);
     }
-    office.type_in("until kritactl cluster status | grep '2 active'; do sleep 0.2; done");
+    site.type_in("until kritactl cluster status | grep '2 active'; do sleep 0.2; done");
 
-    // The first node may name the second, which it knows anyway.
-    office.type_in(
+    // A restart also works if the first node lists the second under `join`.
+    site.type_in(
         "sed -i 's/^peers:.*/join:\\n  - address: \"127.0.0.1:8081\"/' krita.yaml\n\
          for id in $(cat $MACHINES/*/pid); do\n\
              kill $id; while kill -0 $id 2>/dev/null; do sleep 0.05; done\n\
@@ -173,9 +173,9 @@ fn a_second_node_on_the_same_machine_joins() {
 
     // The administrator's token is lost.
     let block = &blocks("sh lost-token")[0];
-    let said = office.type_in(&format!("mv admin.token lost; {block}"));
-    let digest = said.split_whitespace().next().expect("it prints the digest");
-    office.type_in(&format!(
+    let printed = site.type_in(&format!("mv admin.token lost; {block}"));
+    let digest = printed.split_whitespace().next().expect("it prints the digest");
+    site.type_in(&format!(
         "sed -i 's/^token_sha256:.*/token_sha256: {digest}/' krita.yaml node2/krita.yaml\n\
          until kritactl status; do sleep 0.2; done\n\
          test $(stat -c %a admin.token) = 600\n\
@@ -184,9 +184,9 @@ fn a_second_node_on_the_same_machine_joins() {
 }
 
 #[test]
-fn a_cluster_is_formed_by_hand_and_goes_on_when_its_majority_is_lost() {
-    let office = Office::new("by-hand");
-    office.type_in(
+fn manual_bootstrap_and_majority_loss_recovery_run_as_written() {
+    let site = Site::new("by-hand");
+    site.type_in(
         "kritad init --hosts node1.example,node2.example,node3.example,node4.example --port 8080\n\
          for number in 1 2 3 4; do\n\
              echo 'wait_for_order: true' >>node$number/krita.yaml\n\
@@ -196,16 +196,16 @@ fn a_cluster_is_formed_by_hand_and_goes_on_when_its_majority_is_lost() {
          done",
     );
     for block in blocks("sh by-hand") {
-        office.type_in(&block);
+        site.type_in(&block);
     }
-    // All replicas have it, so that whoever is left does.
-    office.type_in("kritaclient put hello world; until kritactl verify; do sleep 0.2; done");
-    office.type_in("for machine in 2 3; do kill -9 $(cat $MACHINES/127.0.0.$machine/pid); done");
-    // An operator comes later, when nobody leads any more.
-    office.type_in("while kritactl --timeout 2s cluster settings; do sleep 0.2; done");
+    // Wait until all replicas have the key, so that the survivor has it.
+    site.type_in("kritaclient put hello world; until kritactl verify; do sleep 0.2; done");
+    site.type_in("for machine in 2 3; do kill -9 $(cat $MACHINES/127.0.0.$machine/pid); done");
+    // An operator would start the recovery only after the last leader has stepped down.
+    site.type_in("while kritactl --timeout 2s cluster settings; do sleep 0.2; done");
     for block in blocks("sh majority-lost") {
-        office.type_in(&block);
+        site.type_in(&block);
     }
-    let said = office.type_in("until kritaclient get hello; do sleep 0.2; done");
-    assert!(said.trim_end().ends_with("world"), "{said}");
+    let printed = site.type_in("until kritaclient get hello; do sleep 0.2; done");
+    assert!(printed.trim_end().ends_with("world"), "{printed}");
 }

@@ -1,9 +1,9 @@
-//! `/metrics` on a real cluster of three nodes: clean by `promtool` (Debian's package prometheus), let in by token, and
-//! exact: after known work each count has grown by what was done.
+//! `/metrics` on a real cluster of three nodes. It passes `promtool` (Debian package `prometheus`), requires a token,
+//! and its counters grow by exactly the work that was done.
 //!
-//! Where `promtool` cannot be had, that part says `SKIP`.
+//! If `promtool` is not installed, that check prints `SKIP`.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -16,10 +16,10 @@ use krita_tests::source::root;
 const PUTS: u32 = 30;
 const GETS: u32 = 50;
 
-/// How long elections may go on on a busy machine.
+/// How long elections may take on a busy machine.
 const SETTLED_MAX: Duration = Duration::from_secs(30);
 
-/// The lines of all nodes.
+/// The metric lines of all nodes.
 struct Scrape(Vec<String>);
 
 impl Scrape {
@@ -44,18 +44,18 @@ impl Scrape {
 }
 
 #[test]
-fn metrics_are_clean_and_exact() {
+fn metrics_pass_promtool_and_count_exactly() {
     let cluster = Cluster::start(3);
     let nodes: Vec<Rest> = cluster.numbers().map(|node| Rest::of(&cluster, node)).collect();
-    promtool_finds_nothing(&nodes[0]);
-    strangers_learn_nothing(&nodes[0]);
-    what_is_done_is_counted(&cluster, &nodes);
-    the_cluster_is_seen_whole(&nodes);
+    promtool_accepts_the_metrics(&nodes[0]);
+    bad_tokens_and_parameters_are_rejected(&nodes[0]);
+    requests_are_counted_exactly(&cluster, &nodes);
+    metrics_show_all_leaders_and_peers(&nodes);
     shards_are_shown_on_demand(&nodes[0]);
-    what_deploy_asks_for_is_told(&nodes[0]);
+    alerts_and_dashboard_use_only_exported_metrics(&nodes[0]);
 }
 
-fn promtool_finds_nothing(node: &Rest) {
+fn promtool_accepts_the_metrics(node: &Rest) {
     let answer = node.get("/metrics?detail=shards").expect(200);
     assert_eq!(answer.header("content-type"), Some("text/plain; version=0.0.4; charset=utf-8"));
     if Command::new("promtool").arg("--version").output().is_err() {
@@ -63,29 +63,29 @@ fn promtool_finds_nothing(node: &Rest) {
         return;
     }
     let checked = run(Command::new("promtool").args(["check", "metrics"]), &answer.body);
-    let said = format!("{}{}", String::from_utf8_lossy(&checked.stdout), checked.stderr);
-    assert_eq!((checked.code, said.trim()), (Some(0), ""));
+    let printed = format!("{}{}", String::from_utf8_lossy(&checked.stdout), checked.stderr);
+    assert_eq!((checked.code, printed.trim()), (Some(0), ""));
 }
 
-/// The alerts and the dashboard, which nobody would miss if they asked for a metric that is not there.
-fn what_deploy_asks_for_is_told(node: &Rest) {
+/// An alert or dashboard panel that uses a missing metric would fail silently.
+fn alerts_and_dashboard_use_only_exported_metrics(node: &Rest) {
     let answer = String::from_utf8(node.get("/metrics").expect(200).body).expect("text is UTF-8");
-    let told: BTreeSet<&str> = answer.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
+    let exported: BTreeSet<&str> = answer.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
     let folder = root().join("deploy");
     for file in ["prometheus/krita.rules.yml", "grafana/krita.json"] {
-        let text = std::fs::read_to_string(folder.join(file)).expect("it is there");
+        let text = std::fs::read_to_string(folder.join(file)).expect("it exists");
         let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
         let metrics: BTreeSet<&str> =
             words.filter(|word| word.starts_with("krita_") || word.starts_with("process_")).collect();
         assert!(metrics.len() > 5, "{file} asks for {metrics:?}");
-        let missing: Vec<&&str> = metrics.difference(&told).collect();
+        let missing: Vec<&&str> = metrics.difference(&exported).collect();
         assert!(missing.is_empty(), "{file} asks for {missing:?}");
     }
 }
 
-/// Each alert comes when it should, and not when it should not.
+/// Runs the unit tests of the alert rules.
 #[test]
-fn alerts_come_when_they_should() {
+fn alert_rules_pass_their_promtool_tests() {
     if Command::new("promtool").arg("--version").output().is_err() {
         println!("SKIP: promtool is not installed: Debian's package prometheus has it");
         return;
@@ -95,14 +95,14 @@ fn alerts_come_when_they_should() {
     assert_eq!(tested.code, Some(0), "{}{}", String::from_utf8_lossy(&tested.stdout), tested.stderr);
 }
 
-fn strangers_learn_nothing(node: &Rest) {
+fn bad_tokens_and_parameters_are_rejected(node: &Rest) {
     node.with_token("").get("/metrics").expect(401);
     node.with_token("wrong").get("/metrics").expect(401);
     node.get("/metrics?detail=all").expect(400);
     node.get("/metrics?shards").expect(400);
 }
 
-fn what_is_done_is_counted(cluster: &Cluster, nodes: &[Rest]) {
+fn requests_are_counted_exactly(cluster: &Cluster, nodes: &[Rest]) {
     let before = Scrape::of(nodes);
     for number in 0..PUTS {
         let node = &nodes[number as usize % nodes.len()];
@@ -132,7 +132,7 @@ fn what_is_done_is_counted(cluster: &Cluster, nodes: &[Rest]) {
         assert_eq!(times, grown("krita_request_duration_seconds_bucket", &[operation, "le=\"+Inf\""]));
     }
     assert_eq!(after.sum("krita_requests_in_flight", &[]), 0.0);
-    // Every put was flushed by two nodes at least, and none of it by more than one write for each.
+    // At least two nodes flushed the puts.
     assert!(grown("krita_log_writes_total", &[]) >= 2.0);
     assert!(grown("krita_log_write_duration_seconds_count", &[]) >= 2.0);
     assert!(grown("krita_raft_messages_total", &["sent"]) >= f64::from(PUTS));
@@ -142,16 +142,16 @@ fn what_is_done_is_counted(cluster: &Cluster, nodes: &[Rest]) {
     assert!(after.sum("process_open_fds", &[]) > 10.0);
 }
 
-/// On a busy machine leaders are elected anew now and then.
-fn the_cluster_is_seen_whole(nodes: &[Rest]) {
-    let look = || {
+/// This polls, because a busy machine causes occasional elections.
+fn metrics_show_all_leaders_and_peers(nodes: &[Rest]) {
+    let probe = || {
         let scrape = Scrape::of(nodes);
         let leads = scrape.sum("krita_shards", &["leader"]);
         let is_led = leads == scrape.sum("krita_shards", &[]) / 3.0;
-        let is_whole = is_led && scrape.sum("krita_shards_without_leader", &[]) == 0.0;
-        (is_whole && leads >= 64.0 && scrape.sum("krita_peer_connected", &[]) == 6.0).then_some(())
+        let all_have_leaders = is_led && scrape.sum("krita_shards_without_leader", &[]) == 0.0;
+        (all_have_leaders && leads >= 64.0 && scrape.sum("krita_peer_connected", &[]) == 6.0).then_some(())
     };
-    wait_until("every shard has one leader, every node its peers", SETTLED_MAX, look).expect("in time");
+    wait_until("every shard has one leader, every node its peers", SETTLED_MAX, probe).expect("in time");
 }
 
 fn shards_are_shown_on_demand(node: &Rest) {

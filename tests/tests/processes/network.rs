@@ -1,9 +1,9 @@
-//! Real processes, each a host of its own, on a network that loses and delays packets and cuts nodes off from each
-//! other in every shape. Writes go on, nobody who lives is declared dead, and afterwards all replicas are equal.
+//! Real nodes on separate hosts, under packet loss, delay and several kinds of partition. Writes continue, no live node
+//! is declared dead under loss or delay, and all replicas are equal afterwards.
 //!
 //! Needs root, for network namespaces.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 use std::time::Duration;
 
@@ -14,34 +14,34 @@ use kritaclient::{Condition, Error, WriteOptions};
 
 const SHARDS: u32 = 8;
 
-/// How long each weather lasts.
-const SPELL: Duration = Duration::from_secs(10);
+/// How long each fault lasts.
+const FAULT_DURATION: Duration = Duration::from_secs(10);
 
-/// Within what writes go on when nodes are cut off from each other, on a busy machine.
+/// How long writes may take to resume after a partition, on a busy machine.
 const RESUME_MAX: Duration = Duration::from_secs(15);
 
 const HEALTH_MAX: Duration = Duration::from_secs(60);
 
-/// One client that counts: each number is written on condition that the last one is there.
+/// A client that increments counters by compare-and-swap.
 struct Counter {
     client: Client,
     counts: Vec<Count>,
     slowest: Duration,
 }
 
-/// One key.
+/// The client's knowledge of one counter.
 #[derive(Clone, Default)]
 struct Count {
-    /// The last number that is known to be there, and its version.
+    /// The last number known to be stored, and its version.
     number: u64,
     version: u64,
-    /// The next one may be there, too.
+    /// An increment has an unknown outcome, so the next number may be stored instead.
     is_unsure: bool,
 }
 
 impl Counter {
     fn new(cluster: &Cluster) -> Self {
-        let client = Client::connect(cluster.client_options()).expect("it serves");
+        let client = Client::connect(cluster.client_options()).expect("the cluster is available");
         Self { client, counts: vec![Count::default(); 2 * SHARDS as usize], slowest: Duration::ZERO }
     }
 
@@ -78,7 +78,7 @@ impl Counter {
         Ok(())
     }
 
-    /// Counts for a while; rounds that were whole, and the slowest write.
+    /// Runs rounds for `time`. Returns the number of complete rounds, and the latency of the slowest write.
     fn count(&mut self, time: Duration) -> (u32, Duration) {
         self.slowest = Duration::ZERO;
         let (watch, mut rounds) = (Stopwatch::start(), 0);
@@ -93,77 +93,81 @@ fn number(value: &[u8]) -> u64 {
     String::from_utf8_lossy(value).parse().expect("a number")
 }
 
-/// What gossip says of anybody that is not good.
-fn mourned(cluster: &Cluster, client: &Client) -> Vec<String> {
-    let told = cluster.numbers().filter_map(|node| client.node_status(&cluster.address(node)).ok());
-    let sightings = told.flat_map(|status| status.sightings);
+/// Returns the name and state of each node that some member's gossip does not report as alive.
+fn not_alive(cluster: &Cluster, client: &Client) -> Vec<String> {
+    let statuses = cluster.numbers().filter_map(|node| client.node_status(&cluster.address(node)).ok());
+    let sightings = statuses.flat_map(|status| status.sightings);
     sightings.filter(|it| it.state != "alive").map(|it| format!("{} {}", it.node_id, it.state)).collect()
 }
 
 #[test]
-fn whatever_the_network_does_writes_go_on_and_nothing_is_lost() {
+fn writes_survive_packet_loss_delay_and_partitions() {
     let network = match Network::new(3) {
         Ok(network) => network,
         Err(reason) => return println!("SKIP: {reason}"),
     };
     let cluster = Cluster::start_on(&network, 3, SHARDS);
     let mut counter = Counter::new(&cluster);
-    println!("good weather: {:?}", counter.count(SPELL / 4));
+    println!("no faults: {:?}", counter.count(FAULT_DURATION / 4));
 
     for (what, lost_per_mille, delay) in
         [("5 % lost", 50, Duration::ZERO), ("200 ms there and back", 0, Duration::from_millis(100))]
     {
         network.disturb(lost_per_mille, delay);
-        let (mut rounds, slowest) = counter.count(SPELL);
+        let (mut rounds, slowest) = counter.count(FAULT_DURATION);
         if rounds == 0 {
-            // A call that failed may have taken all of the time.
-            let done = wait_until("a round is whole", HEALTH_MAX, || counter.round().ok());
+            // One failed call may have used the whole period.
+            let done = wait_until("a round completes", HEALTH_MAX, || counter.round().ok());
             rounds += u32::from(done.is_ok());
         }
-        let dead: Vec<String> = mourned(&cluster, &counter.client);
+        let dead: Vec<String> = not_alive(&cluster, &counter.client);
         println!("{what}: {rounds} rounds, the slowest write took {slowest:?}; not called alive: {dead:?}");
-        assert!(rounds > 0, "{what}: writes go on");
-        assert!(dead.iter().all(|who| !who.ends_with("dead")), "{what}: nobody died: {dead:?}");
+        assert!(rounds > 0, "{what}: writes continue");
+        assert!(dead.iter().all(|who| !who.ends_with("dead")), "{what}: no node is declared dead: {dead:?}");
     }
     network.heal();
 
     let shapes: [(&str, &[(u16, u16)]); 4] = [
         ("node 1 is alone", &[(1, 2), (2, 1), (1, 3), (3, 1)]),
-        ("node 2 is not heard", &[(2, 1), (2, 3)]),
-        ("node 3 hears nobody", &[(1, 3), (2, 3)]),
+        ("node 2 cannot send", &[(2, 1), (2, 3)]),
+        ("node 3 cannot receive", &[(1, 3), (2, 3)]),
         ("1 and 2 meet only by way of 3", &[(1, 2), (2, 1)]),
     ];
-    for (what, ways) in shapes {
-        ways.iter().for_each(|(from, to)| network.cut_from_to(*from, *to));
+    for (what, directions) in shapes {
+        directions.iter().for_each(|(from, to)| network.cut_from_to(*from, *to));
         let watch = Stopwatch::start();
         let resumed = wait_until(what, RESUME_MAX, || counter.round().ok());
-        resumed.unwrap_or_else(|error| panic!("{what}: writes do not go on: {error}"));
+        resumed.unwrap_or_else(|error| panic!("{what}: writes do not resume: {error}"));
         let resumed = watch.elapsed();
-        println!("{what}: all shards written after {resumed:?}, then {:?}", counter.count(SPELL / 2));
+        println!(
+            "{what}: all shards written after {resumed:?}, then {:?}",
+            counter.count(FAULT_DURATION / 2)
+        );
         network.heal();
         let watch = Stopwatch::start();
         cluster.await_health(HEALTH_MAX);
-        println!("  healthy {:?} after the network was mended", watch.elapsed());
+        println!("  healthy {:?} after the network was healed", watch.elapsed());
     }
     cluster.await_equal_replicas(&counter.client, HEALTH_MAX);
-    // Whoever is unsure looks first.
+    // One more round resolves any unknown outcome.
     counter.round().expect("the network is good");
     for (key, count) in counter.counts.iter().enumerate() {
-        let found = counter.client.get(format!("counter-{key}")).expect("read").expect("it is there");
+        let found = counter.client.get(format!("counter-{key}")).expect("read").expect("it exists");
         assert_eq!((number(&found.value), found.version), (count.number, count.version), "counter {key}");
     }
 }
 
-/// Where a large value takes seconds, heartbeats pass it: otherwise its shard would lose its leader each time.
+/// Heartbeats must overtake a value that takes seconds to send. Otherwise each such write would cause an election.
 #[test]
-fn large_values_pass_a_slow_line() {
+fn large_values_replicate_over_a_slow_link() {
     const FAST_ETHERNET: u32 = 100_000_000 / 8;
     let network = match Network::new(3) {
         Ok(network) => network,
         Err(reason) => return println!("SKIP: {reason}"),
     };
     let cluster = Cluster::start_on(&network, 3, SHARDS);
-    let client = Client::connect(cluster.client_options().timeout(HEALTH_MAX)).expect("it serves");
+    let client =
+        Client::connect(cluster.client_options().timeout(HEALTH_MAX)).expect("the cluster is available");
     let value = vec![7; 8 << 20];
     network.slow_down(FAST_ETHERNET);
     for number in 0..3 {
@@ -172,5 +176,7 @@ fn large_values_pass_a_slow_line() {
         println!("8 MiB over 100 Mbit/s: {:?}", watch.elapsed());
     }
     network.heal();
-    assert!(client.get("large-2").expect("it serves").is_some_and(|entry| entry.value == value));
+    assert!(
+        client.get("large-2").expect("the cluster is available").is_some_and(|entry| entry.value == value)
+    );
 }

@@ -1,6 +1,6 @@
-//! What is installed: programs that say which they are, and the Debian package, which never touches a node's data.
+//! The installed programs report their version, and the Debian package preserves a node's data.
 //!
-//! The package is tried on a copy of this machine's files, laid over them in a namespace of its own.
+//! The package is installed on an overlay of this machine's file system, in a private namespace.
 
 #![allow(clippy::disallowed_methods, reason = "this test runs real processes")]
 
@@ -11,7 +11,7 @@ use krita_tests::source::root;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Takes the package and an empty folder. The processes in it end with it.
+/// Runs `$LIFE` in the overlay. It takes the package and an empty directory. Its processes end when it exits.
 const MACHINE: &str = r#"
 mkdir "$2/changes" "$2/work" "$2/machine"
 mount -t overlay overlay -o "lowerdir=/,upperdir=$2/changes,workdir=$2/work" "$2/machine"
@@ -22,8 +22,8 @@ cp "$1" "$2/machine/run/kritad.deb"
 exec env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin DEBIAN_FRONTEND=noninteractive chroot "$2/machine" sh -euxc "$LIFE"
 "#;
 
-/// The life of a package on a machine, at last on one with systemd. `dpkg` leaves the index of man pages to others
-/// here, which takes long.
+/// Installs, upgrades, removes and purges the package, finally with a systemd stub. `--no-triggers` skips the slow
+/// update of the man page index.
 const LIFE: &str = r#"
 install() { dpkg --no-triggers --install /run/kritad.deb; }
 krita() { setpriv --reuid krita --regid krita --clear-groups env -C /etc/krita "$@"; }
@@ -53,7 +53,7 @@ echo 'kritad kritad/purge-data boolean true' | debconf-set-selections
 dpkg --no-triggers --purge kritad
 test ! -e /etc/krita -a ! -e /var/lib/krita
 
-# A stand-in for systemd: it notes that the node runs, and whether it was started since.
+# A systemd stub. It records whether the node is running, and whether it was restarted.
 mkdir -p /run/systemd/system
 rm -f /usr/sbin/policy-rc.d
 cat >/usr/bin/systemctl <<'END'
@@ -79,7 +79,7 @@ test -e /run/node
 "#;
 
 #[test]
-fn programs_say_version_and_commit() {
+fn programs_print_their_version_and_commit() {
     for name in ["kritad", "kritaclient", "kritactl", "krita-bench", "init"] {
         let text = run(Command::new(command_path(name)).arg("--version"), b"").expect(0).text();
         let version = text.strip_prefix(&format!("{name} {VERSION}"));
@@ -110,7 +110,7 @@ fn the_debian_package_never_touches_data() {
     if !may_mount
         || !["/usr/bin/dpkg-shlibdeps", "/usr/bin/debconf"].iter().all(|tool| root().join(tool).exists())
     {
-        return println!("SKIP: this takes root's rights, and Debian's dpkg-dev and debconf");
+        return println!("SKIP: this needs root, and Debian's dpkg-dev and debconf");
     }
     let programs = command_path("kritad").with_file_name("");
     let mut package = Command::new(command_path("xtask"));

@@ -1,4 +1,4 @@
-//! A command that does nothing, or less than it was asked to, says so. A dry run fails if the real command would.
+//! A command reports when it does nothing, or only part of its work. A dry run fails if the real command would.
 
 #![allow(clippy::disallowed_methods, reason = "this test runs real processes")]
 

@@ -1,7 +1,7 @@
-//! The Python package as its users get it: a wheel that maturin builds, installed by pip into a fresh environment,
-//! on a real cluster of three nodes with TLS. Its own tests stand in `clients/python/tests`; they run here.
+//! The Python package, built and installed as for a user, against a real cluster of three nodes with TLS. This also
+//! runs its own tests, from `clients/python/tests`.
 //!
-//! The ordinary suite kills three leaders under 64 clients that count; `KRITA_LONG=1` makes it twenty.
+//! The ordinary suite kills three leaders while 64 clients increment a counter. `KRITA_LONG=1` kills twenty.
 
 #![allow(clippy::disallowed_methods, reason = "these tests build a package and speak to real processes")]
 
@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use krita_proto::routing::shard_of;
 use krita_tests::process::{
-    Cluster, Ending, Stopwatch, TestDirectory, command_path, end, free_ports, wait_until,
+    Cluster, StopOnDrop, Stopwatch, TestDirectory, command_path, end, free_ports, wait_until,
 };
 use krita_tests::python::{run, with_package};
 use krita_tests::source::{root, target};
@@ -31,19 +31,19 @@ const TESTS_MAX: Duration = Duration::from_secs(450);
 /// How long a node may take to become healthy on a busy machine.
 const HEALTH_MAX: Duration = Duration::from_secs(60);
 
-/// How long the example may take: an attempt that hangs must not be the only one.
+/// The time limit for one run of the example. It is short, so that a hung attempt can be retried.
 const EXAMPLE_MAX: Duration = Duration::from_secs(15);
 
-/// Clients that count, in each language.
+/// The number of incrementing clients in each language.
 const COUNTERS: usize = 32;
 
 /// Increments that the survivors of a kill must make before the next step.
 const INCREMENTS_PER_KILL: u64 = 50;
 
-/// The key that is counted up.
+/// The counter's key.
 const KEY: &str = "python/counter";
 
-/// Shards of a cluster, unless it is told otherwise.
+/// The number of shards that `Cluster::start` creates.
 const SHARDS: u32 = 64;
 
 /// How often a leader is killed.
@@ -52,7 +52,7 @@ fn kills() -> usize {
     if long { 20 } else { 3 }
 }
 
-/// Tells a Python program of the cluster, as users tell theirs.
+/// Sets the environment variables through which a Python client finds the cluster.
 pub(crate) fn with_cluster<'a>(command: &'a mut Command, cluster: &Cluster) -> &'a mut Command {
     command.env("KRITA_HOST", "127.0.0.1").env("KRITA_PORT", cluster.port(1).to_string());
     command.env("KRITA_CLUSTER_NAME", cluster.cluster_name()).env("KRITA_TOKEN", cluster.token());
@@ -60,7 +60,7 @@ pub(crate) fn with_cluster<'a>(command: &'a mut Command, cluster: &Cluster) -> &
 }
 
 #[test]
-fn the_packages_own_tests_pass() {
+fn python_package_tests_pass() {
     let Some(python) = with_package() else { return };
     let cluster = Cluster::start_automatic(3);
     let tests = root().join("clients/python/tests");
@@ -70,12 +70,12 @@ fn the_packages_own_tests_pass() {
     with_cluster(&mut command, &cluster).env("KRITAD", command_path("kritad"));
     let log = target().join("python/pytest.log");
     match run(&mut command, &log, TESTS_MAX) {
-        Ok(said) => println!("{said}"),
+        Ok(printed) => println!("{printed}"),
         Err(error) => panic!("{error}"),
     }
 }
 
-/// A node alone, as `init` lays it out, in a folder of its own. Dropping it ends it.
+/// A single node in a directory created by `init`. Dropping it kills the node.
 struct Node {
     process: Child,
     directory: TestDirectory,
@@ -105,7 +105,7 @@ impl Node {
         Self { process: process.expect("kritad starts"), directory }
     }
 
-    /// What the node and the example said last, and whether the node still runs.
+    /// Returns the output of the example and the node, and the node's process status.
     fn explain(&mut self) -> String {
         let read = |name: &str| fs::read_to_string(self.directory.path().join(name)).unwrap_or_default();
         let (example, node) = (read("example.log"), read("kritad.log"));
@@ -114,19 +114,19 @@ impl Node {
 }
 
 #[test]
-fn the_example_of_the_front_page_runs_where_init_was_run() {
+fn python_front_page_example_runs_after_init() {
     let Some(python) = with_package() else { return };
     let documents = [("docs/develop/python.md", "python init"), ("clients/python/README.md", "python")]
         .map(|(path, mark)| blocks(&document(path), &[mark]).remove(0));
     assert_eq!(documents[0], documents[1], "the two documents show the same");
     assert!(documents[0].contains("KritaClient(host='localhost', port=8080, cluster_name='mycluster')"));
-    // Word by word if its port is free on this machine; else only the port is another.
+    // Run the example verbatim if its port is free. Otherwise change only the port.
     let is_free = std::net::TcpListener::bind(("127.0.0.1", 8080)).is_ok();
     let port = if is_free { 8080 } else { free_ports(1) };
     let example = documents[0].replace("port=8080", &format!("port={port}"));
     let mut node = Node::start(port);
     let log = node.directory.path().join("example.log");
-    let said = wait_until("the node serves", HEALTH_MAX, || {
+    let printed = wait_until("the node serves", HEALTH_MAX, || {
         let mut command = Command::new(&python);
         for name in ["KRITA_HOST", "KRITA_PORT", "KRITA_CLUSTER_NAME", "KRITA_TOKEN", "KRITA_TLS_CERT_PATH"] {
             command.env_remove(name);
@@ -134,13 +134,13 @@ fn the_example_of_the_front_page_runs_where_init_was_run() {
         command.args(["-c", &example]).current_dir(node.directory.path());
         run(&mut command, &log, EXAMPLE_MAX).ok()
     });
-    let said = said.unwrap_or_else(|error| panic!("{error}: {}", node.explain()));
-    assert_eq!(said, "testvalue\n");
+    let printed = printed.unwrap_or_else(|error| panic!("{error}: {}", node.explain()));
+    assert_eq!(printed, "testvalue\n");
     println!("the example printed its value from port {port}");
 }
 
-/// One Rust client that counts. The value of the key says for each client how many of its increments are in it, so
-/// that an unknown outcome becomes known: see `clients/python/tests/increments.py`, which does the same.
+/// One Rust client that increments the counter. The value also records each client's own count, so a client can resolve
+/// an unknown outcome. `clients/python/tests/increments.py` does the same.
 struct Counter {
     name: String,
     client: Client,
@@ -150,7 +150,7 @@ struct Counter {
     is_pending: bool,
 }
 
-/// The count, and what is in it of each client.
+/// Parses the total and each client's count.
 fn parse(entry: Option<&Entry>) -> (u64, BTreeMap<String, u64>) {
     let Some(entry) = entry else { return (0, BTreeMap::new()) };
     let text = std::str::from_utf8(&entry.value).expect("counters are text");
@@ -167,7 +167,7 @@ impl Counter {
     fn run(mut self, is_done: &AtomicBool) -> (String, u64, u64) {
         while self.is_pending || !is_done.load(Ordering::Relaxed) {
             match self.increment() {
-                // Where it is unavailable nothing was applied; a write that was pending still is.
+                // `Unavailable` applied nothing, and an earlier pending write stays pending.
                 Ok(()) | Err(Error::Unavailable(_)) => {}
                 Err(other) => panic!("no kill explains this error: {other}"),
             }
@@ -175,7 +175,7 @@ impl Counter {
         (self.name, self.acknowledged, self.unknown)
     }
 
-    /// Takes over what the key says of this client; true if it told something new.
+    /// Updates this client's count from the stored value. Returns true if a pending increment turned out to be applied.
     fn learn(&mut self, done: &BTreeMap<String, u64>) -> bool {
         let mine = done.get(&self.name).copied().unwrap_or(0);
         if mine == self.acknowledged {
@@ -203,7 +203,7 @@ impl Counter {
                 self.is_pending = false;
             }
             Err(Error::ConditionFailed { .. }) if self.is_pending => {
-                // The key has moved on: whatever was pending was applied before that, or never will be.
+                // The version has changed, so the pending write was either applied already or never will be.
                 let found = self.client.get(KEY)?;
                 self.learn(&parse(found.as_ref()).1);
                 self.is_pending = false;
@@ -219,7 +219,7 @@ impl Counter {
     }
 }
 
-/// The Python half of the clients. Dropping it ends it.
+/// The process with the Python clients. Dropping it kills the process.
 struct PythonCounters {
     process: Child,
     log: PathBuf,
@@ -242,22 +242,22 @@ impl PythonCounters {
         Self { process, log }
     }
 
-    /// Tells them to stop, and takes what each acknowledged: `(name, acknowledged, unknown)`.
+    /// Stops the clients, and returns `(name, acknowledged, unknown)` for each.
     fn stop(mut self) -> Vec<(String, u64, u64)> {
         let mut stdin = self.process.stdin.take().expect("stdin was piped");
         stdin.flush().expect("a pipe flushes");
         drop(stdin);
         let status =
             wait_until("the Python clients end", HEALTH_MAX, || self.process.try_wait().ok().flatten());
-        let said = fs::read_to_string(&self.log).unwrap_or_default();
-        assert!(status.is_ok_and(|status| status.success()), "{said}");
+        let printed = fs::read_to_string(&self.log).unwrap_or_default();
+        assert!(status.is_ok_and(|status| status.success()), "{printed}");
         let of_line = |line: &str| {
             let mut words = line.split(' ');
             let name = words.next().expect("a name").to_owned();
             let mut number = || words.next().and_then(|word| word.parse().ok()).expect("a number");
             (name, number(), number())
         };
-        said.lines().map(of_line).collect()
+        printed.lines().map(of_line).collect()
     }
 }
 
@@ -274,22 +274,23 @@ fn leader(cluster: &Cluster, client: &Client) -> u16 {
     leader.unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// Kills the leader of the key again and again; each time the clients must go on before it comes back.
+/// Repeatedly kills the key's leader. The clients must make progress before the node restarts.
 fn kill_leaders(cluster: &mut Cluster, observer: &Client) {
     let counted = || observer.get(KEY).ok().map(|entry| parse(entry.as_ref()).0);
-    // From here on, or from where it stood when it could first be read.
-    let goes_on = || {
+    // Waits for more increments, counted from the first successful read.
+    let await_progress = || {
         let from = wait_until("the count can be read", HEALTH_MAX, counted);
         let enough = from.unwrap_or_else(|error| panic!("{error}")) + INCREMENTS_PER_KILL;
-        let went = wait_until("the clients count", HEALTH_MAX, || counted().filter(|count| *count >= enough));
-        went.unwrap_or_else(|error| panic!("{error}"));
+        let progressed =
+            wait_until("the clients count", HEALTH_MAX, || counted().filter(|count| *count >= enough));
+        progressed.unwrap_or_else(|error| panic!("{error}"));
     };
     for kill in 1..=kills() {
-        goes_on();
+        await_progress();
         let victim = leader(cluster, observer);
         let watch = Stopwatch::start();
         cluster.kill(victim);
-        goes_on();
+        await_progress();
         println!(
             "kill {kill}: node {victim}; {INCREMENTS_PER_KILL} increments later after {:.2?}",
             watch.elapsed()
@@ -300,7 +301,7 @@ fn kill_leaders(cluster: &mut Cluster, observer: &Client) {
 }
 
 #[test]
-fn increments_of_64_clients_survive_the_death_of_leaders() {
+fn increments_of_64_clients_survive_leader_kills() {
     let Some(python) = with_package() else { return };
     let mut cluster = Cluster::start(3);
     let observer = Client::connect(cluster.client_options()).unwrap_or_else(|error| panic!("{error}"));
@@ -308,12 +309,12 @@ fn increments_of_64_clients_survive_the_death_of_leaders() {
     let pythons = PythonCounters::start(&python, &cluster);
     let watch = Stopwatch::start();
     let acknowledged = thread::scope(|scope| {
-        let _ending = Ending(&is_done);
+        let _stop = StopOnDrop(&is_done);
         let rusts: Vec<_> = (0..COUNTERS)
             .map(|number| {
                 let mut options = cluster.client_options();
                 if number % 2 == 1 {
-                    // Impatient: its deadline passes while leaders are elected.
+                    // A short timeout, which expires during elections.
                     options.timeout = Duration::from_millis(500);
                 }
                 let client = Client::connect(options).unwrap_or_else(|error| panic!("{error}"));

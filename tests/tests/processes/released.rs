@@ -1,4 +1,4 @@
-//! Data directories of released versions open whole: every key with its version and value, and again after a restart.
+//! The data directories of earlier releases open with every key, version and value intact, also after a restart.
 
 #![allow(clippy::disallowed_methods, reason = "these tests run real processes on real files")]
 
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use krita_tests::process::{Answer, TestDirectory, command_path, end, free_ports, run, wait_until};
+use krita_tests::process::{CommandResult, TestDirectory, command_path, end, free_ports, run, wait_until};
 use krita_tests::source::root;
 use serde_json::{Value, json};
 
@@ -19,7 +19,7 @@ const START_MAX: Duration = Duration::from_secs(60);
 /// The release whose data has a role, a token, a setting, a feed and an index.
 const WITH_METADATA: &str = "e307288";
 
-/// Runs `kritad` in a folder that holds all that it needs, until it has answered.
+/// Starts `kritad` in a prepared directory, and waits until it serves.
 fn start(folder: &Path, port: u16) -> Child {
     let log = fs::File::create(folder.join("test.log")).expect("it is writable");
     let errors = log.try_clone().expect("a file can be shared");
@@ -46,7 +46,7 @@ fn client(folder: &Path, port: u16, arguments: &[&str]) -> std::process::Output 
     command("kritaclient", folder, port, arguments).output().expect("kritaclient runs")
 }
 
-/// The lines that stand for what an export holds; `tests/released/README.md` says how.
+/// Exports all keys, in the line format that `tests/released/README.md` describes.
 fn exported(folder: &Path, port: u16) -> Vec<String> {
     let answer = client(folder, port, &["export", "-"]);
     assert!(answer.status.success(), "{}", String::from_utf8_lossy(&answer.stderr));
@@ -70,21 +70,21 @@ fn line_of(item: &Value) -> String {
 }
 
 #[test]
-fn data_of_released_versions_opens_whole() {
+fn data_of_released_versions_opens_intact() {
     let folder = root().join("tests/released");
     let releases =
-        fs::read_dir(folder).expect("it is there").map(|entry| entry.expect("it can be listed").path());
+        fs::read_dir(folder).expect("it exists").map(|entry| entry.expect("it can be listed").path());
     let mut tried = 0;
     for release in releases.filter(|path| path.is_dir()) {
         for state in ["clean", "killed"] {
             let (directory, port) = (TestDirectory::new(&format!("released-{state}")), free_ports(1));
             unpack(&release.join(format!("{state}.tar.gz")), directory.path());
-            let wanted = fs::read_to_string(release.join(format!("{state}.txt"))).expect("it is there");
+            let wanted = fs::read_to_string(release.join(format!("{state}.txt"))).expect("it exists");
             for time in ["first", "second"] {
                 let mut node = start(directory.path(), port);
                 let found = exported(directory.path(), port);
                 let metadata = release.ends_with(WITH_METADATA).then(|| metadata(directory.path(), port));
-                // As a power cut would leave it: what the start has changed must open, too.
+                // Kill the node: whatever the first start has written must open too.
                 end(&mut node);
                 metadata.into_iter().for_each(check_metadata);
                 let differing = wanted.lines().zip(&found).find(|(wanted, found)| wanted != found);
@@ -106,7 +106,7 @@ fn unpack(archive: &Path, into: &Path) {
     run(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(into), &[]).expect(0);
 }
 
-fn control(folder: &Path, port: u16, arguments: &[&str]) -> Answer {
+fn control(folder: &Path, port: u16, arguments: &[&str]) -> CommandResult {
     run(&mut command("kritactl", folder, port, arguments), &[])
 }
 
@@ -120,8 +120,8 @@ fn without_version(line: &str) -> String {
 }
 
 /// Uses each piece of the metadata of [`WITH_METADATA`].
-fn metadata(folder: &Path, port: u16) -> [Answer; 5] {
-    let token = fs::read_to_string(folder.join("reader.token")).expect("it is there");
+fn metadata(folder: &Path, port: u16) -> [CommandResult; 5] {
+    let token = fs::read_to_string(folder.join("reader.token")).expect("it exists");
     let run_client = |arguments: &[&str]| run(&mut command("kritaclient", folder, port, arguments), &[]);
     // A restored index is built again, and an ordered query waits for that.
     let by_index = ["query", "account:", "--order-by", "note", "--limit", "1", "--keys-only"];
@@ -134,11 +134,11 @@ fn metadata(folder: &Path, port: u16) -> [Answer; 5] {
     ]
 }
 
-fn check_metadata([permitted, denied, by_index, feeds, settings]: [Answer; 5]) {
+fn check_metadata([permitted, denied, by_index, feeds, settings]: [CommandResult; 5]) {
     permitted.expect(0);
     denied.expect(4);
     assert_eq!(by_index.expect(0).text(), "account:00000");
-    let rows = |answer: Answer| -> Vec<Value> {
+    let rows = |answer: CommandResult| -> Vec<Value> {
         answer.expect(0).text().lines().map(|line| serde_json::from_str(line).expect(line)).collect()
     };
     let feeds: Vec<_> = rows(feeds).into_iter().map(|it| json!([it["prefix"], it["retain_ms"]])).collect();
@@ -175,10 +175,10 @@ fn continue_and_restore(commit: &str, last_backup: &str) {
     );
     control(folder, port, &["backup", "verify", "backups"]).expect(0);
 
-    let wanted = fs::read_to_string(release.join("clean.txt")).expect("it is there");
+    let wanted = fs::read_to_string(release.join("clean.txt")).expect("it exists");
     let wanted: Vec<String> = wanted.lines().map(without_version).collect();
     for backup in [last_backup, created["backup"].as_str().expect("a path")] {
-        fs::remove_dir_all(folder.join("krita-data")).expect("it is there");
+        fs::remove_dir_all(folder.join("krita-data")).expect("it exists");
         let mut node = start(folder, port);
         let restored = control(folder, port, &["backup", "restore", backup]);
         let found: Vec<String> = exported(folder, port).iter().map(|line| without_version(line)).collect();

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use krita_tests::process::{Answer, Cluster, Ending, TestDirectory, run, wait_until};
+use krita_tests::process::{Cluster, CommandResult, StopOnDrop, TestDirectory, run, wait_until};
 use krita_tests::source::root;
 use krita_tests::{python, release};
 use kritaclient::HashRange;
@@ -113,12 +113,12 @@ impl Drop for StopFile {
 }
 
 impl Released<'_> {
-    /// Uses the clients until so many splits and merges have completed. Returns the final listing of `cli/`.
+    /// Uses the clients for `transfers_min` splits and merges. Returns the final listing of `cli/`.
     fn work_during_transfers(&self, transfers_min: usize) -> String {
-        let client = Client::connect(self.cluster.client_options()).expect("it serves");
+        let client = Client::connect(self.cluster.client_options()).expect("the cluster is available");
         let (transfers, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
         let expected = thread::scope(|scope| {
-            let _ending = Ending(&is_over);
+            let _stop = StopOnDrop(&is_over);
             let resharder = scope.spawn(|| reshard(&client, &transfers, &is_over));
             let has_enough = || transfers.load(Ordering::Relaxed) >= transfers_min || resharder.is_finished();
             let expected = self.use_all_clients(has_enough);
@@ -136,17 +136,17 @@ impl Released<'_> {
         command
     }
 
-    fn run_with(&self, line: &str, input: &str) -> Answer {
+    fn run_with(&self, line: &str, input: &str) -> CommandResult {
         let (program, arguments) = line.split_once(' ').expect("a command has arguments");
         run(self.command(&self.folder.join(program)).args(arguments.split(' ')), input.as_bytes())
     }
 
-    fn run(&self, line: &str) -> Answer {
+    fn run(&self, line: &str) -> CommandResult {
         self.run_with(line, "")
     }
 
     /// Repeats a command until its answer is as wanted.
-    fn eventually(&self, line: &str, is_wanted: impl Fn(&Answer) -> bool) -> Answer {
+    fn eventually(&self, line: &str, is_wanted: impl Fn(&CommandResult) -> bool) -> CommandResult {
         let mut last = None;
         let wanted = wait_until(line, LIMIT, || {
             last = Some(self.run(line));
@@ -180,8 +180,8 @@ impl Released<'_> {
                 }
             };
             drop(stop);
-            let said = python.join().expect("it does not panic").unwrap_or_else(|error| panic!("{error}"));
-            println!("{round} rounds of commands; Python: {said}");
+            let printed = python.join().expect("it does not panic").unwrap_or_else(|error| panic!("{error}"));
+            println!("{round} rounds of commands; Python: {printed}");
             listing
         })
     }
@@ -240,7 +240,7 @@ impl Released<'_> {
 
     /// Each slice is listed with the leader of the shard that owns it.
     fn check_shard_list(&self, client: &Client) {
-        let state = client.read_cluster(true).expect("it serves");
+        let state = client.read_cluster(true).expect("the cluster is available");
         self.eventually("kritactl shard list -o json", |answer| {
             let shards = client.shards().unwrap_or_default();
             let expected = (1..=SLICES).map(|slice| {
@@ -256,7 +256,7 @@ impl Released<'_> {
     /// The released `kritactl` refuses to recover a data shard by a slice's number. The current one recovers it.
     fn recover(&self) {
         let line = "shard recover --lost node2 --lost node3 --accept-data-loss";
-        let is_refused = |answer: &Answer| {
+        let is_refused = |answer: &CommandResult| {
             answer.code == Some(1)
                 && format!("{}{}", answer.text(), answer.stderr).contains("upgrade kritactl")
         };
@@ -266,7 +266,7 @@ impl Released<'_> {
 
     fn check_rejection(&self) {
         self.cluster.control(1, &["cluster", "set", "client_level_min", "2"]).expect(0);
-        let is_rejected = |answer: &Answer| {
+        let is_rejected = |answer: &CommandResult| {
             answer.code == Some(1) && answer.stdout.is_empty() && answer.stderr.contains("client_level_min")
         };
         self.eventually("kritaclient get cli/000", is_rejected);

@@ -3,7 +3,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "this test runs real processes")]
 
-use krita_tests::process::{Answer, Cluster, TestDirectory, run};
+use krita_tests::process::{Cluster, CommandResult, TestDirectory, run};
 use serde_json::Value;
 
 /// A command, its stdin, its exit code, and its stdout. `#` stands for a number.
@@ -91,7 +91,7 @@ fn matches(pattern: &str, text: &str) -> bool {
 #[test]
 fn released_results_and_json_fields_are_unchanged() {
     let (cluster, files) = (Cluster::start_empty(1, 1, 4), TestDirectory::new("released-output"));
-    let execute = |line: &str, input: &str| -> Answer {
+    let execute = |line: &str, input: &str| -> CommandResult {
         let words: Vec<&str> = line.split(' ').collect();
         let mut command = match words[0] {
             "kritactl" => cluster.control_command(1, cluster.token(), &words[1..]),

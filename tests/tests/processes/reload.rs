@@ -1,6 +1,6 @@
-//! Files of a running cluster that change under load: configuration, tokens, certificates and log. No call fails.
+//! Changes a running cluster's configuration, tokens, certificates and log level under load. No call may fail.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,15 +9,16 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use krita_tests::process::{Answer, Cluster, Ending, wait_until};
+use krita_tests::process::{Cluster, CommandResult, StopOnDrop, wait_until};
 use krita_tests::rest::{Rest, await_token};
+use serde_json::{Value, json};
 
-/// Within this a change counts.
-const COUNTS_WITHIN: Duration = Duration::from_secs(60);
+/// How long a change may take to apply.
+const RELOAD_MAX: Duration = Duration::from_secs(60);
 
 struct World {
     cluster: Cluster,
-    /// What the load shows.
+    /// The token that the background load uses.
     token: Mutex<String>,
     /// How many calls the load has made.
     calls: AtomicU32,
@@ -29,21 +30,27 @@ impl World {
     }
 
     fn folder(&self) -> PathBuf {
-        self.cluster.certificates().parent().expect("certificates stand in the cluster's folder").to_owned()
+        self.cluster.certificates().parent().expect("the certificates are in the cluster's folder").to_owned()
     }
 
-    /// What `kritactl config status` says of a node.
-    fn status(&self) -> String {
-        self.cluster.control(1, &["config", "status"]).text()
+    /// Returns the output of `kritactl config status`, with one object per node.
+    fn status(&self) -> Vec<Value> {
+        self.cluster.control(1, &["config", "status", "-o", "json"]).json_lines()
     }
 
-    fn await_status(&self, wanted: &str) {
-        let seen = wait_until("the configuration counts", COUNTS_WITHIN, || {
+    /// Waits until every node's status is as wanted.
+    fn await_status(&self, what: &str, is_wanted: impl Fn(&Value) -> bool) {
+        let seen = wait_until("the configuration is reloaded", RELOAD_MAX, || {
             let status = self.status();
-            let says_so = status.lines().filter(|line| line.contains(wanted)).count();
-            (says_so == status.lines().count() && says_so >= self.cluster.numbers().count()).then_some(())
+            let all_match = status.iter().all(&is_wanted);
+            (all_match && status.len() >= self.cluster.numbers().count()).then_some(())
         });
-        seen.unwrap_or_else(|error| panic!("{wanted:?}: {error}: {}", self.status()));
+        seen.unwrap_or_else(|error| panic!("{what}: {error}: {:?}", self.status()));
+    }
+
+    /// Waits until no node has a rejected file, or a setting that needs a restart.
+    fn await_current(&self) {
+        self.await_status("current", |node| node["refused"].is_null() && node["waiting"] == json!([]));
     }
 
     fn append(&self, line: &str) {
@@ -53,14 +60,14 @@ impl World {
         }
     }
 
-    /// Whichever core answers, it says whether the changed file is refused.
+    /// Waits until the metrics show whether the changed file was rejected. Any core may serve the request.
     fn await_refusal(&self, is_refused: bool) {
         let line = format!("\nkrita_configuration_refused {}\n", u8::from(is_refused));
         let metrics = || Rest::of(&self.cluster, 1).get("/metrics").expect(200).body;
-        let told = wait_until("all cores know", COUNTS_WITHIN, || {
+        let reported = wait_until("all cores know", RELOAD_MAX, || {
             String::from_utf8(metrics()).expect("metrics are text").contains(&line).then_some(())
         });
-        told.unwrap_or_else(|error| panic!("{line}: {error}"));
+        reported.unwrap_or_else(|error| panic!("{line}: {error}"));
     }
 
     fn log(&self, node: u16) -> String {
@@ -70,31 +77,31 @@ impl World {
     }
 }
 
-/// As editors do: a new file takes the place of the old one.
+/// Replaces a file atomically, as editors do.
 fn replace(path: &Path, content: &[u8]) {
     let next = path.with_extension("next");
     fs::write(&next, content).and_then(|()| fs::rename(&next, path)).expect("it is writable");
 }
 
 #[test]
-fn a_running_cluster_takes_up_what_changes() {
+fn configuration_tokens_and_certificates_reload_under_load() {
     let cluster = Cluster::start_automatic(3);
     let world = World { token: Mutex::new(cluster.token().to_owned()), calls: AtomicU32::new(0), cluster };
     let ended = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| {
             while !ended.load(Ordering::Relaxed) {
-                // A connection each time, by a client that has just read `ca.crt`.
-                let token = world.token.lock().expect("nobody panics with it").clone();
+                // Each request uses a new connection, and reads `ca.crt` again.
+                let token = world.token.lock().expect("the mutex is not poisoned").clone();
                 Rest::of(&world.cluster, 2).with_token(&token).put("/v1/kv/steady", &[], b"v").expect(200);
                 world.calls.fetch_add(1, Ordering::Relaxed);
             }
         });
-        let _ending = Ending(&ended);
-        world.await_status("as its files say");
+        let _stop = StopOnDrop(&ended);
+        world.await_current();
         a_bad_file_changes_nothing(&world);
-        what_needs_a_restart_is_listed(&world);
-        limits_and_log_levels_count(&world);
+        settings_that_need_a_restart_are_listed(&world);
+        limits_and_log_level_are_reloaded(&world);
         certificates_are_renewed(&world);
         tokens_are_replaced(&world);
     });
@@ -105,36 +112,38 @@ fn a_bad_file_changes_nothing(world: &World) {
     let before: Vec<Vec<u8>> =
         world.cluster.numbers().map(|node| fs::read(world.file(node)).expect("it is readable")).collect();
     world.append("request_timeout_ms: soon");
-    world.await_status("request_timeout_ms is \"soon\"");
+    world.await_status("refused", |node| {
+        node["refused"].as_str().is_some_and(|reason| reason.contains("request_timeout_ms is \"soon\""))
+    });
     world.await_refusal(true);
     let health = world.cluster.client(1, &["health-check", "--all"]);
     assert!(health.text().contains("cannot reload the configuration"), "{}", health.text());
     for (node, content) in world.cluster.numbers().zip(&before) {
         replace(&world.file(node), content);
     }
-    world.await_status("as its files say");
+    world.await_current();
     world.await_refusal(false);
 }
 
-fn what_needs_a_restart_is_listed(world: &World) {
+fn settings_that_need_a_restart_are_listed(world: &World) {
     world.append("shards: 128");
-    world.await_status("a restart is needed for shards");
+    world.await_status("waiting", |node| node["refused"].is_null() && node["waiting"] == json!(["shards"]));
 }
 
-fn limits_and_log_levels_count(world: &World) {
-    assert!(!world.log(1).contains("DEBUG"), "that is not logged unless it is asked for");
+fn limits_and_log_level_are_reloaded(world: &World) {
+    assert!(!world.log(1).contains("DEBUG"), "debug logging is off by default");
     world.append("log_level: debug\nrequest_timeout_ms: 4000");
-    let logged = wait_until("more is logged", COUNTS_WITHIN, || {
-        // The end of a connection is one of the things that are logged then.
+    let logged = wait_until("more is logged", RELOAD_MAX, || {
+        // Closing a connection is logged at debug level.
         world.cluster.client(1, &["get", "steady"]).expect(0);
         world.log(1).contains("DEBUG").then_some(())
     });
     logged.unwrap_or_else(|error| panic!("{error}"));
-    world.await_status("since its start: 3)");
+    world.await_status("changes", |node| node["changes"] == 3);
 }
 
-/// A new authority by the commands, in three steps: everybody trusts both, then nodes show certificates of the new one,
-/// then the old one goes.
+/// Rotates the CA in three steps: all nodes trust both CAs, then use certificates from the new one, then drop the old
+/// one.
 fn certificates_are_renewed(world: &World) {
     let folder = world.cluster.certificates();
     let authorities = || fs::read_to_string(folder.join("ca.crt")).expect("it is readable");
@@ -144,25 +153,25 @@ fn certificates_are_renewed(world: &World) {
     {
         let arguments = [&["cert"], arguments, &["--yes"]].concat();
         world.cluster.control(1, &arguments).expect(0);
-        world.await_status(&format!("since its start: {changes})"));
+        world.await_status("changes", |node| node["changes"] == changes);
     }
-    assert!(!authorities().contains(&old), "nobody trusts the old one");
+    assert!(!authorities().contains(&old), "the old CA is no longer trusted");
     for node in world.cluster.numbers() {
         Rest::of(&world.cluster, node).put("/v1/kv/renewed", &[], b"v").expect(200);
     }
 }
 
-/// An application's token, and then the administrator's.
+/// Replaces an application's token, and then the admin token.
 fn tokens_are_replaced(world: &World) {
-    let all_use = |secret: Answer| {
+    let all_use = |secret: CommandResult| {
         let secret = secret.expect(0).text().trim().to_owned();
         await_token(&world.cluster, &secret);
-        secret.clone_into(&mut world.token.lock().expect("nobody panics with it"));
+        secret.clone_into(&mut world.token.lock().expect("the mutex is not poisoned"));
         let before = world.calls.load(Ordering::Relaxed);
-        let goes_on = wait_until("the load goes on with it", COUNTS_WITHIN, || {
+        let continued = wait_until("the load uses the new token", RELOAD_MAX, || {
             (world.calls.load(Ordering::Relaxed) > before + 3).then_some(())
         });
-        goes_on.unwrap_or_else(|error| panic!("{error}"));
+        continued.unwrap_or_else(|error| panic!("{error}"));
         secret
     };
     let control = |arguments: &[&str]| world.cluster.control(1, arguments);
@@ -178,7 +187,7 @@ fn tokens_are_replaced(world: &World) {
         replace(&world.file(node), text.as_bytes());
     }
     let nodes = || world.cluster.numbers().map(|node| Rest::of(&world.cluster, node));
-    let gone = wait_until("the old one counts no more", COUNTS_WITHIN, || {
+    let gone = wait_until("the old token is rejected", RELOAD_MAX, || {
         nodes().all(|node| node.get("/v1/nodes").status == 401).then_some(())
     });
     gone.unwrap_or_else(|error| panic!("{error}"));

@@ -1,7 +1,7 @@
-//! REST on a real cluster of three nodes with TLS: what it promises of keys, conditions, scans, batches and health,
-//! what bad input gets, and (in `document`) that the server is what its OpenAPI document says.
+//! REST on a real cluster of three nodes with TLS: keys, conditions, scans, batches, health and invalid input. The
+//! module `document` checks the server against its OpenAPI document.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 mod conditions;
 mod console;
@@ -17,30 +17,30 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use krita_tests::process::{Cluster, Ending, Stopwatch, wait_until};
+use krita_tests::process::{Cluster, StopOnDrop, Stopwatch, wait_until};
 use krita_tests::rest::{Response, Rest, is_late};
 use krita_tests::run_scenarios;
 use serde_json::{Value, json};
 
-/// How long a busy machine may take for what is done within seconds: only what never comes exceeds it.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The time limit for steps that normally take seconds. It allows for a busy machine.
+const WAIT_MAX: Duration = Duration::from_secs(60);
 
 #[test]
-fn rest_keeps_its_promises() {
+fn rest_data_admin_and_health_routes_work() {
     let mut cluster = Cluster::start(3);
     let nodes: Vec<Rest> = cluster.numbers().map(|node| Rest::of(&cluster, node)).collect();
     run_scenarios! {
         keys_are_written_read_and_removed(&nodes);
-        binary_keys_and_values_stay_what_they_are(&nodes);
+        binary_keys_and_values_round_trip(&nodes);
         conditions_are_compare_and_swap(&nodes);
-        races_lose_no_increment(&nodes);
+        concurrent_increments_are_not_lost(&nodes);
         a_retry_applies_once(&nodes);
         an_idempotency_key_returns_the_first_response(&nodes);
-        an_atomic_batch_is_one_by_whatever_key(&nodes);
+        atomic_batch_is_identified_by_any_of_its_keys(&nodes);
         handovers_leave_no_outcome_unknown(&nodes);
         scans_page_in_order_under_writes(&nodes);
-        scans_never_go_back(&nodes);
-        batches_answer_each_operation(&nodes);
+        scan_never_returns_to_an_older_view(&nodes);
+        batch_returns_a_result_per_operation(&nodes);
         contention::add_returns_the_sum(&nodes);
         contention::retried_add_applies_once(&nodes);
         contention::failed_adds_name_the_key(&nodes);
@@ -55,13 +55,13 @@ fn rest_keeps_its_promises() {
         queries::documents_are_patched_queried_and_deleted(&nodes);
         queries::an_index_is_created_used_and_dropped(&nodes);
         snapshots::snapshot_is_read_on_any_node_until_it_is_closed(&nodes);
-        bad_input_is_told_and_disturbs_nobody(&nodes);
-        strangers_are_refused_and_learn_nothing(&nodes);
-        the_cluster_is_shown(&nodes);
-        document::the_server_is_what_it_says(&cluster, &nodes[0]);
+        invalid_requests_are_rejected_without_affecting_others(&nodes);
+        unauthenticated_requests_reveal_nothing(&nodes);
+        cluster_shards_and_nodes_are_listed(&nodes);
+        document::server_matches_its_openapi_document(&cluster, &nodes[0]);
         // These two come last, because they drain and kill nodes.
-        the_cluster_is_changed(&nodes);
-        health_follows_the_members(&mut cluster, &nodes);
+        admin_routes_change_the_cluster(&nodes);
+        health_reports_lost_nodes_and_lost_quorum(&mut cluster, &nodes);
     }
 }
 
@@ -95,7 +95,7 @@ fn keys_are_written_read_and_removed(nodes: &[Rest]) {
     assert_error(&nodes[0].get("/v1/kv/colour"), 404, "NOT_FOUND");
 }
 
-fn binary_keys_and_values_stay_what_they_are(nodes: &[Rest]) {
+fn binary_keys_and_values_round_trip(nodes: &[Rest]) {
     let every_byte: Vec<u8> = (0..=255).collect();
     let percent: String = every_byte.iter().map(|byte| format!("%{byte:02X}")).collect();
     let value: Vec<u8> = every_byte.iter().copied().cycle().take(300_000).collect();
@@ -107,10 +107,10 @@ fn binary_keys_and_values_stay_what_they_are(nodes: &[Rest]) {
     let listed = nodes[2].get("/v1/scan?prefix=a/&keys_only=true").expect(200).json();
     assert_eq!(listed["items"][0]["key"], "a/b c/../d");
     assert!(nodes[2].get("/v1/kv/a%2Fb%20c%2F..%2Fd").expect(200).body.is_empty());
-    // A value of the largest size keeps a core of a busy machine long enough for its shards to change leaders, and then
-    // nobody knows what came of it: putting it again is harmless.
+    // On a busy machine, the largest value can block a core long enough to cause an election. The outcome is then
+    // unknown, and repeating the put is harmless.
     let largest = vec![7; 16 << 20];
-    let put = wait_until("the largest value is put", PATIENCE, || {
+    let put = wait_until("the largest value is put", WAIT_MAX, || {
         (nodes[0].put("/v1/kv/largest", &[], &largest).status == 200).then_some(())
     });
     put.unwrap_or_else(|error| panic!("{error}"));
@@ -136,11 +136,11 @@ fn conditions_are_compare_and_swap(nodes: &[Rest]) {
         assert_error(&nodes[0].put(target, &[("If-Match", bad)], b"x"), 400, "INVALID_ARGUMENT");
     }
     assert_eq!(nodes[0].get(target).expect(200).body, b"4");
-    conditions::every_write_takes_stars_lists_and_weak_tags(nodes);
+    conditions::every_write_accepts_wildcard_list_and_weak_etags(nodes);
 }
 
-/// Clients on all nodes count one key up by compare-and-swap; no increment is lost or done twice.
-fn races_lose_no_increment(nodes: &[Rest]) {
+/// Clients on all nodes increment one key by compare-and-swap. No increment is lost or applied twice.
+fn concurrent_increments_are_not_lost(nodes: &[Rest]) {
     const CLIENTS: usize = 6;
     const EACH: usize = 15;
     nodes[0].put("/v1/kv/counter", &[], b"0").expect(200);
@@ -152,7 +152,7 @@ fn races_lose_no_increment(nodes: &[Rest]) {
                 let mut connection = node.connect().expect("the node takes connections");
                 let (mut done, mut sequence) = (0, 0);
                 while done < EACH {
-                    let read = connection.call_patiently("GET", "/v1/kv/counter", &[], b"").expect(200);
+                    let read = connection.call_with_retries("GET", "/v1/kv/counter", &[], b"").expect(200);
                     let count: usize = String::from_utf8_lossy(&read.body).parse().expect("a number");
                     let tag = read.header("etag").expect("an entity tag").to_owned();
                     let next = (count + 1).to_string();
@@ -162,7 +162,7 @@ fn races_lose_no_increment(nodes: &[Rest]) {
                          register_until_ms={until}"
                     );
                     let headers = [("If-Match", &*tag), ("Krita-Request-Id", &*id)];
-                    match connection.call_patiently("PUT", "/v1/kv/counter", &headers, next.as_bytes()) {
+                    match connection.call_with_retries("PUT", "/v1/kv/counter", &headers, next.as_bytes()) {
                         Response { status: 200, .. } => done += 1,
                         lost => drop(lost.expect(412)),
                     }
@@ -216,8 +216,8 @@ fn a_retry_applies_once(nodes: &[Rest]) {
     assert_eq!(nodes[2].get("/v1/kv/thrice").expect(200).body, b"5");
 }
 
-/// Whoever settles an atomic batch, or sends it again, need not know which of its keys came first.
-fn an_atomic_batch_is_one_by_whatever_key(nodes: &[Rest]) {
+/// A client can settle an atomic batch by any of its keys, and reordering the keys does not apply it twice.
+fn atomic_batch_is_identified_by_any_of_its_keys(nodes: &[Rest]) {
     let until = log_time(&nodes[0]) + 25_000;
     let id = |sequence| format!("session=decaf, sequence={sequence}, register_until_ms={until}");
     let pay = |keys: [&str; 3], id: &str| {
@@ -245,30 +245,30 @@ fn an_atomic_batch_is_one_by_whatever_key(nodes: &[Rest]) {
 }
 
 /// Transfers a shard's leadership and waits for it. The request is repeated, because the balancer may reverse it.
-fn move_leader(asked: &Rest, shard: u32, node: usize) {
+fn move_leader(rest: &Rest, shard: u32, node: usize) {
     let name = format!("node{node}");
-    let look = |path: &str| asked.get(path).expect(200).json();
-    let leads = wait_until("the node leads", PATIENCE, || {
-        has_led(asked, shard, node).ok()?;
-        let (cluster, map) = (look("/v1/cluster"), look("/v1/shards"));
+    let get = |path: &str| rest.get(path).expect(200).json();
+    let leads = wait_until("the node leads", WAIT_MAX, || {
+        request_transfer(rest, shard, node).ok()?;
+        let (cluster, map) = (get("/v1/cluster"), get("/v1/shards"));
         let member = cluster["members"].as_array()?.iter().find(|it| it["node_id"] == name)?;
-        let place = map["shards"].as_array()?.iter().find(|it| it["shard"] == shard)?;
-        (place["leader_node"] == member["node_number"]).then_some(())
+        let entry = map["shards"].as_array()?.iter().find(|it| it["shard"] == shard)?;
+        (entry["leader_node"] == member["node_number"]).then_some(())
     });
     leads.unwrap_or_else(|error| panic!("{error}"));
 }
 
-/// Says which node should lead a shard; it does a little later.
-fn has_led(asked: &Rest, shard: u32, node: usize) -> Result<(), String> {
+/// Requests a leadership transfer, which completes shortly afterwards.
+fn request_transfer(rest: &Rest, shard: u32, node: usize) -> Result<(), String> {
     let to = json!({ "to": format!("node{node}") }).to_string();
     let path = format!("/v1/shards/{shard}/transfer-leader");
-    wait_until("the leadership moves", PATIENCE, || {
+    wait_until("the leadership moves", WAIT_MAX, || {
         let headers = [("Content-Type", "application/json")];
-        (asked.call("POST", &path, &headers, to.as_bytes()).status == 200).then_some(())
+        (rest.call("POST", &path, &headers, to.as_bytes()).status == 200).then_some(())
     })
 }
 
-/// While a shard's leadership goes round, every write that is under way is told how it ended.
+/// While a shard's leadership moves between nodes, writes in flight still get a definite outcome.
 fn handovers_leave_no_outcome_unknown(nodes: &[Rest]) {
     const ROUNDS: usize = 8;
     let shard = krita_proto::routing::shard_of(b"moving", 64);
@@ -282,11 +282,11 @@ fn handovers_leave_no_outcome_unknown(nodes: &[Rest]) {
                     let mut done = 0;
                     while !ended.load(Ordering::Relaxed) {
                         let watch = Stopwatch::start();
-                        let put = connection.call("PUT", "/v1/kv/moving", &[], b"x").expect("an answer");
-                        // A leader that is long in coming is told as such: nothing was applied. On a slow disk it may
-                        // come too late to say what became of its predecessor's writes.
-                        let is_told = matches!(put.status, 200 | 503) || put.status == 520 && is_late(watch);
-                        assert!(is_told, "{}", String::from_utf8_lossy(&put.body));
+                        let put = connection.call("PUT", "/v1/kv/moving", &[], b"x").expect("a response");
+                        // A slow election returns 503, and nothing was applied. On a slow disk, the new leader may be
+                        // too late to resolve its predecessor's writes.
+                        let is_valid = matches!(put.status, 200 | 503) || put.status == 520 && is_late(watch);
+                        assert!(is_valid, "{}", String::from_utf8_lossy(&put.body));
                         unknown.fetch_add(usize::from(put.status == 520), Ordering::Relaxed);
                         done += usize::from(put.status == 200);
                     }
@@ -294,23 +294,23 @@ fn handovers_leave_no_outcome_unknown(nodes: &[Rest]) {
                 })
             })
             .collect();
-        let ending = Ending(&ended);
+        let stop = StopOnDrop(&ended);
         let moved = (1..=nodes.len())
             .cycle()
             .take(ROUNDS * nodes.len())
-            .try_for_each(|node| has_led(&nodes[0], shard, node));
-        drop(ending);
+            .try_for_each(|node| request_transfer(&nodes[0], shard, node));
+        drop(stop);
         moved.unwrap_or_else(|error| panic!("{error}"));
         writers.into_iter().map(|writer| writer.join().expect("a writer ends")).sum()
     });
-    assert!(done > ROUNDS * nodes.len(), "{done} writes are too few to tell anything");
+    assert!(done > ROUNDS * nodes.len(), "{done} writes are too few for this check");
     let (watch, unknown) = (Stopwatch::start(), unknown.into_inner());
     nodes[0].put("/v1/kv/moving", &[], b"x").expect(200);
     let is_slow = watch.elapsed() > Duration::from_millis(100);
-    assert!(unknown <= ROUNDS || is_slow, "{unknown} writes of {done} were not told how they ended");
+    assert!(unknown <= ROUNDS || is_slow, "{unknown} writes of {done} have an unknown outcome");
 }
 
-/// Pages follow each other in order and without gaps, on any node, while other keys of the range come and go.
+/// Pages are ordered and have no gaps, on any node, while other keys in the range are written and deleted.
 fn scans_page_in_order_under_writes(nodes: &[Rest]) {
     let lasting: Vec<String> = (0..300).map(|number| format!("page/{number:04}")).collect();
     let puts: Vec<Value> = lasting
@@ -327,11 +327,11 @@ fn scans_page_in_order_under_writes(nodes: &[Rest]) {
                     break;
                 }
                 let target = format!("/v1/kv/page/{number:04}-passing");
-                connection.call_patiently("PUT", &target, &[], b"x").expect(200);
-                connection.call_patiently("DELETE", &target, &[], b"").expect(200);
+                connection.call_with_retries("PUT", &target, &[], b"x").expect(200);
+                connection.call_with_retries("DELETE", &target, &[], b"").expect(200);
             }
         });
-        let _ending = Ending(&ended);
+        let _stop = StopOnDrop(&ended);
         let (mut found, mut cursor, mut pages) = (Vec::new(), String::new(), 0);
         loop {
             let node = &nodes[pages % nodes.len()];
@@ -367,8 +367,9 @@ fn scans_page_in_order_under_writes(nodes: &[Rest]) {
     assert_error(&nodes[0].get(&format!("/v1/scan?prefix=pag&cursor={cursor}")), 400, "INVALID_ARGUMENT");
 }
 
-/// A leader that comes back still holds what the scan saw first, and another one has shown a later state since.
-fn scans_never_go_back(nodes: &[Rest]) {
+/// A returning leader still has the scan's first view pinned, but must not serve it after another leader has served a
+/// later state.
+fn scan_never_returns_to_an_older_view(nodes: &[Rest]) {
     let shard_of = |key: &String| krita_proto::routing::shard_of(key.as_bytes(), 64);
     let shard = shard_of(&"again/0".to_owned());
     let all = (0..).map(|number| format!("again/{number}"));
@@ -391,7 +392,7 @@ fn scans_never_go_back(nodes: &[Rest]) {
     assert_eq!(seen, [(json!("0"), Some(json!(false))), later.clone(), later]);
 }
 
-fn batches_answer_each_operation(nodes: &[Rest]) {
+fn batch_returns_a_result_per_operation(nodes: &[Rest]) {
     nodes[0].put("/v1/kv/batch/existing", &[], b"4").expect(200);
     let all = json!({ "operations": [
         { "put": { "key": "batch/a", "value": "1" } },
@@ -409,7 +410,7 @@ fn batches_answer_each_operation(nodes: &[Rest]) {
     assert_eq!(results[3]["found"], false);
     assert_eq!(results[4]["existed"], false);
     assert_eq!(nodes[1].get("/v1/kv/batch/%FF").expect(200).body, b"\0\xff");
-    // Again: the second finds its key there. What shares its shard fails with it, nothing else does.
+    // In a repeat, the second operation's condition fails. Only the operations on its shard fail with it.
     let again = post_batch(&nodes[1], &all).expect(207).json();
     assert_eq!(again["complete"], false);
     let shard = &again["results"][1]["shard"];
@@ -426,11 +427,11 @@ fn post_batch(node: &Rest, body: &Value) -> Response {
     node.call("POST", "/v1/batch", &[("Content-Type", "application/json")], body.to_string().as_bytes())
 }
 
-/// Method, target, headers, body, and the status that they get.
+/// The method, target, headers, body and expected status.
 type BadRequest<'a> = (&'a str, &'a str, &'a [(&'a str, &'a str)], &'a [u8], u16);
 
-/// Whatever is wrong has its own answer; and while many send such things at once, others are served.
-fn bad_input_is_told_and_disturbs_nobody(nodes: &[Rest]) {
+/// Each invalid request gets its specific status, and a flood of them does not affect other clients.
+fn invalid_requests_are_rejected_without_affecting_others(nodes: &[Rest]) {
     let json_type = [("Content-Type", "application/json")];
     let long_key = format!("/v1/kv/{}", "k".repeat(4097));
     let put_a = br#"{"atomic": true, "operations": [{"put": {"key": "a", "value": "1"}}]}"#;
@@ -466,12 +467,12 @@ fn bad_input_is_told_and_disturbs_nobody(nodes: &[Rest]) {
         let answer = nodes[0].call(method, target, headers, body);
         assert_error(&answer, *status, "INVALID_ARGUMENT");
     }
-    // What stands behind it is no part of an address: it would be another key.
+    // An unescaped `#` is rejected, because dropping the fragment would write a different key.
     let mut one = nodes[0].connect().expect("the node takes connections");
-    one.call_patiently("PUT", "/v1/kv/other", &[], b"#").expect(200);
-    assert_eq!(one.call("PUT", "/v1/kv/order#17", &[], b"1").expect("an answer").status, 400);
+    one.call_with_retries("PUT", "/v1/kv/other", &[], b"#").expect(200);
+    assert_eq!(one.call("PUT", "/v1/kv/order#17", &[], b"1").expect("a response").status, 400);
     nodes[0].get("/v1/kv/order").expect(404);
-    // Refused before it is read, and told even to those who send all of it first.
+    // The node rejects the body before reading it, but a client that sends it all first still receives the response.
     let too_large = nodes[0].put("/v1/kv/large", &[], &vec![0; 20 << 20]);
     assert_error(&too_large, 413, "INVALID_ARGUMENT");
     let not_json = nodes[0].call("POST", "/v1/batch", &json_type, b"{\"operations\":\n [{]}").json();
@@ -485,7 +486,7 @@ fn bad_input_is_told_and_disturbs_nobody(nodes: &[Rest]) {
             scope.spawn(|| {
                 while !ended.load(Ordering::Relaxed) {
                     for (method, target, headers, body, _) in cases {
-                        // How a flood fares is not the question.
+                        // The responses to the flood do not matter.
                         let _ =
                             nodes[0].connect().and_then(|mut one| one.call(method, target, headers, body));
                     }
@@ -494,39 +495,39 @@ fn bad_input_is_told_and_disturbs_nobody(nodes: &[Rest]) {
                 }
             });
         }
-        let _ending = Ending(&ended);
+        let _stop = StopOnDrop(&ended);
         let mut undisturbed = nodes[0].connect().expect("the node takes connections");
         for number in 0..100 {
             let value = number.to_string();
-            undisturbed.call_patiently("PUT", "/v1/kv/calm", &[], value.as_bytes()).expect(200);
-            let read = undisturbed.call_patiently("GET", "/v1/kv/calm", &[], b"").expect(200);
+            undisturbed.call_with_retries("PUT", "/v1/kv/calm", &[], value.as_bytes()).expect(200);
+            let read = undisturbed.call_with_retries("GET", "/v1/kv/calm", &[], b"").expect(200);
             assert_eq!(read.body, value.as_bytes());
         }
     });
     nodes[1].get("/v1/kv/half").expect(404);
 }
 
-fn strangers_are_refused_and_learn_nothing(nodes: &[Rest]) {
+fn unauthenticated_requests_reveal_nothing(nodes: &[Rest]) {
     for token in ["", "krita_wrong"] {
-        let stranger = nodes[0].with_token(token);
+        let client = nodes[0].with_token(token);
         for target in ["/v1/kv/account", "/v1/scan", "/v1/cluster", "/v1/nodes", "/v1/shards"] {
-            let refused = stranger.get(target);
+            let refused = client.get(target);
             assert_error(&refused, 401, "UNAUTHENTICATED");
             assert!(refused.header("www-authenticate").is_some());
         }
-        assert_error(&stranger.put("/v1/kv/account", &[], b"stolen"), 401, "UNAUTHENTICATED");
+        assert_error(&client.put("/v1/kv/account", &[], b"stolen"), 401, "UNAUTHENTICATED");
     }
-    let nobody = nodes[0].with_token("");
+    let anonymous = nodes[0].with_token("");
     for target in ["/livez", "/readyz?verbose", "/healthz", "/healthcheck?verbose", "/cluster/healthcheck"] {
-        let told = String::from_utf8(well(&nobody, target).body).expect("text");
-        assert!(!told.contains("127.0.0.1") && !told.contains("problems"), "{target}: {told}");
+        let result = String::from_utf8(await_ok(&anonymous, target).body).expect("text");
+        assert!(!result.contains("127.0.0.1") && !result.contains("problems"), "{target}: {result}");
         assert_error(&nodes[0].with_token("krita_wrong").get(target), 401, "UNAUTHENTICATED");
     }
     let elsewhere = nodes[0].call("GET", "/v1/kv/account", &[("Krita-Cluster", "another")], b"");
     assert_error(&elsewhere, 421, "WRONG_CLUSTER");
 }
 
-fn the_cluster_is_shown(nodes: &[Rest]) {
+fn cluster_shards_and_nodes_are_listed(nodes: &[Rest]) {
     let cluster = nodes[0].get("/v1/cluster").expect(200).json();
     assert_eq!(cluster["members"].as_array().map(Vec::len), Some(3));
     let shards = nodes[1].get("/v1/shards").expect(200).json();
@@ -534,24 +535,24 @@ fn the_cluster_is_shown(nodes: &[Rest]) {
     assert_eq!(json!(shards.len()), cluster["shards"]);
     assert_eq!(cluster["slices"], cluster["shards"], "each shard of this cluster is one slice");
     assert!(shards.iter().all(|shard| shard["nodes"].as_array().map(Vec::len) == Some(3)));
-    // A shard may just be led by another node.
+    // Poll, because a leader may be changing.
     let all_serve = || {
         let members = nodes[2].get("/v1/nodes").expect(200).json();
         let members = members["nodes"].as_array().expect("nodes");
         let serving = members.iter().filter(|member| member["state"] == "serving");
         (members.len() == 3 && serving.count() == 3).then_some(())
     };
-    wait_until("all nodes to serve", PATIENCE, all_serve).unwrap();
+    wait_until("all nodes to serve", WAIT_MAX, all_serve).unwrap();
 }
 
-/// As `kritactl` has it, by way of any node.
-fn the_cluster_is_changed(nodes: &[Rest]) {
+/// The administrative operations of `kritactl` work through any node.
+fn admin_routes_change_the_cluster(nodes: &[Rest]) {
     let json = [("Content-Type", "application/json")];
     let post = |node: &Rest, path: &str, body: &str| node.call("POST", path, &json, body.as_bytes());
     let setting = |name: &str| {
         let settings = nodes[2].get("/v1/cluster/settings").expect(200).json();
         let settings = settings["settings"].as_array().expect("all of them").clone();
-        settings.into_iter().find(|setting| setting["name"] == name).expect("it is there")["value"].clone()
+        settings.into_iter().find(|setting| setting["name"] == name).expect("it exists")["value"].clone()
     };
     assert_eq!(setting("moves_max"), 64);
     let set = |name: &str, body: &str| {
@@ -562,7 +563,7 @@ fn the_cluster_is_changed(nodes: &[Rest]) {
     assert_error(&set("moves_max", r#"{"value": 0}"#), 400, "INVALID_ARGUMENT");
     assert_error(&set("moves_min", r#"{"value": 1}"#), 404, "INVALID_ARGUMENT");
 
-    // Nobody can take what the node holds, so the job does not end by itself.
+    // No other node can take the replicas, so the job never ends by itself.
     let drain = post(&nodes[1], "/v1/nodes/node3/drain", "").expect(200).json();
     assert_eq!(drain["changed"], true);
     let path = format!("/v1/jobs/{}", drain["job"]);
@@ -588,54 +589,52 @@ fn the_cluster_is_changed(nodes: &[Rest]) {
         // The shard is one slice, and the other one is not its neighbor.
         ("/v1/shards/9/split", "{}", 400),
         ("/v1/shards/9/merge", r#"{"into": 20}"#, 400),
-        ("/v1/nodes/nobody/drain", "", 404),
+        ("/v1/nodes/missing/drain", "", 404),
         // Two nodes cannot hold three replicas of each shard.
         ("/v1/nodes/node3/decommission", "", 400),
         ("/v1/shards/1/move", r#"{"from": "node1", "to": "node2"}"#, 400),
         ("/v1/shards/1/move", "{}", 400),
         ("/v1/shards/one/move", r#"{"to": "node2"}"#, 400),
-        ("/v1/shards/1/transfer-leader", r#"{"to": "nobody"}"#, 404),
+        ("/v1/shards/1/transfer-leader", r#"{"to": "missing"}"#, 404),
     ] {
         assert_error(&post(&nodes[0], path, body), status, "INVALID_ARGUMENT");
     }
     assert_error(&nodes[0].get("/v1/jobs/999"), 404, "INVALID_ARGUMENT");
     let page = [("Origin", "https://elsewhere.example")];
-    let asked = nodes[0].call("POST", "/v1/nodes/node3/drain", &page, b"");
-    assert_error(&asked, 403, "PERMISSION_DENIED");
+    let response = nodes[0].call("POST", "/v1/nodes/node3/drain", &page, b"");
+    assert_error(&response, 403, "PERMISSION_DENIED");
 }
 
-/// What a look at health says once all is well: a shard may just be led by another node.
-fn well(node: &Rest, target: &str) -> Response {
-    let look = || node.connect().and_then(|mut connection| connection.call("GET", target, &[], b"")).ok();
-    let told = wait_until("all is well", PATIENCE, || look().filter(|answer| answer.status == 200));
-    told.unwrap_or_else(|error| panic!("{target}: {error}"))
+/// Polls a health route until it returns 200, because a leader may be changing.
+fn await_ok(node: &Rest, target: &str) -> Response {
+    let get = || node.connect().and_then(|mut connection| connection.call("GET", target, &[], b"")).ok();
+    let result =
+        wait_until("the cluster is healthy", WAIT_MAX, || get().filter(|answer| answer.status == 200));
+    result.unwrap_or_else(|error| panic!("{target}: {error}"))
 }
 
-/// Every member is shown, also one that has gone; and what needs no quorum goes on without one.
-fn health_follows_the_members(cluster: &mut Cluster, nodes: &[Rest]) {
-    assert_eq!(well(&nodes[0], "/healthz").json()["healthy"], true);
+/// Health lists every member, even an unreachable one. Routes that need no quorum still work without one.
+fn health_reports_lost_nodes_and_lost_quorum(cluster: &mut Cluster, nodes: &[Rest]) {
+    assert_eq!(await_ok(&nodes[0], "/healthz").json()["healthy"], true);
     nodes[0].put("/v1/kv/survivor", &[], b"4").expect(200);
     cluster.kill(3);
-    let sick = wait_until("the loss of a node shows", PATIENCE, || {
+    let unhealthy = wait_until("the loss of a node shows", WAIT_MAX, || {
         let watch = Stopwatch::start();
         let health = nodes[0].get("/healthz");
         let took = watch.elapsed();
-        assert!(
-            took < Duration::from_secs(20),
-            "told within 2 s, on a machine with nothing else to do: {took:?}"
-        );
+        assert!(took < Duration::from_secs(20), "an idle machine responds within 2 s: {took:?}");
         (health.status == 503).then(|| health.json())
     });
-    let sick = sick.unwrap_or_else(|error| panic!("{error}"));
-    let members = sick["members"].as_array().expect("members");
-    assert_eq!(members.len(), 3, "{sick}");
+    let unhealthy = unhealthy.unwrap_or_else(|error| panic!("{error}"));
+    let members = unhealthy["members"].as_array().expect("members");
+    assert_eq!(members.len(), 3, "{unhealthy}");
     let gone = members.iter().find(|member| member["node_id"] == "node3").expect("it is shown");
     assert_eq!((&gone["reachable"], &gone["state"]), (&json!(false), &json!("unreachable")));
     let ready =
-        wait_until("the others serve", PATIENCE, || (nodes[0].get("/readyz").status == 200).then_some(()));
+        wait_until("the others serve", WAIT_MAX, || (nodes[0].get("/readyz").status == 200).then_some(()));
     ready.unwrap_or_else(|error| panic!("{error}"));
     cluster.kill(2);
-    let lost = wait_until("the loss of the quorum shows", PATIENCE, || {
+    let lost = wait_until("the loss of the quorum shows", WAIT_MAX, || {
         (nodes[0].get("/readyz").status == 503).then_some(())
     });
     lost.unwrap_or_else(|error| panic!("{error}"));
@@ -647,15 +646,15 @@ fn health_follows_the_members(cluster: &mut Cluster, nodes: &[Rest]) {
         &[],
         b"",
     );
-    let unavailable = unavailable.expect("an answer");
+    let unavailable = unavailable.expect("a response");
     assert!(matches!(unavailable.status, 503 | 504), "{unavailable:?}");
     cluster.start_node(2);
     cluster.start_node(3);
-    cluster.await_health(PATIENCE);
+    cluster.await_health(WAIT_MAX);
     assert_eq!(nodes[0].get("/v1/kv/survivor").expect(200).body, b"4");
 }
 
-/// The one shape of errors.
+/// Asserts the status, the error name and the common error format, and returns the error object.
 #[track_caller]
 fn assert_error(response: &Response, status: u16, name: &str) -> Value {
     assert_eq!(response.status, status, "{}", String::from_utf8_lossy(&response.body));

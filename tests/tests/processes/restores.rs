@@ -1,11 +1,11 @@
-//! What a restore brings back besides keys, and what it never brings back: a version.
+//! A restore brings back roles, tokens, settings and indexes as well as keys, but never reuses a version.
 
 #![allow(clippy::disallowed_methods, reason = "these tests run real processes on real files")]
 
 use std::path::Path;
 use std::time::Duration;
 
-use krita_tests::process::{Answer, Cluster, TestDirectory, run, wait_until};
+use krita_tests::process::{Cluster, CommandResult, TestDirectory, run, wait_until};
 use serde_json::Value;
 
 const OK: i32 = 0;
@@ -13,7 +13,7 @@ const FAILED: i32 = 1;
 const DENIED: i32 = 4;
 
 /// A cluster with an application: a role, a token, a setting, an index and a key that was written twice.
-struct Source {
+struct SourceCluster {
     cluster: Cluster,
     directory: TestDirectory,
     app_token: String,
@@ -21,7 +21,7 @@ struct Source {
     stale_version: String,
 }
 
-impl Source {
+impl SourceCluster {
     fn start() -> Self {
         let cluster = empty_cluster();
         cluster.control(1, &["role", "create", "shop", "--read", "app/", "--write", "app/"]).expect(OK);
@@ -52,7 +52,7 @@ impl Source {
     }
 }
 
-/// What is left of a [`Source`] that was lost.
+/// The backup of a [`SourceCluster`] that no longer exists.
 struct Backup {
     path: String,
     _directory: TestDirectory,
@@ -61,7 +61,7 @@ struct Backup {
 }
 
 impl Backup {
-    fn app_reads(&self, cluster: &Cluster) -> Answer {
+    fn app_reads(&self, cluster: &Cluster) -> CommandResult {
         run(
             &mut cluster.client_command(1, cluster.cluster_name(), &self.app_token, &["get", "app/balance"]),
             &[],
@@ -73,7 +73,7 @@ fn empty_cluster() -> Cluster {
     Cluster::start_empty(1, 1, 3)
 }
 
-fn control(cluster: &Cluster, token: &str, arguments: &[&str]) -> Answer {
+fn control(cluster: &Cluster, token: &str, arguments: &[&str]) -> CommandResult {
     run(&mut cluster.control_command(1, token, arguments), &[])
 }
 
@@ -82,24 +82,28 @@ fn token(cluster: &Cluster, arguments: &[&str]) -> String {
 }
 
 #[test]
-fn an_admin_restores_roles_tokens_and_settings_but_no_version() {
-    let source = Source::start().into_backup();
+fn admin_restore_includes_metadata_and_assigns_new_versions() {
+    let source = SourceCluster::start().into_backup();
     let (backup, target) = (source.path.clone(), empty_cluster());
     let manifest = std::fs::read_to_string(Path::new(&backup).join("manifest.json")).unwrap();
     assert!(!manifest.contains(&source.app_token), "a backup holds digests, not secrets");
     target.control(1, &["backup", "restore", &backup]).expect(OK);
     assert_eq!(source.app_reads(&target).expect(OK).text().trim(), "0");
-    let settings = target.control(1, &["cluster", "settings"]).expect(OK).text();
-    assert!(settings.contains("replace_after_ms = 7200000"), "{settings}");
-    assert!(target.control(1, &["index", "list"]).expect(OK).text().starts_with("by_x  app/  x"));
+    let settings = target.control(1, &["cluster", "settings", "-o", "json"]).expect(OK).json_lines();
+    assert!(
+        settings.iter().any(|row| row["name"] == "replace_after_ms" && row["value"] == 7_200_000),
+        "{settings:?}"
+    );
+    let index = target.control(1, &["index", "list", "-o", "json"]).expect(OK).json_lines().remove(0);
+    assert_eq!([&index["name"], &index["prefix"], &index["field"]], ["by_x", "app/", "x"]);
     let found: Value =
         serde_json::from_str(&target.client(1, &["get", "app/balance", "-o", "json"]).text()).unwrap();
     assert!(found["version"].as_u64().unwrap() > source.stale_version.parse::<u64>().unwrap() + 1, "{found}");
 }
 
 #[test]
-fn mix_and_other_tokens_restore_keys_only_and_resume_adds_the_rest() {
-    let source = Source::start().into_backup();
+fn non_admin_or_mix_restore_omits_metadata_until_resumed() {
+    let source = SourceCluster::start().into_backup();
     let (backup, target) = (source.path.clone(), empty_cluster());
     let writer = token(&target, &["writer", "--read=", "--write="]);
     for (token, flags) in [(&*writer, &[][..]), (target.token(), &["--mix"])] {
@@ -115,8 +119,8 @@ fn mix_and_other_tokens_restore_keys_only_and_resume_adds_the_rest() {
 }
 
 #[test]
-fn a_backup_without_admin_permission_says_what_it_leaves_out_and_is_recorded() {
-    let source = Source::start();
+fn non_admin_backup_omits_metadata_and_is_recorded() {
+    let source = SourceCluster::start();
     let client = kritaclient::blocking::Client::connect(source.cluster.client_options()).unwrap();
     assert_eq!(client.read_cluster(true).unwrap().last_backup_ms, 0);
     let (backup, notes) = source.back_up(&token(&source.cluster, &["nightly", "--read=", "--monitor"]));

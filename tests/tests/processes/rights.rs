@@ -1,14 +1,14 @@
-//! Who may do what, by each front door of a real cluster: tokens made by `kritactl` and over REST, each with rights on
-//! some keys, and callers without a good one.
+//! Authorization on every front end of a real cluster: tokens with permissions on some keys, created by `kritactl` and
+//! over REST, and callers without a valid token.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
 use krita_proto::v1;
-use krita_tests::process::{Answer, Cluster, run, wait_until};
+use krita_tests::process::{Cluster, CommandResult, run, wait_until};
 use krita_tests::rest::{Rest, await_token};
 use kritaclient::blocking::Client;
 use kritaclient::{ErrorCode, ScanOptions};
@@ -19,10 +19,10 @@ use crate::calls::status_of;
 const DONE: i32 = 0;
 const DENIED: i32 = 4;
 
-/// A change of rights must count everywhere within this.
-const CHANGE_COUNTS_WITHIN: Duration = Duration::from_secs(30);
+/// How long a permission change may take to reach every node.
+const PROPAGATION_MAX: Duration = Duration::from_secs(30);
 
-/// What callers ask, by each door, and what they need for it.
+/// The operations to try on each front end, with the permission that each needs.
 const OPERATIONS: [(Operation, &str); 9] = [
     (Operation::Get("shop/a"), "read shop/"),
     (Operation::Get("till/a"), "read till/"),
@@ -45,27 +45,27 @@ enum Operation {
     Roles,
 }
 
-/// What a token may do, and how it was made.
+/// A token's name, definition and expected permissions.
 struct Holder {
     name: &'static str,
     /// The arguments of `kritactl token create`.
-    made_by: &'static [&'static str],
-    may: &'static [&'static str],
+    arguments: &'static [&'static str],
+    permitted: &'static [&'static str],
 }
 
 const HOLDERS: [Holder; 5] = [
-    Holder { name: "reader", made_by: &["--read", "shop/"], may: &["read shop/"] },
-    Holder { name: "writer", made_by: &["--role", "shop-writer"], may: &["write shop/"] },
-    Holder { name: "dashboard", made_by: &["--monitor"], may: &["monitor", "state"] },
+    Holder { name: "reader", arguments: &["--read", "shop/"], permitted: &["read shop/"] },
+    Holder { name: "writer", arguments: &["--role", "shop-writer"], permitted: &["write shop/"] },
+    Holder { name: "dashboard", arguments: &["--monitor"], permitted: &["monitor", "state"] },
     Holder {
         name: "shopkeeper",
-        made_by: &["--admin", "shop/"],
-        may: &["read shop/", "write shop/", "state"],
+        arguments: &["--admin", "shop/"],
+        permitted: &["read shop/", "write shop/", "state"],
     },
     Holder {
         name: "chief",
-        made_by: &["--admin="],
-        may: &["read shop/", "write shop/", "read till/", "write till/", "read", "monitor", "state"],
+        arguments: &["--admin="],
+        permitted: &["read shop/", "write shop/", "read till/", "write till/", "read", "monitor", "state"],
     },
 ];
 
@@ -74,7 +74,7 @@ struct World {
 }
 
 impl World {
-    fn control(&self, arguments: &[&str]) -> Answer {
+    fn control(&self, arguments: &[&str]) -> CommandResult {
         self.cluster.control(1, arguments)
     }
 
@@ -83,14 +83,14 @@ impl World {
         let secret = made.text().trim().to_owned();
         assert!(secret.starts_with("krita_") && secret.len() == 49, "{secret}");
         assert!(made.stderr.contains("not shown again"), "{}", made.stderr);
-        // One that ends soon may have ended before all know it.
+        // A short-lived token may expire before all nodes know it.
         if !arguments.contains(&"--expires") {
             await_token(&self.cluster, &secret);
         }
         secret
     }
 
-    /// The exit code of a command by the native protocol, of a node that leads some of the shards.
+    /// Runs an operation over the native protocol, through node 2, and returns the exit code.
     fn native(&self, token: &str, operation: Operation) -> Option<i32> {
         let arguments: &[&str] = match operation {
             Operation::Get(key) => &["get", key],
@@ -111,7 +111,7 @@ impl World {
         run(&mut command, &[]).code
     }
 
-    /// The status of the same by REST.
+    /// Runs an operation over REST, and returns the status.
     fn rest(&self, token: &str, operation: Operation) -> u16 {
         let rest = Rest::of(&self.cluster, 3).with_token(token);
         let answer = match operation {
@@ -127,7 +127,7 @@ impl World {
 }
 
 impl World {
-    /// The status of the same by gRPC, which has no roles.
+    /// Runs an operation over gRPC, and returns the status. gRPC has no method that lists roles.
     fn grpc(&self, token: &str, operation: Operation) -> Option<u32> {
         let to = Rest::of(&self.cluster, 1).with_token(token);
         let call =
@@ -156,8 +156,8 @@ impl World {
         }
     }
 
-    /// Each operation by each door, all at once, since refusals are held back longer and longer: `wanted` says how it
-    /// ends by the native protocol, REST and gRPC.
+    /// Runs every operation on every front end. They run concurrently, because the node delays repeated denials more
+    /// and more. `wanted` returns the expected exit code, HTTP status and gRPC status.
     fn check(&self, name: &str, token: &str, wanted: impl Fn(&str) -> (i32, u16, u32)) {
         thread::scope(|scope| {
             for (operation, needed) in OPERATIONS {
@@ -181,24 +181,22 @@ impl World {
 }
 
 #[test]
-fn every_door_asks_for_the_right() {
+fn every_front_end_enforces_permissions() {
     let world = World { cluster: Cluster::start_automatic(3) };
     for key in ["shop/a", "shop/c", "till/a"] {
         world.cluster.client(1, &["put", key, "v"]).expect(DONE);
     }
     world.control(&["role", "create", "shop-writer", "--write", "shop/"]).expect(DONE);
-    for Holder { name, made_by, may } in HOLDERS {
-        let token = world.make_token(name, made_by);
-        world.check(
-            name,
-            &token,
-            |needed| if may.contains(&needed) { (DONE, 200, 0) } else { (DENIED, 403, 7) },
-        );
+    for Holder { name, arguments, permitted } in HOLDERS {
+        let token = world.make_token(name, arguments);
+        world.check(name, &token, |needed| {
+            if permitted.contains(&needed) { (DONE, 200, 0) } else { (DENIED, 403, 7) }
+        });
     }
     let revoked = world.make_token("former", &["--admin="]);
     let expired = world.make_token("brief", &["--admin=", "--expires", "1s"]);
     world.control(&["token", "revoke", "former", "--yes"]).expect(DONE);
-    let are_gone = wait_until("both tokens count no more", CHANGE_COUNTS_WITHIN, || {
+    let are_gone = wait_until("both tokens are rejected", PROPAGATION_MAX, || {
         let status =
             |node: u16, token: &str| Rest::of(&world.cluster, node).with_token(token).get("/v1/roles").status;
         let mut answers =
@@ -206,7 +204,7 @@ fn every_door_asks_for_the_right() {
         answers.all(|status| status == 401).then_some(())
     });
     are_gone.unwrap_or_else(|error| panic!("{error}"));
-    // Nobody else waits because of these.
+    // The delays for these invalid tokens must not hold up the other scenarios.
     thread::scope(|scope| {
         let world = &world;
         for (name, token) in
@@ -214,16 +212,16 @@ fn every_door_asks_for_the_right() {
         {
             scope.spawn(move || world.check(name, token, |_| (DENIED, 401, 16)));
         }
-        batches_are_refused_whole(world);
-        a_guess_at_a_value_is_a_read(world);
-        nobody_grants_more_than_they_have(world);
-        who_reads_nothing_holds_up_nobody(world);
+        batch_with_one_denied_key_is_rejected_entirely(world);
+        value_condition_requires_read_permission(world);
+        prefix_admin_cannot_exceed_its_own_permissions(world);
+        snapshot_requires_read_permission(world);
     });
-    changes_count_on_every_node(&world);
-    secrets_are_replaced_and_expire(&world);
+    permission_changes_reach_every_node(&world);
+    token_secrets_rotate_and_expire(&world);
 }
 
-fn batches_are_refused_whole(world: &World) {
+fn batch_with_one_denied_key_is_rejected_entirely(world: &World) {
     let token = world.make_token("batcher", &["--write", "shop/"]);
     let rest = Rest::of(&world.cluster, 1).with_token(&token);
     let body = json!({ "operations": [
@@ -236,7 +234,7 @@ fn batches_are_refused_whole(world: &World) {
         let refused = rest.call("POST", "/v1/batch", &json, body.to_string().as_bytes()).expect(403).json();
         assert!(refused.to_string().contains("may write keys that begin with \\\"shop/"), "{refused}");
     }
-    // Whoever only writes some keys may not learn by a check how others are.
+    // A check would reveal a key's state, so write permission is not enough for it.
     for line in [
         r#"{"op":"put","key":"till/batched","value":"1"}"#,
         r#"{"op":"check","key":"shop/a","if_absent":true}"#,
@@ -249,7 +247,7 @@ fn batches_are_refused_whole(world: &World) {
     world.cluster.client(1, &["get", "shop/batched"]).expect(3);
 }
 
-fn a_guess_at_a_value_is_a_read(world: &World) {
+fn value_condition_requires_read_permission(world: &World) {
     let token = world.make_token("guesser", &["--write", "till/"]);
     let guess = |arguments: &[&str]| {
         let name = world.cluster.cluster_name();
@@ -259,10 +257,10 @@ fn a_guess_at_a_value_is_a_read(world: &World) {
     assert_eq!(guess(&["put", "till/new", "x", "--if-absent"]), Some(DONE));
 }
 
-/// A snapshot has all writers wait, also one of a range without keys.
-fn who_reads_nothing_holds_up_nobody(world: &World) {
-    let snapshot = |name, made_by: &[&str]| {
-        let options = world.cluster.client_options().token(world.make_token(name, made_by));
+/// A snapshot briefly blocks all writers, even if its range is empty.
+fn snapshot_requires_read_permission(world: &World) {
+    let snapshot = |name, arguments: &[&str]| {
+        let options = world.cluster.client_options().token(world.make_token(name, arguments));
         let client = Client::connect(options).unwrap_or_else(|error| panic!("{error}"));
         let range = ScanOptions { start: "shop/a".into(), end: "shop/a".into(), ..ScanOptions::default() };
         client.snapshot_of(range).map(drop).map_err(|error| error.code())
@@ -271,7 +269,7 @@ fn who_reads_nothing_holds_up_nobody(world: &World) {
     assert_eq!(snapshot("reporter", &["--read", "shop/"]), Ok(()));
 }
 
-fn nobody_grants_more_than_they_have(world: &World) {
+fn prefix_admin_cannot_exceed_its_own_permissions(world: &World) {
     let keeper = world.make_token("keeper", &["--admin", "shop/"]);
     let control = |arguments: &[&str]| run(&mut world.cluster.control_command(2, &keeper, arguments), &[]);
     control(&["token", "create", "apprentice", "--read", "shop/fruit/"]).expect(DONE);
@@ -292,13 +290,13 @@ fn nobody_grants_more_than_they_have(world: &World) {
     assert!(!world.control(&["token", "list", "-o", "json"]).expect(DONE).text().contains("digest"));
 }
 
-fn changes_count_on_every_node(world: &World) {
+fn permission_changes_reach_every_node(world: &World) {
     let token = world.make_token("temporary", &["--role", "shop-writer"]);
     let nodes: Vec<Rest> =
         world.cluster.numbers().map(|node| Rest::of(&world.cluster, node).with_token(&token)).collect();
     let all_answer = |status: u16| {
         let answers = || nodes.iter().map(|node| node.get("/v1/kv/shop/a").status);
-        let counted = wait_until("the change counts", CHANGE_COUNTS_WITHIN, || {
+        let counted = wait_until("the change takes effect", PROPAGATION_MAX, || {
             answers().all(|answer| answer == status).then_some(())
         });
         counted.unwrap_or_else(|error| panic!("{status}: {error}"));
@@ -313,7 +311,7 @@ fn changes_count_on_every_node(world: &World) {
     all_answer(401);
 }
 
-fn secrets_are_replaced_and_expire(world: &World) {
+fn token_secrets_rotate_and_expire(world: &World) {
     let first = world.make_token("till", &["--read", "till/"]);
     let admin = Rest::of(&world.cluster, 2);
     let json = [("Content-Type", "application/json")];
@@ -325,7 +323,7 @@ fn secrets_are_replaced_and_expire(world: &World) {
     };
     let status = |secret: &str| admin.with_token(secret).get("/v1/kv/till/a").status;
     let becomes = |secret: &str, wanted: u16| {
-        let seen = wait_until("the secret counts", CHANGE_COUNTS_WITHIN, || {
+        let seen = wait_until("the change takes effect", PROPAGATION_MAX, || {
             (status(secret) == wanted).then_some(())
         });
         seen.unwrap_or_else(|error| panic!("{wanted}: {error}"));

@@ -1,38 +1,37 @@
-//! Nodes of two versions in one cluster, as in every upgrade: one after the other is stopped and started again under
-//! load, and no call fails. What only the newer version knows waits until all know it; after that the older one is
-//! refused.
+//! A rolling upgrade: the nodes restart one at a time under load, and no call fails. The feature version rises only
+//! when all nodes support it. After that, an older node refuses to start.
 //!
 //! The older version is this one with `feature_version_max` set.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use krita_tests::process::{Cluster, Ending, wait_until};
+use krita_tests::process::{Cluster, StopOnDrop, wait_until};
 use kritaclient::blocking::Client;
 
 const SHARDS: u32 = 16;
 const OLDER: &str = "KRITA_FEATURE_VERSION_MAX";
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// What the cluster takes part in.
+/// The cluster's feature version.
 fn feature(client: &Client) -> u32 {
-    let state = wait_until("the cluster's state is told", LIMIT, || client.read_cluster(true).ok());
+    let state = wait_until("the cluster's state is readable", LIMIT, || client.read_cluster(true).ok());
     state.unwrap_or_else(|error| panic!("{error}")).feature
 }
 
 #[test]
-fn nodes_are_upgraded_one_by_one_and_nobody_notices() {
+fn rolling_upgrade_fails_no_request() {
     let mut cluster = Cluster::start_empty_with(3, 3, SHARDS, &[(OLDER, "1")]);
-    let client = Client::connect(cluster.client_options()).expect("it serves");
+    let client = Client::connect(cluster.client_options()).expect("the cluster is available");
     let (is_over, calls) = (AtomicBool::new(false), AtomicU64::new(0));
     thread::scope(|scope| {
-        let _ending = Ending(&is_over);
+        let _stop = StopOnDrop(&is_over);
         for writer in 0..4 {
             let client = Client::connect(cluster.client_options().timeout(Duration::from_secs(20)))
-                .expect("it serves");
+                .expect("the cluster is available");
             let (is_over, calls) = (&is_over, &calls);
             scope.spawn(move || {
                 for number in 0_u64.. {
@@ -50,7 +49,7 @@ fn nodes_are_upgraded_one_by_one_and_nobody_notices() {
         }
         cluster.unset(OLDER);
         for node in [1, 2, 3] {
-            assert_eq!(feature(&client), 1, "node {node} does not know more yet");
+            assert_eq!(feature(&client), 1, "node {node} is not upgraded yet");
             assert_eq!(cluster.stop(node, LIMIT), Some(0));
             cluster.start_node(node);
             cluster.await_health(LIMIT);
@@ -64,7 +63,7 @@ fn nodes_are_upgraded_one_by_one_and_nobody_notices() {
     cluster.set(OLDER, "1");
     assert_eq!(cluster.stop(3, LIMIT), Some(0));
     cluster.start_node(3);
-    let ended = wait_until("the older version gives up", LIMIT, || cluster.ended(3));
+    let ended = wait_until("the older version exits", LIMIT, || cluster.ended(3));
     assert!(ended.is_ok_and(|code| code != Some(0)));
     cluster.unset(OLDER);
     cluster.start_node(3);

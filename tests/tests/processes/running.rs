@@ -1,7 +1,7 @@
 //! Every key that `docs/reference/configuration.md` marks as *running* is changed in a running node's file. Each
 //! change takes effect, and no other key is marked.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,12 +12,12 @@ use krita_tests::process::{Cluster, TestDirectory, run, wait_until};
 use krita_tests::rest::{Connection, Rest};
 use serde_json::json;
 
-const COUNTS_WITHIN: Duration = Duration::from_secs(30);
+const RELOAD_MAX: Duration = Duration::from_secs(30);
 const MIB: u64 = 1 << 20;
 const NEW_TOKEN: &str = "krita_another_token_of_the_administrator";
 const CONNECTIONS_MAX: usize = 8;
 
-/// Each key with a value that neither the file has nor the default is.
+/// Each key, with a value that differs from both the file and the default.
 const CHANGED: [(&str, &str); 24] = [
     ("console", "false"),
     ("cors_origins", "https://shop.example"),
@@ -45,10 +45,10 @@ const CHANGED: [(&str, &str); 24] = [
     ("audit_files", "3"),
 ];
 
-/// It stands for the administrator's token, like `token`, and only one of them may be given.
+/// An alternative to `token`. A file may set only one of the two.
 const OTHER_FORM: &str = "token_sha256";
 
-/// Keys by the manual.
+/// The keys that the manual marks as *running*.
 fn marked() -> BTreeSet<String> {
     let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/configuration.md");
     let manual = fs::read_to_string(manual).expect("the manual is there");
@@ -66,7 +66,7 @@ impl World {
         fs::read_to_string(self.folder.join(name)).unwrap_or_default()
     }
 
-    /// Has the file say all of [`CHANGED`].
+    /// Writes all of [`CHANGED`] to the configuration file.
     fn change(&self) {
         let file = self.folder.join("krita.yaml");
         let text = fs::read_to_string(&file).expect("it is readable");
@@ -90,7 +90,7 @@ const MEMTABLES: &str = "krita_index_memory_bytes{part=\"memtables\"}";
 const VALUES: &str = "krita_value_cache_bytes";
 const BLOCKS: &str = "krita_block_cache_bytes";
 
-/// Small values for the memtables, and larger ones that are read again for the cache.
+/// Writes small values to fill the memtables, and large ones that fill the value cache when they are read.
 fn fill(rest: &Rest) {
     let put = |kind: char, part: u32, key: u32, length: usize| {
         let (key, value) = (format!("{kind}/{part}/{key}"), "v".repeat(length));
@@ -113,13 +113,13 @@ fn read(rest: &Rest, kind: &str, keys: impl Iterator<Item = u32> + Clone) {
 }
 
 #[test]
-fn each_key_that_is_marked_counts_at_once() {
+fn every_reloadable_setting_applies_without_a_restart() {
     let changed: BTreeSet<String> = CHANGED.iter().map(|(key, _)| (*key).to_owned()).collect();
     let mut marked = marked();
     assert!(marked.remove(OTHER_FORM));
     assert_eq!(marked, changed, "the manual and this test differ");
 
-    // The certificates as the file says, not as a variable does.
+    // Clear the variable, so that the file sets the certificate path.
     let directory = TestDirectory::new("running");
     let folder = directory.path().join("node1");
     let cluster = Cluster::start_in(directory, 1, &[("KRITA_TLS_CERT_PATH", "")]);
@@ -138,59 +138,59 @@ fn each_key_that_is_marked_counts_at_once() {
     world.change();
 
     let rest = old.with_token(NEW_TOKEN);
-    let counts = wait_until("the new token counts", COUNTS_WITHIN, || {
+    let accepted = wait_until("the new token is accepted", RELOAD_MAX, || {
         (rest.get("/v1/kv/s/1/1").status == 200).then_some(())
     });
-    counts.unwrap_or_else(|error| panic!("{error}: {}", world.log("kritad.log")));
-    let forgotten = wait_until("the old one counts no more", COUNTS_WITHIN, || {
+    accepted.unwrap_or_else(|error| panic!("{error}: {}", world.log("kritad.log")));
+    let forgotten = wait_until("the old token is rejected", RELOAD_MAX, || {
         (old.get("/v1/kv/s/1/1").status == 401).then_some(())
     });
     forgotten.unwrap_or_else(|error| panic!("{error}: {}", world.log("kritad.log")));
-    let told = wait_until("the log tells", COUNTS_WITHIN, || {
+    let logged = wait_until("the reload is logged", RELOAD_MAX, || {
         let log = world.log("other.log");
         log.lines().find(|line| line.contains("configuration reloaded")).map(str::to_owned)
     });
-    let told = told.unwrap_or_else(|error| panic!("{error}: {}", world.log("other.log")));
+    let logged = logged.unwrap_or_else(|error| panic!("{error}: {}", world.log("other.log")));
     for (key, _) in CHANGED {
         let name = if key == "token" { OTHER_FORM } else { key };
-        assert!(told.contains(name), "{name}: {told}");
+        assert!(logged.contains(name), "{name}: {logged}");
     }
     assert_eq!(rest.get("/ui").status, 404, "the console is off");
     let from_page = rest.call("DELETE", "/v1/kv/none", &[("Origin", "https://shop.example")], b"");
     assert_eq!(from_page.status, 200, "the origin is allowed");
-    memory_is_given_back(&rest);
+    memory_shrinks_to_the_new_limits(&rest);
     let mut get = world.cluster.client_command(1, world.cluster.cluster_name(), NEW_TOKEN, &["get", "s/1/1"]);
     run(&mut get, &[]).expect(0);
-    let debug = wait_until("the end of that connection is logged", COUNTS_WITHIN, || {
+    let debug = wait_until("the end of that connection is logged", RELOAD_MAX, || {
         world.log("other.log").contains("DEBUG").then_some(())
     });
     debug.unwrap_or_else(|error| panic!("{error}: {}", world.log("other.log")));
     writes_are_audited(&world, &rest);
-    connections_are_counted(&rest);
+    connection_limit_applies(&rest);
 }
 
-fn memory_is_given_back(rest: &Rest) {
-    let small = wait_until("the memory is given back", COUNTS_WITHIN, || {
+fn memory_shrinks_to_the_new_limits(rest: &Rest) {
+    let small = wait_until("the memory is given back", RELOAD_MAX, || {
         [MEMTABLES, VALUES].iter().all(|name| metric(rest, name) <= MIB).then_some(())
     });
     small.unwrap_or_else(|error| panic!("{error}: {} {}", metric(rest, MEMTABLES), metric(rest, VALUES)));
-    // A few from each block.
+    // Read a few keys from each block.
     read(rest, "s", (0..700).step_by(7));
     let blocks = metric(rest, BLOCKS);
     assert!((1..=MIB).contains(&blocks), "{blocks} bytes of blocks");
 }
 
-/// And the audit log goes on in new files.
+/// Also checks that the audit log rotates.
 fn writes_are_audited(world: &World, rest: &Rest) {
     fill(rest);
-    let third = wait_until("there are three files", COUNTS_WITHIN, || {
+    let third = wait_until("there are three files", RELOAD_MAX, || {
         world.log("audit.log.2").contains("\"s/").then_some(())
     });
     third.unwrap_or_else(|error| panic!("{error}"));
     assert!(!world.folder.join("audit.log.3").exists());
 }
 
-fn connections_are_counted(rest: &Rest) {
+fn connection_limit_applies(rest: &Rest) {
     let statuses = (0..=CONNECTIONS_MAX).map(|_| {
         let mut connection = rest.connect().expect("the node listens");
         let status = connection.call("GET", "/v1/kv/s/1/1", &[], b"").expect("the node answers").status;

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use krita_tests::process::{Answer, TestDirectory, command_path, end, free_ports, run, wait_until};
+use krita_tests::process::{CommandResult, TestDirectory, command_path, end, free_ports, run, wait_until};
 
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
@@ -59,7 +59,7 @@ impl Service {
         command
     }
 
-    pub(crate) fn run(&self, line: &str) -> Answer {
+    pub(crate) fn run(&self, line: &str) -> CommandResult {
         run(&mut self.command(line), b"")
     }
 
@@ -78,7 +78,7 @@ impl Service {
     }
 
     /// What `systemctl reload` runs.
-    pub(crate) fn reload(&self) -> Answer {
+    pub(crate) fn reload(&self) -> CommandResult {
         self.run(&format!("kritad reload {}", self.node.as_ref().unwrap().id()))
     }
 

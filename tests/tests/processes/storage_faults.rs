@@ -1,11 +1,11 @@
-//! Real nodes on disks that fail: file systems that fill up, bytes that flip, files that go, directories that cannot
-//! be written any more. Clients write meanwhile; nothing acknowledged may be lost, nothing wrong read, and the cluster
-//! heals without a command.
+//! Real nodes on failing disks: full file systems, flipped bits, deleted files and read-only directories. Clients write
+//! throughout. No acknowledged write may be lost, no wrong value may be read, and the cluster must recover without an
+//! operator.
 //!
-//! The file systems are small ones in image files, mounted for one test and gone with it, also when it fails. That
-//! takes root; without it these tests say so and pass.
+//! The small file systems are image files, which are unmounted even if the test fails. Mounting requires root; without
+//! it, those tests print `SKIP` and pass.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes and file systems")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes and file systems")]
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -19,23 +19,23 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
-use krita_tests::process::{Cluster, Ending, Stopwatch, TestDirectory, wait_until};
+use krita_tests::process::{Cluster, StopOnDrop, Stopwatch, TestDirectory, wait_until};
 use kritaclient::blocking::Client;
 use kritaclient::{Error, Operation, WriteOptions};
 
-/// Within what something must have happened on a machine that has other things to do as well.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The time limit for each step on a busy machine.
+const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// Within what writes go on once there is room again, as promised.
+/// The documented time for writes to resume once disk space is available.
 const RESUME_MAX: Duration = Duration::from_secs(5);
 
-/// What a busy machine may add to it.
+/// The bound that the test enforces, which allows for a busy machine.
 const RESUME_TOLERATED: Duration = Duration::from_secs(10);
 
-/// Threads that write, each its own keys.
+/// The writer threads, each with its own keys.
 const WRITERS: u64 = 4;
 
-/// Keys of each of them.
+/// The number of keys per writer.
 const KEYS: u64 = 200;
 
 const VALUE_BYTES: usize = 4 << 10;
@@ -43,8 +43,7 @@ const VALUE_BYTES: usize = 4 << 10;
 /// The reserve of nodes on a small file system.
 const RESERVE_BYTES: u64 = 16 << 20;
 
-/// The same where three nodes share the disk, and so its reserve: each of their logs may need a segment of its own to
-/// make room.
+/// The reserve when three nodes share a disk. Each of their logs may need its own segment to free space.
 const SHARED_RESERVE_BYTES: u64 = 4 * RESERVE_BYTES;
 
 const MIB: u64 = 1 << 20;
@@ -67,15 +66,15 @@ fn is_root() -> bool {
     fs::metadata("/proc/self").is_ok_and(|metadata| metadata.uid() == 0)
 }
 
-/// Whether to go on; says why not.
+/// Whether this process can mount a file system. If not, prints the reason.
 fn can_mount() -> bool {
-    let home = TestDirectory::new("mount");
+    let directory = TestDirectory::new("mount");
     let tried = match is_root() {
         false => Err("that takes root".to_owned()),
-        // Root in a container may not be allowed to, or have no device for an image.
+        // Root in a container may lack the permission or a loop device.
         true => system("losetup", &["--find"])
-            .and_then(|()| system("mount", &["-t", "tmpfs", "tmpfs", plain(home.path())]))
-            .and_then(|()| system("umount", &[plain(home.path())])),
+            .and_then(|()| system("mount", &["-t", "tmpfs", "tmpfs", plain(directory.path())]))
+            .and_then(|()| system("umount", &[plain(directory.path())])),
     };
     if let Err(error) = &tried {
         println!("SKIP: no file system can be mounted: {error}");
@@ -86,28 +85,28 @@ fn can_mount() -> bool {
 /// A small ext4 file system in an image file. Unmounted and removed when dropped.
 struct SmallDisk {
     mount: PathBuf,
-    // After the mount: the image lies in it.
-    _home: TestDirectory,
+    // Holds the image, so it is removed only after the unmount.
+    _directory: TestDirectory,
 }
 
 impl SmallDisk {
     fn new(bytes: u64) -> Self {
-        let home = TestDirectory::new("disk");
-        let (image, mount) = (home.path().join("image"), home.path().join("mount"));
+        let directory = TestDirectory::new("disk");
+        let (image, mount) = (directory.path().join("image"), directory.path().join("mount"));
         let file = File::create(&image).expect("an image can be made");
         file.set_len(bytes).expect("an image can be sparse");
         fs::create_dir(&mount).expect("a mount point can be made");
         let made = system("mkfs.ext4", &["-q", "-F", "-m", "0", plain(&image)]);
         let mounted = made.and_then(|()| system("mount", &["-o", "loop", plain(&image), plain(&mount)]));
         mounted.unwrap_or_else(|error| panic!("{error}"));
-        Self { mount, _home: home }
+        Self { mount, _directory: directory }
     }
 
     fn path(&self) -> &Path {
         &self.mount
     }
 
-    /// Takes all room but so many bytes, until it is dropped.
+    /// Fills the disk except for `leave_bytes`, until the result is dropped.
     fn fill(&self, leave_bytes: u64) -> Ballast {
         let path = self.mount.join("ballast");
         let ballast = Ballast { path: path.clone() };
@@ -121,25 +120,25 @@ impl SmallDisk {
         let output = Command::new("stat").args(["-f", "-c", "%a %S", plain(&self.mount)]).output();
         let text = String::from_utf8(output.expect("stat runs").stdout).expect("stat writes numbers");
         let numbers: Vec<u64> = text.split_whitespace().filter_map(|number| number.parse().ok()).collect();
-        let [blocks, block_bytes] = numbers[..] else { panic!("stat said {text:?}") };
+        let [blocks, block_bytes] = numbers[..] else { panic!("stat printed {text:?}") };
         blocks * block_bytes
     }
 }
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // A process that was killed may hold it for a moment longer.
+        // A killed process may briefly keep it busy.
         let unmounted = wait_until("it is unmounted", Duration::from_secs(10), || {
             system("umount", &[plain(&self.mount)]).ok()
         });
         if unmounted.is_err() {
-            // It goes once nobody uses it any more.
+            // A lazy unmount completes when the last user is gone.
             let _ = system("umount", &["-l", plain(&self.mount)]);
         }
     }
 }
 
-/// A file that takes room.
+/// A file that occupies disk space.
 struct Ballast {
     path: PathBuf,
 }
@@ -151,7 +150,7 @@ impl Drop for Ballast {
     }
 }
 
-/// A directory laid over itself, so that nothing can be created, changed or removed in it by its path.
+/// A read-only bind mount over a directory, so that nothing in it can be created, changed or removed by path.
 struct ReadOnly {
     path: PathBuf,
 }
@@ -162,8 +161,8 @@ impl ReadOnly {
         let mount = |arguments: &[&str]| {
             system("mount", arguments).unwrap_or_else(|error| panic!("{error}"));
         };
-        // Made aside, where nobody opens a file in the moment when it can still be written, then laid over the
-        // directory: a mount of a mount that is read-only is read-only from the start.
+        // A new bind mount is writable until it is remounted, and the node could open a file in that window. So prepare
+        // it elsewhere: a bind mount of a read-only mount is read-only from the start.
         let aside = TestDirectory::new("read-only");
         mount(&["--bind", plain(&path), plain(aside.path())]);
         let read_only = Self { path };
@@ -177,12 +176,12 @@ impl ReadOnly {
 
 impl Drop for ReadOnly {
     fn drop(&mut self) {
-        // Lazily: a process may have opened files through it.
+        // Unmount lazily, because a process may have opened files through it.
         let _ = system("umount", &["-l", plain(&self.path)]);
     }
 }
 
-/// A bijection of 64-bit numbers that leaves no order: the finalizer of SplitMix64.
+/// The SplitMix64 finalizer: a bijection that scrambles 64-bit numbers.
 const fn mix(number: u64) -> u64 {
     let number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -190,7 +189,7 @@ const fn mix(number: u64) -> u64 {
     number ^ (number >> 31)
 }
 
-/// What is put at a key for the `generation`th time: its generation, then random bytes.
+/// The value of a key's `generation`th put: the generation, then pseudo-random bytes.
 fn value(key: u64, generation: u64) -> Bytes {
     let mut bytes = generation.to_le_bytes().to_vec();
     let mut state = mix(key) ^ generation;
@@ -205,7 +204,7 @@ fn key(number: u64) -> String {
     format!("fault-{number:05}")
 }
 
-/// What is known of a key that one thread alone writes.
+/// The write progress of a key that has a single writer.
 #[derive(Clone, Copy, Default, Debug)]
 struct Known {
     /// The last put that was acknowledged.
@@ -214,13 +213,13 @@ struct Known {
     attempted: u64,
 }
 
-/// Writers at work, and what they know.
-struct Scene {
+/// The writers, and the outcomes of their writes.
+struct Workload {
     clients: Vec<Client>,
     known: Vec<Mutex<Known>>,
     is_done: AtomicBool,
     written: AtomicU64,
-    no_room: AtomicU64,
+    disk_full: AtomicU64,
     unavailable: AtomicU64,
     unknown: AtomicU64,
 }
@@ -233,7 +232,7 @@ fn quick() -> WriteOptions {
     WriteOptions { timeout: Some(Duration::from_secs(3)), ..WriteOptions::default() }
 }
 
-impl Scene {
+impl Workload {
     fn new(cluster: &Cluster) -> Self {
         let client = |_| Client::connect(cluster.client_options()).unwrap_or_else(|error| panic!("{error}"));
         Self {
@@ -241,7 +240,7 @@ impl Scene {
             known: (0..WRITERS * KEYS).map(|_| Mutex::default()).collect(),
             is_done: AtomicBool::new(false),
             written: AtomicU64::new(0),
-            no_room: AtomicU64::new(0),
+            disk_full: AtomicU64::new(0),
             unavailable: AtomicU64::new(0),
             unknown: AtomicU64::new(0),
         }
@@ -261,7 +260,7 @@ impl Scene {
                 count(&self.written);
                 known.lock().expect("no writer panics meanwhile").acknowledged = generation;
             }
-            Err(error) if error.code() == ErrorCode::ResourceExhausted => count(&self.no_room),
+            Err(error) if error.code() == ErrorCode::ResourceExhausted => count(&self.disk_full),
             Err(Error::Unavailable(_)) => count(&self.unavailable),
             Err(Error::UnknownOutcome(_)) => count(&self.unknown),
             Err(error) => panic!("no fault explains this error: {error}"),
@@ -269,14 +268,14 @@ impl Scene {
         result.map(drop)
     }
 
-    /// Writes its keys over and over until the scene is done.
+    /// Overwrites this writer's keys until `is_done` is set.
     fn work(&self, writer: u64) {
         let client = &self.clients[writer as usize];
         for round in 0.. {
             if self.is_done.load(Ordering::Relaxed) {
                 return;
             }
-            // What is refused shows in the counters.
+            // The counters record failed puts.
             let _ = self.put(client, writer * KEYS + round % KEYS);
         }
     }
@@ -286,7 +285,7 @@ impl Scene {
         self.is_done.store(false, Ordering::Relaxed);
         thread::scope(|scope| {
             // Threads end also if `act` panics.
-            let _ending = Ending(&self.is_done);
+            let _stop = StopOnDrop(&self.is_done);
             for writer in 0..WRITERS {
                 scope.spawn(move || self.work(writer));
             }
@@ -294,7 +293,7 @@ impl Scene {
         })
     }
 
-    /// Waits until so many more writes are acknowledged.
+    /// Waits until `more` further writes are acknowledged.
     fn await_writes(&self, more: u64, limit: Duration) -> Duration {
         let watch = Stopwatch::start();
         let enough = self.written.load(Ordering::Relaxed) + more;
@@ -305,10 +304,10 @@ impl Scene {
         watch.elapsed()
     }
 
-    /// Asserts that a key holds what was acknowledged for it, or what was put after it without an answer.
+    /// Asserts that a key holds its last acknowledged value, or a later one that was attempted.
     fn check(&self, client: &Client, number: u64) {
         let before = *self.known[number as usize].lock().expect("no writer panics meanwhile");
-        let found = wait_until("a read is answered", PATIENCE, || match client.get(key(number)) {
+        let found = wait_until("a read is answered", WAIT_MAX, || match client.get(key(number)) {
             Ok(found) => Some(found),
             Err(Error::Unavailable(_)) => None,
             Err(error) => panic!("{}: {error}", key(number)),
@@ -331,46 +330,46 @@ impl Scene {
     fn text(&self) -> String {
         let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         format!(
-            "{} writes acknowledged, {} without room, {} unavailable, {} unknown",
+            "{} writes acknowledged, {} rejected by a full disk, {} unavailable, {} unknown",
             of(&self.written),
-            of(&self.no_room),
+            of(&self.disk_full),
             of(&self.unavailable),
             of(&self.unknown)
         )
     }
 }
 
-/// All is as before: nodes healthy, replicas equal, every key right.
-fn assert_healed(cluster: &Cluster, scene: &Scene) {
-    cluster.await_health(PATIENCE);
-    cluster.await_equal_replicas(&scene.clients[0], PATIENCE);
-    scene.check_all();
-    println!("{}", scene.text());
+/// Asserts that the nodes are healthy, the replicas are equal, and every key is correct.
+fn assert_healed(cluster: &Cluster, workload: &Workload) {
+    cluster.await_health(WAIT_MAX);
+    cluster.await_equal_replicas(&workload.clients[0], WAIT_MAX);
+    workload.check_all();
+    println!("{}", workload.text());
 }
 
 #[test]
-fn full_disks_refuse_values_and_take_them_again_once_there_is_room() {
-    /// The values that make the data grow.
+fn full_disk_rejects_puts_until_space_is_freed() {
+    /// The size of the values that grow the data.
     const GROWTH_BYTES: usize = 256 << 10;
-    /// So many of them are put at once, and before the disk is full.
+    /// How many of them are put at once, and how many before the disk is filled.
     const GROWTH_AT_ONCE: u64 = 32;
     const GROWTH_BEFORE: u64 = 4 * GROWTH_AT_ONCE;
     if !can_mount() {
         return;
     }
     let disk = SmallDisk::new(768 * MIB);
-    let home = TestDirectory::at(disk.path().join("cluster"));
-    fs::create_dir(home.path()).expect("the small disk is writable");
+    let directory = TestDirectory::at(disk.path().join("cluster"));
+    fs::create_dir(directory.path()).expect("the small disk is writable");
     let reserve = SHARED_RESERVE_BYTES.to_string();
-    let mut cluster = Cluster::start_in(home, 3, &[("KRITA_DISK_RESERVE_BYTES", &reserve)]);
-    let scene = Scene::new(&cluster);
+    let mut cluster = Cluster::start_in(directory, 3, &[("KRITA_DISK_RESERVE_BYTES", &reserve)]);
+    let workload = Workload::new(&cluster);
     let client = Client::connect(cluster.client_options()).unwrap_or_else(|error| panic!("{error}"));
-    scene.busy(|| {
-        scene.await_writes(2 * WRITERS * KEYS, PATIENCE);
+    workload.busy(|| {
+        workload.await_writes(2 * WRITERS * KEYS, WAIT_MAX);
         for number in 0..100 {
             client.put(format!("spare-{number}"), "x").unwrap_or_else(|error| panic!("{error}"));
         }
-        // What is overwritten takes the place of what is dead; only more data needs more room.
+        // Overwrites reuse the space of dead values, so only new keys need more.
         let grown = AtomicU64::new(0);
         let grow = || {
             let first = grown.fetch_add(GROWTH_AT_ONCE, Ordering::Relaxed);
@@ -382,50 +381,50 @@ fn full_disks_refuse_values_and_take_them_again_once_there_is_room() {
                 .find(|error| error.code() == ErrorCode::ResourceExhausted)
         };
         let (refused, ballast) = thread::scope(|scope| {
-            let growing = scope.spawn(|| wait_until("values are refused", PATIENCE, grow));
-            let has_grown = wait_until("the data grows", PATIENCE, || {
+            let growing = scope.spawn(|| wait_until("values are refused", WAIT_MAX, grow));
+            let has_grown = wait_until("the data grows", WAIT_MAX, || {
                 (grown.load(Ordering::Relaxed) >= GROWTH_BEFORE).then_some(())
             });
             has_grown.unwrap_or_else(|error| panic!("{error}"));
-            // Values are on their way, and less is left than they may use at first: they must not hold up the rest
-            // for good.
+            // Fill the disk while puts are in flight, leaving less space than they need. They must not block other
+            // requests permanently.
             let ballast = disk.fill(SHARED_RESERVE_BYTES * 3 / 8);
             (growing.join().expect("nothing panics there"), ballast)
         });
-        println!("{}", refused.unwrap_or_else(|error| panic!("{error}: {}", scene.text())));
-        // Reads and deletes go on, of all shards.
-        (0..WRITERS * KEYS).step_by(7).for_each(|number| scene.check(&client, number));
+        println!("{}", refused.unwrap_or_else(|error| panic!("{error}: {}", workload.text())));
+        // Reads and deletes still work on all shards.
+        (0..WRITERS * KEYS).step_by(7).for_each(|number| workload.check(&client, number));
         for number in 0..100 {
             let deleted = client.delete(format!("spare-{number}"));
             assert!(deleted.unwrap_or_else(|error| panic!("{error}")).existed);
         }
         assert!(cluster.numbers().all(|node| cluster.is_running(node)), "a full disk ends no node");
         drop(ballast);
-        let resumed = scene.await_writes(WRITERS, PATIENCE);
-        println!("writes went on {resumed:.2?} after there was room again (wanted: {RESUME_MAX:?})");
-        assert!(resumed <= RESUME_TOLERATED, "writes went on only after {resumed:.2?}");
-        scene.await_writes(WRITERS * KEYS / 4, PATIENCE);
+        let resumed = workload.await_writes(WRITERS, WAIT_MAX);
+        println!("writes resumed {resumed:.2?} after space was freed (wanted: {RESUME_MAX:?})");
+        assert!(resumed <= RESUME_TOLERATED, "writes resumed only after {resumed:.2?}");
+        workload.await_writes(WRITERS * KEYS / 4, WAIT_MAX);
     });
-    assert_healed(&cluster, &scene);
+    assert_healed(&cluster, &workload);
 }
 
 #[test]
-fn a_disk_full_of_data_gets_room_by_deletes() {
-    /// Data is put until there is no room, in batches of so many values.
+fn deletes_free_space_on_a_full_disk() {
+    /// The test fills the disk in batches of this many values.
     const BATCH: u64 = 64;
     const DELETES_AT_ONCE: usize = 256;
     if !can_mount() {
         return;
     }
     let disk = SmallDisk::new(400 * MIB);
-    let home = TestDirectory::at(disk.path().join("cluster"));
-    fs::create_dir(home.path()).expect("the small disk is writable");
+    let directory = TestDirectory::at(disk.path().join("cluster"));
+    fs::create_dir(directory.path()).expect("the small disk is writable");
     let reserve = SHARED_RESERVE_BYTES.to_string();
-    let cluster = Cluster::start_in(home, 3, &[("KRITA_DISK_RESERVE_BYTES", &reserve)]);
+    let cluster = Cluster::start_in(directory, 3, &[("KRITA_DISK_RESERVE_BYTES", &reserve)]);
     let client = Client::connect(cluster.client_options()).unwrap_or_else(|error| panic!("{error}"));
     let pair = |number: u64| (Bytes::from(key(number)), value(number, 1));
     let mut count = 0;
-    let refused = wait_until("the disk is full", 2 * PATIENCE, || {
+    let refused = wait_until("the disk is full", 2 * WAIT_MAX, || {
         let written = client.put_many((count..count + BATCH).map(pair).collect());
         match written.into_iter().find_map(Result::err) {
             None => {
@@ -438,29 +437,29 @@ fn a_disk_full_of_data_gets_room_by_deletes() {
         }
     });
     println!("{count} values of {VALUE_BYTES} bytes: {}", refused.unwrap_or_else(|error| panic!("{error}")));
-    // A transaction may not use what is kept for deletes either, once each log knows that there is no more.
+    // Once every log has detected the full disk, transactions cannot use the reserve for deletes either.
     let both = || ["left", "right"].map(|key| Operation::put(key, vec![0; VALUE_BYTES])).into();
-    let refused = wait_until("a transaction is refused as well", PATIENCE, || {
+    let refused = wait_until("a transaction is refused as well", WAIT_MAX, || {
         let refused = client.commit(Vec::new(), both()).err()?;
         (refused.code() == ErrorCode::ResourceExhausted).then_some(())
     });
     refused.unwrap_or_else(|error| panic!("{error}"));
-    // Two of three go, and the values of the batch that was refused.
+    // Delete two thirds of the keys, and those of the rejected batch.
     let kept = |number: u64| number.is_multiple_of(3) && number < count;
-    let mut going: Vec<u64> = (0..count + BATCH).filter(|number| !kept(*number)).collect();
-    let deleted = wait_until("the deletes are taken", 2 * PATIENCE, || {
-        let some = going.split_off(going.len().saturating_sub(DELETES_AT_ONCE));
+    let mut to_delete: Vec<u64> = (0..count + BATCH).filter(|number| !kept(*number)).collect();
+    let deleted = wait_until("the deletes are taken", 2 * WAIT_MAX, || {
+        let some = to_delete.split_off(to_delete.len().saturating_sub(DELETES_AT_ONCE));
         let results = client.batch(some.iter().map(|number| Operation::delete(key(*number))).collect());
-        going.extend(
+        to_delete.extend(
             some.iter().zip(results).filter(|(_, result)| result.is_err()).map(|(number, _)| *number),
         );
-        going.is_empty().then_some(())
+        to_delete.is_empty().then_some(())
     });
-    deleted.unwrap_or_else(|error| panic!("{error}: {} are left", going.len()));
+    deleted.unwrap_or_else(|error| panic!("{error}: {} are left", to_delete.len()));
     let watch = Stopwatch::start();
-    let resumed = wait_until("compaction has made room", PATIENCE, || client.put("probe", "x").ok());
+    let resumed = wait_until("compaction has freed space", WAIT_MAX, || client.put("probe", "x").ok());
     resumed.unwrap_or_else(|error| panic!("{error}, with {} bytes free", disk.free_bytes()));
-    println!("writes went on {:.2?} after the last delete", watch.elapsed());
+    println!("writes resumed {:.2?} after the last delete", watch.elapsed());
     for first in (0..count + BATCH).step_by(BATCH as usize) {
         let numbers = first..first + BATCH;
         let found = client.get_many(numbers.clone().map(|number| key(number).into()).collect());
@@ -470,48 +469,48 @@ fn a_disk_full_of_data_gets_room_by_deletes() {
             assert!(found.map(|entry| entry.value) == expected, "{} is not as it was left", key(number));
         }
     }
-    cluster.await_health(PATIENCE);
-    cluster.await_equal_replicas(&client, PATIENCE);
+    cluster.await_health(WAIT_MAX);
+    cluster.await_equal_replicas(&client, WAIT_MAX);
 }
 
 #[test]
-fn one_full_disk_of_three_stops_nobody() {
+fn one_full_disk_of_three_does_not_stop_writes() {
     if !can_mount() {
         return;
     }
     let disk = SmallDisk::new(400 * MIB);
     let reserve = RESERVE_BYTES.to_string();
-    let home = TestDirectory::new("cluster");
-    let mut cluster = Cluster::start_in(home, 3, &[("KRITA_DISK_RESERVE_BYTES", &reserve)]);
-    cluster.stop(1, PATIENCE);
+    let directory = TestDirectory::new("cluster");
+    let mut cluster = Cluster::start_in(directory, 3, &[("KRITA_DISK_RESERVE_BYTES", &reserve)]);
+    cluster.stop(1, WAIT_MAX);
     let moved = disk.path().join("data");
     let copied = system("cp", &["-a", plain(cluster.data_directory(1)), plain(&moved)]);
     copied.unwrap_or_else(|error| panic!("{error}"));
     cluster.set_data_directory(1, moved);
     cluster.start_node(1);
-    cluster.await_health(PATIENCE);
-    let scene = Scene::new(&cluster);
-    scene.busy(|| {
-        scene.await_writes(WRITERS * KEYS, PATIENCE);
+    cluster.await_health(WAIT_MAX);
+    let workload = Workload::new(&cluster);
+    workload.busy(|| {
+        workload.await_writes(WRITERS * KEYS, WAIT_MAX);
         let ballast = disk.fill(RESERVE_BYTES / 2);
-        // Its leaderships go to the others; then writes are as before.
-        let resumed = scene.await_writes(4 * WRITERS * KEYS, PATIENCE);
+        // The node hands over its leaderships, and then writes succeed again.
+        let resumed = workload.await_writes(4 * WRITERS * KEYS, WAIT_MAX);
         println!("{} writes within {resumed:.2?} of the disk being full", 4 * WRITERS * KEYS);
-        // On a busy machine it may become a leader once more, until it has handed that over.
+        // On a busy machine, the node may briefly become a leader again.
         let is_undisturbed = (0..5).any(|_| {
-            let before = scene.no_room.load(Ordering::Relaxed);
-            scene.await_writes(2 * WRITERS * KEYS, PATIENCE);
-            scene.no_room.load(Ordering::Relaxed) == before
+            let before = workload.disk_full.load(Ordering::Relaxed);
+            workload.await_writes(2 * WRITERS * KEYS, WAIT_MAX);
+            workload.disk_full.load(Ordering::Relaxed) == before
         });
-        assert!(is_undisturbed, "two disks of three have room");
+        assert!(is_undisturbed, "two disks of three have free space");
         assert!(cluster.is_running(1), "a full disk ends no node");
         drop(ballast);
-        scene.await_writes(WRITERS * KEYS, PATIENCE);
+        workload.await_writes(WRITERS * KEYS, WAIT_MAX);
     });
-    assert_healed(&cluster, &scene);
+    assert_healed(&cluster, &workload);
 }
 
-/// The files of a node's data whose names begin so, largest first.
+/// Returns a node's data files whose names start with `prefix`, largest first.
 fn files_of(cluster: &Cluster, node: u16, prefix: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for log in fs::read_dir(cluster.data_directory(node)).expect("a node has a data directory").flatten() {
@@ -526,7 +525,7 @@ fn files_of(cluster: &Cluster, node: u16, prefix: &str) -> Vec<PathBuf> {
     files.into_iter().map(|(_, path)| path).collect()
 }
 
-/// Flips a bit in so many blocks of a file that hold something. Returns how many there were to choose from.
+/// Flips a bit in up to `flips` nonzero blocks of a file. Returns the number of nonzero blocks.
 fn flip_bits(path: &Path, flips: u64) -> std::io::Result<u64> {
     const BLOCK: usize = 4096;
     let file = OpenOptions::new().read(true).write(true).open(path)?;
@@ -549,85 +548,85 @@ fn flip_bits(path: &Path, flips: u64) -> std::io::Result<u64> {
     Ok(used.len() as u64)
 }
 
-/// A cluster whose values have been written often enough that they lie in segments and runs.
-fn busy_cluster() -> (Cluster, Scene) {
+/// Starts a cluster, and writes enough that it has both segments and runs.
+fn busy_cluster() -> (Cluster, Workload) {
     let settings = [
         // No value is served from memory for long.
         ("KRITA_VALUE_CACHE_BYTES", "0"),
         ("KRITA_CHECKPOINT_AFTER_BYTES", "4MiB"),
     ];
     let cluster = Cluster::start_in(TestDirectory::new("cluster"), 3, &settings);
-    let scene = Scene::new(&cluster);
-    scene.busy(|| scene.await_writes(10 * WRITERS * KEYS, 2 * PATIENCE));
-    (cluster, scene)
+    let workload = Workload::new(&cluster);
+    workload.busy(|| workload.await_writes(10 * WRITERS * KEYS, 2 * WAIT_MAX));
+    (cluster, workload)
 }
 
 #[test]
-fn flipped_bits_under_a_running_node_are_never_read_and_heal() {
-    let (mut cluster, scene) = busy_cluster();
+fn flipped_bits_are_never_served_and_are_repaired() {
+    let (mut cluster, workload) = busy_cluster();
     for prefix in ["segment-", "run-"] {
-        let mut damaged = 0;
+        let mut corrupted = 0;
         for path in files_of(&cluster, 2, prefix).iter().take(4) {
             match flip_bits(path, 3) {
                 Ok(used) => {
                     println!("flipped 3 bits among {used} used blocks of {}", path.display());
-                    damaged += usize::from(used > 0);
+                    corrupted += usize::from(used > 0);
                 }
                 // The node may just have removed it.
                 Err(error) => println!("{}: {error}", path.display()),
             }
         }
-        assert!(damaged > 0, "there is a {prefix} file to damage");
-        scene.check_all();
-        scene.busy(|| scene.await_writes(WRITERS * KEYS, PATIENCE));
-        scene.check_all();
+        assert!(corrupted > 0, "there is a {prefix} file to damage");
+        workload.check_all();
+        workload.busy(|| workload.await_writes(WRITERS * KEYS, WAIT_MAX));
+        workload.check_all();
     }
-    // Whatever it found, it is there again, or after a restart.
+    // The node may have exited on detecting the corruption. Either way, it must recover after a restart.
     cluster.kill_or_find_ended(2);
     cluster.start_node(2);
-    assert_healed(&cluster, &scene);
+    assert_healed(&cluster, &workload);
 }
 
 #[test]
-fn files_that_are_gone_cost_nothing_but_time() {
-    let (mut cluster, scene) = busy_cluster();
+fn deleted_data_files_lose_no_writes() {
+    let (mut cluster, workload) = busy_cluster();
     for prefix in ["run-", "segment-"] {
         // The node may just have removed the first ones itself.
         let mut files = files_of(&cluster, 3, prefix).into_iter();
         let path = files.find(|path| fs::remove_file(path).is_ok());
         println!("removed {}", path.expect("there is a file to remove").display());
-        scene.busy(|| scene.await_writes(WRITERS * KEYS, PATIENCE));
-        scene.check_all();
-        // The node may have noticed and left, or not; then it starts without the file.
+        workload.busy(|| workload.await_writes(WRITERS * KEYS, WAIT_MAX));
+        workload.check_all();
+        // The node may or may not have noticed and exited. It now restarts without the file.
         cluster.kill_or_find_ended(3);
         cluster.start_node(3);
-        assert_healed(&cluster, &scene);
+        assert_healed(&cluster, &workload);
     }
 }
 
 #[test]
-fn a_directory_that_cannot_be_written_costs_one_node_at_most() {
+fn read_only_directory_stops_at_most_one_node() {
     if !can_mount() {
         return;
     }
-    let (mut cluster, scene) = busy_cluster();
+    let (mut cluster, workload) = busy_cluster();
     let directory = cluster.data_directory(1).join("log-000");
     let read_only = ReadOnly::new(&directory);
-    scene.busy(|| scene.await_writes(10 * WRITERS * KEYS, 2 * PATIENCE));
-    scene.check_all();
+    workload.busy(|| workload.await_writes(10 * WRITERS * KEYS, 2 * WAIT_MAX));
+    workload.check_all();
     let ended = cluster.kill_or_find_ended(1);
-    assert_ne!(ended, Some(Some(0)), "a node that gives up says so in its exit code");
-    // A start is refused, and does not spoil anything.
+    assert_ne!(ended, Some(Some(0)), "a node that fails must exit with an error");
+    // The node refuses to start, without corrupting its data.
     cluster.start_node(1);
-    let refused = wait_until("the node refuses to start", PATIENCE, || cluster.ended(1));
+    let refused = wait_until("the node refuses to start", WAIT_MAX, || cluster.ended(1));
     assert!(matches!(refused, Ok(Some(code)) if code != 0), "{refused:?}");
     drop(read_only);
     cluster.start_node(1);
-    assert_healed(&cluster, &scene);
+    assert_healed(&cluster, &workload);
 }
 
 #[test]
-fn a_file_system_can_be_filled_and_goes_away() {
+fn test_disk_can_be_filled_made_read_only_and_removed() {
     if !can_mount() {
         return;
     }

@@ -1,11 +1,11 @@
-//! One log of the engine on the real machine, overwritten and deleted from at full speed by a process that is killed
-//! again and again: its disk use stays within the bound at all times, and its contents are those of the model.
+//! A soak test of one engine log on a real disk. A process overwrites and deletes keys at full speed, and is killed
+//! repeatedly. Disk usage must always stay within its bound, and the contents must match a model.
 //!
-//! The process is this test program itself, started again with [`CHILD`] set. What it writes follows from the seed
-//! alone: entry `index` of a shard always does the same. Thus the last index that a log has after a kill tells what
-//! it must hold, key by key, and nothing that was acknowledged may lie behind it.
+//! The writer is this test program, started again with [`CHILD`] set. Each entry is determined by its shard and index.
+//! After a kill, the log's last index therefore determines every key's value, and must not be below an acknowledged
+//! index.
 //!
-//! The ordinary suite takes some 25 s; `KRITA_LONG=1` makes it 10 minutes over ten times as many keys.
+//! It takes about 25 s. With `KRITA_LONG=1`, it takes 10 minutes and uses ten times as many keys.
 
 #![allow(clippy::disallowed_methods, reason = "this test runs and kills a real process")]
 
@@ -33,13 +33,13 @@ use krita_runtime::{Clock, Disk, Spawn, TaskClass};
 use krita_tests::process::{Stopwatch, TestDirectory};
 use serde_json::{Value, json};
 
-/// Set for the process that is killed: what it needs to know, in JSON.
+/// The environment variable that passes the writer its parameters, as JSON.
 const CHILD: &str = "KRITA_SOAK_CHILD";
 
-/// In front of what that process tells its parent; the test framework says things of its own.
-const MARK: &str = "told: ";
+/// Marks the writer's reports, to distinguish them from the test framework's output.
+const MARK: &str = "report: ";
 
-/// The state that it tells after each page that it has checked, only to show that it does not hang.
+/// The state that the writer reports after checking each page, to show that it has not hung.
 const CHECKING: &str = "checking";
 
 /// The shards of the log.
@@ -54,19 +54,19 @@ const BATCH_ENTRIES: u64 = 64;
 /// Batches under way at once.
 const BATCHES_IN_FLIGHT: usize = 4;
 
-/// One put of so many is of a value that is written in several pieces.
+/// One put in this many has a value that is written in several chunks.
 const LARGE_EVERY: u64 = 5_000;
 
-/// How often the writer tells what it has done.
-const TELL_INTERVAL: Duration = Duration::from_millis(40);
+/// How often the writer reports its progress.
+const REPORT_INTERVAL: Duration = Duration::from_millis(40);
 
-/// How often the log is asked whether a checkpoint is due.
+/// How often the writer checks whether a checkpoint is due.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A writer that says nothing for this long hangs.
+/// A writer that reports nothing for this long has hung.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// The bound on disk use: so many times what is alive, and so many segments.
+/// Disk usage is bounded by this multiple of the live bytes, plus this many segments.
 const LIVE_FACTOR: u64 = 2;
 const SEGMENTS_ABOVE: u64 = 4;
 
@@ -76,18 +76,18 @@ struct Scale {
     keys: u64,
     segment_bytes: u64,
     soak: Duration,
-    /// A writer lives for this long at least, and up to four times as long.
-    life: Duration,
+    /// Each writer runs for one to four times this long.
+    lifetime: Duration,
 }
 
 impl Scale {
     fn of_this_run() -> Self {
         if std::env::var("KRITA_LONG").is_ok_and(|value| value == "1") {
-            let (soak, life) = (Duration::from_secs(600), Duration::from_secs(5));
-            Self { keys: 200_000, segment_bytes: 16 << 20, soak, life }
+            let (soak, lifetime) = (Duration::from_secs(600), Duration::from_secs(5));
+            Self { keys: 200_000, segment_bytes: 16 << 20, soak, lifetime }
         } else {
-            let (soak, life) = (Duration::from_secs(20), Duration::from_secs(1));
-            Self { keys: 20_000, segment_bytes: 4 << 20, soak, life }
+            let (soak, lifetime) = (Duration::from_secs(20), Duration::from_secs(1));
+            Self { keys: 20_000, segment_bytes: 4 << 20, soak, lifetime }
         }
     }
 
@@ -96,7 +96,7 @@ impl Scale {
     }
 }
 
-/// A bijection of 64-bit numbers that leaves no order: the finalizer of SplitMix64.
+/// The SplitMix64 finalizer: a bijection that scrambles 64-bit numbers.
 const fn mix(number: u64) -> u64 {
     let number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -104,7 +104,7 @@ const fn mix(number: u64) -> u64 {
     number ^ (number >> 31)
 }
 
-/// What one entry does. It follows from its shard and index alone.
+/// The effect of one entry, which is determined by its shard and index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Operation {
     shard: u32,
@@ -124,7 +124,7 @@ impl Operation {
             _ if (more >> 8).is_multiple_of(LARGE_EVERY) => Some(700_000),
             _ => Some(200 + (more >> 32) as usize % 1_800),
         };
-        // The first entries fill the shard, so that the bound is put to the test at once.
+        // The first entries fill the shard, so that the bound is tested from the start.
         let (key, value_length) = match index - 1 {
             first if first < keys => (first, Some(value_length.unwrap_or(1_000))),
             _ => (chance % keys, value_length),
@@ -174,7 +174,7 @@ fn regions_of(_kind: u8, payload: &[u8]) -> Vec<KeyRegion> {
     vec![KeyRegion { key_offset: 1, key_length: KEY_BYTES as u32, offset: REGION_AT as u32, length }]
 }
 
-/// What a payload says that an entry does.
+/// Decodes an entry's payload into its changes.
 fn changes(payload: &Bytes) -> Vec<Change> {
     let key = payload.slice(1..REGION_AT);
     match payload[0] {
@@ -236,18 +236,18 @@ impl Model {
     }
 }
 
-/// What a writer is told.
+/// The parameters of a writer process.
 #[derive(Clone, Debug)]
-struct Orders {
+struct Parameters {
     directory: PathBuf,
     scale: Scale,
-    /// For each shard the last entry whose acknowledgement the parent has heard.
+    /// For each shard, the last acknowledged index that the parent has received.
     acknowledged: Vec<u64>,
     /// Check the contents and end.
     only_check: bool,
 }
 
-impl Orders {
+impl Parameters {
     fn to_json(&self) -> String {
         let Scale { keys, segment_bytes, .. } = self.scale;
         json!({
@@ -260,7 +260,7 @@ impl Orders {
         .to_string()
     }
 
-    /// The log's own directory: the lock lies above it.
+    /// The log's directory. The lock file is in its parent.
     fn log_directory(&self) -> PathBuf {
         self.directory.join("log-000")
     }
@@ -274,7 +274,7 @@ impl Orders {
                 keys: number("keys"),
                 segment_bytes: number("segment_bytes"),
                 soak: Duration::ZERO,
-                life: Duration::ZERO,
+                lifetime: Duration::ZERO,
             },
             acknowledged: numbers(&value["acknowledged"]),
             only_check: value["only_check"].as_bool().expect("a flag"),
@@ -287,30 +287,30 @@ fn numbers(value: &Value) -> Vec<u64> {
     items.map(|item| item.as_u64().expect("a number")).collect()
 }
 
-/// Not a test by itself: the process that [`contents_and_disk_use_survive_kills`] kills runs here.
+/// Not a test: the entry point of the process that [`contents_and_disk_use_survive_kills`] kills.
 #[test]
-fn writer_of_the_soak() {
+fn writer_process() {
     let Ok(text) = std::env::var(CHILD) else { return };
-    let orders = Orders::from_json(&text);
-    let main = |runtime| async move { Writer::open(runtime, &orders).await.run(&orders).await };
+    let parameters = Parameters::from_json(&text);
+    let main = |runtime| async move { Writer::open(runtime, &parameters).await.run(&parameters).await };
     block_on(NodeOptions::default(), main).expect("an executor starts");
 }
 
-fn options(orders: &Orders) -> Options {
+fn options(parameters: &Parameters) -> Options {
     Options {
-        segment_bytes: u32::try_from(orders.scale.segment_bytes).expect("segments are small"),
+        segment_bytes: u32::try_from(parameters.scale.segment_bytes).expect("segments are small"),
         batch_bytes_max: 1 << 20,
         piece_bytes: 256 << 10,
         value_cache_bytes: 1 << 20,
         block_cache_bytes: 1 << 20,
         memtable_bytes: 4 << 20,
-        checkpoint_after_bytes: orders.scale.segment_bytes,
+        checkpoint_after_bytes: parameters.scale.segment_bytes,
         regions_of: Some(regions_of),
-        ..Options::new(orders.log_directory(), LogId(0))
+        ..Options::new(parameters.log_directory(), LogId(0))
     }
 }
 
-/// An entry and its payload, on their way to the disk.
+/// The shard, index and payload of each entry in a batch.
 type Entries = Vec<(u32, u64, Bytes)>;
 type Flight = LocalBoxFuture<'static, Result<(), LogError>>;
 
@@ -325,16 +325,16 @@ struct Writer {
 }
 
 impl Writer {
-    /// Opens the log, applies what lies behind its checkpoints, and checks what it holds.
-    async fn open(runtime: GlommioRuntime, orders: &Orders) -> Self {
-        runtime.create_directory(&orders.directory).await.expect("the directory is writable");
-        // The process before this one may still have writes in flight, for as long as its lock is there.
-        while let Err(error) = runtime.lock_directory(&orders.directory).await {
+    /// Opens the log, replays the entries after its checkpoints, and checks that no acknowledged entry is lost.
+    async fn open(runtime: GlommioRuntime, parameters: &Parameters) -> Self {
+        runtime.create_directory(&parameters.directory).await.expect("the directory is writable");
+        // The previous writer may have writes in flight until its lock is released.
+        while let Err(error) = runtime.lock_directory(&parameters.directory).await {
             assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock, "{error}");
             runtime.sleep(Duration::from_millis(5)).await;
         }
         let (store, shards) =
-            open(runtime.clone(), options(orders)).await.unwrap_or_else(|error| panic!("{error}"));
+            open(runtime.clone(), options(parameters)).await.unwrap_or_else(|error| panic!("{error}"));
         store.keep_values_beside_keys().await.expect("the manifest can be written");
         if shards.is_empty() {
             let new = (0..SHARDS).map(|shard| NewShard {
@@ -348,22 +348,22 @@ impl Writer {
         let mut writer = Self {
             store,
             runtime,
-            model: Model::new(orders.scale),
+            model: Model::new(parameters.scale),
             submitted: vec![0; SHARDS as usize],
             in_flight: VecDeque::new(),
-            log_directory: orders.log_directory(),
+            log_directory: parameters.log_directory(),
         };
         for shard in &shards {
-            writer.apply_again(shard).await;
+            writer.replay(shard).await;
         }
-        for (shard, acknowledged) in (0..).zip(&orders.acknowledged) {
+        for (shard, acknowledged) in (0..).zip(&parameters.acknowledged) {
             let last = writer.submitted[shard as usize];
             assert!(last >= *acknowledged, "shard {shard} lost entries: {last} of {acknowledged} are left");
         }
         writer
     }
 
-    async fn apply_again(&mut self, shard: &RecoveredShard) {
+    async fn replay(&mut self, shard: &RecoveredShard) {
         let (id, last) = (shard.shard, shard.last_index);
         assert_eq!(shard.suspect, None, "a kill makes nothing suspect");
         let mut next = shard.checkpoint.applied.next();
@@ -411,7 +411,7 @@ impl Writer {
             let slot = self.store.get(shard, key).await.unwrap_or_else(|error| panic!("{error}"))?;
             match self.store.value(shard, key, &slot).await {
                 Ok(value) => return Some(value),
-                // It was moved meanwhile.
+                // Compaction has moved the value.
                 Err(ReadError::Stale) => {}
                 Err(error) => panic!("{error}"),
             }
@@ -419,15 +419,15 @@ impl Writer {
     }
 
     /// Checks, then writes until killed.
-    async fn run(mut self, orders: &Orders) {
-        // As in a node, from the opening on: what compaction moves frees its old place only by a checkpoint.
+    async fn run(mut self, parameters: &Parameters) {
+        // Run checkpoints from the start, as a node does: compaction frees space only after a checkpoint.
         let failed = self.spawn_checkpoints();
         self.check().await;
-        self.tell("checked");
-        if orders.only_check {
+        self.report("checked");
+        if parameters.only_check {
             return;
         }
-        let mut tell_at = self.runtime.now();
+        let mut report_at = self.runtime.now();
         loop {
             while self.in_flight.len() < BATCHES_IN_FLIGHT {
                 self.submit().await;
@@ -436,14 +436,14 @@ impl Writer {
             if let Some(failed) = failed.borrow().as_ref() {
                 panic!("a checkpoint failed: {failed}");
             }
-            if self.runtime.now() >= tell_at {
-                self.tell("writing");
-                tell_at = self.runtime.now() + TELL_INTERVAL;
+            if self.runtime.now() >= report_at {
+                self.report("writing");
+                report_at = self.runtime.now() + REPORT_INTERVAL;
             }
         }
     }
 
-    fn tell(&self, state: &str) {
+    fn report(&self, state: &str) {
         let acknowledged: Vec<u64> = self.model.shards.iter().map(|shard| shard.applied).collect();
         let live_bytes = self.model.live_bytes;
         let seen = self.store.statistics();
@@ -453,7 +453,7 @@ impl Writer {
             "evacuated": seen.segments_evacuated,
             "dead_bytes": seen.dead_bytes,
         });
-        // What is alive and what is used must be of one moment.
+        // Measure the disk usage at the same time as the live bytes.
         let usage = usage(&self.log_directory);
         let line = json!({
             "state": state,
@@ -480,7 +480,7 @@ impl Writer {
         }
         let store = self.store.clone();
         let mut flight: Flight = Box::pin(async move { store.write(batch).await });
-        // The first poll takes the place in the queue.
+        // The first poll enqueues the write.
         let refused = poll_immediate(&mut flight).await;
         assert!(refused.is_none(), "the log refuses entries: {refused:?}");
         self.in_flight.push_back((entries, flight));
@@ -499,7 +499,7 @@ impl Writer {
     fn spawn_checkpoints(&self) -> Rc<RefCell<Option<String>>> {
         let (store, runtime) = (self.store.clone(), self.runtime.clone());
         let failed = Rc::new(RefCell::new(None));
-        let told = failed.clone();
+        let report = failed.clone();
         let task = async move {
             loop {
                 let Some(shard) = store.checkpoint_due(|_| true) else {
@@ -509,7 +509,7 @@ impl Writer {
                 let applied = store.applied(shard).expect("a shard that is due is here");
                 let meta = CheckpointMeta { applied, term: TERM, ..CheckpointMeta::default() };
                 if let Err(error) = store.checkpoint(shard, meta).await {
-                    told.replace(Some(error.to_string()));
+                    report.replace(Some(error.to_string()));
                     return;
                 }
             }
@@ -526,20 +526,20 @@ struct Running {
 }
 
 impl Running {
-    fn start(orders: &Orders) -> Self {
+    fn start(parameters: &Parameters) -> Self {
         let program = std::env::current_exe().expect("a running program has a path");
         let mut command = Command::new(program);
-        command.args(["--exact", "storage_soak::writer_of_the_soak", "--nocapture", "--test-threads=1"]);
-        command.env(CHILD, orders.to_json()).stdin(Stdio::null()).stdout(Stdio::piped());
+        command.args(["--exact", "storage_soak::writer_process", "--nocapture", "--test-threads=1"]);
+        command.env(CHILD, parameters.to_json()).stdin(Stdio::null()).stdout(Stdio::piped());
         let mut child = command.spawn().expect("this program starts again");
         let stdout = child.stdout.take().expect("stdout was piped");
         let (sender, lines) = channel();
         thread::spawn(move || {
             for line in BufReader::new(stdout).lines().map_while(Result::ok) {
-                // The framework begins the first line.
-                let told = line.split_once(MARK).and_then(|(_, json)| serde_json::from_str(json).ok());
-                if let Some(told) = told
-                    && sender.send(told).is_err()
+                // The test framework's own output precedes the first report on its line.
+                let report = line.split_once(MARK).and_then(|(_, json)| serde_json::from_str(json).ok());
+                if let Some(report) = report
+                    && sender.send(report).is_err()
                 {
                     break;
                 }
@@ -548,14 +548,16 @@ impl Running {
         Self { child, lines }
     }
 
-    /// What it tells next; none if it has ended.
+    /// Returns the writer's next report, or `None` if it has exited.
     fn next(&self) -> Option<Value> {
         loop {
             match self.lines.recv_timeout(SILENCE_MAX) {
-                Ok(told) if told["state"] == CHECKING => {}
-                Ok(told) => return Some(told),
+                Ok(report) if report["state"] == CHECKING => {}
+                Ok(report) => return Some(report),
                 Err(RecvTimeoutError::Disconnected) => return None,
-                Err(RecvTimeoutError::Timeout) => panic!("the writer has said nothing for {SILENCE_MAX:?}"),
+                Err(RecvTimeoutError::Timeout) => {
+                    panic!("the writer has printed nothing for {SILENCE_MAX:?}")
+                }
             }
         }
     }
@@ -563,20 +565,19 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It may have ended before.
+        // It may already have exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// For each kind of file in a directory (what stands in front of the first `-`): how many there are, and the bytes that
-/// the file system has given to them.
+/// The number of files and their allocated bytes, by kind of file (the name up to the first `-`).
 type Usage = BTreeMap<String, (u64, u64)>;
 
 fn usage(directory: &Path) -> Usage {
     let mut usage = Usage::new();
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-        // A file may go while one looks.
+        // A file may be deleted during the listing.
         let Ok(metadata) = entry.metadata() else { continue };
         let name = entry.file_name().to_string_lossy().into_owned();
         let kind = name.split('-').next().unwrap_or_default().to_owned();
@@ -587,29 +588,28 @@ fn usage(directory: &Path) -> Usage {
     usage
 }
 
-/// What the soak has seen.
+/// The statistics of the soak test.
 #[derive(Default, Debug)]
-struct Seen {
+struct Summary {
     kills: u64,
     samples: u64,
-    /// The largest share of the bound that was in use, with what was then in use, the bytes alive, and the log's own
-    /// account of its segments.
+    /// The highest ratio of usage to the bound, with the usage, live bytes and segment statistics at that time.
     worst: (f64, Usage, u64, Value),
     over: u64,
 }
 
-impl Seen {
-    /// Judges what the writer told of the disk. True if more than the bound is used.
-    fn sample(&mut self, scale: Scale, told: &Value) -> bool {
+impl Summary {
+    /// Records the disk usage in a writer's report. Returns true if it exceeds the bound.
+    fn sample(&mut self, scale: Scale, report: &Value) -> bool {
         let usage: Usage =
-            serde_json::from_value(told["usage"].clone()).expect("a writer tells what is used");
-        let live_bytes = told["live_bytes"].as_u64().expect("a number");
+            serde_json::from_value(report["usage"].clone()).expect("a writer reports its usage");
+        let live_bytes = report["live_bytes"].as_u64().expect("a number");
         let disk_bytes: u64 = usage.values().map(|(_, bytes)| bytes).sum();
         let share = disk_bytes as f64 / scale.bound(live_bytes) as f64;
         self.samples += 1;
         self.over += u64::from(share > 1.0);
         if share > self.worst.0 {
-            self.worst = (share, usage, live_bytes, told["segments"].clone());
+            self.worst = (share, usage, live_bytes, report["segments"].clone());
         }
         share > 1.0
     }
@@ -619,47 +619,47 @@ impl Seen {
 fn contents_and_disk_use_survive_kills() {
     let scale = Scale::of_this_run();
     let directory = TestDirectory::new("soak");
-    let mut orders = Orders {
+    let mut parameters = Parameters {
         directory: directory.path().join("data"),
         scale,
         acknowledged: vec![0; SHARDS as usize],
         only_check: false,
     };
     let watch = Stopwatch::start();
-    let mut seen = Seen::default();
+    let mut seen = Summary::default();
     while watch.elapsed() < scale.soak {
-        let life = scale.life * u32::try_from(1 + mix(seen.kills) % 4).expect("a small number");
-        let running = Running::start(&orders);
+        let lifetime = scale.lifetime * u32::try_from(1 + mix(seen.kills) % 4).expect("a small number");
+        let running = Running::start(&parameters);
         let mut since = None;
         loop {
-            let told = running.next().expect("a writer goes on until it is killed");
+            let report = running.next().expect("a writer runs until it is killed");
             let since = *since.get_or_insert_with(Stopwatch::start);
-            orders.acknowledged = numbers(&told["acknowledged"]);
-            if seen.sample(scale, &told) {
+            parameters.acknowledged = numbers(&report["acknowledged"]);
+            if seen.sample(scale, &report) {
                 println!(
-                    "{:.2?} after the start of life {}: {}",
+                    "{:.2?} after the start of writer {}: {}",
                     since.elapsed(),
                     seen.kills,
-                    told["segments"]
+                    report["segments"]
                 );
             }
-            if since.elapsed() >= life {
+            if since.elapsed() >= lifetime {
                 break;
             }
         }
         drop(running);
         seen.kills += 1;
     }
-    orders.only_check = true;
-    let mut running = Running::start(&orders);
-    let told = running.next().expect("the contents are those of the model");
-    let live_bytes = told["live_bytes"].as_u64().expect("a number");
-    seen.sample(scale, &told);
+    parameters.only_check = true;
+    let mut running = Running::start(&parameters);
+    let report = running.next().expect("the contents are those of the model");
+    let live_bytes = report["live_bytes"].as_u64().expect("a number");
+    seen.sample(scale, &report);
     assert!(running.child.wait().is_ok_and(|status| status.success()), "the last check ends well");
-    let entries: u64 = orders.acknowledged.iter().sum();
+    let entries: u64 = parameters.acknowledged.iter().sum();
     let (share, worst_usage, worst_live, worst_segments) = &seen.worst;
     println!(
-        "{:.0?}: {} kills, {entries} entries, {} looks at the disk, {} above the bound; {live_bytes} bytes alive at \
+        "{:.0?}: {} kills, {entries} entries, {} samples, {} above the bound; {live_bytes} bytes alive at \
          the end; at worst {:.0} % of the bound, with {worst_live} alive: {worst_usage:?} {worst_segments}",
         watch.elapsed(),
         seen.kills,
@@ -667,5 +667,5 @@ fn contents_and_disk_use_survive_kills() {
         seen.over,
         100.0 * share
     );
-    assert_eq!(seen.over, 0, "of {} looks so many found the disk use above the bound", seen.samples);
+    assert_eq!(seen.over, 0, "some of {} samples exceed the bound on disk usage", seen.samples);
 }

@@ -1,8 +1,8 @@
-//! How many system calls a put and a get cost three real nodes, counted by `strace`, within bounds that hardly
-//! depend on the clock. `krita-simulation` counts instructions and allocations.
+//! Counts the system calls per put and get on three real nodes with `strace`. The bounds barely depend on timing.
+//! `krita-simulation` counts instructions and allocations.
 //!
-//! `cargo test -p krita-tests --test processes system_calls:: -- --nocapture` prints the figures. Without strace
-//! (Debian's package of that name) it says `SKIP`.
+//! `cargo test -p krita-tests --test processes system_calls:: -- --nocapture` prints the counts. Without strace (Debian
+//! package `strace`), the test prints `SKIP`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,65 +24,71 @@ struct Connections {
     grpc: Channel,
 }
 
-/// System calls of three real nodes together for each operation.
+/// System calls per operation, summed over the three nodes.
 #[derive(Clone, Copy, Debug)]
 struct Calls {
-    /// Those that send and receive.
+    /// Calls that send and receive.
     network: f64,
-    /// Those of the executor: they hand work to the kernel, sleep and wake.
-    turns: f64,
+    /// The executor's calls, which submit I/O, sleep and wake.
+    executor: f64,
     /// All others.
     others: f64,
 }
 
 const NETWORK: [&str; 4] = ["sendto", "sendmsg", "recvfrom", "recvmsg"];
-const TURNS: [&str; 7] =
+const EXECUTOR: [&str; 7] =
     ["io_uring_enter", "membarrier", "futex", "clock_nanosleep", "timerfd_settime", "read", "write"];
 
 /// How many system calls an operation may cost, with TLS.
 ///
-/// Measured on 2026-12-17, eleven runs on two processors with other work, the least and the most: that send and
-/// receive 9.8 to 11.8, 2.42 to 2.65, 2.01 to 2.11 and 2.01 to 2.05; all together 55 to 88, 4.0 to 5.2, 6.4 to 8.0 and
-/// 2.3 to 2.4. One more of any kind but the executor's is noticed, save for single puts. The executor's depend on how
-/// busy the machine is: where it is not, cores sleep more often, hence the wide bounds.
+/// Over eleven runs on two busy CPUs, the four native stages made 9.8 to 11.8, 2.42 to 2.65, 2.01 to 2.11 and 2.01 to
+/// 2.05 network calls, and 55 to 88, 4.0 to 5.2, 6.4 to 8.0 and 2.3 to 2.4 calls in total. The bounds detect one extra
+/// call outside the executor, except for single puts. The executor's bounds are wide, because cores sleep more often on
+/// an idle machine.
 const CALL_BOUNDS: [(Stage, Calls); 6] = [
     (
         Stage { work: Work::Put, clients: 1, calls_each: 60 },
-        Calls { network: 17.0, turns: 130.0, others: 1.0 },
+        Calls { network: 17.0, executor: 130.0, others: 1.0 },
     ),
-    (Stage { work: Work::Put, clients: 64, calls_each: 16 }, Calls { network: 3.4, turns: 6.0, others: 0.5 }),
+    (
+        Stage { work: Work::Put, clients: 64, calls_each: 16 },
+        Calls { network: 3.4, executor: 6.0, others: 0.5 },
+    ),
     (
         Stage { work: Work::Get, clients: 1, calls_each: 300 },
-        Calls { network: 2.6, turns: 12.0, others: 0.5 },
+        Calls { network: 2.6, executor: 12.0, others: 0.5 },
     ),
-    (Stage { work: Work::Get, clients: 64, calls_each: 80 }, Calls { network: 2.6, turns: 3.0, others: 0.5 }),
+    (
+        Stage { work: Work::Get, clients: 64, calls_each: 80 },
+        Calls { network: 2.6, executor: 3.0, others: 0.5 },
+    ),
     (
         Stage { work: Work::GrpcPut, clients: 64, calls_each: 16 },
-        Calls { network: 4.9, turns: 8.0, others: 0.5 },
+        Calls { network: 4.9, executor: 8.0, others: 0.5 },
     ),
     (
         Stage { work: Work::GrpcGet, clients: 64, calls_each: 40 },
-        Calls { network: 3.7, turns: 5.0, others: 0.5 },
+        Calls { network: 3.7, executor: 5.0, others: 0.5 },
     ),
 ];
 
-/// What three nodes call besides, whatever they serve: they look at their files for changes, and at their disks. That
-/// was 20 a second, and on a busy machine an operation takes long.
+/// The allowance for background calls, such as polling the configuration files and disk space. Three nodes make about
+/// 20 per second, which matters when a busy machine makes a stage slow.
 const OTHERS_EACH_SECOND: f64 = 40.0;
 
-/// Whatever else the machine does adds calls: the lowest of so many counts says most.
+/// Other load on the machine only adds calls, so the test takes the minimum of this many rounds.
 const ROUNDS: usize = 4;
 
 #[test]
 fn system_calls_are_within_bounds() {
-    // Leaders that speak seldom when they have nothing to say, and stay.
+    // Use infrequent heartbeats, and a long election timeout so that leaders stay.
     let settings =
         [("KRITA_CORES", "1"), ("KRITA_HEARTBEAT_INTERVAL_MS", "500"), ("KRITA_ELECTION_TIMEOUT_MS", "2000")];
     let cluster = Cluster::start_empty_with(3, 3, 8, &settings);
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime starts");
     let clients_max = CALL_BOUNDS.iter().map(|(stage, _)| stage.clients).max().unwrap_or_default();
-    // Each has connections of its own, as programs that know nothing of each other have; the first calls open them.
+    // Each client has its own connections, like independent programs. The first calls open them.
     let nodes = [1, 2, 3].into_iter().cycle().take(clients_max);
     let clients = runtime.block_on(join_all(nodes.map(|node| connect(&cluster, node))));
     for work in [Work::Put, Work::Get, Work::GrpcGet] {
@@ -90,7 +96,7 @@ fn system_calls_are_within_bounds() {
     }
     let mut exceeded = Vec::new();
     for (stage, max) in CALL_BOUNDS {
-        let mut lowest = Calls { network: f64::MAX, turns: f64::MAX, others: f64::MAX };
+        let mut lowest = Calls { network: f64::MAX, executor: f64::MAX, others: f64::MAX };
         for _ in 0..ROUNDS {
             let strace = match Strace::attach(&cluster) {
                 Ok(strace) => strace,
@@ -105,11 +111,11 @@ fn system_calls_are_within_bounds() {
         println!(
             "{name}: {:.2} system calls that send and receive (at most {:.2}), {:.2} of the executor (at most \
              {:.2}), {:.2} others (at most {:.2})",
-            lowest.network, max.network, lowest.turns, max.turns, lowest.others, max.others
+            lowest.network, max.network, lowest.executor, max.executor, lowest.others, max.others
         );
-        // Nothing sent at all would mean that the wrong processes were looked at.
+        // Zero network calls would mean that strace traced the wrong processes.
         let is_within =
-            lowest.network <= max.network && lowest.turns <= max.turns && lowest.others <= max.others;
+            lowest.network <= max.network && lowest.executor <= max.executor && lowest.others <= max.others;
         if lowest.network == 0.0 || !is_within {
             exceeded.push(name);
         }
@@ -121,19 +127,19 @@ impl Calls {
     fn of(counts: &BTreeMap<String, u64>, stage: Stage, took: Duration) -> Self {
         let operations = (stage.clients * stage.calls_each) as f64;
         let sum = |names: &[&str]| names.iter().filter_map(|name| counts.get(*name)).sum::<u64>() as f64;
-        let (all, network, turns) = (counts.values().sum::<u64>() as f64, sum(&NETWORK), sum(&TURNS));
+        let (all, network, executor) = (counts.values().sum::<u64>() as f64, sum(&NETWORK), sum(&EXECUTOR));
         let besides = OTHERS_EACH_SECOND * took.as_secs_f64();
         Self {
             network: network / operations,
-            turns: turns / operations,
-            others: (all - network - turns - besides).max(0.0) / operations,
+            executor: executor / operations,
+            others: (all - network - executor - besides).max(0.0) / operations,
         }
     }
 
     fn min(self, other: Self) -> Self {
         Self {
             network: self.network.min(other.network),
-            turns: self.turns.min(other.turns),
+            executor: self.executor.min(other.executor),
             others: self.others.min(other.others),
         }
     }
@@ -145,7 +151,7 @@ async fn connect(cluster: &Cluster, grpc_node: u16) -> Connections {
     Connections { native, grpc }
 }
 
-/// Each client works on a key of its own, one operation after the other.
+/// Each client runs sequential operations on its own key.
 async fn serve(clients: &[Connections], stage: Stage) {
     let clients = clients.iter().take(stage.clients).enumerate();
     join_all(clients.map(|(number, client)| work(client, format!("key-{number}"), stage))).await;

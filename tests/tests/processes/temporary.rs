@@ -54,7 +54,7 @@ impl Drop for Running {
 }
 
 #[test]
-fn command_reaches_an_empty_cluster_and_sets_the_exit_code() {
+fn command_sees_an_empty_cluster_and_its_exit_code_is_returned() {
     let parent = TestDirectory::new("temporary");
     let script = "$CLIENT put a 1 >/dev/null && $CLIENT scan && exit 7";
     let answer = run(&mut temporary(&parent, &["sh", "-c", script]), b"").expect(7);

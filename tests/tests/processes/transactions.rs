@@ -1,13 +1,13 @@
-//! Transactions over several shards on real nodes: money that moves between accounts while leaders are killed, and what
-//! the other doors make of it.
+//! Cross-shard transactions on real nodes: transfers between accounts while leaders are killed, and the same guarantees
+//! through REST and the CLI.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use krita_tests::process::{Cluster, Ending, run, wait_until};
+use krita_tests::process::{Cluster, StopOnDrop, run, wait_until};
 use krita_tests::python;
 use krita_tests::rest::Rest;
 use krita_tests::source::root;
@@ -22,8 +22,8 @@ const TELLERS: u64 = 8;
 const TRANSFERS_PER_KILL: u64 = 100;
 const AUDITS_PER_KILL: u64 = 3;
 
-/// Writes among which some end without an answer.
-const MORE_THAN_ENOUGH: u32 = 20_000;
+/// Enough writes that some have an unknown outcome.
+const WRITES_MAX: u32 = 20_000;
 
 const HEALTH_MAX: Duration = Duration::from_secs(60);
 
@@ -40,15 +40,15 @@ fn sum(client: &Client) -> Result<u64> {
     client.transact(|t| (0..ACCOUNTS).map(|number| coins(t, &account(number))).sum())
 }
 
-/// Some calls end without an answer when a leader dies: what they did is done whole or not at all.
+/// The errors that a leader's death can cause. The transaction is still applied entirely or not at all.
 fn tolerated(error: &Error) -> bool {
     matches!(error, Error::UnknownOutcome(_) | Error::Unavailable(_) | Error::ConditionFailed { .. })
 }
 
 #[test]
-fn no_coin_is_lost_or_made_while_leaders_die() {
+fn transfers_preserve_the_total_during_leader_kills() {
     let mut cluster = Cluster::start(3);
-    let client = Client::connect(cluster.client_options()).expect("it serves");
+    let client = Client::connect(cluster.client_options()).expect("the cluster is available");
     let opened = client.transact(|t| {
         (0..ACCOUNTS).for_each(|number| t.put(account(number), OPENED_WITH.to_string()));
         Ok(())
@@ -86,41 +86,41 @@ fn no_coin_is_lost_or_made_while_leaders_die() {
             while !ended.load(Ordering::Relaxed) {
                 match sum(&client) {
                     Ok(sum) => {
-                        assert_eq!(sum, ACCOUNTS * OPENED_WITH, "as of one moment");
+                        assert_eq!(sum, ACCOUNTS * OPENED_WITH, "the reads are consistent");
                         audits.fetch_add(1, Ordering::Relaxed);
                     }
                     Err(error) => assert!(tolerated(&error), "{error}"),
                 }
             }
         });
-        let _ending = Ending(&ended);
+        let _stop = StopOnDrop(&ended);
         for node in [1, 2, 3] {
             cluster.kill(node);
             let made = || (transfers.load(Ordering::Relaxed), audits.load(Ordering::Relaxed));
             let before = made();
-            let went_on = wait_until("transfers and audits go on", HEALTH_MAX, || {
+            let progressed = wait_until("transfers and audits continue", HEALTH_MAX, || {
                 let now = made();
                 (now.0 > before.0 + TRANSFERS_PER_KILL && now.1 > before.1 + AUDITS_PER_KILL).then_some(())
             });
-            went_on.unwrap_or_else(|error| panic!("{error}"));
+            progressed.unwrap_or_else(|error| panic!("{error}"));
             cluster.start_node(node);
             cluster.await_health(HEALTH_MAX);
         }
     });
-    assert_eq!(sum(&client).expect("it serves"), ACCOUNTS * OPENED_WITH);
+    assert_eq!(sum(&client).expect("the cluster is available"), ACCOUNTS * OPENED_WITH);
     cluster.await_equal_replicas(&client, HEALTH_MAX);
 }
 
 #[test]
-fn every_door_has_them() {
+fn atomic_batches_work_through_rest_and_the_cli() {
     let cluster = Cluster::start(3);
     let rest = Rest::of(&cluster, 2);
     let put = |value: &str, condition: &str| {
-        let keys = ["door/red", "door/green", "door/blue"];
+        let keys = ["color/red", "color/green", "color/blue"];
         let puts = keys.map(|key| {
             format!(
                 r#"{{"put": {{"key": "{key}", "value": "{value}"{}}}}}"#,
-                if key == "door/blue" { condition } else { "" }
+                if key == "color/blue" { condition } else { "" }
             )
         });
         let check = r#"{"check": {"key": "absent", "if_version": 0}}"#;
@@ -135,25 +135,28 @@ fn every_door_has_them() {
         (refused["error"]["name"].as_str(), refused["error"]["operation"].as_u64()),
         (Some("CONDITION_FAILED"), Some(2))
     );
-    let values = || cluster.client(1, &["scan", "door/", "-o", "json"]).text();
+    let values = || cluster.client(1, &["scan", "color/", "-o", "json"]).text();
     assert_eq!(values().matches(r#""value":"1""#).count(), 3, "{}", values());
 
-    let lines =
-        "{\"op\":\"put\",\"key\":\"door/red\",\"value\":\"3\"}\n{\"op\":\"delete\",\"key\":\"door/green\"}\n";
-    let told = cluster.client_with_input(1, &["batch", "--atomic"], lines.as_bytes()).expect(0);
-    assert!(told.text().contains("applied 2 operations at one moment"), "{}", told.text());
+    let lines = "{\"op\":\"put\",\"key\":\"color/red\",\"value\":\"3\"}\n{\"op\":\"delete\",\"key\":\"color/green\"}\n";
+    let result =
+        cluster.client_with_input(1, &["batch", "--atomic", "-o", "json"], lines.as_bytes()).expect(0);
+    assert_eq!(result.json()["applied"], 2);
     assert_eq!(values().matches(r#""value""#).count(), 2, "{}", values());
-    let get = "{\"op\":\"get\",\"key\":\"door/red\"}\n";
+    let get = "{\"op\":\"get\",\"key\":\"color/red\"}\n";
     cluster.client_with_input(1, &["batch", "--atomic"], get.as_bytes()).expect(1);
-    let lines = "{\"op\":\"check\",\"key\":\"door/blue\",\"if_version\":1}\n".to_owned() + lines;
+    let lines = "{\"op\":\"check\",\"key\":\"color/blue\",\"if_version\":1}\n".to_owned() + lines;
     let refused = cluster.client_with_input(1, &["batch", "--atomic"], lines.as_bytes()).expect(1);
-    assert!(refused.stderr.contains("door/blue: the key's current version is"), "{}", refused.stderr);
+    assert!(refused.stderr.contains("color/blue: the key's current version is"), "{}", refused.stderr);
 
-    errors_rest_on_what_was_so(&Client::connect(cluster.client_options()).expect("it serves"));
+    error_from_inconsistent_reads_is_retried(
+        &Client::connect(cluster.client_options()).expect("the cluster is available"),
+    );
 }
 
-/// A transfer comes between the two reads of a transaction that then finds too few coins.
-fn errors_rest_on_what_was_so(client: &Client) {
+/// A transfer commits between a transaction's two reads. The error that its inconsistent reads cause must lead to a
+/// retry.
+fn error_from_inconsistent_reads_is_retried(client: &Client) {
     let set = |from: &str, to: &str| {
         client.transact(|t| {
             t.put("from", from.to_owned());
@@ -177,19 +180,20 @@ fn errors_rest_on_what_was_so(client: &Client) {
     assert_eq!((counted, runs), (Ok(100), 2));
 }
 
-/// Many join a game for four at the same time: each counts who is there, and comes in if there is room.
+/// Twelve players concurrently join a game for four. Each scans the players, and joins only if there are fewer than
+/// four.
 #[test]
-fn what_was_scanned_holds_when_it_counts() {
+fn range_checks_prevent_phantoms() {
     let cluster = Cluster::start(3);
-    let client =
-        Client::connect(cluster.client_options().timeout(Duration::from_secs(60))).expect("it serves");
+    let client = Client::connect(cluster.client_options().timeout(Duration::from_secs(60)))
+        .expect("the cluster is available");
     let join = |client: &Client, name: String| {
         client.transact(|t| {
-            let has_room = t.scan(ScanOptions::prefix("game/").keys_only())?.len() < 4;
-            if has_room {
+            let has_space = t.scan(ScanOptions::prefix("game/").keys_only())?.len() < 4;
+            if has_space {
                 t.put(format!("game/{name}"), "here");
             }
-            Ok(has_room)
+            Ok(has_space)
         })
     };
     let joined = thread::scope(|scope| {
@@ -224,16 +228,17 @@ fn what_was_scanned_holds_when_it_counts() {
     command(&page()["check_range"]).expect(0);
 }
 
-/// Deadlines so short that many writes end without an answer. What was settled stays so, whatever is still on its way.
+/// A very short timeout gives many writes an unknown outcome. A settled outcome is final, even if the write is still in
+/// flight.
 #[test]
-fn an_unknown_outcome_is_made_final() {
+fn settle_makes_an_unknown_outcome_final() {
     let cluster = Cluster::start(3);
-    let client = Client::connect(cluster.client_options()).expect("it serves");
-    let hasty = client.with_timeout(Duration::from_millis(2));
+    let client = Client::connect(cluster.client_options()).expect("the cluster is available");
+    let impatient = client.with_timeout(Duration::from_millis(2));
     let mut settled = Vec::new();
-    for number in 0..MORE_THAN_ENOUGH {
-        let key = format!("hasty/{number}");
-        if let Err(error @ Error::UnknownOutcome(_)) = hasty.put(key.clone(), "v") {
+    for number in 0..WRITES_MAX {
+        let key = format!("impatient/{number}");
+        if let Err(error @ Error::UnknownOutcome(_)) = impatient.put(key.clone(), "v") {
             settled.push((key, client.settle(&error).unwrap_or_else(|error| panic!("{error}"))));
         }
         if settled.len() == 40 {
@@ -243,7 +248,7 @@ fn an_unknown_outcome_is_made_final() {
     assert!(!settled.is_empty(), "no write ended without an answer");
     cluster.await_equal_replicas(&client, HEALTH_MAX);
     for (key, version) in settled {
-        let found = client.get(key.clone()).expect("it serves").map(|entry| entry.version);
+        let found = client.get(key.clone()).expect("the cluster is available").map(|entry| entry.version);
         assert_eq!(found, version, "{key}");
     }
     let known = client
@@ -253,9 +258,9 @@ fn an_unknown_outcome_is_made_final() {
     assert!(matches!(known, Err(Error::InvalidRequest(_))), "{known:?}");
 }
 
-/// The example program, as its page tells people to run it, while a node dies.
+/// Runs the example program as documented, and kills a node meanwhile.
 #[test]
-fn the_ledger_adds_up() {
+fn ledger_example_balances_despite_a_node_kill() {
     let Some(python) = python::with_package() else { return };
     let mut cluster = Cluster::start(3);
     let mut ledger = std::process::Command::new(python);
@@ -263,7 +268,7 @@ fn the_ledger_adds_up() {
     ledger.env("KRITA_HOST", "127.0.0.1").env("KRITA_PORT", cluster.port(1).to_string());
     ledger.env("KRITA_CLUSTER_NAME", cluster.cluster_name()).env("KRITA_TOKEN", cluster.token());
     ledger.env("KRITA_TLS_CERT_PATH", cluster.certificates());
-    let told = thread::scope(|scope| {
+    let result = thread::scope(|scope| {
         let ledger = scope.spawn(|| run(&mut ledger, &[]));
         let is_open = wait_until("the accounts are opened", HEALTH_MAX, || {
             (cluster.client(1, &["get", "ledger/ann"]).code == Some(0)).then_some(())
@@ -272,6 +277,6 @@ fn the_ledger_adds_up() {
         cluster.kill(3);
         ledger.join().expect("it ends")
     });
-    let text = told.expect(0).text();
+    let text = result.expect(0).text();
     assert!(text.contains("every report added up"), "{text}");
 }

@@ -1,6 +1,6 @@
 //! Watches on a real cluster, without Krita's clients: native frames, gRPC and server-sent events.
 
-#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 
 use crate::calls;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_MAX: Duration = Duration::from_secs(60);
 const JSON: (&str, &str) = ("Content-Type", "application/json");
 
 #[test]
@@ -91,7 +91,7 @@ fn grpc_streams_the_initial_state_and_then_changes(nodes: &[Rest]) {
         nodes[2].call("DELETE", "/v1/kv/grpc/old", &[], b"").expect(200);
         assert_eq!(next_change().await, (v1::ChangeKind::Delete, "grpc/old".into(), false, true));
     };
-    runtime.block_on(async { tokio::time::timeout(PATIENCE, scenario).await }).expect("the changes arrive");
+    runtime.block_on(async { tokio::time::timeout(WAIT_MAX, scenario).await }).expect("the changes arrive");
 }
 
 fn events_carry_binary_keys_and_large_values(nodes: &[Rest]) {
@@ -122,7 +122,7 @@ fn last_event_id_resumes_after_a_shutdown(cluster: &mut Cluster, nodes: &[Rest])
     let query = "prefix=resumed/&initial=true";
     let mut events = Events::open(&nodes[2], query, None);
     let ready = events.next();
-    assert_eq!(cluster.stop(3, PATIENCE), Some(0));
+    assert_eq!(cluster.stop(3, WAIT_MAX), Some(0));
     assert_eq!(events.next().data["error"]["name"], "NOT_READY");
     let version = nodes[0].put("/v1/kv/resumed/a", &[], b"1").expect(200).version();
     let mut events = Events::open(&nodes[1], query, Some(&ready.id));
@@ -150,7 +150,7 @@ struct Native {
 impl Native {
     fn open(cluster: &Cluster, node: &Rest) -> Self {
         let socket = TcpStream::connect(("127.0.0.1", node.port())).expect("the node listens");
-        socket.set_read_timeout(Some(PATIENCE)).expect("the timeout is not 0");
+        socket.set_read_timeout(Some(WAIT_MAX)).expect("the timeout is not 0");
         let name = ServerName::try_from(format!("any.{CORE_DOMAIN}")).expect("a valid name");
         let session = rustls::ClientConnection::new(node.tls_for(ALPN), name).expect("a TLS session");
         let stream = rustls::StreamOwned::new(session, socket);
@@ -167,7 +167,7 @@ impl Native {
 
     /// Retries while a shard has no leader, or the cluster has not raised its feature version.
     fn poll(&mut self, request: &v1::Watch) -> Result<v1::WatchReply, ErrorCode> {
-        let result = wait_until("a final response", PATIENCE, || {
+        let result = wait_until("a final response", WAIT_MAX, || {
             let frame = self.request(request);
             if frame.kind != FrameKind::Error {
                 return Some(Ok(frame.decode().expect("a reply")));
@@ -211,7 +211,7 @@ impl Events {
         let head = format!(
             "GET /v1/watch?{query} HTTP/1.1\r\nHost: krita\r\nToken: {token}\r\nLast-Event-ID: {last_id}\r\n\r\n"
         );
-        let connection = wait_until("the stream starts", PATIENCE, || {
+        let connection = wait_until("the stream starts", WAIT_MAX, || {
             let mut connection = node.connect().expect("the node listens");
             connection.send(head.as_bytes()).expect("the connection is open");
             let response = connection.receive(true).expect("the node responds");

@@ -1,5 +1,5 @@
-//! Whichever crate is tested by itself, cargo compiles the crates of others as it does for the whole workspace. The
-//! crate `krita-features` sees to that; here stands what it lacks.
+//! Testing one crate must use the same dependency features as testing the workspace, so that nothing is compiled twice.
+//! The crate `krita-features` ensures that; this test reports the features that it lacks.
 
 #![allow(clippy::disallowed_methods, reason = "it asks cargo")]
 
@@ -9,11 +9,11 @@ use std::process::Command;
 use krita_tests::process::run;
 use krita_tests::source::{assert_none, root};
 
-/// These have no dependencies, no tests of Rust's, or nothing else.
+/// These crates have no dependencies, no Rust tests, or nothing but dependencies.
 const EXCEPTED: [&str; 4] = ["krita-raft", "krita-console", "krita-python", "krita-features"];
 
-/// For each crate with its version the sets of features that are wanted of it: one for programs, perhaps another for
-/// what runs while others are compiled.
+/// Returns the enabled feature sets of each package version. A package can have two: one for the target, and one for
+/// build scripts and macros.
 fn features(selection: &[&str]) -> BTreeMap<String, BTreeSet<String>> {
     let mut tree = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     tree.args(["tree", "--locked", "--offline", "--prefix=none", "--format={p}\t{f}"]);
@@ -21,7 +21,7 @@ fn features(selection: &[&str]) -> BTreeMap<String, BTreeSet<String>> {
     let mut found: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (package, features) in answer.text().lines().filter_map(|line| line.split_once('\t')) {
         let package = package.split(" (").next().expect("a split has a first part");
-        // One that was listed before.
+        // cargo marks a repeated package with `(*)`.
         let features = features.trim_end_matches(" (*)");
         found.entry(package.to_owned()).or_default().insert(features.to_owned());
     }
@@ -29,7 +29,7 @@ fn features(selection: &[&str]) -> BTreeMap<String, BTreeSet<String>> {
 }
 
 #[test]
-fn a_crate_by_itself_is_tested_with_what_the_workspace_has_compiled() {
+fn each_crate_uses_the_same_dependency_features_as_the_workspace() {
     let all = features(&["--workspace"]);
     let members = all.keys().filter_map(|package| package.split_once(' ')).map(|(name, _)| name);
     let members = members.filter(|name| name.starts_with("krita-") && !EXCEPTED.contains(name));

@@ -1,4 +1,4 @@
-//! What a machine can check of the source itself: the walls between the parts, and how the code reads.
+//! Automated checks of the source tree: layering, completeness and style.
 
 mod console;
 mod features;

@@ -1,5 +1,5 @@
-//! Python reads as it should: ruff's lints and format, over all of it, by `ruff.toml`. Types are checked by mypy
-//! where the package is installed: `clients/python/tests/test_package.py`.
+//! Runs ruff's lints and format check on all Python files, with `ruff.toml`. `clients/python/tests/test_package.py`
+//! runs mypy on the installed package.
 
 #![allow(clippy::disallowed_methods, reason = "it runs a linter")]
 
@@ -10,7 +10,7 @@ use krita_tests::python::tools;
 use krita_tests::source::root;
 
 #[test]
-fn python_is_clean() {
+fn python_passes_ruff() {
     let Some(tools) = tools() else { return };
     for arguments in [&["check"][..], &["format", "--diff"]] {
         let mut ruff = Command::new(tools.join("ruff"));

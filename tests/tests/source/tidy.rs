@@ -1,5 +1,4 @@
-//! What a machine can check about how our code reads, so that reviews can be about design. Each finding says what
-//! to do instead.
+//! Automated style checks, so that reviews can focus on design. Each finding says how to fix it.
 
 #![allow(clippy::disallowed_methods, reason = "this test looks at the real source tree")]
 
@@ -7,13 +6,13 @@ use std::path::Path;
 
 use krita_tests::source::{SourceFile, assert_none, files, names, root};
 
-/// Most lines of a file in front of its unit tests.
+/// The maximum number of lines in a file, excluding its unit tests.
 const LINES_MAX: usize = 700;
 
-/// Most characters of a line of Rust.
+/// The maximum width of a line of Rust.
 const WIDTH_MAX: usize = 120;
 
-/// The same in a file that lays out a table by hand.
+/// The maximum width in a file with a hand-aligned table.
 const TABLE_WIDTH_MAX: usize = 150;
 
 /// Files that may sleep, each with its reason.
@@ -22,15 +21,12 @@ const MAY_SLEEP: [(&str, &str); 10] = [
     ("bin/client/src/control/jobs.rs", "a command that polls a job until it has ended"),
     ("bin/client/src/control/may_stop.rs", "a command that waits up to a second for replicas to catch up"),
     ("bin/client/src/control/backup/feature.rs", "it polls a new cluster's feature version, within a bound"),
-    ("bin/client/src/control/by_hand.rs", "a command that asks nodes how far they are, within a bound"),
+    ("bin/client/src/control/by_hand.rs", "a command that polls nodes until they serve, within a bound"),
     (
         "bin/client/src/control/recover.rs",
-        "a command that asks again until nodes have heard the news, within a bound",
+        "a command that retries until nodes have the new metadata, within a bound",
     ),
-    (
-        "benches/storage/src/measure.rs",
-        "it waits for stores that work in threads of their own to come to rest",
-    ),
+    ("benches/storage/src/measure.rs", "it waits for the background threads of stores to become idle"),
     ("tests/src/machine.rs", "wait_until polls a process, within a bound: the one place where tests wait"),
     ("xtask/src/steps.rs", "`compare` polls servers that it has started, within a bound"),
     ("xtask/src/planted.rs", "it polls a test with a planted bug, which may hang, within a bound"),
@@ -41,7 +37,7 @@ fn rust() -> Vec<SourceFile> {
 }
 
 #[test]
-fn every_file_says_what_it_is_for() {
+fn every_file_opens_with_a_doc_comment() {
     let opens = |file: &SourceFile| file.text.starts_with("//! ") || file.text.starts_with("#!/");
     let findings: Vec<String> = rust()
         .iter()
@@ -52,7 +48,7 @@ fn every_file_says_what_it_is_for() {
 }
 
 #[test]
-fn files_fit_a_head() {
+fn files_are_within_the_line_limit() {
     let mut findings = Vec::new();
     for file in rust() {
         let unit_tests = file.path.ends_with("/tests.rs") || file.path.contains("/src/tests/");
@@ -66,8 +62,8 @@ fn files_fit_a_head() {
 }
 
 #[test]
-fn nothing_is_left_for_later() {
-    // Spelled in halves, so that this file does not find itself.
+fn no_placeholder_macros_or_comments_remain() {
+    // The strings are split, so that this file does not match them.
     let macros = [
         (concat!("to", "do!"), "write it, or leave it out"),
         (concat!("unimple", "mented!"), "write it, or return a typed error"),
@@ -93,7 +89,7 @@ fn nothing_is_left_for_later() {
 }
 
 #[test]
-fn tests_are_neither_ignored_nor_asleep() {
+fn no_ignored_tests_or_unlisted_sleeps() {
     let ignored = concat!("#[ign", "ore]");
     let sleeps = [concat!("thread::sl", "eep"), concat!("thread::pa", "rk_timeout")];
     let mut findings = Vec::new();
@@ -116,7 +112,7 @@ fn tests_are_neither_ignored_nor_asleep() {
 }
 
 #[test]
-fn text_is_clean() {
+fn whitespace_line_width_and_paths_are_clean() {
     let machine =
         [concat!("/ho", "me/"), concat!("/ro", "ot/"), concat!("/Us", "ers/"), concat!("/wo", "rk/")];
     let mut findings = Vec::new();
@@ -146,7 +142,7 @@ fn text_is_clean() {
 }
 
 #[test]
-fn nothing_depends_on_chance() {
+fn no_random_select_or_hash_iteration_order() {
     let select = concat!("sele", "ct!");
     let excepted = ["clients/", "bin/client/", "tests/", "xtask/"];
     let fixed = |path: &str, line: &str| path == "runtime/src/lib.rs" && line.contains("FixedState");
@@ -209,7 +205,7 @@ fn links_between_documents_resolve() {
                 continue;
             }
             let (target, anchor) = link.split_once('#').unwrap_or((&link, ""));
-            let folder = Path::new(&file.path).parent().expect("a file stands in a folder");
+            let folder = Path::new(&file.path).parent().expect("a file has a parent");
             let there = match target.strip_prefix('/') {
                 Some(from_root) => root().join(from_root),
                 None if target.is_empty() => root().join(&file.path),

@@ -1,5 +1,5 @@
-//! What `kritaclient` does with files and pipes that are not as people take them to be: nothing is lost, and nothing is
-//! left undone without a word.
+//! Scenarios for `kritaclient` with unusual files and pipes. It must lose no data, and must report any work that it
+//! skips.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io;
@@ -10,10 +10,10 @@ use std::process::{Command, Stdio};
 use krita_tests::process::{command_path, end, run, wait_until};
 use serde_json::{Value, json};
 
-use super::{FAILED, OK, PATIENCE, USAGE, World, json_of};
+use super::{FAILED, OK, USAGE, WAIT_MAX, World, json_of};
 
-/// A column that is the key of several rows is mostly the wrong one.
-pub(super) fn rows_with_one_key_are_not_lost(world: &World) {
+/// Duplicate keys usually mean that the user chose the wrong key column.
+pub(super) fn import_reports_duplicate_keys(world: &World) {
     let (file, table) = (world.file("customers.csv"), "id,country\n1,twice/DE\n2,twice/FR\n3,twice/DE\n");
     fs::write(&file, table).expect("it is writable");
     let import = ["import", &file, "--key-column", "country"];
@@ -33,7 +33,7 @@ pub(super) fn rows_with_one_key_are_not_lost(world: &World) {
     assert_eq!(world.client(&["get", "twice/FR"]).expect(OK).text(), "2");
 }
 
-pub(super) fn a_note_that_cannot_be_written_is_all_that_is_lost(world: &World) {
+pub(super) fn import_succeeds_when_stderr_is_full(world: &World) {
     let file = world.file("noted.jsonl");
     fs::write(&file, "{\"key\":\"noted\",\"value\":\"1\"}\n{\"key\":\"noted\",\"value\":\"2\"}\n")
         .expect("it is writable");
@@ -44,10 +44,10 @@ pub(super) fn a_note_that_cannot_be_written_is_all_that_is_lost(world: &World) {
     assert_eq!(world.client(&["get", "noted"]).expect(OK).text(), "2");
 }
 
-pub(super) fn an_import_that_cannot_note_how_far_it_is_does_not_begin(world: &World) {
+pub(super) fn import_does_not_start_without_a_writable_state_file(world: &World) {
     let file = world.file("unnoted.jsonl");
     fs::write(&file, "{\"key\":\"unnoted\",\"value\":\"\"}\n").expect("it is writable");
-    // No file can be made in its place, whoever runs this.
+    // A directory at this path prevents even root from creating the file.
     let in_the_way = format!("{file}.import-state.new");
     fs::create_dir(&in_the_way).expect("it can be made");
     let refused = world.client(&["import", &file]).expect(FAILED);
@@ -60,8 +60,8 @@ pub(super) fn an_import_that_cannot_note_how_far_it_is_does_not_begin(world: &Wo
     world.client(&["import", &file]).expect(OK);
 }
 
-/// Clusters of one name are told apart also by a token that may not see how the cluster is.
-pub(super) fn nothing_goes_on_in_another_cluster(world: &World) {
+/// Clusters with the same name are distinguished by ID, even with a token that cannot read the cluster's state.
+pub(super) fn resume_is_rejected_on_another_cluster(world: &World) {
     let token = world.ctl(&["token", "create", "mover", "--read=", "--write="]).expect(OK).text();
     let (file, part) = (world.file("moved.jsonl"), world.file("moved.jsonl.part"));
     let header = world.client(&["export", "-", "--prefix", "moved/"]).expect(OK).text();
@@ -84,24 +84,24 @@ pub(super) fn nothing_goes_on_in_another_cluster(world: &World) {
     let refused = world.client(&import).expect(FAILED);
     assert!(refused.stderr.contains("the cluster changed"), "{refused:?}");
     assert_eq!(world.count("moved/"), 0);
-    // The release before knew clusters by their names.
+    // A state file from the previous release has only the cluster's name.
     state.as_object_mut().expect("it is an object").remove("cluster_id");
     fs::write(&state_file, state.to_string()).expect("it is writable");
-    let gone_on = world.client(&import).expect(OK);
-    assert!(gone_on.stderr.contains("has no cluster ID"), "{gone_on:?}");
+    let resumed = world.client(&import).expect(OK);
+    assert!(resumed.stderr.contains("has no cluster ID"), "{resumed:?}");
     assert_eq!(world.count("moved/"), 1, "the first was put before");
 }
 
-pub(super) fn two_exports_do_not_write_one_file(world: &World) {
+pub(super) fn concurrent_exports_to_one_file_are_rejected(world: &World) {
     let file = world.file("nightly");
     let part = format!("{file}.part");
     fs::write(&part, "last night's").expect("it is writable");
-    let running = File::open(&part).expect("it is there");
-    running.lock().expect("nobody else has it");
+    let running = File::open(&part).expect("it exists");
+    running.lock().expect("the file is not locked");
     for how in [&["--restart"][..], &["--resume"], &["--restart", "--csv"], &[]] {
         let refused = world.client(&[&["export", &file][..], how].concat()).expect(FAILED);
         assert!(refused.stderr.contains("another export is writing"), "{how:?}: {refused:?}");
-        assert_eq!(fs::read(&part).expect("it is there"), b"last night's", "{how:?}");
+        assert_eq!(fs::read(&part).expect("it exists"), b"last night's", "{how:?}");
     }
     drop(running);
     fs::write(&part, "{").expect("it is writable");
@@ -110,7 +110,7 @@ pub(super) fn two_exports_do_not_write_one_file(world: &World) {
     world.client(&["export", &file, "--prefix", "fruit-", "--restart"]).expect(OK);
 }
 
-pub(super) fn an_export_replaces_a_file_and_nothing_else(world: &World) {
+pub(super) fn export_keeps_links_and_modes_and_rejects_devices(world: &World) {
     let (file, link, device) = (world.file("replaced"), world.file("latest"), world.file("device"));
     fs::write(&file, "old").expect("it is writable");
     fs::set_permissions(&file, Permissions::from_mode(0o600)).expect("it is ours");
@@ -120,14 +120,14 @@ pub(super) fn an_export_replaces_a_file_and_nothing_else(world: &World) {
         world.client(&[&["export", &link, "--prefix", "fruit-"][..], how].concat()).expect(OK);
         assert!(fs::read_to_string(&file).expect("it is text").contains("fruit-1"));
         assert!(Path::new(&link).is_symlink());
-        let mode = fs::metadata(&file).expect("it is there").permissions().mode();
-        assert_eq!(mode & 0o777, 0o600, "nobody else may read it");
+        let mode = fs::metadata(&file).expect("it exists").permissions().mode();
+        assert_eq!(mode & 0o777, 0o600, "the file stays private");
         let refused = world.client(&[&["export", &device][..], how].concat()).expect(FAILED);
         assert!(refused.stderr.contains("not a regular file: "), "{refused:?}");
     }
 }
 
-pub(super) fn a_script_in_the_shell_does_not_wait_for_itself(world: &World) {
+pub(super) fn shell_script_rejects_commands_that_read_stdin(world: &World) {
     for line in ["put itself -", "put itself --file /dev/stdin", "batch", "import -"] {
         let script = format!("get fruit-1\n{line}\nput itself x\n");
         let refused = world.client_with_input(&["shell"], script.as_bytes()).expect(USAGE);
@@ -139,8 +139,8 @@ pub(super) fn a_script_in_the_shell_does_not_wait_for_itself(world: &World) {
     assert_eq!(world.count("itself"), 0);
 }
 
-/// With results in a file and a person at the terminal, a command may ask, and take what is typed.
-pub(super) fn a_shell_that_prints_to_a_file_asks_the_person(world: &World) {
+/// If stdout is a file but stdin is a terminal, a command can still prompt for confirmation.
+pub(super) fn shell_prompts_when_only_stdout_is_redirected(world: &World) {
     let mut shell = Command::new("script");
     shell.args(["-qec", "$KRITA shell > typed.out", "/dev/null"]).current_dir(world.files.path());
     shell.env("KRITA", command_path("kritaclient")).env("KRITA_PROFILE", world.profile());
@@ -149,8 +149,8 @@ pub(super) fn a_shell_that_prints_to_a_file_asks_the_person(world: &World) {
     assert!(printed.ends_with("deleted 2 keys\n"), "{printed}");
 }
 
-/// Runs a command whose output nobody reads. Returns its exit code, and its messages.
-fn unheard(world: &World, command: &str, input: &str) -> (Option<i32>, String) {
+/// Runs a command with a closed stdout. Returns its exit code and stderr.
+fn closed_stdout(world: &World, command: &str, input: &str) -> (Option<i32>, String) {
     let (input_file, errors) = (world.file("input"), world.file("errors"));
     fs::write(&input_file, input).expect("it is writable");
     let (reader, writer) = io::pipe().expect("a pipe can be made");
@@ -159,29 +159,32 @@ fn unheard(world: &World, command: &str, input: &str) -> (Option<i32>, String) {
     command.stdin(File::open(&input_file).expect("it was written")).stdout(writer);
     let mut child =
         command.stderr(File::create(&errors).expect("it is writable")).spawn().expect("the command starts");
-    let ended = wait_until("the command ends", PATIENCE, || child.try_wait().ok().flatten());
+    let ended = wait_until("the command ends", WAIT_MAX, || child.try_wait().ok().flatten());
     end(&mut child);
     (ended.expect("it ends").code(), fs::read_to_string(&errors).expect("it was written"))
 }
 
-pub(super) fn what_was_not_run_is_said_where_nobody_reads(world: &World) {
-    let (code, said) =
-        unheard(world, "shell", "put unheard/1 x\n\n# more\nput unheard/2 x\nput unheard/3 x\n");
-    assert_eq!((code, world.count("unheard/")), (Some(FAILED), 1), "{said}");
-    assert!(said.contains("line 4 and all later lines were not run"), "{said}");
-    // Whoever has read enough of a command that was run has read enough.
-    assert_eq!(unheard(world, "shell", "put unheard/1 x\n\nexit\n"), (Some(OK), String::new()));
+pub(super) fn closed_stdout_does_not_hide_skipped_or_failed_work(world: &World) {
+    let (code, printed) = closed_stdout(
+        world,
+        "shell",
+        "put closed_stdout/1 x\n\n# more\nput closed_stdout/2 x\nput closed_stdout/3 x\n",
+    );
+    assert_eq!((code, world.count("closed_stdout/")), (Some(FAILED), 1), "{printed}");
+    assert!(printed.contains("line 4 and all later lines were not run"), "{printed}");
+    // A closed stdout is not an error if every command was run.
+    assert_eq!(closed_stdout(world, "shell", "put closed_stdout/1 x\n\nexit\n"), (Some(OK), String::new()));
 
-    // More than is held before it is written.
-    let large: Vec<String> = (1..=4).map(|number| format!("unheard/large/{number}")).collect();
+    // Produce more output than the buffer holds.
+    let large: Vec<String> = (1..=4).map(|number| format!("closed_stdout/large/{number}")).collect();
     let value = "x".repeat(100_000);
     for key in &large {
         world.client_with_input(&["put", key, "-"], value.as_bytes()).expect(OK);
     }
     let gets: String = large.iter().map(|key| format!("{{\"op\":\"get\",\"key\":\"{key}\"}}\n")).collect();
     let taken = "{\"op\":\"put\",\"key\":\"fruit-1\",\"value\":\"\",\"if_absent\":true}\n";
-    let (code, said) = unheard(world, "batch", &(gets + taken));
-    assert_eq!(code, Some(FAILED), "the last operation has failed: {said}");
+    let (code, printed) = closed_stdout(world, "batch", &(gets + taken));
+    assert_eq!(code, Some(FAILED), "the last operation has failed: {printed}");
 }
 
 pub(super) fn export_and_import_keep_deadlines(world: &World) {

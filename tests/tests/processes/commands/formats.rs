@@ -7,26 +7,26 @@ use std::path::PathBuf;
 use krita_tests::process::{run, wait_until};
 use serde_json::{Value, json};
 
-use super::{DAMAGED, FAILED, OK, PATIENCE, World, bare, json_of};
+use super::{CORRUPT, FAILED, OK, WAIT_MAX, World, bare, json_of};
 use crate::certificates::COMMANDS as CERTIFICATES;
-use crate::formats::{FORMATS, is_in_format};
+use crate::formats::{FORMATS, assert_format};
 
-/// What each command is run with, and its exit code. The names are those of the man pages.
+/// A command's man page name, arguments, stdin and expected exit code.
 type Row<'a> = (&'static str, Vec<&'a str>, &'a [u8], i32);
 
-/// Runs each command in each format, and looks whether the format is one and the exit code as it should be.
+/// Runs each command in each format, and checks the output format and the exit code.
 fn in_every_format(world: &World, program: &str, rows: &[Row<'_>]) {
     for (name, arguments, input, code) in rows {
         let run_in = |format: &str| {
             let arguments = [arguments, &["-o", format][..]].concat();
             let answer = run(&mut world.command(program, &arguments), input);
             assert!(!answer.stdout.contains(&0x1b), "{name} -o {format}: colour in a pipe");
-            is_in_format(name, format, &answer);
+            assert_format(name, format, &answer);
             answer.code
         };
-        // A leadership that moves changes what is said of the cluster for a moment.
+        // A leader change can briefly affect the reported state of the cluster.
         let mut codes = FORMATS.map(|_| None);
-        let ended = wait_until("each format has the right exit code", PATIENCE, || {
+        let ended = wait_until("each format has the right exit code", WAIT_MAX, || {
             codes = FORMATS.map(run_in);
             codes.iter().all(|it| *it == Some(*code)).then_some(())
         });
@@ -34,14 +34,14 @@ fn in_every_format(world: &World, program: &str, rows: &[Row<'_>]) {
     }
 }
 
-/// Looks whether these are all commands that there are, by the man pages.
-fn no_command_is_left_out(world: &World, program: &str, rows: &[&[Row<'_>]], others: &[&str]) {
+/// Asserts that the rows and `others` cover every command that has a man page.
+fn assert_all_commands_are_covered(world: &World, program: &str, rows: &[&[Row<'_>]], others: &[&str]) {
     run(&mut bare(program, &["manual", &world.file("manual")]), &[]).expect(OK);
     let pages = fs::read_dir(world.file("manual")).expect("the manual was written");
     let names = pages.map(|page| page.expect("it can be listed").file_name().to_string_lossy().into_owned());
     let names: BTreeSet<String> = names
         .filter_map(|name| Some(name.strip_prefix(&format!("{program}-"))?.strip_suffix(".1")?.to_owned()))
-        // Commands that only hold others.
+        // Skip the commands that only group subcommands.
         .filter(|name| {
             ![
                 "backup", "cert", "cluster", "config", "debug", "feed", "index", "job", "node", "role",
@@ -81,7 +81,7 @@ pub(super) fn every_client_command_has_every_format(world: &World) {
         ("manual", vec!["manual", &manual], b"", OK),
     ];
     // The output of `lock` is that of its command; the Python package's test_lock_command.py runs it.
-    no_command_is_left_out(world, "kritaclient", &[&rows], &["lock"]);
+    assert_all_commands_are_covered(world, "kritaclient", &[&rows], &["lock"]);
     in_every_format(world, "kritaclient", &rows);
     let listed = |format| world.client(&["list-keys", "fruit-", "-o", format]).expect(OK);
     assert_eq!(listed("raw").stdout, b"fruit-1\0fruit-2\0fruit-3\0");
@@ -103,10 +103,10 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
         names.sort();
         names.first().unwrap_or(&log.join(prefix)).display().to_string()
     };
-    // Files of a running node: what it writes meanwhile may look like damage, so only those that it wrote once.
+    // The node is running, and a concurrent write can look like corruption, so use files that it has finished writing.
     let (manifest, segment) = (file("manifest-"), file("segment-"));
     let (log, manual) = (log.display().to_string(), world.file("pages"));
-    // These are refused alike in every format, for the node is running: see tests/inspector.rs for what they print.
+    // Without `--force`, these fail in every format because the node is running. `inspector.rs` tests their output.
     for arguments in
         [["debug", "log", &log], ["debug", "segment", &segment], ["debug", "manifest", &manifest]]
     {
@@ -131,10 +131,10 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
         ("node-status", vec!["node", "status"], b"", OK),
         ("node-may-stop", vec!["node", "may-stop", "node3"], b"", OK),
         ("node-drain", vec!["node", "drain", "node3", "--dry-run"], b"", OK),
-        // Refused alike, as the commands themselves would be: three replicas want three nodes, and node2 runs.
+        // These fail as the real commands would: three replicas need three nodes, and node2 is running.
         ("node-decommission", vec!["node", "decommission", "3", "--dry-run"], b"", FAILED),
         ("node-retire", vec!["node", "retire", "node2", "--dry-run"], b"", FAILED),
-        // Two of three are a majority: nothing would be done.
+        // The remaining two nodes are a majority, so there is nothing to recover.
         ("shard-recover", vec!["shard", "recover", "--lost", "node3"], b"", OK),
         ("cluster-rebalance", vec!["cluster", "rebalance", "--dry-run"], b"", OK),
         ("cluster-status", vec!["cluster", "status"], b"", OK),
@@ -145,7 +145,7 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
         ("shard-show", vec!["shard", "show", "1"], b"", OK),
         ("shard-split", vec!["shard", "split", "9999", "--dry-run"], b"", FAILED),
         ("shard-merge", vec!["shard", "merge", "1", "--dry-run"], b"", OK),
-        // Refused alike: each of the three nodes has a replica already.
+        // This fails because all three nodes already have a replica.
         ("shard-move", vec!["shard", "move", "1", "--from", "node1", "--to", "node2"], b"", FAILED),
         ("verify", vec!["verify", "--shard", "1"], b"", OK),
         ("scrub", vec!["scrub", "--dry-run"], b"", OK),
@@ -153,8 +153,8 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
         ("debug-segment", vec!["debug", "segment", &segment, "--force"], b"", OK),
         ("debug-manifest", vec!["debug", "manifest", &manifest, "--force"], b"", OK),
         // A manifest is neither a run nor a checkpoint.
-        ("debug-run", vec!["debug", "run", &manifest, "--force"], b"", DAMAGED),
-        ("debug-checkpoint", vec!["debug", "checkpoint", &manifest, "--force"], b"", DAMAGED),
+        ("debug-run", vec!["debug", "run", &manifest, "--force"], b"", CORRUPT),
+        ("debug-checkpoint", vec!["debug", "checkpoint", &manifest, "--force"], b"", CORRUPT),
         ("completions", vec!["completions", "zsh"], b"", OK),
         ("manual", vec!["manual", &manual], b"", OK),
         ("config-check", vec!["config", "check", &config], b"", OK),
@@ -173,23 +173,23 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
         ("index-drop", vec!["index", "drop", "formats", "--dry-run"], b"", OK),
         ("role-list", vec!["role", "list"], b"", OK),
         ("token-list", vec!["token", "list"], b"", OK),
-        // Refused alike: there is neither.
+        // These fail because the role and the token do not exist.
         ("role-show", vec!["role", "show", "nothing"], b"", FAILED),
         ("role-grant", vec!["role", "grant", "nothing", "--read", "a"], b"", FAILED),
         ("role-revoke", vec!["role", "revoke", "nothing", "--read", "a"], b"", FAILED),
         ("role-delete", vec!["role", "delete", "nothing", "--yes"], b"", FAILED),
         ("token-rotate", vec!["token", "rotate", "nothing"], b"", FAILED),
         ("token-revoke", vec!["token", "revoke", "nothing", "--yes"], b"", FAILED),
-        // Once made, it is so already.
+        // Creating an identical role again succeeds.
         ("role-create", vec!["role", "create", "reader", "--read", "a"], b"", OK),
-        // A node that serves already is called back for nothing.
+        // Recommissioning an active node changes nothing.
         ("node-recommission", vec!["node", "recommission", "node3"], b"", OK),
     ];
-    // What only fresh nodes obey is tried in by_hand.rs, and each token is made once: see rights.rs.
-    // `ui` runs until it is interrupted: see rest/console.rs.
+    // `by_hand.rs` tests the commands for fresh nodes, and `rights.rs` tests `token create`, which cannot be repeated.
+    // `ui` runs until it is interrupted; see `rest/console.rs`.
     let elsewhere = ["job-cancel", "cluster-create", "node-join", "token-create", "compact", "ui"];
     let elsewhere = [&elsewhere[..], &CERTIFICATES.map(|it| it.0)].concat();
-    no_command_is_left_out(world, "kritactl", &[&rows, &leadership_rows()], &elsewhere);
+    assert_all_commands_are_covered(world, "kritactl", &[&rows, &leadership_rows()], &elsewhere);
     in_every_format(world, "kritactl", &rows);
 }
 
@@ -210,7 +210,7 @@ pub(super) fn jobs_are_listed_and_cancelled_in_every_format(world: &World) {
     let listed = |format| world.ctl(&["job", "list", "-o", format]).expect(OK).text();
     assert_eq!(["text", "table", "json", "yaml"].map(listed), ["no jobs", "", "", "[]"]);
     for (number, format) in (1..).zip(FORMATS) {
-        // Nobody can take what the node holds, so the job does not end by itself.
+        // No other node can take the replicas, so the job never ends by itself.
         let drain = json_of(&world.ctl(&["node", "drain", "node3", "--yes", "-o", "json"]).expect(OK));
         assert_eq!((&drain["changed"], &drain["job"]), (&json!(true), &json!(number)));
         let job = json_of(&world.ctl(&["job", "show", &number.to_string(), "-o", "json"]).expect(OK));
@@ -219,7 +219,7 @@ pub(super) fn jobs_are_listed_and_cancelled_in_every_format(world: &World) {
             (&json!("drain"), &json!("node3"), &json!("running"))
         );
         let cancelled = world.ctl(&["job", "cancel", &number.to_string(), "-o", format]).expect(OK);
-        is_in_format("job-cancel", format, &cancelled);
+        assert_format("job-cancel", format, &cancelled);
         let again = world.ctl(&["job", "cancel", &number.to_string(), "-o", format]).expect(FAILED);
         assert!(again.stderr.contains("is not running"), "{again:?}");
     }

@@ -43,8 +43,9 @@ pub(super) fn range_is_reversed_counted_and_deleted(world: &World) {
     store_payments(world);
     let last = world.client(&["list-keys", "pay/", "--reverse", "--limit", "2"]).expect(OK);
     assert_eq!(last.text(), "pay/note\npay/5");
-    let deleted = world.client(&["delete", "--start", "pay/2", "--end", "pay/5", "--yes"]).expect(OK);
-    assert_eq!(deleted.text(), "deleted 3 keys");
+    let deleted =
+        world.client(&["delete", "--start", "pay/2", "--end", "pay/5", "--yes", "-o", "json"]).expect(OK);
+    assert_eq!(deleted.json()["keys"], 3);
     assert_eq!(world.client(&["scan", "pay/", "--count"]).expect(OK).text(), "3");
 }
 

@@ -11,7 +11,7 @@ use krita_tests::process::Cluster;
 use krita_tests::rest::Rest;
 use krita_tests::source::root;
 
-use super::{PROTO_FILES, drive, made_once, names, pip_install, run, tools};
+use super::{PROTO_FILES, cached_directory, drive, names, pip_install, run, tools};
 
 const GENERATOR: &str = "openapi-python-client==0.29.1";
 
@@ -46,7 +46,7 @@ fn every_example_has_fewer_than_30_lines() {
     }
 }
 
-/// Runs the examples of each language. `node_packages` has grpc-js, if that can be had.
+/// Runs the examples of each language. `node_packages` contains grpc-js, if it is available.
 pub(super) fn examples_transfer_and_watch(cluster: &Cluster, node_packages: Option<&Path>) {
     let examples = root().join("examples");
     let command = |interpreter: &str, program: PathBuf| {
@@ -127,9 +127,9 @@ fn build_go() -> Option<PathBuf> {
 
 /// openapi-python-client generates a client without a warning, and that client works.
 pub(super) fn generated_python_client_works(cluster: &mut Cluster) {
-    let packages = match made_once("openapi", |folder| pip_install(folder, &[GENERATOR])) {
+    let packages = match cached_directory("openapi", |folder| pip_install(folder, &[GENERATOR])) {
         Ok(packages) => packages,
-        Err(reason) => return println!("SKIP: {GENERATOR} cannot be had: {reason}"),
+        Err(reason) => return println!("SKIP: {GENERATOR} is unavailable: {reason}"),
     };
     let mut client = Command::new("python3");
     client.env("PYTHONPATH", packages).arg(root().join("tests/python/openapi_client.py"));

@@ -4,7 +4,7 @@ use krita_tests::rest::Rest;
 
 use super::assert_error;
 
-pub(super) fn every_write_takes_stars_lists_and_weak_tags(nodes: &[Rest]) {
+pub(super) fn every_write_accepts_wildcard_list_and_weak_etags(nodes: &[Rest]) {
     let writes = [
         ("PUT", "/v1/json/tagged", "1"),
         ("POST", "/v1/add/tagged", r#"{"delta": 1}"#),

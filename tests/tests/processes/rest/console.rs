@@ -8,7 +8,7 @@ use std::process::{Child, Stdio};
 use krita_tests::process::{Cluster, wait_until};
 use serde_json::{Value, json};
 
-use super::PATIENCE;
+use super::WAIT_MAX;
 
 /// A running `kritactl ui`.
 struct Proxy {
@@ -36,7 +36,7 @@ impl Proxy {
     fn send(&self, request: &str) -> Option<String> {
         let (address, mut response) = (&self.address, String::new());
         let mut stream = TcpStream::connect(address).expect("the proxy listens");
-        stream.set_read_timeout(Some(PATIENCE)).expect("the timeout is not zero");
+        stream.set_read_timeout(Some(WAIT_MAX)).expect("the timeout is not zero");
         let headers = format!("host: {address}\r\norigin: http://{address}\r\nconnection: close");
         stream.write_all(format!("{request} HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes()).expect("it reads");
         stream.read_to_string(&mut response).expect("it responds");
@@ -48,7 +48,7 @@ impl Proxy {
     #[track_caller]
     fn await_value(&self, request: &str, pointer: &str, expected: &Value) {
         let mut last = Value::Null;
-        let found = wait_until("the response has the value", PATIENCE, || {
+        let found = wait_until("the response has the value", WAIT_MAX, || {
             last = serde_json::from_str(&self.send(request)?).expect("it is JSON");
             (last.pointer(pointer) == Some(expected)).then_some(())
         });

@@ -6,7 +6,7 @@ use krita_tests::process::{Cluster, wait_until};
 use krita_tests::rest::{Response, Rest, await_token};
 use serde_json::{Value, json};
 
-use super::{PATIENCE, assert_error, log_time};
+use super::{WAIT_MAX, assert_error, log_time};
 
 const JSON: (&str, &str) = ("Content-Type", "application/json");
 
@@ -128,7 +128,7 @@ pub(super) fn lock_holder_commits_before_a_waiting_write(nodes: &[Rest]) {
     thread::scope(|scope| {
         let add = scope.spawn(|| post_once(&nodes[1], "/v1/add/held", &id, &json!({ "delta": 1 })));
         let has_waiter = || listed(&nodes[2], "held").into_iter().find(|lock| lock["waiters"] == 1);
-        wait_until("the add waits for the lock", PATIENCE, has_waiter).unwrap();
+        wait_until("the add waits for the lock", WAIT_MAX, has_waiter).unwrap();
         let put =
             json!({ "put": { "key": "held", "value": "10", "if_version": locked["results"][0]["version"] } });
         let commit = json!({ "atomic": true, "lock_token": locked["lock_token"], "operations": [put] });

@@ -1,8 +1,7 @@
-//! The OpenAPI document against a cluster: schemathesis (from PyPI) draws requests from it, and examples at the edges
-//! of what is allowed must be right, or wrong, for the document and the node alike.
+//! Checks a cluster against its OpenAPI document. schemathesis (from PyPI) generates requests from the document, and
+//! the document and the node must agree on whether handwritten edge cases are valid.
 //!
-//! schemathesis is fetched once into the folder `rest` of cargo's target folder; where it cannot be had, this says
-//! `SKIP`.
+//! schemathesis is downloaded once into `target/rest`. If it is unavailable, the scenario prints `SKIP`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,34 +14,33 @@ use serde_json::{Value, json};
 
 use super::base64url;
 
-/// The checker of OpenAPI documents, exactly.
+/// The pinned version of the OpenAPI fuzzer.
 const SCHEMATHESIS: &str = "schemathesis==4.32.5";
 
 /// Examples of each operation in each phase.
 const EXAMPLES: &str = "15";
 
-/// The server is what its document says.
-pub(crate) fn the_server_is_what_it_says(cluster: &Cluster, node: &Rest) {
+pub(crate) fn server_matches_its_openapi_document(cluster: &Cluster, node: &Rest) {
     let directory = target().join("rest");
     let Some(checker) = schemathesis(&directory) else { return };
-    it_says_what_the_node_takes(&checker, node);
-    every_answer_is_as_it_says(cluster, &checker, &directory);
+    schemas_agree_with_the_node_on_edge_cases(&checker, node);
+    responses_match_the_document(cluster, &checker, &directory);
 }
 
-/// Asks the node, and the document: both take what is right, and neither what is not.
-fn it_says_what_the_node_takes(checker: &Path, node: &Rest) {
+/// The node and the document's schemas must both accept the valid examples and reject the invalid ones.
+fn schemas_agree_with_the_node_on_edge_cases(checker: &Path, node: &Rest) {
     let document = node.get("/v1/openapi.json").expect(200).json();
     let mut examples = Vec::new();
-    let mut hold = |schema: Value, value: Value, is_right: bool, status: u16| {
-        assert_eq!(status < 400, is_right, "the node answers {status} to {value}");
-        examples.push(json!([schema, value, is_right]));
+    let mut check_example = |schema: Value, value: Value, is_valid: bool, status: u16| {
+        assert_eq!(status < 400, is_valid, "the node answers {status} to {value}");
+        examples.push(json!([schema, value, is_valid]));
     };
 
     let json_type = [("Content-Type", "application/json")];
     let longest = "k".repeat(4096);
-    // As many bytes that are no text.
+    // A binary key of the same length.
     let longest_base64 = "/".repeat(5461) + "w==";
-    for (method, target, schema, is_right, body) in [
+    for (method, target, schema, is_valid, body) in [
         (
             "PUT",
             "/v1/kv/a",
@@ -117,34 +115,34 @@ fn it_says_what_the_node_takes(checker: &Path, node: &Rest) {
         ("POST", "/v1/query", "QueryBody", false, json!({ "limit": 0 })),
     ] {
         let status = node.call(method, target, &json_type, body.to_string().as_bytes()).status;
-        hold(json!({ "$ref": format!("#/components/schemas/{schema}") }), body, is_right, status);
+        check_example(json!({ "$ref": format!("#/components/schemas/{schema}") }), body, is_valid, status);
     }
 
     let parameter = |path: &str, method: &str, name: &str| {
         let parameters = document["paths"][path][method]["parameters"].as_array().expect("it has some");
-        parameters.iter().find(|parameter| parameter["name"] == name).expect("it is there")["schema"].clone()
+        parameters.iter().find(|parameter| parameter["name"] == name).expect("it exists")["schema"].clone()
     };
     let key = base64url(&[255; 4096]);
     let put = node.put(&format!("/v1/kv/{key}?key_encoding=base64url"), &[], b"1");
-    hold(parameter("/v1/kv/{key}", "put", "key"), json!(key), true, put.status);
+    check_example(parameter("/v1/kv/{key}", "put", "key"), json!(key), true, put.status);
     let page = node.get("/v1/scan?limit=1").expect(200).json();
     let cursor = page["cursor"].as_str().expect("there are more keys");
     let next = node.get(&format!("/v1/scan?limit=1&cursor={cursor}"));
-    hold(parameter("/v1/scan", "get", "cursor"), json!(cursor), true, next.status);
+    check_example(parameter("/v1/scan", "get", "cursor"), json!(cursor), true, next.status);
     let log_time = node.get("/v1/cluster").expect(200).json()["log_time_ms"].as_u64().expect("a time");
     let until = log_time + 20_000;
     let id = format!("session=00C0FFEE, sequence=12, lowest_unacknowledged=7, register_until_ms={until}");
     let put = node.put("/v1/kv/a", &[("Krita-Request-Id", &id)], b"1");
-    hold(parameter("/v1/kv/{key}", "put", "Krita-Request-Id"), json!(id), true, put.status);
-    for (tags, is_right) in [("W/\"12\", \"of-a-proxy\"", true), ("*, \"12\"", false), ("12", false)] {
+    check_example(parameter("/v1/kv/{key}", "put", "Krita-Request-Id"), json!(id), true, put.status);
+    for (tags, is_valid) in [("W/\"12\", \"of-a-proxy\"", true), ("*, \"12\"", false), ("12", false)] {
         let read = node.call("GET", "/v1/kv/a", &[("If-None-Match", tags)], b"");
-        hold(parameter("/v1/kv/{key}", "get", "If-None-Match"), json!(tags), is_right, read.status);
+        check_example(parameter("/v1/kv/{key}", "get", "If-None-Match"), json!(tags), is_valid, read.status);
     }
 
     let mut python = Command::new(checker.with_file_name("python"));
-    let answer = run(python.args(["-c", JUDGE]), json!([document, examples]).to_string().as_bytes());
-    let said: Vec<String> = answer.text().lines().map(|line| line.chars().take(300).collect()).collect();
-    assert!(answer.code == Some(0) && said.is_empty(), "{}\n{}", said.join("\n"), answer.stderr);
+    let answer = run(python.args(["-c", VALIDATOR]), json!([document, examples]).to_string().as_bytes());
+    let printed: Vec<String> = answer.text().lines().map(|line| line.chars().take(300).collect()).collect();
+    assert!(answer.code == Some(0) && printed.is_empty(), "{}\n{}", printed.join("\n"), answer.stderr);
 }
 
 fn equals(value: Value) -> Value {
@@ -155,20 +153,20 @@ fn operation(operation: Value) -> Value {
     json!({ "operations": [operation] })
 }
 
-/// Names each example of which the document says something else.
-const JUDGE: &str = r#"
+/// A script that prints each example on which the document disagrees with the expectation.
+const VALIDATOR: &str = r#"
 import json, sys
 import jsonschema_rs
 
 document, examples = json.load(sys.stdin)
-for schema, value, is_right in examples:
+for schema, value, is_valid in examples:
     whole = {**schema, "components": document["components"]}
-    if jsonschema_rs.Draft202012Validator(whole).is_valid(value) != is_right:
-        print("the document", "refuses" if is_right else "takes", json.dumps(value))
+    if jsonschema_rs.Draft202012Validator(whole).is_valid(value) != is_valid:
+        print("the document", "refuses" if is_valid else "takes", json.dumps(value))
 "#;
 
-/// schemathesis draws requests from the document, good ones and bad ones, and holds every answer against it.
-fn every_answer_is_as_it_says(cluster: &Cluster, checker: &Path, directory: &Path) {
+/// schemathesis generates valid and invalid requests, and validates every response against the document.
+fn responses_match_the_document(cluster: &Cluster, checker: &Path, directory: &Path) {
     let configuration = directory.join("schemathesis.toml");
     fs::write(&configuration, CHECKS).expect("target is writable");
     let mut command = Command::new(checker);
@@ -176,7 +174,7 @@ fn every_answer_is_as_it_says(cluster: &Cluster, checker: &Path, directory: &Pat
     command.arg("run").arg(format!("https://{}/v1/openapi.json", cluster.address(1)));
     command.arg("--tls-verify").arg(cluster.certificates().join("ca.crt"));
     command.args(["-H", &format!("Authorization: Bearer {}", cluster.token()), "-n", EXAMPLES]);
-    // Drawn at random, these would keep the others from their checks; `the_cluster_is_changed` asks for them.
+    // Random calls of these would disrupt the other checks. `admin_routes_change_the_cluster` tests them.
     for change in [
         "drainNode",
         "decommissionNode",
@@ -199,31 +197,31 @@ fn every_answer_is_as_it_says(cluster: &Cluster, checker: &Path, directory: &Pat
     command.args(["--phases", "coverage,fuzzing", "--generation-deterministic", "--no-shrink", "--no-color"]);
     let mut answer = run(&mut command, b"");
     if answer.code != Some(0) && answer.text().contains("503") {
-        // Some shard may just have been led by another node. The same requests are drawn again: what is wrong stays so.
+        // A leader may have changed. The second run sends the same requests, so a real failure repeats.
         answer = run(&mut command, b"");
     }
     // A reproduction may hold a key of kilobytes.
-    let said: Vec<String> = answer.text().lines().map(|line| line.chars().take(300).collect()).collect();
-    assert_eq!(answer.code, Some(0), "{}\n{}", said.join("\n"), answer.stderr);
+    let printed: Vec<String> = answer.text().lines().map(|line| line.chars().take(300).collect()).collect();
+    assert_eq!(answer.code, Some(0), "{}\n{}", printed.join("\n"), answer.stderr);
 }
 
-/// What an answer may be, beyond what the checker expects by itself. 404: keys that nobody has put. 412 and 520:
-/// conditions and sessions that are drawn do not hold. 413 and 431: what is too large for HTTP is so before REST.
+/// The statuses allowed beyond the defaults of schemathesis. 404: generated keys do not exist. 412 and 520: generated
+/// conditions and sessions are not valid. 413 and 431: the HTTP layer rejects oversized requests before REST sees them.
 const CHECKS: &str = r#"
 [checks]
 not_a_server_error.expected-statuses = ["2xx", "3xx", "4xx", 520]
 positive_data_acceptance.expected-statuses = ["2xx", "3xx", 404, 412, 429, 431, 520]
 negative_data_rejection.expected-statuses = [400, 401, 404, 405, 406, 409, 412, 413, 415, 429, 431]
 
-# Not drawn: it would be 1 ms, and a busy machine rightly answers 503 or 504. Other time-outs are therefore not tried
-# here; `bad_input_is_told_and_disturbs_nobody` has one that is refused.
+# A generated timeout would be 1 ms, to which a busy machine correctly responds with 503 or 504.
+# `invalid_requests_are_rejected_without_affecting_others` tests an invalid timeout.
 [parameters]
 "query.timeout_ms" = 20000
-# A drawn one would make the long polls wait.
+# A generated value would make the long polls wait.
 "query.wait" = "0"
 
-# Headers whose schema is a pattern are drawn cut short (`"1` for `"1"`), against that pattern; and a cursor is
-# opaque: one that is drawn is none. Nor do keys and their encoding, or prefixes and rights, always go together.
+# Generated requests can be invalid: headers with a pattern are truncated (`"1` for `"1"`), cursors are opaque, and keys
+# and their encoding, or prefixes and permissions, do not always match.
 [[operations]]
 include-path-regex = "^/v1/(json|query|count|indexes|snapshots)"
 checks.positive_data_acceptance.enabled = false
@@ -232,14 +230,14 @@ checks.positive_data_acceptance.enabled = false
 include-path-regex = "^/v1/(kv|add|touch|leases|wait|locks|batch|scan|settle|roles|tokens|feeds)"
 checks.positive_data_acceptance.enabled = false
 
-# These say with 503 that a shard is just being led by another node, as it may be at any time.
+# These return 503 during a leader change, which can happen at any time.
 [[operations]]
 include-path-regex = "^/(readyz|healthz|healthcheck|cluster/healthcheck)"
 checks.not_a_server_error.expected-statuses = ["2xx", "4xx", 503]
 checks.positive_data_acceptance.expected-statuses = ["2xx", 503]
 "#;
 
-/// The checker in an environment of its own, made once; `None` if it cannot be had here.
+/// Installs schemathesis into its own virtual environment, once. Returns `None` if it is unavailable.
 fn schemathesis(directory: &Path) -> Option<PathBuf> {
     let environment = directory.join("environment");
     let checker = environment.join("bin/schemathesis");
@@ -255,7 +253,7 @@ fn schemathesis(directory: &Path) -> Option<PathBuf> {
         match command.output() {
             Ok(output) if output.status.success() => {}
             failed => {
-                println!("SKIP: schemathesis cannot be had here: {failed:?}");
+                println!("SKIP: schemathesis is unavailable: {failed:?}");
                 return None;
             }
         }

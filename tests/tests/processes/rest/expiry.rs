@@ -9,7 +9,7 @@ use krita_tests::run_scenarios;
 use serde_json::{Value, json};
 
 use super::contention::{post, request_id};
-use super::{PATIENCE, assert_error};
+use super::{WAIT_MAX, assert_error};
 
 const AS_JSON: (&str, &str) = ("Accept", "application/json");
 
@@ -51,7 +51,7 @@ fn expires_at_ms(node: &Rest, key: &str) -> Option<u64> {
 
 /// Waits until a node has this many open long polls.
 fn await_long_polls(node: &Rest, count: u64) {
-    let counted = wait_until("the long polls are counted", PATIENCE, || {
+    let counted = wait_until("the long polls are counted", WAIT_MAX, || {
         let metrics = String::from_utf8(node.get("/metrics").expect(200).body).expect("text");
         let series = metrics.lines().filter(|line| line.starts_with("krita_long_polls{"));
         let open: u64 = series.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum();
@@ -249,7 +249,7 @@ fn shutdown_ends_the_waits_of_its_node_only(cluster: &mut Cluster, nodes: &[Rest
     let version = send(&nodes[0], "POST", "/v1/leases/lease/e?ttl=1m").expect(200).version();
     let request = "POST /v1/leases/lease/e?ttl=1m&wait=60";
     let (ended, continued) = (park(&nodes[2], request), park(&nodes[0], request));
-    assert_eq!(cluster.stop(3, PATIENCE), Some(0));
+    assert_eq!(cluster.stop(3, WAIT_MAX), Some(0));
     assert_error(&response(ended), 503, "NOT_READY");
     send_fenced(&nodes[1], "DELETE", "/v1/leases/lease/e", version).expect(200);
     response(continued).expect(200);

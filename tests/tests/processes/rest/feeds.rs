@@ -7,7 +7,7 @@ use kritaclient::blocking::Client;
 use serde_json::json;
 
 use super::contention::post;
-use super::{PATIENCE, assert_error};
+use super::{WAIT_MAX, assert_error};
 
 #[test]
 fn the_admin_of_a_prefix_manages_its_feeds_only() {
@@ -35,16 +35,16 @@ fn the_admin_of_a_prefix_manages_its_feeds_only() {
     let feed = json!({ "prefix": "pay/", "prefix_base64": "cGF5Lw==", "retain_ms": 90_000 });
     assert_eq!(tenant.get("/v1/feeds").expect(200).json(), json!({ "feeds": [feed] }));
 
-    let client = Client::connect(cluster.client_options()).expect("it serves");
-    let recorded = wait_until("the feed is recorded", PATIENCE, || {
+    let client = Client::connect(cluster.client_options()).expect("the cluster is available");
+    let recorded = wait_until("the feed is recorded", WAIT_MAX, || {
         let shards = client.node_status(&cluster.address(1)).ok()?.shards;
         shards.iter().all(|shard| shard.shard == 0 || shard.recordings == 2).then_some(())
     });
     recorded.unwrap_or_else(|error| panic!("{error}"));
-    let first = client.put("pay/1", "5").expect("it serves").version;
-    client.put("pay/1", "6").expect("it serves");
+    let first = client.put("pay/1", "5").expect("the cluster is available").version;
+    client.put("pay/1", "6").expect("the cluster is available");
     let mut watch = client.watch(WatchOptions::key("pay/1").after_version(first)).expect("it was recorded");
-    let change = watch.next().expect("a watch does not end").expect("it serves");
+    let change = watch.next().expect("a watch does not end").expect("the cluster is available");
     assert_eq!(change.value().expect("it is small"), Some(&"6".into()));
 
     let delete = |prefix: &str| tenant.call("DELETE", &format!("/v1/feeds?prefix={prefix}"), &[], b"").status;

@@ -5,7 +5,7 @@ use krita_tests::rest::Rest;
 use serde_json::{Value, json};
 
 use super::contention::post;
-use super::{PATIENCE, assert_error};
+use super::{WAIT_MAX, assert_error};
 
 const JSON: [(&str, &str); 1] = [("Content-Type", "application/json")];
 const MERGE_PATCH: [(&str, &str); 1] = [("Content-Type", "application/merge-patch+json")];
@@ -31,7 +31,7 @@ pub(crate) fn an_index_is_created_used_and_dropped(nodes: &[Rest]) {
     nodes[0].put("/v1/json/ranked/b", &JSON, br#"{"rank":1}"#).expect(200);
     post(&nodes[0], "/v1/indexes", &json!({ "name": "by_rank", "prefix": "ranked/", "field": "rank" }))
         .expect(200);
-    let ready = wait_until("the index is ready", PATIENCE, || {
+    let ready = wait_until("the index is ready", WAIT_MAX, || {
         (nodes[1].get("/v1/indexes/by_rank").expect(200).json()["ready"] == true).then_some(())
     });
     ready.unwrap_or_else(|error| panic!("{error}"));
