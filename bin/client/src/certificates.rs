@@ -1,4 +1,4 @@
-//! What stands in certificates, for people: whose one is, for which names, until when, and who has signed it.
+//! Parses certificates for display and checks: subject, names, validity and issuer.
 
 use std::net::IpAddr;
 
@@ -12,25 +12,25 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 use x509_parser::x509::X509Name;
 
-/// How a certificate begins in a file.
+/// The first line of a PEM certificate.
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 
-/// How it ends.
+/// The last line of a PEM certificate.
 const END: &str = "-----END CERTIFICATE-----";
 
-/// For whom a certificate is.
+/// The purpose of a certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
-    /// It signs others.
+    /// A CA, which signs other certificates.
     Authority,
-    /// Nodes know each other by it.
+    /// Authenticates a node to its peers.
     Node,
-    /// Whoever shows it is none of these two.
+    /// Any other certificate.
     Client,
 }
 
 impl Role {
-    /// Its name.
+    /// The name used in output.
     pub fn name(self) -> &'static str {
         match self {
             Self::Authority => "authority",
@@ -43,21 +43,21 @@ impl Role {
 /// One certificate of a file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Certificate {
-    /// Whose it is, in full.
+    /// The full subject.
     pub subject: String,
-    /// The same in short: the common name.
+    /// The subject's common name.
     pub name: String,
-    /// The common name of who has signed it.
+    /// The issuer's common name.
     pub issuer: String,
-    /// For whom it is.
+    /// The certificate's purpose.
     pub role: Role,
     /// The names and addresses for which it is valid.
     pub names: Vec<String>,
-    /// It is valid from then on, in seconds since 1970.
+    /// The start of its validity, in seconds since 1970.
     pub from: u64,
-    /// And until then.
+    /// The end of its validity, in seconds since 1970.
     pub until: u64,
-    /// As it stands in the file, with its line feed.
+    /// The PEM block, with a final line feed.
     pub pem: String,
     der: CertificateDer<'static>,
 }
@@ -66,7 +66,7 @@ impl Certificate {
     /// All certificates of a file, at least one.
     ///
     /// # Errors
-    /// There is none, or one does not parse: a text for people, to go behind the file's name.
+    /// The file has no certificate, or a malformed one. The message is meant to follow the file's name.
     pub fn all(file: &[u8]) -> Result<Vec<Self>, String> {
         let text = String::from_utf8_lossy(file);
         let blocks = text.split_inclusive(END).filter_map(|block| block.find(BEGIN).map(|at| &block[at..]));
@@ -84,7 +84,7 @@ impl Certificate {
             .map_err(|error| format!("contains no certificate in PEM format: {error}"))?;
         let (_, parsed) = parse_x509_certificate(&der)
             .map_err(|error| format!("contains a malformed certificate: {error}"))?;
-        let seconds = |moment: x509_parser::time::ASN1Time| u64::try_from(moment.timestamp()).unwrap_or(0);
+        let seconds = |time: x509_parser::time::ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
         let role = match () {
             () if parsed.is_ca() => Role::Authority,
             () if certificate_is_a_nodes(&der) => Role::Node,
@@ -103,7 +103,7 @@ impl Certificate {
         })
     }
 
-    /// Whether an authority has signed it.
+    /// Whether `authority` is a CA and has signed this certificate.
     pub fn is_signed_by(&self, authority: &Self) -> bool {
         let (Ok((_, own)), Ok((_, its))) =
             (parse_x509_certificate(&self.der), parse_x509_certificate(&authority.der))
@@ -113,17 +113,17 @@ impl Certificate {
         authority.role == Role::Authority && own.verify_signature(Some(its.public_key())).is_ok()
     }
 
-    /// Whether one of these authorities has signed it, or one of the certificates that stand in the same file, as
-    /// those between an authority and a node do. Then each of the file must be asked.
+    /// Whether this certificate is one of `authorities`, or is signed by one of them or by an intermediate CA in
+    /// `file`. This checks one link: to verify a chain, call it for every certificate in `file`.
     pub fn is_vouched_for(&self, authorities: &[Self], file: &[Self]) -> bool {
         let others = file.iter().filter(|other| *other != self);
         authorities.contains(self) || authorities.iter().chain(others).any(|other| self.is_signed_by(other))
     }
 
-    /// Whether this is its private key.
+    /// Whether `file` contains this certificate's private key.
     ///
     /// # Errors
-    /// That is no key, or of a kind that is not known: a text for people, to go behind the file's name.
+    /// The file has no key, or one of an unsupported type. The message is meant to follow the file's name.
     pub fn has_key(&self, file: &[u8]) -> Result<bool, String> {
         let key = PrivateKeyDer::from_pem_slice(file)
             .map_err(|error| {
@@ -158,11 +158,11 @@ fn names(certificate: &X509Certificate<'_>) -> Vec<String> {
     names.map(|names| names.value.general_names.iter().filter_map(text).collect()).unwrap_or_default()
 }
 
-/// Judges names and addresses that were typed behind `flag` for certificates of nodes; `port` says what of a port that
-/// was typed with one.
+/// Validates the host names and addresses given with `flag` for node certificates. `port` completes the error message
+/// for a host that includes a port.
 ///
 /// # Errors
-/// One of them can be none: a text for people.
+/// A host is invalid or listed twice. The message is for the user.
 pub fn check_hosts(flag: &str, hosts: &[String], port: &str) -> Result<(), String> {
     let is_plain = |host: &String| !host.is_empty() && !host.contains([' ', '/', '"', '[']);
     let has_port = |host: &&String| host.matches(':').count() == 1;
@@ -187,7 +187,7 @@ mod tests {
     use krita_net::certificates::{Authority, Validity, generate};
 
     #[test]
-    fn a_certificate_tells_whose_it_is() {
+    fn certificate_fields_are_parsed() {
         let hosts = ["box.example", "10.0.0.7", "fd00::3"].map(str::to_owned);
         let (set, other) = (generate(&hosts).unwrap(), generate(&[]).unwrap());
         let read = |text: &str| Certificate::all(text.as_bytes()).unwrap().remove(0);
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_never_passes_for_a_node() {
+    fn client_certificate_never_has_node_role() {
         let set = generate(&[]).unwrap();
         let authority = Authority::new(&set.ca_crt, &set.ca_key).unwrap();
         for name in ["till-7", "node", "c0.node.krita.internal", "Krita node"] {
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_may_hold_several() {
+    fn file_may_hold_several_certificates() {
         let (a, b) = (generate(&[]).unwrap(), generate(&[]).unwrap());
         let text = format!("# The old one.\r\n{}# The new one.\n{}\n", a.ca_crt, b.ca_crt);
         let found = Certificate::all(text.as_bytes()).unwrap();

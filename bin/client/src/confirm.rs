@@ -1,25 +1,28 @@
-//! Asks before something that cannot be undone: on a terminal only. A script says `--yes`.
+//! Asks for confirmation before an irreversible action. This needs a terminal; scripts pass `--yes`.
 
 use std::io::{self, BufRead, IsTerminal, Write};
 
 use crate::failure::Failure;
 
-/// Whether there is somebody to ask.
+/// Whether stdin and stderr are terminals, so that the user can be prompted.
 pub fn can_ask() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
-/// The refusal where nobody can be asked.
-pub fn nobody_to_ask(what: &str) -> Failure {
+/// The error for an action that needs confirmation when there is no terminal.
+pub fn terminal_required(what: &str) -> Failure {
     Failure::Usage(format!(
         "{what}: cannot ask for confirmation without a terminal; confirm with --yes, or preview with --dry-run"
     ))
 }
 
-/// Asks for a name to be typed before `what` is done, which is worse than most things.
+/// The released name of [`terminal_required`].
+pub use self::terminal_required as nobody_to_ask;
+
+/// Asks the user to confirm `what` by typing `name`. Used for the most dangerous actions.
 ///
 /// # Errors
-/// Another name was typed, or there is nobody to ask.
+/// The user typed another name, or there is no terminal.
 pub fn confirm_by_name(what: &str, name: &str) -> Result<(), Failure> {
     if !can_ask() {
         let reason = format!("{what}: cannot ask for confirmation without a terminal; confirm with --name");
@@ -37,13 +40,13 @@ pub fn confirm_by_name(what: &str, name: &str) -> Result<(), Failure> {
     }
 }
 
-/// Asks whether `what` shall be done.
+/// Asks the user to confirm `what` with yes or no.
 ///
 /// # Errors
-/// It shall not, or there is nobody to ask.
+/// The user declined, or there is no terminal.
 pub fn confirm(what: &str) -> Result<(), Failure> {
     if !can_ask() {
-        return Err(nobody_to_ask(what));
+        return Err(terminal_required(what));
     }
     let mut stderr = io::stderr();
     write!(stderr, "{what}? [y/N] ")?;

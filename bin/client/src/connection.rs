@@ -1,4 +1,4 @@
-//! How to reach a cluster: the flags that all commands share, and where what was not typed comes from.
+//! The connection flags that all commands share, and their defaults from the environment and the profile.
 
 use std::cell::OnceCell;
 use std::ffi::OsStr;
@@ -16,7 +16,7 @@ use crate::failure::Failure;
 use crate::note;
 use crate::profile;
 
-/// Where flags that were not typed come from, for the end of a command's help.
+/// Explains where connection options come from. Appended to a command's help.
 pub const PROFILE_HELP: &str = "\
 Connection options come from flags, then from KRITA_* environment variables, then from a profile. A profile is a \
 directory with admin.token, certs/ca.crt and krita.yaml, which gives the cluster name and the nodes. The default \
@@ -58,14 +58,14 @@ pub struct ConnectionArguments {
     pub trace: bool,
 }
 
-/// Secrets and editors leave white space behind what they hold.
+/// Trims a value: secret stores and editors often append white space.
 #[allow(clippy::unnecessary_wraps, reason = "clap wants a result")]
 fn trimmed(text: &str) -> Result<String, String> {
     Ok(text.trim().to_owned())
 }
 
-/// What stands for a variable that is no port. It is an error only if no flag is given, which clap would not wait for.
-const WRONG_PORT: u16 = 0;
+/// Marks an invalid `KRITA_PORT`. That is an error only if no flag gives the port, but clap would reject it at once.
+const INVALID_PORT: u16 = 0;
 
 #[derive(Clone)]
 struct PortParser;
@@ -89,18 +89,18 @@ impl TypedValueParser for PortParser {
         source: ValueSource,
     ) -> Result<u16, clap::Error> {
         match self.parse_ref(command, argument, text) {
-            Err(_) if source == ValueSource::EnvVariable => Ok(WRONG_PORT),
+            Err(_) if source == ValueSource::EnvVariable => Ok(INVALID_PORT),
             parsed => parsed,
         }
     }
 }
 
-/// A host as people type it, and its port if it stands there.
+/// Parses `HOST` or `HOST:PORT`.
 fn host_and_port(text: &str) -> Result<(String, Option<u16>), Failure> {
     let is_name = |host: &str| {
         !host.is_empty() && !host.contains([':', '/', '@']) && !host.contains(char::is_whitespace)
     };
-    // Behind the percent sign stands a zone: the interface by which the address is reached.
+    // An IPv6 address may end in `%ZONE`, which names the network interface.
     let is_ipv6 = |host: &str| {
         let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
         bare.split('%').next().is_some_and(|address| address.parse::<Ipv6Addr>().is_ok())
@@ -136,11 +136,11 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
 }
 
 impl ConnectionArguments {
-    /// All that is known of the way to the cluster: what was typed or stands in the environment, then the profile
-    /// that was named, or that `here` is.
+    /// Resolves the connection options: flags and environment variables first, then the named profile or the one in
+    /// `here`.
     ///
     /// # Errors
-    /// The profile that was named is none, or a file of it cannot be read.
+    /// The named profile does not exist, or one of its files is unreadable.
     pub fn known(&self, here: &Path) -> Result<Profile, Failure> {
         let (host, port) = self.host_and_port(|name| std::env::var(name).ok())?;
         let typed = Profile {
@@ -156,7 +156,7 @@ impl ConnectionArguments {
         let names_a_node = typed.host.is_some() || typed.port.is_some();
         let mut found = match profile::find(self.profile.as_deref(), here) {
             Ok(found) => found,
-            // What was not asked for need not be sound, if all was typed.
+            // Ignore a broken default profile if the node and the token were given explicitly.
             Err(_) if self.profile.is_none() && typed.token.is_some() && names_a_node => Profile::default(),
             Err(failure) => return Err(failure),
         };
@@ -176,8 +176,8 @@ impl ConnectionArguments {
             None => (None, None),
         };
         match (port_of_host, self.port) {
-            (Some(port), Some(WRONG_PORT)) => Ok((host, Some(port))),
-            (None, Some(WRONG_PORT)) => Err(Failure::Usage(format!(
+            (Some(port), Some(INVALID_PORT)) => Ok((host, Some(port))),
+            (None, Some(INVALID_PORT)) => Err(Failure::Usage(format!(
                 "KRITA_PORT is \"{}\": it must be a number from 1 to 65535",
                 variable("KRITA_PORT").unwrap_or_default().escape_debug()
             ))),
@@ -195,10 +195,10 @@ impl ConnectionArguments {
         }
     }
 
-    /// The way to the cluster.
+    /// The cluster that these options describe. Does not connect yet.
     ///
     /// # Errors
-    /// The profile that was named is none, or a file of it cannot be read.
+    /// The named profile does not exist, or one of its files is unreadable.
     pub fn target(&self) -> Result<Target, Failure> {
         if let Ok(link) = std::env::var("KRITA_PORT")
             && link.contains("://")
@@ -213,7 +213,7 @@ impl ConnectionArguments {
     }
 }
 
-/// A cluster, to which a connection is made when it is first needed.
+/// A cluster, with a connection that is opened on first use.
 pub struct Target {
     known: Profile,
     is_traced: bool,
@@ -226,15 +226,15 @@ impl Target {
         self.known.nodes.first().cloned().unwrap_or_else(|| self.known.address())
     }
 
-    /// All nodes that are known without asking.
+    /// The addresses from the flags or the profile.
     pub fn addresses(&self) -> Vec<String> {
         if self.known.nodes.is_empty() { vec![self.known.address()] } else { self.known.nodes.clone() }
     }
 
-    /// What the client library connects with.
+    /// The options for the client library.
     ///
     /// # Errors
-    /// There is no authority, or it cannot be read.
+    /// The CA certificate is missing or unreadable.
     pub fn options(&self) -> Result<Options, Failure> {
         if !self.known.insecure && self.known.certificates.is_none() {
             return Err(Failure::Refused(
@@ -244,7 +244,7 @@ impl Target {
                     .to_owned(),
             ));
         }
-        let mut options = self.known.clone().options().map_err(Failure::before_asking)?;
+        let mut options = self.known.clone().options().map_err(Failure::of_setup)?;
         options.client_name = concat!("kritaclient-commands ", env!("CARGO_PKG_VERSION")).to_owned();
         if self.is_traced {
             options = options.trace(note::say);
@@ -252,10 +252,10 @@ impl Target {
         Ok(options)
     }
 
-    /// The connection; made by the first call.
+    /// Returns the client. The first call connects.
     ///
     /// # Errors
-    /// No node was reached, or the flags contradict what is there.
+    /// No node is reachable, or the options do not match the cluster.
     pub fn client(&self) -> Result<&Client, Failure> {
         if let Some(client) = self.client.get() {
             return Ok(client);
@@ -321,7 +321,7 @@ mod tests {
     fn parse(line: &str) -> ConnectionArguments {
         let words = std::iter::once("test").chain(line.split_whitespace());
         let mut connection = Bare::try_parse_from(words).unwrap_or_else(|error| panic!("{error}")).connection;
-        // Whatever the environment of this test says is not its subject.
+        // Ignore the environment in which the test runs.
         if !line.contains("--tls") {
             connection.tls_cert_path = None;
         }
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn white_space_around_a_value_is_none_of_it() {
+    fn values_are_trimmed() {
         let words = ["test", "--port", " 9\n", "--token", "t\r\n", "--host", "h "];
         let read = Bare::try_parse_from(words).unwrap_or_else(|error| panic!("{error}")).connection;
         assert_eq!((read.port, read.token.as_deref(), read.host.as_deref()), (Some(9), Some("t"), Some("h")));
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_may_have_its_port() {
+    fn host_may_include_port() {
         let read = |line: &str, variables: &[(&str, &str)]| {
             let variable = |name: &str| {
                 let found = variables.iter().find(|(known, _)| *known == name);
@@ -378,22 +378,22 @@ mod tests {
     }
 
     #[test]
-    fn a_variable_that_is_no_port_matters_only_without_a_flag() {
+    fn invalid_port_variable_fails_only_without_a_flag() {
         let words = |port: Option<u16>| ConnectionArguments { port, ..parse("") };
         let variable = |_: &str| Some("many".to_owned());
-        let error = words(Some(WRONG_PORT)).host_and_port(variable).unwrap_err().message().unwrap();
+        let error = words(Some(INVALID_PORT)).host_and_port(variable).unwrap_err().message().unwrap();
         assert_eq!(error, "KRITA_PORT is \"many\": it must be a number from 1 to 65535");
         let argument = Arg::new("port");
         let parse = |text: &str, source| {
             PortParser.parse_ref_(&Command::new("test"), Some(&argument), OsStr::new(text), source)
         };
-        assert_eq!(parse("many", ValueSource::EnvVariable).unwrap(), WRONG_PORT);
+        assert_eq!(parse("many", ValueSource::EnvVariable).unwrap(), INVALID_PORT);
         assert_eq!(parse(" 9\n", ValueSource::EnvVariable).unwrap(), 9);
         assert!(parse("many", ValueSource::CommandLine).is_err());
     }
 
     #[test]
-    fn what_was_typed_wins_over_the_profile() {
+    fn flags_override_profile() {
         let here = std::env::temp_dir().join(format!("krita-cli-connection-{}", std::process::id()));
         std::fs::create_dir_all(here.join("certs")).unwrap();
         std::fs::write(here.join("admin.token"), "own").unwrap();
@@ -402,10 +402,10 @@ mod tests {
         let found = parse("").known(&here).unwrap();
         assert_eq!((found.nodes.clone(), found.cluster_name.as_deref()), (vec!["a:1".into()], Some("c")));
         assert_eq!((found.token.as_deref(), found.certificates), (Some("own"), Some(here.join("certs"))));
-        let told = parse("--port 9 --cluster-name d --token T --tls-cert-path F").known(&here).unwrap();
-        assert_eq!((told.nodes.len(), told.address()), (0, "localhost:9".to_owned()));
-        assert_eq!((told.cluster_name.as_deref(), told.token.as_deref()), (Some("d"), Some("T")));
-        assert_eq!(told.certificates, Some("F".into()));
+        let explicit = parse("--port 9 --cluster-name d --token T --tls-cert-path F").known(&here).unwrap();
+        assert_eq!((explicit.nodes.len(), explicit.address()), (0, "localhost:9".to_owned()));
+        assert_eq!((explicit.cluster_name.as_deref(), explicit.token.as_deref()), (Some("d"), Some("T")));
+        assert_eq!(explicit.certificates, Some("F".into()));
         std::fs::write(here.join("krita.yaml"), "cluster_name: c\ninsecure: true\nport: 5\n").unwrap();
         assert!(parse("").known(&here).unwrap().insecure);
         assert!(!parse("--host h").known(&here).unwrap().insecure, "plain text goes to no other node");

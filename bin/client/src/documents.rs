@@ -1,4 +1,4 @@
-//! Completions for shells and man pages, made from the command line itself.
+//! Generates shell completions and man pages from the clap definitions.
 
 use std::path::{Path, PathBuf};
 
@@ -46,7 +46,7 @@ pub fn manual(mut command: Command, folder: &Path, print: &mut Printer<'_>) -> R
     Ok(print.end_list()?)
 }
 
-/// One page for a command, and one for each below it.
+/// Writes one page for a command, and one for each subcommand.
 fn pages(command: &Command, folder: &Path) -> std::io::Result<Vec<PathBuf>> {
     let mut paths = vec![clap_mangen::Man::new(command.clone()).generate_to(folder)?];
     for below in command.get_subcommands().filter(|below| !below.is_hide_set()) {

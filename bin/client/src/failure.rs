@@ -1,4 +1,4 @@
-//! How a command ends that does not end well, and the exit code of each end. `kritaclient --help` has the table.
+//! The ways in which a command can fail, and their exit codes. `kritaclient --help` lists the codes.
 //!
 //! A message is one line: what happened, and what to do about it.
 
@@ -24,19 +24,19 @@ Results go to stdout, messages to stderr. Exit codes:
       compared, doctor found a problem, or a certificate has expired or soon will
   11  data is corrupt or replicas differ; the output says what and where";
 
-/// Why a command did not do what it was told. The exit codes of errors stand in the table of error codes.
+/// Why a command failed. The table of error codes defines the exit codes of the client library's errors.
 #[derive(Debug)]
 pub enum Failure {
-    /// The cluster, or the way to it.
+    /// An error from the cluster or the connection.
     Krita(Error),
-    /// A long command was broken off by an error of the cluster.
+    /// An error from the cluster interrupted a long command.
     Interrupted {
         /// The error.
         error: Error,
-        /// What has been done, and how to go on.
+        /// What was completed, and how to continue.
         done: String,
     },
-    /// A line of a script failed; those behind it were not run.
+    /// A line of a script failed, and the later lines were not run.
     OfLine {
         /// Its number, from 1.
         number: u64,
@@ -45,13 +45,13 @@ pub enum Failure {
     },
     /// The key is absent.
     Absent,
-    /// A member is not as it should be; what it is has been printed.
+    /// A member or a check is unhealthy. The details have been printed.
     Unhealthy,
-    /// Files are damaged; what is has been printed.
+    /// Data is corrupt. The details have been printed.
     Damaged,
-    /// It was refused, with the reason.
+    /// The command was rejected or failed, for this reason.
     Refused(String),
-    /// It was asked for in a way that cannot be done; the text says how it can.
+    /// The arguments are invalid. The text says how to correct them.
     Usage(String),
     /// `lock` ends with its command's exit code, or with one of its own.
     Exit {
@@ -60,7 +60,7 @@ pub enum Failure {
         /// The reason, unless the command has printed its own.
         message: Option<String>,
     },
-    /// Reading or printing.
+    /// Reading the input or writing the output failed.
     Io(io::Error),
 }
 
@@ -70,7 +70,7 @@ impl Failure {
         Self::Usage(format!("invalid {name}: {}", error.annotate(text)))
     }
 
-    /// Whoever read our output does not any more.
+    /// Whether the reader of stdout has closed it.
     pub(crate) fn is_broken_pipe(&self) -> bool {
         matches!(self, Self::Io(error) if error.kind() == io::ErrorKind::BrokenPipe)
     }
@@ -83,8 +83,8 @@ impl From<Error> for Failure {
 }
 
 impl Failure {
-    /// An error from before any node was asked: it is about files and flags, and says itself what to do.
-    pub(crate) fn before_asking(error: Error) -> Self {
+    /// Converts an error that occurred before any request. It concerns files or flags, and has its own advice.
+    pub(crate) fn of_setup(error: Error) -> Self {
         match error {
             Error::Configuration(detail) => Self::Refused(detail.message),
             other => Self::Krita(other),
@@ -110,13 +110,13 @@ impl Failure {
             Self::Refused(_) => 1,
             Self::Usage(_) => 2,
             Self::Exit { code, .. } => *code,
-            // Whoever read our output has read enough.
+            // The reader has closed stdout, as `head` does. That is not an error.
             Self::Io(error) if error.kind() == io::ErrorKind::BrokenPipe => 0,
             Self::Io(_) => 1,
         }
     }
 
-    /// For stderr; `None` = nothing to say.
+    /// The message for stderr, if there is one.
     pub fn message(&self) -> Option<String> {
         match self {
             Self::Krita(error) => Some(format!("{error}; {}", error.advice())),
@@ -135,7 +135,7 @@ impl Failure {
     }
 }
 
-/// Ends the process of `command` with what came of it.
+/// Prints the failure, if any, and exits with its exit code.
 pub fn finish(command: &str, result: Result<(), Failure>) -> ! {
     let code = match result {
         Ok(()) => 0,
@@ -144,11 +144,11 @@ pub fn finish(command: &str, result: Result<(), Failure>) -> ! {
             failure.exit_code()
         }
     };
-    // Not by return: a runtime that still resolves a name would be waited for.
+    // Returning from `main` would wait for a runtime that is still resolving a name.
     std::process::exit(code.into())
 }
 
-/// Writes why something was not done to stderr: one line.
+/// Prints a failure's message to stderr, prefixed with the program's name.
 pub fn tell(command: &str, failure: &Failure) {
     if let Some(message) = failure.message() {
         let name = Style::of(&io::stderr()).bad(command);

@@ -1,4 +1,4 @@
-//! Asks members how they are, and prints what they say.
+//! Fetches and prints the health of members.
 
 use kritaclient::{Error, MemberHealth, condition};
 
@@ -7,25 +7,28 @@ use crate::failure::Failure;
 use crate::output::Printer;
 use crate::print;
 
-/// Prints how the named node is, or all members of its cluster.
+/// Prints the health of the node at `--host`, or of all members.
 ///
 /// # Errors
-/// A member is not healthy, or refused to say.
+/// A member is unhealthy, or rejected the request.
 pub fn check(target: &Target, all: bool, print: &mut Printer<'_>) -> Result<(), Failure> {
-    let members = ask(target, all)?;
+    let members = fetch_health(target, all)?;
     print::health(print, &members)?;
-    judge(&members)
+    require_healthy(&members)
 }
 
-/// How members that have been printed end the command.
+/// Converts the members' health to the command's result.
 ///
 /// # Errors
-/// A member is not healthy, or refused to say.
-pub fn judge(members: &[MemberHealth]) -> Result<(), Failure> {
+/// A member is unhealthy, or rejected the request.
+pub fn require_healthy(members: &[MemberHealth]) -> Result<(), Failure> {
     check_access(members)?;
     let all_healthy = !members.is_empty() && members.iter().all(print::is_healthy);
     if all_healthy { Ok(()) } else { Err(Failure::Unhealthy) }
 }
+
+/// The released name of [`require_healthy`].
+pub use self::require_healthy as judge;
 
 /// Fails with the first error by which a member rejected the token or the client's configuration.
 pub(crate) fn check_access(members: &[MemberHealth]) -> Result<(), Failure> {
@@ -33,34 +36,35 @@ pub(crate) fn check_access(members: &[MemberHealth]) -> Result<(), Failure> {
     errors.find(|error| print::is_refusal(error)).map_or(Ok(()), |error| Err(error.clone().into()))
 }
 
-/// How the named node is, or all members of its cluster. A node that is not reached is among them.
-pub(crate) fn ask(target: &Target, all: bool) -> Result<Vec<MemberHealth>, Failure> {
-    let mut members = ask_each(target, all)?;
-    // Who polls one node alone hears of the others by its problems only.
+/// The health of the node at `--host`, or of all members, including unreachable ones.
+pub(crate) fn fetch_health(target: &Target, all: bool) -> Result<Vec<MemberHealth>, Failure> {
+    let mut members = fetch_statuses(target, all)?;
+    // With a single node, keep its problems with peers: they are the only sign that another node is down.
     if all {
-        let lost: Vec<MemberHealth> = members.iter().filter(|member| is_lost(member)).cloned().collect();
-        members.iter_mut().for_each(|member| settle(member, &lost));
+        let lost: Vec<MemberHealth> =
+            members.iter().filter(|member| is_unreachable(member)).cloned().collect();
+        members.iter_mut().for_each(|member| drop_problems_about(member, &lost));
     }
     Ok(members)
 }
 
-fn is_lost(member: &MemberHealth) -> bool {
+fn is_unreachable(member: &MemberHealth) -> bool {
     member.status.as_ref().is_err_and(|error| !print::is_refusal(error))
 }
 
 /// Removes the problems of a member that only report the `lost` members.
-fn settle(member: &mut MemberHealth, lost: &[MemberHealth]) {
+fn drop_problems_about(member: &mut MemberHealth, lost: &[MemberHealth]) {
     let Ok(status) = &mut member.status else { return };
     status.problems =
         condition::own_problems(status, |number| lost.iter().any(|it| it.node_number == number));
 }
 
-fn ask_each(target: &Target, all: bool) -> Result<Vec<MemberHealth>, Failure> {
+fn fetch_statuses(target: &Target, all: bool) -> Result<Vec<MemberHealth>, Failure> {
     let address = target.address();
     match target.client() {
         Ok(client) if all => Ok(client.health()?),
         Ok(client) => Ok(vec![member(&address, client.node_status(&address))?]),
-        // Nobody answers: then all that were named are unreachable.
+        // No node responded, so all configured nodes are reported as unreachable.
         Err(Failure::Krita(error)) => {
             let addresses = if all { target.addresses() } else { vec![address] };
             addresses.iter().map(|address| member(address, Err(error.clone()))).collect()
@@ -69,7 +73,7 @@ fn ask_each(target: &Target, all: bool) -> Result<Vec<MemberHealth>, Failure> {
     }
 }
 
-/// One node asked directly. Only what says something of its health is its state; the rest is the caller's error.
+/// Converts one node's response. Only unavailability is a health state; any other error fails the command.
 fn member(
     address: &str,
     status: Result<kritaclient::v1::NodeStatusReply, Error>,
@@ -94,7 +98,7 @@ mod tests {
     use kritaclient::ErrorCode;
 
     #[test]
-    fn who_is_down_makes_nobody_else_ill() {
+    fn down_member_does_not_make_its_peers_unhealthy() {
         let peer = |number: u32| kritaclient::v1::PeerStatus {
             node_number: number,
             node_id: format!("n{number}"),
@@ -108,26 +112,30 @@ mod tests {
             peers: vec![peer(2), peer(3)],
             ..Default::default()
         };
-        let mut well = MemberHealth { node_number: 1, ..member("h:1", Ok(status)).unwrap() };
+        let mut healthy = MemberHealth { node_number: 1, ..member("h:1", Ok(status)).unwrap() };
         let gone = |number| MemberHealth {
             node_number: number,
             ..member("h", Err(Error::new(ErrorCode::Unavailable, "no route"))).unwrap()
         };
-        settle(&mut well, &[gone(3)]);
-        assert_eq!(well.status.as_ref().unwrap().problems, problems[..1], "n2 answers us: the way is broken");
-        assert!(!print::is_healthy(&well));
-        settle(&mut well, &[gone(2), gone(3)]);
-        assert!(print::is_healthy(&well));
+        drop_problems_about(&mut healthy, &[gone(3)]);
+        assert_eq!(
+            healthy.status.as_ref().unwrap().problems,
+            problems[..1],
+            "n2 is up, so the link is broken"
+        );
+        assert!(!print::is_healthy(&healthy));
+        drop_problems_about(&mut healthy, &[gone(2), gone(3)]);
+        assert!(print::is_healthy(&healthy));
     }
 
     #[test]
-    fn a_refused_token_is_no_statement_about_health() {
+    fn rejected_token_is_not_a_health_problem() {
         let denied = Error::new(ErrorCode::Unauthenticated, "who are you");
         assert!(matches!(member("a", Err(denied.clone())), Err(Failure::Krita(Error::Denied(_)))));
         let gone = member("a", Err(Error::new(ErrorCode::Unavailable, "no route"))).unwrap();
         assert!(!print::is_healthy(&gone));
-        assert!(matches!(judge(std::slice::from_ref(&gone)), Err(Failure::Unhealthy)));
+        assert!(matches!(require_healthy(std::slice::from_ref(&gone)), Err(Failure::Unhealthy)));
         let refusing = MemberHealth { status: Err(denied), ..gone.clone() };
-        assert!(matches!(judge(&[gone, refusing]), Err(Failure::Krita(Error::Denied(_)))));
+        assert!(matches!(require_healthy(&[gone, refusing]), Err(Failure::Krita(Error::Denied(_)))));
     }
 }

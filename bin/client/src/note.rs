@@ -1,10 +1,9 @@
-//! What is said beside a result, on stderr.
+//! Prints notes and warnings to stderr.
 
 use std::fmt::Display;
 use std::io::{self, Write};
 
-/// Writes a line to stderr. Where that is closed or full the line is lost and nothing else, whereas `eprintln!` would
-/// end the command in the middle of its work.
+/// Writes a line to stderr. A write error is ignored, whereas `eprintln!` would panic in the middle of a command.
 pub fn say(line: impl Display) {
-    let _unheard = writeln!(io::stderr(), "{line}");
+    let _ignored = writeln!(io::stderr(), "{line}");
 }

@@ -1,4 +1,4 @@
-//! How each result looks: keys, values, versions, and how members are.
+//! Formats specific results: keys, values, versions and the health of members.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -24,7 +24,7 @@ impl ValueForm {
     }
 }
 
-/// A value that was put.
+/// Prints the version of a write.
 ///
 /// # Errors
 /// It cannot be written.
@@ -52,7 +52,7 @@ pub fn added(print: &mut Printer<'_>, added: Added) -> io::Result<()> {
     }
 }
 
-/// A key that was removed, or was absent already.
+/// Prints the result of a delete.
 ///
 /// # Errors
 /// It cannot be written.
@@ -70,7 +70,7 @@ pub fn deleted(print: &mut Printer<'_>, deleted: Deleted) -> io::Result<()> {
     print.result(text, || json!({ "existed": deleted.existed, "version": deleted.version }))
 }
 
-/// What a write would have done.
+/// Prints what a write would do, for a dry run.
 ///
 /// # Errors
 /// It cannot be written.
@@ -82,7 +82,7 @@ pub fn would(print: &mut Printer<'_>, what: &str, current_version: u64) -> io::R
     print.result(text, || json!({ "dry_run": true, "would": what, "current_version": current_version }))
 }
 
-/// A value that was read.
+/// Prints a value that was read.
 ///
 /// # Errors
 /// It cannot be written.
@@ -184,12 +184,12 @@ fn time_left(deadline: Deadline) -> String {
     humantime::format_duration(shown).to_string()
 }
 
-/// Bytes as they are; on a terminal without what would steer it.
+/// Writes bytes unchanged, or with control characters escaped on a terminal.
 pub(crate) fn bytes(out: &mut dyn Write, bytes: &[u8], style: Style) -> io::Result<()> {
     if !style.is_terminal() {
         return out.write_all(bytes);
     }
-    // Line feeds and tabs are text.
+    // Line feeds and tabs are not escaped.
     for (number, line) in bytes.split(|byte| *byte == b'\n').enumerate() {
         if number > 0 {
             out.write_all(b"\n")?;
@@ -212,12 +212,12 @@ pub fn is_healthy(member: &MemberHealth) -> bool {
         .is_ok_and(|status| kritaclient::condition::is_serving(status) && status.problems.is_empty())
 }
 
-/// Whether a member refused to say how it is, which says nothing of its health.
+/// Whether a member rejected the token or the client's configuration. That says nothing about its health.
 pub fn is_refusal(error: &Error) -> bool {
     matches!(error, Error::Denied(_) | Error::Configuration(_))
 }
 
-/// How the members are, one each.
+/// Prints the health of each member.
 ///
 /// # Errors
 /// It cannot be written.
@@ -229,14 +229,14 @@ pub fn health(print: &mut Printer<'_>, members: &[MemberHealth]) -> io::Result<(
     )
 }
 
-/// How all the members are, as a value.
+/// The health of all members, as JSON.
 pub(crate) fn health_value(members: &[MemberHealth]) -> Value {
     let healthy = members.iter().all(is_healthy);
     let members: Vec<_> = members.iter().map(member_value).collect();
     json!({ "healthy": healthy, "members": members })
 }
 
-/// How a member is, as a line and one for each of its problems.
+/// Writes a member's health as one line, and one more for each problem.
 ///
 /// # Errors
 /// It cannot be written.
@@ -312,7 +312,7 @@ fn storage_value(storage: &v1::StorageStatus) -> Value {
     })
 }
 
-/// The bytes that a node's disk has free, if it knows.
+/// The free space on a node's disk, if the node knows it.
 pub(crate) fn free_bytes(storage: &v1::StorageStatus) -> Option<u64> {
     Some(storage.free_bytes).filter(|bytes| *bytes != u64::MAX)
 }
@@ -410,12 +410,12 @@ mod tests {
             shards_with_leader: 64,
             ..Default::default()
         };
-        let well = member(Ok(serving.clone()));
+        let healthy = member(Ok(serving.clone()));
         let headless = member(Ok(v1::NodeStatusReply { shards_with_leader: 63, ..serving.clone() }));
         let forming = member(Ok(v1::NodeStatusReply { state: "forming".to_owned(), ..serving }));
         let gone = member(Err(Error::new(ErrorCode::Unavailable, "no route")));
-        assert_eq!([&well, &headless, &forming, &gone].map(is_healthy), [true, false, false, false]);
-        let text = printed(Output::Text, |print| health(print, &[well, gone.clone()]));
+        assert_eq!([&healthy, &headless, &forming, &gone].map(is_healthy), [true, false, false, false]);
+        let text = printed(Output::Text, |print| health(print, &[healthy, gone.clone()]));
         assert_eq!(
             String::from_utf8(text).unwrap(),
             "node1  a:1  healthy  serving  leads 20 of 64 shards, 64 with a leader\n\

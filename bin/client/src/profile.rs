@@ -1,9 +1,9 @@
-//! Profiles: folders as `init` and the demo lay them out, from which everything is taken that was not typed.
+//! Profiles: directories that `kritad init` or the demo created, which supply the default connection options.
 //!
-//! The client library finds and reads them; here is how the commands tell what is wrong with them.
+//! The client library finds and reads them. This module converts its errors to failures.
 //!
-//! A profile is named by its folder, or by a name for `~/.config/krita/profiles/<name>`, or is `demo`. Without a name
-//! the current folder is one, or what the demo left in it.
+//! `--profile` takes a directory, a name in `~/.config/krita/profiles`, or `demo`. The default is the current
+//! directory, or the demo's directory in it.
 
 use std::path::{Path, PathBuf};
 
@@ -13,10 +13,10 @@ use kritaclient::profile::folder_of;
 
 use crate::failure::Failure;
 
-/// What stands in the folder that `--profile` names, or in the current one.
+/// Reads the named profile, or the one in `here`.
 ///
 /// # Errors
-/// There is no such profile, or a file of it cannot be read.
+/// The profile does not exist, or one of its files is unreadable.
 pub fn find(name: Option<&str>, here: &Path) -> Result<Profile, Failure> {
     let folder = match name {
         None => here.to_owned(),
@@ -25,7 +25,7 @@ pub fn find(name: Option<&str>, here: &Path) -> Result<Profile, Failure> {
     if let Some(path) = NodeFile::find(&folder) {
         NodeFile::read(&path).map_err(Failure::Refused)?;
     }
-    Profile::of_folder(&folder).map_err(Failure::before_asking)
+    Profile::of_folder(&folder).map_err(Failure::of_setup)
 }
 
 /// The krita.yaml of the profile that is named, or of `here`; `None` if it has none.
@@ -52,7 +52,7 @@ mod tests {
         "cluster_name: \"c\"\nport: 9001\npeers:\n  - address: \"a:1\"\n  - address: \"b:2\"\n";
 
     #[test]
-    fn what_init_and_the_demo_write_is_a_profile() {
+    fn directories_of_init_and_demo_are_profiles() {
         let here = std::env::temp_dir().join(format!("krita-cli-profile-{}", std::process::id()));
         let demo = here.join(DEMO_FOLDER);
         fs::create_dir_all(demo.join("node1")).unwrap();

@@ -1,15 +1,15 @@
-//! How far a long command is: a line on stderr that changes, if that is a terminal, else nothing.
+//! Shows a progress bar on stderr, if that is a terminal.
 
 use std::io::IsTerminal;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
-/// Tells of progress while it lives.
+/// A progress bar. Dropping it clears the line.
 pub struct Progress(ProgressBar);
 
 impl Progress {
-    /// Of something whose end is known, counted in bytes.
+    /// A bar for a known number of bytes.
     pub fn of_bytes(what: &'static str, total: u64) -> Self {
         Self::new(
             ProgressBar::new(total),
@@ -18,7 +18,7 @@ impl Progress {
         )
     }
 
-    /// Of keys whose number is known.
+    /// A bar for a known number of keys.
     pub fn of_keys(what: &'static str, total: u64) -> Self {
         Self::new(
             ProgressBar::new(total),
@@ -27,17 +27,17 @@ impl Progress {
         )
     }
 
-    /// Of shards whose number is known.
+    /// A bar for a known number of shards.
     pub fn of_shards(what: &'static str, total: u64) -> Self {
         Self::new(ProgressBar::new(total), "{msg}  {bar:30}  {pos} of {len} shards", what)
     }
 
-    /// Of work whose progress is an estimate from 0 to 1,000; see [`Progress::describe`].
+    /// A bar for an estimate from 0 to 1,000; see [`Progress::describe`].
     pub fn of_per_mille(what: &'static str) -> Self {
         Self::new(ProgressBar::new(1_000), "{msg}  {bar:30}  {percent} %  {prefix}", what)
     }
 
-    /// Of keys whose number is not known.
+    /// A counter for an unknown number of keys.
     pub fn of_unknown(what: &'static str) -> Self {
         Self::new(ProgressBar::no_length(), "{msg}  {human_pos} keys  {per_sec}", what)
     }
@@ -57,7 +57,7 @@ impl Progress {
         self.0.set_prefix(details);
     }
 
-    /// It is this far.
+    /// Sets the current position.
     pub fn at(&self, position: u64) {
         self.0.set_position(position);
     }

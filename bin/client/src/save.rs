@@ -1,5 +1,5 @@
-//! Writes small files that must be there whole, such as certificates and keys: flushed before anybody relies on them,
-//! and secrets for their owner alone.
+//! Writes small files, such as certificates and keys, durably and without leaving partial files. Secrets are readable
+//! only by their owner.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 /// Who may read a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Secrecy {
-    /// Everybody.
+    /// All users.
     Public,
-    /// Its owner.
+    /// Only its owner.
     Secret,
 }
 
@@ -21,23 +21,23 @@ pub enum Secrecy {
 pub fn create(path: &Path, text: &str, secrecy: Secrecy) -> io::Result<()> {
     let mut options = OpenOptions::new();
     options.write(true).create_new(true);
-    for_whom(&mut options, secrecy);
+    set_mode(&mut options, secrecy);
     let mut file = options.open(path)?;
     let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
     if written.is_err() {
-        // The first error counts.
+        // A failure to clean up must not hide the first error.
         let _ = fs::remove_file(path);
     }
     written
 }
 
-/// Puts a file in the place of one that may exist: whoever reads it finds the old text or the new one, also after a
-/// crash. It keeps its owner, who may be another user's node.
+/// Creates or replaces a file atomically: a reader finds the old text or the new one, even after a crash. The owner is
+/// preserved, because the node may run as another user.
 ///
 /// # Errors
-/// It cannot be written; the old one is there still.
+/// The file cannot be written, in which case the old one is intact, or its directory cannot be synced.
 pub fn replace(path: &Path, text: &str, secrecy: Secrecy) -> io::Result<()> {
-    // Where a symbolic link leads is the file.
+    // Replace the target of a symbolic link, not the link.
     let path = match path.canonicalize() {
         Ok(path) => path,
         Err(error) if error.kind() == io::ErrorKind::NotFound => path.to_owned(),
@@ -46,7 +46,7 @@ pub fn replace(path: &Path, text: &str, secrecy: Secrecy) -> io::Result<()> {
     let mut next = path.clone().into_os_string();
     next.push(".new");
     let next = PathBuf::from(next);
-    // One that was left behind is nobody's.
+    // Remove a temporary file that an interrupted run left behind.
     match fs::remove_file(&next) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         Ok(()) | Err(_) => {}
@@ -54,7 +54,7 @@ pub fn replace(path: &Path, text: &str, secrecy: Secrecy) -> io::Result<()> {
     create(&next, text, secrecy)?;
     let moved = keep_owner(&path, &next).and_then(|()| fs::rename(&next, &path));
     if moved.is_err() {
-        // The first error counts.
+        // A failure to clean up must not hide the first error.
         let _ = fs::remove_file(&next);
         return moved;
     }
@@ -62,7 +62,7 @@ pub fn replace(path: &Path, text: &str, secrecy: Secrecy) -> io::Result<()> {
 }
 
 #[cfg(unix)]
-fn for_whom(options: &mut OpenOptions, secrecy: Secrecy) {
+fn set_mode(options: &mut OpenOptions, secrecy: Secrecy) {
     use std::os::unix::fs::OpenOptionsExt;
     options.mode(match secrecy {
         Secrecy::Public => 0o644,
@@ -71,7 +71,7 @@ fn for_whom(options: &mut OpenOptions, secrecy: Secrecy) {
 }
 
 #[cfg(not(unix))]
-fn for_whom(_options: &mut OpenOptions, _secrecy: Secrecy) {}
+fn set_mode(_options: &mut OpenOptions, _secrecy: Secrecy) {}
 
 #[cfg(unix)]
 fn keep_owner(old: &Path, new: &Path) -> io::Result<()> {
@@ -86,7 +86,7 @@ fn keep_owner(_old: &Path, _new: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// A name counts after a crash only once its folder is flushed.
+/// Syncs the directory that contains `path`, which makes a new or renamed file survive a crash.
 #[cfg(unix)]
 pub(crate) fn flush_folder(path: &Path) -> io::Result<()> {
     path.parent().map_or(Ok(()), |folder| {
@@ -106,7 +106,7 @@ mod tests {
     use std::os::unix::fs::{PermissionsExt, symlink};
 
     #[test]
-    fn a_file_is_replaced_whole_and_keeps_its_place() {
+    fn replace_follows_symlinks_and_sets_the_mode() {
         let folder = std::env::temp_dir().join(format!("krita-cli-save-{}", std::process::id()));
         fs::create_dir_all(folder.join("real")).unwrap();
         let (real, link) = (folder.join("real/node.key"), folder.join("node.key"));

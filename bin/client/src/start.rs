@@ -1,4 +1,4 @@
-//! How the commands begin and end: the same for all of them.
+//! The `main` function that the programs share: parses the command line, runs the command, and exits.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, BufWriter, Write};
@@ -12,32 +12,32 @@ use crate::failure::{Failure, finish};
 use crate::output::{Output, Printer, Style};
 use crate::{paths, suggestions};
 
-/// Bytes of output that are held before they are written.
+/// The size of the buffer for stdout.
 const OUT_BYTES: usize = 64 * 1024;
 
-/// Parses the command line, does it, and ends the process with what came of it. `version` answers `--version`.
+/// Parses the command line, runs the command, and exits with its exit code. `version` is the output of `--version`.
 ///
-/// Results go to stdout, messages to stderr. A wrong usage ends here, with exit code 2.
+/// Results go to stdout, and messages to stderr. A usage error exits with code 2.
 pub fn main<A: Parser>(
     name: &str,
     version: &'static str,
     output: fn(&A) -> Output,
     run: fn(&A, &mut Printer<'_>) -> Result<(), Failure>,
 ) -> ! {
-    finish(name, do_it(&parse(version), output, run))
+    finish(name, execute(&parse(version), output, run))
 }
 
-/// The same with a command line from elsewhere, its name first: the Python package brings `kritaclient` so.
+/// Like [`main`], with an explicit command line that starts with the program's name. The Python package uses this.
 pub fn main_from<A: Parser>(
     words: impl IntoIterator<Item = OsString>,
     name: &str,
     output: fn(&A) -> Output,
     run: fn(&A, &mut Printer<'_>) -> Result<(), Failure>,
 ) -> ! {
-    finish(name, do_it(&parse_from(A::command(), words), output, run))
+    finish(name, execute(&parse_from(A::command(), words), output, run))
 }
 
-fn do_it<A: Parser>(
+fn execute<A: Parser>(
     arguments: &A,
     output: fn(&A) -> Output,
     run: fn(&A, &mut Printer<'_>) -> Result<(), Failure>,
@@ -48,20 +48,20 @@ fn do_it<A: Parser>(
     let mut out = BufWriter::with_capacity(OUT_BYTES, stdout);
     let mut print = Printer::new(&mut out, output(arguments), style);
     let result = run(arguments, &mut print);
-    // What was printed before a failure is still true.
+    // Flush after a failure too: the results printed before it are valid.
     let result = result.and(print.flush().map_err(Failure::from));
     result.and(out.flush().map_err(Failure::from))
 }
 
-/// Parses the command line of a program; `version` answers `--version`. Variables that are set and say nothing count as
-/// not set, but for an empty token.
+/// Parses a program's command line. `version` is the output of `--version`. Blank environment variables count as unset,
+/// except `KRITA_TOKEN`.
 pub fn parse<A: Parser>(version: &'static str) -> A {
     parse_from(A::command().version(version), std::env::args_os())
 }
 
 fn parse_from<A: Parser>(command: Command, words: impl IntoIterator<Item = OsString>) -> A {
     let mut matches =
-        try_matches(&mut without_idle_variables(command), words).unwrap_or_else(|error| error.exit());
+        try_matches(&mut without_unset_variables(command), words).unwrap_or_else(|error| error.exit());
     A::from_arg_matches_mut(&mut matches).unwrap_or_else(|error| error.format(&mut A::command()).exit())
 }
 
@@ -81,31 +81,31 @@ pub fn try_matches(
     Ok(matches)
 }
 
-fn without_idle_variables(command: Command) -> Command {
-    let is_idle = |name: &OsStr| {
+fn without_unset_variables(command: Command) -> Command {
+    let is_unset = |name: &OsStr| {
         let text = std::env::var_os(name);
-        text.is_some_and(|text| says_nothing(&name.to_string_lossy(), &text.to_string_lossy()))
+        text.is_some_and(|text| counts_as_unset(&name.to_string_lossy(), &text.to_string_lossy()))
     };
-    let command = command.mut_args(|argument| match argument.get_env().is_some_and(is_idle) {
+    let command = command.mut_args(|argument| match argument.get_env().is_some_and(is_unset) {
         true => argument.env(Resettable::Reset),
         false => argument,
     });
-    command.mut_subcommands(without_idle_variables)
+    command.mut_subcommands(without_unset_variables)
 }
 
-/// Whether a variable counts as not set. An empty token is known to be none: else the profile's own would be sent, with
-/// `--insecure` for everybody to read.
-fn says_nothing(name: &str, text: &str) -> bool {
+/// Whether a variable counts as unset. An empty `KRITA_TOKEN` means no token. Otherwise the profile's token would be
+/// sent, in plain text with `--insecure`.
+fn counts_as_unset(name: &str, text: &str) -> bool {
     name != "KRITA_TOKEN" && meant(name, text).is_none()
 }
 
-/// What `RUST_LOG` asks for goes to stderr, coloured only on a terminal.
+/// Logs to stderr as `RUST_LOG` specifies, in colour only on a terminal.
 fn log_to_stderr() {
     tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::from_default_env())
         .with_ansi(Style::of(&io::stderr()).has_colour())
         .with_writer(io::stderr)
-        // It would say on stderr, too, that stderr cannot be written, and end the command by that.
+        // Otherwise a failed write to stderr would be reported on stderr, which panics.
         .log_internal_errors(false)
         .init();
 }
@@ -115,14 +115,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_variable_says_nothing_unless_it_is_the_token() {
+    fn blank_variable_counts_as_unset_except_the_token() {
         for (name, text, expected) in [
             ("KRITA_HOST", " ", true),
             ("KRITA_HOST", "node1", false),
             ("KRITA_PORT", "tcp://10.0.0.7:8080", true),
             ("KRITA_TOKEN", "", false),
         ] {
-            assert_eq!(says_nothing(name, text), expected, "{name}={text}");
+            assert_eq!(counts_as_unset(name, text), expected, "{name}={text}");
         }
     }
 }

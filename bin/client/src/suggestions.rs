@@ -98,7 +98,8 @@ fn retain_misspellings(error: &mut Error, kind: ContextKind, typed: &str) {
     }
 }
 
-/// Whether `typed` is `name` cut short, or with a slip. Another first letter usually makes another word, as in `sadd`.
+/// Whether `typed` is a prefix of `name`, or a typo of it. A different first letter usually means another word, as in
+/// `sadd`.
 fn is_misspelling(typed: &str, name: &str) -> bool {
     let slips_max = if typed.len() < 7 { 1 } else { 2 };
     name.starts_with(typed)

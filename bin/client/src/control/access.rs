@@ -1,4 +1,4 @@
-//! `kritactl role` and `kritactl token`: who may do what.
+//! `kritactl role` and `kritactl token`: manage roles, tokens and their permissions.
 
 use std::io::Write;
 use std::time::{Duration, SystemTime};
@@ -10,14 +10,14 @@ use kritaclient::v1::cluster_change::Change;
 use kritaclient::{TokenRights, v1};
 use serde_json::{Map, Value, json};
 
-use super::changes::begun;
+use super::changes::submit_change;
 use crate::confirm;
 use crate::connection::Target;
 use crate::failure::Failure;
 use crate::note;
 use crate::output::{Output, Printer, insert_bytes, shown};
 
-const RIGHTS: &str = "\
+const GRANT_HELP: &str = "\
 A permission applies to the keys with a given prefix; an empty prefix (--read=) means all keys. admin includes read and
 write, and allows managing roles and tokens within that prefix. admin on all keys also allows changing the cluster.";
 
@@ -25,15 +25,16 @@ write, and allows managing roles and tokens within that prefix. admin on all key
 #[derive(Subcommand, Debug)]
 pub enum Role {
     /// Create a role: a named set of permissions that tokens can share.
-    #[command(after_help = format!("{RIGHTS}\n\nExamples:\n  kritactl role create shop --read item/ --write order/\n  \
+    #[command(after_help = format!("{GRANT_HELP}\n\nExamples:\n  \
+                                    kritactl role create shop --read item/ --write order/\n  \
                                     kritactl role create dashboards --monitor"))]
     Create(RoleArguments),
     /// Add permissions to a role. The change takes effect within seconds.
-    #[command(after_help = RIGHTS)]
+    #[command(after_help = GRANT_HELP)]
     Grant(RoleArguments),
     /// Remove permissions from a role. The change takes effect within seconds.
-    #[command(after_help = format!("{RIGHTS}\n\nFails without a change if another grant of the role would still allow \
-                                    the access: one with a shorter or longer prefix, or admin."))]
+    #[command(after_help = format!("{GRANT_HELP}\n\nFails without a change if another grant of the role would still \
+                                    allow the access: one with a shorter or longer prefix, or admin."))]
     Revoke(RoleArguments),
     /// List the roles.
     List,
@@ -59,13 +60,13 @@ pub struct RoleArguments {
     pub name: String,
     /// The permissions.
     #[command(flatten)]
-    pub rights: RightArguments,
+    pub rights: PermissionArguments,
 }
 
 /// Permissions; at least one is required.
 #[derive(Args, Debug)]
 #[group(id = "rights", required = true, multiple = true)]
-pub struct RightArguments {
+pub struct PermissionArguments {
     /// Permission to read and list keys with this prefix.
     #[arg(long, value_name = "PREFIX")]
     pub read: Vec<String>,
@@ -84,7 +85,7 @@ pub struct RightArguments {
 #[derive(Subcommand, Debug)]
 pub enum Token {
     /// Create a token and print its secret. The secret is shown only once.
-    #[command(after_help = format!("{RIGHTS}\n\nExamples:\n  \
+    #[command(after_help = format!("{GRANT_HELP}\n\nExamples:\n  \
                                     kritactl token create till --role shop --expires 90d > till.token\n  \
                                     kritactl token create backup --read= --monitor"))]
     Create(TokenArguments),
@@ -136,7 +137,7 @@ pub struct TokenArguments {
     pub expires: Option<Duration>,
 }
 
-/// Grants by name of right and prefix.
+/// Converts the permission flags to grants.
 fn grants(read: &[String], write: &[String], admin: &[String], monitor: bool) -> Vec<v1::MetaGrant> {
     let named = [("read", read), ("write", write), ("admin", admin)];
     let of_keys =
@@ -144,27 +145,30 @@ fn grants(read: &[String], write: &[String], admin: &[String], monitor: bool) ->
     let all = of_keys.chain(monitor.then_some(("monitor", "")));
     all.map(|(name, prefix)| v1::MetaGrant {
         key_prefix: prefix.to_owned().into(),
-        rights: right_named(name).expect("a right of the table"),
+        rights: right_named(name).expect("these permission names exist"),
     })
     .collect()
 }
 
 impl RoleArguments {
     fn to_wire(&self) -> v1::ClusterRole {
-        let RightArguments { read, write, admin, monitor } = &self.rights;
+        let PermissionArguments { read, write, admin, monitor } = &self.rights;
         v1::ClusterRole { name: self.name.clone(), grants: grants(read, write, admin, *monitor) }
     }
 }
 
-/// Does what was typed behind `kritactl role`.
+/// Runs a `kritactl role` command.
 pub(super) fn role(target: &Target, command: &Role, print: &mut Printer<'_>) -> Result<(), Failure> {
     let client = target.client()?;
     match command {
-        Role::Create(role) => {
-            begun(client, Change::CreateRole(role.to_wire()), &format!("create role {}", role.name), print)
-        }
+        Role::Create(role) => submit_change(
+            client,
+            Change::CreateRole(role.to_wire()),
+            &format!("create role {}", role.name),
+            print,
+        ),
         Role::Grant(role) => {
-            begun(client, Change::Grant(role.to_wire()), &format!("change role {}", role.name), print)
+            submit_change(client, Change::Grant(role.to_wire()), &format!("change role {}", role.name), print)
         }
         Role::Revoke(role) => {
             let role = role.to_wire();
@@ -212,12 +216,12 @@ pub(super) fn role(target: &Target, command: &Role, print: &mut Printer<'_>) -> 
             if !yes {
                 confirm::confirm(&format!("delete role {name}"))?;
             }
-            begun(client, Change::DeleteRole(name.clone()), &format!("delete role {name}"), print)
+            submit_change(client, Change::DeleteRole(name.clone()), &format!("delete role {name}"), print)
         }
     }
 }
 
-/// Does what was typed behind `kritactl token`.
+/// Runs a `kritactl token` command.
 pub(super) fn token(target: &Target, command: &Token, print: &mut Printer<'_>) -> Result<(), Failure> {
     let client = target.client()?;
     match command {
@@ -232,9 +236,9 @@ pub(super) fn token(target: &Target, command: &Token, print: &mut Printer<'_>) -
                 monitor: *monitor,
                 lifetime: *expires,
             };
-            tell_secret(name, &client.create_token(name, rights)?, print)
+            print_secret(name, &client.create_token(name, rights)?, print)
         }
-        Token::Rotate { name, keep } => tell_secret(name, &client.rotate_token(name, *keep)?, print),
+        Token::Rotate { name, keep } => print_secret(name, &client.rotate_token(name, *keep)?, print),
         Token::List => {
             let state = client.read_cluster(true)?;
             for token in &state.tokens {
@@ -250,13 +254,13 @@ pub(super) fn token(target: &Target, command: &Token, print: &mut Printer<'_>) -
             if !yes {
                 confirm::confirm(&format!("revoke token {name}"))?;
             }
-            begun(client, Change::RevokeToken(name.clone()), &format!("revoke token {name}"), print)
+            submit_change(client, Change::RevokeToken(name.clone()), &format!("revoke token {name}"), print)
         }
     }
 }
 
-/// The secret alone goes to stdout, so that it can go into a file.
-fn tell_secret(name: &str, secret: &str, print: &mut Printer<'_>) -> Result<(), Failure> {
+/// Prints only the secret to stdout, so that it can be redirected to a file.
+fn print_secret(name: &str, secret: &str, print: &mut Printer<'_>) -> Result<(), Failure> {
     print.result(|out| writeln!(out, "{secret}"), || json!({ "token": name, "secret": secret }))?;
     if print.output() == Output::Text {
         note::say(format_args!("this is the secret of token {name}; it is not shown again"));
@@ -272,7 +276,7 @@ pub(super) fn end_list(is_empty: bool, none: &str, print: &mut Printer<'_>) -> R
     Ok(())
 }
 
-/// Grants in words.
+/// Formats grants for text output.
 fn granted(grants: &[v1::MetaGrant]) -> String {
     let grant = |grant: &v1::MetaGrant| {
         let rights = rights_names(grant.rights).join(" and ");
@@ -295,12 +299,12 @@ fn grants_value(grants: &[v1::MetaGrant]) -> Value {
     grants.iter().map(grant).collect()
 }
 
-/// A moment as people read it; `None`: there was none, or there will be none.
-fn moment(milliseconds: u64) -> Option<String> {
-    let moment = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(milliseconds));
-    // Years beyond 9999 have no such form.
+/// Formats a time in milliseconds since 1970 as RFC 3339. Returns `None` for 0, which means never.
+fn format_time(milliseconds: u64) -> Option<String> {
+    let time = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(milliseconds));
+    // RFC 3339 cannot represent years beyond 9999.
     let has_form = (1..253_402_300_800_000).contains(&milliseconds);
-    moment.filter(|_| has_form).map(|moment| humantime::format_rfc3339_seconds(moment).to_string())
+    time.filter(|_| has_form).map(|time| humantime::format_rfc3339_seconds(time).to_string())
 }
 
 fn token_text(out: &mut dyn Write, token: &v1::MetaToken) -> std::io::Result<()> {
@@ -311,11 +315,11 @@ fn token_text(out: &mut dyn Write, token: &v1::MetaToken) -> std::io::Result<()>
     if !token.grants.is_empty() {
         write!(out, "  {}", granted(&token.grants))?;
     }
-    match moment(token.expires_ms) {
+    match format_time(token.expires_ms) {
         Some(end) => write!(out, "  expires {end}")?,
         None => write!(out, "  does not expire")?,
     }
-    match moment(token.last_used_ms) {
+    match format_time(token.last_used_ms) {
         Some(last) => writeln!(out, "  last used {last}"),
         None => writeln!(out, "  not used yet"),
     }
@@ -326,9 +330,9 @@ fn token_value(token: &v1::MetaToken) -> Value {
         "token": token.name,
         "roles": token.roles,
         "grants": grants_value(&token.grants),
-        "created": moment(token.created_ms),
-        "expires": moment(token.expires_ms),
-        "last_used": moment(token.last_used_ms),
+        "created": format_time(token.created_ms),
+        "expires": format_time(token.expires_ms),
+        "last_used": format_time(token.last_used_ms),
     })
 }
 
@@ -337,7 +341,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn grants_read_as_they_were_typed() {
+    fn grants_are_formatted_as_text_and_json() {
         let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<String>>();
         let typed = grants(&texts(&["item/", ""]), &texts(&["order/"]), &[], true);
         assert_eq!(granted(&typed), "read item/, read all keys, write order/, monitor");
@@ -345,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_says_when_it_ends_and_was_used() {
+    fn token_text_shows_expiry_and_last_use() {
         let token = v1::MetaToken {
             name: "till".into(),
             roles: vec!["shop".into()],
@@ -353,9 +357,9 @@ mod tests {
             ..Default::default()
         };
         let mut out = Vec::new();
-        token_text(&mut out, &token).expect("memory takes it");
+        token_text(&mut out, &token).expect("writing to a vector succeeds");
         let text = String::from_utf8(out).expect("text");
         assert_eq!(text, "till  roles shop  expires 2027-01-15T08:00:00Z  not used yet\n");
-        assert_eq!(moment(u64::MAX), None);
+        assert_eq!(format_time(u64::MAX), None);
     }
 }

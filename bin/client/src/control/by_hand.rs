@@ -1,5 +1,4 @@
-//! `kritactl cluster create|status|destroy` and `kritactl node join`: a cluster's beginning and end by hand, and a
-//! look at all of it.
+//! `kritactl cluster create|status|destroy` and `kritactl node join`: form, extend, summarize and erase a cluster.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -16,20 +15,20 @@ use crate::connection::Target;
 use crate::failure::Failure;
 use crate::output::Printer;
 
-/// How long fresh nodes may take until they serve.
-const SERVES_WITHIN: Duration = Duration::from_secs(60);
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+/// How long to wait for new nodes to start serving.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 fn addresses(nodes: &[String]) -> v1::NodeAddresses {
     v1::NodeAddresses { addresses: nodes.to_vec() }
 }
 
-/// Has these nodes form a cluster, and waits until they serve.
+/// Forms a cluster from these nodes, and waits until they serve.
 pub(super) fn create(target: &Target, nodes: &[String], print: &mut Printer<'_>) -> Result<(), Failure> {
     let mut options = target.options()?;
     options.nodes = nodes.to_vec();
     let client = Client::connect(options)?;
-    // Nobody is told anything before all have been heard.
+    // Check that every node is reachable before sending the command to any.
     for node in nodes {
         client.node_status(node)?;
     }
@@ -45,7 +44,7 @@ pub(super) fn create(target: &Target, nodes: &[String], print: &mut Printer<'_>)
     Ok(())
 }
 
-/// Has the named node join a cluster, and waits until it serves.
+/// Adds the node at `--host` to a cluster, and waits until it serves.
 pub(super) fn join(target: &Target, members: &[String], print: &mut Printer<'_>) -> Result<(), Failure> {
     let (client, node) = (target.client()?, target.address());
     client.order_node(&node, Order::Join(addresses(members)))?;
@@ -66,22 +65,22 @@ fn await_service(client: &Client, nodes: &[String]) -> Result<(), Failure> {
                 Ok(status) => status.state,
                 Err(error) => error.to_string(),
             };
-            if began.elapsed() > SERVES_WITHIN {
+            if began.elapsed() > STARTUP_TIMEOUT {
                 return Err(Failure::Refused(format!(
                     "timed out waiting for {node} to start serving: {state}"
                 )));
             }
-            std::thread::sleep(LOOK_INTERVAL);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
     Ok(())
 }
 
-/// Tells of the cluster as a whole.
+/// Prints a summary of the cluster.
 pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
     let client = target.client()?;
     let map = super::inventory::map(client)?;
-    let thin = Survey::take(client)?.under_replicated();
+    let under_replicated = Survey::take(client)?.under_replicated();
     let state = client.read_cluster(true);
     let without_leader = map.places().filter(|place| place.leader_node == 0).count();
     let mut members: BTreeMap<&str, u32> = BTreeMap::new();
@@ -109,13 +108,13 @@ pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result<(), Fai
                 )?,
             }
             writeln!(out, "shards: {shards}, {without_leader} without a leader; map of epoch {}", map.epoch)?;
-            writeln!(out, "{thin} shards with too few copies")
+            writeln!(out, "{under_replicated} shards with too few copies")
         },
         || {
             json!({
                 "cluster_name": map.cluster_name, "cluster_id": id, "members": members, "jobs": jobs,
                 "feature_version": feature, "shards": shards, "shards_without_leader": without_leader,
-                "shards_under_replicated": thin, "epoch": map.epoch,
+                "shards_under_replicated": under_replicated, "epoch": map.epoch,
             })
         },
     )?;
@@ -134,7 +133,7 @@ fn member_state(member: &v1::MetaMember) -> &'static str {
     }
 }
 
-/// Has every member erase itself.
+/// Commands every member to erase its data.
 pub(super) fn destroy(
     target: &Target,
     name: Option<&str>,
@@ -161,13 +160,13 @@ pub(super) fn destroy(
     for member in &map.members {
         let address = &member.address;
         let outcome = if dry_run { Ok(()) } else { client.order_node(address, Order::Erase(erase.clone())) };
-        let told = match &outcome {
+        let result_text = match &outcome {
             Ok(()) if dry_run => "would erase itself".to_owned(),
             Ok(()) => "erases itself".to_owned(),
             Err(error) => format!("did not confirm the erase request: {error}"),
         };
         print.item(
-            |out| writeln!(out, "{} at {address} {told}", member.node_id),
+            |out| writeln!(out, "{} at {address} {result_text}", member.node_id),
             || json!({ "node_id": member.node_id, "address": address, "done": outcome.is_ok() && !dry_run }),
         )?;
         failed = failed.or(outcome.err());

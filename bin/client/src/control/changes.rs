@@ -1,5 +1,5 @@
-//! `kritactl node drain` and the like: what changes who is where. The leader of shard 0 carries it out; what takes time
-//! is a job, which `kritactl job` follows.
+//! Commands that change membership, placement or settings, such as `kritactl node drain`. The leader of shard 0 applies
+//! each change. A long one becomes a job, which `kritactl job` shows.
 
 use kritaclient::admin::{SETTINGS, SettingRow, find_member, member_name, node_of_replica};
 use kritaclient::blocking::Client;
@@ -16,12 +16,12 @@ use crate::failure::Failure;
 use crate::note;
 use crate::output::Printer;
 
-/// How a node is emptied.
+/// What happens to a node after its replicas have moved away.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Emptying {
     /// It stays a member.
     Drain,
-    /// It is removed then.
+    /// It is removed from the cluster.
     Decommission,
 }
 
@@ -41,21 +41,21 @@ impl Emptying {
     }
 }
 
-/// Fails as the change itself would. While an earlier release leads shard 0 nobody can try it, and it does not fail.
-fn try_out(client: &Client, change: Trial) -> Result<(), Error> {
+/// Fails if the change itself would. Always succeeds if the leader of shard 0 runs a release without trials.
+fn dry_run_change(client: &Client, change: Trial) -> Result<(), Error> {
     match client.change_cluster(Change::Trial(v1::ClusterTrial { change: Some(change) })) {
-        Err(error) if knows_no_trials(&error) => Ok(()),
+        Err(error) if is_trial_unsupported(&error) => Ok(()),
         tried => tried.map(drop),
     }
 }
 
 /// Compatibility: whether a release without trials rejected the request. It sends no other sign than this text.
-fn knows_no_trials(error: &Error) -> bool {
-    let answer = "the change is empty or not known to this node";
-    matches!(error, Error::InvalidRequest(detail) if detail.message == answer)
+fn is_trial_unsupported(error: &Error) -> bool {
+    let rejection = "the change is empty or not known to this node";
+    matches!(error, Error::InvalidRequest(detail) if detail.message == rejection)
 }
 
-/// The number of the member that is named by its node id or its number.
+/// Resolves a node ID or number to the member's number.
 fn number_of(state: &v1::MetaSnapshot, named: &str) -> Result<u32, Failure> {
     find_member(state, named).map(|member| member.node_number).ok_or_else(|| {
         let names: Vec<String> =
@@ -64,7 +64,7 @@ fn number_of(state: &v1::MetaSnapshot, named: &str) -> Result<u32, Failure> {
     })
 }
 
-/// How many replicas a member holds, the meta group's aside.
+/// How many replicas of data shards a member holds.
 fn replicas_on(state: &v1::MetaSnapshot, number: u32) -> usize {
     let holds = |shard: &&v1::MetaShard| shard.replica_ids.iter().any(|id| node_of_replica(*id) == number);
     state.shards.iter().skip(1).filter(holds).count()
@@ -82,7 +82,7 @@ pub(super) fn empty(
     let number = number_of(&state, &arguments.node)?;
     let (name, replicas, verb) = (member_name(&state, number), replicas_on(&state, number), how.name());
     if arguments.dry_run {
-        try_out(client, how.trial(number))?;
+        dry_run_change(client, how.trial(number))?;
         print.result(
             |out| writeln!(out, "would {verb} {name} (number {number}), which holds {replicas} replicas"),
             || json!({ "dry_run": true, "would": verb, "node_number": number, "replicas": replicas }),
@@ -96,10 +96,10 @@ pub(super) fn empty(
         Emptying::Drain => Change::Drain(number),
         Emptying::Decommission => Change::Decommission(number),
     };
-    begun(client, change, &format!("{verb} {name}"), print)
+    submit_change(client, change, &format!("{verb} {name}"), print)
 }
 
-/// Says that a node's data directory is gone.
+/// Removes a node whose data is permanently lost.
 pub(super) fn retire(
     target: &Target,
     RetireArguments { node: arguments, accept_data_loss }: &RetireArguments,
@@ -110,7 +110,7 @@ pub(super) fn retire(
     let number = number_of(&state, &arguments.node)?;
     let (name, replicas) = (member_name(&state, number), replicas_on(&state, number));
     let survey = Survey::take(client)?;
-    if survey.answers(number) {
+    if survey.responds(number) {
         return Err(Failure::Refused(format!(
             "cannot retire {name}: it is still running; remove it with `kritactl node decommission {name}`"
         )));
@@ -124,7 +124,7 @@ pub(super) fn retire(
         )));
     }
     if arguments.dry_run {
-        try_out(client, Trial::Retire(number))?;
+        dry_run_change(client, Trial::Retire(number))?;
         print.result(
             |out| writeln!(out, "would retire {name} (number {number}), which held {replicas} replicas"),
             || json!({ "dry_run": true, "would": "retire", "node_number": number, "replicas": replicas }),
@@ -135,15 +135,20 @@ pub(super) fn retire(
         let what = format!("permanently remove {name} (number {number}), which held {replicas} replicas");
         confirm::confirm(&what)?;
     }
-    begun(client, Change::Retire(number), &format!("retire {name}"), print)
+    submit_change(client, Change::Retire(number), &format!("retire {name}"), print)
 }
 
-/// Calls a node back.
-pub(super) fn call_back(target: &Target, node: &str, print: &mut Printer<'_>) -> Result<(), Failure> {
+/// Returns a drained or decommissioning node to service.
+pub(super) fn recommission(target: &Target, node: &str, print: &mut Printer<'_>) -> Result<(), Failure> {
     let client = target.client()?;
     let state = client.read_cluster(true)?;
     let number = number_of(&state, node)?;
-    begun(client, Change::CallBack(number), &format!("call back {}", member_name(&state, number)), print)
+    submit_change(
+        client,
+        Change::CallBack(number),
+        &format!("call back {}", member_name(&state, number)),
+        print,
+    )
 }
 
 /// Moves a replica, or adds or removes one.
@@ -162,10 +167,10 @@ pub(super) fn move_replica(
     };
     let (from_node, to_node) = (number(from)?, number(to)?);
     let change = Change::Move(v1::ClusterMove { shard, from_node, to_node });
-    begun(client, change, &format!("move shard {shard}"), print)
+    submit_change(client, change, &format!("move shard {shard}"), print)
 }
 
-/// Has a replica lead.
+/// Transfers a shard's leadership to a node.
 pub(super) fn transfer_leader(
     target: &Target,
     shard: u32,
@@ -176,11 +181,11 @@ pub(super) fn transfer_leader(
     let state = client.read_cluster(true)?;
     let node = number_of(&state, to)?;
     let what = format!("have {} lead shard {shard}", member_name(&state, node));
-    begun(client, Change::Lead(v1::ClusterLead { shard, node }), &what, print)
+    submit_change(client, Change::Lead(v1::ClusterLead { shard, node }), &what, print)
 }
 
-/// Asks for a change, and tells what came of it.
-pub(super) fn begun(
+/// Submits a change, and prints its result or its job number.
+pub(super) fn submit_change(
     client: &Client,
     change: Change,
     what: &str,
@@ -200,7 +205,7 @@ pub(super) fn begun(
     Ok(())
 }
 
-/// Plans, and begins what is planned.
+/// Plans a rebalance, and starts it unless this is a dry run.
 pub(super) fn rebalance(target: &Target, dry_run: bool, print: &mut Printer<'_>) -> Result<(), Failure> {
     let change = Change::Rebalance(v1::ClusterRebalance { dry_run });
     let reply = target.client()?.change_cluster(change)?;
@@ -234,7 +239,8 @@ pub(super) fn settings(target: &Target, print: &mut Printer<'_>) -> Result<(), F
     Ok(())
 }
 
-/// Fails as the cluster does where a setting may not have this value. Of an even number of voters one is of no use.
+/// Validates a setting's value as the cluster does. An even number of voters tolerates no more failures than one voter
+/// fewer.
 fn check_value(row: &SettingRow, value: u64) -> Result<(), Error> {
     let SettingRow { name, least, most, .. } = *row;
     let message = if !(least..=most).contains(&value) {
@@ -254,7 +260,7 @@ pub(super) fn warn(row: &SettingRow, value: u64, state: &v1::MetaSnapshot) {
     row.warnings(value, state).iter().for_each(|warning| note::say(format_args!("warning: {warning}")));
 }
 
-/// Sets one of them.
+/// Changes a cluster setting.
 pub(super) fn set(
     target: &Target,
     name: &str,
@@ -293,7 +299,7 @@ pub(super) fn set(
         }
     }
     let change = Change::Setting(v1::ClusterSetting { setting: row.number, value });
-    begun(client, change, &format!("set {name} to {value}"), print)
+    submit_change(client, change, &format!("set {name} to {value}"), print)
 }
 
 #[cfg(test)]
@@ -313,10 +319,10 @@ mod tests {
     }
 
     #[test]
-    fn who_is_not_there_is_told_who_is() {
-        assert_eq!(number_of(&state(), "b").expect("there"), 2);
-        let told = number_of(&state(), "c").expect_err("nobody").message().expect("a reason");
-        assert!(told.contains("unknown node c; the nodes are a, b"), "{told}");
+    fn unknown_node_error_lists_the_members() {
+        assert_eq!(number_of(&state(), "b").expect("b is a member"), 2);
+        let message = number_of(&state(), "c").expect_err("c is no member").message().expect("a reason");
+        assert!(message.contains("unknown node c; the nodes are a, b"), "{message}");
     }
 
     #[test]
@@ -325,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_would_be_refused_is_refused_when_it_is_tried() {
+    fn dry_run_validates_setting_values() {
         let outcome = |name, value| check_value(SettingRow::named(name).expect("a setting"), value);
         for (name, value) in [("moves_max", 1), ("moves_max", 1024), ("meta_voters", 5), ("balance", 0)] {
             assert_eq!(outcome(name, value), Ok(()), "{name} {value}");
@@ -346,13 +352,13 @@ mod tests {
     }
 
     #[test]
-    fn only_a_release_without_trials_is_excused() {
+    fn release_without_trials_is_recognized_by_its_error() {
         for (code, message, is_excused) in [
             (ErrorCode::InvalidArgument, "the change is empty or not known to this node", true),
             (ErrorCode::InvalidArgument, "the others cannot hold 3 replicas of each shard", false),
             (ErrorCode::Unavailable, "the change is empty or not known to this node", false),
         ] {
-            assert_eq!(knows_no_trials(&Error::new(code, message)), is_excused, "{message}");
+            assert_eq!(is_trial_unsupported(&Error::new(code, message)), is_excused, "{message}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `kritactl status`, `verify` and `scrub`: what is asked of running nodes.
+//! `kritactl status`, `verify` and `scrub`: check the health and data of running nodes.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -10,13 +10,13 @@ use super::advisories::Advisories;
 use super::index_checks::IndexChecks;
 use crate::connection::Target;
 use crate::failure::Failure;
-use crate::health::{ask, judge};
+use crate::health::{fetch_health, require_healthy};
 use crate::output::{Printer, Style};
 use crate::print::{self, free_bytes};
 
-/// Prints how every member is, and what its disk holds.
+/// Prints each member's health and storage status.
 pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
-    let members = ask(target, true)?;
+    let members = fetch_health(target, true)?;
     let advisories = Advisories::of(&members);
     let style = print.style();
     print.result(
@@ -31,7 +31,7 @@ pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result<(), Fai
             result
         },
     )?;
-    judge(&members)
+    require_healthy(&members)
 }
 
 fn storage(out: &mut dyn Write, member: &MemberHealth) -> io::Result<()> {
@@ -55,11 +55,11 @@ fn storage(out: &mut dyn Write, member: &MemberHealth) -> io::Result<()> {
     )
 }
 
-/// What came of comparing a shard's replicas.
+/// The result of comparing a shard's replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Verdict {
     Equal,
-    /// Not all replicas told their state, and those that did are equal.
+    /// Some replicas reported no hash, and the others are equal.
     Partial,
     Different,
 }
@@ -136,7 +136,7 @@ fn verified_text(
         Err(error) => return writeln!(out, "shard {shard}  not compared: {error}"),
     };
     let word = match verdict(reply) {
-        // One line for what is well would drown what is not.
+        // A line for each equal shard would hide the problems.
         Verdict::Equal => return Ok(()),
         Verdict::Partial => style.doubtful("partly compared"),
         Verdict::Different => style.bad("DIFFERENT"),
@@ -175,7 +175,7 @@ fn verified_value(shard: u32, reply: &Result<v1::VerifyReply, Error>) -> Value {
     }
 }
 
-/// Has the named node, or every member, begin to check all that it stores.
+/// Starts a scrub on the node at `--host`, or on every member.
 pub(super) fn scrub(
     target: &Target,
     all: bool,
@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shard_is_equal_only_if_every_replica_says_so() {
+    fn shard_is_equal_only_if_all_replicas_report_the_same_hash() {
         let reply = |hashes: &[Option<u64>]| {
             let replicas = (1..).zip(hashes).map(|(node_number, hash)| v1::ReplicaHash {
                 node_number,

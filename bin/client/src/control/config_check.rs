@@ -1,5 +1,5 @@
-//! `config check`: what is wrong with a node's configuration file. The node's own program judges it, so that what is
-//! right here is right there.
+//! `kritactl config check`: validates a node's configuration file. It runs `kritad --check`, so the result is the same
+//! as at a node's start.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 use crate::failure::Failure;
 use crate::output::Printer;
 
-/// The program of a node.
+/// The server's executable.
 const NODE: &str = "kritad";
 
-/// Checks a file, and nothing beside it: variables of this shell say nothing of a node.
+/// Checks the file alone. `KRITA_*` variables are removed, because this shell's environment is not the node's.
 pub(super) fn check(file: &Path, print: &mut Printer<'_>) -> Result<(), Failure> {
     let program =
         std::env::current_exe().ok().map(|own| own.with_file_name(NODE)).filter(|path| path.is_file());
@@ -21,28 +21,28 @@ pub(super) fn check(file: &Path, print: &mut Printer<'_>) -> Result<(), Failure>
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("KRITA_")) {
         command.env_remove(name);
     }
-    let answer = command.output().map_err(|error| {
+    let checked = command.output().map_err(|error| {
         Failure::Refused(format!(
             "cannot run {NODE} to check the file: {error}. Install it next to this program or on PATH"
         ))
     })?;
-    let found = String::from_utf8_lossy(&answer.stdout).into_owned();
+    let found = String::from_utf8_lossy(&checked.stdout).into_owned();
     let name = file.display().to_string();
-    if !answer.status.success() && found.is_empty() {
-        let reason = String::from_utf8_lossy(&answer.stderr).trim().to_owned();
+    if !checked.status.success() && found.is_empty() {
+        let reason = String::from_utf8_lossy(&checked.stderr).trim().to_owned();
         return Err(Failure::Refused(reason.trim_start_matches("kritad: ").to_owned()));
     }
     print.result(
         |out| out.write_all(found.as_bytes()),
         || {
             let problems: Vec<Value> = found.lines().map(|line| problem(line, &name)).collect();
-            json!({ "file": name, "valid": answer.status.success(), "found": problems })
+            json!({ "file": name, "valid": checked.status.success(), "found": problems })
         },
     )?;
-    if answer.status.success() { Ok(()) } else { Err(Failure::Refused(format!("{name} is refused"))) }
+    if checked.status.success() { Ok(()) } else { Err(Failure::Refused(format!("{name} is refused"))) }
 }
 
-/// A line "file:line:column: text", or a text alone.
+/// Parses a line of the form "file:line:column: text", or a message without a position.
 fn problem(line: &str, file: &str) -> Value {
     let placed = line.strip_prefix(file).and_then(|rest| rest.strip_prefix(':')).and_then(|rest| {
         let (row, rest) = rest.split_once(':')?;
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_numbers() {
+    fn problem_position_is_parsed() {
         let placed = problem("a/k.yaml:3:1: unknown key prot; did you mean port?", "a/k.yaml");
         assert_eq!((&placed["line"], &placed["column"]), (&json!(3), &json!(1)));
         assert_eq!(placed["message"], "unknown key prot; did you mean port?");

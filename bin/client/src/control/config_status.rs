@@ -1,16 +1,16 @@
-//! `kritactl config status`: whether each node goes by its files as they are now.
+//! `kritactl config status`: shows whether each node has loaded its current configuration.
 
 use kritaclient::{MemberHealth, v1};
 use serde_json::{Value, json};
 
 use crate::connection::Target;
 use crate::failure::Failure;
-use crate::health::{ask, judge};
+use crate::health::{fetch_health, require_healthy};
 use crate::output::Printer;
 
-/// Asks every member.
+/// Prints the configuration status of every member.
 pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
-    let members = ask(target, true)?;
+    let members = fetch_health(target, true)?;
     for member in &members {
         print.item(|out| writeln!(out, "{}  {}", member.node_id, text(member)), || value(member))?;
     }
@@ -18,7 +18,7 @@ pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result<(), Fai
     let refuses = |member: &MemberHealth| config(member).is_some_and(|config| !config.refused.is_empty());
     match members.iter().any(refuses) {
         true => Err(Failure::Unhealthy),
-        false => judge(&members),
+        false => require_healthy(&members),
     }
 }
 

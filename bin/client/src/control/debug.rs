@@ -1,4 +1,4 @@
-//! `kritactl debug`: reads files of a stopped node through the engine's inspector, and prints what is there.
+//! `kritactl debug`: prints the files of a stopped node, using the engine's inspector.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -13,10 +13,10 @@ use crate::control::{Debug, FileArguments, json, lock, text};
 use crate::failure::Failure;
 use crate::output::Printer;
 
-/// Does what was typed behind `debug`.
+/// Runs a `kritactl debug` command.
 ///
 /// # Errors
-/// A file cannot be read, a node uses it, or damage was found.
+/// A file is unreadable, in use by a node, or corrupt.
 pub fn run(command: &Debug, print: &mut Printer<'_>) -> Result<(), Failure> {
     let files = match command {
         Debug::Log { files, .. }
@@ -79,11 +79,11 @@ enum Which {
     One(u64),
 }
 
-/// Prints batches and records as they come.
+/// Prints batches and records as the inspector reads them.
 struct Lister<'o, 'w> {
     print: &'o mut Printer<'w>,
     which: Which,
-    /// Whether the records that come belong to a batch that is listed.
+    /// Whether the current batch is selected, so that its records are printed.
     listing: bool,
     has_listed: bool,
 }
@@ -130,16 +130,16 @@ fn log(files: &FileArguments, records: bool, print: &mut Printer<'_>) -> Result<
     Ok(damaged)
 }
 
-/// The folder of a file and its name.
-fn place(path: &Path) -> (Folder, String) {
+/// Splits a path into its directory and file name.
+fn split_path(path: &Path) -> (Folder, String) {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     (Folder(parent.to_owned()), name)
 }
 
-/// What the manifest beside a file says of the log, or the nonce that was typed.
+/// The log's identity, from the manifest in the file's directory. `--nonce` overrides the manifest's nonce.
 fn context(files: &FileArguments) -> Result<LogContext, Failure> {
-    let (folder, _) = place(&files.path);
+    let (folder, _) = split_path(&files.path);
     let mut identity = None;
     for name in folder.names()?.iter().filter(|name| name.starts_with("manifest-")) {
         let report = inspect_manifest(folder.open(name)?.as_ref(), name, &mut |_| Ok(()))?;
@@ -158,7 +158,7 @@ fn context(files: &FileArguments) -> Result<LogContext, Failure> {
 
 fn segment(files: &FileArguments, which: Which, print: &mut Printer<'_>) -> Result<bool, Failure> {
     let context = context(files)?;
-    let (_, name) = place(&files.path);
+    let (_, name) = split_path(&files.path);
     let file = OpenFile::open(&files.path)?;
     let mut lister = Lister { print: &mut *print, which, listing: false, has_listed: false };
     let report = inspect_segment(&file, &name, context, &mut |item| lister.show(item))?;
@@ -182,7 +182,7 @@ fn verdict(mut value: serde_json::Value, findings: &Findings) -> serde_json::Val
 
 fn run_file(files: &FileArguments, keys: bool, print: &mut Printer<'_>) -> Result<bool, Failure> {
     let context = context(files)?;
-    let (_, name) = place(&files.path);
+    let (_, name) = split_path(&files.path);
     let file = OpenFile::open(&files.path)?;
     let report = inspect_run(&file, &name, context, &mut |item| match keys {
         false => Ok(()),
@@ -194,7 +194,7 @@ fn run_file(files: &FileArguments, keys: bool, print: &mut Printer<'_>) -> Resul
 
 fn checkpoint(files: &FileArguments, print: &mut Printer<'_>) -> Result<bool, Failure> {
     let context = context(files)?;
-    let (_, name) = place(&files.path);
+    let (_, name) = split_path(&files.path);
     let report = inspect_checkpoint(&OpenFile::open(&files.path)?, &name, context)?;
     print.item(
         |out| text::checkpoint(out, &report),
@@ -204,7 +204,7 @@ fn checkpoint(files: &FileArguments, print: &mut Printer<'_>) -> Result<bool, Fa
 }
 
 fn manifest(files: &FileArguments, frames: bool, print: &mut Printer<'_>) -> Result<bool, Failure> {
-    let (_, name) = place(&files.path);
+    let (_, name) = split_path(&files.path);
     let file = OpenFile::open(&files.path)?;
     let report = inspect_manifest(&file, &name, &mut |frame| match frames {
         false => Ok(()),

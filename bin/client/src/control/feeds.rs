@@ -9,7 +9,7 @@ use kritaclient::v1::cluster_change::Change;
 use serde_json::{Map, Value};
 
 use super::access::end_list;
-use super::changes::begun;
+use super::changes::submit_change;
 use crate::confirm;
 use crate::connection::Target;
 use crate::failure::Failure;
@@ -59,7 +59,7 @@ pub(super) fn run(target: &Target, command: &Feed, print: &mut Printer<'_>) -> R
     let action = |verb: &str, prefix: &str| format!("{verb} feed {}", label(prefix.as_bytes()));
     match command {
         Feed::Create(feed) => {
-            begun(client, Change::CreateFeed(feed.to_wire()), &action("create", &feed.prefix), print)
+            submit_change(client, Change::CreateFeed(feed.to_wire()), &action("create", &feed.prefix), print)
         }
         Feed::Update(feed) => {
             let wanted = feed.to_wire();
@@ -70,7 +70,7 @@ pub(super) fn run(target: &Target, command: &Feed, print: &mut Printer<'_>) -> R
             if is_shorter {
                 note::say(format_args!("warning: {}", shorter_history_warning(wanted.retain_ms)));
             }
-            begun(client, Change::UpdateFeed(wanted), &action("update", &feed.prefix), print)
+            submit_change(client, Change::UpdateFeed(wanted), &action("update", &feed.prefix), print)
         }
         Feed::List => {
             let feeds = client.read_cluster(true)?.feeds;
@@ -84,7 +84,7 @@ pub(super) fn run(target: &Target, command: &Feed, print: &mut Printer<'_>) -> R
             if !yes {
                 confirm::confirm(&action("delete", prefix))?;
             }
-            begun(client, Change::DeleteFeed(prefix.clone().into()), &action("delete", prefix), print)
+            submit_change(client, Change::DeleteFeed(prefix.clone().into()), &action("delete", prefix), print)
         }
     }
 }

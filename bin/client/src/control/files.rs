@@ -1,4 +1,4 @@
-//! Files and folders of the machine, as the inspector reads them.
+//! Implements the inspector's file and directory traits on the local file system.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -14,7 +14,7 @@ pub(super) struct OpenFile {
 
 impl OpenFile {
     pub(super) fn open(path: &Path) -> io::Result<Self> {
-        // A pipe would be waited for.
+        // Opening a named pipe would block.
         if !std::fs::metadata(path).map_err(|error| named(path, error))?.is_file() {
             let message = format!("{}: not a regular file", path.display());
             return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
@@ -56,12 +56,12 @@ impl Directory for Folder {
     }
 }
 
-/// The error with the path in front.
+/// Prefixes an error with the path.
 pub(super) fn named(path: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-/// The logs of `path`: itself, or, if it is a data directory, those in it.
+/// The log directories in `path` if it is a data directory, or else `path` itself.
 pub(super) fn logs(path: &Path) -> io::Result<Vec<PathBuf>> {
     let names = Folder(path.to_owned()).names()?;
     let mut logs: Vec<PathBuf> = names

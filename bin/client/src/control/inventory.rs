@@ -1,4 +1,4 @@
-//! `kritactl node` and `kritactl shard`: members and shards as the nodes know them.
+//! `kritactl node list|status` and `kritactl shard show`: print members and replicas as the nodes report them.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -10,13 +10,13 @@ use serde_json::{Value, json};
 use super::shards;
 use crate::connection::Target;
 use crate::failure::Failure;
-use crate::health::{ask, judge};
+use crate::health::{fetch_health, require_healthy};
 use crate::output::{Printer, Style};
 use crate::print::{self, is_healthy, is_refusal};
 
-/// Lists the members. A node that is not reached is among them.
+/// Lists the members, including unreachable ones.
 pub(super) fn nodes(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
-    let members = ask(target, true)?;
+    let members = fetch_health(target, true)?;
     let seen = sightings(&members);
     let style = print.style();
     for member in &members {
@@ -56,13 +56,13 @@ pub(super) fn nodes(target: &Target, print: &mut Printer<'_>) -> Result<(), Fail
         )?;
     }
     print.end_list()?;
-    judge(&members)
+    require_healthy(&members)
 }
 
-/// What gossip says of each member, by number: the view of the first member that told one.
+/// The gossip state of each member, by number, from the first member that reports any.
 fn sightings(members: &[MemberHealth]) -> BTreeMap<u32, v1::NodeSighting> {
-    let told = members.iter().filter_map(|member| member.status.as_ref().ok());
-    let view = told.map(|status| &status.sightings).find(|sightings| !sightings.is_empty());
+    let reports = members.iter().filter_map(|member| member.status.as_ref().ok());
+    let view = reports.map(|status| &status.sightings).find(|sightings| !sightings.is_empty());
     let of_members = view.into_iter().flatten().filter(|sighting| sighting.node_number != 0);
     of_members.map(|sighting| (sighting.node_number, sighting.clone())).collect()
 }
@@ -78,9 +78,9 @@ fn sighting_text(sighting: &v1::NodeSighting, style: Style) -> String {
     format!("{state} for {seconds} s, zone {zone}, load {}/1000", sighting.load_per_mille)
 }
 
-/// Tells of one node, and of its connections.
+/// Prints one node's health and peer connections.
 pub(super) fn node(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
-    let members = ask(target, false)?;
+    let members = fetch_health(target, false)?;
     let style = print.style();
     let peers: Vec<v1::PeerStatus> = members
         .iter()
@@ -97,7 +97,7 @@ pub(super) fn node(target: &Target, print: &mut Printer<'_>) -> Result<(), Failu
         },
         || value,
     )?;
-    judge(&members)
+    require_healthy(&members)
 }
 
 fn peer_text(
@@ -142,7 +142,7 @@ pub(super) fn name(names: &BTreeMap<u32, String>, number: u32) -> String {
     }
 }
 
-/// The cluster as the named node knows it. Who leads a shard that has no replica there, the replicas' own nodes tell.
+/// The shard map of the connected node. For shards whose leader it does not know, queries the nodes that have replicas.
 pub(super) fn map(client: &Client) -> Result<v1::ClusterStatusReply, Error> {
     let mut map = client.cluster_status()?;
     let cluster_id = map.cluster_id.clone();
@@ -153,7 +153,7 @@ pub(super) fn map(client: &Client) -> Result<v1::ClusterStatusReply, Error> {
         if unknown.is_empty() {
             continue;
         }
-        // If it is not reached, another replica's node may tell.
+        // If this member is unreachable, another replica's node may know the leader.
         let status = match client.member_status(member, &cluster_id) {
             Ok(status) => status,
             Err(error @ Error::Denied(_)) => return Err(error),
@@ -167,11 +167,11 @@ pub(super) fn map(client: &Client) -> Result<v1::ClusterStatusReply, Error> {
     Ok(map)
 }
 
-/// Shows one shard's replicas as their nodes tell them.
+/// Prints the state of each replica of a shard, as its node reports it.
 pub(super) fn shard(target: &Target, shard: u32, print: &mut Printer<'_>) -> Result<(), Failure> {
     let client = target.client()?;
     let status = client.cluster_status()?;
-    // Every member follows the cluster's own shard.
+    // Every member has a replica of shard 0.
     let all = || status.members.iter().map(|member| member.node_number).collect();
     let place = status.places().find(|place| place.shard == shard).map(|place| place.nodes.clone());
     let nodes = place.or_else(|| (shard == 0).then(all)).ok_or_else(|| shards::unknown(shard))?;
@@ -242,7 +242,7 @@ fn replica_value(node: &str, replica: &v1::ShardStatus, names: &BTreeMap<u32, St
         "recordings": replica.recordings,
         "history_bytes": replica.history_bytes,
         "history_floor": replica.history_floor,
-        // Not every reader of JSON keeps 64 bits.
+        // A string, because some JSON parsers round 64-bit integers.
         "state_hash": format!("{:#018x}", replica.state_hash),
     })
 }

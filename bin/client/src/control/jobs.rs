@@ -1,4 +1,4 @@
-//! `kritactl job`: what the cluster is changing, how far it is, and how to stop it.
+//! `kritactl job`: lists, shows, waits for and cancels background jobs.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -10,7 +10,7 @@ use kritaclient::v1::cluster_change::Change;
 use kritaclient::{Error, v1};
 use serde_json::{Value, json};
 
-use super::changes::begun;
+use super::changes::submit_change;
 use crate::connection::Target;
 use crate::failure::Failure;
 use crate::hangup::until_hangup;
@@ -46,7 +46,7 @@ fn progress<'a>(job: &v1::MetaJob, transfers: &'a Transfers) -> (Option<&'a str>
     }
 }
 
-/// What a job is about, as text and as its parts.
+/// Describes a job, as text and as JSON fields.
 fn what(state: &v1::MetaSnapshot, job: &v1::MetaJob) -> (String, Value) {
     if let Some(TransferAim { kind, source, target, hash_range, reason, .. }) = TransferAim::of(job) {
         let parts = json!({
@@ -201,7 +201,7 @@ fn print_job(
 
 /// Stops a job.
 pub(super) fn cancel(target: &Target, number: u64, print: &mut Printer<'_>) -> Result<(), Failure> {
-    begun(target.client()?, Change::CancelJob(number), &format!("cancel job {number}"), print)
+    submit_change(target.client()?, Change::CancelJob(number), &format!("cancel job {number}"), print)
 }
 
 #[cfg(test)]
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_says_what_it_does() {
+    fn job_is_described_as_text_and_json() {
         let state = v1::MetaSnapshot {
             members: vec![v1::MetaMember {
                 node_number: 2,

@@ -1,5 +1,5 @@
-//! Reports as JSON for programs. Checksums, roots and nonces are hexadecimal strings: not every reader of JSON keeps
-//! 64 bits.
+//! Formats the reports of `kritactl debug` as JSON. Checksums, roots and nonces are hexadecimal strings, because some
+//! JSON parsers round 64-bit integers.
 
 use krita_engine::inspect::{
     BatchInfo, CheckpointReport, CheckpointSummary, Findings, FrameInfo, LogReport, ManifestReport,
@@ -14,7 +14,7 @@ fn hex(number: u64) -> String {
     format!("{number:#018x}")
 }
 
-/// Adds what was found to a report, and whether it is sound.
+/// Adds the findings to a report, and whether it is free of corruption.
 pub(super) fn verdict(report: &mut Value, findings: &Findings) {
     let Value::Object(object) = report else { return };
     object.insert("sound".to_owned(), (!findings.damaged()).into());

@@ -1,4 +1,4 @@
-//! Whether a running node uses a data directory.
+//! Detects whether a running node uses a data directory.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -7,17 +7,17 @@ use std::path::Path;
 /// The file that a node locks in its data directory.
 const LOCK_FILE: &str = "lock";
 
-/// How far up from a file its data directory may be: the log's directory, then the node's.
+/// How many ancestors may hold the lock file: the path itself, its log directory, and the data directory.
 const LEVELS: usize = 3;
 
-/// Whether a running node uses `path` or what it lies in. The lock is asked for and given back at once, so that a node
-/// may start at any time.
+/// Whether a running node uses `path` or the data directory that contains it. The lock is released at once, so that a
+/// node can still start.
 pub(super) fn is_in_use(path: &Path) -> io::Result<bool> {
     let path = path.canonicalize()?;
     for directory in path.ancestors().take(LEVELS) {
         let file = match File::open(directory.join(LOCK_FILE)) {
             Ok(file) => file,
-            // A file is no directory.
+            // This directory has no lock file, or `path` itself is a file.
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
                 continue;
             }

@@ -1,5 +1,4 @@
-//! What `kritactl` does. Its command line stands here; [`debug`] looks into files, `doctor` at this machine and the
-//! way to the others.
+//! `kritactl`: defines its command line, and dispatches each command to its module.
 
 mod access;
 mod advisories;
@@ -76,7 +75,7 @@ pub struct Arguments {
     pub command: Command,
 }
 
-/// What to do.
+/// The commands of `kritactl`.
 #[derive(Subcommand, Debug)]
 pub enum Command {
     /// Show the health and storage status of every node.
@@ -187,7 +186,7 @@ Examples:
     },
 }
 
-/// What of the members.
+/// The subcommands of `kritactl node`.
 #[derive(Subcommand, Debug)]
 pub enum Node {
     /// List the nodes of the cluster.
@@ -237,10 +236,10 @@ Examples:
     Retire(RetireArguments),
 }
 
-/// Which node, and whether it is known what may be lost.
+/// The arguments of `node retire`.
 #[derive(Args, Debug)]
 pub struct RetireArguments {
-    /// Which node, and how surely.
+    /// The node and the confirmation flags.
     #[command(flatten)]
     pub node: NodeArguments,
     /// Retire the node even if shards lose their quorum.
@@ -248,7 +247,7 @@ pub struct RetireArguments {
     pub accept_data_loss: bool,
 }
 
-/// What of the shards.
+/// The subcommands of `kritactl shard`.
 #[derive(Subcommand, Debug)]
 pub enum Shard {
     /// List the shards with their leaders, replicas, hash ranges, size and load.
@@ -298,7 +297,7 @@ Examples:
     Recover(RecoverArguments),
 }
 
-/// What is lost, and whether that is known.
+/// The arguments of `shard recover`.
 #[derive(Args, Debug)]
 pub struct RecoverArguments {
     /// The shard to recover [default: every shard without a quorum].
@@ -314,7 +313,7 @@ pub struct RecoverArguments {
     pub dry_run: bool,
 }
 
-/// Which node, and how surely.
+/// A node and the confirmation flags.
 #[derive(Args, Debug)]
 pub struct NodeArguments {
     /// The node's name (node_id) or number.
@@ -327,7 +326,7 @@ pub struct NodeArguments {
     pub dry_run: bool,
 }
 
-/// What of the jobs.
+/// The subcommands of `kritactl job`.
 #[derive(Subcommand, Debug)]
 pub enum Job {
     /// List running and recently finished jobs.
@@ -345,7 +344,7 @@ pub enum Job {
     },
 }
 
-/// What of the cluster.
+/// The subcommands of `kritactl cluster`.
 #[derive(Subcommand, Debug)]
 pub enum ClusterCommand {
     /// Start rebalancing the cluster now, even if the setting `balance` is off.
@@ -398,7 +397,7 @@ Examples:
     },
 }
 
-/// What of the nodes' configuration.
+/// The subcommands of `kritactl config`.
 #[derive(Subcommand, Debug)]
 pub enum Config {
     /// Validate a configuration file, and report each error with its line, column, key and a suggested fix.
@@ -423,7 +422,7 @@ Examples:
     Status,
 }
 
-/// Which kind of file to look into.
+/// The subcommands of `kritactl debug`, one for each kind of file.
 #[derive(Subcommand, Debug)]
 #[command(after_help = EXIT_CODES)]
 pub enum Debug {
@@ -474,7 +473,7 @@ pub enum Debug {
     },
 }
 
-/// Which files, and how they are read.
+/// The path to inspect, and how to read it.
 #[derive(Args, Debug)]
 pub struct FileArguments {
     /// The file or directory to inspect.
@@ -495,10 +494,10 @@ fn parse_nonce(text: &str) -> Result<u64, String> {
     number.map_err(|_| "the nonce must be a number, such as 0x1f or 31".to_owned())
 }
 
-/// Does what was typed.
+/// Runs the parsed command.
 ///
 /// # Errors
-/// What ends the command with another exit code than 0.
+/// The command failed. The failure determines the exit code.
 pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result<(), Failure> {
     let target = || arguments.connection.target();
     match &arguments.command {
@@ -515,7 +514,7 @@ pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result<(), Failure
         }
         Command::Node(Node::Retire(node)) => changes::retire(&target()?, node, print),
         Command::Shard(Shard::Recover(arguments)) => recover::recover(&target()?, arguments, print),
-        Command::Node(Node::Recommission { node }) => changes::call_back(&target()?, node, print),
+        Command::Node(Node::Recommission { node }) => changes::recommission(&target()?, node, print),
         Command::Shard(Shard::Move { shard, from, to }) => {
             changes::move_replica(&target()?, *shard, from.as_deref(), to.as_deref(), print)
         }
@@ -577,7 +576,7 @@ mod tests {
         Arguments::command().debug_assert();
     }
 
-    /// The examples in the help of a command and of those below it.
+    /// The examples in the help of a command and of its subcommands.
     fn examples(command: &clap::Command) -> Vec<String> {
         let help = command.get_after_long_help().or_else(|| command.get_after_help());
         let text = help.map(ToString::to_string).unwrap_or_default();
@@ -591,7 +590,7 @@ mod tests {
         assert!(found.len() > 30, "{found:?}");
         for line in found {
             let words = shlex::split(&line).expect("quotes are closed");
-            // What the shell does with the rest is its own matter.
+            // Ignore everything from the first shell operator on.
             let own =
                 words.into_iter().take_while(|word| !["|", "||", "&&", ">", "#", ";"].contains(&&word[..]));
             let parsed = Arguments::try_parse_from(std::iter::once("kritactl".to_owned()).chain(own));

@@ -1,4 +1,4 @@
-//! `kritactl slow` and `kritactl top`: what deserves a look, from all members that answer.
+//! `kritactl slow` and `kritactl top`: list slow requests and hot keys from all reachable members.
 
 use std::collections::BTreeMap;
 
@@ -8,16 +8,16 @@ use serde_json::json;
 
 use crate::connection::Target;
 use crate::failure::Failure;
-use crate::health::{ask, check_access};
+use crate::health::{check_access, fetch_health};
 use crate::note;
 use crate::output::Printer;
 
-/// Keys that are listed.
+/// The most keys that `top` lists.
 const TOP_MAX: usize = 20;
 
 /// Lists the last slow requests, the newest last.
 pub(super) fn slow(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
-    let members = ask_members(target)?;
+    let members = member_statuses(target)?;
     let of_member = |member: &MemberHealth| {
         let requests = member.status.as_ref().map(|status| status.slow_requests.clone()).unwrap_or_default();
         let node = member.node_id.clone();
@@ -60,10 +60,10 @@ pub(super) fn slow(target: &Target, print: &mut Printer<'_>) -> Result<(), Failu
     Ok(())
 }
 
-/// Lists the keys that are asked for most.
+/// Lists the most requested keys.
 pub(super) fn top(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
     let shards = target.client()?.shards()?;
-    let members = ask_members(target)?;
+    let members = member_statuses(target)?;
     let mut rates: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
     for hot in members.iter().flat_map(|member| member.status.iter().flat_map(|status| &status.hot_keys)) {
         *rates.entry(hot.key.to_vec()).or_default() += hot.per_second;
@@ -91,8 +91,8 @@ pub(super) fn top(target: &Target, print: &mut Printer<'_>) -> Result<(), Failur
 }
 
 /// The status of all members. Fails if access is denied or no member responds: an empty list would look like good news.
-fn ask_members(target: &Target) -> Result<Vec<MemberHealth>, Failure> {
-    let members = ask(target, true)?;
+fn member_statuses(target: &Target) -> Result<Vec<MemberHealth>, Failure> {
+    let members = fetch_health(target, true)?;
     check_access(&members)?;
     let any_responded = members.iter().any(|member| member.status.is_ok());
     for member in &members {

@@ -10,7 +10,7 @@ use kritaclient::v1::cluster_trial::Change as Trial;
 use kritaclient::{HashRange, MemberHealth, v1};
 use serde_json::{Value, json};
 
-use super::changes::begun;
+use super::changes::submit_change;
 use super::inventory::{map, name, names};
 use super::jobs;
 use crate::connection::Target;
@@ -162,7 +162,7 @@ fn run(
         return Ok(print.result(text, value)?);
     }
     if arguments.no_wait {
-        return begun(client, change, what, print);
+        return submit_change(client, change, what, print);
     }
     jobs::wait(client, client.change_cluster(change)?.job, print)
 }

@@ -1,4 +1,4 @@
-//! What every member says of its shards, asked at once: what could go without harm, and what could not.
+//! Collects the replica states of all members, to decide whether a node can be stopped or retired safely.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,49 +8,49 @@ use kritaclient::{Error, v1};
 
 use crate::failure::Failure;
 
-/// Shards that a message names before it only counts them.
+/// The most shard numbers that a message lists. It counts the rest.
 const NAMED_MAX: usize = 8;
 
-/// A replica that lacks no more entries than this is up to date: some are always on their way.
-const BEHIND_MAX: u64 = 1_000;
+/// A replica that lags by fewer entries is up to date: some are always in flight.
+const LAG_ENTRIES_MAX: u64 = 1_000;
 
-/// The number of a learner's role in the cluster's state: it does not vote.
+/// A learner's value in `MetaShard.roles`. A learner does not vote.
 const LEARNER: u8 = 2;
 
-/// The members, and what those who answer say of themselves.
+/// The shard map, and the status of each member that responded.
 pub(super) struct Survey {
     map: v1::ClusterStatusReply,
-    told: BTreeMap<u32, v1::NodeStatusReply>,
-    /// The nodes that vote in shard 0, which the map does not have. Empty where its leader says itself whom it needs,
-    /// and where nobody can tell.
+    reports: BTreeMap<u32, v1::NodeStatusReply>,
+    /// The voters of shard 0, which the map does not list. Empty if its leader reports the nodes that it needs, or if
+    /// the voters cannot be read.
     meta_nodes: Vec<u32>,
 }
 
 impl Survey {
-    /// Asks every member. Fails if a member denies access, which must not be mistaken for a member that is down.
+    /// Queries every member. Fails if a member denies access, which must not be mistaken for a member that is down.
     pub(super) fn take(client: &Client) -> Result<Self, Error> {
         let map = client.cluster_status()?;
-        let mut told = BTreeMap::new();
+        let mut reports = BTreeMap::new();
         for member in &map.members {
             let status = match client.member_status(member, &map.cluster_id) {
                 Ok(status) => status,
                 Err(error @ Error::Denied(_)) => return Err(error),
                 Err(_) => continue,
             };
-            // A new node without a number may have got the address since.
+            // A new node that has no number yet may have taken over the address.
             if status.node.as_ref().is_some_and(|node| node.node_number == member.node_number) {
-                told.insert(member.node_number, status);
+                reports.insert(member.node_number, status);
             }
         }
-        let mut survey = Self { told, map, meta_nodes: Vec::new() };
-        if survey.leaders().any(|leader| leader.shard == 0 && !says_whom_it_needs(leader)) {
+        let mut survey = Self { reports, map, meta_nodes: Vec::new() };
+        if survey.leaders().any(|leader| leader.shard == 0 && !reports_needed_nodes(leader)) {
             survey.meta_nodes =
                 client.read_cluster(false).map(|state| meta_nodes(&state)).unwrap_or_default();
         }
         Ok(survey)
     }
 
-    /// The number of the member that is named by its node id or its number.
+    /// Resolves a node ID or number to the member's number.
     pub(super) fn number_of(&self, named: &str) -> Result<u32, Failure> {
         let members = &self.map.members;
         let by_name = members.iter().find(|member| member.node_id == named);
@@ -61,24 +61,24 @@ impl Survey {
         })
     }
 
-    /// Its name.
+    /// The node ID of a member.
     pub(super) fn name_of(&self, number: u32) -> &str {
         let found = self.map.members.iter().find(|member| member.node_number == number);
         found.map_or("?", |member| &member.node_id)
     }
 
-    /// Whether a member answers.
-    pub(super) fn answers(&self, number: u32) -> bool {
-        self.told.contains_key(&number)
+    /// Whether a member responded.
+    pub(super) fn responds(&self, number: u32) -> bool {
+        self.reports.contains_key(&number)
     }
 
-    /// How many shards have fewer copies than they should, as their leaders say.
+    /// How many shards their leaders report as under-replicated.
     pub(super) fn under_replicated(&self) -> u32 {
-        self.told.values().map(|status| status.shards_under_replicated).sum()
+        self.reports.values().map(|status| status.shards_under_replicated).sum()
     }
 
-    /// The shards that would stop if a node went now: by their leaders' word, or since nobody says that they lead them.
-    /// The meta group, shard 0, is among them.
+    /// The shards, including shard 0, that would be unavailable if the node stopped now: those that need it for a
+    /// quorum, and those without a leader.
     pub(super) fn stopped_without(&self, number: u32) -> BTreeSet<u32> {
         let mut stopped: BTreeSet<u32> = self.map.places().map(|place| place.shard).collect();
         stopped.insert(0);
@@ -112,19 +112,19 @@ impl Survey {
     }
 
     fn leaders(&self) -> impl Iterator<Item = &v1::ShardStatus> {
-        self.told.values().flat_map(|status| &status.shards).filter(|shard| shard.role == "leader")
+        self.reports.values().flat_map(|status| &status.shards).filter(|shard| shard.role == "leader")
     }
 
-    /// Whether a shard would stop without the node. Where its leader does not say so, the others that answer and are up
-    /// to date must be a majority.
+    /// Whether a shard needs the node for its quorum. If the leader does not report that, the other voters that
+    /// responded and are up to date must be a majority.
     fn is_needed(&self, number: u32, leader: &v1::ShardStatus) -> bool {
-        if says_whom_it_needs(leader) {
+        if reports_needed_nodes(leader) {
             return leader.needed_nodes.contains(&number);
         }
         let place = self.map.places().find(|place| place.shard == leader.shard);
         let voters = place.map_or(&self.meta_nodes, |place| &place.nodes);
         let is_current = |replica: &v1::ShardStatus| {
-            !replica.suspect && replica.last_index + BEHIND_MAX > leader.commit_index
+            !replica.suspect && replica.last_index + LAG_ENTRIES_MAX > leader.commit_index
         };
         let others = voters.iter().filter(|node| **node != number);
         let current =
@@ -132,12 +132,13 @@ impl Survey {
         2 * current <= voters.len()
     }
 
-    /// What a node that answers says of its replica of a shard.
+    /// A node's replica of a shard, if the node responded and has one.
     fn replica(&self, node: u32, shard: u32) -> Option<&v1::ShardStatus> {
-        self.told.get(&node)?.shards.iter().find(|replica| replica.shard == shard)
+        self.reports.get(&node)?.shards.iter().find(|replica| replica.shard == shard)
     }
 
-    /// The shards of which a node has a replica and most others are gone: without it they could never go on whole.
+    /// The shards with a replica on this node whose other intact, reachable replicas are no majority. Retiring the node
+    /// would cost them their quorum permanently.
     pub(super) fn lost_without(&self, number: u32) -> BTreeSet<u32> {
         let has = |node: &u32, shard| self.replica(*node, shard).is_some_and(|replica| !replica.suspect);
         let is_lost = |place: &&v1::ShardPlace| {
@@ -148,8 +149,8 @@ impl Survey {
     }
 }
 
-/// Earlier releases do not: their empty list of needed nodes means nothing.
-fn says_whom_it_needs(leader: &v1::ShardStatus) -> bool {
+/// Whether the leader reports `needed_nodes`. Older releases always leave that list empty.
+fn reports_needed_nodes(leader: &v1::ShardStatus) -> bool {
     leader.copies_wanted > 0
 }
 
@@ -160,7 +161,7 @@ fn meta_nodes(state: &v1::MetaSnapshot) -> Vec<u32> {
     replicas.filter(|(_, role)| **role != LEARNER).map(|(id, _)| node_of_replica(*id)).collect()
 }
 
-/// Shards for people: the first of them by number, the others counted.
+/// Formats a set of shards: the first few numbers, and a count of the rest.
 pub(super) fn listed(shards: &BTreeSet<u32>) -> String {
     let named: Vec<String> = shards.iter().take(NAMED_MAX).map(u32::to_string).collect();
     let word = if shards.len() == 1 { "shard" } else { "shards" };
@@ -203,11 +204,11 @@ mod tests {
             replica(1, "follower", &[]),
             replica(2, "candidate", &[]),
         ]);
-        Survey { map, told: [(1, one), (2, two)].into(), meta_nodes: Vec::new() }
+        Survey { map, reports: [(1, one), (2, two)].into(), meta_nodes: Vec::new() }
     }
 
     /// Three nodes of an earlier release, of which the first leads shard 0 and shard 1; all of them have both.
-    fn early(down: &[u32]) -> Survey {
+    fn older_release(down: &[u32]) -> Survey {
         let replica = |node, shard| v1::ShardStatus {
             shard,
             role: if node == 1 { "leader" } else { "follower" }.to_owned(),
@@ -222,39 +223,43 @@ mod tests {
         let place = v1::ShardPlace { shard: 1, nodes: vec![1, 2, 3], ..Default::default() };
         Survey {
             map: v1::ClusterStatusReply { shards: vec![place], ..Default::default() },
-            told: [1, 2, 3].into_iter().filter(|it| !down.contains(it)).map(|it| (it, status(it))).collect(),
+            reports: [1, 2, 3]
+                .into_iter()
+                .filter(|it| !down.contains(it))
+                .map(|it| (it, status(it)))
+                .collect(),
             meta_nodes: vec![1, 2, 3],
         }
     }
 
     #[test]
-    fn where_an_earlier_release_leads_the_replicas_are_counted() {
+    fn replicas_are_counted_if_the_leader_is_an_older_release() {
         let stopped = |survey: &Survey| [1, 2, 3].map(|number| survey.stopped_without(number).len());
-        assert_eq!(stopped(&early(&[])), [0, 0, 0], "any one may go");
-        assert_eq!(stopped(&early(&[3])), [2, 2, 0], "one is down already");
+        assert_eq!(stopped(&older_release(&[])), [0, 0, 0], "any one node may stop");
+        assert_eq!(stopped(&older_release(&[3])), [2, 2, 0], "one is down already");
         for (last_index, suspect, expected) in
             [(4_001, false, [0, 0, 0]), (4_000, false, [1, 1, 0]), (5_000, true, [1, 1, 0])]
         {
-            let mut survey = early(&[]);
-            let replica = &mut survey.told.get_mut(&3).expect("it answers").shards[1];
+            let mut survey = older_release(&[]);
+            let replica = &mut survey.reports.get_mut(&3).expect("it responds").shards[1];
             (replica.last_index, replica.suspect) = (last_index, suspect);
             assert_eq!(stopped(&survey), expected, "shard 1 on node 3: {last_index} {suspect}");
         }
-        let unknown = Survey { meta_nodes: Vec::new(), ..early(&[]) };
-        assert_eq!(unknown.stopped_without(1), [0].into(), "nobody knows who votes in shard 0");
+        let unknown = Survey { meta_nodes: Vec::new(), ..older_release(&[]) };
+        assert_eq!(unknown.stopped_without(1), [0].into(), "the voters of shard 0 are unknown");
     }
 
     #[test]
     fn a_replica_that_lacks_one_committed_entry_is_lagging() {
-        let mut survey = early(&[]);
-        for (node, status) in &mut survey.told {
+        let mut survey = older_release(&[]);
+        for (node, status) in &mut survey.reports {
             status.shards[1].applied_index = if *node == 3 { 4_999 } else { 5_000 };
         }
         let committed = survey.commit_indexes();
         assert_eq!([1, 2, 3, 4].map(|node| survey.lagging_without(node, &committed).len()), [1, 1, 0, 0]);
         // Entries that commit after the first survey do not count: under load some are always in flight.
-        survey.told.get_mut(&3).expect("it responds").shards[1].applied_index = 5_000;
-        survey.told.get_mut(&1).expect("it responds").shards[1].commit_index = 5_100;
+        survey.reports.get_mut(&3).expect("it responds").shards[1].applied_index = 5_000;
+        survey.reports.get_mut(&1).expect("it responds").shards[1].commit_index = 5_100;
         assert!(survey.lagging_without(1, &committed).is_empty());
     }
 
@@ -270,16 +275,16 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_stops_where_its_leader_says_so_or_has_none() {
+    fn shard_stops_if_it_needs_the_node_or_has_no_leader() {
         let survey = survey();
         assert_eq!(survey.stopped_without(1), [0, 1, 2].into());
         assert_eq!(survey.stopped_without(2), [1, 2].into());
-        assert_eq!(survey.stopped_without(3), [2].into(), "nobody leads it");
+        assert_eq!(survey.stopped_without(3), [2].into(), "shard 2 has no leader");
         assert_eq!(survey.under_replicated(), 2);
     }
 
     #[test]
-    fn a_shard_is_lost_where_no_majority_is_left() {
+    fn shard_is_lost_without_a_surviving_majority() {
         let survey = survey();
         assert_eq!(survey.lost_without(3), [2].into(), "shard 1 has two of three");
         assert_eq!(survey.lost_without(2), [1, 2].into());
@@ -288,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn shards_count_by_their_own_numbers_even_without_a_range() {
+    fn survey_covers_shards_without_a_range_and_ignores_slices() {
         let mut survey = survey();
         let place = |shard| v1::ShardPlace { shard, nodes: vec![1, 2, 3], ..Default::default() };
         survey.map.ranges.push(v1::ShardRange { hash_range: None, place: Some(place(1)) });
@@ -298,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn many_shards_are_counted() {
+    fn long_shard_list_is_abbreviated() {
         assert_eq!(listed(&[3].into()), "shard 3");
         assert_eq!(listed(&(1..=12).collect()), "shards 1, 2, 3, 4, 5, 6, 7, 8 and 4 more");
     }

@@ -1,4 +1,4 @@
-//! Reports as text for people.
+//! Formats the reports of `kritactl debug` as text.
 
 use std::io::{self, Write};
 
@@ -55,7 +55,7 @@ fn counts(counts: &RecordCounts) -> String {
     )
 }
 
-/// What was found, and the verdict.
+/// Writes the findings and the verdict.
 pub(super) fn findings(out: &mut dyn Write, findings: &Findings) -> io::Result<()> {
     for finding in findings.iter() {
         let severity = match finding.severity {
@@ -291,7 +291,7 @@ fn checkpoint_lines(out: &mut dyn Write, report: &CheckpointReport) -> io::Resul
     )
 }
 
-/// Bytes as text that names each of them: what is not printable ASCII is escaped.
+/// Quotes bytes, and escapes all but printable ASCII.
 fn escaped(bytes: &[u8]) -> String {
     format!("\"{}\"", bytes.escape_ascii())
 }

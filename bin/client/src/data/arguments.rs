@@ -1,4 +1,4 @@
-//! The command line of `kritaclient`: what can be typed.
+//! The command line of `kritaclient`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -49,7 +49,7 @@ pub struct Arguments {
     pub command: Command,
 }
 
-/// What to do.
+/// The commands of `kritaclient`.
 #[derive(Subcommand, Debug)]
 pub enum Command {
     /// Set the value of a key.
@@ -196,7 +196,7 @@ Examples:
         /// consistent across shards.
         #[arg(long = "no-snapshot", visible_alias = "by-shard")]
         by_shard: bool,
-        /// What becomes of an earlier attempt.
+        /// How to treat an interrupted export.
         #[command(flatten)]
         again: AgainArguments,
     },
@@ -223,10 +223,10 @@ Examples:
         /// Validate the input and count its keys; change nothing.
         #[arg(long)]
         dry_run: bool,
-        /// Where keys and values are.
+        /// The columns that hold the keys and values.
         #[command(flatten)]
         columns: Columns,
-        /// What becomes of an earlier attempt.
+        /// How to treat an interrupted import.
         #[command(flatten)]
         again: AgainArguments,
     },
@@ -283,11 +283,11 @@ Examples:
     },
 }
 
-/// Another name of stdin.
+/// The path of stdin.
 const STDIN: &str = "/dev/stdin";
 
 impl Command {
-    /// Whether it reads stdin to its end.
+    /// Whether the command consumes stdin.
     pub(super) fn reads_stdin(&self) -> bool {
         let is_stdin = |(file, value): (Option<&Path>, Option<&str>)| match file {
             Some(file) => file == Path::new(STDIN),
@@ -339,7 +339,7 @@ pub struct PutArguments {
     /// When the key expires.
     #[command(flatten)]
     pub expiry: ExpiryArguments,
-    /// When the put is applied.
+    /// The condition of the put.
     #[command(flatten)]
     pub condition: ConditionArguments,
     /// Show what would be done; change nothing.
@@ -401,7 +401,7 @@ pub struct GetArguments {
     pub consistency: Freshness,
 }
 
-/// How fresh a read must be.
+/// The consistency level of a read.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Freshness {
     /// See every write that completed before the read started.
@@ -413,7 +413,7 @@ pub enum Freshness {
 }
 
 impl Freshness {
-    /// In the client's terms.
+    /// The client library's equivalent.
     pub fn consistency(self) -> Consistency {
         match self {
             Self::Linearizable => Consistency::Linearizable,
@@ -443,7 +443,7 @@ pub struct DeleteArguments {
     /// Decode the key, prefix or range bounds from base64 (RFC 4648).
     #[arg(long)]
     pub base64: bool,
-    /// When the delete is applied.
+    /// The condition of the delete.
     #[command(flatten)]
     pub condition: ConditionArguments,
     /// Skip the confirmation prompt.
@@ -454,7 +454,7 @@ pub struct DeleteArguments {
     pub dry_run: bool,
 }
 
-/// Which keys.
+/// The range of `list-keys` and `scan`.
 #[derive(Args, Debug)]
 pub struct RangeArguments {
     /// The key prefix [default: all keys].
@@ -486,7 +486,7 @@ pub struct RangeArguments {
     pub consistency: Freshness,
 }
 
-/// What becomes of an earlier attempt.
+/// Whether to resume or restart an interrupted export or import.
 #[derive(Args, Debug, Clone, Copy, Default)]
 pub struct AgainArguments {
     /// Continue an interrupted run.
@@ -497,7 +497,7 @@ pub struct AgainArguments {
     pub restart: bool,
 }
 
-/// When a write is applied.
+/// The condition of a write.
 #[derive(Args, Debug, Default)]
 pub struct ConditionArguments {
     /// Apply only if the key has this version; 0 means that the key must not exist.
@@ -509,7 +509,7 @@ pub struct ConditionArguments {
 }
 
 impl ConditionArguments {
-    /// The condition that was typed.
+    /// The condition that the flags specify.
     pub fn condition(&self, if_absent: bool) -> Condition {
         match (if_absent, &self.if_version, &self.if_value) {
             (true, _, _) => Condition::IfVersion(0),
@@ -520,10 +520,10 @@ impl ConditionArguments {
     }
 }
 
-/// A key or prefix that was typed.
+/// Decodes a key or prefix from the command line.
 ///
 /// # Errors
-/// It was said to be base64, and is not.
+/// `base64` is set, and the text is not valid base64.
 pub fn key_bytes(text: &str, base64: bool) -> Result<Bytes, Failure> {
     if !base64 {
         return Ok(text.to_owned().into());
@@ -551,7 +551,7 @@ mod tests {
     }
 
     #[test]
-    fn the_documented_forms_parse_with_flags_before_and_after() {
+    fn documented_forms_accept_flags_before_and_after_the_command() {
         let flags = "--host H --port 9 --cluster-name C --token T";
         for command in [
             "put K V",
@@ -634,7 +634,7 @@ mod tests {
     }
 
     #[test]
-    fn who_reads_stdin_is_known() {
+    fn commands_that_read_stdin_are_recognized() {
         for (line, reads) in [
             ("put K -", true),
             ("patch K -", true),
@@ -652,7 +652,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_are_taken_over() {
+    fn condition_flags_become_conditions() {
         let version = ConditionArguments { if_version: Some(7), if_value: None };
         assert_eq!(version.condition(false), Condition::IfVersion(7));
         let value = ConditionArguments { if_version: None, if_value: Some("v".to_owned()) };

@@ -1,4 +1,4 @@
-//! `batch`: many operations from a file, atomic on each slice, each with its own result; or all of them at one moment.
+//! `batch`: runs the operations in a file, either each with its own result, or all as one transaction with `--atomic`.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, BufReader};
@@ -15,52 +15,52 @@ use serde_json::{Map, Value, json};
 
 use super::elements::fields;
 use super::expiry::parse_ttl;
-use super::forms::{Formed, Wanted, as_lines};
+use super::forms::{InputKind, JsonLines, as_lines};
 use super::lines::{bytes_of, object};
 use super::warnings::Advice;
-use super::write::{Settled, open, settled};
+use super::write::{OutcomeResolver, open, settled};
 use crate::connection::Target;
 use crate::failure::Failure;
 use crate::note;
 use crate::output::{Output, Printer, insert_bytes, shown};
 use crate::print::insert_deadline;
 
-/// Most operations of one call, and most bytes of its lines: it is held in memory.
+/// Limits on a batch's operations and input size, because it is held in memory.
 const OPERATIONS_MAX: usize = 100_000;
 const BYTES_MAX: u64 = 256 * 1024 * 1024;
 
 const ADVICE: Advice = Advice { keep: "put quotes around the field", trim: "remove it from the file" };
 
-/// What belongs together.
+/// The atomicity of a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Way {
-    /// The operations on one slice.
-    ByShard,
-    /// All of them.
-    Together,
+pub(super) enum Atomicity {
+    /// A plain batch, which is atomic at most per slice.
+    PerSlice,
+    /// One transaction.
+    Transaction,
 }
 
-/// What a file asks for.
+/// A parsed batch file.
 #[derive(Debug, Default)]
-pub(crate) struct Asked {
+pub(crate) struct ParsedBatch {
     operations: Vec<BatchOperation>,
-    /// Keys that are not changed, and must have these versions.
+    /// Keys that must have these versions.
     checks: Vec<(Bytes, u64)>,
-    /// What a scan has seen, and must still be so.
+    /// Scanned ranges that must be unchanged.
     ranges: Vec<ScannedRange>,
     /// Messages for stderr.
     warnings: Vec<String>,
 }
 
-/// Does the operations of a file.
+/// Runs the operations in a file.
 pub(super) fn run(
     file: &Path,
-    way: Way,
+    atomicity: Atomicity,
     dry_run: bool,
     target: &Target,
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
-    let Asked { operations, checks, ranges, warnings } = if file == Path::new("-") {
+    let ParsedBatch { operations, checks, ranges, warnings } = if file == Path::new("-") {
         read(io::stdin().lock(), "stdin")?
     } else {
         read(BufReader::new(open(file)?), &file.display().to_string())?
@@ -74,27 +74,28 @@ pub(super) fn run(
         );
         return Err(Failure::Refused(reason));
     }
-    if way == Way::Together && operations.is_empty() && checks.is_empty() && ranges.is_empty() {
+    if atomicity == Atomicity::Transaction && operations.is_empty() && checks.is_empty() && ranges.is_empty()
+    {
         return Err(Failure::Refused(format!("{} has no operations", file.display())));
     }
     drop(keys);
-    if way == Way::ByShard && !(checks.is_empty() && ranges.is_empty()) {
+    if atomicity == Atomicity::PerSlice && !(checks.is_empty() && ranges.is_empty()) {
         let reason = "a check requires --atomic, because it must hold across all shards; nothing was applied";
         return Err(Failure::Refused(reason.to_owned()));
     }
     let returns_sum =
         |operation: &BatchOperation| matches!(operation, BatchOperation::Add(add) if add.return_value);
-    if way == Way::Together && operations.iter().any(returns_sum) {
+    if atomicity == Atomicity::Transaction && operations.iter().any(returns_sum) {
         let reason = "--atomic does not allow return_value, because a transaction returns no sums; nothing was applied";
         return Err(Failure::Refused(reason.to_owned()));
     }
-    if way == Way::ByShard && operations.is_empty() {
+    if atomicity == Atomicity::PerSlice && operations.is_empty() {
         note::say("note: the batch has no operations; nothing was applied");
     }
     if dry_run {
         let writes = operations.iter().filter(|operation| operation.is_write()).count();
         let gets = operations.len() - writes;
-        if way == Way::Together && gets > 0 {
+        if atomicity == Atomicity::Transaction && gets > 0 {
             return Err(Failure::Refused(NO_GETS.to_owned()));
         }
         print.result(
@@ -103,14 +104,14 @@ pub(super) fn run(
         )?;
         return Ok(());
     }
-    match way {
-        Way::ByShard => {}
-        Way::Together if operations.iter().all(BatchOperation::is_write) => {
+    match atomicity {
+        Atomicity::PerSlice => {}
+        Atomicity::Transaction if operations.iter().all(BatchOperation::is_write) => {
             let (changed, checked) = (operations.len(), checks.len() + ranges.len());
             let client = target.client()?;
             match client.commit_batch(checks.clone(), ranges, operations.clone()) {
                 Err(error @ Error::UnknownOutcome(_)) => drop(settled(client, error)?),
-                ended => ended.map_err(|error| named(error, &operations, &checks))?,
+                ended => ended.map_err(|error| with_failed_key(error, &operations, &checks))?,
             }
             print.result(
                 |out| writeln!(out, "OK applied {changed} operations at one moment"),
@@ -118,30 +119,30 @@ pub(super) fn run(
             )?;
             return Ok(());
         }
-        Way::Together => return Err(Failure::Refused(NO_GETS.to_owned())),
+        Atomicity::Transaction => return Err(Failure::Refused(NO_GETS.to_owned())),
     }
     let client = target.client()?;
     let results = client.run_batch(operations.clone());
-    let (mut failed, mut settled, mut printed) = (None, Settled::new(client), Ok(()));
+    let (mut failed, mut settled, mut printed) = (None, OutcomeResolver::new(client), Ok(()));
     for (operation, result) in operations.iter().zip(results) {
         let result = match (result, operation) {
-            // A get says nothing yet, and changes nothing.
+            // A get changes nothing, so it can simply be repeated.
             (Err(Error::UnknownOutcome(_)), BatchOperation::GetRecord(key)) => {
-                client.get_record(key.clone()).map(Told::Got)
+                client.get_record(key.clone()).map(Outcome::Got)
             }
-            (Err(error), _) => settled.outcome(error).map(Told::Applied),
+            (Err(error), _) => settled.outcome(error).map(Outcome::Applied),
             (Ok(BatchOutcome::Basic(OperationOutcome::Put(written))), _) => {
-                Ok(Told::Applied(written.version))
+                Ok(Outcome::Applied(written.version))
             }
             (Ok(BatchOutcome::Basic(OperationOutcome::Deleted { existed })), _) => {
-                Ok(Told::Deleted { existed })
+                Ok(Outcome::Deleted { existed })
             }
-            (Ok(BatchOutcome::Record(record)), _) => Ok(Told::Got(record)),
-            (Ok(BatchOutcome::Touched(written)), _) => Ok(Told::Touched(written)),
-            (Ok(BatchOutcome::Added(added)), _) => Ok(Told::Added(added)),
+            (Ok(BatchOutcome::Record(record)), _) => Ok(Outcome::Got(record)),
+            (Ok(BatchOutcome::Touched(written)), _) => Ok(Outcome::Touched(written)),
+            (Ok(BatchOutcome::Added(added)), _) => Ok(Outcome::Added(added)),
             (Ok(other), _) => unreachable!("no operation of this command has the outcome {other:?}"),
         };
-        // Whoever stops reading is still told by the exit code what has failed.
+        // Continue after stdout is closed, so that the exit code still reports any failure.
         printed = printed.and_then(|()| show(print, operation, &result));
         failed = failed.or(result.err());
     }
@@ -149,8 +150,8 @@ pub(super) fn run(
     failed.map_or_else(|| Ok(printed?), |error| Err(error.into()))
 }
 
-/// Names the key whose condition did not hold: of the operations, then of the checks.
-fn named(error: Error, operations: &[BatchOperation], checks: &[(Bytes, u64)]) -> Error {
+/// Adds the key to the message of a failed condition. The error's index counts the operations, then the checks.
+fn with_failed_key(error: Error, operations: &[BatchOperation], checks: &[(Bytes, u64)]) -> Error {
     let Error::ConditionFailed { current_version, operation, mut detail } = error else { return error };
     let changed: BTreeSet<&Bytes> = operations.iter().map(BatchOperation::key).collect();
     let left: BTreeSet<&Bytes> = checks.iter().map(|(key, _)| key).collect();
@@ -163,18 +164,18 @@ fn named(error: Error, operations: &[BatchOperation], checks: &[(Bytes, u64)]) -
 const NO_GETS: &str =
     "--atomic does not allow gets: read the keys first, then check their versions; nothing was applied";
 
-pub(crate) fn read(from: impl BufRead, name: &str) -> Result<Asked, Failure> {
-    let from = as_lines(from, Wanted::Operations);
+pub(crate) fn read(from: impl BufRead, name: &str) -> Result<ParsedBatch, Failure> {
+    let from = as_lines(from, InputKind::Operations);
     let from = from.map_err(|error| Failure::Refused(format!("{name}: {error}; nothing was applied")))?;
-    let Formed { mut lines, is_table, warnings } = from;
-    let mut asked = Asked::default();
+    let JsonLines { mut lines, is_table, warnings } = from;
+    let mut batch = ParsedBatch::default();
     let refused = |position: String, reason: &str| {
         Failure::Refused(format!("{name}, {position}: {reason}; nothing was applied"))
     };
     loop {
         let line = match lines.next() {
             Ok(Some(line)) => line.to_vec(),
-            Ok(None) => return Ok(Asked { warnings: warnings.messages(name, &ADVICE), ..asked }),
+            Ok(None) => return Ok(ParsedBatch { warnings: warnings.messages(name, &ADVICE), ..batch }),
             Err(error) => return Err(refused(lines.position(), &error.to_string())),
         };
         let line = parse(&line).map_err(|reason| refused(lines.position(), &reason))?;
@@ -189,11 +190,11 @@ pub(crate) fn read(from: impl BufRead, name: &str) -> Result<Asked, Failure> {
             warnings.replace_value(&patch.key, lines.position());
         }
         match line {
-            Line::Operation(operation) => asked.operations.push(operation),
-            Line::Check(key, version) => asked.checks.push((key, version)),
-            Line::CheckRange(range) => asked.ranges.push(range),
+            Line::Operation(operation) => batch.operations.push(operation),
+            Line::Check(key, version) => batch.checks.push((key, version)),
+            Line::CheckRange(range) => batch.ranges.push(range),
         }
-        if asked.operations.len() + asked.checks.len() + asked.ranges.len() > OPERATIONS_MAX
+        if batch.operations.len() + batch.checks.len() + batch.ranges.len() > OPERATIONS_MAX
             || lines.offset > BYTES_MAX
         {
             let reason = format!(
@@ -205,7 +206,7 @@ pub(crate) fn read(from: impl BufRead, name: &str) -> Result<Asked, Failure> {
     }
 }
 
-/// What an operation may say. A misspelt condition would be no condition.
+/// The valid fields of an operation. Others are rejected, because a misspelled condition would otherwise be ignored.
 const FIELDS: [&str; 12] = [
     "op",
     "key",
@@ -221,18 +222,18 @@ const FIELDS: [&str; 12] = [
     "persist",
 ];
 
-/// What a line says.
+/// A parsed line.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Line {
     Operation(BatchOperation),
     /// The key must have this version.
     Check(Bytes, u64),
-    /// The range must hold what a scan has seen.
+    /// The range must be unchanged since it was scanned.
     CheckRange(ScannedRange),
 }
 
-/// `{"put": {...}}`, as REST has it, in the form of this command.
-fn flat(mut object: Map<String, Value>) -> Map<String, Value> {
+/// Converts the REST form `{"put": {...}}` to `{"op": "put", ...}`.
+fn flatten(mut object: Map<String, Value>) -> Map<String, Value> {
     const NAMES: [&str; 8] = ["put", "patch", "add", "touch", "delete", "get", "check", "check_range"];
     let op = object.keys().find(|key| NAMES.contains(&key.as_str())).cloned();
     let Some(op) = op.filter(|op| object.len() == 1 && object[op].is_object()) else { return object };
@@ -241,22 +242,22 @@ fn flat(mut object: Map<String, Value>) -> Map<String, Value> {
     fields
 }
 
-/// A field that is there twice could mean either.
-fn check_once(object: &str) -> Result<(), String> {
+/// Rejects duplicate fields, which are ambiguous.
+fn reject_duplicate_fields(object: &str) -> Result<(), String> {
     let fields = fields(object)?;
     let mut names = BTreeSet::new();
     if let Some((twice, _)) = fields.iter().find(|(name, _)| !names.insert(name)) {
         return Err(format!("the field \"{twice}\" appears twice"));
     }
     match &fields[..] {
-        [(_, inner)] if inner.starts_with('{') => check_once(inner),
+        [(_, inner)] if inner.starts_with('{') => reject_duplicate_fields(inner),
         _ => Ok(()),
     }
 }
 
 fn parse(line: &[u8]) -> Result<Line, String> {
-    let object = flat(object(line)?);
-    check_once(&String::from_utf8_lossy(line))?;
+    let object = flatten(object(line)?);
+    reject_duplicate_fields(&String::from_utf8_lossy(line))?;
     if object.get("op").is_some_and(|op| op == "check_range") {
         return range(&object).map(Line::CheckRange);
     }
@@ -362,11 +363,11 @@ fn add(object: &Map<String, Value>) -> Result<Add, String> {
     Ok(add)
 }
 
-/// What a page of a scan says of itself.
+/// Parses the range and digest that a REST scan returned with a page.
 fn range(object: &Map<String, Value>) -> Result<ScannedRange, String> {
     const FIELDS: [&str; 7] = ["op", "start", "start_base64", "end", "end_base64", "keys", "digest"];
     check_fields(object, &FIELDS)?;
-    // REST tells an absent bound as null.
+    // REST returns an absent bound as null.
     let given: Map<String, Value> = object
         .iter()
         .filter(|(_, value)| !value.is_null())
@@ -410,8 +411,8 @@ fn name(operation: &BatchOperation) -> &'static str {
     }
 }
 
-/// What is known of an operation that was done.
-enum Told {
+/// The outcome of a successful operation.
+enum Outcome {
     Got(Option<Record>),
     Deleted {
         existed: bool,
@@ -422,45 +423,49 @@ enum Told {
     Applied(u64),
 }
 
-fn show(print: &mut Printer<'_>, operation: &BatchOperation, result: &Result<Told, Error>) -> io::Result<()> {
+fn show(
+    print: &mut Printer<'_>,
+    operation: &BatchOperation,
+    result: &Result<Outcome, Error>,
+) -> io::Result<()> {
     let (op, key) = (name(operation), operation.key());
     let (style, output) = (print.style(), print.output());
     let words = match result {
-        Ok(Told::Added(Added { value: Some(sum), .. })) => sum.to_string(),
+        Ok(Outcome::Added(Added { value: Some(sum), .. })) => sum.to_string(),
         Ok(
-            Told::Applied(version)
-            | Told::Added(Added { version, .. })
-            | Told::Touched(Some(Written { version })),
+            Outcome::Applied(version)
+            | Outcome::Added(Added { version, .. })
+            | Outcome::Touched(Some(Written { version })),
         ) => format!("OK version {version}"),
-        Ok(Told::Deleted { existed: true }) => "OK".to_owned(),
-        Ok(Told::Deleted { existed: false }) => "OK the key was absent".to_owned(),
-        Ok(Told::Got(Some(record))) => shown(&record.value).into_owned(),
-        Ok(Told::Got(None) | Told::Touched(None)) => "absent".to_owned(),
+        Ok(Outcome::Deleted { existed: true }) => "OK".to_owned(),
+        Ok(Outcome::Deleted { existed: false }) => "OK the key was absent".to_owned(),
+        Ok(Outcome::Got(Some(record))) => shown(&record.value).into_owned(),
+        Ok(Outcome::Got(None) | Outcome::Touched(None)) => "absent".to_owned(),
         Err(error) => style.bad(&error.to_string()),
     };
     print.item(|out| writeln!(out, "{op}  {}  {words}", shown(key)), || value(op, key, result, output))
 }
 
-fn value(op: &str, key: &Bytes, result: &Result<Told, Error>, output: Output) -> Value {
+fn value(op: &str, key: &Bytes, result: &Result<Outcome, Error>, output: Output) -> Value {
     let mut object = Map::new();
     object.insert("op".to_owned(), op.into());
     insert_bytes(&mut object, "key", key);
     match result {
-        Ok(Told::Applied(version)) => {
+        Ok(Outcome::Applied(version)) => {
             object.insert("version".to_owned(), (*version).into());
         }
-        Ok(Told::Added(added)) => {
+        Ok(Outcome::Added(added)) => {
             object.extend(added.value.map(|sum| ("value".to_owned(), sum.into())));
             object.insert("version".to_owned(), added.version.into());
         }
-        Ok(Told::Touched(written)) => {
+        Ok(Outcome::Touched(written)) => {
             object.insert("existed".to_owned(), written.is_some().into());
             object.extend(written.map(|written| ("version".to_owned(), written.version.into())));
         }
-        Ok(Told::Deleted { existed }) => {
+        Ok(Outcome::Deleted { existed }) => {
             object.insert("existed".to_owned(), (*existed).into());
         }
-        Ok(Told::Got(entry)) => {
+        Ok(Outcome::Got(entry)) => {
             object.insert("existed".to_owned(), entry.is_some().into());
             if let Some(entry) = entry {
                 insert_bytes(&mut object, "value", &entry.value);
@@ -557,16 +562,16 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_given_as_a_scan_tells_it() {
-        let told = br#"{"check_range":{"start_base64":"YQ==","end_base64":null,"keys":2,"digest":"00000000000000ff"}}"#;
+    fn check_range_accepts_the_output_of_a_rest_scan() {
+        let line = br#"{"check_range":{"start_base64":"YQ==","end_base64":null,"keys":2,"digest":"00000000000000ff"}}"#;
         let range = ScannedRange { start: "a".into(), end: Bytes::new(), keys: 2, digest: 255 };
-        assert_eq!(parse(told), Ok(Line::CheckRange(range)));
+        assert_eq!(parse(line), Ok(Line::CheckRange(range)));
         assert!(parse(br#"{"op":"check_range","key":"a","keys":2,"digest":"00000000000000ff"}"#).is_err());
         assert!(parse(br#"{"op":"check_range","keys":2,"digest":"ff"}"#).is_err());
     }
 
     #[test]
-    fn what_would_be_misread_is_refused() {
+    fn invalid_operations_are_rejected() {
         for (line, reason) in [
             (r#"{"op":"put","key":"a","value":"1","if_verison":1}"#, "unknown"),
             (r#"{"op":"put","key":"a"}"#, "needs"),

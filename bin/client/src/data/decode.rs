@@ -1,20 +1,20 @@
-//! Text as people save it, made into UTF-8: byte-order marks, UTF-16, and the line ends of old Macintosh programs. What
-//! is no text is named.
+//! Converts input to UTF-8: handles byte-order marks, UTF-16, and the line endings of classic Mac OS. Recognizes common
+//! binary formats, and names them in the error.
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
 use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_16BE, UTF_16LE};
 use krita_proto::text::detect_utf16;
 
-/// So much of a file says what it is.
+/// How much of a file is examined to detect its format.
 const HEAD_BYTES: u64 = 64 * 1024;
 
-/// What is said of a text that is none.
+/// The error message for invalid UTF-8.
 pub(super) const NOT_UTF8: &str = "invalid UTF-8, probably Windows-1252 (\"ANSI\"): save the file as UTF-8, or \
                                    convert it with iconv -f WINDOWS-1252 -t UTF-8";
 
-/// What files begin with that are packed, and what unpacks them.
-const PACKED: [(&[u8], &str, &str); 4] = [
+/// Each compression format's magic number, name, and decompression command.
+const COMPRESSED: [(&[u8], &str, &str); 4] = [
     (b"\x1f\x8b", "gzip", "zcat"),
     (b"\x28\xb5\x2f\xfd", "zstd", "zstdcat"),
     (b"\xfd7zXZ\0", "xz", "xzcat"),
@@ -23,25 +23,26 @@ const PACKED: [(&[u8], &str, &str); 4] = [
 
 /// A text in UTF-8 without a byte-order mark.
 pub(super) struct Text<'r> {
-    /// Its beginning.
+    /// The first bytes, for format detection.
     pub(super) head: Vec<u8>,
-    /// All of it.
+    /// The whole text, including `head`.
     pub(super) all: Box<dyn BufRead + 'r>,
 }
 
 impl<'r> Text<'r> {
-    /// A file, or what comes from a pipe until it ends.
+    /// Decodes a file or a pipe. Blocks until it has `HEAD_BYTES` or the input ends.
     ///
     /// # Errors
-    /// It cannot be read, or is no text.
+    /// The input is unreadable, or is not text.
     pub(super) fn of_file(from: impl BufRead + 'r) -> io::Result<Self> {
         Self::decoded(from, peek)
     }
 
-    /// Lines that somebody may be writing one by one: nothing is waited for.
+    /// Decodes input that may arrive line by line. Detects the format from the first read alone, so it does not wait
+    /// for later lines.
     ///
     /// # Errors
-    /// It cannot be read, or is no text.
+    /// The input is unreadable, or is not text.
     pub(super) fn of_lines(from: impl BufRead + 'r) -> io::Result<Self> {
         Self::decoded(from, |mut from| Ok((from.fill_buf()?.to_vec(), from)))
     }
@@ -51,7 +52,7 @@ impl<'r> Text<'r> {
         peek: impl Fn(Box<dyn BufRead + 'r>) -> io::Result<(Vec<u8>, Box<dyn BufRead + 'r>)>,
     ) -> io::Result<Self> {
         let (mut head, mut all) = peek(Box::new(from))?;
-        refuse_what_is_no_text(&head)?;
+        reject_binary(&head)?;
         if let Some(encoding) = detect_utf16(&head).or_else(|| detect_utf16_by_zeros(&head)) {
             let decoder = Some(encoding.new_decoder_without_bom_handling());
             (head, all) = peek(Box::new(BufReader::new(Transcoder { from: all, decoder })))?;
@@ -63,22 +64,27 @@ impl<'r> Text<'r> {
         Ok(Self { head, all })
     }
 
-    /// The same where no line can hold a carriage return: one that stands alone ends a line.
+    /// The text, with carriage returns converted to line feeds if `head` has only those. For formats in which a line
+    /// cannot contain a carriage return.
     pub(super) fn into_lines(self) -> Box<dyn BufRead + 'r> {
-        let is_of_macintosh = self.head.contains(&b'\r') && !self.head.contains(&b'\n');
-        if is_of_macintosh { Box::new(BufReader::new(Returns(self.all))) } else { self.all }
+        let has_mac_line_endings = self.head.contains(&b'\r') && !self.head.contains(&b'\n');
+        if has_mac_line_endings {
+            Box::new(BufReader::new(CarriageReturnConverter(self.all)))
+        } else {
+            self.all
+        }
     }
 }
 
-/// The first bytes, and all of it.
+/// Returns the first bytes, and a reader that still yields them.
 fn peek<'r>(mut from: Box<dyn BufRead + 'r>) -> io::Result<(Vec<u8>, Box<dyn BufRead + 'r>)> {
     let mut head = Vec::new();
     (&mut from).take(HEAD_BYTES).read_to_end(&mut head)?;
     Ok((head.clone(), Box::new(Cursor::new(head).chain(from))))
 }
 
-fn refuse_what_is_no_text(head: &[u8]) -> io::Result<()> {
-    if let Some((_, name, tool)) = PACKED.iter().find(|(begin, ..)| head.starts_with(begin)) {
+fn reject_binary(head: &[u8]) -> io::Result<()> {
+    if let Some((_, name, tool)) = COMPRESSED.iter().find(|(begin, ..)| head.starts_with(begin)) {
         return Err(io::Error::other(format!(
             "the input is compressed with {name}: decompress it first, or pipe it through {tool}"
         )));
@@ -140,10 +146,10 @@ impl<R: BufRead> Read for Transcoder<R> {
     }
 }
 
-/// Carriage returns as line feeds.
-struct Returns<R>(R);
+/// Replaces carriage returns with line feeds.
+struct CarriageReturnConverter<R>(R);
 
-impl<R: Read> Read for Returns<R> {
+impl<R: Read> Read for CarriageReturnConverter<R> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         let length = self.0.read(out)?;
         for byte in out[..length].iter_mut().filter(|byte| **byte == b'\r') {
@@ -157,7 +163,7 @@ impl<R: Read> Read for Returns<R> {
 pub(super) mod tests {
     use super::*;
 
-    /// A text in all the forms in which people save it.
+    /// A text in every supported encoding.
     pub(in crate::data) fn forms(text: &str) -> Vec<(&'static str, Vec<u8>)> {
         let marked = format!("\u{feff}{text}");
         let wide = |text: &str, bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect();
@@ -178,8 +184,8 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn every_form_is_the_same_text() {
-        // Long enough for several buffers, with pairs of UTF-16 at their ends.
+    fn all_encodings_decode_to_the_same_text() {
+        // Spans several buffers, with surrogate pairs on their boundaries.
         let long = "Ärger, 😀😀😀\n".repeat(5_000);
         for text in ["", "a,b\n", "名,値\nü,\"x\ny\"\n", &long] {
             for (form, bytes) in forms(text) {
@@ -191,7 +197,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_is_no_text_is_named() {
+    fn binary_formats_are_named_in_the_error() {
         for (bytes, reason) in [
             (&b"\x1f\x8b\x08"[..], "gzip: decompress it first, or pipe it through zcat"),
             (b"\x28\xb5\x2f\xfd", "zstd"),
@@ -207,12 +213,12 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn lines_are_not_waited_for() {
+    fn first_line_does_not_wait_for_the_second() {
         struct Typed(u8);
         impl Read for Typed {
             fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
                 self.0 += 1;
-                assert!(self.0 < 2, "the second line is read before the first is given");
+                assert!(self.0 < 2, "the second line is read before the first is returned");
                 out[..2].copy_from_slice(b"a\n");
                 Ok(2)
             }

@@ -9,19 +9,19 @@ use kritaclient::{Error, ErrorCode, RangeDelete, ScanOptions};
 use serde_json::{Map, Value};
 
 use super::arguments::{DeleteArguments, key_bytes};
-use super::keys::{Patient, narrowed, note_if_empty};
-use crate::confirm::{can_ask, confirm, nobody_to_ask};
+use super::keys::{ResumingScan, narrowed, note_if_empty};
+use crate::chunks;
+use crate::confirm::{can_ask, confirm, terminal_required};
 use crate::connection::{OnTimeout, Target};
 use crate::failure::Failure;
 use crate::note;
 use crate::output::{Printer, insert_bytes, shown};
-use crate::pieces;
 use crate::progress::Progress;
 
 /// The number of keys in one batch of deletes.
-const PIECE_KEYS: usize = 1_000;
+const BATCH_KEYS: usize = 1_000;
 
-/// How often in a row a request may find the cluster unavailable. Each time has the whole timeout.
+/// How many consecutive requests may find the cluster unavailable. Each gets the full timeout.
 const ATTEMPTS: u32 = 5;
 
 /// Deletes the keys, or counts them.
@@ -33,7 +33,7 @@ pub(super) fn range(
     let selection = Selection::new(delete)?;
     let which = selection.description();
     if !delete.dry_run && !delete.yes && !can_ask() {
-        return Err(nobody_to_ask(&format!("this deletes {which}")));
+        return Err(terminal_required(&format!("this deletes {which}")));
     }
     note_if_empty(&selection.range);
     // Without a prompt, an unset variable in a script would delete everything unnoticed.
@@ -107,7 +107,7 @@ fn needs_upgrade(error: &Error) -> bool {
 fn count(client: &Client, range: &ScanOptions) -> Result<u64, Failure> {
     match client.count(range.clone()) {
         Err(error) if needs_upgrade(&error) => {
-            Ok(Patient::new(client, range.clone()).try_fold(0, |keys, item| item.map(|_| keys + 1))?)
+            Ok(ResumingScan::new(client, range.clone()).try_fold(0, |keys, item| item.map(|_| keys + 1))?)
         }
         keys => Ok(keys?),
     }
@@ -149,15 +149,15 @@ fn remove_by_key(
     on_timeout: OnTimeout,
     progress: &Progress,
 ) -> Result<u64, Failure> {
-    let mut items = Patient::new(client, range.clone());
+    let mut items = ResumingScan::new(client, range.clone());
     loop {
-        let piece: Result<Vec<Bytes>, Error> =
-            items.by_ref().take(PIECE_KEYS).map(|item| Ok(item?.0)).collect();
-        let piece = piece.map_err(|error| interrupted(removed, error))?;
-        if piece.is_empty() {
+        let batch: Result<Vec<Bytes>, Error> =
+            items.by_ref().take(BATCH_KEYS).map(|item| Ok(item?.0)).collect();
+        let batch = batch.map_err(|error| interrupted(removed, error))?;
+        if batch.is_empty() {
             return Ok(removed);
         }
-        let done = pieces::delete(client, piece, on_timeout);
+        let done = chunks::delete(client, batch, on_timeout);
         removed += done.keys;
         if let Some(error) = done.left {
             return Err(interrupted(removed, error));

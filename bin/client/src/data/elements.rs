@@ -1,4 +1,5 @@
-//! JSON as it comes from elsewhere: a list of objects, and objects whose numbers must keep all their digits.
+//! Splits a JSON array into elements, and an object into fields, without parsing numbers, so that they keep all their
+//! digits.
 
 use std::io::{self, BufRead};
 
@@ -7,7 +8,7 @@ use serde_json::value::RawValue;
 
 use super::lines::{self, LINE_BYTES_MAX};
 
-/// The elements of a JSON list, each with the line on which it begins.
+/// Iterates over the elements of a JSON array, each with the line on which it begins.
 pub(super) struct Elements<R> {
     bytes: io::Bytes<R>,
     line: u64,
@@ -16,13 +17,13 @@ pub(super) struct Elements<R> {
 }
 
 impl<R: BufRead> Elements<R> {
-    /// Of a text that begins with a bracket.
+    /// `from` must begin with `[`, after optional white space.
     pub(super) fn new(from: R) -> Self {
         Self { bytes: from.bytes(), line: 1, has_begun: false, has_ended: false }
     }
 
-    /// The next element without the whitespace between its tokens; `None` after the last. `begin` becomes the line on
-    /// which it begins, or on which it is wrong.
+    /// The next element without the whitespace between its tokens; `None` after the last. Sets `begin` to the line on
+    /// which the element begins, or to the line of the error.
     fn element(&mut self, begin: &mut u64) -> io::Result<Option<Vec<u8>>> {
         let (mut element, mut depth, mut is_quoted, mut is_escaped) = (Vec::new(), 0_u32, false, false);
         let mut follows_space = false;
@@ -105,18 +106,18 @@ fn is_of_word(byte: u8) -> bool {
     !b"{}[],:\"".contains(&byte)
 }
 
-/// The names and values of an object, each value as it stands there: read as a number, 12.50 or one of thirty digits
-/// would be another text.
+/// The names and raw values of an object's fields. Parsing a number such as 12.50, or one with thirty digits, would
+/// change its text.
 ///
 /// # Errors
-/// It is no JSON object.
+/// The text is not a JSON object.
 pub(super) fn fields(object: &str) -> Result<Vec<(String, &str)>, String> {
     // Parsing values would reject some valid JSON, such as 1e999, so it only explains an error.
     if !serde_json::from_str::<&RawValue>(object).is_ok_and(|valid| valid.get().starts_with('{')) {
         lines::object(object.as_bytes())?;
     }
     let failed = |error: serde_json::Error| format!("invalid JSON: {error}");
-    // It is sound, so that only the marks between the parts are left to be skipped.
+    // The object is valid, so only the punctuation between names and values needs to be skipped.
     let next = |rest: &'_ str, mark: char| {
         rest.trim_start().strip_prefix(mark).map_or(0, |it| rest.len() - it.len())
     };
@@ -135,9 +136,9 @@ pub(super) fn fields(object: &str) -> Result<Vec<(String, &str)>, String> {
         rest = rest[next(rest, ':')..].trim_start();
         let mut values = Deserializer::from_str(rest).into_iter::<&RawValue>();
         values.next().transpose().map_err(failed)?;
-        let (value, behind) = rest.split_at(values.byte_offset());
+        let (value, after) = rest.split_at(values.byte_offset());
         fields.push((name, value));
-        rest = behind;
+        rest = after;
     }
 }
 
@@ -154,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn elements_are_found_whatever_they_hold() {
+    fn array_is_split_despite_nested_brackets_and_strings() {
         let list = "[\n {\"a\": [1,\n 2]}, {\"b\": \"],\\\"\"},\n3\n]\n";
         let found = [(2, r#"{"a":[1,2]}"#), (3, r#"{"b":"],\""}"#), (4, "3")];
         assert_eq!(elements(list), found.map(|(line, text)| (line, Ok(text.to_owned()))));
@@ -168,12 +169,12 @@ mod tests {
         for end in ["\n", "\r", "\r\n", "\\\n"] {
             let found = elements(&format!("[{{\n\"a\": \"b{end}c\"}}, 3]"));
             let error = Err("a JSON string contains a line break: escape it as \\n".to_owned());
-            assert_eq!(found, [(2, error)], "no other text is made of it");
+            assert_eq!(found, [(2, error)], "a line break in a string is rejected");
         }
     }
 
     #[test]
-    fn values_are_as_they_stand() {
+    fn field_values_keep_their_exact_text() {
         let object = r#" { "id" : 12345678901234567890123 ,"sum":12.50,"n\"":[1, {"a":"}"}],"t":"x, y"}"#;
         let wanted = [
             ("id", "12345678901234567890123"),

@@ -1,10 +1,10 @@
-//! `export`: keys and values as lines, see [`super::lines`].
+//! `export`: writes keys and values in the format of [`super::lines`].
 //!
-//! The file itself is the cursor: an interrupted export goes on behind the last whole line of `FILE.part`. Only a
-//! complete one gets its name, so what is called `FILE` is never half an export.
+//! The file itself is the cursor: an interrupted export resumes after the last complete line of `FILE.part`. It is
+//! renamed only when complete, so `FILE` is never a partial export.
 //!
-//! All of it is as of one moment, unless it is told otherwise. If the cluster does not hold that moment until the end,
-//! the export begins anew, and at last goes on without it and says so.
+//! Unless `--no-snapshot` is given, all keys come from one snapshot. If that expires, the export starts over. The last
+//! attempt continues without a snapshot, and prints a note.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Seek, SeekFrom, Write};
@@ -16,29 +16,29 @@ use kritaclient::{Error, ErrorCode};
 use serde_json::json;
 
 use super::arguments::AgainArguments;
-use super::import::{cluster_of, say_that_a_name_decides};
-use super::keys::{Moment, Patient};
+use super::destination::Destination;
+use super::import::{cluster_id_of, warn_about_missing_cluster_id};
+use super::keys::{ResumingScan, SnapshotMode};
 use super::lines::{Header, Line, Lines, end_line, parse, record_line};
 use super::part;
-use super::place::Place;
 use crate::connection::{OnTimeout, Target};
 use crate::failure::Failure;
 use crate::note;
 use crate::output::Printer;
 use crate::progress::Progress;
 
-/// Bytes that are held before they are written to the file.
+/// The size of the output buffer.
 const OUT_BYTES: usize = 1024 * 1024;
 
-/// How often an export begins anew whose moment the cluster did not hold until the end.
-const MOMENTS_MAX: u32 = 3;
+/// How many snapshots an export tries. If the last one expires too, it continues without one.
+const SNAPSHOTS_MAX: u32 = 3;
 
 /// Exports to a file, or to stdout.
 pub(super) fn run(
     file: &Path,
     prefix: &str,
     again: AgainArguments,
-    moment: Moment,
+    mode: SnapshotMode,
     target: &Target,
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
@@ -49,46 +49,46 @@ pub(super) fn run(
         ));
     }
     let prefix = Bytes::from(prefix.to_owned());
-    let (cluster_name, cluster_id) = (target.options()?.cluster_name, Some(cluster_of(target)?));
+    let (cluster_name, cluster_id) = (target.options()?.cluster_name, Some(cluster_id_of(target)?));
     let header = Header { cluster_name, cluster_id, prefix };
     if is_stdout {
-        return to_stdout(&header, moment, target, print);
+        return to_stdout(&header, mode, target, print);
     }
-    let place = Place::of(file)?;
-    let part = &place.part;
-    let begun = part::begun(part)?;
-    refuse_surprises(file, &place, begun.is_some(), again)?;
+    let destination = Destination::of(file)?;
+    let part = &destination.part;
+    let begun = part::open_existing(part)?;
+    check_existing_files(file, &destination, begun.is_some(), again)?;
     let named = |error: io::Error| Failure::Refused(format!("cannot write {}: {error}", part.display()));
     let client = target.client()?;
     let (mut out, mut done) = match begun {
         Some(begun) if again.resume => resumed(begun, part, &header)?,
-        begun => (place.emptied(begun)?, Done::default()),
+        begun => (destination.emptied(begun)?, ExportProgress::default()),
     };
-    if moment == Moment::OneIfHeld && done.keys > 0 {
+    if mode == SnapshotMode::Preferred && done.keys > 0 {
         note::say(format_args!(
             "note: the first {} keys come from an older snapshot than the rest",
             done.keys
         ));
     }
     let progress = Progress::of_unknown("exporting");
-    let (mut moments, on_timeout) = (1, target.on_timeout());
+    let (mut snapshots, on_timeout) = (1, target.on_timeout());
     loop {
-        let is_last = moments == MOMENTS_MAX || again.resume;
-        let wanted = if moment == Moment::OneIfHeld && !is_last { Moment::One } else { moment };
+        let is_last = snapshots == SNAPSHOTS_MAX || again.resume;
+        let wanted = if mode == SnapshotMode::Preferred && !is_last { SnapshotMode::Required } else { mode };
         let Err(error) =
-            done.go_on(&mut out, &header, wanted, on_timeout, client, &progress).map_err(named)?
+            done.write_remaining(&mut out, &header, wanted, on_timeout, client, &progress).map_err(named)?
         else {
             break;
         };
         let has_ended = error.code() == ErrorCode::SnapshotEnded;
         let did_not_begin =
             done.keys == 0 && !matches!(error, Error::Denied(_)) && !on_timeout.ends_command(&error);
-        if wanted == Moment::One && moment != wanted && (has_ended || did_not_begin) {
-            // A cluster that cannot begin one now will not a moment later.
-            moments = if has_ended { moments + 1 } else { MOMENTS_MAX };
+        if wanted == SnapshotMode::Required && mode != wanted && (has_ended || did_not_begin) {
+            // If the cluster cannot take a snapshot now, an immediate retry would fail too.
+            snapshots = if has_ended { snapshots + 1 } else { SNAPSHOTS_MAX };
             out.set_len(0).map_err(named)?;
             out.rewind().map_err(named)?;
-            done = Done::default();
+            done = ExportProgress::default();
             continue;
         }
         let done =
@@ -96,7 +96,7 @@ pub(super) fn run(
         return Err(Failure::Interrupted { error, done });
     }
     drop(progress);
-    place.complete(&out).map_err(named)?;
+    destination.complete(&out).map_err(named)?;
     let name = file.display().to_string();
     print.result(
         |out| writeln!(out, "exported {} keys to {name} ({} bytes)", done.keys, done.bytes),
@@ -107,7 +107,7 @@ pub(super) fn run(
 
 fn to_stdout(
     header: &Header,
-    moment: Moment,
+    mode: SnapshotMode,
     target: &Target,
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
@@ -115,7 +115,7 @@ fn to_stdout(
     let line = |print: &mut Printer<'_>, line: String| print.bytes((line + "\n").as_bytes());
     let client = target.client()?;
     line(print, header.line())?;
-    for item in Patient::at(moment, target.on_timeout(), client, &header.prefix, None)?.without_leases() {
+    for item in ResumingScan::at(mode, target.on_timeout(), client, &header.prefix, None)?.without_leases() {
         let (key, record) = item?;
         line(print, record_line(&key, &record))?;
         keys += 1;
@@ -123,22 +123,22 @@ fn to_stdout(
     Ok(line(print, end_line(keys))?)
 }
 
-/// A file's name with something behind it.
+/// Appends a suffix to a file's name.
 pub(super) fn beside(file: &Path, suffix: &str) -> PathBuf {
     let mut name = file.as_os_str().to_owned();
     name.push(suffix);
     name.into()
 }
 
-/// Nothing that is there is replaced or taken for something else unless it was asked for.
-fn refuse_surprises(
+/// Fails if the export would overwrite or resume a file without the flag for that, or if there is nothing to resume.
+fn check_existing_files(
     file: &Path,
-    place: &Place,
+    destination: &Destination,
     has_begun: bool,
     again: AgainArguments,
 ) -> Result<(), Failure> {
-    let (name, part_name) = (file.display(), place.part.display());
-    match (again.restart, again.resume, place.is_taken(), has_begun) {
+    let (name, part_name) = (file.display(), destination.part.display());
+    match (again.restart, again.resume, destination.is_taken(), has_begun) {
         (true, _, _, _) | (false, false, false, false) | (false, true, _, true) => Ok(()),
         (false, true, true, false) => {
             Err(Failure::Refused(format!("cannot resume: {name} is already complete")))
@@ -155,23 +155,24 @@ fn refuse_surprises(
     }
 }
 
-/// How far an export is.
+/// The progress of an export.
 #[derive(Default, PartialEq, Eq, Debug)]
-struct Done {
+struct ExportProgress {
     keys: u64,
     bytes: u64,
     last: Option<Bytes>,
-    /// Its first line is of an earlier release, which did not note the cluster's id.
+    /// The header lacks the cluster ID, because an older release wrote it.
     has_no_id: bool,
 }
 
-impl Done {
-    /// Writes what is left. The inner error is the cluster's; what was written before it is in the file.
-    fn go_on(
+impl ExportProgress {
+    /// Writes the remaining keys. The outer error is the file's. The inner one is the cluster's; all keys read before
+    /// it have been flushed.
+    fn write_remaining(
         &mut self,
         out: &mut File,
         header: &Header,
-        moment: Moment,
+        mode: SnapshotMode,
         on_timeout: OnTimeout,
         client: &Client,
         progress: &Progress,
@@ -180,7 +181,7 @@ impl Done {
         if self.bytes == 0 {
             self.write(&mut out, &header.line())?;
         }
-        let items = match Patient::at(moment, on_timeout, client, &header.prefix, self.last.as_deref()) {
+        let items = match ResumingScan::at(mode, on_timeout, client, &header.prefix, self.last.as_deref()) {
             Ok(items) => items,
             Err(error) => return out.flush().map(|()| Err(error)),
         };
@@ -204,7 +205,7 @@ impl Done {
         Ok(())
     }
 
-    /// Goes over what an interrupted export has written, up to the first line that is not whole, or not in order.
+    /// Reads the progress of an interrupted export, up to the first line that is incomplete or out of order.
     fn of(part: impl io::BufRead, header: &Header) -> Result<Self, Failure> {
         let mut done = Self::default();
         let mut lines = Lines::new(part, 0);
@@ -236,11 +237,11 @@ impl Done {
     }
 }
 
-/// The file of an interrupted export, cut behind its last whole line.
-fn resumed(mut file: File, part: &Path, header: &Header) -> Result<(File, Done), Failure> {
+/// Truncates an interrupted export after its last complete line, and positions the file there.
+fn resumed(mut file: File, part: &Path, header: &Header) -> Result<(File, ExportProgress), Failure> {
     let named =
         |error: io::Error| Failure::Refused(format!("cannot resume from {}: {error}", part.display()));
-    let done = match Done::of(BufReader::new(&file), header) {
+    let done = match ExportProgress::of(BufReader::new(&file), header) {
         Ok(done) => done,
         Err(Failure::Io(error)) => return Err(named(error)),
         Err(Failure::Refused(reason)) => {
@@ -249,7 +250,7 @@ fn resumed(mut file: File, part: &Path, header: &Header) -> Result<(File, Done),
         Err(other) => return Err(other),
     };
     if done.has_no_id {
-        say_that_a_name_decides(part);
+        warn_about_missing_cluster_id(part);
     }
     file.set_len(done.bytes).map_err(named)?;
     file.seek(SeekFrom::End(0)).map_err(named)?;
@@ -262,30 +263,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_interrupted_export_goes_on_behind_its_last_whole_line() {
+    fn interrupted_export_resumes_after_its_last_complete_line() {
         let cluster_id = Some("1".to_owned());
         let header = Header { cluster_name: "c".to_owned(), cluster_id, prefix: Bytes::new() };
         let lines = [header.line(), pair_line(b"a", b"1", 1), pair_line(b"b", b"2", 2)];
         let whole = lines.join("\n") + "\n";
         for cut in 0..=whole.len() {
-            let done = Done::of(&whole.as_bytes()[..cut], &header).unwrap();
+            let done = ExportProgress::of(&whole.as_bytes()[..cut], &header).unwrap();
             let lines_whole = whole[..cut].matches('\n').count();
             assert_eq!(done.keys, lines_whole.saturating_sub(1) as u64, "{cut}");
             let end = whole[..cut].rfind('\n').map_or(0, |at| at + 1);
             assert_eq!(done.bytes, end as u64, "{cut}");
         }
         let disordered = format!("{whole}{}\n", pair_line(b"a", b"3", 3));
-        assert_eq!(Done::of(disordered.as_bytes(), &header).unwrap().bytes, whole.len() as u64);
+        assert_eq!(ExportProgress::of(disordered.as_bytes(), &header).unwrap().bytes, whole.len() as u64);
         let others = [
             Header { prefix: "p".into(), ..header.clone() },
             Header { cluster_id: Some("2".to_owned()), ..header.clone() },
         ];
         for other in others {
-            assert!(matches!(Done::of(whole.as_bytes(), &other), Err(Failure::Refused(_))));
+            assert!(matches!(ExportProgress::of(whole.as_bytes(), &other), Err(Failure::Refused(_))));
         }
-        assert!(!Done::of(whole.as_bytes(), &header).unwrap().has_no_id);
+        assert!(!ExportProgress::of(whole.as_bytes(), &header).unwrap().has_no_id);
         let earlier = whole.replace("\"cluster_id\":\"1\",", "");
-        let done = Done::of(earlier.as_bytes(), &header).unwrap();
-        assert_eq!((done.keys, done.has_no_id), (2, true), "an earlier release knew the name alone");
+        let done = ExportProgress::of(earlier.as_bytes(), &header).unwrap();
+        assert_eq!((done.keys, done.has_no_id), (2, true), "an older release recorded only the name");
     }
 }

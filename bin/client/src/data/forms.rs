@@ -1,7 +1,7 @@
-//! Files of several forms, made into the lines that `import` and `batch` read: tables of spreadsheets, lists of JSON,
-//! and objects whose fields have other names.
+//! Converts the supported input formats to the JSON lines that `import` and `batch` read: CSV and TSV tables, JSON
+//! arrays, and objects with other field names.
 //!
-//! One column of a table is the key; one is the value, or else each row as a JSON object.
+//! One column of a table is the key. The value is another column, or the whole row as a JSON object.
 
 use std::io::{self, BufRead};
 use std::iter;
@@ -9,12 +9,13 @@ use std::rc::Rc;
 
 use serde_json::Value;
 
+use super::converted::{ConvertedLine, as_text};
 use super::decode::{NOT_UTF8, Text};
 use super::elements::{Elements, fields};
 use super::lines::{
-    DEADLINE, Element, Lines, checked_deadline, is_of_a_batch, line_with_deadline, of_a_batch, pair_line,
+    DEADLINE, Element, Lines, batch_only_error, checked_deadline, is_batch_only, line_with_deadline,
+    pair_line,
 };
-use super::made::{Made, as_text};
 use super::rows::{Row, Table, rows};
 use super::spaces::Spaces;
 use super::warnings::{Warnings, listed};
@@ -75,7 +76,7 @@ impl Columns {
         self.key_column.as_deref().unwrap_or("key")
     }
 
-    /// The line of a row, or of an object that is `whole`. Columns that it omits are added to `warnings`.
+    /// Converts a row to a line. `whole` returns the entire row as JSON. Omitted columns are added to `warnings`.
     fn line(
         &self,
         row: &Row,
@@ -107,16 +108,17 @@ impl Columns {
     }
 
     fn line_of_row(&self, row: &Row, warnings: &Warnings) -> Result<String, String> {
-        let mut said = row.iter().filter(|(_, text)| !text.is_empty() && !text.eq_ignore_ascii_case("false"));
+        let mut present =
+            row.iter().filter(|(_, text)| !text.is_empty() && !text.eq_ignore_ascii_case("false"));
         if let Some((name, _)) =
-            said.find(|(name, text)| !self.are_named() && is_of_a_batch(name, Some(text)))
+            present.find(|(name, text)| !self.are_named() && is_batch_only(name, Some(text)))
         {
-            return Err(of_a_batch(name));
+            return Err(batch_only_error(name));
         }
         self.line(row, Shape::Table, warnings, || as_object(row))
     }
 
-    /// Texts lose their quotes; all else is taken as it stands.
+    /// Converts an object to a line. Strings are unquoted; other values keep their JSON text.
     fn line_of_object(&self, object: &str, warnings: &Warnings) -> Result<String, String> {
         let text = |value: &str| serde_json::from_str::<String>(value).unwrap_or_else(|_| value.to_owned());
         let named = |name: &str| {
@@ -138,17 +140,17 @@ impl Columns {
         let is_text = |wanted: &str| {
             fields.iter().any(|(name, value)| name.eq_ignore_ascii_case(wanted) && value.starts_with('"'))
         };
-        // Where there is no key, none is called "null".
+        // A null key is missing; it must not become the key "null".
         let is_key = |name: &str| name.eq_ignore_ascii_case(self.key_name());
-        // Base64 is text. `null` says that there is none, and beside base64 that there is nothing else.
-        let is_said = |(name, value): &&(String, &str)| match name.to_ascii_lowercase().as_str() {
+        // A base64 field counts only if it is a string. A null `key` or `value` is ignored if its base64 field is set.
+        let is_present = |(name, value): &&(String, &str)| match name.to_ascii_lowercase().as_str() {
             "key_base64" | "value_base64" => named(name) || value.starts_with('"'),
             _ if *value == "null" && is_key(name) => false,
             plain @ ("key" | "value") => *value != "null" || !is_text(&format!("{plain}_base64")),
             _ => true,
         };
-        let said = fields.iter().filter(is_said);
-        let row: Row = said.map(|(name, value)| (name.clone(), text(value))).collect();
+        let present = fields.iter().filter(is_present);
+        let row: Row = present.map(|(name, value)| (name.clone(), text(value))).collect();
         let is_null = fields.iter().any(|(name, value)| is_key(name) && *value == "null");
         if is_null && positions(&row, self.key_name()).next().is_none() {
             return Err(format!("the key field \"{}\" is null", self.key_name()));
@@ -189,7 +191,7 @@ fn ignored_columns<'r>(row: &'r Row, names: [&str; 2]) -> impl Iterator<Item = &
     ignored.map(|(_, (name, _))| name.as_str())
 }
 
-/// The bytes under `name`, or in base64 under `name_base64`. Where both are filled they must say the same.
+/// The bytes in the column `name`, or decoded from `name_base64`. If both are set, they must be equal.
 fn bytes_of(row: &Row, name: &str) -> Result<Option<Vec<u8>>, String> {
     let encoded_name = format!("{name}_base64");
     let (text, encoded) = (find(row, name), find(row, &encoded_name));
@@ -205,7 +207,7 @@ fn bytes_of(row: &Row, name: &str) -> Result<Option<Vec<u8>>, String> {
     }
 }
 
-/// A row as a JSON object, which has one field without a name at most.
+/// Converts a row to a JSON object. At most one unnamed column may have data.
 fn as_object(row: &Row) -> Result<String, String> {
     if row.iter().filter(|(name, text)| name.is_empty() && !text.is_empty()).count() > 1 {
         let reason = "several unnamed columns contain data: name them in the header row, or select the value \
@@ -216,16 +218,16 @@ fn as_object(row: &Row) -> Result<String, String> {
     Ok(Value::Object(fields.collect()).to_string())
 }
 
-/// What the lines are of.
+/// What the input contains.
 #[derive(Clone, Debug)]
-pub(super) enum Wanted {
+pub(super) enum InputKind {
     /// Keys and values.
     Pairs(Columns),
     /// The operations of a batch.
     Operations,
 }
 
-impl Wanted {
+impl InputKind {
     fn takes_objects_as_they_are(&self) -> bool {
         match self {
             Self::Pairs(columns) => !columns.are_named(),
@@ -273,13 +275,13 @@ impl Wanted {
     }
 }
 
-/// A row as an operation. An empty field says nothing, unless it is the value of a put.
+/// Converts a row to a batch operation. Empty fields are omitted, except the value of a put.
 fn operation(row: &Row) -> String {
     let has = |name: &str, wanted: &str| row.iter().any(|(known, text)| known == name && text == wanted);
     let may_be_empty =
         has("op", "put") && !row.iter().any(|(name, text)| name == "value_base64" && !text.is_empty());
-    let said = row.iter().filter(|(name, text)| !text.is_empty() || (may_be_empty && name == "value"));
-    let fields = said.map(|(name, text)| {
+    let present = row.iter().filter(|(name, text)| !text.is_empty() || (may_be_empty && name == "value"));
+    let fields = present.map(|(name, text)| {
         let value = match name.as_str() {
             "delta" | "at_least" | "at_most" => {
                 text.parse::<i64>().map_or_else(|_| text.as_str().into(), Value::from)
@@ -295,8 +297,8 @@ fn operation(row: &Row) -> String {
     Value::Object(fields.collect()).to_string()
 }
 
-/// What a file says, a JSON object on each line.
-pub(super) struct Formed<'r> {
+/// An input file, converted to one JSON object per line.
+pub(super) struct JsonLines<'r> {
     pub(super) lines: Lines<Box<dyn BufRead + 'r>>,
     /// The file is a table.
     pub(super) is_table: bool,
@@ -304,11 +306,12 @@ pub(super) struct Formed<'r> {
     pub(super) warnings: Warnings,
 }
 
-/// What is wanted, a JSON object on each line. A file of such lines comes back as it is.
+/// Detects the format of the input, and converts it to one JSON object per line. JSON Lines with the default field
+/// names pass through unchanged.
 ///
 /// # Errors
-/// It cannot be read, or is none of the forms.
-pub(super) fn as_lines<'r>(from: impl BufRead + 'r, wanted: Wanted) -> io::Result<Formed<'r>> {
+/// The input is unreadable, or is not text.
+pub(super) fn as_lines<'r>(from: impl BufRead + 'r, wanted: InputKind) -> io::Result<JsonLines<'r>> {
     let text = Text::of_file(from)?;
     let warnings = Warnings::default();
     let (lines, is_table) = match text.head.iter().find(|byte| !byte.is_ascii_whitespace()) {
@@ -317,35 +320,35 @@ pub(super) fn as_lines<'r>(from: impl BufRead + 'r, wanted: Wanted) -> io::Resul
         Some(b'{') => (Lines::new(of_objects(text, wanted, warnings.clone()), 0), false),
         Some(_) => (Lines::new(of_rows(text, wanted, warnings.clone()), 0), true),
     };
-    Ok(Formed { lines, is_table, warnings })
+    Ok(JsonLines { lines, is_table, warnings })
 }
 
-fn of_elements<'r>(text: Text<'r>, wanted: Wanted, warnings: Warnings) -> Lines<Box<dyn BufRead + 'r>> {
+fn of_elements<'r>(text: Text<'r>, wanted: InputKind, warnings: Warnings) -> Lines<Box<dyn BufRead + 'r>> {
     let last = Element::default();
     let current = Rc::clone(&last);
     // `as_text` converts one element per read, so `current` is never ahead of the line that is being parsed.
     let made = (1..).zip(Elements::new(text.into_lines())).map(move |(number, (line, element))| {
         current.set(Some((line, number)));
-        Made { line, text: element.and_then(|element| wanted.line_of_object(element, &warnings)) }
+        ConvertedLine { line, text: element.and_then(|element| wanted.line_of_object(element, &warnings)) }
     });
     Lines::of_elements(as_text(made), last)
 }
 
-fn of_objects<'r>(text: Text<'r>, wanted: Wanted, warnings: Warnings) -> Box<dyn BufRead + 'r> {
+fn of_objects<'r>(text: Text<'r>, wanted: InputKind, warnings: Warnings) -> Box<dyn BufRead + 'r> {
     if wanted.takes_objects_as_they_are() {
         return text.into_lines();
     }
     let lines = (1..).zip(text.into_lines().split(b'\n'));
     let is_blank =
         |line: &io::Result<Vec<u8>>| line.as_ref().is_ok_and(|line| line.iter().all(u8::is_ascii_whitespace));
-    as_text(lines.filter(move |(_, line)| !is_blank(line)).map(move |(line, object)| Made {
+    as_text(lines.filter(move |(_, line)| !is_blank(line)).map(move |(line, object)| ConvertedLine {
         line,
         text: object.and_then(|object| wanted.line_of_object(object, &warnings)),
     }))
 }
 
-fn of_rows<'r>(text: Text<'r>, wanted: Wanted, warnings: Warnings) -> Box<dyn BufRead + 'r> {
-    let failed = |line, error| as_text(iter::once(Made { line, text: Err(error) }));
+fn of_rows<'r>(text: Text<'r>, wanted: InputKind, warnings: Warnings) -> Box<dyn BufRead + 'r> {
+    let failed = |line, error| as_text(iter::once(ConvertedLine { line, text: Err(error) }));
     let Table { names, line, is_trimmed, rows } = match rows(text, wanted.spaces()) {
         Ok(table) => table,
         Err((line, error)) => return failed(line, error),
@@ -356,12 +359,10 @@ fn of_rows<'r>(text: Text<'r>, wanted: Wanted, warnings: Warnings) -> Box<dyn Bu
     if is_trimmed && wanted.spaces() == Spaces::Auto {
         warnings.trim_spaces();
     }
-    as_text(
-        rows.map(move |(line, row)| Made {
-            line,
-            text: row.and_then(|row| wanted.line_of_row(&row, &warnings)),
-        }),
-    )
+    as_text(rows.map(move |(line, row)| ConvertedLine {
+        line,
+        text: row.and_then(|row| wanted.line_of_row(&row, &warnings)),
+    }))
 }
 
 #[cfg(test)]
@@ -373,7 +374,7 @@ mod tests {
     fn pairs(file: &[u8], key: &str, value: &str) -> Result<Vec<(String, String)>, String> {
         let named = |name: &str| (!name.is_empty()).then(|| name.to_owned());
         let columns = Columns { key_column: named(key), value_column: named(value), ..Columns::default() };
-        let formed = as_lines(file, Wanted::Pairs(columns)).map_err(|error| error.to_string())?;
+        let formed = as_lines(file, InputKind::Pairs(columns)).map_err(|error| error.to_string())?;
         let mut lines = formed.lines;
         let mut pairs = Vec::new();
         loop {
@@ -397,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_in_every_form_is_the_same() {
+    fn all_formats_yield_the_same_pairs() {
         let wanted = expected(&[("a", "1"), ("ü", "x;y\n\"z\"")]);
         let table = "key,value\na,1\nü,\"x;y¶\"\"z\"\"\"";
         let lines = "{\"key\":\"a\",\"value\":\"1\"}\n{\"key\":\"ü\",\"value\":\"x;y\\n\\\"z\\\"\"}";
@@ -414,7 +415,7 @@ mod tests {
         for text in &texts {
             for end in ["\n", "\r\n", "\r"] {
                 for last in ["", end] {
-                    // Within quotes a spreadsheet ends lines with a line feed, whatever ends its rows.
+                    // A spreadsheet uses a line feed inside quotes, regardless of how it ends rows.
                     let text = (text.replace('\n', end) + last).replace('¶', "\n");
                     for (form, bytes) in forms(&text) {
                         assert_eq!(pairs(&bytes, "", ""), wanted, "{form}: {text:?}");
@@ -428,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_have_any_names_and_a_row_may_be_a_value() {
+    fn named_columns_and_whole_rows_are_imported() {
         let table = b"id,name,age\n7,Ann,30\n";
         assert_eq!(pairs(table, "id", "name"), expected(&[("7", "Ann")]));
         let row = r#"{"age":"30","id":"7","name":"Ann"}"#;
@@ -439,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stands_in_base64_is_taken_as_what_it_stands_for() {
+    fn base64_columns_are_decoded() {
         let both = b"key,value,key_base64,value_base64\na,1,,\nb,,,Mg==\n,3,Yw==,\nd,,,\n";
         assert_eq!(pairs(both, "", ""), expected(&[("a", "1"), ("b", "2"), ("c", "3"), ("d", "")]));
         assert_eq!(pairs(b"key_base64,value_base64\nYQ==,\n", "", ""), expected(&[("a", "")]));
@@ -463,12 +464,16 @@ mod tests {
     }
 
     #[test]
-    fn a_row_loses_no_column() {
+    fn whole_row_with_several_unnamed_columns_is_rejected() {
         assert_eq!(pairs(b"id,,\n7,x,\n", "id", ""), expected(&[("7", r#"{"":"x","id":"7"}"#)]));
         let notes = b"id,,\n6,,y\n7,x,y\n";
         let error = pairs(notes, "id", "").expect_err("one of two texts would be lost");
         assert!(error.starts_with("line 3: several unnamed columns"), "{error}");
-        assert_eq!(pairs(notes, "id", "id"), expected(&[("6", "6"), ("7", "7")]), "nobody asks for them");
+        assert_eq!(
+            pairs(notes, "id", "id"),
+            expected(&[("6", "6"), ("7", "7")]),
+            "the unnamed columns are not selected"
+        );
     }
 
     #[test]
@@ -494,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_such_file_is_refused_by_cause() {
+    fn invalid_input_is_rejected_with_its_cause() {
         let list = b"[{\"key\":\"a\",\"value\":\"b\"},\n{\"key\":\"M\xfcller\",\"value\":\"\"}]";
         for (file, reason) in [
             (
@@ -525,7 +530,7 @@ mod tests {
     #[test]
     fn a_table_may_hold_operations() {
         let table = "op,key,value,if_version,if_absent\nput,a,,,TRUE\nput,b,1,7,\ndelete,c,,,\n";
-        let mut lines = as_lines(table.as_bytes(), Wanted::Operations).unwrap().lines;
+        let mut lines = as_lines(table.as_bytes(), InputKind::Operations).unwrap().lines;
         let wanted = [
             r#"{"if_absent":true,"key":"a","op":"put","value":""}"#,
             r#"{"if_version":7,"key":"b","op":"put","value":"1"}"#,

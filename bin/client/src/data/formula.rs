@@ -70,7 +70,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::super::decode::Text;
-    use super::super::rows::{OWN_NAMES, rows};
+    use super::super::rows::{EXPORT_COLUMNS, rows};
     use super::super::spaces::Spaces;
     use super::*;
 
@@ -78,7 +78,7 @@ mod tests {
 
     fn exported(key: &str, value: &str) -> Vec<u8> {
         let mut table = csv::WriterBuilder::new().terminator(csv::Terminator::CRLF).from_writer(Vec::new());
-        table.write_record(OWN_NAMES).unwrap();
+        table.write_record(EXPORT_COLUMNS).unwrap();
         table.write_record([guarded_key(key), guarded_value(value), "7".to_owned()]).unwrap();
         table.into_inner().unwrap()
     }

@@ -1,10 +1,10 @@
-//! `import`: puts the keys and values of a file, piece by piece.
+//! `import`: writes the keys and values in a file to the cluster, in chunks.
 //!
-//! A file is read twice: first all of it is checked, then it is put. How far that is stands in `FILE.import-state`
-//! after each piece, so that an interrupted import goes on there; a piece that was put twice is put once.
+//! A file is read twice: first to validate all of it, then to write it. The progress is saved in `FILE.import-state`
+//! after each chunk, so that an interrupted import can resume. Writing a chunk twice is harmless.
 //!
-//! A key that comes more than once has its last value in the end. In a table that is mostly a wrong column, and is
-//! refused.
+//! If a key appears more than once, its last value wins. In a table, a duplicate usually means the wrong key column, so
+//! it is rejected unless `--last-wins` is given.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,24 +24,24 @@ use super::arguments::AgainArguments;
 use super::export::beside;
 use super::forms::Columns;
 use super::lines::Line;
-use super::order::Order;
-use super::source::Source;
+use super::sequence::SequenceCheck;
+use super::source::ImportReader;
 use super::spaces::Spaces;
 use super::write::open;
+use crate::chunks::{self, CHUNK_BYTES, CHUNK_KEYS};
 use crate::connection::{OnTimeout, Target};
 use crate::failure::Failure;
 use crate::note;
 use crate::output::{Printer, shown};
-use crate::pieces::{self, PIECE_BYTES, PIECE_KEYS};
 use crate::progress::Progress;
 
-/// Checks a file, and counts.
+/// Validates a file and counts its keys, for `--dry-run`.
 pub(super) fn check(file: &Path, columns: &Columns, print: &mut Printer<'_>) -> Result<(), Failure> {
     let found = if file == Path::new("-") {
-        check_and_warn(Source::open(io::stdin().lock(), columns, "stdin")?, None)?
+        check_and_warn(ImportReader::open(io::stdin().lock(), columns, "stdin")?, None)?
     } else {
         let progress = Progress::of_bytes("checking", length(file)?);
-        let source = Source::open(BufReader::new(open(file)?), columns, &file.display().to_string())?;
+        let source = ImportReader::open(BufReader::new(open(file)?), columns, &file.display().to_string())?;
         check_and_warn(source, Some(progress))?
     };
     report(print, file, &found, true)
@@ -60,7 +60,7 @@ pub(super) fn run(
             return Err(Failure::Usage("--resume needs a file: stdin cannot be read twice".to_owned()));
         }
         let mut import = Import::new(target.client()?, target.on_timeout());
-        let mut source = Source::open(io::stdin().lock(), columns, "stdin")?;
+        let mut source = ImportReader::open(io::stdin().lock(), columns, "stdin")?;
         let mut order = source.order();
         let put = import.put_all(&mut source, &mut order, "stdin", |_| Ok(()));
         if put.is_ok() || import.keys > 0 {
@@ -74,24 +74,24 @@ pub(super) fn run(
     let state_file = beside(file, ".import-state");
     let new = State {
         cluster_name: target.options()?.cluster_name,
-        cluster_id: Some(cluster_of(target)?),
+        cluster_id: Some(cluster_id_of(target)?),
         columns: columns.clone(),
         bytes,
         ..State::default()
     };
     let client = target.client()?;
     let state = match begun(&state_file, again)? {
-        Some(begun) if !begun.may_go_on_as(&new) => return Err(changed(&name)),
+        Some(begun) if !begun.can_resume_as(&new) => return Err(changed(&name)),
         Some(begun) => {
             if begun.cluster_id.is_none() {
-                say_that_a_name_decides(&state_file);
+                warn_about_missing_cluster_id(&state_file);
             }
-            check_that_it_is_there(client, &begun, &name)?;
+            check_last_key_exists(client, &begun, &name)?;
             State { cluster_id: new.cluster_id, ..begun }
         }
         None => new,
     };
-    let source = || Source::open(BufReader::new(open(file)?), columns, &name);
+    let source = || ImportReader::open(BufReader::new(open(file)?), columns, &name);
     let found = check_and_warn(source()?, Some(Progress::of_bytes("checking", bytes)))?;
     let (mut import, mut source) = (Import::new(client, target.on_timeout()), source()?);
     import.skip_imported(&state, &mut source, &name)?;
@@ -106,11 +106,11 @@ pub(super) fn run(
     report(print, file, &found, false)
 }
 
-/// What an earlier attempt put may have been deleted since, by somebody who wanted to begin anew.
-fn check_that_it_is_there(client: &Client, begun: &State, name: &str) -> Result<(), Failure> {
+/// Checks that the last imported key still exists. The user may have deleted the imported keys in order to start over.
+fn check_last_key_exists(client: &Client, begun: &State, name: &str) -> Result<(), Failure> {
     let Some(last) = &begun.last_key else { return Ok(()) };
     match client.get(last.clone()) {
-        // Who may only write cannot look.
+        // A write-only token cannot check.
         Ok(Some(_)) | Err(Error::Denied(_)) => Ok(()),
         Ok(None) => Err(Failure::Refused(format!(
             "cannot resume: the key {} was imported from {name} but has since been deleted; start over with --restart",
@@ -126,9 +126,9 @@ fn changed(name: &str) -> Failure {
     ))
 }
 
-fn report(print: &mut Printer<'_>, file: &Path, found: &Order, dry_run: bool) -> Result<(), Failure> {
+fn report(print: &mut Printer<'_>, file: &Path, found: &SequenceCheck, dry_run: bool) -> Result<(), Failure> {
     let (name, keys) = (file.display().to_string(), found.keys());
-    match found.keys_again() {
+    match found.duplicate_keys() {
         0 => {}
         1 => note::say(format_args!("note: one key appears more than once in {name}; its last value wins")),
         again => note::say(format_args!(
@@ -157,7 +157,7 @@ fn length(file: &Path) -> Result<u64, Failure> {
     }
 }
 
-/// What an interrupted import left, if it shall be gone on with.
+/// The state of an interrupted import if `--resume` is given. `--restart` removes that state.
 fn begun(state_file: &Path, again: AgainArguments) -> Result<Option<State>, Failure> {
     let name = state_file.display();
     match (again.resume, again.restart, state_file.exists()) {
@@ -173,13 +173,13 @@ fn begun(state_file: &Path, again: AgainArguments) -> Result<Option<State>, Fail
     }
 }
 
-/// The id of the cluster, by which it differs from others of the same name. Every token may ask for it.
-pub(super) fn cluster_of(target: &Target) -> Result<String, Failure> {
+/// The cluster's ID, which distinguishes clusters with the same name. Any token may read it.
+pub(super) fn cluster_id_of(target: &Target) -> Result<String, Failure> {
     Ok(hex::encode(&target.client()?.cluster_id()?))
 }
 
-/// Warns before a file is gone on with that an earlier release has begun, which did not note the cluster's id.
-pub(super) fn say_that_a_name_decides(begun: &Path) {
+/// Warns before resuming a file from an older release, which did not record the cluster's ID.
+pub(super) fn warn_about_missing_cluster_id(begun: &Path) {
     note::say(format_args!(
         "note: {} was written by an older release and has no cluster ID; if this is a different cluster with the \
          same name, stop now and start over with --restart",
@@ -196,53 +196,56 @@ fn remove(state_file: &Path) -> Result<(), Failure> {
 }
 
 /// Validates a whole file and prints its warnings, before anything is written.
-fn check_and_warn(mut source: Source<'_>, progress: Option<Progress>) -> Result<Order, Failure> {
+fn check_and_warn(
+    mut source: ImportReader<'_>,
+    progress: Option<Progress>,
+) -> Result<SequenceCheck, Failure> {
     let found = source.check(|offset| progress.iter().for_each(|progress| progress.at(offset)))?;
     drop(progress);
     source.print_warnings();
     Ok(found)
 }
 
-/// Pairs that are put together.
+/// Pairs that are written in one batch.
 #[derive(Default)]
-struct Piece {
-    /// A key that comes again has its last value and deadline.
+struct Chunk {
+    /// Each key's last value and deadline.
     pairs: BTreeMap<Bytes, (Bytes, u64)>,
-    /// On so many lines.
+    /// The number of input lines, including duplicate keys.
     lines: u64,
     bytes: usize,
 }
 
-impl Piece {
+impl Chunk {
     fn is_full(&self) -> bool {
-        self.pairs.len() >= PIECE_KEYS || self.bytes >= PIECE_BYTES
+        self.pairs.len() >= CHUNK_KEYS || self.bytes >= CHUNK_BYTES
     }
 }
 
-/// How far an import is after a piece.
-struct Done {
-    /// All lines before this byte are put.
+/// The progress of an import after a chunk.
+struct ImportProgress {
+    /// All lines before this offset have been written.
     offset: u64,
     keys: u64,
-    /// Of these lines.
+    /// The SHA-256 of those lines.
     digest: String,
-    /// The last key of the piece that does not expire.
+    /// The last key of the chunk that does not expire.
     last_key: Option<Bytes>,
 }
 
 struct Import<'c> {
     client: &'c Client,
     on_timeout: OnTimeout,
-    /// Acknowledged, those before this attempt included; one that comes again counts again.
+    /// The number of acknowledged pairs, including duplicates and those of earlier attempts.
     keys: u64,
-    piece: Piece,
-    /// Of all lines before the one that was read last.
+    chunk: Chunk,
+    /// The running SHA-256 of all lines before the current one.
     digest: Context,
 }
 
 impl<'c> Import<'c> {
     fn new(client: &'c Client, on_timeout: OnTimeout) -> Self {
-        Self { client, on_timeout, keys: 0, piece: Piece::default(), digest: Context::new(&SHA256) }
+        Self { client, on_timeout, keys: 0, chunk: Chunk::default(), digest: Context::new(&SHA256) }
     }
 
     fn digest_so_far(&self) -> String {
@@ -250,21 +253,26 @@ impl<'c> Import<'c> {
     }
 
     /// Skips the lines that an earlier attempt has imported.
-    fn skip_imported(&mut self, state: &State, source: &mut Source<'_>, name: &str) -> Result<(), Failure> {
+    fn skip_imported(
+        &mut self,
+        state: &State,
+        source: &mut ImportReader<'_>,
+        name: &str,
+    ) -> Result<(), Failure> {
         self.keys = state.keys;
         while source.offset() < state.offset && source.next(0)?.is_some() {
             self.digest.update(source.last());
         }
-        // Earlier releases noted no digest.
+        // Older releases recorded no digest.
         let is_same = state.digest.as_ref().is_none_or(|digest| *digest == self.digest_so_far());
         if source.offset() == state.offset && is_same { Ok(()) } else { Err(changed(name)) }
     }
 
-    /// Puts what is left of a file, and notes how far it is: first that it begins, for where that cannot be written
-    /// nothing shall be put.
+    /// Writes the rest of a file, and saves the progress. The state file is written first, so that nothing is imported
+    /// if it is unwritable.
     fn put_file(
         &mut self,
-        source: &mut Source<'_>,
+        source: &mut ImportReader<'_>,
         mut state: State,
         state_file: &Path,
         name: &str,
@@ -281,62 +289,68 @@ impl<'c> Import<'c> {
             )
         })?;
         let progress = Progress::of_bytes("importing", state.bytes);
-        let put = self.put_all(source, &mut Order::of_checked(state.keys), name, |done| {
-            let Done { offset, keys, digest, last_key } = done;
+        let put = self.put_all(source, &mut SequenceCheck::of_checked(state.keys), name, |done| {
+            let ImportProgress { offset, keys, digest, last_key } = done;
             progress.at(offset);
             state = State { offset, keys, digest: Some(digest), last_key, ..state.clone() };
             let then = || format!("{keys} keys were imported; rerun with --resume to continue");
             state.write(state_file).map_err(|error| unwritable(error, then()))
         });
         if put.is_err() && self.keys == 0 {
-            // There is nothing to go on with. The first error counts.
+            // There is nothing to resume. A failure to remove the file must not hide the first error.
             let _ = remove(state_file);
         }
         put
     }
 
-    /// Puts all that is left. After each piece `at` is told how far it is.
+    /// Writes all remaining pairs. Calls `on_progress` after each chunk.
     fn put_all(
         &mut self,
-        source: &mut Source<'_>,
-        order: &mut Order,
+        source: &mut ImportReader<'_>,
+        order: &mut SequenceCheck,
         name: &str,
-        mut at: impl FnMut(Done) -> Result<(), Failure>,
+        mut on_progress: impl FnMut(ImportProgress) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let offset = source.offset();
         loop {
             let before = source.offset();
             let line = source.next(self.keys)?;
-            if (line.is_none() || self.piece.is_full()) && !self.piece.pairs.is_empty() {
-                let last = self.piece.pairs.iter().rfind(|(_, (_, deadline_ms))| *deadline_ms == 0);
+            if (line.is_none() || self.chunk.is_full()) && !self.chunk.pairs.is_empty() {
+                let last = self.chunk.pairs.iter().rfind(|(_, (_, deadline_ms))| *deadline_ms == 0);
                 let last_key = last.map(|(key, _)| key.clone());
-                self.put_piece()?;
-                at(Done { offset: before, keys: self.keys, digest: self.digest_so_far(), last_key })?;
+                self.put_chunk()?;
+                on_progress(ImportProgress {
+                    offset: before,
+                    keys: self.keys,
+                    digest: self.digest_so_far(),
+                    last_key,
+                })?;
             }
             let Some(line) = line else { break };
             self.digest.update(source.last());
-            // From elsewhere, a file has neither first nor last line; what was checked before is in order.
+            // Only exports have a header and an end marker. The skipped part of a resumed file has already been
+            // validated.
             source.check_order(order, &line, self.keys)?;
             if let Line::Pair(key, value, deadline_ms) = line {
-                self.piece.bytes += key.len() + value.len();
-                self.piece.lines += 1;
-                self.piece.pairs.insert(key, (value, deadline_ms));
+                self.chunk.bytes += key.len() + value.len();
+                self.chunk.lines += 1;
+                self.chunk.pairs.insert(key, (value, deadline_ms));
             }
         }
-        let is_whole = offset > 0 || order.end().is_ok();
-        if is_whole {
+        let is_complete = offset > 0 || order.end().is_ok();
+        if is_complete {
             return Ok(());
         }
         Err(Failure::Refused(format!("{name} is truncated; the {} keys in it were imported", self.keys)))
     }
 
-    fn put_piece(&mut self) -> Result<(), Failure> {
-        let piece = std::mem::take(&mut self.piece);
-        let puts = piece
+    fn put_chunk(&mut self) -> Result<(), Failure> {
+        let chunk = std::mem::take(&mut self.chunk);
+        let puts = chunk
             .pairs
             .into_iter()
-            .map(|(key, (value, deadline_ms))| (key, value, pieces::expiry_at(deadline_ms)));
-        if let Err(error) = pieces::put(self.client, puts.collect(), self.on_timeout) {
+            .map(|(key, (value, deadline_ms))| (key, value, chunks::expiry_at(deadline_ms)));
+        if let Err(error) = chunks::put(self.client, puts.collect(), self.on_timeout) {
             let done = match self.keys {
                 0 => "some keys may have been written; run the import again".to_owned(),
                 keys => format!(
@@ -345,32 +359,32 @@ impl<'c> Import<'c> {
             };
             return Err(Failure::Interrupted { error, done });
         }
-        self.keys += piece.lines;
+        self.keys += chunk.lines;
         Ok(())
     }
 }
 
-/// How far an import is: the contents of its state file.
+/// The progress of an import: the contents of its state file.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 struct State {
     cluster_name: String,
-    /// Names are often alike. `None` in what an earlier release wrote.
+    /// Distinguishes clusters with the same name. `None` if an older release wrote the state.
     cluster_id: Option<String>,
     columns: Columns,
-    /// The length of the file, by which another one is told from it.
+    /// The input's length, to detect a changed file.
     bytes: u64,
-    /// All lines before this byte are put; of a table, the lines that are made of it.
+    /// All lines before this offset have been written. For a table, it is an offset in the converted lines.
     offset: u64,
     keys: u64,
-    /// Of these lines.
+    /// The SHA-256 of those lines.
     digest: Option<String>,
-    /// One of the keys that were put last.
+    /// A key of the last chunk.
     last_key: Option<Bytes>,
 }
 
 impl State {
-    /// Whether it is of the same file, flags and cluster, as far as it says.
-    fn may_go_on_as(&self, new: &Self) -> bool {
+    /// Whether the recorded file length, flags and cluster match `new`.
+    fn can_resume_as(&self, new: &Self) -> bool {
         (self.cluster_id.is_none() || self.cluster_id == new.cluster_id)
             && (&self.cluster_name, &self.columns, self.bytes) == (&new.cluster_name, &new.columns, new.bytes)
     }
@@ -410,7 +424,7 @@ impl State {
         })
     }
 
-    /// Replaces it whole, so that it can be read at any moment.
+    /// Replaces the file atomically, so that an interruption leaves it readable.
     fn write(&self, path: &Path) -> io::Result<()> {
         let text = json!({
             "cluster_name": self.cluster_name,
@@ -438,12 +452,12 @@ mod tests {
     use super::*;
     use crate::data::lines::{Header, end_line, pair_line};
 
-    /// How many keys there are, and how many of them come more than once.
+    /// Returns the number of distinct keys, and of those that appear more than once.
     fn check_text(text: &str, columns: &Columns) -> Result<(u64, u64), String> {
-        let found = Source::open(text.as_bytes(), columns, "f")
+        let found = ImportReader::open(text.as_bytes(), columns, "f")
             .and_then(|mut source| source.check(|_| ()))
             .map_err(|error| error.message().unwrap())?;
-        Ok((found.keys(), found.keys_again()))
+        Ok((found.keys(), found.duplicate_keys()))
     }
 
     fn check_lines(lines: &[String]) -> Result<(u64, u64), String> {
@@ -451,12 +465,12 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_whole_or_refused() {
+    fn truncated_or_malformed_export_is_rejected() {
         let header = Header { cluster_name: "c".to_owned(), cluster_id: None, prefix: Bytes::new() }.line();
         let pair = |key: &str| pair_line(key.as_bytes(), b"v", 1);
         let whole = vec![header.clone(), pair("a"), pair("b"), end_line(2)];
         assert_eq!(check_lines(&whole), Ok((2, 0)));
-        assert_eq!(check_lines(&whole[1..3]), Ok((2, 0)), "a list from elsewhere needs no ends");
+        assert_eq!(check_lines(&whole[1..3]), Ok((2, 0)), "plain pairs need no header or end marker");
         for (lines, reason) in [
             (whole[..3].to_vec(), "truncated"),
             (vec![header.clone(), pair("a"), end_line(2)], "line 3: the export's end marker counts 2 keys"),
@@ -470,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_has_no_key_twice_unless_the_last_shall_win() {
+    fn duplicate_keys_in_a_table_require_last_wins() {
         let column = Columns { key_column: Some("country".to_owned()), ..Columns::default() };
         let table = "id,country\n1,DE\n2,FR\n3,DE\n4,DE\n5,FR\n6,IT\n";
         let error = check_text(table, &column).expect_err("two rows would be lost");
@@ -485,20 +499,20 @@ mod tests {
     }
 
     #[test]
-    fn an_import_goes_on_in_its_own_cluster_alone() {
+    fn import_resumes_only_in_the_same_cluster() {
         let of = |name: &str, id: Option<&str>| State {
             cluster_name: name.to_owned(),
             cluster_id: id.map(str::to_owned),
             ..State::default()
         };
         let here = of("c", Some("1"));
-        assert!(here.may_go_on_as(&here) && !of("c", Some("2")).may_go_on_as(&here));
-        // An earlier release knew its cluster by the name alone.
-        assert!(of("c", None).may_go_on_as(&here) && !of("d", None).may_go_on_as(&here));
+        assert!(here.can_resume_as(&here) && !of("c", Some("2")).can_resume_as(&here));
+        // An older release recorded only the cluster's name.
+        assert!(of("c", None).can_resume_as(&here) && !of("d", None).can_resume_as(&here));
     }
 
     #[test]
-    fn a_state_reads_back() {
+    fn state_file_round_trips() {
         let path = std::env::temp_dir().join(format!("krita-import-{}", std::process::id()));
         let columns = Columns {
             key_column: Some("id".to_owned()),

@@ -1,4 +1,4 @@
-//! `list-keys` and `scan`: keys in order, printed as they come, in bounded memory however many there are.
+//! `list-keys` and `scan`: stream keys in order, in bounded memory. Also the resuming scan that `export` uses.
 
 use bytes::Bytes;
 use kritaclient::blocking::{Client, Scan, Snapshot};
@@ -15,14 +15,14 @@ use crate::print::{self, ValueForm};
 
 /// What is listed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum What {
+pub(super) enum Listing {
     /// Keys.
     Keys,
     /// Keys and their values.
     Values,
 }
 
-impl What {
+impl Listing {
     /// How the values are printed, if they are.
     pub(super) fn value_form(self) -> Option<ValueForm> {
         match self {
@@ -35,29 +35,29 @@ impl What {
 /// Prints a range.
 pub(super) fn list(
     range: &RangeArguments,
-    what: What,
+    what: Listing,
     target: &Target,
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
     let mut options = options(range)?;
     note_if_empty(&options);
-    options.keys_only = what == What::Keys;
+    options.keys_only = what == Listing::Keys;
     if range.count {
         return query::count(target.client()?, options.into(), print).map(drop);
     }
     if range.reverse {
         return query::scan_reverse(target.client()?, options.into(), what, print);
     }
-    let mut scan = Patient::new(target.client()?, options);
+    let mut scan = ResumingScan::new(target.client()?, options);
     for item in scan.by_ref() {
         let (key, record) = item?;
         print::scanned(print, &key, &record, what.value_form())?;
     }
-    scan.say_what_it_saw();
+    scan.note_consistency();
     Ok(print.end_list()?)
 }
 
-/// The range that was typed: within the prefix, and narrowed by the ends.
+/// The range that the arguments select: the prefix, narrowed by the bounds.
 fn options(range: &RangeArguments) -> Result<ScanOptions, Failure> {
     let decode = |text: &str| key_bytes(text, range.base64);
     let mut options = narrowed(&range.prefix, [&range.start, &range.end], decode)?;
@@ -81,7 +81,7 @@ pub(super) fn narrowed(
     let mut options = ScanOptions::prefix(decode(prefix)?);
     options.start = options.start.max(decode(start.as_deref().unwrap_or_default())?);
     let end = decode(end.as_deref().unwrap_or_default())?;
-    // An empty end is no end.
+    // An empty end means no bound.
     if !end.is_empty() && (options.end.is_empty() || end < options.end) {
         options.end = end;
     }
@@ -101,37 +101,37 @@ fn is_empty_range(options: &ScanOptions) -> bool {
     !options.end.is_empty() && options.start >= options.end
 }
 
-/// As of when keys are read.
+/// Whether a scan reads from a cluster-wide snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Moment {
-    /// All of them as of one, or an error.
-    One,
-    /// The same, but where the cluster does not hold it, as `OfEachShard` from there on.
-    OneIfHeld,
-    /// Those of each shard as of one.
-    OfEachShard,
+pub(super) enum SnapshotMode {
+    /// All keys come from one snapshot, or the scan fails.
+    Required,
+    /// Uses a snapshot, but falls back to `PerShard` if it cannot be taken or expires.
+    Preferred,
+    /// Each shard is read at its own point in time.
+    PerShard,
 }
 
-fn say_that_moments_differ(error: &Error) {
+fn note_inconsistent_read(error: &Error) {
     note::say(format_args!(
         "note: the keys do not all come from one snapshot ({error}); for a consistent copy, use `kritactl backup`"
     ));
 }
 
-/// A scan that goes on behind its last key when a node was lost on the way, as long as it gets anywhere.
-pub(super) struct Patient<'c> {
+/// A scan that resumes after its last key when the cluster was unavailable, as long as each attempt makes progress.
+pub(super) struct ResumingScan<'c> {
     client: &'c Client,
-    /// What is read, if not the shards as they are.
+    /// The snapshot to read; `None` reads the current data.
     snapshot: Option<Snapshot>,
     options: ScanOptions,
     scan: Scan,
-    /// It fails when the snapshot ends.
-    must_hold: bool,
-    has_moved: bool,
-    was_broken_off: bool,
+    /// Whether the scan fails when the snapshot expires.
+    requires_snapshot: bool,
+    has_progressed: bool,
+    was_interrupted: bool,
 }
 
-impl<'c> Patient<'c> {
+impl<'c> ResumingScan<'c> {
     pub(super) fn new(client: &'c Client, options: ScanOptions) -> Self {
         let scan = client.scan(options.clone());
         Self {
@@ -139,41 +139,43 @@ impl<'c> Patient<'c> {
             snapshot: None,
             options,
             scan,
-            must_hold: false,
-            has_moved: false,
-            was_broken_off: false,
+            requires_snapshot: false,
+            has_progressed: false,
+            was_interrupted: false,
         }
     }
 
-    /// The keys of a prefix from behind a key on, as of the moment that is wanted.
+    /// Scans the keys of a prefix after `after`, with a snapshot if `mode` calls for one.
     ///
     /// # Errors
-    /// The cluster cannot hold a moment now, and must.
+    /// The snapshot cannot be taken, and either it is required, access is denied, or `--timeout` has passed.
     pub(super) fn at(
-        moment: Moment,
+        mode: SnapshotMode,
         on_timeout: OnTimeout,
         client: &'c Client,
         prefix: &Bytes,
         after: Option<&[u8]>,
     ) -> Result<Self, Error> {
         let patient = Self::of_prefix(client, prefix, after);
-        match moment {
-            Moment::OfEachShard => Ok(patient),
-            Moment::One | Moment::OneIfHeld => {
+        match mode {
+            SnapshotMode::PerShard => Ok(patient),
+            SnapshotMode::Required | SnapshotMode::Preferred => {
                 match client.snapshot_of(ScanOptions::prefix(prefix.clone())) {
                     Ok(snapshot) => {
                         let scan = snapshot.scan(patient.options.clone());
                         Ok(Self {
                             snapshot: Some(snapshot),
                             scan,
-                            must_hold: moment == Moment::One,
+                            requires_snapshot: mode == SnapshotMode::Required,
                             ..patient
                         })
                     }
-                    Err(error) if moment == Moment::One || matches!(error, Error::Denied(_)) => Err(error),
+                    Err(error) if mode == SnapshotMode::Required || matches!(error, Error::Denied(_)) => {
+                        Err(error)
+                    }
                     Err(error) if on_timeout.ends_command(&error) => Err(error),
                     Err(error) => {
-                        say_that_moments_differ(&error);
+                        note_inconsistent_read(&error);
                         Ok(patient)
                     }
                 }
@@ -181,7 +183,7 @@ impl<'c> Patient<'c> {
         }
     }
 
-    fn begin_again(&mut self) {
+    fn restart(&mut self) {
         let options = self.options.clone();
         self.scan = match &self.snapshot {
             Some(snapshot) => snapshot.scan(options),
@@ -189,12 +191,12 @@ impl<'c> Patient<'c> {
         };
     }
 
-    /// Tells the person if shards were seen as of several moments, or by what no quorum confirmed.
-    fn say_what_it_saw(&self) {
+    /// Prints a note if a shard's keys come from several points in time, or may be stale.
+    fn note_consistency(&self) {
         let versions = self.scan.versions();
         let newer = versions.values().filter(|version| version.is_newer).count();
         let stale = self.scan.stale_shard_count();
-        if newer > 0 || self.was_broken_off {
+        if newer > 0 || self.was_interrupted {
             note::say(
                 "note: the scan continued on newer data for some shards, so later keys may reflect more recent writes",
             );
@@ -206,7 +208,7 @@ impl<'c> Patient<'c> {
         }
     }
 
-    /// The keys of a prefix from behind a key on.
+    /// Scans the keys of a prefix after `after`.
     pub(super) fn of_prefix(client: &'c Client, prefix: &Bytes, after: Option<&[u8]>) -> Self {
         let mut options = ScanOptions::prefix(prefix.clone());
         if let Some(after) = after {
@@ -221,33 +223,35 @@ impl<'c> Patient<'c> {
         self.filter(move |item| !item.as_ref().is_ok_and(|(_, record)| is_lease(record)))
     }
 
-    /// The same without values.
+    /// Scans the keys of a prefix without their values.
     pub(super) fn keys_of_prefix(client: &'c Client, prefix: &Bytes) -> Self {
         Self::new(client, ScanOptions::prefix(prefix.clone()).keys_only())
     }
 }
 
-impl Iterator for Patient<'_> {
+impl Iterator for ResumingScan<'_> {
     type Item = Result<(Bytes, Record), Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             match self.scan.next_record()? {
                 Ok((key, record)) => {
-                    self.has_moved = true;
+                    self.has_progressed = true;
                     self.options.start = successor(&key);
                     self.options.limit = self.options.limit.map(|limit| limit.saturating_sub(1));
                     return Some(Ok((key, record)));
                 }
-                Err(Error::Unavailable(_)) if self.has_moved => {
-                    self.has_moved = false;
-                    self.was_broken_off = true;
-                    self.begin_again();
+                Err(Error::Unavailable(_)) if self.has_progressed => {
+                    self.has_progressed = false;
+                    self.was_interrupted = true;
+                    self.restart();
                 }
-                Err(error @ Error::SnapshotEnded(_)) if self.snapshot.is_some() && !self.must_hold => {
-                    say_that_moments_differ(&error);
+                Err(error @ Error::SnapshotEnded(_))
+                    if self.snapshot.is_some() && !self.requires_snapshot =>
+                {
+                    note_inconsistent_read(&error);
                     self.snapshot = None;
-                    self.begin_again();
+                    self.restart();
                 }
                 Err(error) => return Some(Err(error)),
             }

@@ -18,7 +18,7 @@ use serde_json::{Map, Value, json};
 use super::decode::NOT_UTF8;
 use crate::output::{base64_decoded, insert_bytes};
 
-/// The version of what `export` writes.
+/// The version of the export format.
 const FORMAT: u64 = 1;
 
 /// The field or column with a key's deadline, in milliseconds since 1970. It has a prefix so that a field of other data
@@ -28,38 +28,38 @@ pub(super) const DEADLINE: &str = "krita_expires_at_ms";
 /// The years 2001 to 2286. A number outside them is in another unit.
 const DEADLINES_MS: std::ops::Range<u64> = 1_000_000_000_000..10_000_000_000_000;
 
-/// A line is at most this long: the largest value, if every byte of it were escaped, and its key.
+/// The longest line: the largest value with every byte escaped, and its key.
 pub(super) const LINE_BYTES_MAX: u64 = 112 * 1024 * 1024;
 
-/// What a node takes; a file with anything else is refused before any of it is put.
+/// The limits of a node. A file that exceeds them is rejected before anything is written.
 const KEY_BYTES_MAX: usize = 4 * 1024;
 pub(super) const VALUE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 const INCOMPLETE: &str = "invalid JSON: the object does not end on this line; the file is truncated or \
                           pretty-printed (write one object per line, as jq -c does)";
 
-/// What a line of an export says.
+/// A parsed line of an export.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Line {
-    /// The first of an export.
+    /// The first line.
     Header(Header),
     /// A key, its value, and its deadline or 0.
     Pair(Bytes, Bytes, u64),
-    /// The last of an export: how many keys it has.
+    /// The last line, with the number of keys.
     End(u64),
 }
 
-/// What an export is of.
+/// The cluster and prefix that an export was made from.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Header {
     pub(super) cluster_name: String,
-    /// Clusters often have the same name. Earlier exports do not say it.
+    /// Distinguishes clusters with the same name. Older exports lack it.
     pub(super) cluster_id: Option<String>,
     pub(super) prefix: Bytes,
 }
 
 impl Header {
-    /// Whether it can be of the same export as `other`, which names its cluster by the id, too.
+    /// Whether this header matches `other`. A missing cluster ID matches any.
     pub(super) fn may_be(&self, other: &Self) -> bool {
         let is_same_cluster = self.cluster_id.is_none() || self.cluster_id == other.cluster_id;
         is_same_cluster && (&self.cluster_name, &self.prefix) == (&other.cluster_name, &other.prefix)
@@ -102,18 +102,18 @@ pub(super) fn end_line(keys: u64) -> String {
     json!({ "krita_export_end": true, "keys": keys }).to_string()
 }
 
-/// Reads a line.
+/// Parses a line.
 ///
 /// # Errors
-/// What is wrong with it.
+/// The line is invalid. The message says why.
 pub(super) fn parse(line: &[u8]) -> Result<Line, String> {
     parse_object(&object(line)?)
 }
 
-/// The same for a line that is already parsed as JSON.
+/// Like [`parse`], for a line that is already parsed as JSON.
 ///
 /// # Errors
-/// What is wrong with it.
+/// The line is invalid. The message says why.
 pub(super) fn parse_object(object: &Map<String, Value>) -> Result<Line, String> {
     if let Some(format) = object.get("krita_export") {
         if format.as_u64() != Some(FORMAT) {
@@ -132,15 +132,15 @@ pub(super) fn parse_object(object: &Map<String, Value>) -> Result<Line, String> 
         let keys = object.get("keys").and_then(Value::as_u64);
         return keys.map(Line::End).ok_or_else(|| "the export's end marker has no key count".to_owned());
     }
-    // A get with a value is what `batch -o json` says of one.
+    // A get with a value is a result that `batch -o json` printed, and can be imported.
     let is_result = object.get("op").is_some_and(|op| op == "get")
         && (object.contains_key("value") || object.contains_key("value_base64"));
-    let is_said = |value: &Value| !matches!(value, Value::Null | Value::Bool(false));
-    let mut said = object.iter().filter(|(_, value)| is_said(value));
+    let is_present = |value: &Value| !matches!(value, Value::Null | Value::Bool(false));
+    let mut present = object.iter().filter(|(_, value)| is_present(value));
     let asks =
-        |name: &str, value: &Value| !(is_result && name == "op") && is_of_a_batch(name, value.as_str());
-    if let Some((name, _)) = said.find(|(name, value)| asks(name, value)) {
-        return Err(of_a_batch(name));
+        |name: &str, value: &Value| !(is_result && name == "op") && is_batch_only(name, value.as_str());
+    if let Some((name, _)) = present.find(|(name, value)| asks(name, value)) {
+        return Err(batch_only_error(name));
     }
     let field = |name: &str| match object.get(name) {
         Some(other) if !other.is_string() => {
@@ -208,8 +208,8 @@ pub(super) fn ignored_fields(object: &Map<String, Value>) -> impl Iterator<Item 
     object.iter().filter(is_ignored).map(|(name, _)| name.as_str())
 }
 
-/// Whether a field that is not empty says that more is wanted than to put a value.
-pub(super) fn is_of_a_batch(name: &str, value: Option<&str>) -> bool {
+/// Whether a non-empty field requests something other than an unconditional put, which only `batch` supports.
+pub(super) fn is_batch_only(name: &str, value: Option<&str>) -> bool {
     match name {
         "op" => {
             value.is_some_and(|value| ["delete", "touch", "get", "check", "check_range"].contains(&value))
@@ -219,7 +219,7 @@ pub(super) fn is_of_a_batch(name: &str, value: Option<&str>) -> bool {
     }
 }
 
-pub(super) fn of_a_batch(name: &str) -> String {
+pub(super) fn batch_only_error(name: &str) -> String {
     format!(
         "import does not support \"{name}\": it only writes keys unconditionally; use `kritaclient batch`"
     )
@@ -228,7 +228,7 @@ pub(super) fn of_a_batch(name: &str) -> String {
 /// A line as a JSON object.
 ///
 /// # Errors
-/// It is none.
+/// The line is not UTF-8, or not a JSON object.
 pub(super) fn object(line: &[u8]) -> Result<Map<String, Value>, String> {
     let line = std::str::from_utf8(line).map_err(|_| NOT_UTF8.to_owned())?;
     match serde_json::from_str(line) {
@@ -247,7 +247,7 @@ pub(super) fn object(line: &[u8]) -> Result<Map<String, Value>, String> {
 /// The bytes under `name`, or under `name_base64`.
 ///
 /// # Errors
-/// They are no text, or no base64, or there twice.
+/// The field is not a string or not valid base64, or both fields are set.
 pub(super) fn bytes_of(object: &Map<String, Value>, name: &str) -> Result<Option<Bytes>, String> {
     let encoded_name = format!("{name}_base64");
     match (object.get(name), object.get(&encoded_name)) {
@@ -266,7 +266,7 @@ pub(super) fn bytes_of(object: &Map<String, Value>, name: &str) -> Result<Option
 /// The line of the file and the position in the array, both from 1, of the JSON array element that was read last.
 pub(super) type Element = Rc<Cell<Option<(u64, u64)>>>;
 
-/// Reads lines of bounded length, and knows where it is.
+/// Reads lines of bounded length, and tracks the line number and byte offset.
 pub(super) struct Lines<R> {
     from: R,
     /// The number of the line that was read last, from 1.
@@ -278,7 +278,7 @@ pub(super) struct Lines<R> {
 }
 
 impl<R: BufRead> Lines<R> {
-    /// From here on, where the byte `offset` is.
+    /// `offset` is the position of `from` in the file.
     pub(super) fn new(from: R, offset: u64) -> Self {
         Self { from, number: 0, offset, line: Vec::new(), element: Element::default() }
     }
@@ -299,7 +299,7 @@ impl<R: BufRead> Lines<R> {
     /// The next line that is not empty, with its line feed if it has one; `None` at the end.
     ///
     /// # Errors
-    /// It cannot be read, or is longer than any line can be.
+    /// The input is unreadable, or the line exceeds `LINE_BYTES_MAX`.
     pub(super) fn next(&mut self) -> io::Result<Option<&[u8]>> {
         loop {
             self.line.clear();
@@ -307,7 +307,7 @@ impl<R: BufRead> Lines<R> {
             if matches!(read, Ok(0)) {
                 return Ok(None);
             }
-            // An error is of the line that was to be read.
+            // Count the line first, so that a read error is reported with its number.
             self.number += 1;
             let length = read? as u64;
             self.offset += length;
@@ -334,7 +334,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_reads_back() {
+    fn lines_round_trip() {
         let all: Vec<u8> = (0..=255).collect();
         let cluster_id = Some("0a".to_owned());
         let header = Header { cluster_name: "c".to_owned(), cluster_id, prefix: all.clone().into() };
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn invalid_lines_are_rejected_with_a_reason() {
         for (line, reason) in [
             ("", "invalid JSON"),
             ("[]", "expected a JSON object"),
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_node_takes_is_refused() {
+    fn oversized_keys_and_values_are_rejected() {
         let line = |key: usize, value: usize| pair_line(&vec![b'k'; key], &vec![b'v'; value], 1);
         assert!(parse(line(KEY_BYTES_MAX, VALUE_BYTES_MAX).as_bytes()).is_ok());
         assert!(parse(line(KEY_BYTES_MAX + 1, 0).as_bytes()).unwrap_err().contains("the key has 4097 bytes"));
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_know_where_they_are() {
+    fn reader_tracks_line_number_and_offset() {
         let mut lines = Lines::new(&b"one\n\n  \nfour"[..], 100);
         assert_eq!(lines.next().unwrap(), Some(&b"one\n"[..]));
         assert_eq!((lines.number, lines.offset), (1, 104));

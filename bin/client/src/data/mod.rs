@@ -1,9 +1,11 @@
-//! What `kritaclient` does: keys and values. Its command line stands in [`arguments`].
+//! `kritaclient`: the commands that read and write keys. [`arguments`] defines the command line.
 
 pub mod arguments;
 pub(crate) mod batch;
+mod converted;
 mod decode;
 mod delete;
+mod destination;
 mod elements;
 mod expiry;
 mod export;
@@ -13,14 +15,12 @@ mod import;
 mod keys;
 mod lines;
 mod lock;
-mod made;
-mod order;
 mod part;
 mod patch;
-mod place;
 mod proto;
 mod query;
 mod rows;
+mod sequence;
 mod shell;
 pub(crate) mod source;
 mod spaces;
@@ -43,10 +43,10 @@ use crate::print::{self, ValueForm};
 pub use arguments::{Arguments, Command};
 use arguments::{GetArguments, key_bytes};
 
-/// Does what was typed.
+/// Runs the parsed command.
 ///
 /// # Errors
-/// What ends the command with another exit code than 0.
+/// The command failed. The failure determines the exit code.
 pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result<(), Failure> {
     match &arguments.command {
         Command::Completions { shell } => documents::completions(Arguments::command(), *shell, print),
@@ -58,7 +58,7 @@ pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result<(), Failure
     }
 }
 
-/// Does one command over a connection that may be there already.
+/// Runs one command. The shell calls this repeatedly, and reuses the connection in `target`.
 fn execute(command: &Command, target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
     match command {
         Command::Put(put) => write::put(put, target, print),
@@ -69,19 +69,19 @@ fn execute(command: &Command, target: &Target, print: &mut Printer<'_>) -> Resul
         Command::Delete(delete) if delete.key.is_some() => write::delete(delete, target, print),
         Command::Delete(delete) => delete::range(delete, target, print),
         Command::Query(arguments) => query::run(arguments, target, print),
-        Command::ListKeys(range) => keys::list(range, keys::What::Keys, target, print),
-        Command::Scan(range) => keys::list(range, keys::What::Values, target, print),
+        Command::ListKeys(range) => keys::list(range, keys::Listing::Keys, target, print),
+        Command::Scan(range) => keys::list(range, keys::Listing::Values, target, print),
         Command::Watch(arguments) => watch::watch(arguments, target, print),
         Command::Wait(arguments) => watch::wait(arguments, target, print),
         Command::Batch { file, atomic, dry_run } => {
-            let way = if *atomic { batch::Way::Together } else { batch::Way::ByShard };
-            batch::run(file, way, *dry_run, target, print)
+            let atomicity = if *atomic { batch::Atomicity::Transaction } else { batch::Atomicity::PerSlice };
+            batch::run(file, atomicity, *dry_run, target, print)
         }
         Command::Export { file, prefix, csv, by_shard, again } => {
-            let moment = if *by_shard { keys::Moment::OfEachShard } else { keys::Moment::OneIfHeld };
+            let mode = if *by_shard { keys::SnapshotMode::PerShard } else { keys::SnapshotMode::Preferred };
             match csv {
-                true => table::export(file, prefix, again.restart, moment, target, print),
-                false => export::run(file, prefix, *again, moment, target, print),
+                true => table::export(file, prefix, again.restart, mode, target, print),
+                false => export::run(file, prefix, *again, mode, target, print),
             }
         }
         Command::Import { file, columns, dry_run: true, .. } => import::check(file, columns, print),
@@ -116,7 +116,7 @@ fn get(wanted: &GetArguments, target: &Target, print: &mut Printer<'_>) -> Resul
     Ok(print::entry(print, &record.ok_or(Failure::Absent)?, form)?)
 }
 
-/// A condition that was found not to hold on this side.
+/// The error for a condition that this command has checked itself.
 fn condition_failed(message: String, current_version: u64) -> Failure {
     let detail = Detail { code: ErrorCode::ConditionFailed, message, retry_after: None };
     Error::ConditionFailed { current_version, operation: 0, detail }.into()

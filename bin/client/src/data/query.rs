@@ -9,7 +9,7 @@ use kritaclient::{Direction, Explanation, Filter, Path, Query, Record};
 use serde_json::{Map, Value, json};
 
 use super::arguments::{Freshness, key_bytes};
-use super::keys::{What, narrowed, note_if_empty};
+use super::keys::{Listing, narrowed, note_if_empty};
 use crate::connection::Target;
 use crate::failure::Failure;
 use crate::note;
@@ -126,7 +126,7 @@ pub(super) fn count(client: &Client, query: Query, print: &mut Printer<'_>) -> R
 pub(super) fn scan_reverse(
     client: &Client,
     query: Query,
-    what: What,
+    what: Listing,
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
     let mut results = client.query(query.reverse());

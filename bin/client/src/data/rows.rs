@@ -1,5 +1,5 @@
-//! The rows of a table as spreadsheets save it: separated by commas, semicolons, tabs or bars, with names in the first
-//! row.
+//! Reads a CSV or TSV table as spreadsheets save it: separated by commas, semicolons, tabs or bars, with column names
+//! in the first row.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -11,13 +11,13 @@ use super::formula::unguarded;
 use super::lines::DEADLINE;
 use super::spaces::{Spaces, Trimmed};
 
-/// The first row of a table that `export --csv` writes: only there are apostrophes ours.
-pub(super) const OWN_NAMES: [&str; 3] = ["key", "value", "version"];
+/// The header that `export --csv` writes. Formula guards are removed only from tables with this header.
+pub(super) const EXPORT_COLUMNS: [&str; 3] = ["key", "value", "version"];
 
-/// The fields of a row by the names of their columns.
+/// A row's fields, each with its column name.
 pub(super) type Row = Vec<(String, String)>;
 
-/// A row, or why there is none, and the line on which it begins.
+/// The line on which a row begins, and the row or its error.
 pub(super) type Numbered = (u64, io::Result<Row>);
 
 /// A table whose header row has been read.
@@ -37,7 +37,7 @@ pub(super) struct Table<'r> {
 pub(super) fn rows(text: Text<'_>, spaces: Spaces) -> Result<Table<'_>, (u64, io::Error)> {
     let Text { head, mut all } = text;
     let end = head.iter().position(|byte| matches!(byte, b'\r' | b'\n')).unwrap_or(head.len());
-    // Excel's own word for the separator.
+    // Excel declares the separator in a first line such as `sep=;`.
     let (separator, head, first_line) = match head[..end].strip_prefix(b"sep=") {
         Some(separator) => {
             let length = end + if head[end..].starts_with(b"\r\n") { 2 } else { 1 };
@@ -50,23 +50,23 @@ pub(super) fn rows(text: Text<'_>, spaces: Spaces) -> Result<Table<'_>, (u64, io
     if is_trimmed {
         all = Box::new(BufReader::new(Trimmed::new(all, separator)));
     }
-    let begins = Begins::default();
-    let watched = Watched {
+    let row_starts = RowStarts::default();
+    let scanner = RowScanner {
         from: all,
         separator,
-        place: Place::RowStart,
+        state: ScanState::RowStart,
         line: first_line,
         after_return: false,
         quote: 0,
-        begins: Rc::clone(&begins),
-        wrong: None,
+        row_starts: Rc::clone(&row_starts),
+        pending_error: None,
     };
     let mut reader = csv::ReaderBuilder::new();
-    let reader = reader.delimiter(separator).flexible(true).has_headers(false).from_reader(watched);
+    let reader = reader.delimiter(separator).flexible(true).has_headers(false).from_reader(scanner);
     let mut last = first_line;
     let mut records = reader.into_records().map(move |record| {
-        // An error of reading belongs to no row.
-        last = begins.borrow_mut().pop_front().unwrap_or(last);
+        // A read error may have no row of its own; it then gets the previous row's line.
+        last = row_starts.borrow_mut().pop_front().unwrap_or(last);
         (last, record.map_err(of_table))
     });
     let has_no_text = |record: &csv::StringRecord| record.iter().all(|text| text.trim().is_empty());
@@ -77,7 +77,7 @@ pub(super) fn rows(text: Text<'_>, spaces: Spaces) -> Result<Table<'_>, (u64, io
     check_names(&names).map_err(|error| (line, error))?;
     let columns = names.clone();
     // A spreadsheet may have added columns without names.
-    let is_own = names.iter().filter(|name| !name.is_empty() && *name != DEADLINE).eq(OWN_NAMES);
+    let is_own = names.iter().filter(|name| !name.is_empty() && *name != DEADLINE).eq(EXPORT_COLUMNS);
     let text_of: fn(&str) -> String = if is_own { unguarded } else { str::to_owned };
     let rows = records.map(move |(line, row)| (line, row.and_then(|row| named(&columns, &row, text_of))));
     let is_blank = |row: &Row| row.iter().all(|(_, text)| text.is_empty());
@@ -86,7 +86,7 @@ pub(super) fn rows(text: Text<'_>, spaces: Spaces) -> Result<Table<'_>, (u64, io
 }
 
 fn named(names: &[String], row: &csv::StringRecord, text_of: fn(&str) -> String) -> io::Result<Row> {
-    // Programs of DOS and Windows put a Ctrl-Z behind the last line.
+    // DOS and Windows programs may append a Ctrl-Z after the last line.
     let is_blank = row.len() == 1 && row[0].trim_end_matches('\u{1a}').trim().is_empty();
     if row.len() != names.len() && !is_blank {
         let (fields, columns) = (row.len(), names.len());
@@ -112,7 +112,8 @@ fn check_names(names: &[String]) -> io::Result<()> {
     }
 }
 
-/// Whichever cuts the first row below the names into as many fields as the names; of several, the one with most fields.
+/// Guesses the separator. Prefers one that splits the header and the first row into equally many fields, then the one
+/// with the most fields.
 fn separator_of(head: &[u8]) -> u8 {
     let fit = |separator: &u8| {
         let mut reader = csv::ReaderBuilder::new();
@@ -123,7 +124,8 @@ fn separator_of(head: &[u8]) -> u8 {
         let names = lengths.next().unwrap_or_default();
         (names > 1 && lengths.next().is_none_or(|fields| fields == names), names)
     };
-    // The last of equals: where commas stand in numbers, semicolons part them. A single column has nothing to part.
+    // A tie goes to the last candidate, because files with decimal commas use semicolons. A single column has no
+    // separator.
     let best = [b'|', b'\t', b',', b';'].into_iter().max_by_key(fit);
     best.filter(|separator| fit(separator).1 > 1).unwrap_or(b',')
 }
@@ -136,57 +138,57 @@ fn of_table(error: csv::Error) -> io::Error {
     }
 }
 
-/// The lines on which the rows begin that are read already.
-type Begins = Rc<RefCell<VecDeque<u64>>>;
+/// The starting lines of the rows that have been scanned but not yet returned.
+type RowStarts = Rc<RefCell<VecDeque<u64>>>;
 
-/// Where in a table a byte stands.
+/// The scanner's position within a row.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum ScanState {
     RowStart,
     FieldStart,
     Field,
     Quoted,
-    /// Behind a quote within quotes: the end, or the first of two that stand for one.
+    /// After a quote in a quoted field: the closing one, or the first of an escaped pair.
     QuoteInQuoted,
 }
 
-/// Goes beside the reader of tables and tells what that does not: on which line a row begins; that a quote is never
-/// closed, with which it would take the rest of the file for one field; and that one is closed in the middle of a
-/// field, which it would read as another text.
-struct Watched<R> {
+/// Scans the bytes on their way to the CSV parser, and records the line on which each row begins. It also rejects two
+/// errors that the parser accepts: an unclosed quote, which would swallow the rest of the file, and text after a
+/// closing quote, which would alter the field.
+struct RowScanner<R> {
     from: R,
     separator: u8,
-    place: Place,
+    state: ScanState,
     line: u64,
     after_return: bool,
     /// The line of the last quote that was opened.
     quote: u64,
-    begins: Begins,
-    /// Why the next row cannot be read; told when those before it are.
-    wrong: Option<io::Error>,
+    row_starts: RowStarts,
+    /// An error in the next row. It is returned once the earlier rows have been read.
+    pending_error: Option<io::Error>,
 }
 
-impl<R> Watched<R> {
+impl<R> RowScanner<R> {
     fn take(&mut self, byte: u8) -> io::Result<()> {
         let is_end = matches!(byte, b'\r' | b'\n');
-        if self.place == Place::RowStart && !is_end {
-            self.begins.borrow_mut().push_back(self.line);
-            self.place = Place::FieldStart;
+        if self.state == ScanState::RowStart && !is_end {
+            self.row_starts.borrow_mut().push_back(self.line);
+            self.state = ScanState::FieldStart;
         }
-        self.place = match (self.place, byte) {
-            (Place::Quoted, b'"') => Place::QuoteInQuoted,
-            (Place::Quoted, _) => Place::Quoted,
-            (Place::QuoteInQuoted, b'"') => Place::Quoted,
-            (Place::FieldStart, b'"') => {
+        self.state = match (self.state, byte) {
+            (ScanState::Quoted, b'"') => ScanState::QuoteInQuoted,
+            (ScanState::Quoted, _) => ScanState::Quoted,
+            (ScanState::QuoteInQuoted, b'"') => ScanState::Quoted,
+            (ScanState::FieldStart, b'"') => {
                 self.quote = self.line;
-                Place::Quoted
+                ScanState::Quoted
             }
-            (_, _) if is_end => Place::RowStart,
-            (_, byte) if byte == self.separator => Place::FieldStart,
-            (Place::QuoteInQuoted, _) => return Err(self.text_after_quote(byte)),
-            (_, _) => Place::Field,
+            (_, _) if is_end => ScanState::RowStart,
+            (_, byte) if byte == self.separator => ScanState::FieldStart,
+            (ScanState::QuoteInQuoted, _) => return Err(self.text_after_quote(byte)),
+            (_, _) => ScanState::Field,
         };
-        // A carriage return and a line feed are one end.
+        // CRLF counts as one line ending.
         self.line += u64::from(is_end && !(byte == b'\n' && self.after_return));
         self.after_return = byte == b'\r';
         Ok(())
@@ -210,27 +212,27 @@ impl<R> Watched<R> {
     }
 }
 
-impl<R: BufRead> Read for Watched<R> {
+impl<R: BufRead> Read for RowScanner<R> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        if let Some(error) = self.wrong.take() {
+        if let Some(error) = self.pending_error.take() {
             return Err(error);
         }
         let length = self.from.read(out)?;
         let mut row_start = 0;
         for (at, byte) in out[..length].iter().enumerate() {
-            if self.place == Place::RowStart {
+            if self.state == ScanState::RowStart {
                 row_start = at;
             }
             match self.take(*byte) {
                 Ok(()) => {}
                 Err(error) if row_start == 0 => return Err(error),
                 Err(error) => {
-                    self.wrong = Some(error);
+                    self.pending_error = Some(error);
                     return Ok(row_start);
                 }
             }
         }
-        if length == 0 && !out.is_empty() && self.place == Place::Quoted {
+        if length == 0 && !out.is_empty() && self.state == ScanState::Quoted {
             return Err(io::Error::other(format!(
                 "the quote that opens on line {} is never closed",
                 self.quote
@@ -256,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_know_their_lines_and_empty_ones_are_left_out() {
+    fn rows_have_line_numbers_and_blank_rows_are_skipped() {
         let wanted = Ok(vec![(3, "a=1 b=x\ny".to_owned()), (6, "a=2 b=".to_owned())]);
         let table = "\na,b,\n1,\"x\ny\",\n,,\n2,,\n";
         assert_eq!(read(table), wanted);
@@ -266,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn the_separator_is_found_or_told() {
+    fn separator_is_detected_or_declared() {
         for table in
             ["\"a,\";b\n1;2", "sep=;\r\n\"a,\";b\r\n1;2", "sep=\t\n\"a,\"\tb\n1\t2", "sep=;\r\"a,\";b\r1;2"]
         {
@@ -288,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_be_misread_is_refused() {
+    fn malformed_tables_are_rejected() {
         for (table, reason) in [
             ("a,b\n1,2\n3,\"x\n4,5\n6,7\n", "the quote that opens on line 3 is never closed"),
             ("a,b\n \n1\n", "line 3: the row has 1 fields"),
@@ -308,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_before_a_wrong_one_are_whole() {
+    fn rows_before_a_malformed_one_are_intact() {
         let long = "x".repeat(100_000);
         let table = format!("a,b\n1,2\n\"y\ny\",{long}\n3,\"{long}\"z\n4,5\n");
         let rows = rows(Text::of_file(table.as_bytes()).unwrap(), Spaces::Auto).unwrap().rows;
@@ -317,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn apostrophes_are_taken_off_our_own_tables_alone() {
+    fn formula_guards_are_removed_only_from_exports() {
         let only_row = |table: &str| read(table).unwrap().remove(0).1;
         assert_eq!(only_row("key,value,version\n'-a,'''',7\n"), "key=-a value=''' version=7");
         assert_eq!(only_row("key,value,version,,\n'-a,'''',7,,\n"), "key=-a value=''' version=7");

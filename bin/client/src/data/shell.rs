@@ -1,4 +1,4 @@
-//! `shell`: commands at a prompt, with history and completion of their names, over one connection; or from a pipe.
+//! `shell`: runs commands over one connection, from a pipe or from a prompt with history and completion.
 
 use std::io::{self, BufRead, BufReader, IsTerminal};
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ use crate::note;
 use crate::output::{Output, Printer};
 use crate::start::try_matches;
 
-/// Lines that the history keeps.
+/// The most lines in the history.
 const HISTORY_MAX: usize = 10_000;
 
 /// A line of the shell: a command without the name of the program.
@@ -55,7 +55,7 @@ enum LineCommand {
     Exit,
 }
 
-/// What a line did.
+/// Whether the shell continues after a line.
 enum Next {
     More,
     Exit,
@@ -68,33 +68,33 @@ pub(super) fn run(target: &Target, print: &mut Printer<'_>) -> Result<(), Failur
         return at_a_prompt(target, output, print);
     }
     let refused = |error: io::Error| Failure::Refused(format!("stdin: {error}"));
-    // Locked for a line at a time: where a person types, commands may ask, or read what is typed.
+    // Stdin is not locked for the whole loop: if it is a terminal, a command may prompt or read from it.
     let lines = Text::of_lines(BufReader::new(io::stdin())).map_err(refused)?.into_lines();
-    let mut is_heard = true;
+    let mut is_stdout_open = true;
     for (number, line) in (1_u64..).zip(lines.split(b'\n')) {
         let line = String::from_utf8(line.map_err(refused)?)
             .map_err(|_| Failure::Refused(format!("line {number}: {NOT_UTF8}; the line was not run")))?;
-        if !is_heard && does_something(&line) {
+        if !is_stdout_open && has_command(&line) {
             return Err(Failure::Refused(format!(
                 "stdout was closed: line {number} and all later lines were not run"
             )));
         }
-        let ended = match one(&line, target, output, print) {
+        let ended = match run_line(&line, target, output, print) {
             Ok(Next::More) => print.flush().map_err(Failure::from),
             Ok(Next::Exit) => break,
             Err(failure) => Err(failure),
         };
         match ended {
             Ok(()) => {}
-            // Whether that matters is known when there is another command.
-            Err(failure) if failure.is_broken_pipe() => is_heard = false,
+            // A closed stdout is an error only if another command follows.
+            Err(failure) if failure.is_broken_pipe() => is_stdout_open = false,
             Err(failure) => return Err(Failure::OfLine { number, failure: Box::new(failure) }),
         }
     }
     Ok(())
 }
 
-fn does_something(line: &str) -> bool {
+fn has_command(line: &str) -> bool {
     let line = line.trim();
     !line.is_empty() && !line.starts_with('#') && !["exit", "quit"].contains(&line)
 }
@@ -113,7 +113,7 @@ fn at_a_prompt(target: &Target, output: Output, print: &mut Printer<'_>) -> Resu
     editor.set_helper(Some(Words::of_commands()));
     let history = history_file();
     if let Some(file) = &history {
-        // The first time there is none.
+        // The file does not exist on the first run.
         let _absent = editor.load_history(file);
     }
     let prompt = format!("{}> ", target.options()?.cluster_name);
@@ -125,7 +125,7 @@ fn at_a_prompt(target: &Target, output: Output, print: &mut Printer<'_>) -> Resu
             Err(ReadlineError::Eof) => break,
             Err(error) => return Err(unusable(error)),
         };
-        match one(&line, target, output, print) {
+        match run_line(&line, target, output, print) {
             Ok(Next::More) => {}
             Ok(Next::Exit) => break,
             Err(failure) => {
@@ -142,7 +142,7 @@ fn at_a_prompt(target: &Target, output: Output, print: &mut Printer<'_>) -> Resu
     Ok(())
 }
 
-fn one(line: &str, target: &Target, output: Output, print: &mut Printer<'_>) -> Result<Next, Failure> {
+fn run_line(line: &str, target: &Target, output: Output, print: &mut Printer<'_>) -> Result<Next, Failure> {
     let line = line.trim();
     if line.is_empty() || line.starts_with('#') {
         return Ok(Next::More);
@@ -174,16 +174,16 @@ fn one(line: &str, target: &Target, output: Output, print: &mut Printer<'_>) -> 
     result
 }
 
-/// What clap says over several lines, as one: what is wrong, and its tips.
+/// Joins clap's error message and its tips into one line.
 fn one_line(error: &clap::Error) -> String {
     let text = error.to_string();
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-    let told = lines.take_while(|line| !line.starts_with("Usage:") && !line.starts_with("For more"));
-    let parts: Vec<&str> = told.map(|line| line.trim_start_matches("error: ")).collect();
+    let message = lines.take_while(|line| !line.starts_with("Usage:") && !line.starts_with("For more"));
+    let parts: Vec<&str> = message.map(|line| line.trim_start_matches("error: ")).collect();
     parts.join("; ")
 }
 
-/// Where the history lies: `$XDG_STATE_HOME/krita/history`. Only its owner can read it.
+/// The history file, `$XDG_STATE_HOME/krita/history`. Only its owner can read it.
 fn history_file() -> Option<PathBuf> {
     let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let state = set("XDG_STATE_HOME").or_else(|| set("HOME").map(|home| home.join(".local/state")))?;
@@ -216,10 +216,10 @@ impl Completer for Words {
         position: usize,
         _context: &Context<'_>,
     ) -> rustyline::Result<(usize, Vec<String>)> {
-        let begun = &line[..position];
-        let is_command = !begun.contains(char::is_whitespace) || begun.trim_start().starts_with("help ");
-        let start = begun.rfind(char::is_whitespace).map_or(0, |at| at + 1);
-        let fitting = self.0.iter().filter(|word| is_command && word.starts_with(&begun[start..]));
+        let typed = &line[..position];
+        let is_command = !typed.contains(char::is_whitespace) || typed.trim_start().starts_with("help ");
+        let start = typed.rfind(char::is_whitespace).map_or(0, |at| at + 1);
+        let fitting = self.0.iter().filter(|word| is_command && word.starts_with(&typed[start..]));
         Ok((start, fitting.cloned().collect()))
     }
 }
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_commands_without_the_name() {
+    fn lines_parse_without_the_program_name() {
         Line::command().debug_assert();
         for line in ["put 'a b' c", "get a -o json", "delete --prefix x --dry-run", "exit", "quit"] {
             assert!(words(line).is_ok(), "{line}: {:?}", words(line).err());
@@ -248,13 +248,13 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_line_is_told_in_one_line_with_what_was_meant() {
-        let told = one_line(&words("list-kyes a").unwrap_err());
+    fn invalid_line_yields_one_line_with_a_suggestion() {
+        let message = one_line(&words("list-kyes a").unwrap_err());
         assert!(
-            told.starts_with("unrecognized subcommand 'list-kyes'") && told.contains("'list-keys'"),
-            "{told}"
+            message.starts_with("unrecognized subcommand 'list-kyes'") && message.contains("'list-keys'"),
+            "{message}"
         );
-        assert!(!told.contains('\n'));
+        assert!(!message.contains('\n'));
         let help = words("help").unwrap_err();
         assert!(!help.use_stderr() && help.to_string().contains("list-keys"));
     }

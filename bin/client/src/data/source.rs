@@ -2,9 +2,9 @@
 
 use std::io::BufRead;
 
-use super::forms::{Columns, Formed, Wanted, as_lines};
+use super::forms::{Columns, InputKind, JsonLines, as_lines};
 use super::lines::{Line, ignored_fields, object, parse_object, prefixed};
-use super::order::Order;
+use super::sequence::SequenceCheck;
 use super::spaces::Spaces;
 use super::warnings::Advice;
 use crate::failure::Failure;
@@ -12,19 +12,19 @@ use crate::failure::Failure;
 const ADVICE: Advice = Advice { keep: "use --spaces keep", trim: "import with --spaces trim" };
 
 /// A file that is being read.
-pub(crate) struct Source<'r> {
-    formed: Formed<'r>,
+pub(crate) struct ImportReader<'r> {
+    formed: JsonLines<'r>,
     columns: Columns,
     name: String,
 }
 
-impl<'r> Source<'r> {
+impl<'r> ImportReader<'r> {
     /// Detects the format. `name` identifies the file in messages.
     ///
     /// # Errors
     /// The file cannot be read or is not text.
     pub(crate) fn open(from: impl BufRead + 'r, columns: &Columns, name: &str) -> Result<Self, Failure> {
-        let formed = as_lines(from, Wanted::Pairs(columns.clone()))
+        let formed = as_lines(from, InputKind::Pairs(columns.clone()))
             .map_err(|error| Failure::Refused(format!("{name}: {error}; nothing was imported")))?;
         Ok(Self { formed, columns: columns.clone(), name: name.to_owned() })
     }
@@ -33,7 +33,7 @@ impl<'r> Source<'r> {
     ///
     /// # Errors
     /// The first problem in the file.
-    pub(crate) fn check(&mut self, progress: impl Fn(u64)) -> Result<Order, Failure> {
+    pub(crate) fn check(&mut self, progress: impl Fn(u64)) -> Result<SequenceCheck, Failure> {
         let mut order = self.order();
         while let Some(line) = self.next(0)? {
             self.check_order(&mut order, &line, 0)?;
@@ -45,8 +45,8 @@ impl<'r> Source<'r> {
     }
 
     /// The rules for the sequence of lines in this file.
-    pub(super) fn order(&self) -> Order {
-        Order::of_unknown(self.formed.is_table && !self.columns.last_wins)
+    pub(super) fn order(&self) -> SequenceCheck {
+        SequenceCheck::of_unknown(self.formed.is_table && !self.columns.last_wins)
     }
 
     /// The next line, or `None` at the end. An error reports that `imported` keys are already written.
@@ -55,7 +55,12 @@ impl<'r> Source<'r> {
     }
 
     /// Checks that the line that was read last may appear here.
-    pub(super) fn check_order(&self, order: &mut Order, line: &Line, imported: u64) -> Result<(), Failure> {
+    pub(super) fn check_order(
+        &self,
+        order: &mut SequenceCheck,
+        line: &Line,
+        imported: u64,
+    ) -> Result<(), Failure> {
         order.take(line, self.formed.lines.number).map_err(|reason| self.invalid(&reason, imported))
     }
 
@@ -75,7 +80,7 @@ impl<'r> Source<'r> {
     }
 
     fn parse_next(&mut self) -> Result<Option<Line>, String> {
-        let Formed { lines, is_table, warnings } = &mut self.formed;
+        let JsonLines { lines, is_table, warnings } = &mut self.formed;
         let Some(text) = lines.next().map_err(|error| error.to_string())? else { return Ok(None) };
         let object = object(text)?;
         let (key, value, deadline_ms) = match parse_object(&object)? {
@@ -115,7 +120,7 @@ mod tests {
     fn import(file: &str, flags: &str) -> Result<(Vec<String>, String), String> {
         let words = ["kritaclient", "import", "f"].into_iter().chain(flags.split_whitespace());
         let Command::Import { columns, .. } = Arguments::parse_from(words).command else { panic!("{flags}") };
-        let mut source = Source::open(file.as_bytes(), &columns, "f").unwrap();
+        let mut source = ImportReader::open(file.as_bytes(), &columns, "f").unwrap();
         let mut pairs = Vec::new();
         while let Some(line) = source.next(0).map_err(|failure| failure.message().unwrap())? {
             if let Line::Pair(key, value, _) = line {
@@ -126,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_beside_one_named_value_are_reported() {
+    fn columns_ignored_in_favor_of_value_are_reported() {
         for file in PAYMENTS {
             let (pairs, warnings) = import(file, "--key-column id").unwrap();
             assert_eq!(pairs, ["p1=12.50"]);

@@ -1,4 +1,4 @@
-//! `export --csv`: a table that spreadsheets open, and that `import` reads again.
+//! `export --csv`: writes a table that spreadsheets can open and `import` can read.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Write};
@@ -7,60 +7,60 @@ use std::path::Path;
 use bytes::Bytes;
 use serde_json::json;
 
+use super::destination::Destination;
 use super::formula::{guarded_key, guarded_value};
-use super::keys::{Moment, Patient};
+use super::keys::{ResumingScan, SnapshotMode};
 use super::lines::DEADLINE;
 use super::part;
-use super::place::Place;
-use super::rows::OWN_NAMES;
+use super::rows::EXPORT_COLUMNS;
 use crate::connection::Target;
 use crate::failure::Failure;
 use crate::note;
 use crate::output::Printer;
 
-/// By which spreadsheets know UTF-8.
-const MARK: &[u8] = b"\xef\xbb\xbf";
+/// The byte-order mark, from which spreadsheets detect UTF-8.
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// Exports to a file, or to stdout. A file gets its name when it is complete.
+/// Exports to a file or to stdout. A file is renamed to its final name once it is complete.
 pub(super) fn export(
     file: &Path,
     prefix: &str,
     replaces: bool,
-    moment: Moment,
+    mode: SnapshotMode,
     target: &Target,
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
     let prefix = Bytes::from(prefix.to_owned());
     if file == Path::new("-") {
-        write_table(io::stdout().lock(), &prefix, moment, target)?;
+        write_table(io::stdout().lock(), &prefix, mode, target)?;
         return Ok(());
     }
     let name = file.display().to_string();
-    let place = Place::of(file)?;
-    if place.is_taken() && !replaces {
+    let destination = Destination::of(file)?;
+    if destination.is_taken() && !replaces {
         return Err(Failure::Refused(format!(
             "{name} already exists: choose another name, or overwrite it with --restart"
         )));
     }
-    let part = &place.part;
+    let part = &destination.part;
     let named = |error: io::Error| Failure::Refused(format!("cannot write {}: {error}", part.display()));
-    let begun = part::begun(part)?;
-    if !replaces && begun.as_ref().is_some_and(can_go_on) {
+    let begun = part::open_existing(part)?;
+    if !replaces && begun.as_ref().is_some_and(is_resumable) {
         return Err(Failure::Refused(format!(
             "an interrupted export left {}: continue with --resume and without --csv, or start over with \
              --restart",
             part.display()
         )));
     }
-    let out = place.emptied(begun)?;
-    let keys = match write_table(BufWriter::new(&out), &prefix, moment, target) {
+    let out = destination.emptied(begun)?;
+    let keys = match write_table(BufWriter::new(&out), &prefix, mode, target) {
         Ok(keys) => keys,
         Err(failure) => {
             fs::remove_file(part).map_err(named)?;
             return Err(failure);
         }
     };
-    place.complete(&out).map_err(named)?;
+    destination.complete(&out).map_err(named)?;
     print.result(
         |out| writeln!(out, "exported {keys} keys to {name}"),
         || json!({ "file": name, "keys": keys }),
@@ -68,19 +68,25 @@ pub(super) fn export(
     Ok(())
 }
 
-/// Whether an interrupted export can go on: one of lines can, a table cannot.
-fn can_go_on(mut begun: &File) -> bool {
+/// Whether an interrupted export can be resumed. Only JSON Lines can, not a table.
+fn is_resumable(mut begun: &File) -> bool {
     let mut first = [0];
     begun.read_exact(&mut first).is_ok() && first == *b"{"
 }
 
-fn write_table(mut out: impl Write, prefix: &Bytes, moment: Moment, target: &Target) -> Result<u64, Failure> {
-    out.write_all(MARK)?;
+fn write_table(
+    mut out: impl Write,
+    prefix: &Bytes,
+    mode: SnapshotMode,
+    target: &Target,
+) -> Result<u64, Failure> {
+    out.write_all(BYTE_ORDER_MARK)?;
     let mut table = csv::WriterBuilder::new().terminator(csv::Terminator::CRLF).from_writer(out);
     let deadline_column = has_deadlines(target, prefix)?.then_some(DEADLINE);
-    table.write_record(OWN_NAMES.into_iter().chain(deadline_column)).map_err(io::Error::from)?;
+    table.write_record(EXPORT_COLUMNS.into_iter().chain(deadline_column)).map_err(io::Error::from)?;
     let (mut keys, mut deadlines_lost) = (0, 0u64);
-    for item in Patient::at(moment, target.on_timeout(), target.client()?, prefix, None)?.without_leases() {
+    for item in ResumingScan::at(mode, target.on_timeout(), target.client()?, prefix, None)?.without_leases()
+    {
         let (raw_key, record) = item?;
         let (Ok(key), Ok(value)) = (std::str::from_utf8(&raw_key), std::str::from_utf8(&record.value)) else {
             return Err(Failure::Refused(format!(
@@ -106,7 +112,7 @@ fn write_table(mut out: impl Write, prefix: &Bytes, moment: Moment, target: &Tar
 
 /// Whether any key expires. Only then does the table get a column for deadlines.
 fn has_deadlines(target: &Target, prefix: &Bytes) -> Result<bool, Failure> {
-    for item in Patient::keys_of_prefix(target.client()?, prefix).without_leases() {
+    for item in ResumingScan::keys_of_prefix(target.client()?, prefix).without_leases() {
         if item?.1.deadline.is_some() {
             return Ok(true);
         }

@@ -39,7 +39,7 @@ pub(super) fn put(put: &PutArguments, target: &Target, print: &mut Printer<'_>) 
     Ok(print::written(print, written)?)
 }
 
-/// Whether a value may be a flag that was misspelt. Any text can be a value, so it counts all the same.
+/// Whether a value looks like a misspelled flag. It is still stored, because any text is a valid value.
 fn looks_like_a_flag(value: &str) -> bool {
     let name = value.strip_prefix("--").and_then(|rest| rest.split('=').next()).unwrap_or_default();
     name.starts_with(|letter: char| letter.is_ascii_lowercase())
@@ -99,8 +99,8 @@ pub(super) fn delete(
     Ok(print::deleted(print, deleted)?)
 }
 
-/// Makes final how a write ended whose outcome is unknown: its version, or the failure that says that it was not
-/// applied. It stays unknown only if no node can say so in time.
+/// Resolves a write with an unknown outcome. Returns its version, or an error that says it was not applied. The outcome
+/// stays unknown only if no node responds in time.
 pub(super) fn settled(client: &Client, error: Error) -> Result<u64, Failure> {
     match client.settle(&error) {
         Ok(Some(version)) => Ok(version),
@@ -109,30 +109,30 @@ pub(super) fn settled(client: &Client, error: Error) -> Result<u64, Failure> {
     }
 }
 
-/// The same for many results of one call; `Ok` is made of the version.
-pub(crate) struct Settled<'c> {
+/// Resolves the unknown outcomes of one batch, like [`settled`].
+pub(crate) struct OutcomeResolver<'c> {
     client: &'c Client,
-    /// By what their errors say: the operations on one slice are one write.
+    /// The results by error message. The operations on one slice are one write, so they share a message and a result.
     known: BTreeMap<String, Option<Option<u64>>>,
-    /// Somebody could not be asked: the others would take as long.
-    is_lost: bool,
+    /// Whether an attempt to resolve has failed. The rest are then skipped, because each would time out too.
+    has_failed: bool,
 }
 
-impl<'c> Settled<'c> {
+impl<'c> OutcomeResolver<'c> {
     pub(crate) fn new(client: &'c Client) -> Self {
-        Self { client, known: BTreeMap::new(), is_lost: false }
+        Self { client, known: BTreeMap::new(), has_failed: false }
     }
 
-    /// What has become of an operation, if its outcome was unknown: its version, or the error that is left.
+    /// Resolves an unknown outcome to the write's version or to an error. Other errors are returned unchanged.
     pub(crate) fn outcome(&mut self, error: Error) -> Result<u64, Error> {
         let Error::UnknownOutcome(detail) = &error else { return Err(error) };
-        let Self { client, known, is_lost } = self;
-        let ask = || {
-            let settled = if *is_lost { None } else { client.settle(&error).ok() };
-            *is_lost |= settled.is_none();
+        let Self { client, known, has_failed } = self;
+        let resolve = || {
+            let settled = if *has_failed { None } else { client.settle(&error).ok() };
+            *has_failed |= settled.is_none();
             settled
         };
-        match known.entry(detail.message.clone()).or_insert_with(ask) {
+        match known.entry(detail.message.clone()).or_insert_with(resolve) {
             Some(Some(version)) => Ok(*version),
             Some(None) => Err(not_applied()),
             None => Err(error),
@@ -145,7 +145,7 @@ fn not_applied() -> Error {
     Error::new(ErrorCode::DeadlineExceeded, message)
 }
 
-/// Says what a write would do, or why it would not.
+/// Prints what a write would do, or fails if its condition does not hold.
 pub(super) fn would(
     what: &str,
     key: Bytes,
@@ -181,7 +181,7 @@ pub(super) fn input_bytes((file, value): (Option<&Path>, Option<&str>)) -> Resul
 
 fn read_bounded(from: impl Read) -> io::Result<Bytes> {
     let mut bytes = Vec::new();
-    // One byte more than a value may have: then the library says so.
+    // Read one byte beyond the limit, so that the client library rejects an oversized value.
     from.take(VALUE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
     Ok(bytes.into())
 }
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dry_run_judges_as_a_node_does() {
+    fn dry_run_evaluates_conditions_like_a_node() {
         let entry = Entry { value: "v".into(), version: 7 };
         for (condition, with_entry, without) in [
             (Condition::None, true, true),

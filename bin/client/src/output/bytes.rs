@@ -1,4 +1,4 @@
-//! Bytes of keys and values among text: as they are if they are UTF-8, else base64 under another name.
+//! Represents keys and values in text output: as strings if they are UTF-8, and otherwise as base64 or escapes.
 
 use std::borrow::Cow;
 use std::fmt::Write;
@@ -7,7 +7,8 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Map, Value};
 
-/// Bytes under `name` if they are UTF-8, else under `name_base64`: never a guess which one it is.
+/// Inserts bytes under `name` if they are UTF-8, and otherwise under `name_base64`, so that a reader never has to
+/// guess.
 pub fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => object.insert(name.to_owned(), text.into()),
@@ -15,15 +16,15 @@ pub fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     };
 }
 
-/// The bytes that base64 (RFC 4648, section 4, with padding) stands for.
+/// Decodes base64 (RFC 4648, section 4, with padding).
 ///
 /// # Errors
-/// It is none.
+/// The text is not valid base64.
 pub fn base64_decoded(text: &str) -> Result<Vec<u8>, String> {
     BASE64_STANDARD.decode(text).map_err(|error| format!("not base64: {error}"))
 }
 
-/// Bytes as a terminal may see them: what is not UTF-8 or would steer the terminal is shown as `\x1b` and the like.
+/// Makes bytes safe for a terminal: invalid UTF-8 and control characters become escapes such as `\x1b`.
 pub fn shown(bytes: &[u8]) -> Cow<'_, str> {
     if let Ok(text) = std::str::from_utf8(bytes)
         && !text.chars().any(char::is_control)
@@ -47,7 +48,7 @@ pub fn shown(bytes: &[u8]) -> Cow<'_, str> {
 }
 
 fn escape(shown: &mut String, code: u32) {
-    write!(shown, "\\x{code:02x}").expect("a string takes everything");
+    write!(shown, "\\x{code:02x}").expect("writing to a string cannot fail");
 }
 
 #[cfg(test)]
@@ -55,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_text_or_base64_and_say_which() {
+    fn field_name_distinguishes_text_from_base64() {
         let mut object = Map::new();
         insert_bytes(&mut object, "a", b"text");
         insert_bytes(&mut object, "b", &[0xff, 0xfe, 0xfd]);
@@ -67,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_steers_a_terminal() {
+    fn control_characters_are_escaped() {
         for (bytes, expected) in [
             (&b"plain"[..], "plain"),
             ("gr\u{fc}n".as_bytes(), "gr\u{fc}n"),

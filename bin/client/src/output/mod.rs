@@ -1,7 +1,7 @@
-//! How results look: text for people, tables, JSON and YAML for programs, raw bytes for pipes.
+//! Prints results as text, tables, JSON, YAML or raw bytes.
 //!
-//! A command hands a [`Printer`] its result twice over, as text and as a JSON value, and the printer takes what was
-//! asked for; tables, YAML and raw lines are made from the value. So every command has every format.
+//! A command gives the [`Printer`] each result in two forms, text and a JSON value. Tables, YAML and raw lines are
+//! derived from the value, so every command supports every format.
 
 mod bytes;
 mod document;
@@ -34,11 +34,11 @@ pub enum Output {
 }
 
 impl Output {
-    /// All of them.
+    /// All formats.
     pub const ALL: [Self; 5] = [Self::Text, Self::Table, Self::Json, Self::Yaml, Self::Raw];
 }
 
-/// Prints the results of one command. Bounded: of a list it holds only the rows that decide the widths of a table.
+/// Prints the results of one command, in bounded memory: it buffers only the rows that determine a table's widths.
 pub struct Printer<'w> {
     out: &'w mut dyn Write,
     output: Output,
@@ -53,22 +53,22 @@ impl<'w> Printer<'w> {
         Self { out, output, style, table: Table::default(), items: 0 }
     }
 
-    /// What was asked for.
+    /// The output format.
     pub fn output(&self) -> Output {
         self.output
     }
 
-    /// How text may be adorned.
+    /// Whether the output is a terminal, and may be coloured.
     pub fn style(&self) -> Style {
         self.style
     }
 
-    /// Prints in another format from now on.
+    /// Changes the output format.
     pub fn set_output(&mut self, output: Output) {
         self.output = output;
     }
 
-    /// Prints one result of a command that has one.
+    /// Prints the only result of a command.
     ///
     /// # Errors
     /// It cannot be written.
@@ -99,7 +99,7 @@ impl<'w> Printer<'w> {
         match self.output {
             Output::Text => text(self.out),
             Output::Json => writeln!(self.out, "{}", value()),
-            // A list of one, again and again, is a list.
+            // Concatenated one-item lists form one YAML list.
             Output::Yaml => write!(self.out, "{}", yaml(&Value::Array(vec![value()]))?),
             Output::Table => self.table.add(self.out, &value(), self.style),
             Output::Raw => table::raw(self.out, &value()),
@@ -171,7 +171,7 @@ impl<'w> Printer<'w> {
         self.out.write_all(bytes)
     }
 
-    /// Sends on what is still in memory.
+    /// Writes all buffered output.
     ///
     /// # Errors
     /// It cannot be written.
@@ -180,14 +180,15 @@ impl<'w> Printer<'w> {
         self.out.flush()
     }
 
-    /// A list that was broken off shows what it had.
+    /// Prints the buffered rows of a list that was interrupted.
     fn end_table(&mut self) -> io::Result<()> {
         self.items = 0;
         std::mem::take(&mut self.table).end(self.out, self.style)
     }
 }
 
-/// Texts are quoted that YAML 1.1 takes for something else: many read it still, to whom `NO` is false and `12:30` 750.
+/// Serializes a value. Quotes strings that YAML 1.1 parsers, which are still common, would misread: `NO` as false, or
+/// `12:30` as 750.
 fn yaml(value: &Value) -> io::Result<String> {
     let options = serde_saphyr::ser_options! { prefer_block_scalars: false };
     serde_saphyr::to_string_with_options(value, options).map_err(io::Error::other)
@@ -198,7 +199,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// What a list of these prints in a format.
+    /// The output for a list of these values.
     fn printed(output: Output, values: &[Value]) -> String {
         let mut out = Vec::new();
         let mut printer = Printer::new(&mut out, output, Style::PLAIN);
@@ -210,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_reads_back_in_every_format() {
+    fn list_round_trips_in_every_format() {
         let values = [json!({"key": "a", "version": 1}), json!({"key": "b\n\u{1b}", "version": 20})];
         let json: Vec<Value> =
             printed(Output::Json, &values).lines().map(|line| serde_json::from_str(line).unwrap()).collect();
@@ -223,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_stay_texts_for_every_reader_of_yaml() {
+    fn yaml_quotes_ambiguous_strings() {
         for text in
             ["NO", "y", "12:30", "1_000", "2026-01-05", "0x1F", "~", "", "00042", "1e3", "a: b", "'", " a"]
         {
@@ -234,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_later_rows_have_is_shown_too() {
+    fn late_column_starts_a_new_table_heading() {
         let mut values = vec![json!({ "key": "a", "value": "1" }); 1_000];
         values.extend([json!({ "key": "b", "value_base64": "AP8=" }), json!({ "key": "c", "value": "3" })]);
         let table = printed(Output::Table, &values);
@@ -243,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_nothing_is_a_list() {
+    fn empty_list_prints_brackets_only_in_yaml() {
         assert_eq!(printed(Output::Yaml, &[]), "[]\n");
         for output in [Output::Text, Output::Table, Output::Json, Output::Raw] {
             assert_eq!(printed(output, &[]), "");
@@ -251,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn one_result_with_rows_in_it_shows_them_as_a_table() {
+    fn nested_rows_are_printed_as_a_table() {
         let value = json!({"healthy": true, "members": [{"node_id": "n1", "problems": ["a", "b"]}]});
         let mut out = Vec::new();
         Printer::new(&mut out, Output::Table, Style::PLAIN).result(|_| Ok(()), || value).unwrap();

@@ -1,9 +1,9 @@
-//! Colour: on terminals alone, and never against the user's will.
+//! Decides whether to colour the output: by default only on a terminal, and as the environment variables specify.
 
 use std::env;
 use std::io::IsTerminal;
 
-/// Whether text may be coloured, and whether a person looks at it on a terminal.
+/// Whether the output is coloured, and whether it goes to a terminal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Style {
     has_colour: bool,
@@ -14,23 +14,23 @@ impl Style {
     /// For files and pipes.
     pub const PLAIN: Self = Self { has_colour: false, is_terminal: false };
 
-    /// For what is written to this stream, as the environment wants it.
+    /// The style for this stream, given the environment variables.
     pub fn of(stream: &impl IsTerminal) -> Self {
         let is_set = |name: &str| env::var_os(name).is_some_and(|value| !value.is_empty());
-        let wishes = Wishes {
+        let settings = ColourSettings {
             no_colour: is_set("NO_COLOR"),
             forced: env::var_os("CLICOLOR_FORCE").is_some_and(|value| !value.is_empty() && value != "0"),
             dumb: env::var_os("TERM").is_some_and(|value| value == "dumb"),
         };
-        Self::decided(stream.is_terminal(), wishes)
+        Self::decided(stream.is_terminal(), settings)
     }
 
-    fn decided(is_terminal: bool, wishes: Wishes) -> Self {
-        let has_colour = !wishes.no_colour && (wishes.forced || (is_terminal && !wishes.dumb));
+    fn decided(is_terminal: bool, settings: ColourSettings) -> Self {
+        let has_colour = !settings.no_colour && (settings.forced || (is_terminal && !settings.dumb));
         Self { has_colour, is_terminal }
     }
 
-    /// Whether a person looks at it.
+    /// Whether the output goes to a terminal.
     pub fn is_terminal(self) -> bool {
         self.is_terminal
     }
@@ -40,22 +40,22 @@ impl Style {
         self.has_colour
     }
 
-    /// What is well.
+    /// Green, for a healthy state.
     pub fn good(self, text: &str) -> String {
         self.wrapped("32", text)
     }
 
-    /// What may need somebody.
+    /// Yellow, for a state that may need attention.
     pub fn doubtful(self, text: &str) -> String {
         self.wrapped("33", text)
     }
 
-    /// What is wrong.
+    /// Bold red, for an error.
     pub fn bad(self, text: &str) -> String {
         self.wrapped("1;31", text)
     }
 
-    /// Headings and names.
+    /// Bold, for headings and names.
     pub fn strong(self, text: &str) -> String {
         self.wrapped("1", text)
     }
@@ -65,9 +65,9 @@ impl Style {
     }
 }
 
-/// What the environment says about colour: <https://no-color.org>, <https://bixense.com/clicolors>.
+/// The environment's colour settings: <https://no-color.org>, <https://bixense.com/clicolors>.
 #[derive(Clone, Copy, Default)]
-struct Wishes {
+struct ColourSettings {
     no_colour: bool,
     forced: bool,
     dumb: bool,
@@ -78,13 +78,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn colour_needs_a_terminal_and_nobody_against_it() {
-        let none = Wishes::default();
-        let has = |is_terminal, wishes| Style::decided(is_terminal, wishes).good("x") != "x";
+    fn colour_depends_on_terminal_and_environment() {
+        let none = ColourSettings::default();
+        let has = |is_terminal, settings| Style::decided(is_terminal, settings).good("x") != "x";
         assert!(has(true, none));
         assert!(!has(false, none));
-        assert!(has(false, Wishes { forced: true, ..none }));
-        assert!(!has(true, Wishes { dumb: true, ..none }));
-        assert!(!has(true, Wishes { no_colour: true, forced: true, ..none }));
+        assert!(has(false, ColourSettings { forced: true, ..none }));
+        assert!(!has(true, ColourSettings { dumb: true, ..none }));
+        assert!(!has(true, ColourSettings { no_colour: true, forced: true, ..none }));
     }
 }

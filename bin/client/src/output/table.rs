@@ -1,8 +1,8 @@
-//! Tables and raw lines, made from the JSON values of results.
+//! Formats the JSON values of results as tables or raw lines.
 //!
-//! A list may have millions of rows: the first ones decide the widths of the columns, later ones that are wider push
-//! their line out. One that has a field of its own gets another heading. Table libraries need all rows in memory and
-//! wrap or truncate wide cells, so none is used here.
+//! A list may have millions of rows, so the first ones determine the column widths, and a wider cell shifts the rest of
+//! its line. A later row with a new field starts a new heading. Table libraries need all rows in memory and wrap or
+//! truncate wide cells, so none is used here.
 
 use std::io::{self, Write};
 
@@ -11,10 +11,10 @@ use unicode_width::UnicodeWidthStr;
 
 use super::{Style, shown};
 
-/// Rows that are held to find the widths of the columns.
-const ROWS_HELD: usize = 1_000;
+/// How many rows are buffered to determine the column widths.
+const BUFFERED_ROWS_MAX: usize = 1_000;
 
-/// A column's width counts up to this: one long value must not push everything else out of sight.
+/// The most that a column is padded to, so that one long value does not push the other columns off the screen.
 const WIDTH_MAX: usize = 48;
 
 /// Names of columns that come first, in this order; others follow by name.
@@ -41,13 +41,13 @@ const FIRST: [&str; 20] = [
     "name",
 ];
 
-/// A table that grows.
+/// A table that is printed incrementally.
 #[derive(Default)]
 pub(super) struct Table {
     /// The columns that come before all others.
     order: Vec<String>,
     columns: Vec<(String, usize)>,
-    held: Vec<Map<String, Value>>,
+    buffered: Vec<Map<String, Value>>,
     has_begun: bool,
 }
 
@@ -70,21 +70,21 @@ impl Table {
             if row.iter().all(is_known) {
                 return self.line(out, &row);
             }
-            // It has what no row before it had: another heading follows.
+            // The row has a new column, so it needs a new heading.
             self.has_begun = false;
             writeln!(out)?;
         }
-        self.held.push(row);
-        if self.held.len() >= ROWS_HELD { self.begin(out, style) } else { Ok(()) }
+        self.buffered.push(row);
+        if self.buffered.len() >= BUFFERED_ROWS_MAX { self.begin(out, style) } else { Ok(()) }
     }
 
-    /// Prints what is still held.
+    /// Prints the buffered rows.
     pub(super) fn end(mut self, out: &mut dyn Write, style: Style) -> io::Result<()> {
-        if self.has_begun || self.held.is_empty() { Ok(()) } else { self.begin(out, style) }
+        if self.has_begun || self.buffered.is_empty() { Ok(()) } else { self.begin(out, style) }
     }
 
     fn begin(&mut self, out: &mut dyn Write, style: Style) -> io::Result<()> {
-        let rows = std::mem::take(&mut self.held);
+        let rows = std::mem::take(&mut self.buffered);
         let new = columns(&rows);
         self.columns.retain(|(name, _)| new.iter().all(|(other, _)| other != name));
         self.columns.extend(new);
@@ -105,7 +105,7 @@ impl Table {
     }
 }
 
-/// The columns of these rows, with their widths. What is nested stays out of tables.
+/// The columns of these rows, with their widths. Nested values are omitted.
 fn columns(rows: &[Map<String, Value>]) -> Vec<(String, usize)> {
     let mut widths = std::collections::BTreeMap::new();
     for row in rows {
@@ -124,7 +124,7 @@ fn sort(columns: &mut [(String, usize)]) {
     columns.sort_by(|a, b| (rank(&a.0), &a.0).cmp(&(rank(&b.0), &b.0)));
 }
 
-/// Objects, and lists of objects.
+/// Whether a value is an object, or a list that contains objects or lists.
 fn is_nested(value: &Value) -> bool {
     match value {
         Value::Object(_) => true,
@@ -145,7 +145,7 @@ fn cell(value: Option<&Value>) -> String {
     }
 }
 
-/// Cells side by side; nothing behind the last.
+/// Pads and joins cells, without trailing spaces.
 fn padded<'c>(cells: impl Iterator<Item = (&'c str, usize)>) -> String {
     let mut line = String::new();
     for (text, width) in cells {
@@ -157,7 +157,7 @@ fn padded<'c>(cells: impl Iterator<Item = (&'c str, usize)>) -> String {
     line
 }
 
-/// One result: its own fields as a row, and each list of rows in it as a table.
+/// Prints one result: its scalar fields as one row, and each nested list or object as its own table.
 pub(super) fn whole(out: &mut dyn Write, value: &Value, style: Style) -> io::Result<()> {
     let Value::Object(object) = value else {
         let mut table = Table::default();
@@ -193,7 +193,7 @@ pub(super) fn whole(out: &mut dyn Write, value: &Value, style: Style) -> io::Res
     Ok(())
 }
 
-/// The fields of a result with tabs between; of a list of rows in it a line for each row instead.
+/// Prints a result's fields separated by tabs. If it contains lists of rows, prints a line for each row instead.
 pub(super) fn raw(out: &mut dyn Write, value: &Value) -> io::Result<()> {
     let Value::Object(object) = value else { return writeln!(out, "{}", cell(Some(value))) };
     let lists: Vec<&Vec<Value>> =

@@ -1,5 +1,5 @@
-//! Copies a shard as of one moment, on top of what earlier moments gave: only what has changed travels. One stream
-//! of pages feeds the copies of all of the shard's slices.
+//! Copies a shard from a snapshot, on top of the copy from earlier snapshots. Only changed values are transferred. One
+//! stream of pages feeds the copies of all of the shard's slices.
 //!
 //! A key is unchanged only if both its version and its checksum match the earlier copy. The version alone proves
 //! nothing: after a data directory was rolled back, together with its clock, a version can name another value.
@@ -21,34 +21,34 @@ use super::unwritable;
 use super::versions::Versions;
 use crate::failure::Failure;
 
-/// The parts of a stream are closed when one has reached this length, or after this time for each of them. A command
-/// that is killed loses no more than that.
+/// A stream closes its parts when one reaches `PART_BYTES`, or after `PART_TIME` times its number of slices. This
+/// limits the work that a killed command loses.
 const PART_BYTES: u64 = 64 << 20;
 const PART_TIME: Duration = Duration::from_millis(500);
 
-/// The cluster at one moment.
-pub(super) trait Moment {
+/// Reads pages of keys from a snapshot of the cluster.
+pub(super) trait PageSource {
     fn page(&self, range: HashRange, start: Bytes, values_since: u64) -> Result<SnapshotPage, Error>;
 }
 
-impl Moment for Snapshot {
+impl PageSource for Snapshot {
     fn page(&self, range: HashRange, start: Bytes, values_since: u64) -> Result<SnapshotPage, Error> {
         self.page_in(range, start, values_since)
     }
 }
 
-/// Records a step in a slice's copy that need not be repeated.
+/// Records the progress of a slice's copy, so that a resumed backup need not repeat it.
 type Save<'c> = dyn Fn(u32, &ShardCopy) -> Result<(), Failure> + Sync + 'c;
 
 /// Adjacent slices that are being copied.
 pub(super) struct Copying<'c, M> {
-    pub(super) moment: &'c M,
-    /// No page of `moment` is older.
+    pub(super) snapshot: &'c M,
+    /// The shards' versions when the copy started. No page of `snapshot` is older.
     pub(super) versions: &'c Versions,
     pub(super) slices: RangeInclusive<u32>,
     pub(super) folder: &'c Path,
-    /// Hears how many keys more were gone over.
-    pub(super) at: &'c (dyn Fn(u64) + Sync),
+    /// Called with the number of keys processed since the last call.
+    pub(super) on_progress: &'c (dyn Fn(u64) + Sync),
     pub(super) save: &'c Save<'c>,
 }
 
@@ -60,7 +60,7 @@ pub(super) struct Copied {
     pub(super) rolled_back: usize,
 }
 
-impl<M: Moment> Copying<'_, M> {
+impl<M: PageSource> Copying<'_, M> {
     /// Brings the copies, one for each slice, up to date with the snapshot.
     pub(super) fn run(&self, copies: Vec<ShardCopy>) -> Result<Copied, Failure> {
         let open = |(slice, copy)| SliceCopy::open(self.folder, slice, copy, self.versions.span_of(slice));
@@ -72,7 +72,7 @@ impl<M: Moment> Copying<'_, M> {
         loop {
             let (since, until) = known_at(&mut slices, &start)?;
             let since = if needs_all_values { 0 } else { since };
-            let page = match self.moment.page(range, start.clone(), since) {
+            let page = match self.snapshot.page(range, start.clone(), since) {
                 Ok(page) => page,
                 // A busy cluster may hold a snapshot for only two seconds. The next one continues from here.
                 Err(error) if start > saved_to => {
@@ -83,7 +83,7 @@ impl<M: Moment> Copying<'_, M> {
             let (mut next, keys_before) = (page.next, keys_in(&slices));
             for item in page.items {
                 if until.as_ref().is_some_and(|until| item.key >= *until) {
-                    // From here on less is known.
+                    // The rest of the page lies in another span, for which other values may be needed.
                     next = until;
                     break;
                 }
@@ -92,7 +92,7 @@ impl<M: Moment> Copying<'_, M> {
                 let slice = place.and_then(|place| slices.get_mut(place as usize));
                 let slice =
                     slice.ok_or_else(|| cannot_copy(&item.key, "the node returned it for another slice"))?;
-                if let Taken::NeedsValue(key) = slice.take(item)? {
+                if let ItemOutcome::NeedsValue(key) = slice.take(item)? {
                     if since == 0 {
                         return Err(cannot_copy(&key, "the node omitted its value"));
                     }
@@ -102,7 +102,7 @@ impl<M: Moment> Copying<'_, M> {
                 }
             }
             slices.iter_mut().try_for_each(|slice| slice.remove_before(next.as_deref()))?;
-            (self.at)(keys_in(&slices) - keys_before);
+            (self.on_progress)(keys_in(&slices) - keys_before);
             let Some(next) = next else { break };
             let is_large = slices.iter().any(|slice| slice.out.bytes() >= PART_BYTES);
             if is_large || saved_at.elapsed() >= PART_TIME * slices.len() as u32 {
@@ -120,7 +120,7 @@ impl<M: Moment> Copying<'_, M> {
     fn save_all(&self, slices: &mut [SliceCopy<'_>], end: Option<&Bytes>) -> Result<(), Failure> {
         for slice in slices {
             slice.out.close(&mut slice.copy)?;
-            slice.copy.spans = slice.earlier.spans_behind(end, &slice.now)?;
+            slice.copy.spans = slice.earlier.spans_after(end, &slice.now)?;
             (self.save)(slice.out.slice, &slice.copy)?;
         }
         Ok(())
@@ -159,8 +159,8 @@ struct SliceCopy<'c> {
     was_rolled_back: bool,
 }
 
-/// What became of an item.
-enum Taken {
+/// The result of copying one item.
+enum ItemOutcome {
     Done,
     /// The node omitted the value of this key, and the earlier copy lacks it.
     NeedsValue(Bytes),
@@ -169,7 +169,7 @@ enum Taken {
 impl<'c> SliceCopy<'c> {
     fn open(folder: &'c Path, slice: u32, copy: ShardCopy, now: Span) -> Result<Self, Failure> {
         let paths = copy.parts.iter().map(|part| (path_of(folder, part), part));
-        let before = Merged::new(paths.collect(), false).map_err(without_them)?;
+        let before = Merged::new(paths.collect(), false).map_err(suggest_full_backup)?;
         let has_fallen = |span: &Span| span.applied_index > now.applied_index || span.lowest() > now.lowest();
         let was_rolled_back = copy.spans.iter().any(has_fallen);
         let out = Output { folder, slice, part: None };
@@ -177,11 +177,11 @@ impl<'c> SliceCopy<'c> {
     }
 
     /// Copies the slice's next item, unless the earlier copy has it.
-    fn take(&mut self, item: v1::ScanItem) -> Result<Taken, Failure> {
+    fn take(&mut self, item: v1::ScanItem) -> Result<ItemOutcome, Failure> {
         self.remove_before(Some(&item.key))?;
         let deadline_ms = match item.deadline {
-            // Its holder would not know of a restored lease.
-            Some(deadline) if deadline.lease => return Ok(Taken::Done),
+            // Leases are omitted: the holder would not know of a restored lease.
+            Some(deadline) if deadline.lease => return Ok(ItemOutcome::Done),
             deadline => deadline.map_or(0, |deadline| deadline.at_ms),
         };
         let known = self.before.peek(&item.key);
@@ -190,22 +190,22 @@ impl<'c> SliceCopy<'c> {
         // An older kritactl copies a key without its deadline.
         let is_unchanged = same.is_some_and(|same| same.deadline_ms == deadline_ms);
         if item.omitted && !is_unchanged {
-            return Ok(Taken::NeedsValue(item.key));
+            return Ok(ItemOutcome::NeedsValue(item.key));
         }
         if known.is_some() {
-            self.before.next_before(None).map_err(without_them)?;
+            self.before.next_before(None).map_err(suggest_full_backup)?;
         }
         self.keys += 1;
         if !is_unchanged {
             let record = Record { deadline_ms, ..Record::new(item.key, item.version, item.value) };
             self.out.write(&self.copy, &record)?;
         }
-        Ok(Taken::Done)
+        Ok(ItemOutcome::Done)
     }
 
     /// Records that the remaining keys of the earlier copy before `end` no longer exist.
     fn remove_before(&mut self, end: Option<&[u8]>) -> Result<(), Failure> {
-        while let Some(gone) = self.before.next_before(end).map_err(without_them)? {
+        while let Some(gone) = self.before.next_before(end).map_err(suggest_full_backup)? {
             self.out.write(&self.copy, &Record::removed(gone.key, gone.version))?;
         }
         Ok(())
@@ -219,8 +219,8 @@ fn is_same(known: &Record, item: &v1::ScanItem, is_fresh: bool) -> bool {
     known.version == item.version && checksum.map_or(is_fresh, |checksum| checksum == known.checksum)
 }
 
-/// An earlier part cannot be read.
-fn without_them(failure: Failure) -> Failure {
+/// Adds the remedy to a failure to read an earlier part.
+fn suggest_full_backup(failure: Failure) -> Failure {
     let reason = failure.message().unwrap_or_default();
     Failure::Refused(format!(
         "{reason}; `kritactl backup create --full` makes a full backup, which needs no earlier files"
@@ -244,8 +244,8 @@ impl ShardCopy {
         Ok((None, None))
     }
 
-    /// The spans after all keys before `end` were copied anew.
-    fn spans_behind(&self, end: Option<&Bytes>, now: &Span) -> Result<Vec<Span>, Failure> {
+    /// The spans after all keys before `end` have been copied again.
+    fn spans_after(&self, end: Option<&Bytes>, now: &Span) -> Result<Vec<Span>, Failure> {
         let mut spans = vec![Span { end: end.map(|end| BASE64_STANDARD.encode(end)), ..now.clone() }];
         let Some(copied_to) = end else { return Ok(spans) };
         for span in &self.spans {

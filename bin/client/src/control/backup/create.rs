@@ -1,4 +1,7 @@
-//! `backup create`.
+//! `backup create`: copies the cluster into a new backup, or resumes an interrupted one.
+//!
+//! The backup is written to `NAME.part` and renamed once it is complete. It is incremental if the directory has an
+//! earlier backup of the same cluster. If the copy outlasts one snapshot, a change log makes it consistent.
 
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -13,28 +16,28 @@ use kritaclient::v1::cluster_change::Change;
 use serde_json::json;
 
 use super::change_log::ChangeLog;
-use super::copying::{Copying, Moment};
+use super::copying::{Copying, PageSource};
 use super::draft::Draft;
 use super::feature::require_snapshots;
+use super::inspect::{backups_in, has_backup_name};
 use super::live::{AllChanges, SuccessiveSnapshots};
-use super::look::{backups_in, is_named_by_moment};
 use super::manifest::{MANIFEST, Manifest, ShardCopy, UNFINISHED, has_all, path_of};
 use super::merged::Merged;
 use super::metadata::Metadata;
 use super::versions::Versions;
-use super::{PIECE_TIMEOUT, SHARDS_AT_ONCE, private_folder, sync_folder};
+use super::{REQUEST_TIMEOUT, SHARDS_AT_ONCE, private_folder, sync_folder};
 use crate::connection::Target;
 use crate::failure::Failure;
 use crate::note;
 use crate::output::Printer;
 use crate::progress::Progress;
 
-/// A new backup builds on so many at most; the next one is whole by itself.
+/// The most backups that a new one may depend on. Beyond that, a full backup is made.
 const CHAIN_MAX: usize = 60;
 
-/// How often in a row a moment may end before anything was copied, and how many there may be in all.
-const BARREN_MOMENTS_MAX: u32 = 5;
-const MOMENTS_MAX: u32 = 500;
+/// Limits on the snapshots of one backup: consecutive ones that expire without any progress, and the total.
+const STALLED_SNAPSHOTS_MAX: u32 = 5;
+const SNAPSHOTS_MAX: u32 = 500;
 
 /// How often the change log may be lost, for example to a full disk, before the backup fails.
 const CHANGE_LOGS_MAX: u32 = 3;
@@ -51,20 +54,20 @@ pub(super) fn create(
         return Err(Failure::Refused(format!("{} {reason}", folder.display())));
     }
     private_folder(folder).map_err(named)?;
-    let _alone = alone(folder)?;
-    let client = target.client()?.with_timeout(target.explicit_timeout().unwrap_or(PIECE_TIMEOUT));
+    let _lock = lock_directory(folder)?;
+    let client = target.client()?.with_timeout(target.explicit_timeout().unwrap_or(REQUEST_TIMEOUT));
     let cluster = require_snapshots(&client)?;
     let cluster_id = hex::encode(&cluster.cluster_id);
-    let (unfinished, manifest) = match begun(folder, &cluster_id, is_full)? {
-        Some(begun) => begun,
+    let (unfinished, manifest) = match starting_point(folder, &cluster_id, is_full)? {
+        Some(start) => start,
         None => {
             let manifest = Manifest::new(cluster.cluster_name, cluster_id, 0);
             (folder.join(format!("{}{UNFINISHED}", name_of(SystemTime::now()))), manifest)
         }
     };
-    let backup = Copy { client, draft: Draft::begin(unfinished, manifest, Instant::now())?, is_full };
-    let moment = backup.copy(cluster.feature)?;
-    let taken_at = humantime::format_rfc3339_seconds(moment).to_string();
+    let backup = BackupRun { client, draft: Draft::begin(unfinished, manifest, Instant::now())?, is_full };
+    let time = backup.copy(cluster.feature)?;
+    let taken_at = humantime::format_rfc3339_seconds(time).to_string();
     let metadata = Metadata::read(&backup.client)?;
     if let Err(inaccessible) = &metadata {
         let reason = inaccessible.reason();
@@ -73,11 +76,11 @@ pub(super) fn create(
         ));
     }
     let (manifest, unfinished) = backup.draft.complete(taken_at, metadata.ok())?;
-    let complete = free_name(folder, &name_of(moment));
+    let complete = free_name(folder, &name_of(time));
     fs::rename(&unfinished, &complete).map_err(named)?;
     sync_folder(folder).map_err(named)?;
     record(&backup.client);
-    let last = backups_in(folder)?.complete.into_iter().rfind(|path| is_named_by_moment(path));
+    let last = backups_in(folder)?.complete.into_iter().rfind(|path| has_backup_name(path));
     if let Some(last) = last.filter(|last| *last != complete) {
         note::say(format_args!(
             "note: {} has a later timestamp than this backup, so a clock was wrong; \
@@ -118,7 +121,7 @@ fn record(client: &Client) {
 }
 
 /// Locks the directory against a concurrent backup.
-fn alone(folder: &Path) -> Result<File, Failure> {
+fn lock_directory(folder: &Path) -> Result<File, Failure> {
     let path = folder.join(".lock");
     let named = |error| Failure::Refused(format!("cannot write to {}: {error}", path.display()));
     let file = super::private_file(&path).map_err(named)?;
@@ -138,15 +141,21 @@ fn alone(folder: &Path) -> Result<File, Failure> {
     }
 }
 
-/// The backup that was broken off, or a new one that builds on the last; `None`: everything must be copied. With
-/// `is_full` nothing is gone on with: the cluster may have lost data since.
-fn begun(folder: &Path, cluster_id: &str, is_full: bool) -> Result<Option<(PathBuf, Manifest)>, Failure> {
+/// Chooses the directory and manifest to start from: an interrupted backup, or a new one based on the last complete
+/// backup. `None` means a full backup. Removes interrupted backups that cannot be resumed.
+///
+/// With `is_full`, nothing is reused: the cluster may have lost data since.
+fn starting_point(
+    folder: &Path,
+    cluster_id: &str,
+    is_full: bool,
+) -> Result<Option<(PathBuf, Manifest)>, Failure> {
     let backups = backups_in(folder)?;
     for path in backups.unfinished {
-        // Those of other clusters are left alone.
-        let of_cluster = Manifest::read(&path).ok().filter(|begun| begun.cluster_id == cluster_id);
+        // Backups of other clusters are left alone.
+        let of_cluster = Manifest::read(&path).ok().filter(|manifest| manifest.cluster_id == cluster_id);
         let Some(manifest) = of_cluster else { continue };
-        let Some(reason) = reason_to_begin_anew(&path, &manifest, is_full) else {
+        let Some(reason) = reason_to_restart(&path, &manifest, is_full) else {
             note::say(format_args!("note: resuming the interrupted backup {}", path.display()));
             let shards = manifest.shards.clone();
             return Ok(Some((path, manifest.continued(shards))));
@@ -161,9 +170,9 @@ fn begun(folder: &Path, cluster_id: &str, is_full: bool) -> Result<Option<(PathB
     };
     let last = backups.complete.iter().rev().find_map(of_cluster).filter(|_| !is_full);
     let Some((path, last)) = last else { return Ok(None) };
-    let is_whole = has_all(&path, last.parts());
-    if !is_whole || last.builds_on().len() >= CHAIN_MAX {
-        let reason = if is_whole {
+    let is_intact = has_all(&path, last.parts());
+    if !is_intact || last.builds_on().len() >= CHAIN_MAX {
+        let reason = if is_intact {
             "the chain of incremental backups has reached its limit"
         } else {
             "files of the last backup are missing"
@@ -177,9 +186,8 @@ fn begun(folder: &Path, cluster_id: &str, is_full: bool) -> Result<Option<(PathB
     Ok(Some((folder.join(format!("{}{UNFINISHED}", name_of(SystemTime::now()))), manifest)))
 }
 
-/// Why nobody can go on with a backup that was broken off, if that is so. It may have come from another disk, and not
-/// all of it.
-fn reason_to_begin_anew(path: &Path, manifest: &Manifest, is_full: bool) -> Option<&'static str> {
+/// Why an interrupted backup cannot be resumed, or `None` if it can. It may be an incomplete copy from another disk.
+fn reason_to_restart(path: &Path, manifest: &Manifest, is_full: bool) -> Option<&'static str> {
     let has_base = || has_all(path, manifest.parts().filter(|part| part.file.contains('/')));
     let has_own = || has_all(path, manifest.own_parts());
     match is_full {
@@ -190,9 +198,9 @@ fn reason_to_begin_anew(path: &Path, manifest: &Manifest, is_full: bool) -> Opti
     }
 }
 
-/// A backup's folder is named by its moment; colons are no part of a name on every system.
-fn name_of(moment: SystemTime) -> String {
-    humantime::format_rfc3339_seconds(moment).to_string().replace(':', "-")
+/// The directory name for a backup taken at `time`. Some systems do not allow colons in names.
+fn name_of(time: SystemTime) -> String {
+    humantime::format_rfc3339_seconds(time).to_string().replace(':', "-")
 }
 
 fn free_name(folder: &Path, name: &str) -> PathBuf {
@@ -202,19 +210,19 @@ fn free_name(folder: &Path, name: &str) -> PathBuf {
 }
 
 /// A backup that is being made.
-struct Copy {
+struct BackupRun {
     client: Client,
     draft: Draft,
-    /// `--full` was typed: that never goes on with what is there.
+    /// Whether `--full` was given, which never resumes a backup.
     is_full: bool,
 }
 
-impl Copy {
+impl BackupRun {
     /// Copies a consistent state of all shards, and returns its time. Each attempt continues from the previous one's
     /// copy. The first needs only one snapshot; if that expires, the next ones use a change log where the cluster can.
     fn copy(&self, feature_version: u32) -> Result<SystemTime, Failure> {
         let progress = Progress::of_unknown("copying");
-        let (mut barren, mut attempts) = (0, 0);
+        let (mut stalled, mut attempts) = (0, 0);
         loop {
             let uses_change_log = attempts > 0 && feature_version >= Feature::Watch.version();
             let steps = AtomicU64::new(0);
@@ -227,11 +235,11 @@ impl Copy {
                 copied => return copied,
             };
             attempts += 1;
-            barren = if steps.load(Ordering::Relaxed) > 0 { 0 } else { barren + 1 };
+            stalled = if steps.load(Ordering::Relaxed) > 0 { 0 } else { stalled + 1 };
             let may_retry =
                 matches!(error, Error::SnapshotEnded(_) | Error::Unavailable(_) | Error::HistoryGone(_));
-            let attempts_max = if uses_change_log { 1 + CHANGE_LOGS_MAX } else { MOMENTS_MAX };
-            if !may_retry || barren == BARREN_MOMENTS_MAX || attempts == attempts_max {
+            let attempts_max = if uses_change_log { 1 + CHANGE_LOGS_MAX } else { SNAPSHOTS_MAX };
+            if !may_retry || stalled == STALLED_SNAPSHOTS_MAX || attempts == attempts_max {
                 let but = if self.is_full { " without --full" } else { "" };
                 let folder = self.draft.folder.display();
                 let done =
@@ -274,7 +282,7 @@ impl Copy {
 
     fn copy_shards(
         &self,
-        moment: &(impl Moment + Sync),
+        snapshot: &(impl PageSource + Sync),
         versions: &Versions,
         progress: &Progress,
         steps: &AtomicU64,
@@ -288,13 +296,19 @@ impl Copy {
                 let Some(slices) = streams.get(next.fetch_add(1, Ordering::Relaxed)).cloned() else { break };
                 let save = |slice: u32, copy: &ShardCopy| {
                     steps.fetch_add(1, Ordering::Relaxed);
-                    self.draft.note(slice as usize - 1, copy, Instant::now())
+                    self.draft.update(slice as usize - 1, copy, Instant::now())
                 };
                 let at = |more| progress.at(seen.fetch_add(more, Ordering::Relaxed) + more);
-                let places = *slices.start() as usize - 1..*slices.end() as usize;
-                let copies = self.draft.manifest().shards[places].to_vec();
-                let copying =
-                    Copying { moment, versions, slices, folder: &self.draft.folder, at: &at, save: &save };
+                let indexes = *slices.start() as usize - 1..*slices.end() as usize;
+                let copies = self.draft.manifest().shards[indexes].to_vec();
+                let copying = Copying {
+                    snapshot,
+                    versions,
+                    slices,
+                    folder: &self.draft.folder,
+                    on_progress: &at,
+                    save: &save,
+                };
                 let copied = copying.run(copies).inspect_err(|_| has_failed.store(true, Ordering::Relaxed));
                 let copied = copied?;
                 keys.fetch_add(copied.keys, Ordering::Relaxed);
@@ -314,7 +328,7 @@ impl Copy {
             ));
         }
         self.draft.manifest().keys = keys.into_inner();
-        // The next moment or the next backup goes on with it, whatever has ended this one.
+        // Save the progress even after a failure, so that the next attempt or command resumes from it.
         self.draft.write(Instant::now())?;
         ended
     }
@@ -338,7 +352,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_whole_is_gone_on_with() {
+    fn only_intact_backups_are_resumed() {
         let folder = std::env::temp_dir().join(format!("krita-backup-begun-{}", std::process::id()));
         let path = folder.join("2026-12-22T02-00-00Z.part");
         let part = |file: &str| {
@@ -351,14 +365,14 @@ mod tests {
         manifest.shards[0].parts = vec![part("shard-0001-0001"), part("shard-0001-0002")];
         fs::create_dir_all(&path).unwrap();
         manifest.save(&path).unwrap();
-        let goes_on = |is_full| begun(&folder, "1", is_full).unwrap().map(|(path, _)| path);
-        assert_eq!(goes_on(false), Some(path.clone()));
-        assert_eq!(reason_to_begin_anew(&path, &manifest, true), Some("--full starts from scratch"));
+        let resumed = |is_full| starting_point(&folder, "1", is_full).unwrap().map(|(path, _)| path);
+        assert_eq!(resumed(false), Some(path.clone()));
+        assert_eq!(reason_to_restart(&path, &manifest, true), Some("--full starts from scratch"));
 
         fs::write(path.join("shard-0001-0002"), "who").unwrap();
-        let reason = reason_to_begin_anew(&path, &manifest, false);
+        let reason = reason_to_restart(&path, &manifest, false);
         assert_eq!(reason, Some("some of its files are missing or truncated"));
-        assert_eq!(goes_on(false), None);
+        assert_eq!(resumed(false), None);
         assert!(!path.exists());
         fs::remove_dir_all(folder).unwrap();
     }

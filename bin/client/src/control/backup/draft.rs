@@ -1,5 +1,5 @@
-//! The manifest of a backup that is being made. It is kept in memory and written now and then: whoever goes on with
-//! what was broken off copies again what came after, for a part that the manifest does not name is none.
+//! The manifest of a backup in progress. It is held in memory and written periodically. A resumed backup ignores parts
+//! that the written manifest does not list, and copies their keys again.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,18 +13,19 @@ use super::metadata::Metadata;
 use super::{private_folder, unwritable};
 use crate::failure::Failure;
 
-/// Shards of which there are many end faster one after the other than a disk takes manifests that name them all.
-const WRITTEN_EVERY: Duration = Duration::from_secs(1);
+/// The minimum interval between periodic writes. With many slices, a write after each would be the bottleneck.
+const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Draft {
     pub(super) folder: PathBuf,
     manifest: Mutex<Manifest>,
-    /// Since when the file says what it says. Whoever writes it holds this, and nobody waits for that.
+    /// When the manifest was last written. The writing thread holds this lock; `update` skips its write instead of
+    /// waiting.
     written_at: Mutex<Instant>,
 }
 
 impl Draft {
-    /// Writes the beginning, so that the next backup can go on with this one.
+    /// Writes the initial manifest, so that the next command can resume this backup.
     pub(super) fn begin(folder: PathBuf, manifest: Manifest, now: Instant) -> Result<Self, Failure> {
         private_folder(&folder).map_err(|error| unwritable(&folder, &error))?;
         let draft = Self { folder, manifest: Mutex::new(manifest), written_at: Mutex::new(now) };
@@ -36,18 +37,18 @@ impl Draft {
         self.manifest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes how far the copy of a slice is; `place` = its number - 1.
-    pub(super) fn note(&self, place: usize, copy: &ShardCopy, now: Instant) -> Result<(), Failure> {
-        self.manifest().shards[place] = copy.clone();
+    /// Records the progress of a slice, and writes the manifest if that is due. `index` is the slice number minus 1.
+    pub(super) fn update(&self, index: usize, copy: &ShardCopy, now: Instant) -> Result<(), Failure> {
+        self.manifest().shards[index] = copy.clone();
         match self.written_at.try_lock() {
-            Ok(written_at) if now.saturating_duration_since(*written_at) >= WRITTEN_EVERY => {
+            Ok(written_at) if now.saturating_duration_since(*written_at) >= WRITE_INTERVAL => {
                 self.write_as(written_at, now)
             }
             Ok(_) | Err(_) => Ok(()),
         }
     }
 
-    /// Writes all that was noted.
+    /// Writes the manifest with all recorded progress.
     pub(super) fn write(&self, now: Instant) -> Result<(), Failure> {
         self.write_as(self.written_at.lock().unwrap_or_else(PoisonError::into_inner), now)
     }
@@ -68,14 +69,14 @@ impl Draft {
         let manifest = self.manifest.into_inner().unwrap_or_else(PoisonError::into_inner);
         let manifest = Manifest { taken_at, metadata, ..manifest };
         let completed =
-            remove_unnamed(&self.folder, &manifest).and_then(|()| manifest.complete(&self.folder));
+            remove_unlisted_parts(&self.folder, &manifest).and_then(|()| manifest.complete(&self.folder));
         completed.map_err(|error| unwritable(&self.folder, &error))?;
         Ok((manifest, self.folder))
     }
 }
 
-/// Removes parts that were broken off and not written again.
-fn remove_unnamed(folder: &Path, manifest: &Manifest) -> io::Result<()> {
+/// Removes the parts that the manifest does not list. Interrupted attempts leave them behind.
+fn remove_unlisted_parts(folder: &Path, manifest: &Manifest) -> io::Result<()> {
     let named: BTreeSet<&str> = manifest.own_parts().map(|part| part.file.as_str()).collect();
     for entry in fs::read_dir(folder)? {
         let name = entry?.file_name();
@@ -95,7 +96,7 @@ mod tests {
     const SHARDS: usize = 1_000;
 
     #[test]
-    fn a_thousand_shards_do_not_write_a_thousand_manifests() {
+    fn manifest_writes_are_rate_limited() {
         let folder = std::env::temp_dir().join(format!("krita-backup-draft-{}.part", std::process::id()));
         let began = Instant::now();
         let manifest = Manifest::new("c".to_owned(), "1".to_owned(), SHARDS);
@@ -108,21 +109,21 @@ mod tests {
             let written = Manifest::read(&folder).unwrap();
             written.shards.iter().filter(|shard| **shard == copy).count()
         };
-        for place in 0..SHARDS - 2 {
-            draft.note(place, &copy, began + WRITTEN_EVERY / 2).unwrap();
+        for index in 0..SHARDS - 2 {
+            draft.update(index, &copy, began + WRITE_INTERVAL / 2).unwrap();
         }
-        assert_eq!(copied(), 0, "it was written a moment ago");
-        draft.note(SHARDS - 2, &copy, began + WRITTEN_EVERY).unwrap();
-        assert_eq!(copied(), SHARDS - 1, "whoever writes it writes what all have noted");
-        draft.note(SHARDS - 1, &copy, began + WRITTEN_EVERY).unwrap();
+        assert_eq!(copied(), 0, "the next write is not due yet");
+        draft.update(SHARDS - 2, &copy, began + WRITE_INTERVAL).unwrap();
+        assert_eq!(copied(), SHARDS - 1, "a write includes the progress of all slices");
+        draft.update(SHARDS - 1, &copy, began + WRITE_INTERVAL).unwrap();
         assert_eq!(copied(), SHARDS - 1);
-        draft.write(began + WRITTEN_EVERY).unwrap();
+        draft.write(began + WRITE_INTERVAL).unwrap();
         assert_eq!(copied(), SHARDS);
 
         let left = folder.join(format!("{PART}0001-0001"));
-        fs::write(&left, "broken off").unwrap();
+        fs::write(&left, "interrupted").unwrap();
         let (manifest, _) = draft.complete("then".to_owned(), None).unwrap();
-        assert!(manifest.taken_at == "then" && !left.exists(), "nobody needs it");
+        assert!(manifest.taken_at == "then" && !left.exists(), "the unlisted part is removed");
         fs::remove_dir_all(folder).unwrap();
     }
 }

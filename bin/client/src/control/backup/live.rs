@@ -8,7 +8,7 @@ use kritaclient::blocking::{Client, Snapshot, Watch};
 use kritaclient::{Deadline, Error, ErrorCode, HashRange, SnapshotPage, WatchOptions};
 
 use super::change_log::{Change, ChangeStream, End};
-use super::copying::Moment;
+use super::copying::PageSource;
 use super::part::Record;
 use super::versions::Versions;
 
@@ -47,7 +47,7 @@ impl<'c> SuccessiveSnapshots<'c> {
     }
 }
 
-impl Moment for SuccessiveSnapshots<'_> {
+impl PageSource for SuccessiveSnapshots<'_> {
     fn page(&self, range: HashRange, start: Bytes, values_since: u64) -> Result<SnapshotPage, Error> {
         let mut attempts = 1;
         loop {

@@ -1,7 +1,7 @@
-//! What a backup consists of.
+//! The manifest, which lists the contents of a backup.
 //!
-//! A backup is a folder, named by its moment, among others: `manifest.json`, parts, and `SHA256SUMS`, which
-//! `sha256sum --check` understands and which is written last. While it is being made its name ends in `.part`.
+//! A backup is a directory named after its snapshot's time. It contains `manifest.json`, the parts, and `SHA256SUMS`,
+//! which is written last and works with `sha256sum --check`. The name of an unfinished backup ends in `.part`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,19 +20,19 @@ const FORMAT: u32 = 3;
 pub(super) const MANIFEST: &str = "manifest.json";
 pub(super) const SUMS: &str = "SHA256SUMS";
 
-/// How the names of parts begin.
+/// The prefix of the file names of parts.
 pub(super) const PART: &str = "shard-";
 
-/// What is behind the name of a backup that is being made.
+/// The suffix of an unfinished backup's directory name.
 pub(super) const UNFINISHED: &str = ".part";
 
-/// Everything that is known of a backup.
+/// The contents of `manifest.json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Manifest {
     pub(super) krita_backup: u32,
     pub(super) cluster_name: String,
     pub(super) cluster_id: String,
-    /// The moment, in UTC; empty while it is being made.
+    /// The snapshot's time, in UTC; empty while the backup is unfinished.
     pub(super) taken_at: String,
     pub(super) keys: u64,
     /// Roles, tokens and settings; `None` if the backup has keys only.
@@ -42,19 +42,19 @@ pub(super) struct Manifest {
     pub(super) shards: Vec<ShardCopy>,
 }
 
-/// What a backup has of one slice.
+/// The copy of one slice.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub(super) struct ShardCopy {
-    /// As of which version of the shard its keys are, from the first key on; keys behind the last span are missing.
+    /// The shard version at which each key range was copied, in key order. Keys after the last span are not copied yet.
     pub(super) spans: Vec<Span>,
-    /// Each changes what the ones before it say.
+    /// Oldest first. A later part overrides the earlier ones.
     pub(super) parts: Vec<Part>,
 }
 
 /// A range of keys.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Span {
-    /// Its end, exclusive, in base64; `None` = behind the last key.
+    /// The exclusive end, in base64; `None` if unbounded.
     pub(super) end: Option<String>,
     /// The shard's version when the range was copied; the highest, if shards shared the slice.
     pub(super) applied_index: u64,
@@ -86,10 +86,10 @@ impl Manifest {
         }
     }
 
-    /// Reads a backup's manifest; of a complete one also whether it is what was written.
+    /// Reads a backup's manifest. Verifies its checksum if the backup is complete.
     ///
     /// # Errors
-    /// It is damaged, or of a newer version.
+    /// The manifest is unreadable or corrupt, or has a newer format.
     pub(super) fn read(folder: &Path) -> Result<Self, Failure> {
         let path = folder.join(MANIFEST);
         let wrong = |reason: String| Failure::Refused(format!("{}: {reason}", path.display()));
@@ -114,13 +114,13 @@ impl Manifest {
         }
     }
 
-    /// Writes how far a backup is that is being made.
+    /// Writes `manifest.json` atomically.
     pub(super) fn save(&self, folder: &Path) -> io::Result<()> {
         let text = serde_json::to_string_pretty(self).map_err(io::Error::other)? + "\n";
-        write_whole(folder, MANIFEST, &text)
+        write_atomically(folder, MANIFEST, &text)
     }
 
-    /// Writes the end of a backup that is complete.
+    /// Writes the final manifest, then `SHA256SUMS`.
     pub(super) fn complete(&self, folder: &Path) -> io::Result<()> {
         self.save(folder)?;
         let text = fs::read_to_string(folder.join(MANIFEST))?;
@@ -128,7 +128,7 @@ impl Manifest {
         for part in self.own_parts() {
             sums += &(sum_line(&part.sha256, &part.file) + "\n");
         }
-        write_whole(folder, SUMS, &sums)
+        write_atomically(folder, SUMS, &sums)
     }
 
     /// The start of a backup that continues from this one's parts, which `shards` names.
@@ -145,7 +145,7 @@ impl Manifest {
         self.shards.iter().flat_map(|shard| &shard.parts)
     }
 
-    /// Those in this backup's own folder.
+    /// The parts in this backup's own directory.
     pub(super) fn own_parts(&self) -> impl Iterator<Item = &Part> {
         self.parts().filter(|part| !part.file.contains('/'))
     }
@@ -155,7 +155,8 @@ impl Manifest {
         self.parts().filter_map(|part| part.file.split_once('/')).map(|(name, _)| name).collect()
     }
 
-    /// The same copy as another backup beside this one begins with it.
+    /// This backup's slices, with the paths by which an incremental backup in a sibling directory refers to their
+    /// parts.
     pub(super) fn as_base(&self, name: &str) -> Vec<ShardCopy> {
         let mut shards = self.shards.clone();
         for part in shards.iter_mut().flat_map(|shard| &mut shard.parts) {
@@ -167,7 +168,7 @@ impl Manifest {
     }
 }
 
-/// Where a part of the backup in `folder` lies.
+/// The path of a part of the backup in `folder`.
 pub(super) fn path_of(folder: &Path, part: &Part) -> PathBuf {
     match part.file.split_once('/') {
         None => folder.join(&part.file),
@@ -175,12 +176,12 @@ pub(super) fn path_of(folder: &Path, part: &Part) -> PathBuf {
     }
 }
 
-/// Whether these parts of a backup are there, by their length.
+/// Whether these parts exist with the right lengths. Does not verify checksums.
 pub(super) fn has_all<'p>(backup: &Path, mut parts: impl Iterator<Item = &'p Part>) -> bool {
     parts.all(|part| fs::metadata(path_of(backup, part)).is_ok_and(|found| found.len() == part.bytes))
 }
 
-/// Whether a backup is still being made, or was broken off.
+/// Whether a backup is in progress or was interrupted.
 pub(super) fn is_unfinished(folder: &Path) -> bool {
     folder.extension().is_some_and(|extension| extension == &UNFINISHED[1..])
 }
@@ -190,8 +191,8 @@ fn sum_line(digest: &str, file: &str) -> String {
     format!("{digest}  {file}")
 }
 
-/// Replaces a file by a whole one, whatever happens meanwhile.
-fn write_whole(folder: &Path, name: &str, text: &str) -> io::Result<()> {
+/// Replaces a file atomically and durably.
+fn write_atomically(folder: &Path, name: &str, text: &str) -> io::Result<()> {
     let (path, new) = (folder.join(name), folder.join(format!("{name}.new")));
     let mut file = super::private_file(&new)?;
     file.write_all(text.as_bytes())?;

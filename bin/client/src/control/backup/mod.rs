@@ -1,25 +1,25 @@
-//! `kritactl backup`: the whole cluster as of one moment, in files, and back.
+//! `kritactl backup`: saves a consistent snapshot of the cluster to files, and restores it.
 //!
-//! | module | does |
+//! | module | purpose |
 //! |---|---|
 //! | [`part`] | a file with some keys of a slice |
 //! | [`merged`] | reads several of them as one |
-//! | [`manifest`] | what a backup consists of |
+//! | [`manifest`] | lists the contents of a backup |
 //! | [`draft`] | the manifest while a backup is being made |
 //! | [`versions`] | relates a snapshot's shards to the slices, by which a backup is organized |
 //! | [`copying`] | copies what has changed in a shard |
 //! | [`change_log`], [`live`] | complete a copy that takes longer than one snapshot lasts |
 //! | [`metadata`] | roles, tokens, settings, feeds and index definitions |
 //! | [`feature`] | checks that the cluster can take snapshots |
-//! | [`create`], [`restore`], [`look`] | the commands |
+//! | [`create`], [`restore`], [`inspect`] | the commands |
 
 mod change_log;
 mod copying;
 mod create;
 mod draft;
 mod feature;
+mod inspect;
 mod live;
-mod look;
 mod manifest;
 mod merged;
 mod metadata;
@@ -43,8 +43,8 @@ use part::PartReader;
 /// Shards that are copied or restored at the same time.
 const SHARDS_AT_ONCE: usize = 8;
 
-/// How long a page or a piece may take, unless `--timeout` is given.
-const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout for reading a page or writing a chunk, unless `--timeout` is given.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether these bytes are the manifest of a backup.
 pub fn reads_manifest(file: &[u8]) -> bool {
@@ -59,7 +59,7 @@ pub fn reads_part(file: &[u8]) -> bool {
         while part.next()?.is_some() {}
         Ok(())
     };
-    // Without the values a part that ends within one is taken: its length and digest are looked at before.
+    // Skipping values does not detect a truncated last value. The commands check a part's length and digest first.
     is_read(false).is_ok() && is_read(true).is_ok()
 }
 
@@ -125,7 +125,7 @@ Examples:
     },
 }
 
-/// Does what was typed.
+/// Runs a `backup` subcommand.
 pub(super) fn run(
     command: &Backup,
     target: impl Fn() -> Result<Target, Failure>,
@@ -133,15 +133,15 @@ pub(super) fn run(
 ) -> Result<(), Failure> {
     match command {
         Backup::Create { folder, full } => create::create(folder, *full, &target()?, print),
-        Backup::List { folder } => look::list(folder, print),
-        Backup::Verify { path } => look::verify(path, print),
+        Backup::List { folder } => inspect::list(folder, print),
+        Backup::Verify { path } => inspect::verify(path, print),
         Backup::Restore { backup, mix, resume, dry_run } => {
             let mode = match (mix, resume) {
                 (true, _) => restore::Mode::Mix,
                 (false, true) => restore::Mode::Resume,
                 (false, false) => restore::Mode::IntoEmpty,
             };
-            restore::restore(backup, restore::Wanted { mode, dry_run: *dry_run }, &target()?, print)
+            restore::restore(backup, restore::RestoreOptions { mode, dry_run: *dry_run }, &target()?, print)
         }
     }
 }
@@ -150,7 +150,7 @@ fn unwritable(folder: &Path, error: &io::Error) -> Failure {
     Failure::Refused(format!("cannot write to {}: {error}", folder.display()))
 }
 
-/// Makes a file that only its owner reads.
+/// Creates or truncates a file. Only its owner can read a new one.
 fn private_file(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true);
@@ -159,7 +159,7 @@ fn private_file(path: &Path) -> io::Result<File> {
     options.open(path)
 }
 
-/// Makes a folder, and those above it, that only their owner enters.
+/// Creates a directory and its missing parents, accessible only to their owner.
 fn private_folder(path: &Path) -> io::Result<()> {
     let mut builder = fs::DirBuilder::new();
     builder.recursive(true);

@@ -15,7 +15,7 @@
 //! A part that starts with "krita-b2" has no deadlines. One with "krita-b1" has no checksums either; the reader
 //! computes them from the values.
 //!
-//! Its length and SHA-256 stand in the manifest.
+//! The manifest records each part's length and SHA-256.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 const MARK: &[u8; 8] = b"krita-b3";
 const REMOVED: u32 = u32::MAX;
 
-/// What a node takes; anything longer is damage.
+/// The limits of a node. A greater length means corruption.
 const KEY_BYTES_MAX: u32 = 4 * 1024;
 const VALUE_BYTES_MAX: u32 = 16 * 1024 * 1024;
 
@@ -45,7 +45,7 @@ enum Format {
     Deadlines,
 }
 
-/// What a backup says of a key.
+/// A key's state in a backup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Record {
     pub(super) key: Bytes,
@@ -63,16 +63,16 @@ impl Record {
         Self { checksum: value_checksum(&key, &value), key, version, deadline_ms: 0, value: Some(value) }
     }
 
-    /// The record that says that a key no longer exists.
+    /// A tombstone: the key no longer exists.
     pub(super) fn removed(key: Bytes, version: u64) -> Self {
         Self { key, version, checksum: 0, deadline_ms: 0, value: None }
     }
 }
 
-/// A file as the manifest names it.
+/// A part's entry in the manifest.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Part {
-    /// Beside the manifest, or in another backup: `NAME/FILE`.
+    /// `FILE` in this backup's directory, or `NAME/FILE` in another backup's.
     pub(super) file: String,
     /// Its first key, in base64.
     pub(super) first_key: String,
@@ -125,14 +125,14 @@ impl PartWriter {
     }
 }
 
-/// A file that is open only while bytes are taken from it: many backups that build on each other have more parts than a
-/// process may have files open.
-pub(super) struct ClosedFile {
+/// A file that is open only during each read. A chain of incremental backups can have more parts than the limit on open
+/// files.
+pub(super) struct ReopeningFile {
     path: PathBuf,
     at: u64,
 }
 
-impl Read for ClosedFile {
+impl Read for ReopeningFile {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut file = File::open(&self.path)?;
         file.seek(SeekFrom::Start(self.at))?;
@@ -142,7 +142,7 @@ impl Read for ClosedFile {
     }
 }
 
-impl Seek for ClosedFile {
+impl Seek for ReopeningFile {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         let (from, distance) = match to {
             SeekFrom::Start(at) => (at, 0),
@@ -155,7 +155,7 @@ impl Seek for ClosedFile {
 }
 
 /// Reads a part from its beginning.
-pub(super) struct PartReader<F = ClosedFile> {
+pub(super) struct PartReader<F = ReopeningFile> {
     from: BufReader<F>,
     wants_values: bool,
     format: Format,
@@ -163,7 +163,7 @@ pub(super) struct PartReader<F = ClosedFile> {
 
 impl PartReader {
     pub(super) fn open(path: &Path, wants_values: bool, buffer_bytes: usize) -> io::Result<Self> {
-        let file = ClosedFile { path: path.to_owned(), at: 0 };
+        let file = ReopeningFile { path: path.to_owned(), at: 0 };
         Self::of(BufReader::with_capacity(buffer_bytes, file), wants_values)
     }
 }
@@ -181,7 +181,7 @@ impl<F: Read + Seek> PartReader<F> {
         Ok(Self { from, wants_values, format })
     }
 
-    /// The next key; `None` at the end. Values that are not wanted may be empty.
+    /// The next record, or `None` at the end. Its value may be empty unless `wants_values` is set.
     pub(super) fn next(&mut self) -> io::Result<Option<Record>> {
         let mut header = [0; 16];
         let read = self.from.read(&mut header)?;
@@ -225,8 +225,8 @@ impl<F: Read + Seek> PartReader<F> {
     }
 }
 
-/// A file's length and SHA-256. `at` hears how far it is.
-pub(super) fn digest_of(path: &Path, mut at: impl FnMut(u64)) -> io::Result<(u64, String)> {
+/// A file's length and SHA-256. Calls `on_progress` with the size of each read.
+pub(super) fn digest_of(path: &Path, mut on_progress: impl FnMut(u64)) -> io::Result<(u64, String)> {
     let mut file = File::open(path)?;
     let mut digest = Context::new(&SHA256);
     let mut buffer = vec![0; BUFFER_BYTES];
@@ -237,7 +237,7 @@ pub(super) fn digest_of(path: &Path, mut at: impl FnMut(u64)) -> io::Result<(u64
             Ok(read) => {
                 digest.update(&buffer[..read]);
                 length += read as u64;
-                at(read as u64);
+                on_progress(read as u64);
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
@@ -245,7 +245,7 @@ pub(super) fn digest_of(path: &Path, mut at: impl FnMut(u64)) -> io::Result<(u64
     }
 }
 
-/// The SHA-256 of what is in memory.
+/// The SHA-256 of `text`, in hexadecimal.
 pub(super) fn digest_of_text(text: &str) -> String {
     hex::encode(ring::digest::digest(&SHA256, text.as_bytes()).as_ref())
 }

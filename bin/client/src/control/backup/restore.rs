@@ -1,4 +1,4 @@
-//! `backup restore`.
+//! `backup restore`: verifies a backup, advances the cluster's versions, writes the keys, and then adds the metadata.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -11,17 +11,17 @@ use kritaclient::v1::cluster_change::Change;
 use kritaclient::{Error, ScanOptions};
 use serde_json::json;
 
-use super::look::{Checked, place_of};
+use super::inspect::{Verifier, resolve_backup_path};
 use super::manifest::{Manifest, ShardCopy, path_of};
 use super::merged::Merged;
 use super::metadata::{Counts, Metadata, Plan};
-use super::{PIECE_TIMEOUT, SHARDS_AT_ONCE};
+use super::{REQUEST_TIMEOUT, SHARDS_AT_ONCE};
+use crate::chunks::{self, CHUNK_BYTES, CHUNK_KEYS};
 use crate::connection::{OnTimeout, Target};
 use crate::control::changes;
 use crate::failure::Failure;
 use crate::note;
 use crate::output::Printer;
-use crate::pieces::{self, PIECE_BYTES, PIECE_KEYS};
 use crate::progress::Progress;
 
 /// How often the versions are advanced before an unavailable cluster fails the restore. Each try lasts a few seconds.
@@ -29,7 +29,7 @@ const ADVANCE_ATTEMPTS: u32 = 5;
 
 /// The options of a restore.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Wanted {
+pub(super) struct RestoreOptions {
     pub(super) mode: Mode,
     pub(super) dry_run: bool,
 }
@@ -47,30 +47,30 @@ pub(super) enum Mode {
 
 pub(super) fn restore(
     backup: &Path,
-    wanted: Wanted,
+    options: RestoreOptions,
     target: &Target,
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
-    let backup = place_of(backup)?;
-    if let Some(damage) = Checked::default().damage_of(&backup).into_iter().next() {
-        return Err(Failure::Refused(format!("{damage}; nothing was restored")));
+    let backup = resolve_backup_path(backup)?;
+    if let Some(problem) = Verifier::default().problems_of(&backup).into_iter().next() {
+        return Err(Failure::Refused(format!("{problem}; nothing was restored")));
     }
     let manifest = Manifest::read(&backup)?;
-    let client = target.client()?.with_timeout(target.explicit_timeout().unwrap_or(PIECE_TIMEOUT));
+    let client = target.client()?.with_timeout(target.explicit_timeout().unwrap_or(REQUEST_TIMEOUT));
     let is_empty = client.scan(ScanOptions::default().keys_only().limit(1)).next().transpose()?.is_none();
-    if !is_empty && wanted.mode == Mode::IntoEmpty {
+    if !is_empty && options.mode == Mode::IntoEmpty {
         let reason = "cannot restore: the cluster already has keys; restore into a new cluster, or use --mix to \
                       overwrite keys of the same name, or --resume after an interrupted restore";
         return Err(Failure::Refused(reason.to_owned()));
     }
-    if !wanted.dry_run {
+    if !options.dry_run {
         // This also waits until a new cluster has raised its feature version.
         advance_versions(&client, version_floor(manifest.version_max(), SystemTime::now()))?;
     }
-    let plan = plan_metadata(&manifest, wanted.mode, &client)?;
+    let plan = plan_metadata(&manifest, options.mode, &client)?;
     let mut keys = manifest.keys;
-    if !wanted.dry_run {
-        keys = put_all(&backup, &manifest, wanted.mode, &client, target.on_timeout())?;
+    if !options.dry_run {
+        keys = put_all(&backup, &manifest, options.mode, &client, target.on_timeout())?;
         if let expired @ 1.. = manifest.keys - keys {
             note::say(format_args!(
                 "note: {expired} keys have expired since the backup, and were not restored"
@@ -79,11 +79,11 @@ pub(super) fn restore(
         // Tokens come last, so that applications cannot connect to a partly restored cluster.
         for change in plan.iter().flat_map(|plan| &plan.changes) {
             let changed = client.change_cluster(change.clone());
-            changed.map_err(|error| interrupted(error.into(), keys, wanted.mode))?;
+            changed.map_err(|error| interrupted(error.into(), keys, options.mode))?;
         }
     }
     let (taken_at, counts) = (&manifest.taken_at, plan.as_ref().map(Plan::counts));
-    let verb = if wanted.dry_run { "would restore" } else { "restored" };
+    let verb = if options.dry_run { "would restore" } else { "restored" };
     if let Some(Counts { roles, tokens, settings, feeds, indexes }) =
         counts.filter(|it| it.roles + it.tokens + it.settings + it.feeds + it.indexes > 0)
     {
@@ -91,7 +91,7 @@ pub(super) fn restore(
             "note: also {verb} roles: {roles}, tokens: {tokens}, settings: {settings}, feeds: {feeds}, \
              indexes: {indexes}"
         ));
-        if indexes > 0 && !wanted.dry_run {
+        if indexes > 0 && !options.dry_run {
             note::say("note: the indexes are being built; follow them with `kritactl index list`");
         }
         if tokens > 0 {
@@ -102,7 +102,7 @@ pub(super) fn restore(
         |out| writeln!(out, "{verb} {keys} keys as of {taken_at}"),
         || {
             let backup = backup.display().to_string();
-            json!({ "backup": backup, "taken_at": taken_at, "keys": keys, "dry_run": wanted.dry_run,
+            json!({ "backup": backup, "taken_at": taken_at, "keys": keys, "dry_run": options.dry_run,
                     "metadata": counts })
         },
     )?;
@@ -236,25 +236,25 @@ fn put_shard(
     let mut keys = Merged::new(parts, true)?;
     let mut expired = 0;
     loop {
-        let (mut piece, mut bytes) = (Vec::new(), 0);
-        while piece.len() < PIECE_KEYS
-            && bytes < PIECE_BYTES
+        let (mut chunk, mut bytes) = (Vec::new(), 0);
+        while chunk.len() < CHUNK_KEYS
+            && bytes < CHUNK_BYTES
             && let Some(record) = keys.next_before(None)?
         {
-            // Writing it would remove a newer key of the same name.
+            // Writing an expired key would remove a newer key of the same name.
             if (1..=now_ms).contains(&record.deadline_ms) {
                 expired += 1;
                 continue;
             }
             let value = record.value.unwrap_or_default();
             bytes += record.key.len() + value.len();
-            piece.push((record.key, value, pieces::expiry_at(record.deadline_ms)));
+            chunk.push((record.key, value, chunks::expiry_at(record.deadline_ms)));
         }
-        if piece.is_empty() {
+        if chunk.is_empty() {
             return Ok(expired);
         }
-        let count = piece.len() as u64;
-        pieces::put(client, piece, on_timeout)?;
+        let count = chunk.len() as u64;
+        chunks::put(client, chunk, on_timeout)?;
         at(count);
     }
 }
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_breaks_it_off_it_says_how_far_it_came() {
+    fn interrupted_restore_reports_its_progress() {
         for failure in [
             Failure::Krita(Error::new(ErrorCode::Unavailable, "no leader")),
             Failure::Refused("a part cannot be read".to_owned()),
@@ -286,8 +286,11 @@ mod tests {
             let (reason, exit_code) = (failure.message().unwrap(), failure.exit_code());
             let reason = reason.split(';').next().unwrap();
             let ended = interrupted(failure, 17, Mode::Mix);
-            let told = ended.message().unwrap();
-            assert!(told.starts_with(reason) && told.contains("17 keys") && told.contains("--mix"), "{told}");
+            let message = ended.message().unwrap();
+            assert!(
+                message.starts_with(reason) && message.contains("17 keys") && message.contains("--mix"),
+                "{message}"
+            );
             assert_eq!(ended.exit_code(), exit_code);
         }
     }

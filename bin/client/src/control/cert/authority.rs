@@ -1,26 +1,28 @@
-//! `kritactl cert authority`: makes an authority, and replaces one step by step.
+//! `kritactl cert authority`: creates a CA, or replaces one in steps.
 //!
-//! All follows from `ca.crt` and `ca.key`: the authority whose key is there signs, the others are old. So a replacement
-//! that was broken off at any point can be gone on with, or taken back.
+//! The only state is in the files: the CA whose key is in `ca.key` signs, and the others in `ca.crt` are old. So a
+//! replacement that was interrupted at any point can be resumed or reverted.
 
 use std::path::Path;
 
 use krita_net::certificates::{self, AUTHORITY_NAME};
 use krita_net::tls::CA_CERTIFICATE_FILE;
 
-use super::folder::{AUTHORITY_KEY_FILE, Signer, authorities, held, read, validity, with_copies};
+use super::folder::{
+    AUTHORITY_KEY_FILE, Signer, authorities, certificate_pairs, read, validity, with_copies,
+};
 use super::steps::Steps;
-use super::{Asked, AuthorityArguments, day};
+use super::{AuthorityArguments, Confirmation, day};
 use crate::certificates::Certificate;
 use crate::failure::Failure;
 use crate::note;
 use crate::output::{Output, Printer};
 use crate::save::Secrecy;
 
-/// The key of an authority that is being replaced.
+/// The key of the CA that is being replaced.
 const OLD_KEY_FILE: &str = "ca.key.old";
 
-/// Makes the first authority of a folder.
+/// Creates the first CA in a directory.
 pub(super) fn make(
     folder: &Path,
     arguments: &AuthorityArguments,
@@ -37,10 +39,10 @@ pub(super) fn make(
     let mut steps = Steps::default();
     steps.make(&folder.join(AUTHORITY_KEY_FILE), &made.key, Secrecy::Secret, "do not copy it to the nodes");
     steps.make(&path, &made.certificate, Secrecy::Public, &until(&made.certificate));
-    steps.carry_out(arguments.asked, print).map(drop)
+    steps.apply(arguments.asked, print).map(drop)
 }
 
-/// Puts a new authority beside the old one. It signs from now on.
+/// Adds a new CA next to the old one. The new one signs from now on.
 pub(super) fn add(
     folder: &Path,
     arguments: &AuthorityArguments,
@@ -48,10 +50,11 @@ pub(super) fn add(
 ) -> Result<(), Failure> {
     let all = authorities(folder)?;
     let (key, old_key) = (folder.join(AUTHORITY_KEY_FILE), folder.join(OLD_KEY_FILE));
-    // The new key comes last: as long as both are the same, that of the newest authority was never kept.
-    let is_broken_off = all.len() > 1 && key.exists() && old_key.exists() && read(&key)? == read(&old_key)?;
-    let known = &all[..all.len() - usize::from(is_broken_off)];
-    // Without a key none of them signs any more, and nothing ends but by a new one.
+    // The new key is written last. If both key files are equal, an earlier `--add` was interrupted and the newest CA's
+    // key was never saved.
+    let was_interrupted = all.len() > 1 && key.exists() && old_key.exists() && read(&key)? == read(&old_key)?;
+    let known = &all[..all.len() - usize::from(was_interrupted)];
+    // If `ca.key` is lost, the current replacement cannot be finished, so another CA may be added.
     if known.len() > 1 && key.exists() {
         return Err(Failure::Refused(format!(
             "{} already contains {} CAs: finish the current CA replacement first, with `kritactl cert renew` and \
@@ -63,7 +66,7 @@ pub(super) fn add(
     let is_free = |name: &String| all.iter().all(|authority| authority.name != *name);
     let numbered = (2..).map(|number| format!("{AUTHORITY_NAME} {number}"));
     let name = std::iter::once(AUTHORITY_NAME.to_owned()).chain(numbered).find(is_free);
-    let made = new_authority(&name.expect("numbers do not end"), arguments)?;
+    let made = new_authority(&name.expect("the sequence of names is infinite"), arguments)?;
     let both: String = known.iter().map(|authority| &*authority.pem).chain([&*made.certificate]).collect();
     let mut steps = Steps::default();
     let copies = with_copies(folder, &all);
@@ -82,7 +85,7 @@ pub(super) fn add(
         true => steps.replace(&key, &made.key, Secrecy::Secret, "the new CA's key"),
         false => steps.make(&key, &made.key, Secrecy::Secret, "the new CA's key"),
     }
-    if steps.carry_out(arguments.asked, print)? && print.output() == Output::Text {
+    if steps.apply(arguments.asked, print)? && print.output() == Output::Text {
         note::say(
             "next: copy the new ca.crt to every node and client, and only then run `kritactl cert renew`",
         );
@@ -90,14 +93,18 @@ pub(super) fn add(
     Ok(())
 }
 
-/// Has a folder trust none but the authority that signs.
-pub(super) fn drop_old(folder: &Path, asked: Asked, print: &mut Printer<'_>) -> Result<(), Failure> {
+/// Removes all CAs except the signing one from `ca.crt`.
+pub(super) fn drop_old(
+    folder: &Path,
+    confirmation: Confirmation,
+    print: &mut Printer<'_>,
+) -> Result<(), Failure> {
     let Signer { authorities, own, .. } = Signer::of(folder)?;
     let old_key = folder.join(OLD_KEY_FILE);
     let copies = with_copies(folder, &authorities);
     for copy in &copies {
-        let held = held(copy, &authorities)?;
-        if let Some(one) = held.iter().find(|one| !one.certificate.is_signed_by(&own)) {
+        let pairs = certificate_pairs(copy, &authorities)?;
+        if let Some(one) = pairs.iter().find(|one| !one.certificate.is_signed_by(&own)) {
             return Err(Failure::Refused(format!(
                 "cannot drop the old CA: {} is still signed by it. Run `kritactl cert renew` first, and copy the \
                  renewed certificates to the nodes",
@@ -119,7 +126,7 @@ pub(super) fn drop_old(folder: &Path, asked: Asked, print: &mut Printer<'_>) -> 
         note::say(format_args!("nothing to do: {} is already the only CA", own.name));
         return Ok(print.end_list()?);
     }
-    if steps.carry_out(asked, print)? && print.output() == Output::Text {
+    if steps.apply(confirmation, print)? && print.output() == Output::Text {
         note::say("next: copy the new ca.crt to every node and client");
     }
     Ok(())

@@ -1,5 +1,5 @@
-//! Folders of certificates, as `init` lays them out: `ca.crt` with one authority or, while one is being replaced, two;
-//! `ca.key`, which signs; `node.crt` and further certificates, each with its key beside it.
+//! Reads certificate directories in the layout that `kritad init` creates: `ca.crt` with one CA, or two during a
+//! replacement; the signing key `ca.key`; and `node.crt` and other certificates, each next to its key.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,19 +16,19 @@ use crate::connection::ConnectionArguments;
 use crate::failure::Failure;
 use crate::profile;
 
-/// The authority's key.
+/// The CA's private key.
 pub(super) const AUTHORITY_KEY_FILE: &str = "ca.key";
 
-/// Where certificates lie in a profile.
+/// The certificate directory within a profile.
 const CERTIFICATES_FOLDER: &str = "certs";
 
-/// Clocks differ: a certificate is valid from a little before it is made.
-const EARLY: Duration = Duration::from_secs(60 * 60);
+/// Certificates are backdated by this much, to tolerate clock skew.
+const BACKDATE: Duration = Duration::from_secs(60 * 60);
 
 /// A node whose number of cores is not known here.
 pub(super) const ANY_NODE: Holder = Holder::Node { cores: 1 };
 
-/// The folder that was typed, or else that of the profile.
+/// The given directory, or else the one from `--tls-cert-path` or the profile.
 pub(super) fn folder_of(typed: Option<&Path>, connection: &ConnectionArguments) -> Result<PathBuf, Failure> {
     if let Some(folder) = typed {
         return Ok(folder.to_owned());
@@ -61,7 +61,7 @@ pub(super) fn certificates_of(path: &Path) -> Result<Vec<Certificate>, Failure> 
     Certificate::all(&read(path)?).map_err(|reason| Failure::Refused(format!("{} {reason}", path.display())))
 }
 
-/// The authorities that a folder trusts.
+/// The CAs in a directory's `ca.crt`.
 pub(super) fn authorities(folder: &Path) -> Result<Vec<Certificate>, Failure> {
     let path = folder.join(CA_CERTIFICATE_FILE);
     if !path.exists() {
@@ -74,8 +74,8 @@ pub(super) fn authorities(folder: &Path) -> Result<Vec<Certificate>, Failure> {
     certificates_of(&path)
 }
 
-/// A certificate in a folder, with its key beside it.
-pub(super) struct Held {
+/// A certificate file and its key file.
+pub(super) struct CertificatePair {
     pub(super) path: PathBuf,
     pub(super) key_path: PathBuf,
     pub(super) certificate: Certificate,
@@ -84,9 +84,12 @@ pub(super) struct Held {
     pub(super) key: Vec<u8>,
 }
 
-/// What a folder holds beside its authorities, in the order of names: what one of them has signed, and nodes'
-/// certificates in any case. Certificates of other origin are nobody's business here.
-pub(super) fn held(folder: &Path, authorities: &[Certificate]) -> Result<Vec<Held>, Failure> {
+/// The certificates with keys in a directory, sorted by name: those that one of `authorities` has signed, and all node
+/// certificates. Unrelated certificates are ignored.
+pub(super) fn certificate_pairs(
+    folder: &Path,
+    authorities: &[Certificate],
+) -> Result<Vec<CertificatePair>, Failure> {
     let mut found = Vec::new();
     for path in certificate_files(folder)? {
         let key_path = path.with_extension("key");
@@ -97,12 +100,12 @@ pub(super) fn held(folder: &Path, authorities: &[Certificate]) -> Result<Vec<Hel
         let certificate = match certificates_of(&path) {
             Ok(mut all) => all.remove(0),
             Err(failure) if path.ends_with(NODE_CERTIFICATE_FILE) => return Err(failure),
-            // It is of other origin, too.
+            // An unparsable file is unrelated too.
             Err(_) => continue,
         };
         let is_ours = authorities.iter().any(|authority| certificate.is_signed_by(authority));
         if is_ours || is_for_node(&path, &certificate) {
-            found.push(Held { path, key_path, certificate, text, key });
+            found.push(CertificatePair { path, key_path, certificate, text, key });
         }
     }
     Ok(found)
@@ -113,7 +116,7 @@ pub(super) fn is_for_node(path: &Path, certificate: &Certificate) -> bool {
     certificate.role == Role::Node || path.ends_with(NODE_CERTIFICATE_FILE)
 }
 
-/// The files of a folder that are called so, the authorities first.
+/// The `.crt` files in a directory: `ca.crt` first, then the others by name.
 pub(super) fn certificate_files(folder: &Path) -> Result<Vec<PathBuf>, Failure> {
     let failed = |error| Failure::Refused(format!("cannot read {}: {error}", folder.display()));
     let mut files = Vec::new();
@@ -127,8 +130,8 @@ pub(super) fn certificate_files(folder: &Path) -> Result<Vec<PathBuf>, Failure> 
     Ok(files)
 }
 
-/// A folder, and those that `init --hosts` has laid out beside it for other machines: `node1/certs` beside `certs`.
-/// They trust one of the same authorities.
+/// `folder` and its copies for other machines, which `kritad init --hosts` creates: `node1/certs` next to `certs`. A
+/// copy is recognized by trusting one of `authorities`.
 pub(super) fn with_copies(folder: &Path, authorities: &[Certificate]) -> Vec<PathBuf> {
     let mut all = vec![folder.to_owned()];
     let (Some(parent), Some(name)) = (folder.parent(), folder.file_name()) else { return all };
@@ -144,17 +147,17 @@ pub(super) fn with_copies(folder: &Path, authorities: &[Certificate]) -> Vec<Pat
     all
 }
 
-/// An authority that signs.
+/// A CA with its private key.
 pub(super) struct Signer {
-    /// All that its folder trusts.
+    /// All CAs in `ca.crt`.
     pub(super) authorities: Vec<Certificate>,
-    /// The one whose key is there.
+    /// The CA that matches `ca.key`.
     pub(super) own: Certificate,
     pub(super) authority: certificates::Authority,
 }
 
 impl Signer {
-    /// The authority whose key a folder has.
+    /// Loads the CA whose key is in `folder`.
     pub(super) fn of(folder: &Path) -> Result<Self, Failure> {
         let authorities = authorities(folder)?;
         let path = folder.join(AUTHORITY_KEY_FILE);
@@ -205,7 +208,7 @@ impl Signer {
         Err(Failure::Refused(format!("cannot sign with the CA \"{}\": {reason}", self.own.subject)))
     }
 
-    /// From now on for so long, or, if nothing is said, for as long as can be: never longer than the authority.
+    /// The validity of a new certificate: from now for `length`, or as long as possible. It never outlasts the CA.
     pub(super) fn validity(&self, length: Option<Duration>) -> Validity {
         let Validity { from, until } = validity(length);
         Validity { from, until: until.min(self.own.until) }
@@ -217,7 +220,7 @@ pub(super) fn validity(length: Option<Duration>) -> Validity {
     let Some(length) = length else { return Validity::LONG };
     let now = now();
     Validity {
-        from: now.saturating_sub(EARLY.as_secs()),
+        from: now.saturating_sub(BACKDATE.as_secs()),
         until: now.saturating_add(length.as_secs()).min(Validity::LONG.until),
     }
 }
@@ -229,6 +232,6 @@ pub(super) fn length_of(certificate: &Certificate, authorities: &[Certificate]) 
         || certificate.from == Validity::LONG.from
         || authorities.iter().any(|ca| ca.until == certificate.until && certificate.is_signed_by(ca));
     let length =
-        Duration::from_secs(certificate.until.saturating_sub(certificate.from)).saturating_sub(EARLY);
+        Duration::from_secs(certificate.until.saturating_sub(certificate.from)).saturating_sub(BACKDATE);
     (!is_capped).then_some(length)
 }

@@ -1,4 +1,5 @@
-//! `kritactl cert node` and `kritactl cert client`: new certificates, each with a new key. Nothing is replaced.
+//! `kritactl cert node` and `kritactl cert client`: create a certificate with a new key. Existing files are never
+//! replaced.
 
 use std::path::Path;
 
@@ -7,7 +8,7 @@ use krita_net::tls::{CA_CERTIFICATE_FILE, Holder, NODE_CERTIFICATE_FILE, NODE_KE
 
 use super::folder::{ANY_NODE, Signer, authorities};
 use super::steps::Steps;
-use super::{Asked, ClientArguments, NodeArguments, Signed, day};
+use super::{ClientArguments, Confirmation, NodeArguments, SigningArguments, day};
 use crate::certificates::check_hosts;
 use crate::failure::Failure;
 use crate::output::Printer;
@@ -45,7 +46,7 @@ pub(super) fn client(
     let name = &arguments.name;
     let letter = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     let is_name = (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(letter);
-    // Files of these names are others.
+    // These names would collide with the files of the CA and the node.
     if !is_name || name.starts_with('.') || ["ca", "node"].contains(&name.as_str()) {
         return Err(Failure::Usage(format!(
             "invalid client name \"{}\": use up to {NAME_BYTES_MAX} letters, digits, \".\", \"_\" and \"-\", and no \
@@ -65,14 +66,14 @@ pub(super) fn client(
     put(folder, &signer, &made, [&certificate, &key], &about, &arguments.signed, print)
 }
 
-/// Puts a certificate, its key and the authorities that are trusted into a folder.
+/// Writes a certificate and its key to a directory, and `ca.crt` if that is missing.
 fn put(
     folder: &Path,
     signer: &Signer,
     made: &CertifiedKey,
     [certificate, key]: [&str; 2],
     about: &str,
-    signed: &Signed,
+    signed: &SigningArguments,
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
     let mut steps = Steps::default();
@@ -88,5 +89,5 @@ fn put(
     }
     steps.make(&folder.join(key), &made.key, Secrecy::Secret, "");
     steps.make(&folder.join(certificate), &made.certificate, Secrecy::Public, about);
-    steps.carry_out(Asked { yes: true, dry_run: signed.dry_run }, print).map(drop)
+    steps.apply(Confirmation { yes: true, dry_run: signed.dry_run }, print).map(drop)
 }

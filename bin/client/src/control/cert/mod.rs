@@ -1,8 +1,8 @@
-//! `kritactl cert`: makes certificates, shows what they are, and renews them. It reads and writes files alone; nodes
-//! take changed ones up by themselves.
+//! `kritactl cert`: creates, shows and renews certificates. It only reads and writes files; nodes reload changed files
+//! automatically.
 //!
-//! Folders are as `init` lays them out ([`folder`]). What a command changes it first plans whole ([`steps`]), so that
-//! it can be told, and refused, before anything is written.
+//! Directories have the layout that `kritad init` creates ([`folder`]). A command plans all its changes first
+//! ([`steps`]), so that they can be shown or declined before anything is written.
 
 mod authority;
 mod folder;
@@ -21,13 +21,13 @@ use crate::failure::Failure;
 use crate::output::Printer;
 use folder::folder_of;
 
-/// Below this a certificate's end is close.
+/// `doctor` warns about a certificate that expires in fewer days.
 pub(super) const DAYS_MIN: u64 = 30;
 
-/// Seconds of a day.
+/// Seconds per day.
 pub(super) const DAY_S: u64 = 24 * 60 * 60;
 
-/// What of the certificates.
+/// The subcommands of `kritactl cert`.
 #[derive(Subcommand, Debug)]
 pub enum Cert {
     /// Create or replace a certificate authority (CA): ca.crt and ca.key.
@@ -86,7 +86,7 @@ Examples:
     Renew(RenewArguments),
 }
 
-/// An authority that is made or replaced.
+/// The arguments of `cert authority`.
 #[derive(Args, Debug)]
 pub struct AuthorityArguments {
     /// The directory with ca.crt and ca.key [default: certs, or the profile's certificate directory].
@@ -100,40 +100,40 @@ pub struct AuthorityArguments {
     /// Validity period, such as 3650d or 10y [default: until 2124].
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, conflicts_with = "drop_old")]
     pub expires: Option<Duration>,
-    /// How surely.
+    /// The confirmation flags.
     #[command(flatten)]
-    pub asked: Asked,
+    pub asked: Confirmation,
 }
 
-/// A node's certificate that is made.
+/// The arguments of `cert node`.
 #[derive(Args, Debug)]
 pub struct NodeArguments {
     /// The output directory [default: certs, or the profile's certificate directory].
     pub folder: Option<PathBuf>,
     /// The host names and IP addresses that clients and other nodes use to reach the node.
-    // The same name as the flag for the way to the cluster, which this command does not go.
+    // Shadows the global `--host`, which this command does not need: it connects to no node.
     #[arg(id = "host", long, value_name = "NAME", required = true, num_args = 1.., value_delimiter = ',')]
     pub hosts: Vec<String>,
-    /// Who signs it, and until when.
+    /// The signing CA and the validity period.
     #[command(flatten)]
-    pub signed: Signed,
+    pub signed: SigningArguments,
 }
 
-/// A client's certificate that is made.
+/// The arguments of `cert client`.
 #[derive(Args, Debug)]
 pub struct ClientArguments {
     /// The client's name: letters, digits, ".", "_" and "-".
     pub name: String,
     /// The output directory [default: certs, or the profile's certificate directory].
     pub folder: Option<PathBuf>,
-    /// Who signs it, and until when.
+    /// The signing CA and the validity period.
     #[command(flatten)]
-    pub signed: Signed,
+    pub signed: SigningArguments,
 }
 
-/// Who signs a new certificate, and until when it is valid.
+/// The signing CA and the validity period of a new certificate.
 #[derive(Args, Debug)]
-pub struct Signed {
+pub struct SigningArguments {
     /// The directory with ca.crt and ca.key [default: certs, or the profile's certificate directory].
     #[arg(long, value_name = "FOLDER")]
     pub authority: Option<PathBuf>,
@@ -145,7 +145,7 @@ pub struct Signed {
     pub dry_run: bool,
 }
 
-/// Certificates that are renewed.
+/// The arguments of `cert renew`.
 #[derive(Args, Debug)]
 pub struct RenewArguments {
     /// The directory with ca.key and the certificates [default: certs, or the profile's certificate directory].
@@ -159,14 +159,14 @@ pub struct RenewArguments {
     /// Validity period, such as 90d or 1y [default: the previous period, or until the CA expires if none was set].
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub expires: Option<Duration>,
-    /// How surely.
+    /// The confirmation flags.
     #[command(flatten)]
-    pub asked: Asked,
+    pub asked: Confirmation,
 }
 
-/// Whether something that is there may be replaced.
+/// The confirmation flags of commands that replace files.
 #[derive(Args, Clone, Copy, Debug)]
-pub struct Asked {
+pub struct Confirmation {
     /// Do not ask for confirmation.
     #[arg(long)]
     pub yes: bool,
@@ -175,7 +175,7 @@ pub struct Asked {
     pub dry_run: bool,
 }
 
-/// Does what was typed behind `kritactl cert`.
+/// Runs a `kritactl cert` command.
 pub(super) fn run(
     command: &Cert,
     connection: &ConnectionArguments,
@@ -204,19 +204,19 @@ pub(super) fn run(
     }
 }
 
-/// The present, in seconds since 1970.
+/// The current time, in seconds since 1970.
 pub(super) fn now() -> u64 {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
-/// A day as people write it.
+/// Formats seconds since 1970 as a date: YYYY-MM-DD.
 pub(super) fn day(seconds: u64) -> String {
-    moment(seconds).chars().take("2000-01-01".len()).collect()
+    timestamp(seconds).chars().take("2000-01-01".len()).collect()
 }
 
-/// A moment in full.
-pub(super) fn moment(seconds: u64) -> String {
-    // Years beyond 9999 have no such form.
-    let moment = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.min(253_402_300_799));
-    humantime::format_rfc3339_seconds(moment).to_string()
+/// Formats seconds since 1970 as RFC 3339.
+pub(super) fn timestamp(seconds: u64) -> String {
+    // RFC 3339 cannot represent years beyond 9999.
+    let timestamp = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.min(253_402_300_799));
+    humantime::format_rfc3339_seconds(timestamp).to_string()
 }

@@ -1,13 +1,15 @@
-//! `kritactl cert renew`: the same certificates again, valid for longer or signed by another authority.
+//! `kritactl cert renew`: reissues certificates with a later expiry or from another CA.
 //!
-//! Keys stay unless new ones are asked for. So a single file changes, and a node never finds a certificate beside the
-//! key of another.
+//! Keys are reused unless `--new-key` is given. Then only one file changes, so a node never reads a certificate with a
+//! key that does not match.
 
 use std::path::Path;
 
 use krita_net::tls::Holder;
 
-use super::folder::{ANY_NODE, Held, Signer, held, is_for_node, length_of, with_copies};
+use super::folder::{
+    ANY_NODE, CertificatePair, Signer, certificate_pairs, is_for_node, length_of, with_copies,
+};
 use super::steps::Steps;
 use super::{RenewArguments, day};
 use crate::certificates::{Certificate, check_hosts};
@@ -24,9 +26,9 @@ pub(super) fn renew(
     check_hosts("--add-host", &arguments.add_host, "without a port").map_err(Failure::Usage)?;
     let signer = Signer::of(folder)?;
     let folders = with_copies(folder, &signer.authorities);
-    let mut all: Vec<Held> = Vec::new();
+    let mut all: Vec<CertificatePair> = Vec::new();
     for folder in &folders {
-        all.extend(held(folder, &signer.authorities)?);
+        all.extend(certificate_pairs(folder, &signer.authorities)?);
     }
     if all.is_empty() {
         return Err(Failure::Refused(format!(
@@ -35,26 +37,27 @@ pub(super) fn renew(
         )));
     }
     let mut steps = Steps::default();
-    let is_same = |one: &Held, other: &Held| one.text == other.text && one.key == other.key;
+    let is_same =
+        |one: &CertificatePair, other: &CertificatePair| one.text == other.text && one.key == other.key;
     for (at, first) in all.iter().enumerate() {
-        // Copies of one certificate stay copies.
+        // Identical copies of a certificate are renewed once, so that they stay identical.
         if !all[..at].iter().any(|earlier| is_same(earlier, first)) {
-            let places: Vec<&Held> = all[at..].iter().filter(|one| is_same(one, first)).collect();
-            plan(&signer, first, &places, arguments, &mut steps)?;
+            let copies: Vec<&CertificatePair> = all[at..].iter().filter(|one| is_same(one, first)).collect();
+            plan(&signer, first, &copies, arguments, &mut steps)?;
         }
     }
     let has_copies = folders.len() > 1;
-    if steps.carry_out(arguments.asked, print)? && has_copies && print.output() == Output::Text {
+    if steps.apply(arguments.asked, print)? && has_copies && print.output() == Output::Text {
         note::say("next: copy the changed files to the hosts; running nodes reload them within seconds");
     }
     Ok(())
 }
 
-/// Renews one certificate, which may lie in several places.
+/// Plans the renewal of one certificate in all of its `copies`.
 fn plan(
     signer: &Signer,
-    Held { path, certificate, text, key, key_path }: &Held,
-    places: &[&Held],
+    CertificatePair { path, certificate, text, key, key_path }: &CertificatePair,
+    copies: &[&CertificatePair],
     arguments: &RenewArguments,
     steps: &mut Steps,
 ) -> Result<(), Failure> {
@@ -74,12 +77,12 @@ fn plan(
         Failure::Refused(format!("cannot create a certificate for {}: {error}; {advice}", key_path.display()))
     })?;
     signer.verify(&made, holder)?;
-    for place in places {
+    for copy in copies {
         if arguments.new_key {
-            steps.replace(&place.key_path, &made.key, Secrecy::Secret, "");
+            steps.replace(&copy.key_path, &made.key, Secrecy::Secret, "");
         }
         let about = format!("{about}, valid until {}", day(validity.until));
-        steps.replace(&place.path, &made.certificate, Secrecy::Public, &about);
+        steps.replace(&copy.path, &made.certificate, Secrecy::Public, &about);
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `kritactl cert show`: what certificates are, and whether one needs somebody.
+//! `kritactl cert show`: prints certificates, and reports those that need attention.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,16 +9,16 @@ use kritaclient::node_file::read_pem;
 use serde_json::json;
 
 use super::folder::{ANY_NODE, certificate_files, certificates_of, is_for_node};
-use super::{DAY_S, day, moment, now};
+use super::{DAY_S, day, now, timestamp};
 use crate::certificates::{Certificate, Role};
 use crate::failure::Failure;
 use crate::output::{Printer, shown};
 
-/// How much longer a certificate is valid.
+/// Where the current time is in a certificate's validity period.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
     Valid,
-    RunsOut,
+    ExpiresSoon,
     Expired,
     NotYet,
 }
@@ -28,7 +28,7 @@ impl State {
         match () {
             () if certificate.until <= now => Self::Expired,
             () if certificate.from > now => Self::NotYet,
-            () if certificate.until - now <= within.as_secs() => Self::RunsOut,
+            () if certificate.until - now <= within.as_secs() => Self::ExpiresSoon,
             () => Self::Valid,
         }
     }
@@ -36,7 +36,7 @@ impl State {
     fn name(self) -> &'static str {
         match self {
             Self::Valid => "valid",
-            Self::RunsOut => "runs out",
+            Self::ExpiresSoon => "runs out",
             Self::Expired => "expired",
             Self::NotYet => "not yet valid",
         }
@@ -46,17 +46,17 @@ impl State {
         let (until, days) = (day(certificate.until), certificate.until.saturating_sub(now) / DAY_S);
         match self {
             Self::Valid => format!("valid until {until} ({days} days)"),
-            Self::RunsOut => format!("EXPIRES on {until} ({days} days)"),
+            Self::ExpiresSoon => format!("EXPIRES on {until} ({days} days)"),
             Self::Expired => format!("EXPIRED on {until}"),
             Self::NotYet => format!("NOT VALID before {}", day(certificate.from)),
         }
     }
 }
 
-/// Shows each certificate of files and folders.
+/// Shows each certificate in these files and directories.
 pub(super) fn show(paths: &[PathBuf], within: Duration, print: &mut Printer<'_>) -> Result<(), Failure> {
     let now = now();
-    let mut is_well = true;
+    let mut is_healthy = true;
     for path in paths {
         let files = if path.is_dir() { certificate_files(path)? } else { vec![path.clone()] };
         if files.is_empty() {
@@ -67,17 +67,25 @@ pub(super) fn show(paths: &[PathBuf], within: Duration, print: &mut Printer<'_>)
             let authorities = if beside.exists() { Some(certificates_of(&beside)?) } else { None };
             let all = certificates_of(&file)?;
             let mut findings = findings(&file, &all, authorities.as_deref(), now);
-            is_well &= findings.problems.is_empty();
+            is_healthy &= findings.problems.is_empty();
             for certificate in &all {
                 let is_trusted = authorities.as_ref().map(|them| certificate.is_vouched_for(them, &all));
                 let state = State::of(certificate, now, within);
-                is_well &= state == State::Valid && is_trusted != Some(false);
-                one(&file, certificate, state, is_trusted, &std::mem::take(&mut findings), now, print)?;
+                is_healthy &= state == State::Valid && is_trusted != Some(false);
+                print_certificate(
+                    &file,
+                    certificate,
+                    state,
+                    is_trusted,
+                    &std::mem::take(&mut findings),
+                    now,
+                    print,
+                )?;
             }
         }
     }
     print.end_list()?;
-    if is_well { Ok(()) } else { Err(Failure::Unhealthy) }
+    if is_healthy { Ok(()) } else { Err(Failure::Unhealthy) }
 }
 
 /// Why a chain would be rejected.
@@ -116,7 +124,7 @@ fn findings(file: &Path, chain: &[Certificate], authorities: Option<&[Certificat
     }
 }
 
-fn one(
+fn print_certificate(
     file: &Path,
     certificate: &Certificate,
     state: State,
@@ -127,7 +135,7 @@ fn one(
 ) -> std::io::Result<()> {
     let name = file.display().to_string();
     let Certificate { subject, issuer, role, names, .. } = certificate;
-    // That a node's is valid for cores its role says already.
+    // Omit the internal per-core names: every node certificate has them.
     let hosts: Vec<&str> = names.iter().map(String::as_str).filter(|it| !it.ends_with(CORE_DOMAIN)).collect();
     let mut text = format!("{name}  {} \"{}\"", role.name(), certificate.name);
     if !hosts.is_empty() {
@@ -154,8 +162,8 @@ fn one(
                 "names": names,
                 "authority": issuer,
                 "trusted": is_trusted,
-                "valid_from": moment(certificate.from),
-                "valid_until": moment(certificate.until),
+                "valid_from": timestamp(certificate.from),
+                "valid_until": timestamp(certificate.until),
                 "days_left": certificate.until.saturating_sub(now) / DAY_S,
                 "state": state.name(),
                 "problems": problems,

@@ -1,33 +1,33 @@
-//! What a command does to files, planned before anything is written.
+//! Plans a command's file changes before anything is written, and then applies them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
-use super::Asked;
+use super::Confirmation;
 use crate::confirm;
 use crate::failure::Failure;
 use crate::output::Printer;
 use crate::save::{self, Secrecy};
 
-/// What becomes of a file.
+/// A change to a file.
 enum Change {
-    /// It must not be there.
+    /// Creates the file, which must not exist.
     Make(String, Secrecy),
     Replace(String, Secrecy),
     Remove,
 }
 
-/// One file, and what becomes of it.
+/// A planned change to one file.
 struct Step {
     path: PathBuf,
     change: Change,
-    /// What a person may want to know of it; empty: nothing.
+    /// A remark for the output; may be empty.
     about: String,
 }
 
-/// What becomes of files, in this order.
+/// File changes, in the order in which they are applied.
 #[derive(Default)]
 pub(super) struct Steps(Vec<Step>);
 
@@ -52,9 +52,9 @@ impl Steps {
         self.0.is_empty()
     }
 
-    /// Does all of it, and tells each file. Asks first if something that is there is replaced or removed. False if only
-    /// told.
-    pub(super) fn carry_out(self, asked: Asked, print: &mut Printer<'_>) -> Result<bool, Failure> {
+    /// Applies and prints each change. Asks for confirmation first if a file is replaced or removed. Returns false in a
+    /// dry run.
+    pub(super) fn apply(self, confirmation: Confirmation, print: &mut Printer<'_>) -> Result<bool, Failure> {
         let is_made = |step: &&Step| matches!(step.change, Change::Make(..));
         if let Some(step) = self.0.iter().filter(is_made).find(|step| step.path.exists()) {
             return Err(Failure::Refused(format!(
@@ -63,7 +63,7 @@ impl Steps {
             )));
         }
         let changed = self.0.iter().filter(|step| !is_made(step)).count();
-        if changed > 0 && !asked.yes && !asked.dry_run {
+        if changed > 0 && !confirmation.yes && !confirmation.dry_run {
             let files = if changed == 1 { "file" } else { "files" };
             let names: Vec<String> = self
                 .0
@@ -74,18 +74,18 @@ impl Steps {
             confirm::confirm(&format!("change {changed} {files}: {}", names.join(", ")))?;
         }
         for step in &self.0 {
-            if !asked.dry_run {
-                step.carry_out()?;
+            if !confirmation.dry_run {
+                step.apply()?;
             }
-            step.print(asked.dry_run, print)?;
+            step.print(confirmation.dry_run, print)?;
         }
         print.end_list()?;
-        Ok(!asked.dry_run)
+        Ok(!confirmation.dry_run)
     }
 }
 
 impl Step {
-    fn carry_out(&self) -> Result<(), Failure> {
+    fn apply(&self) -> Result<(), Failure> {
         if let (Change::Make(..), Some(folder)) = (&self.change, self.path.parent()) {
             fs::create_dir_all(folder).map_err(|error| {
                 Failure::Refused(format!("cannot create the directory {}: {error}", folder.display()))
@@ -105,11 +105,11 @@ impl Step {
             Change::Replace(..) => ("replace", "replaced"),
             Change::Remove => ("remove", "removed"),
         };
-        let said = if is_dry { format!("would {would}") } else { did.to_owned() };
+        let verb = if is_dry { format!("would {would}") } else { did.to_owned() };
         let path = self.path.display().to_string();
         let about = if self.about.is_empty() { String::new() } else { format!("  {}", self.about) };
         print.item(
-            |out| writeln!(out, "{said:9} {path}{about}"),
+            |out| writeln!(out, "{verb:9} {path}{about}"),
             || json!({ "file": path, "change": would, "dry_run": is_dry, "about": self.about }),
         )
     }

@@ -1,4 +1,4 @@
-//! The certificate set and the token: whether they are there, fit together, have not run out, and are secret.
+//! Checks the certificates and the token: they must exist, match each other and be unexpired, and keys must be private.
 
 use std::fs;
 use std::ops::Range;
@@ -37,7 +37,7 @@ pub(super) fn checks(subject: &Subject, known: &Profile) -> Vec<Check> {
     checks
 }
 
-/// What to do about a certificate of nodes, as a command where the authority's key is at hand.
+/// Advice for renewing a node certificate. It is a ready command if the CA key is in `folder`.
 fn renewal(folder: &Path) -> String {
     match folder.join("ca.key").exists() {
         true => format!("kritactl cert renew {}", folder.display()),
@@ -49,7 +49,7 @@ fn renewal(folder: &Path) -> String {
     }
 }
 
-/// The same about an authority.
+/// Advice for replacing the CA. It is a ready command if the CA key is in `folder`.
 fn replacement(folder: &Path) -> String {
     match folder.join("ca.key").exists() {
         true => format!("start replacing the CA with `kritactl cert authority {} --add`", folder.display()),
@@ -80,7 +80,7 @@ fn of_folder(folder: &Path, subject: &Subject) -> Vec<Check> {
         .iter()
         .map(|one| expiry(&ca.display().to_string(), one.from..one.until, now, &replacement(folder)))
         .collect();
-    // What a node of another machine keeps to itself is not missed here.
+    // A machine that runs no node needs no node certificate.
     if !subject.is_node && !folder.join("node.crt").exists() {
         return checks;
     }

@@ -1,10 +1,10 @@
-//! What the machine allows: the same that a node demands when it starts (`runtime/src/glommio/preflight.rs`), and
-//! room on its disk.
+//! Checks the clock, the free disk space, and the requirements that a node checks at startup
+//! (`runtime/src/glommio/preflight.rs`).
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::{Check, Subject};
-use crate::control::cert::moment;
+use crate::control::cert::timestamp;
 
 /// A clock before this is wrong: 2026-01-01, in seconds since 1970.
 const CLOCK_MIN: u64 = 1_767_225_600;
@@ -17,7 +17,7 @@ pub(super) fn checks(subject: &Subject) -> Vec<Check> {
 
 fn clock() -> Check {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-    let shown = moment(now);
+    let shown = timestamp(now);
     if now < CLOCK_MIN {
         return Check::bad(
             "clock",
@@ -30,7 +30,7 @@ fn clock() -> Check {
 
 #[cfg(not(target_os = "linux"))]
 mod linux {
-    //! Nodes run on Linux alone.
+    //! Nodes run only on Linux.
 
     use super::super::{Check, Subject};
 
@@ -41,7 +41,7 @@ mod linux {
 
 #[cfg(target_os = "linux")]
 mod linux {
-    //! What only Linux has.
+    //! The checks that need Linux.
 
     use std::fs;
     use std::path::Path;
@@ -54,10 +54,10 @@ mod linux {
 
     const KERNEL_MIN: (u32, u32) = (5, 15);
     const FILES_MIN: u64 = 1_024;
-    /// Connections are files, so a node for many clients wants more.
+    /// Each connection takes a file descriptor, so a node with many clients needs more.
     const FILES_WANTED: u64 = 65_536;
     const MEMLOCK_MIN: u64 = 512 << 10;
-    /// Of each core: its rings, and their buffers three times over.
+    /// Per core: the io_uring queues, and a buffer for each of the three rings.
     const MEMLOCK_PER_CORE: u64 = 1_024 * 384 + 3 * (64 << 10);
     /// `BTRFS_SUPER_MAGIC` of Linux' `magic.h`.
     const BTRFS: u64 = 0x9123_683e;
@@ -70,7 +70,8 @@ mod linux {
         checks
     }
 
-    /// Btrfs needs room to overwrite what is there, unless a directory was made otherwise, as a node makes it.
+    /// On Btrfs, even an overwrite needs free space, unless the directory has the NOCOW flag. A node sets that flag on
+    /// a new directory.
     fn copies_on_write(directory: &Path) -> Option<Check> {
         let folder = fs::File::open(directory).ok()?;
         let is_btrfs = rustix::fs::fstatfs(&folder).is_ok_and(|found| found.f_type as u64 == BTRFS);
@@ -98,10 +99,10 @@ mod linux {
         let mut number = || numbers.next()?.parse::<u32>().ok();
         let version = number().zip(number());
         let (major, minor) = KERNEL_MIN;
-        // Distributions bring what is new into older kernels.
+        // Distributions backport io_uring features to older kernels.
         let has_newer_ring = || match io_uring::IoUring::new(2) {
             Ok(ring) => ring.params().is_feature_native_workers(),
-            // The next check says so.
+            // The io_uring check reports this.
             Err(_) => is_switched_off(),
         };
         match version {
@@ -143,7 +144,7 @@ mod linux {
 
     fn memlock(cores: u64) -> Check {
         let needed = cores.saturating_mul(MEMLOCK_PER_CORE).max(MEMLOCK_MIN);
-        // A node raises the soft limit to the hard one by itself.
+        // A node raises its soft limit to the hard limit.
         let limit = getrlimit(Resource::Memlock).maximum;
         let advice = "use fewer cores, or raise the limit. systemd: LimitMEMLOCK=infinity in the unit. Docker, Podman: \
                       --ulimit memlock=-1:-1 (if rootless, raise the user's limit on the host first). Kubernetes: pods \
@@ -193,11 +194,11 @@ mod linux {
 
     fn disk(subject: &Subject) -> Check {
         let wanted = &subject.data_directory;
-        // Before the first start it is not there yet: then what it will lie in counts.
-        let whole = std::path::absolute(wanted).unwrap_or_else(|_| wanted.clone());
-        let there = whole.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
+        // The directory does not exist before the first start, so check its nearest existing ancestor.
+        let absolute = std::path::absolute(wanted).unwrap_or_else(|_| wanted.clone());
+        let existing = absolute.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
         let shown = wanted.display();
-        let found = match rustix::fs::statvfs(there) {
+        let found = match rustix::fs::statvfs(existing) {
             Ok(found) => found,
             Err(error) => return Check::unknown("disk", format!("{shown}: {error}")),
         };

@@ -1,7 +1,7 @@
-//! `kritactl doctor`: what would keep a node on this machine from starting, or from being heard by the others.
+//! `kritactl doctor`: finds problems that would stop a node on this machine from starting or from reaching its peers.
 //!
-//! It looks at the machine ([`machine`]), at the certificates and secrets ([`certificates`]) and at the way to each
-//! peer ([`peers`]), and asks the nodes with whom they can talk themselves ([`pairs`]). It needs no running node, and
+//! It checks the machine ([`machine`]), the certificates and the token ([`certificates`]), the connection to each peer
+//! ([`peers`]), and the connectivity that the nodes report among themselves ([`pairs`]). It needs no running node, and
 //! changes nothing.
 
 mod certificates;
@@ -22,16 +22,16 @@ use crate::failure::Failure;
 use crate::output::{Printer, Style};
 use crate::profile;
 
-/// How a check ended.
+/// The result of a check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Verdict {
-    /// All is well.
+    /// No problem was found.
     Good,
-    /// It works, and may not for long or not everywhere.
+    /// It works now, but may fail later or in some cases.
     Warning,
-    /// It must be mended.
+    /// The problem must be fixed.
     Bad,
-    /// It could not be looked at.
+    /// The check could not run.
     Unknown,
 }
 
@@ -55,13 +55,13 @@ impl Verdict {
     }
 }
 
-/// One thing that was looked at.
+/// One check and its result.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Check {
     name: &'static str,
     verdict: Verdict,
     found: String,
-    /// What to do; empty where nothing is.
+    /// The remedy; may be empty.
     advice: String,
 }
 
@@ -102,7 +102,7 @@ impl Check {
     }
 }
 
-/// What of a node's configuration doctor looks at.
+/// The settings of a node that the checks use.
 struct Subject {
     data_directory: PathBuf,
     reserve_bytes: u64,
@@ -112,14 +112,14 @@ struct Subject {
     is_node: bool,
 }
 
-/// Where no configuration says otherwise: docs/reference/configuration.md.
+/// The default of `segment_bytes`; see docs/reference/configuration.md.
 const SEGMENT_BYTES: u64 = 64 << 20;
 
-/// What a node writes into its data directory once it belongs to a cluster: docs/internals/disk_format.md.
+/// A node creates this file in its data directory when it becomes a member; see docs/internals/disk_format.md.
 const CLUSTER_FILE: &str = "cluster";
 
 impl Subject {
-    /// The data directory that is named wins over the configuration's.
+    /// `data_directory` overrides the one in the configuration.
     fn of(config: Option<&NodeFile>, data_directory: Option<&Path>, certificates: Option<PathBuf>) -> Self {
         let available = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
         let configured = || config.and_then(|node| node.path("data_directory"));
@@ -151,14 +151,14 @@ impl Subject {
         }
     }
 
-    /// The members by which a new node joins their cluster. Once it has, they may be long gone.
+    /// The `join` addresses, if the node is new. Once it has joined, those members may no longer exist.
     fn members_to_join(&self, node: &NodeFile) -> Vec<String> {
         let has_cluster = self.data_directory.join(CLUSTER_FILE).exists();
         if has_cluster { Vec::new() } else { node.join() }
     }
 }
 
-/// Looks at everything.
+/// Runs all checks.
 pub(super) fn run(
     config: Option<&Path>,
     data_directory: Option<&Path>,
@@ -180,7 +180,7 @@ pub(super) fn run(
     }
     let mut known = connection.known(Path::new(""))?;
     if let (Some(_), Some(node)) = (config, &node) {
-        // The configuration that was named rules over the profile of the current folder.
+        // `--config` overrides the profile in the current directory.
         known.nodes = node.nodes();
         known.cluster_name = connection.cluster_name.clone().or_else(|| node.text("cluster_name"));
         let certificates = connection.tls_cert_path.clone().or_else(|| node.certificates());
@@ -188,7 +188,7 @@ pub(super) fn run(
         known.insecure = connection.insecure || node.is_insecure();
     }
     let subject = Subject::of(node.as_ref(), data_directory, known.certificates.clone());
-    // A configuration that names a single node names the node itself.
+    // A configuration without peers yields one address: the node's own.
     let own = match (&node, &known.nodes[..]) {
         (Some(node), [own]) => {
             let own = own.clone();
@@ -200,7 +200,7 @@ pub(super) fn run(
     let mut has_bad = false;
     let mut show = |check: Check, print: &mut Printer<'_>| {
         has_bad |= check.verdict == Verdict::Bad;
-        // Each line as it comes: a peer that does not answer takes its time.
+        // Print each result at once, because an unreachable peer delays the later ones.
         check.print(print)
     };
     show(configuration(found.as_deref()), print)?;
@@ -235,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_data_directory_that_is_named_wins_and_tells_whether_the_node_is_new() {
+    fn data_directory_flag_overrides_config_and_decides_whether_to_join() {
         let here = std::env::temp_dir().join(format!("krita-doctor-subject-{}", std::process::id()));
         let (config, member) = (here.join("krita.yaml"), here.join("member"));
         fs::create_dir_all(&member).unwrap();

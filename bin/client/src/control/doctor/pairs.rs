@@ -1,4 +1,4 @@
-//! Which nodes cannot reach each other, as they say themselves, and which are gone.
+//! Finds nodes that are down and pairs of nodes that cannot reach each other, from the nodes' own reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,34 +8,35 @@ use kritaclient::{MemberHealth, Profile, v1};
 
 use super::Check;
 
-/// How long one question may take.
-const ASK_MAX: Duration = Duration::from_secs(3);
+/// The timeout of each request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Pings that only others got answers to count from here on, in milliseconds: a lost packet is no broken way.
+/// How long a node must ignore direct pings while it replies to other nodes, so that a lost packet is not reported as a
+/// partition.
 const UNREACHED_MIN_MS: u64 = 5_000;
 
-/// One check for each pair that is cut and each node that is gone; one for all if there is none. Nothing if no node
-/// can be asked: that stands with the peers.
+/// Returns a failed check for each partitioned pair and each node that is down, or one passed check. Returns nothing if
+/// no node responds: the peer checks report that.
 pub(super) fn checks(known: &Profile) -> Vec<Check> {
-    let timed = Profile { timeout: Some(ASK_MAX), ..known.clone() };
-    let asked = timed.options().ok().and_then(|options| Client::connect(options).ok());
-    match asked.and_then(|client| client.health().ok()) {
-        Some(members) => judge(&members),
+    let timed = Profile { timeout: Some(REQUEST_TIMEOUT), ..known.clone() };
+    let connected = timed.options().ok().and_then(|options| Client::connect(options).ok());
+    match connected.and_then(|client| client.health().ok()) {
+        Some(members) => evaluate(&members),
         None => Vec::new(),
     }
 }
 
-fn judge(members: &[MemberHealth]) -> Vec<Check> {
-    let told: Vec<(&MemberHealth, &v1::NodeStatusReply)> =
+fn evaluate(members: &[MemberHealth]) -> Vec<Check> {
+    let reports: Vec<(&MemberHealth, &v1::NodeStatusReply)> =
         members.iter().filter_map(|member| Some((member, member.status.as_ref().ok()?))).collect();
-    if told.is_empty() {
+    if reports.is_empty() {
         return Vec::new();
     }
-    let gone = gone(&told);
+    let gone = gone(&reports);
     let mut checks: Vec<Check> = gone.values().cloned().collect();
-    checks.extend(cuts(&told, &gone.keys().copied().collect()));
+    checks.extend(partitions(&reports, &gone.keys().copied().collect()));
     if checks.is_empty() {
-        let nodes = told.len();
+        let nodes = reports.len();
         checks
             .push(Check::good("pairs", format!("{nodes} nodes report that they can reach all other nodes")));
     }
@@ -43,16 +44,16 @@ fn judge(members: &[MemberHealth]) -> Vec<Check> {
 }
 
 /// Nodes that gossip has found dead or that have left, by number.
-fn gone(told: &[(&MemberHealth, &v1::NodeStatusReply)]) -> BTreeMap<u32, Check> {
+fn gone(reports: &[(&MemberHealth, &v1::NodeStatusReply)]) -> BTreeMap<u32, Check> {
     let mut gone = BTreeMap::new();
-    for (teller, status) in told {
+    for (reporter, status) in reports {
         let of_members = status.sightings.iter().filter(|sighting| sighting.node_number != 0);
         for sighting in of_members.filter(|sighting| matches!(sighting.state.as_str(), "dead" | "left")) {
             let (name, address, seconds) = (&sighting.node_id, &sighting.address, sighting.for_ms / 1_000);
             let state = &sighting.state;
             let found = format!(
                 "{name} at {address} has been marked {state} for {seconds} s, according to {}",
-                teller.node_id
+                reporter.node_id
             );
             gone.entry(sighting.node_number).or_insert_with(|| {
                 Check::bad("nodes", found, "start the node, or check its log and its host")
@@ -62,23 +63,23 @@ fn gone(told: &[(&MemberHealth, &v1::NodeStatusReply)]) -> BTreeMap<u32, Check> 
     gone
 }
 
-/// Pairs of nodes of which one at least cannot reach the other. Both live.
-fn cuts(told: &[(&MemberHealth, &v1::NodeStatusReply)], gone: &BTreeSet<u32>) -> Vec<Check> {
-    // (from, to): names, and what the one says of the other.
+/// Pairs of live nodes in which at least one cannot reach the other.
+fn partitions(reports: &[(&MemberHealth, &v1::NodeStatusReply)], gone: &BTreeSet<u32>) -> Vec<Check> {
+    // Maps (from, to) to both names and the reason that `from` reports.
     let mut cut: BTreeMap<(u32, u32), (String, String, String)> = BTreeMap::new();
-    for (teller, status) in told {
-        let mut note = |number: u32, name: &str, reason: String| {
+    for (reporter, status) in reports {
+        let mut record = |number: u32, name: &str, reason: String| {
             if number != 0 && !gone.contains(&number) {
-                let names = (teller.node_id.clone(), name.to_owned(), reason);
-                cut.entry((teller.node_number, number)).or_insert(names);
+                let names = (reporter.node_id.clone(), name.to_owned(), reason);
+                cut.entry((reporter.node_number, number)).or_insert(names);
             }
         };
         for peer in status.peers.iter().filter(|peer| !peer.connected) {
-            note(peer.node_number, &peer.node_id, peer.problem.clone());
+            record(peer.node_number, &peer.node_id, peer.problem.clone());
         }
         for sighting in status.sightings.iter().filter(|it| it.unreached_ms >= UNREACHED_MIN_MS) {
             let seconds = sighting.unreached_ms / 1_000;
-            note(
+            record(
                 sighting.node_number,
                 &sighting.node_id,
                 format!("no reply to pings for {seconds} s, although other nodes get replies"),
@@ -89,7 +90,7 @@ fn cuts(told: &[(&MemberHealth, &v1::NodeStatusReply)], gone: &BTreeSet<u32>) ->
     for ((from, to), (from_name, to_name, reason)) in &cut {
         let both = cut.contains_key(&(*to, *from));
         if both && from > to {
-            // Told already, the other way round.
+            // The reverse direction has already reported this pair.
             continue;
         }
         let found = match both {
@@ -134,24 +135,24 @@ mod tests {
     }
 
     fn found(members: &[MemberHealth]) -> Vec<String> {
-        judge(members).into_iter().map(|check| check.found).collect()
+        evaluate(members).into_iter().map(|check| check.found).collect()
     }
 
     #[test]
-    fn a_pair_is_named_once_and_with_its_direction() {
+    fn partitioned_pair_is_reported_once_with_its_direction() {
         let all = [member(1, &[2], &[]), member(2, &[1], &[]), member(3, &[], &[])];
         assert_eq!(found(&all), ["n1 and n2 cannot reach each other: refused"]);
         let one_way = [member(1, &[], &[]), member(2, &[], &[(1, "alive", 9_000)])];
-        let told = found(&one_way);
-        assert!(told.len() == 1 && told[0].starts_with("n2 cannot reach n1, although"), "{told:?}");
+        let reports = found(&one_way);
+        assert!(reports.len() == 1 && reports[0].starts_with("n2 cannot reach n1, although"), "{reports:?}");
         let lost = [member(1, &[], &[]), member(2, &[], &[(1, "alive", 900)])];
-        assert_eq!(judge(&lost)[0].verdict, Verdict::Good);
+        assert_eq!(evaluate(&lost)[0].verdict, Verdict::Good);
     }
 
     #[test]
-    fn a_dead_node_is_no_broken_pair() {
+    fn dead_node_is_not_reported_as_a_partition() {
         let all = [member(1, &[3], &[(3, "dead", 0)]), member(2, &[3], &[(3, "dead", 0)])];
         assert_eq!(found(&all), ["n3 at  has been marked dead for 7 s, according to n1"]);
-        assert!(judge(&[]).is_empty());
+        assert!(evaluate(&[]).is_empty());
     }
 }

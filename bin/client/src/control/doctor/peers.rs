@@ -1,4 +1,5 @@
-//! The way to each peer: its name, its port, a hello with the cluster's name and the token, and its clock.
+//! Checks the connection to each peer: name resolution, the port, a handshake with the cluster name and token, and
+//! clock skew.
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
@@ -11,17 +12,17 @@ use kritaclient::{Error, Profile};
 
 use super::Check;
 
-/// How long one step of the way may take.
-const STEP_MAX: Duration = Duration::from_secs(3);
+/// The timeout of each step.
+const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How far a peer's clock may be from ours before somebody should look, in milliseconds.
+/// A larger clock skew causes a warning.
 const CLOCK_DIFFERENCE_MAX_MS: i64 = 500;
 
-/// Peers that are asked at once.
-const AT_ONCE: usize = 32;
+/// How many peers are checked concurrently.
+const CONCURRENCY_MAX: usize = 32;
 
-/// All peers' checks, in the order of the peers. `own` is the address of the node itself where its configuration has no
-/// peers: it may not have been started yet.
+/// Checks all peers, and returns the results in their order. `own` is this node's address if its configuration has no
+/// peers. It only causes a warning if that node has not started yet.
 pub(super) fn checks(known: &Profile, own: Option<&str>) -> Vec<Check> {
     let check = |address: &String| match own {
         Some(own) if own == address && is_free(own) => {
@@ -32,11 +33,11 @@ pub(super) fn checks(known: &Profile, own: Option<&str>) -> Vec<Check> {
     };
     let addresses = if known.nodes.is_empty() { vec![known.address()] } else { known.nodes.clone() };
     let mut checks = Vec::new();
-    for some in addresses.chunks(AT_ONCE) {
+    for some in addresses.chunks(CONCURRENCY_MAX) {
         thread::scope(|scope| {
-            let asked: Vec<_> = some.iter().map(|address| scope.spawn(|| check(address))).collect();
-            for asked in asked {
-                checks.push(asked.join().expect("asking a peer does not panic"));
+            let threads: Vec<_> = some.iter().map(|address| scope.spawn(|| check(address))).collect();
+            for thread in threads {
+                checks.push(thread.join().expect("checking a peer does not panic"));
             }
         });
     }
@@ -67,7 +68,7 @@ fn peer(address: &str, known: &Profile) -> Check {
             "check that the node is running and that no firewall blocks the port",
         );
     }
-    match ask(address, known) {
+    match clock_offset_ms(address, known) {
         Ok(difference_ms) if difference_ms.abs() > CLOCK_DIFFERENCE_MAX_MS => Check::warning(
             "peer",
             format!("{address}: reachable, but its clock differs from this host's by {difference_ms} ms"),
@@ -95,28 +96,28 @@ fn shown(resolved: &[SocketAddr]) -> String {
     texts.join(", ")
 }
 
-/// Resolves a name within a bound, which the system's resolver alone does not keep.
+/// Resolves a name with a timeout, which the system's resolver does not offer.
 fn resolve(address: &str) -> Result<Vec<SocketAddr>, String> {
     let (done, wait) = channel();
     let name = address.to_owned();
     thread::spawn(move || {
         let resolved = name.to_socket_addrs().map(Iterator::collect::<Vec<_>>);
-        // Whoever asked may have given up.
+        // The caller may have timed out.
         let _late = done.send(resolved);
     });
-    match wait.recv_timeout(STEP_MAX) {
+    match wait.recv_timeout(STEP_TIMEOUT) {
         Ok(Ok(resolved)) if resolved.is_empty() => Err("no address found".to_owned()),
         Ok(Ok(resolved)) => Ok(resolved),
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("no response within {} s", STEP_MAX.as_secs())),
+        Err(_) => Err(format!("no response within {} s", STEP_TIMEOUT.as_secs())),
     }
 }
 
-/// Tries each address; the last error if none takes the connection.
+/// Tries each address. Returns the last error if none accepts the connection.
 fn connect(resolved: &[SocketAddr]) -> std::io::Result<()> {
     let mut last = None;
     for address in resolved {
-        match TcpStream::connect_timeout(address, STEP_MAX) {
+        match TcpStream::connect_timeout(address, STEP_TIMEOUT) {
             Ok(_) => return Ok(()),
             Err(error) => last = Some(error),
         }
@@ -124,15 +125,15 @@ fn connect(resolved: &[SocketAddr]) -> std::io::Result<()> {
     Err(last.unwrap_or_else(|| std::io::ErrorKind::NotFound.into()))
 }
 
-/// Says hello and asks for the time. How far its clock is ahead of ours, in milliseconds: the middle of the question
-/// counts as the moment of the answer.
-fn ask(address: &str, known: &Profile) -> Result<i64, Error> {
-    let one = Profile { nodes: vec![address.to_owned()], timeout: Some(STEP_MAX), ..known.clone() };
+/// Connects to a peer, and returns how far its clock is ahead of ours, in milliseconds. Assumes that the peer read its
+/// clock halfway through the round trip.
+fn clock_offset_ms(address: &str, known: &Profile) -> Result<i64, Error> {
+    let one = Profile { nodes: vec![address.to_owned()], timeout: Some(STEP_TIMEOUT), ..known.clone() };
     let client = Client::connect(one.options()?)?;
-    let (asked, since) = (now_ms(), Instant::now());
+    let (sent_ms, since) = (now_ms(), Instant::now());
     let theirs = i64::try_from(client.cluster_status()?.log_time_ms).unwrap_or(i64::MAX);
     let half = i64::try_from(since.elapsed().as_millis() / 2).unwrap_or(0);
-    Ok(theirs.saturating_sub(asked + half))
+    Ok(theirs.saturating_sub(sent_ms + half))
 }
 
 fn now_ms() -> i64 {
@@ -147,16 +148,16 @@ mod tests {
     use std::net::TcpListener;
 
     #[test]
-    fn each_step_of_the_way_has_its_own_words() {
-        // Nobody listens at the near end of a connection, and nobody else can meanwhile.
+    fn each_failed_step_has_its_own_message() {
+        // The client port of an open connection has no listener, and no other process can bind it.
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let held = [(); 2].map(|()| TcpStream::connect(listener.local_addr().unwrap()).unwrap());
-        let [nobody, gone] = held.each_ref().map(|stream| stream.local_addr().unwrap().to_string());
+        let streams = [(); 2].map(|()| TcpStream::connect(listener.local_addr().unwrap()).unwrap());
+        let [closed, gone] = streams.each_ref().map(|stream| stream.local_addr().unwrap().to_string());
         let known = Profile { insecure: true, ..Profile::default() };
         let unresolved = peer("127.0.0.1 without a port", &known);
         assert_eq!(unresolved.verdict, Verdict::Bad);
         assert!(unresolved.found.contains("resolved"), "{unresolved:?}");
-        let unreached = peer(&nobody, &known);
+        let unreached = peer(&closed, &known);
         assert!(
             unreached.verdict == Verdict::Bad && unreached.found.contains("no connection"),
             "{unreached:?}"
@@ -165,9 +166,13 @@ mod tests {
             let known = Profile { nodes: nodes.iter().copied().cloned().collect(), ..known.clone() };
             checks(&known, own).iter().map(|check| check.verdict).collect::<Vec<_>>()
         };
-        assert_eq!(verdicts(&[&nobody], None), [Verdict::Bad]);
-        let own = Some(nobody.as_str());
-        assert_eq!(verdicts(&[&nobody], own), [Verdict::Warning], "it is about to be started");
-        assert_eq!(verdicts(&[&nobody, &gone], own), [Verdict::Warning, Verdict::Bad], "it can join nobody");
+        assert_eq!(verdicts(&[&closed], None), [Verdict::Bad]);
+        let own = Some(closed.as_str());
+        assert_eq!(verdicts(&[&closed], own), [Verdict::Warning], "it is about to be started");
+        assert_eq!(
+            verdicts(&[&closed, &gone], own),
+            [Verdict::Warning, Verdict::Bad],
+            "no member to join is reachable"
+        );
     }
 }

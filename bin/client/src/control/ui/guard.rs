@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn closed_socket_does_not_count_as_roots() {
+    fn closed_socket_is_not_attributed_to_root() {
         assert_eq!(owner_of(0x1001), None);
     }
 }

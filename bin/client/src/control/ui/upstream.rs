@@ -27,7 +27,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::failure::Failure;
 
-/// While a request is in progress, a silent node is pinged after the first time, and abandoned after the second.
+/// During a request, a silent node is pinged after `PING_INTERVAL`, and abandoned `PING_TIMEOUT` later.
 const PING_INTERVAL: Duration = Duration::from_millis(500);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -12,7 +12,8 @@ use super::Outcome;
 use super::job::Job;
 use crate::failure::Failure;
 
-/// The command gets SIGTERM when the lock is valid for only this fraction of the TTL, and SIGKILL at the second.
+/// The command gets SIGTERM when the lock's remaining time falls to TTL / `TERMINATE_DIVISOR`, and SIGKILL at TTL /
+/// `KILL_DIVISOR`.
 const TERMINATE_DIVISOR: u32 = 10;
 const KILL_DIVISOR: u32 = 50;
 

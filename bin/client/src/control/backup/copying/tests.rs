@@ -1,4 +1,4 @@
-//! A shard that changes between moments, some of which end early: what the parts say together is the last moment.
+//! Tests that the merged parts equal the last snapshot, although keys change and earlier snapshots expire early.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -10,27 +10,27 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Keys of one page.
+/// The number of keys per page.
 const PAGE: usize = 3;
 
 const SLICES: u32 = 3;
 
 type Keys = BTreeMap<Bytes, (u64, Bytes)>;
 
-/// A snapshot.
-struct Fixed {
+/// A fake snapshot with fixed contents.
+struct FakeSnapshot {
     keys: Keys,
     versions: Versions,
-    /// So many pages, and then it has ended.
+    /// The snapshot expires after this many pages.
     pages_left: Cell<usize>,
     /// False for a node of an older release.
     reports_checksums: bool,
     values_sent: Cell<usize>,
-    /// Of every key.
+    /// The deadline of every key.
     deadline: Option<v1::Deadline>,
 }
 
-impl Fixed {
+impl FakeSnapshot {
     /// One shard that owns all slices.
     fn new(keys: &Keys, applied_index: u64) -> Self {
         let (pages_left, values_sent) = (Cell::new(usize::MAX), Cell::new(0));
@@ -45,10 +45,10 @@ impl Fixed {
     }
 }
 
-impl Moment for Fixed {
+impl PageSource for FakeSnapshot {
     fn page(&self, range: HashRange, start: Bytes, values_since: u64) -> Result<SnapshotPage, Error> {
         let Some(left) = self.pages_left.get().checked_sub(1) else {
-            return Err(Error::new(ErrorCode::SnapshotEnded, "it has"));
+            return Err(Error::new(ErrorCode::SnapshotEnded, "expired"));
         };
         self.pages_left.set(left);
         let items = self.keys.range(start..).filter(|(key, _)| range.contains_key(key)).take(PAGE).map(
@@ -82,7 +82,7 @@ fn halves(low: u64, high: u64) -> Versions {
 /// Copies all streams on top of `copies`. Also returns the manifest's slices before and after each step.
 fn copy_all(
     folder: &Path,
-    moment: &Fixed,
+    snapshot: &FakeSnapshot,
     copies: &[ShardCopy],
 ) -> (Result<Copied, Failure>, Vec<Vec<ShardCopy>>) {
     let saved = Mutex::new(vec![copies.to_vec()]);
@@ -93,18 +93,18 @@ fn copy_all(
         saved.push(next);
         Ok(())
     };
-    let versions = &moment.versions;
+    let versions = &snapshot.versions;
     let copied =
         versions.streams().into_iter().try_fold(Copied { keys: 0, rolled_back: 0 }, |sum, slices| {
             let copies = slices.clone().map(|slice| copies[slice as usize - 1].clone()).collect();
-            let copied =
-                Copying { moment, versions, slices, folder, at: &|_| (), save: &save }.run(copies)?;
+            let copied = Copying { snapshot, versions, slices, folder, on_progress: &|_| (), save: &save }
+                .run(copies)?;
             Ok(Copied { keys: sum.keys + copied.keys, rolled_back: sum.rolled_back + copied.rolled_back })
         });
     (copied, saved.into_inner().unwrap())
 }
 
-fn what_is_there(folder: &Path, copies: &[ShardCopy]) -> Keys {
+fn restored_keys(folder: &Path, copies: &[ShardCopy]) -> Keys {
     let of_slice = |(slice, copy)| {
         let keys = keys_of(folder, copy);
         assert!(keys.keys().all(|key| slice_of(key, SLICES) == slice));
@@ -115,10 +115,10 @@ fn what_is_there(folder: &Path, copies: &[ShardCopy]) -> Keys {
 
 fn keys_of(folder: &Path, copy: &ShardCopy) -> Keys {
     let parts = copy.parts.iter().map(|part| (path_of(folder, part), part)).collect();
-    let mut merged = Merged::new(parts, true).expect("it can be read");
+    let mut merged = Merged::new(parts, true).expect("the parts are readable");
     let mut keys = Keys::new();
-    while let Some(record) = merged.next_before(None).expect("it can be read") {
-        keys.insert(record.key, (record.version, record.value.expect("it is there")));
+    while let Some(record) = merged.next_before(None).expect("the parts are readable") {
+        keys.insert(record.key, (record.version, record.value.expect("the merge omits removed keys")));
     }
     keys
 }
@@ -129,61 +129,64 @@ fn accounts(value: &'static str) -> Keys {
 }
 
 /// Backs up `first`, then `second` incrementally in a new command. Returns the second result and what it restores.
-fn incremental(name: &str, first: &Fixed, second: &Fixed) -> (Copied, Keys) {
+fn incremental(name: &str, first: &FakeSnapshot, second: &FakeSnapshot) -> (Copied, Keys) {
     let folder = std::env::temp_dir().join(format!("krita-backup-{name}-{}", std::process::id()));
     fs::create_dir_all(&folder).unwrap();
     let mut copies = vec![ShardCopy::default(); SLICES as usize];
-    let [_, copied] = [first, second].map(|moment| {
-        let (copied, saved) = copy_all(&folder, moment, &copies);
+    let [_, copied] = [first, second].map(|snapshot| {
+        let (copied, saved) = copy_all(&folder, snapshot, &copies);
         copies = serde_json::from_str(&serde_json::to_string(saved.last().unwrap()).unwrap()).unwrap();
         copied.unwrap()
     });
-    let restored = what_is_there(&folder, &copies);
+    let restored = restored_keys(&folder, &copies);
     fs::remove_dir_all(&folder).unwrap();
     (copied, restored)
 }
 
 #[test]
 fn unchanged_values_are_not_transferred_again() {
-    let [first, second] = [10, 12].map(|version| Fixed::new(&accounts("monday"), version));
+    let [first, second] = [10, 12].map(|version| FakeSnapshot::new(&accounts("monday"), version));
     let (copied, restored) = incremental("unchanged", &first, &second);
     assert_eq!((copied.rolled_back, second.values_sent.get(), restored), (0, 0, second.keys));
 }
 
 #[test]
 fn other_values_under_the_same_versions_are_copied() {
-    let (first, second) = (Fixed::new(&accounts("mistake"), 10), Fixed::new(&accounts("tuesday"), 10));
+    let (first, second) =
+        (FakeSnapshot::new(&accounts("mistake"), 10), FakeSnapshot::new(&accounts("tuesday"), 10));
     let (copied, restored) = incremental("same-versions", &first, &second);
     assert_eq!((copied.keys, copied.rolled_back > 0, restored), (10, true, second.keys));
 }
 
 #[test]
 fn a_shard_whose_version_fell_is_reported_as_rolled_back() {
-    let (first, second) = (Fixed::new(&accounts("monday"), 20), Fixed::new(&accounts("monday"), 15));
+    let (first, second) =
+        (FakeSnapshot::new(&accounts("monday"), 20), FakeSnapshot::new(&accounts("monday"), 15));
     let (copied, restored) = incremental("fell", &first, &second);
     assert_eq!((copied.rolled_back, restored), (3, second.keys));
 }
 
 #[test]
 fn without_checksums_from_the_node_values_are_compared() {
-    let first = Fixed::new(&accounts("mistake"), 10);
-    let second = Fixed { reports_checksums: false, ..Fixed::new(&accounts("tuesday"), 10) };
+    let first = FakeSnapshot::new(&accounts("mistake"), 10);
+    let second = FakeSnapshot { reports_checksums: false, ..FakeSnapshot::new(&accounts("tuesday"), 10) };
     assert_eq!(incremental("older-node", &first, &second).1, second.keys);
 }
 
 #[test]
 fn a_key_that_was_copied_without_its_deadline_is_copied_again() {
     let deadline = Some(v1::Deadline { at_ms: 99, ..Default::default() });
-    let first = Fixed::new(&accounts("monday"), 10);
-    let second = Fixed { deadline, ..Fixed::new(&accounts("monday"), 10) };
+    let first = FakeSnapshot::new(&accounts("monday"), 10);
+    let second = FakeSnapshot { deadline, ..FakeSnapshot::new(&accounts("monday"), 10) };
     let (copied, _) = incremental("deadline", &first, &second);
     assert_eq!((copied.rolled_back, second.values_sent.get()), (0, 10));
 }
 
 #[test]
 fn shard_is_read_once_for_all_of_its_slices() {
-    let second = Fixed { pages_left: Cell::new(10 / PAGE + 1), ..Fixed::new(&accounts("tuesday"), 20) };
-    assert_eq!(incremental("once", &Fixed::new(&Keys::new(), 0), &second).1, second.keys);
+    let second =
+        FakeSnapshot { pages_left: Cell::new(10 / PAGE + 1), ..FakeSnapshot::new(&accounts("tuesday"), 20) };
+    assert_eq!(incremental("once", &FakeSnapshot::new(&Keys::new(), 0), &second).1, second.keys);
 }
 
 #[test]
@@ -191,8 +194,8 @@ fn change_on_the_slower_shard_of_a_divided_slice_is_no_rollback() {
     let mut names = (0..).map(|number| Bytes::from(format!("key{number}")));
     let key = names.find(|key| slice_of(key, SLICES) == 2 && slice_of(key, 2) == 1).unwrap();
     let keys = |version: u64| Keys::from([(key.clone(), (version, version.to_string().into()))]);
-    let first = Fixed { versions: halves(10, 90), ..Fixed::new(&keys(10), 0) };
-    let second = Fixed { versions: halves(11, 90), ..Fixed::new(&keys(11), 0) };
+    let first = FakeSnapshot { versions: halves(10, 90), ..FakeSnapshot::new(&keys(10), 0) };
+    let second = FakeSnapshot { versions: halves(11, 90), ..FakeSnapshot::new(&keys(11), 0) };
     assert_eq!(incremental("divided", &first, &second), (Copied { keys: 1, rolled_back: 0 }, keys(11)));
     assert_eq!(incremental("divided-fell", &second, &first).0.rolled_back, 2);
 }
@@ -200,15 +203,15 @@ fn change_on_the_slower_shard_of_a_divided_slice_is_no_rollback() {
 #[test]
 fn leases_are_omitted() {
     let deadline = Some(v1::Deadline { at_ms: 99, lease: true, ..Default::default() });
-    let second = Fixed { deadline, ..Fixed::new(&accounts("holder"), 10) };
-    let (copied, restored) = incremental("leases", &Fixed::new(&accounts("monday"), 10), &second);
+    let second = FakeSnapshot { deadline, ..FakeSnapshot::new(&accounts("holder"), 10) };
+    let (copied, restored) = incremental("leases", &FakeSnapshot::new(&accounts("monday"), 10), &second);
     assert_eq!((copied, restored), (Copied { keys: 0, rolled_back: 0 }, Keys::new()));
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
     #[test]
-    fn whatever_changes_the_last_moment_is_what_is_there(
+    fn copy_equals_last_snapshot(
         rounds in prop::collection::vec(
             (prop::collection::btree_map(0u8..30, prop::option::of(0u8..9), 0..20), 0usize..12, 0usize..4), 1..5),
         seed: u64,
@@ -228,26 +231,27 @@ proptest! {
                 }
             }
             let pages_left = Cell::new(if round == last { usize::MAX } else { pages });
-            let mut moment = Fixed { pages_left, reports_checksums, ..Fixed::new(&keys, applied_index) };
+            let mut snapshot =
+                FakeSnapshot { pages_left, reports_checksums, ..FakeSnapshot::new(&keys, applied_index) };
             // The shard splits and merges between the rounds.
             if (seed >> round) % 2 == 1 {
-                moment.versions = halves(applied_index, applied_index);
+                snapshot.versions = halves(applied_index, applied_index);
             }
-            let (copied, mut saved) = copy_all(&folder, &moment, &copies);
+            let (copied, mut saved) = copy_all(&folder, &snapshot, &copies);
             if copied.is_err() {
-                // The manifest may lack the last steps, whose parts are there all the same.
+                // The manifest may lack the last steps, although their parts exist.
                 saved.truncate(saved.len().saturating_sub(lost).max(1));
             }
-            copies = saved.pop().expect("there is the first");
+            copies = saved.pop().expect("the initial state is never truncated");
             match copied {
                 Ok(copied) => {
                     prop_assert_eq!(copied, Copied { keys: keys.len() as u64, rolled_back: 0 });
-                    prop_assert_eq!(&what_is_there(&folder, &copies), &keys);
+                    prop_assert_eq!(&restored_keys(&folder, &copies), &keys);
                 }
                 Err(Failure::Krita(Error::SnapshotEnded(_))) => {}
                 Err(other) => prop_assert!(false, "{:?}", other),
             }
         }
-        fs::remove_dir_all(&folder).expect("it can be removed");
+        fs::remove_dir_all(&folder).expect("the directory is removable");
     }
 }

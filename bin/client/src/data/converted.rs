@@ -1,33 +1,33 @@
-//! Lines that are made of something else (rows of a table, elements of a list), so that whoever reads them counts the
-//! lines of the file.
+//! Turns converted table rows and array elements into a stream of lines. Blank lines are inserted so that the line
+//! numbers in error messages match the original file.
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
-/// What was made of one thing.
-pub(super) struct Made {
-    /// The line of the file on which the thing begins, from 1.
+/// One converted row or element.
+pub(super) struct ConvertedLine {
+    /// The line of the original file on which it begins, from 1.
     pub(super) line: u64,
-    /// Without a line feed; an error is met on that line.
+    /// The line without a line feed, or the error to report at that line.
     pub(super) text: io::Result<String>,
 }
 
-/// All of it as a text. Empty lines stand for what nothing was made of.
-pub(super) fn as_text<'r>(items: impl Iterator<Item = Made> + 'r) -> Box<dyn BufRead + 'r> {
-    Box::new(BufReader::new(MadeText { items, lines: 0, gap: 0, text: Cursor::default(), error: None }))
+/// Concatenates the lines, with a blank line for each original line on which no item begins.
+pub(super) fn as_text<'r>(items: impl Iterator<Item = ConvertedLine> + 'r) -> Box<dyn BufRead + 'r> {
+    Box::new(BufReader::new(ConvertedText { items, lines: 0, gap: 0, text: Cursor::default(), error: None }))
 }
 
-struct MadeText<I> {
+struct ConvertedText<I> {
     items: I,
-    /// Lines that were given, those of `gap` and `text` included.
+    /// The number of lines emitted, including the pending `gap` and `text`.
     lines: u64,
     /// Empty lines that come before `text`.
     gap: u64,
     text: Cursor<Vec<u8>>,
-    /// It comes after them.
+    /// An error to return after the blank lines.
     error: Option<io::Error>,
 }
 
-impl<I: Iterator<Item = Made>> Read for MadeText<I> {
+impl<I: Iterator<Item = ConvertedLine>> Read for ConvertedText<I> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         loop {
             if self.gap > 0 && !out.is_empty() {
@@ -62,9 +62,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_have_the_numbers_of_the_file() {
-        let made = |line, text: &str| Made { line, text: Ok(text.to_owned()) };
-        let error = Made { line: 7, text: Err(io::Error::other("wrong")) };
+    fn line_numbers_match_the_original_file() {
+        let made = |line, text: &str| ConvertedLine { line, text: Ok(text.to_owned()) };
+        let error = ConvertedLine { line: 7, text: Err(io::Error::other("wrong")) };
         let mut text = as_text([made(2, "a"), made(5, "b"), made(5, "c"), error].into_iter());
         let mut read = Vec::new();
         assert_eq!(text.read_to_end(&mut read).unwrap_err().to_string(), "wrong");

@@ -1,7 +1,7 @@
-//! What an import meets in a file: the lines of an export in their order, or pairs from elsewhere, among which a key
-//! may come again.
+//! Validates the sequence of lines in an import. An export must have a header, its pairs and an end marker, in that
+//! order. Other input has only pairs, whose duplicate keys are counted or rejected.
 
-#![allow(clippy::disallowed_types, reason = "many keys are looked up, and nobody looks at their order")]
+#![allow(clippy::disallowed_types, reason = "the hash tables are never iterated")]
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
@@ -11,39 +11,44 @@ use ring::digest::{SHA256, digest};
 use super::lines::Line;
 use crate::output::shown;
 
-/// So many keys are remembered only to say how many came again: they take some 100 MB.
-const NOTED_MAX: usize = 3_000_000;
+/// The most keys that are tracked only to count duplicates. They take about 100 MB.
+const TRACKED_KEYS_MAX: usize = 3_000_000;
 
-/// What a file has had so far. One without a first line of its own is a list of pairs from elsewhere.
+/// Checks each line of an import against the earlier ones. A file without a header is a plain list of pairs.
 #[derive(Default)]
-pub(crate) struct Order {
-    /// Lines with a key and its value.
+pub(crate) struct SequenceCheck {
+    /// The number of lines with a key and a value.
     pub(super) pairs: u64,
     has_header: bool,
     has_end: bool,
-    /// `None` where no key can come again, all of them were looked at before, or there are too many.
+    /// The keys so far. `None` for an export, for a file that is already validated, or if there are too many.
     seen: Option<Seen>,
-    /// With more keys than this nothing is remembered, unless one that comes again is an error.
-    noted_max: usize,
-    /// A key that comes again is an error.
-    refuses_again: bool,
+    /// Beyond this many keys, tracking stops unless duplicates are rejected.
+    tracked_max: usize,
+    /// Whether a duplicate key is an error.
+    rejects_duplicates: bool,
 }
 
-impl Order {
-    /// Of a file that nobody has looked at.
-    pub(super) fn of_unknown(refuses_again: bool) -> Self {
-        Self { seen: Some(Seen::default()), noted_max: NOTED_MAX, refuses_again, ..Self::default() }
+impl SequenceCheck {
+    /// For input that has not been validated.
+    pub(super) fn of_unknown(rejects_duplicates: bool) -> Self {
+        Self {
+            seen: Some(Seen::default()),
+            tracked_max: TRACKED_KEYS_MAX,
+            rejects_duplicates,
+            ..Self::default()
+        }
     }
 
-    /// Of a file that was in order, behind so many pairs of it.
+    /// For a validated file, continuing after its first `pairs` pairs.
     pub(super) fn of_checked(pairs: u64) -> Self {
         Self { pairs, has_header: pairs > 0, ..Self::default() }
     }
 
-    /// Takes the next line; `number` is where it stands.
+    /// Checks the next line. `number` is its line number.
     ///
     /// # Errors
-    /// It cannot stand there.
+    /// The line is out of place, a rejected duplicate, or an end marker with a wrong count.
     pub(super) fn take(&mut self, line: &Line, number: u64) -> Result<(), String> {
         if self.has_end {
             return Err("unexpected data after the export's end marker".to_owned());
@@ -52,15 +57,15 @@ impl Order {
             Line::Pair(key, ..) => {
                 self.pairs += 1;
                 let before = self.seen.as_mut().and_then(|seen| seen.add(key, number));
-                if let Some(before) = before.filter(|_| self.refuses_again) {
+                if let Some(before) = before.filter(|_| self.rejects_duplicates) {
                     return Err(format!(
                         "duplicate key \"{}\" (first on line {before}): select a unique column with --key-column, or \
                          keep the last row of each key with --last-wins",
                         shown(key)
                     ));
                 }
-                let are_too_many = self.seen.as_ref().is_some_and(|seen| seen.lines.len() > self.noted_max);
-                if are_too_many && !self.refuses_again {
+                let are_too_many = self.seen.as_ref().is_some_and(|seen| seen.lines.len() > self.tracked_max);
+                if are_too_many && !self.rejects_duplicates {
                     self.seen = None;
                 }
             }
@@ -83,10 +88,10 @@ impl Order {
         Ok(())
     }
 
-    /// Looks whether the file may end here.
+    /// Checks that the file may end here.
     ///
     /// # Errors
-    /// It may not.
+    /// An export lacks its end marker.
     pub(super) fn end(&self) -> Result<(), String> {
         if self.has_header && !self.has_end {
             return Err("the file is truncated: the export's end marker is missing".to_owned());
@@ -94,30 +99,30 @@ impl Order {
         Ok(())
     }
 
-    /// How many different keys there are; of too many to remember, how many lines have one.
+    /// The number of distinct keys, or the number of pairs if keys are not tracked.
     pub(super) fn keys(&self) -> u64 {
         self.seen.as_ref().map_or(self.pairs, |seen| seen.lines.len() as u64)
     }
 
-    /// How many of them came more than once.
-    pub(super) fn keys_again(&self) -> u64 {
-        self.seen.as_ref().map_or(0, |seen| seen.again.len() as u64)
+    /// The number of keys that appeared more than once.
+    pub(super) fn duplicate_keys(&self) -> u64 {
+        self.seen.as_ref().map_or(0, |seen| seen.duplicates.len() as u64)
     }
 }
 
-/// So much of a key's SHA-256 stands for it: two keys that share it are not to be expected, whoever chose them.
+/// A prefix of a key's SHA-256. It is long enough to make collisions negligible, even for adversarial keys.
 type Hash = [u8; 16];
 
-/// The keys that came: about 50 bytes of memory for each, however long it is.
+/// The keys seen so far. Each takes about 50 bytes, regardless of its length.
 #[derive(Default)]
 struct Seen {
-    /// Where each came first; beyond four thousand million lines the last that can be said.
+    /// The first line of each key, saturating at `u32::MAX`.
     lines: HashMap<Hash, u32>,
-    again: HashSet<Hash>,
+    duplicates: HashSet<Hash>,
 }
 
 impl Seen {
-    /// Remembers a key. Returns the line on which it came first, if it is there again.
+    /// Records a key. For a duplicate, returns the line on which it first appeared.
     fn add(&mut self, key: &[u8], line: u64) -> Option<u32> {
         let mut hash = Hash::default();
         hash.copy_from_slice(&digest(&SHA256, key).as_ref()[..size_of::<Hash>()]);
@@ -127,7 +132,7 @@ impl Seen {
                 None
             }
             Entry::Occupied(entry) => {
-                self.again.insert(hash);
+                self.duplicates.insert(hash);
                 Some(*entry.get())
             }
         }
@@ -139,12 +144,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_remembered_without_bound_only_where_that_is_needed() {
-        let take = |refuses_again, keys: &[&'static str]| {
-            let mut order = Order { noted_max: 2, ..Order::of_unknown(refuses_again) };
+    fn key_tracking_is_bounded_unless_duplicates_are_rejected() {
+        let take = |rejects_duplicates, keys: &[&'static str]| {
+            let mut order = SequenceCheck { tracked_max: 2, ..SequenceCheck::of_unknown(rejects_duplicates) };
             let lines = keys.iter().map(|key| Line::Pair((*key).into(), "v".into(), 0));
             lines.zip(1..).try_for_each(|(line, number)| order.take(&line, number))?;
-            Ok::<_, String>((order.keys(), order.keys_again()))
+            Ok::<_, String>((order.keys(), order.duplicate_keys()))
         };
         assert_eq!(take(false, &["a", "b", "a"]), Ok((2, 1)));
         assert_eq!(take(false, &["a", "b", "a", "c", "a"]), Ok((5, 0)), "lines are counted");

@@ -14,38 +14,39 @@ use crate::note;
 use crate::output::{Output, Printer};
 use crate::progress::Progress;
 
-/// The backups in a folder, the earliest first.
+/// The backups in a directory, oldest first.
 pub(super) struct Backups {
     pub(super) complete: Vec<PathBuf>,
     pub(super) unfinished: Vec<PathBuf>,
-    /// Why a folder could not be looked into whose name is no backup's, as `lost+found`.
-    closed: Option<Failure>,
+    /// The error for an unreadable subdirectory that is not named like a backup, such as `lost+found`.
+    inaccessible: Option<Failure>,
 }
 
 pub(super) fn backups_in(folder: &Path) -> Result<Backups, Failure> {
     let mut paths = Vec::new();
-    let mut closed = None;
+    let mut inaccessible = None;
     for entry in fs::read_dir(folder).map_err(|error| unreadable(folder, &error))? {
         let path = entry.map_err(|error| unreadable(folder, &error))?.path();
         match is_backup(&path) {
             Ok(true) => paths.push(path),
-            // Nothing may have arrived of one but its name. What is unfinished may be about to begin.
-            Ok(false) if is_named_by_moment(&path) && !is_unfinished(&path) => paths.push(path),
+            // A failed copy may leave only the directory, which must be reported. An empty `.part` directory may be a
+            // backup that is just starting.
+            Ok(false) if has_backup_name(&path) && !is_unfinished(&path) => paths.push(path),
             Ok(false) => {}
-            Err(_) if is_named_by_moment(&path) => paths.push(path),
-            Err(error) => closed = Some(unreadable(&path, &error)),
+            Err(_) if has_backup_name(&path) => paths.push(path),
+            Err(error) => inaccessible = Some(unreadable(&path, &error)),
         }
     }
     paths.sort();
     let (unfinished, complete) = paths.into_iter().partition(|path| is_unfinished(path));
-    Ok(Backups { complete, unfinished, closed })
+    Ok(Backups { complete, unfinished, inaccessible })
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> Failure {
     Failure::Refused(format!("cannot read {}: {error}", path.display()))
 }
 
-/// Whether this is a backup, or what came of one when it was copied: any of its files may be missing.
+/// Whether the directory has any file of a backup. An incomplete copy may lack the others.
 fn is_backup(path: &Path) -> io::Result<bool> {
     if path.join(MANIFEST).is_file() {
         return Ok(true);
@@ -66,15 +67,15 @@ fn is_backup(path: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Whether `backup create` gives such names.
-pub(super) fn is_named_by_moment(path: &Path) -> bool {
+/// Whether the name has the form that `backup create` generates.
+pub(super) fn has_backup_name(path: &Path) -> bool {
     let name = name_of(path);
-    let Some((moment, more)) = name.split_at_checked("2026-12-22T02-00-00Z".len()) else { return false };
-    // Two may be of one second.
+    let Some((timestamp, more)) = name.split_at_checked("2026-12-22T02-00-00Z".len()) else { return false };
+    // Backups taken in the same second get a numeric suffix.
     let more = more.strip_suffix(UNFINISHED).unwrap_or(more);
     let is_number = more.strip_prefix('-').is_some_and(|number| number.parse::<u32>().is_ok());
     (more.is_empty() || is_number)
-        && moment.split_once('T').is_some_and(|(day, time)| {
+        && timestamp.split_once('T').is_some_and(|(day, time)| {
             humantime::parse_rfc3339(&format!("{day}T{}", time.replace('-', ":"))).is_ok()
         })
 }
@@ -84,9 +85,9 @@ fn name_of(path: &Path) -> String {
 }
 
 pub(super) fn list(folder: &Path, print: &mut Printer<'_>) -> Result<(), Failure> {
-    let Backups { complete, unfinished, closed } = backups_in(folder)?;
+    let Backups { complete, unfinished, inaccessible } = backups_in(folder)?;
     let is_empty = complete.is_empty() && unfinished.is_empty();
-    if let Some(failure) = closed.filter(|_| is_empty) {
+    if let Some(failure) = inaccessible.filter(|_| is_empty) {
         return Err(failure);
     }
     for path in complete.into_iter().chain(unfinished) {
@@ -128,74 +129,74 @@ pub(super) fn list(folder: &Path, print: &mut Printer<'_>) -> Result<(), Failure
 }
 
 pub(super) fn verify(path: &Path, print: &mut Printer<'_>) -> Result<(), Failure> {
-    let mut checked = Checked::default();
-    let (mut is_damaged, mut printed) = (false, Ok(()));
-    for backup in backups_at(&place_of(path)?)? {
-        let (name, damage) = (name_of(&backup), checked.damage_of(&backup));
-        is_damaged |= !damage.is_empty();
-        // Whoever reads only the first lines is told by the exit code.
+    let mut checked = Verifier::default();
+    let (mut is_corrupt, mut printed) = (false, Ok(()));
+    for backup in backups_at(&resolve_backup_path(path)?)? {
+        let (name, problems) = (name_of(&backup), checked.problems_of(&backup));
+        is_corrupt |= !problems.is_empty();
+        // Keep verifying after stdout is closed, as by `head`, so that the exit code covers all backups.
         printed = printed.and_then(|()| {
             print.item(
-                |out| match damage.is_empty() {
+                |out| match problems.is_empty() {
                     true => writeln!(out, "{name}  good"),
-                    false => damage.iter().try_for_each(|damage| writeln!(out, "{name}  {damage}")),
+                    false => problems.iter().try_for_each(|problem| writeln!(out, "{name}  {problem}")),
                 },
-                || json!({ "backup": name, "good": damage.is_empty(), "damage": damage }),
+                || json!({ "backup": name, "good": problems.is_empty(), "damage": problems }),
             )
         });
     }
     let printed = printed.and_then(|()| print.end_list());
-    if is_damaged {
+    if is_corrupt {
         note::say("note: `kritactl backup create --full` makes a backup that does not depend on these");
         return Err(Failure::Damaged);
     }
     Ok(printed?)
 }
 
-/// Where a backup is that may be named by "." or a symbolic link. What it needs lies beside it; or beside the link, if
-/// it was moved and the link left in its place.
-pub(super) fn place_of(path: &Path) -> Result<PathBuf, Failure> {
-    let place = match fs::canonicalize(path) {
+/// Resolves a backup's path, which may be "." or a symbolic link. The backups that it depends on are next to the real
+/// directory, or next to the link if the backup was moved and replaced by a link.
+pub(super) fn resolve_backup_path(path: &Path) -> Result<PathBuf, Failure> {
+    let resolved = match fs::canonicalize(path) {
         Err(error) if error.kind() == ErrorKind::NotFound && path.is_symlink() => path.to_owned(),
         found => found.map_err(|error| unreadable(path, &error))?,
     };
     let link = std::path::absolute(path)?;
-    let is_whole = |at: &Path| Manifest::read(at).is_ok_and(|manifest| has_all(at, manifest.parts()));
-    Ok(if !is_whole(&place) && is_whole(&link) { link } else { place })
+    let is_intact = |at: &Path| Manifest::read(at).is_ok_and(|manifest| has_all(at, manifest.parts()));
+    Ok(if !is_intact(&resolved) && is_intact(&link) { link } else { resolved })
 }
 
-/// The backup that is named, or all complete ones in the folder that is.
+/// The backup at `path`, or all complete backups in that directory.
 fn backups_at(path: &Path) -> Result<Vec<PathBuf>, Failure> {
     if path.join(MANIFEST).is_file() {
         return Ok(vec![path.to_owned()]);
     }
-    let Backups { complete, unfinished, closed } = match backups_in(path) {
-        Err(_) if is_named_by_moment(path) => return Ok(vec![path.to_owned()]),
+    let Backups { complete, unfinished, inaccessible } = match backups_in(path) {
+        Err(_) if has_backup_name(path) => return Ok(vec![path.to_owned()]),
         found => found?,
     };
     for path in unfinished {
-        for state in Checked::default().damage_of(&path) {
+        for state in Verifier::default().problems_of(&path) {
             note::say(format_args!("note: {}  {state}", name_of(&path)));
         }
     }
     if !complete.is_empty() {
         return Ok(complete);
     }
-    // Its manifest may be missing, or all of it.
-    if is_backup(path).unwrap_or(false) || is_named_by_moment(path) {
+    // `path` may itself be a backup that has lost its manifest, or all its files.
+    if is_backup(path).unwrap_or(false) || has_backup_name(path) {
         return Ok(vec![path.to_owned()]);
     }
     let none = || Failure::Refused(format!("no backup found in {}", path.display()));
-    Err(closed.unwrap_or_else(none))
+    Err(inaccessible.unwrap_or_else(none))
 }
 
-/// Files that were read, each once: backups share them.
+/// Caches each file's verification result, because incremental backups share files.
 #[derive(Default)]
-pub(super) struct Checked(BTreeMap<PathBuf, Option<String>>);
+pub(super) struct Verifier(BTreeMap<PathBuf, Option<String>>);
 
-impl Checked {
-    /// What is wrong with a backup and what it needs; nothing if it can be restored.
-    pub(super) fn damage_of(&mut self, backup: &Path) -> Vec<String> {
+impl Verifier {
+    /// The problems of a backup and of the files that it depends on. Empty if it can be restored.
+    pub(super) fn problems_of(&mut self, backup: &Path) -> Vec<String> {
         let manifest = match Manifest::read(backup) {
             Ok(_) if is_unfinished(backup) => {
                 return vec!["unfinished: the next backup resumes it".to_owned()];
@@ -205,23 +206,23 @@ impl Checked {
         };
         let progress = Progress::of_bytes("verifying", manifest.parts().map(|part| part.bytes).sum());
         let mut read = 0;
-        let mut damage = Vec::new();
+        let mut problems = Vec::new();
         for part in manifest.parts() {
             let path = path_of(backup, part);
             let found = self.0.entry(path.clone()).or_insert_with(|| {
-                let told = |more| {
+                let on_progress = |more| {
                     read += more;
                     progress.at(read);
                 };
-                match digest_of(&path, told) {
+                match digest_of(&path, on_progress) {
                     Ok((bytes, sha256)) if bytes == part.bytes && sha256 == part.sha256 => None,
                     Ok(_) => Some(format!("{} is damaged", path.display())),
                     Err(error) => Some(format!("{}: {error}", path.display())),
                 }
             });
-            damage.extend(found.clone());
+            problems.extend(found.clone());
         }
-        damage
+        problems
     }
 }
 
@@ -233,7 +234,7 @@ mod tests {
     use crate::output::Style;
 
     #[test]
-    fn a_backup_of_which_its_name_alone_is_left_is_told_of() {
+    fn empty_backup_directory_and_broken_link_are_reported() {
         let folder = std::env::temp_dir().join(format!("krita-backup-look-{}", std::process::id()));
         let (empty, nowhere) = ("2026-12-22T02-00-00Z", "2026-12-23T02-00-00Z-2");
         for name in [empty, "2026-12-24T02-00-00Z.part", "2026-12-22T02-00-00Z-notes", "other"] {
@@ -241,21 +242,21 @@ mod tests {
         }
         fs::write(folder.join("2026-12-22T02-00-00Z.tar.gz"), "packed").unwrap();
         symlink("gone", folder.join(nowhere)).unwrap();
-        let told = |done: &dyn Fn(&mut Printer<'_>) -> Result<(), Failure>| {
+        let output_of = |done: &dyn Fn(&mut Printer<'_>) -> Result<(), Failure>| {
             let mut out = Vec::new();
             let ended = done(&mut Printer::new(&mut out, Output::Text, Style::PLAIN));
             (ended.map_err(|failure| failure.exit_code()), String::from_utf8(out).unwrap())
         };
-        let is_told =
+        let is_listed =
             |text: &str, name: &str| text.lines().any(|line| line.starts_with(&format!("{name}  ")));
-        let (ended, text) = told(&|print| list(&folder, print));
+        let (ended, text) = output_of(&|print| list(&folder, print));
         assert!(ended.is_ok() && text.lines().count() == 2, "{text}");
-        assert!(is_told(&text, empty) && is_told(&text, nowhere), "{text}");
-        let (ended, text) = told(&|print| verify(&folder, print));
-        assert!(ended == Err(11) && is_told(&text, empty) && is_told(&text, nowhere), "{text}");
+        assert!(is_listed(&text, empty) && is_listed(&text, nowhere), "{text}");
+        let (ended, text) = output_of(&|print| verify(&folder, print));
+        assert!(ended == Err(11) && is_listed(&text, empty) && is_listed(&text, nowhere), "{text}");
         for name in [empty, nowhere] {
-            let (ended, text) = told(&|print| verify(&folder.join(name), print));
-            assert!(ended == Err(11) && is_told(&text, name), "{text}");
+            let (ended, text) = output_of(&|print| verify(&folder.join(name), print));
+            assert!(ended == Err(11) && is_listed(&text, name), "{text}");
         }
         fs::remove_dir_all(folder).unwrap();
     }

@@ -1,20 +1,20 @@
-//! Writing many keys: piece by piece, each tried again while nodes come and go.
+//! Writes many keys in chunks, and retries each chunk through node failures.
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use krita_proto::feature::Feature;
-use kritaclient::blocking::Client;
 use kritaclient::{Error, Expiry, Operation, OperationOutcome};
+use kritaclient::blocking::Client;
 
 use crate::connection::OnTimeout;
-use crate::data::write::Settled;
+use crate::data::write::OutcomeResolver;
 
-/// A piece has at most so many keys, and not much more than so many bytes.
-pub(crate) const PIECE_KEYS: usize = 4_096;
-pub(crate) const PIECE_BYTES: usize = 8 * 1024 * 1024;
+/// A chunk has at most `CHUNK_KEYS` keys, and exceeds `CHUNK_BYTES` by at most one pair.
+pub(crate) const CHUNK_KEYS: usize = 4_096;
+pub(crate) const CHUNK_BYTES: usize = 8 * 1024 * 1024;
 
-/// How often a piece is tried; each time has the whole time-out.
+/// How often a chunk is tried. Each attempt gets the full timeout.
 const ATTEMPTS: usize = 5;
 
 /// The expiry for a deadline in milliseconds since 1970, as files store it; 0 = none.
@@ -25,7 +25,7 @@ pub(crate) fn expiry_at(deadline_ms: u64) -> Expiry {
     }
 }
 
-/// Puts every pair, or gives the error that is left.
+/// Writes every pair, or returns the error that remains after all retries.
 pub(crate) fn put(
     client: &Client,
     pairs: Vec<(Bytes, Bytes, Expiry)>,
@@ -38,8 +38,8 @@ pub(crate) fn put(
         .map_or(Ok(()), Err)
 }
 
-/// Removes every key that is there, and counts them. A key whose removal had to be settled counts as one that was.
-pub(crate) fn delete(client: &Client, keys: Vec<Bytes>, on_timeout: OnTimeout) -> Done {
+/// Deletes the keys, and counts those that existed. A delete whose outcome had to be resolved counts as one of those.
+pub(crate) fn delete(client: &Client, keys: Vec<Bytes>, on_timeout: OnTimeout) -> ChunkResult {
     let existed = |outcome| matches!(outcome, OperationOutcome::Deleted { existed: true });
     let send = |keys: Vec<Bytes>| {
         let results = client.batch(keys.into_iter().map(Operation::delete).collect());
@@ -49,42 +49,42 @@ pub(crate) fn delete(client: &Client, keys: Vec<Bytes>, on_timeout: OnTimeout) -
 }
 
 fn settle(client: &Client, errors: Vec<Error>) -> Vec<Result<u64, Error>> {
-    let mut settled = Settled::new(client);
+    let mut settled = OutcomeResolver::new(client);
     errors.into_iter().map(|error| settled.outcome(error)).collect()
 }
 
-/// Whether the nodes settle writes; not while the cluster is upgraded from an early release. If nobody can say so now,
-/// the writes themselves are asked for.
+/// Whether the nodes can settle writes; they cannot during an upgrade from an early release. Assumes that they can if
+/// the feature version is unreadable.
 fn settles(client: &Client) -> bool {
     client.read_cluster(true).map_or(true, |state| state.feature >= Feature::Transactions.version())
 }
 
-/// What became of a piece.
+/// The result of writing a chunk.
 #[derive(PartialEq, Eq, Debug)]
-pub(crate) struct Done {
-    /// Parts that were written and count.
+pub(crate) struct ChunkResult {
+    /// The number of keys that were written, or that existed and were deleted.
     pub(crate) keys: u64,
-    /// Why the others were not, if there are any.
+    /// The error, if any write failed.
     pub(crate) left: Option<Error>,
 }
 
-/// Writes each part of a piece once. `send` says of each whether it counts; `settle` takes the errors of those that
-/// failed, and gives the version of what was applied, or the error that is left.
+/// Applies each write in `parts` once. `send` returns for each write whether it counts towards `keys`. `settle` takes
+/// the errors of failed writes, and returns for each its version if it was applied, or else an error.
 ///
-/// A write whose outcome is unknown may be applied later, over something newer. So its part is never sent again, under
-/// another id, before it is certain that the first was not applied: who cannot be asked now is asked at the next
-/// attempt.
+/// A write with an unknown outcome may still be applied later, and overwrite something newer. So it is not resent under
+/// a new request ID until the first attempt is known to have failed. If that cannot be determined now, the next attempt
+/// tries again.
 ///
-/// Where no node `settles` writes, nobody can ever be asked, and the part is sent again all the same. To write the
-/// same twice is to write it once, unless somebody else wrote the key in between: theirs is lost then. To give up would
-/// spare them nothing, for whoever runs the command again sends the same.
+/// If `settles` is false, the outcome can never be determined, and the write is resent anyway. A duplicate is harmless
+/// unless another client wrote the key in between, whose write is then lost. Failing would not prevent that, because
+/// the user would rerun the command and send the same write.
 fn write<P: Clone>(
     mut parts: Vec<P>,
     on_timeout: OnTimeout,
     send: impl Fn(Vec<P>) -> Vec<Result<bool, Error>>,
     settle: impl Fn(Vec<Error>) -> Vec<Result<u64, Error>>,
     settles: impl Fn() -> bool,
-) -> Done {
+) -> ChunkResult {
     let (mut keys, mut attempt) = (0, 0);
     let mut unknown: Vec<(P, Error)> = Vec::new();
     loop {
@@ -100,7 +100,7 @@ fn write<P: Clone>(
         let is_timeout = |failed: &(P, Error)| is_open(failed) || on_timeout.ends_command(&failed.1);
         if on_timeout == OnTimeout::Fail && unknown.iter().any(is_timeout) {
             let (_, error) = unknown.iter().find(|failed| is_open(failed)).unwrap_or(&unknown[0]);
-            return Done { keys, left: Some(error.clone()) };
+            return ChunkResult { keys, left: Some(error.clone()) };
         }
         let can_settle = !unknown.iter().any(is_open) || settles();
         let (failed, errors): (Vec<P>, Vec<Error>) = unknown.drain(..).unzip();
@@ -116,16 +116,16 @@ fn write<P: Clone>(
                 }
                 Err(error) => {
                     parts.push(part);
-                    // What trying again does not help against counts.
+                    // Prefer an error that a retry cannot fix.
                     refused = refused.filter(|known| !matches!(known, Error::Unavailable(_))).or(Some(error));
                 }
             }
         }
         let may_help = refused.as_ref().is_none_or(|error| matches!(error, Error::Unavailable(_)));
-        // Whoever reads one error must know of writes that may still be applied.
+        // Only one error is returned. Prefer an unknown outcome, because that write may still be applied.
         let left = unknown.first().map(|(_, error)| error.clone()).or(never_known).or(refused);
         if left.is_none() || attempt == ATTEMPTS || !may_help {
-            return Done { keys, left };
+            return ChunkResult { keys, left };
         }
     }
 }
@@ -142,49 +142,49 @@ mod tests {
         Error::new(code, "")
     }
 
-    /// Writes "a" and "b", of which the first attempt loses "b". From `reached` on it can be asked what became of that,
-    /// and `applied` is the answer. Returns what was sent and asked, in order.
-    fn lost(reached: usize, applied: bool) -> (Done, Vec<String>) {
-        let (told, asked) = (RefCell::new(Vec::new()), Cell::new(0));
+    /// Writes "a" and "b"; the first outcome of "b" is unknown. Settling succeeds from call number `reached` on, and
+    /// reports `applied`. Also returns the calls, in order.
+    fn lost(reached: usize, applied: bool) -> (ChunkResult, Vec<String>) {
+        let (calls, settle_calls) = (RefCell::new(Vec::new()), Cell::new(0));
         let send = |parts: Vec<&str>| {
-            let is_first = told.borrow().is_empty();
-            told.borrow_mut().push(format!("send {}", parts.join(" ")));
+            let is_first = calls.borrow().is_empty();
+            calls.borrow_mut().push(format!("send {}", parts.join(" ")));
             let is_lost = |part: &str| is_first && part == "b";
             let result = |part| if is_lost(part) { Err(error(ErrorCode::UnknownOutcome)) } else { Ok(true) };
             parts.into_iter().map(result).collect()
         };
         let settle = |errors: Vec<Error>| {
-            asked.set(asked.get() + 1);
-            told.borrow_mut().extend(errors.iter().map(|_| "settle".to_owned()));
-            let answer = |error: Error| match (asked.get() >= reached, applied) {
+            settle_calls.set(settle_calls.get() + 1);
+            calls.borrow_mut().extend(errors.iter().map(|_| "settle".to_owned()));
+            let outcome = |error: Error| match (settle_calls.get() >= reached, applied) {
                 (false, _) => Err(error),
                 (true, true) => Ok(7),
                 (true, false) => Err(Error::new(ErrorCode::DeadlineExceeded, "it was not applied")),
             };
-            errors.into_iter().map(answer).collect()
+            errors.into_iter().map(outcome).collect()
         };
         let done = write(vec!["a", "b"], OnTimeout::Retry, send, settle, || true);
-        (done, told.into_inner())
+        (done, calls.into_inner())
     }
 
     #[test]
-    fn what_may_still_be_applied_is_not_sent_again() {
-        let whole = Done { keys: 2, left: None };
-        let (done, told) = lost(3, false);
+    fn write_with_unknown_outcome_is_not_resent() {
+        let complete = ChunkResult { keys: 2, left: None };
+        let (done, calls) = lost(3, false);
         assert_eq!(
-            (&done, told),
-            (&whole, ["send a b", "settle", "settle", "settle", "send b"].map(Into::into).into())
+            (&done, calls),
+            (&complete, ["send a b", "settle", "settle", "settle", "send b"].map(Into::into).into())
         );
-        let (done, told) = lost(2, true);
-        assert_eq!((&done, told), (&whole, ["send a b", "settle", "settle"].map(Into::into).into()));
-        let (done, told) = lost(usize::MAX, false);
-        assert_eq!(done, Done { keys: 1, left: Some(error(ErrorCode::UnknownOutcome)) });
-        assert_eq!(told.iter().filter(|told| told.starts_with("send")).count(), 1, "{told:?}");
+        let (done, calls) = lost(2, true);
+        assert_eq!((&done, calls), (&complete, ["send a b", "settle", "settle"].map(Into::into).into()));
+        let (done, calls) = lost(usize::MAX, false);
+        assert_eq!(done, ChunkResult { keys: 1, left: Some(error(ErrorCode::UnknownOutcome)) });
+        assert_eq!(calls.iter().filter(|call| call.starts_with("send")).count(), 1, "{calls:?}");
     }
 
     #[test]
-    fn where_no_node_settles_writes_they_are_sent_again() {
-        for (lost, whole) in [(1, true), (ATTEMPTS - 1, true), (ATTEMPTS, false)] {
+    fn write_is_resent_if_the_cluster_cannot_settle() {
+        for (lost, complete) in [(1, true), (ATTEMPTS - 1, true), (ATTEMPTS, false)] {
             let sent = Cell::new(0);
             let send = |parts: Vec<&str>| {
                 sent.set(sent.get() + 1);
@@ -194,13 +194,13 @@ mod tests {
                 parts.into_iter().map(result).collect()
             };
             let settle = |errors: Vec<Error>| {
-                assert_eq!(errors, [], "nobody is asked");
+                assert_eq!(errors, [], "nothing is settled");
                 Vec::new()
             };
             let done = write(vec!["a", "b"], OnTimeout::Retry, send, settle, || false);
-            let expected = match whole {
-                true => Done { keys: 2, left: None },
-                false => Done { keys: 1, left: Some(error(ErrorCode::UnknownOutcome)) },
+            let expected = match complete {
+                true => ChunkResult { keys: 2, left: None },
+                false => ChunkResult { keys: 1, left: Some(error(ErrorCode::UnknownOutcome)) },
             };
             assert_eq!((done, sent.get()), (expected, (lost + 1).min(ATTEMPTS)));
         }
@@ -211,12 +211,12 @@ mod tests {
         for code in [ErrorCode::UnknownOutcome, ErrorCode::Unavailable] {
             let send = |_| vec![Ok(true), Err(error(ErrorCode::Unavailable)), Err(error(code))];
             let done = write(vec![1, 2, 3], OnTimeout::Fail, send, |_| panic!("settle"), || panic!("read"));
-            assert_eq!(done, Done { keys: 1, left: Some(error(code)) });
+            assert_eq!(done, ChunkResult { keys: 1, left: Some(error(code)) });
         }
     }
 
     #[test]
-    fn only_what_may_pass_is_tried_again() {
+    fn only_transient_errors_are_retried() {
         for (code, attempts) in [(ErrorCode::Unavailable, ATTEMPTS), (ErrorCode::PermissionDenied, 1)] {
             let sent = Cell::new(0);
             let send = |parts: Vec<&str>| {
@@ -230,7 +230,7 @@ mod tests {
                 |errors| errors.into_iter().map(Err).collect(),
                 || true,
             );
-            assert_eq!((done, sent.get()), (Done { keys: 0, left: Some(error(code)) }, attempts));
+            assert_eq!((done, sent.get()), (ChunkResult { keys: 0, left: Some(error(code)) }, attempts));
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Where an export goes: to `FILE.part`, which becomes `FILE` once it is complete. What was called so before is there
-//! until then, and whoever could not read that cannot read the new one either.
+//! The destination of an export. The export writes `FILE.part`, and renames it to `FILE` once it is complete. An
+//! existing `FILE` stays intact until then, and the new file inherits its permissions.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,19 +11,19 @@ use crate::failure::Failure;
 use crate::save::flush_folder;
 
 /// A file that an export may write.
-pub(super) struct Place {
-    /// Where a symbolic link leads is the file.
+pub(super) struct Destination {
+    /// The final path, with symbolic links resolved.
     file: PathBuf,
     pub(super) part: PathBuf,
-    /// What has the name already.
+    /// The metadata of the existing file, if there is one.
     replaced: Option<fs::Metadata>,
 }
 
-impl Place {
-    /// Of the file that was typed.
+impl Destination {
+    /// Checks and resolves the path that the user gave.
     ///
     /// # Errors
-    /// Something is there that no export may replace.
+    /// The path is inaccessible, a broken symbolic link, or not a regular file.
     pub(super) fn of(typed: &Path) -> Result<Self, Failure> {
         let refused = |reason: &str| Err(Failure::Refused(format!("{} {reason}", typed.display())));
         let named = |error| Failure::Refused(format!("cannot write {}: {error}", typed.display()));
@@ -42,54 +42,56 @@ impl Place {
         Ok(Self { part: beside(&file, ".part"), file, replaced })
     }
 
-    /// Whether an export would replace something.
+    /// Whether the export would replace an existing file.
     pub(super) fn is_taken(&self) -> bool {
         self.replaced.is_some()
     }
 
-    /// `FILE.part`, empty; `begun` is what there was. See [`part::emptied`].
+    /// Returns an empty `FILE.part`. `begun` is the one that an earlier export left, if any. See [`part::emptied`].
     ///
     /// # Errors
-    /// It cannot be written, or another export has begun meanwhile.
+    /// The file cannot be written, or another export has started meanwhile.
     pub(super) fn emptied(&self, begun: Option<File>) -> Result<File, Failure> {
         let readers = if self.is_taken() { part::Readers::Owner } else { part::Readers::Usual };
         part::emptied(begun, &self.part, readers)
     }
 
-    /// Gives the export, all of which is in `out`, its name.
+    /// Syncs the complete export in `out`, and renames it to `FILE`.
     ///
     /// # Errors
-    /// It cannot; then it is still called `FILE.part`.
+    /// Setting permissions, syncing or renaming failed. The export is then still in `FILE.part`.
     pub(super) fn complete(&self, out: &File) -> io::Result<()> {
         if let Some(replaced) = &self.replaced {
-            keep_readers(out, replaced)?;
+            copy_permissions(out, replaced)?;
         }
         out.sync_all()?;
         fs::rename(&self.part, &self.file)?;
-        // Else a power cut might bring back what had the name before. Not every folder lets itself be flushed.
+        // Sync the directory, or a power failure could undo the rename. Errors are ignored: not every directory can be
+        // synced.
         let _flushed = flush_folder(&self.file);
         Ok(())
     }
 }
 
-/// Lets those read a file who could read the one that it replaces.
+/// Copies the owner, group and mode of the replaced file, as far as this user may.
 #[cfg(unix)]
-fn keep_readers(out: &File, replaced: &fs::Metadata) -> io::Result<()> {
+fn copy_permissions(out: &File, replaced: &fs::Metadata) -> io::Result<()> {
     use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
     let readers = |file: &fs::Metadata| (file.uid(), file.gid(), file.mode() & 0o777);
     let (owner, group, mode) = readers(replaced);
-    // Some file systems give every file the same, and refuse to change it.
+    // Some file systems give all files the same owner and mode, and reject changes.
     if readers(&out.metadata()?) == (owner, group, mode) {
         return Ok(());
     }
-    // Not everybody may give a file away. A group that it cannot have is then one of the others.
+    // Changing the owner requires privileges. If the group cannot be set either, the file's group gets only the
+    // permissions of other users.
     let has_group = fchown(out, Some(owner), Some(group)).or_else(|_| fchown(out, None, Some(group))).is_ok();
     let mode = if has_group { mode } else { (mode & 0o707) | ((mode & 0o007) << 3) };
     out.set_permissions(fs::Permissions::from_mode(mode))
 }
 
 #[cfg(not(unix))]
-fn keep_readers(_out: &File, _replaced: &fs::Metadata) -> io::Result<()> {
+fn copy_permissions(_out: &File, _replaced: &fs::Metadata) -> io::Result<()> {
     Ok(())
 }
 
@@ -101,12 +103,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_replaced_keeps_its_place_and_its_readers() {
+    fn replacing_a_file_preserves_symlink_and_permissions() {
         let folder = std::env::temp_dir().join(format!("krita-export-place-{}", std::process::id()));
         fs::create_dir_all(folder.join("real")).unwrap();
         let (real, link) = (folder.join("real/all"), folder.join("all"));
         symlink(&real, &link).unwrap();
-        let refused = |path: &Path| Place::of(path).err().and_then(|failure| failure.message()).unwrap();
+        let refused =
+            |path: &Path| Destination::of(path).err().and_then(|failure| failure.message()).unwrap();
         assert!(refused(&link).contains("broken symbolic link"));
         assert!(refused(&folder).contains("is a directory"));
         assert!(refused(Path::new("/dev/null")).contains("export - >"));
@@ -114,21 +117,21 @@ mod tests {
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         fs::write(&real, "old").unwrap();
         fs::set_permissions(&real, fs::Permissions::from_mode(0o640)).unwrap();
-        let place = Place::of(&link).unwrap();
+        let destination = Destination::of(&link).unwrap();
         for begun in [false, true] {
-            fs::write(&place.part, "half").unwrap();
-            let left = begun.then(|| part::begun(&place.part).unwrap().unwrap());
+            fs::write(&destination.part, "half").unwrap();
+            let left = begun.then(|| part::open_existing(&destination.part).unwrap().unwrap());
             if !begun {
-                fs::remove_file(&place.part).unwrap();
+                fs::remove_file(&destination.part).unwrap();
             }
-            let mut out = place.emptied(left).unwrap();
-            assert_eq!(mode(&place.part), 0o600, "until it is complete nobody else reads it");
+            let mut out = destination.emptied(left).unwrap();
+            assert_eq!(mode(&destination.part), 0o600, "only the owner can read an unfinished export");
             out.write_all(b"new").unwrap();
-            place.complete(&out).unwrap();
-            assert!(link.is_symlink() && !place.part.exists());
+            destination.complete(&out).unwrap();
+            assert!(link.is_symlink() && !destination.part.exists());
             assert_eq!((fs::read(&real).unwrap(), mode(&real)), (b"new".to_vec(), 0o640));
         }
-        assert!(place.is_taken() && !Place::of(&folder.join("fresh")).unwrap().is_taken());
+        assert!(destination.is_taken() && !Destination::of(&folder.join("fresh")).unwrap().is_taken());
         fs::remove_dir_all(folder).unwrap();
     }
 }
