@@ -1,5 +1,5 @@
-//! `init`: writes krita.yaml, certificates and a token into the current directory, and loads example data. A thin main
-//! over `krita_server`, as `kritad init` is.
+//! `init`: writes krita.yaml, certificates and a token to the current directory, and loads example data. It does the
+//! same as `kritad init`.
 
 use std::process::ExitCode;
 

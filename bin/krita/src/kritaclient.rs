@@ -1,4 +1,4 @@
-//! `kritaclient`: reads, writes and lists keys of a Krita cluster, and says how it is.
+//! `kritaclient`: reads, writes and lists the keys of a Krita cluster, and checks its health.
 //!
 //! Data goes to stdout and messages to stderr; the exit code says what happened (`kritaclient --help` has the
 //! table). A thin main over [`krita_cli::data`].

@@ -1,4 +1,4 @@
-//! `kritactl`: for those who run a cluster: how it is, and what is in the files of a stopped node.
+//! `kritactl`: monitors and administers a cluster, and inspects the files of a stopped node.
 //!
 //! Results go to stdout and messages to stderr; the exit code says what happened (`kritactl --help` has the table).
 //! A thin main over [`krita_cli::control`].

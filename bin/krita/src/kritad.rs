@@ -10,7 +10,7 @@ static ALLOCATOR: krita_runtime::allocator::Allocator = krita_runtime::allocator
 #[cfg(target_os = "linux")]
 fn main() -> ExitCode {
     let build = krita_server::Build { version: krita_version::SEMVER, console: krita_console::FILES };
-    // A wrong usage ends here, with exit code 2.
+    // A usage error exits here, with code 2.
     krita_server::kritad(&krita_cli::start::parse(krita_version::VERSION), build)
 }
 

@@ -15,10 +15,10 @@ RUST_LOG sets the log level.";
 #[derive(Parser, Debug)]
 #[command(name = "kritad", version, after_help = AFTER_HELP, args_conflicts_with_subcommands = true)]
 pub struct Arguments {
-    /// How the node is run.
+    /// The options of the node.
     #[command(flatten)]
     pub node: NodeArguments,
-    /// Something else than running a node.
+    /// A command to run instead of a node.
     #[command(subcommand)]
     pub command: Option<Command>,
 }
@@ -27,10 +27,10 @@ pub struct Arguments {
 #[derive(Parser, Debug)]
 #[command(name = "init", version)]
 pub struct InitCommand {
-    /// What to lay out.
+    /// What to create.
     #[command(flatten)]
     pub init: InitArguments,
-    /// How `init` starts itself as the node that it loads the example data into.
+    /// Used internally: `init` starts itself as a node to load the example data.
     #[command(subcommand)]
     pub node: Option<InitNode>,
 }
@@ -43,7 +43,7 @@ pub enum InitNode {
     Node(NodeArguments),
 }
 
-/// What `kritad` does.
+/// The commands of `kritad`.
 #[derive(Subcommand, Debug)]
 pub enum Command {
     /// Run a local cluster with example data until Ctrl-C, or a temporary one for tests.
@@ -81,7 +81,7 @@ Examples:
     Node(NodeArguments),
 }
 
-/// How a node is run.
+/// The options for running a node.
 #[derive(Args, Debug, Clone, Default)]
 pub struct NodeArguments {
     /// The configuration file [default: krita.yaml].
@@ -122,7 +122,7 @@ pub struct NodeArguments {
     pub stop_when_stdin_closes: bool,
 }
 
-/// How the demo is run.
+/// The arguments of `kritad demo`.
 #[derive(Args, Debug)]
 pub struct DemoArguments {
     /// The number of nodes [default: 3, or the number in the previous run; 1 with --temporary].
@@ -148,7 +148,7 @@ pub struct DemoArguments {
     pub command: Vec<OsString>,
 }
 
-/// What `init` lays out.
+/// The arguments of `init`.
 #[derive(Args, Debug)]
 pub struct InitArguments {
     /// A host name or IP address that other machines use to reach this one. Can be repeated: the certificate includes
@@ -174,7 +174,7 @@ pub struct InitArguments {
 }
 
 impl NodeArguments {
-    /// The flags as keys of krita.yaml with their values; an error names the `--set` that is none.
+    /// Converts the flags to keys and values of krita.yaml. Fails if a `--set` is not KEY=VALUE.
     pub fn keys(&self) -> Result<Vec<(String, String)>, String> {
         let port = self.port.map(|port| port.to_string());
         let named = [
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_are_told_from_flags() {
+    fn subcommands_parse_and_conflict_with_node_flags() {
         let demo = Arguments::parse_from(["kritad", "demo", "--nodes", "1"]);
         assert!(matches!(demo.command, Some(Command::Demo(DemoArguments { nodes: Some(1), .. }))));
         for flag in ["--port", "--base-port"] {

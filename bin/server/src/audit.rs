@@ -1,8 +1,7 @@
-//! Writes the audit log: a thread of its own takes the records of all cores, so that none waits for a disk, and puts
-//! each on a line. A file that gets too long is put aside under a number. A stream, such as `/dev/stdout` or a pipe,
-//! is never rotated.
+//! Writes the audit log, one record per line. A dedicated thread receives the records of all cores, so that no core
+//! waits for the disk. Files are rotated by size; a stream, such as `/dev/stdout` or a pipe, is never rotated.
 //!
-//! What does not fit the queue, or cannot be written, is counted; the log says so itself in its next line.
+//! Records that do not fit the queue or cannot be written are dropped. The next line of the log reports their number.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -18,28 +17,28 @@ use krita_node::config::Audit;
 
 use crate::{Failure, streams};
 
-/// Records that wait to be written, at most, and their bytes.
+/// Limits on the number and total size of queued records.
 const RECORDS_MAX: usize = 8192;
 const BYTES_MAX: usize = 32 << 20;
 
-/// How long an ending process waits for its last records.
-const FLUSH_MAX: Duration = Duration::from_secs(1);
+/// How long the process waits at exit for the last records to be written.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 static WRITER: OnceLock<SyncSender<Message>> = OnceLock::new();
 
 enum Message {
     Record(Box<AuditRecord>),
-    /// Records go there from now on; `None`: nowhere.
-    GoOnIn(Option<Rotated>),
+    /// Switch to this file; `None` disables the log.
+    SwitchTo(Option<RotatingFile>),
     Flush(SyncSender<()>),
 }
 
-/// What the cores and the thread share.
+/// Counters that the cores share with the writer thread.
 #[derive(Default)]
 struct Counts {
-    /// Bytes of the records that wait.
+    /// The size of the queued records, in bytes.
     waiting: AtomicUsize,
-    /// All that were dropped.
+    /// The total number of dropped records.
     dropped: AtomicU64,
 }
 
@@ -81,7 +80,7 @@ pub(crate) fn start(settings: &Audit) -> Result<AuditLog, Failure> {
     Ok(AuditLog::new(Sink { records, counts }))
 }
 
-/// Opens the file that these settings name, anew if it is the present one. What is returned goes on there.
+/// Opens or reopens the file in these settings. The returned function switches the log to it.
 ///
 /// # Errors
 /// As for [`start`].
@@ -89,24 +88,24 @@ pub(crate) fn prepare(settings: &Audit) -> Result<impl FnOnce(), Failure> {
     let file = open(settings)?;
     Ok(move || {
         if let Some(writer) = WRITER.get() {
-            // The thread that writes lives as long as the process.
-            let _taken = writer.send(Message::GoOnIn(file));
+            // The writer thread runs until the process exits, so this cannot fail.
+            let _taken = writer.send(Message::SwitchTo(file));
         }
     })
 }
 
-/// Waits, within a bound, until all records so far are written.
+/// Waits until all queued records are written, for at most `FLUSH_TIMEOUT`.
 pub(crate) fn flush() {
     let Some(writer) = WRITER.get() else { return };
     let (done, wait) = sync_channel(1);
     if writer.try_send(Message::Flush(done)).is_ok() {
-        let _written_or_late = wait.recv_timeout(FLUSH_MAX);
+        let _written_or_late = wait.recv_timeout(FLUSH_TIMEOUT);
     }
 }
 
-fn open(settings: &Audit) -> Result<Option<Rotated>, Failure> {
+fn open(settings: &Audit) -> Result<Option<RotatingFile>, Failure> {
     let Some(path) = &settings.file else { return Ok(None) };
-    let opened = Rotated::open(path, settings.file_bytes, settings.files);
+    let opened = RotatingFile::open(path, settings.file_bytes, settings.files);
     opened.map(Some).map_err(|error| {
         Failure::new(format!(
             "cannot open the audit log {}: {error}; check the audit_file setting",
@@ -115,26 +114,26 @@ fn open(settings: &Audit) -> Result<Option<Rotated>, Failure> {
     })
 }
 
-fn write_records(messages: &Receiver<Message>, mut file: Option<Rotated>, counts: &Counts) {
-    let (mut told, mut is_failing) = (0, false);
+fn write_records(messages: &Receiver<Message>, mut file: Option<RotatingFile>, counts: &Counts) {
+    let (mut reported, mut is_failing) = (0, false);
     for message in messages {
         let record = match message {
             Message::Record(record) => record,
-            Message::GoOnIn(next) => {
+            Message::SwitchTo(next) => {
                 file = next;
                 continue;
             }
             Message::Flush(done) => {
-                // Lines are written at once. Whoever asked may have given up waiting.
-                let _told = done.try_send(());
+                // Records are not buffered, so there is nothing to flush. The caller may have timed out.
+                let _notified = done.try_send(());
                 continue;
             }
         };
         counts.waiting.fetch_sub(record.bytes(), Ordering::Relaxed);
         let Some(file) = &mut file else { continue };
         let at = UNIX_EPOCH + Duration::from_millis(record.at.0);
-        let written =
-            tell_dropped(file, counts, &mut told).and_then(|()| file.write(&record.to_json(&text_of(at))));
+        let written = report_dropped(file, counts, &mut reported)
+            .and_then(|()| file.write(&record.to_json(&text_of(at))));
         if let Err(error) = &written {
             counts.dropped.fetch_add(1, Ordering::Relaxed);
             if !is_failing {
@@ -145,16 +144,16 @@ fn write_records(messages: &Receiver<Message>, mut file: Option<Rotated>, counts
     }
 }
 
-/// Says in the log itself how many records are missing at this place.
-fn tell_dropped(file: &mut Rotated, counts: &Counts, told: &mut u64) -> io::Result<()> {
+/// Writes a line with the number of records dropped since the last such line, if there are any.
+fn report_dropped(file: &mut RotatingFile, counts: &Counts, reported: &mut u64) -> io::Result<()> {
     let dropped = counts.dropped.load(Ordering::Relaxed);
-    if dropped > *told {
+    if dropped > *reported {
         let time = text_of(SystemTime::now());
         file.write(&format!(
             "{{\"time\":\"{time}\",\"what\":\"records dropped\",\"count\":{}}}",
-            dropped - *told
+            dropped - *reported
         ))?;
-        *told = dropped;
+        *reported = dropped;
     }
     Ok(())
 }
@@ -163,8 +162,8 @@ fn text_of(time: SystemTime) -> String {
     humantime::format_rfc3339_millis(time).to_string()
 }
 
-/// A file of lines that is put aside when it gets too long.
-struct Rotated {
+/// A log file that is rotated when it reaches its size limit.
+struct RotatingFile {
     path: PathBuf,
     file: File,
     /// `None` for a stream, which is neither rotated nor truncated.
@@ -173,7 +172,7 @@ struct Rotated {
     files_max: u32,
 }
 
-impl Rotated {
+impl RotatingFile {
     fn open(path: &Path, bytes_max: u64, files_max: u32) -> io::Result<Self> {
         let (file, length) = match streams::standard_stream(path) {
             Some(stream) => (stream, None),
@@ -189,11 +188,11 @@ impl Rotated {
     fn write(&mut self, line: &str) -> io::Result<()> {
         let line = format!("{line}\n");
         if self.length.is_some_and(|length| length > 0 && length + line.len() as u64 > self.bytes_max) {
-            self.put_aside()?;
+            self.rotate()?;
         }
         let Some(length) = self.length else { return streams::write_all(&mut self.file, line.as_bytes()) };
         if let Err(error) = self.file.write_all(line.as_bytes()) {
-            // A part of a line would spoil the next one. If even this fails, so does that.
+            // Remove a partial line, which would corrupt the next one. If that fails too, the next write probably will.
             let _cut_off = self.file.set_len(length);
             return Err(error);
         }
@@ -201,8 +200,8 @@ impl Rotated {
         Ok(())
     }
 
-    fn put_aside(&mut self) -> io::Result<()> {
-        // An attempt that could not make the next file has put this one aside already.
+    fn rotate(&mut self) -> io::Result<()> {
+        // An earlier attempt may have renamed the file, and then failed to create the new one.
         if self.path.try_exists()? {
             self.shift()?;
         }
@@ -216,18 +215,18 @@ impl Rotated {
             name.push(format!(".{number}"));
             PathBuf::from(name)
         };
-        let is_there = |result: io::Result<()>| match result {
+        let ignore_missing = |result: io::Result<()>| match result {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             Ok(()) | Err(_) => Ok(()),
         };
         for number in (1..self.files_max.saturating_sub(1)).rev() {
-            is_there(fs::rename(numbered(number), numbered(number + 1)))?;
+            ignore_missing(fs::rename(numbered(number), numbered(number + 1)))?;
         }
         match self.files_max {
-            0 | 1 => is_there(fs::remove_file(&self.path))?,
-            _ => is_there(fs::rename(&self.path, numbered(1)))?,
+            0 | 1 => ignore_missing(fs::remove_file(&self.path))?,
+            _ => ignore_missing(fs::rename(&self.path, numbered(1)))?,
         }
-        // Some may be left of a time when more were kept.
+        // Remove the files beyond the limit, which may have been higher before.
         for number in self.files_max.max(1).. {
             if fs::remove_file(numbered(number)).is_err() {
                 break;
@@ -261,10 +260,10 @@ mod tests {
     }
 
     #[test]
-    fn a_long_file_is_put_aside_and_old_ones_go() {
+    fn rotation_deletes_the_oldest_files() {
         let folder = folder("rotation");
         let path = folder.join("audit.log");
-        let mut rotated = Rotated::open(&path, 20, 3).expect("it can be opened");
+        let mut rotated = RotatingFile::open(&path, 20, 3).expect("it can be opened");
         for number in 10..20 {
             rotated.write(&format!("line {number}")).expect("it can be written");
         }
@@ -272,8 +271,8 @@ mod tests {
         let read = |name: &str| fs::read_to_string(folder.join(name)).expect("it is readable");
         assert_eq!(read("audit.log"), "line 18\nline 19\n");
         assert_eq!(read("audit.log.2"), "line 14\nline 15\n");
-        // Opened again it goes on where it was; with fewer files it keeps fewer from then on.
-        let mut rotated = Rotated::open(&path, 20, 1).expect("it can be opened");
+        // Reopening appends to the file. A lower limit removes the extra files at the next rotation.
+        let mut rotated = RotatingFile::open(&path, 20, 1).expect("it can be opened");
         rotated.write("line 20").expect("it can be written");
         assert_eq!(
             (names(&folder), read("audit.log")),
@@ -288,7 +287,7 @@ mod tests {
         let (reader, writer) = io::pipe().expect("a pipe can be created");
         let path = folder.join("audit.log");
         std::os::unix::fs::symlink(format!("/dev/fd/{}", writer.as_raw_fd()), &path).expect("it is writable");
-        let mut rotated = Rotated::open(&path, 20, 3).expect("it can be opened");
+        let mut rotated = RotatingFile::open(&path, 20, 3).expect("it can be opened");
         (0..10).for_each(|_| rotated.write("a record").expect("it can be written"));
         drop((rotated, writer));
         assert_eq!(io::read_to_string(reader).expect("it is readable"), "a record\n".repeat(10));
@@ -301,14 +300,14 @@ mod tests {
         let folder = folder("descriptor");
         let file = File::create(folder.join("output")).expect("it is writable");
         let path = PathBuf::from(format!("/dev/fd/{}", file.as_raw_fd()));
-        let mut rotated = Rotated::open(&path, 20, 3).expect("it can be opened");
+        let mut rotated = RotatingFile::open(&path, 20, 3).expect("it can be opened");
         (0..10).for_each(|_| rotated.write("a record").expect("it can be written"));
         assert_eq!(fs::read_to_string(folder.join("output")).expect("it is readable").lines().count(), 10);
         fs::remove_dir_all(folder).expect("it can be removed");
     }
 
     #[test]
-    fn what_cannot_be_taken_is_counted_and_told() {
+    fn dropped_records_are_counted_and_reported() {
         let folder = folder("dropped");
         let (records, receiver) = sync_channel(2);
         let counts = Arc::new(Counts::default());
@@ -322,14 +321,14 @@ mod tests {
             outcome: "OK",
             reason: String::new(),
         };
-        // Nobody takes them yet.
+        // The writer is not running yet, so the queue fills.
         for key in ["a", "b", "c", "d", "e"] {
             sink.take(record(key));
         }
         assert_eq!(sink.dropped(), 3);
         drop((sink, records));
         let path = folder.join("audit.log");
-        let file = Rotated::open(&path, 1 << 20, 2).expect("it can be opened");
+        let file = RotatingFile::open(&path, 1 << 20, 2).expect("it can be opened");
         write_records(&receiver, Some(file), &counts);
         assert_eq!(counts.waiting.load(Ordering::Relaxed), 0);
         let text = fs::read_to_string(&path).expect("it is readable");

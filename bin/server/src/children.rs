@@ -1,5 +1,5 @@
-//! Nodes as child processes of a command. They stop when the command closes their standard input, so that none
-//! is left behind however the command ends.
+//! Runs nodes as child processes. They stop when their standard input closes, so none is left behind, however the
+//! parent exits.
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use crate::Failure;
 use crate::wait;
 
 /// How long a node may take to stop before it is killed.
-const STOP_MAX: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The process group of a node, which decides whether the terminal's Ctrl-C reaches it.
 #[derive(Clone, Copy)]
@@ -31,7 +31,7 @@ pub(crate) struct NodeStart<'a> {
     pub(crate) pid_file: Option<PathBuf>,
     /// Where its standard output and error go.
     pub(crate) output: Option<PathBuf>,
-    /// Keys that win over its file.
+    /// Settings that override its file, as KEY=VALUE.
     pub(crate) set: &'a [&'a str],
     /// Its process group.
     pub(crate) group: ProcessGroup,
@@ -46,7 +46,7 @@ pub(crate) struct NodeProcess {
 }
 
 impl NodeProcess {
-    /// Starts this very program as a node.
+    /// Starts the current executable as a node.
     pub(crate) fn start(start: &NodeStart<'_>) -> Result<Self, Failure> {
         let failed = |error: std::io::Error| Failure::new(format!("cannot start {}: {error}", start.name));
         let mut command = Command::new(std::env::current_exe().map_err(failed)?);
@@ -57,7 +57,7 @@ impl NodeProcess {
         for set in start.set {
             command.arg("--set").arg(set);
         }
-        // The caller's variables are meant for one node, or for a client; these nodes have files of their own.
+        // The caller's variables are meant for a single node or a client, and must not override these nodes' files.
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("KRITA_") {
                 command.env_remove(&name);
@@ -81,7 +81,7 @@ impl NodeProcess {
         Ok(Self { name: start.name.clone(), child, ended: None })
     }
 
-    /// How it ended, the first time that this is seen.
+    /// Returns the exit status once, on the first call after the node has exited.
     pub(crate) fn newly_ended(&mut self) -> Option<ExitStatus> {
         if self.ended.is_some() {
             return None;
@@ -106,13 +106,13 @@ impl Drop for NodeProcess {
     }
 }
 
-/// Stops all, in good order if they let us. Returns the names of those that had to be killed.
+/// Stops all nodes, and kills those that do not exit in time. Returns the names of the killed ones.
 pub(crate) fn stop_all(nodes: &mut [NodeProcess]) -> Vec<String> {
     for node in nodes.iter_mut() {
         drop(node.child.stdin.take());
     }
     let all_ended = || nodes.iter_mut().all(|node| !node.is_running()).then_some(());
-    if wait::until(STOP_MAX, None, all_ended).is_ok() {
+    if wait::until(STOP_TIMEOUT, None, all_ended).is_ok() {
         return Vec::new();
     }
     let mut killed = Vec::new();

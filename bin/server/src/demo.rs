@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! .krita-demo/
-//!   admin.token  certs/           for clients; kritaclient finds them here by itself
+//!   admin.token  certs/           for clients; kritaclient finds them automatically
 //!   node1/ node2/ node3/          krita.yaml, data/, kritad.log, kritad.pid
 //!   examples.loaded               the example data has been loaded once
 //! ```
@@ -22,7 +22,7 @@ use crate::examples::{self, LocalCluster};
 use crate::files::{CONFIG_FILE, Secrecy, config_text, write_new};
 use crate::layout::{self, NodeFile, check_ports};
 use crate::say::say;
-use crate::wait::{self, Vain};
+use crate::wait::{self, WaitError};
 
 pub(crate) const CLUSTER_NAME: &str = "krita-demo";
 const DEFAULT_NODES: u16 = 3;
@@ -31,12 +31,12 @@ const DEFAULT_DIRECTORY: &str = ".krita-demo";
 const LOADED_FILE: &str = "examples.loaded";
 
 /// How long the cluster may take to become healthy. It takes a second or two.
-const READY_MAX: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Two cores, so that shards are really spread over cores.
+/// Two cores, so that the shards are spread over more than one.
 const SETTINGS: &str = "cores: 2\n";
 
-/// Small segments, so that a demo takes little disk.
+/// Small sizes, so that a demo needs little disk space and memory.
 const MORE_KEYS: &str = "# Small sizes, suitable for a demo only.\n\
     segment_bytes: \"4MiB\"\n\
     checkpoint_after_bytes: \"16MiB\"\n\
@@ -50,14 +50,14 @@ const MORE_KEYS: &str = "# Small sizes, suitable for a demo only.\n\
 /// Runs the demo until Ctrl-C.
 ///
 /// # Errors
-/// It cannot start, or every node has ended.
+/// The cluster cannot start, or the example data cannot be loaded.
 pub fn run(arguments: &DemoArguments) -> Result<(), Failure> {
     let started = Instant::now();
     let signals = install_signal_handlers()?;
     let demo = Demo::plan(arguments)?;
     check_ports(&demo.ports, "--port")?;
     let shards = arguments.shards.map(|count| format!("shards: {count}\n")).unwrap_or_default();
-    let token = demo.lay_out(&format!("{SETTINGS}{shards}"))?;
+    let token = demo.set_up(&format!("{SETTINGS}{shards}"))?;
     let mut nodes = Vec::new();
     let result = demo.serve(&mut nodes, &token, &signals, started);
     say("stopping");
@@ -80,7 +80,7 @@ pub(crate) struct Demo {
 }
 
 impl Demo {
-    /// What this run consists of: as asked, as it was before, or as usual.
+    /// Chooses the nodes and ports: from the flags, else from the previous run, else the defaults.
     fn plan(arguments: &DemoArguments) -> Result<Self, Failure> {
         if arguments.port == Some(0) {
             return Err(Failure::new(
@@ -108,7 +108,7 @@ impl Demo {
     }
 
     /// Writes the files that do not exist yet, with `settings` in each krita.yaml. Returns the admin token.
-    pub(crate) fn lay_out(&self, settings: &str) -> Result<String, Failure> {
+    pub(crate) fn set_up(&self, settings: &str) -> Result<String, Failure> {
         layout::certificates(&self.directory, &[])?;
         let token = layout::admin_token(&self.directory)?;
         for (number, port) in (1..).zip(&self.ports) {
@@ -153,13 +153,13 @@ impl Demo {
         let certificates = self.directory.join(layout::CERTIFICATES_FOLDER);
         let cluster =
             LocalCluster { name: CLUSTER_NAME, ports: &self.ports, certificates: &certificates, token };
-        let healthy = cluster.await_health(READY_MAX, signals, || self.fail_on_end(nodes));
+        let healthy = cluster.await_health(READY_TIMEOUT, signals, || self.fail_on_end(nodes));
         match healthy {
             Ok(client) => client.map(Some),
-            Err(Vain::Interrupted) => Ok(None),
-            Err(Vain::Late) => Err(Failure::new(format!(
+            Err(WaitError::Interrupted) => Ok(None),
+            Err(WaitError::TimedOut) => Err(Failure::new(format!(
                 "the cluster is not healthy after {} s; check {}. The log of node1 ends with:\n{}",
-                READY_MAX.as_secs(),
+                READY_TIMEOUT.as_secs(),
                 self.directory.join("node*/kritad.log").display(),
                 last_lines(&self.folder(1).join("kritad.log"))
             ))),
@@ -189,7 +189,7 @@ impl Demo {
         self.watch(nodes, signals)
     }
 
-    /// A node that ends while the cluster starts will not get better by waiting.
+    /// Fails if a node has exited since the last call, so that startup does not wait for it in vain.
     pub(crate) fn fail_on_end(&self, nodes: &mut [NodeProcess]) -> Result<(), Failure> {
         for (number, node) in (1..).zip(nodes) {
             if let Some(status) = node.newly_ended() {
@@ -205,10 +205,10 @@ impl Demo {
         Ok(())
     }
 
-    /// Until Ctrl-C; tells of nodes that end.
+    /// Waits for Ctrl-C, and reports nodes that exit.
     fn watch(&self, nodes: &mut [NodeProcess], signals: &Signals) -> Result<(), Failure> {
         let mut running = nodes.len();
-        let look = || {
+        let poll = || {
             for (number, node) in (1..).zip(nodes.iter_mut()) {
                 if let Some(status) = node.newly_ended() {
                     running -= 1;
@@ -218,8 +218,8 @@ impl Demo {
             }
             None::<()>
         };
-        match wait::until(Duration::MAX, Some(signals), look) {
-            Ok(()) | Err(Vain::Interrupted | Vain::Late) => Ok(()),
+        match wait::until(Duration::MAX, Some(signals), poll) {
+            Ok(()) | Err(WaitError::Interrupted | WaitError::TimedOut) => Ok(()),
         }
     }
 
@@ -237,7 +237,7 @@ impl Demo {
         let port = self.ports[0];
         let (mut client, mut control) = (command_line("kritaclient"), command_line("kritactl"));
         let directory = shown(&self.directory);
-        // By itself kritaclient looks into this folder first, then into the demo's usual one.
+        // Without `--profile`, kritaclient checks the current directory first, then the demo's default directory.
         let has_own =
             ["admin.token", "certs", CONFIG_FILE, "node1"].iter().any(|name| Path::new(name).exists());
         if has_own || self.directory != Path::new(DEFAULT_DIRECTORY) {
@@ -274,7 +274,7 @@ impl Demo {
     }
 }
 
-/// Fails if `init` has laid out nodes in the folder: theirs is another cluster, and not for trials.
+/// Fails if the directory has nodes that `init` created. They belong to another cluster, which the demo must not touch.
 fn refuse_other_nodes(directory: &Path) -> Result<(), Failure> {
     let first = directory.join("node1").join(CONFIG_FILE);
     let is_own = |text: String| text.lines().any(|line| line == format!("cluster_name: \"{CLUSTER_NAME}\""));
@@ -290,7 +290,7 @@ fn refuse_other_nodes(directory: &Path) -> Result<(), Failure> {
     )))
 }
 
-/// The first port and the number of nodes of the demo that a folder holds.
+/// The first port and the number of nodes of an earlier demo in this directory.
 fn ports_before(directory: &Path) -> Result<Option<(u16, u16)>, Failure> {
     let path = directory.join("node1").join(CONFIG_FILE);
     if !path.exists() {
@@ -306,7 +306,8 @@ fn ports_before(directory: &Path) -> Result<Option<(u16, u16)>, Failure> {
     Ok(Some((config.port, nodes)))
 }
 
-/// How a command of ours is typed here: through cargo if this one was, by its name if that finds it, else by its path.
+/// How the user runs one of our programs: through cargo if cargo started this one, by name if PATH finds it, or else by
+/// its path.
 pub(crate) fn command_line(command: &str) -> String {
     let this = std::env::current_exe().unwrap_or_default();
     let folder = this.parent().unwrap_or(Path::new(""));
@@ -322,7 +323,7 @@ pub(crate) fn command_line(command: &str) -> String {
     typed(command, &folder.join(command), std::env::split_paths(&path))
 }
 
-/// The name alone if the shell finds this very program by it.
+/// The bare name if PATH resolves it to `program`, and otherwise the path.
 fn typed(command: &str, program: &Path, mut path: impl Iterator<Item = PathBuf>) -> String {
     let found = path.find_map(|place| Some(place.join(command)).filter(|it| it.is_file()));
     let real = |path: &Path| path.canonicalize().ok();
@@ -333,7 +334,7 @@ fn typed(command: &str, program: &Path, mut path: impl Iterator<Item = PathBuf>)
     }
 }
 
-/// Whether `cargo run` started this, and would find the same checkout again from the current folder.
+/// Whether `cargo run` started this process, and would find the same checkout from the current directory.
 fn is_run_by_cargo() -> bool {
     let (Some(_), Some(package)) = (std::env::var_os("CARGO"), std::env::var_os("CARGO_MANIFEST_DIR")) else {
         return false;
@@ -343,7 +344,7 @@ fn is_run_by_cargo() -> bool {
         .any(|folder| folder.join("Cargo.toml").is_file() && Path::new(&package).starts_with(folder))
 }
 
-/// A path as a shell takes it.
+/// Quotes a path for a shell, if necessary.
 pub(crate) fn shown(path: &Path) -> String {
     let text = path.display().to_string();
     let plain = |letter: char| letter.is_ascii_alphanumeric() || "/._-+,@".contains(letter);
@@ -362,7 +363,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_that_the_shell_finds_is_typed_by_its_name() {
+    fn program_on_path_is_shown_by_name() {
         let folder = std::env::temp_dir().join(format!("krita-typed-{}", std::process::id()));
         let [own, linked, other] = ["own", "linked", "other"].map(|name| folder.join(name));
         for place in [&own, &linked, &other] {
@@ -381,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn the_demo_leaves_nodes_of_others_alone() {
+    fn demo_rejects_a_directory_with_other_nodes() {
         let folder = std::env::temp_dir().join(format!("krita-foreign-{}", std::process::id()));
         let file = folder.join("node1").join(CONFIG_FILE);
         fs::create_dir_all(file.parent().unwrap()).unwrap();
@@ -393,7 +394,7 @@ mod tests {
         let wide: Vec<u8> =
             "\u{feff}cluster_name: \"bank\"\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
         fs::write(&file, wide).unwrap();
-        assert!(refuse_other_nodes(&folder).is_err(), "however it was saved");
+        assert!(refuse_other_nodes(&folder).is_err(), "UTF-16 is recognized too");
         fs::remove_dir_all(folder.join("node1")).unwrap();
         fs::write(folder.join(CONFIG_FILE), "").unwrap();
         assert!(refuse_other_nodes(&folder).is_err());

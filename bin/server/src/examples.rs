@@ -1,4 +1,4 @@
-//! The example data of `demo` and `init`, and waiting for a cluster to take it.
+//! Waits for a local cluster to become healthy, and loads the example data of `demo` and `init`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use kritaclient::blocking::Client;
 use kritaclient::{MemberHealth, Options};
 
 use crate::Failure;
-use crate::wait::{self, Vain};
+use crate::wait::{self, WaitError};
 
 /// Pairs of `capital:` keys.
 #[rustfmt::skip]
@@ -31,7 +31,7 @@ const NAMES: [&str; 16] = [
     "Kathleen", "Leslie", "Margaret", "Niklaus", "Radia",
 ];
 
-/// `user:` keys, beside the capitals.
+/// The number of `user:` keys.
 const USERS: usize = 960;
 
 /// How long one attempt of a call may take.
@@ -52,7 +52,7 @@ impl LocalCluster<'_> {
         limit: Duration,
         signals: &Signals,
         mut check: impl FnMut() -> Result<(), Failure>,
-    ) -> Result<Result<Client, Failure>, Vain> {
+    ) -> Result<Result<Client, Failure>, WaitError> {
         let mut client = None;
         wait::until(limit, Some(signals), || {
             if let Err(failure) = check() {
@@ -82,8 +82,8 @@ fn is_healthy(member: &MemberHealth) -> bool {
     })
 }
 
-/// Puts the example data, but for keys that are there: an earlier run may have been broken off, and the cluster been
-/// used since. Returns how many keys there are.
+/// Writes the example keys that do not exist yet: an earlier run may have been interrupted, and the cluster used since.
+/// Returns the total number of example keys.
 pub(crate) fn load(client: &Client) -> Result<usize, Failure> {
     let pairs = pairs();
     let count = pairs.len();
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_are_a_thousand_keys_and_none_twice() {
+    fn there_are_1000_distinct_example_keys() {
         let keys: std::collections::BTreeSet<Bytes> = pairs().into_iter().map(|(key, _)| key).collect();
         assert_eq!(keys.len(), 1000);
     }

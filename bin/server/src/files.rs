@@ -1,4 +1,4 @@
-//! What a node finds on disk before it starts: its configuration, certificates and token.
+//! Loads and checks a node's configuration and token, writes new files, and erases a data directory.
 
 use std::fs;
 use std::io;
@@ -15,17 +15,17 @@ use crate::arguments::NodeArguments;
 use crate::certificates::{self, LoadError, VerifiedSet};
 use crate::say::say;
 
-/// The configuration file where none is named.
+/// The default configuration file.
 pub const CONFIG_FILE: &str = "krita.yaml";
 
-/// The admin token's file, beside the configuration.
+/// The admin token's file, next to the configuration.
 pub const TOKEN_FILE: &str = "admin.token";
 
-/// Removes what a node has written to its data directory, for ever; anything else stays. Its identity goes first:
-/// should the rest not, nobody starts with it.
+/// Permanently removes a node's own files from its data directory, and leaves all others. The identity is removed
+/// first, so that a node cannot start as the old member with partly erased data.
 ///
 /// # Errors
-/// What cannot be removed.
+/// A file cannot be removed.
 pub(crate) fn erase_data(directory: &Path) -> Result<(), Failure> {
     let failed =
         |path: &Path, error: &io::Error| Failure::new(format!("cannot erase {}: {error}", path.display()));
@@ -46,7 +46,7 @@ pub(crate) fn erase_data(directory: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-/// When a node's own file or folder goes; `None`: it is none.
+/// The position of a node's file or directory in the order of erasure; `None` if it is not a node's.
 fn order_of_erasing(name: &str) -> Option<u8> {
     let bare = name.strip_suffix(".new").unwrap_or(name);
     let bare = bare.strip_suffix(".copy").unwrap_or(bare);
@@ -63,25 +63,27 @@ fn order_of_erasing(name: &str) -> Option<u8> {
     }
 }
 
-/// Why there is no configuration.
-enum Refused {
-    /// A file is not there, or cannot be read.
+/// Why the configuration cannot be loaded.
+enum ConfigError {
+    /// A file is missing or unreadable.
     Unreadable(Failure),
-    /// What is wrong with it, each with its place and what to do.
-    Wrong(Vec<String>),
+    /// The configuration is invalid. Each message has the position and the remedy.
+    Invalid(Vec<String>),
 }
 
-impl From<Failure> for Refused {
+impl From<Failure> for ConfigError {
     fn from(failure: Failure) -> Self {
         Self::Unreadable(failure)
     }
 }
 
-impl From<Refused> for Failure {
-    fn from(refused: Refused) -> Self {
-        match refused {
-            Refused::Unreadable(failure) => failure,
-            Refused::Wrong(mistakes) => Self::new(format!("invalid configuration:\n{}", mistakes.join("\n"))),
+impl From<ConfigError> for Failure {
+    fn from(error: ConfigError) -> Self {
+        match error {
+            ConfigError::Unreadable(failure) => failure,
+            ConfigError::Invalid(problems) => {
+                Self::new(format!("invalid configuration:\n{}", problems.join("\n")))
+            }
         }
     }
 }
@@ -89,31 +91,31 @@ impl From<Refused> for Failure {
 /// Loads the configuration from the file, the environment and the flags.
 ///
 /// # Errors
-/// What is wrong and what to do, one line each.
+/// The configuration is unreadable or invalid. The message has one line for each problem.
 pub fn load_config(arguments: &NodeArguments) -> Result<Loaded, Failure> {
-    judged(arguments).map_err(Failure::from)
+    load_and_validate(arguments).map_err(Failure::from)
 }
 
-/// Prints everything that is wrong with the configuration and its certificates.
+/// Prints all errors and warnings about the configuration and its certificates.
 ///
 /// # Errors
 /// The configuration is invalid, or clients or peers would reject the certificates.
 pub(crate) fn check(arguments: &NodeArguments) -> Result<(), Failure> {
-    match judged(arguments).and_then(check_certificates) {
+    match load_and_validate(arguments).and_then(check_certificates) {
         Ok(loaded) => {
             say("the configuration is valid");
             loaded.warnings.iter().for_each(|warning| say(format_args!("warning: {warning}")));
             Ok(())
         }
-        Err(Refused::Unreadable(failure)) => Err(failure),
-        Err(Refused::Wrong(mistakes)) => {
-            mistakes.iter().for_each(say);
+        Err(ConfigError::Unreadable(failure)) => Err(failure),
+        Err(ConfigError::Invalid(problems)) => {
+            problems.iter().for_each(say);
             Err(Failure::new("invalid configuration"))
         }
     }
 }
 
-fn check_certificates(mut loaded: Loaded) -> Result<Loaded, Refused> {
+fn check_certificates(mut loaded: Loaded) -> Result<Loaded, ConfigError> {
     let mut errors = Vec::new();
     match VerifiedSet::load(&loaded.config, certificates::now()) {
         Ok(set) => {
@@ -129,10 +131,10 @@ fn check_certificates(mut loaded: Loaded) -> Result<Loaded, Refused> {
         }
         Err(LoadError::Invalid(reason)) => errors.push(reason),
     }
-    if errors.is_empty() { Ok(loaded) } else { Err(Refused::Wrong(errors)) }
+    if errors.is_empty() { Ok(loaded) } else { Err(ConfigError::Invalid(errors)) }
 }
 
-fn judged(arguments: &NodeArguments) -> Result<Loaded, Refused> {
+fn load_and_validate(arguments: &NodeArguments) -> Result<Loaded, ConfigError> {
     let path = arguments.config.clone().unwrap_or_else(|| PathBuf::from(CONFIG_FILE));
     let text = read_text(&path)?;
     let flags = arguments.keys().map_err(Failure)?;
@@ -154,46 +156,45 @@ fn judged(arguments: &NodeArguments) -> Result<Loaded, Refused> {
             || flags.iter().any(|(key, _)| key == "node_id");
     let mut loaded = load(&[]);
     let mut unreadable = Vec::new();
-    // The token that lies beside the file counts only where nothing else names one; else nobody asks whether it can be
-    // read.
+    // The token file is only a fallback. If another source gives the token, the file is not read and may be unreadable.
     if !loaded.as_ref().is_ok_and(|loaded| loaded.config.token_digest.is_some()) {
         match read_text(&path.with_file_name(TOKEN_FILE)) {
             Ok(None) => {}
             Ok(Some(token)) => loaded = load(&[("token".to_owned(), token.trim().to_owned())]),
-            Err(refused) if loaded.is_ok() => return Err(refused),
-            Err(Refused::Unreadable(failure)) => unreadable.push(failure.0),
-            Err(Refused::Wrong(mistakes)) => unreadable = mistakes,
+            Err(error) if loaded.is_ok() => return Err(error),
+            Err(ConfigError::Unreadable(failure)) => unreadable.push(failure.0),
+            Err(ConfigError::Invalid(problems)) => unreadable = problems,
         }
     }
     match loaded {
         Ok(loaded) => Ok(loaded),
-        // Where the environment and the flags say everything, no file is needed.
-        Err(_) if text.is_none() && !names_a_node => Err(Refused::Unreadable(Failure::new(format!(
+        // The file is optional if the environment or the flags configure the node.
+        Err(_) if text.is_none() && !names_a_node => Err(ConfigError::Unreadable(Failure::new(format!(
             "{} does not exist. Create it with `kritad init`, specify another file with --config, or start a local \
              cluster with `kritad demo`",
             path.display()
         )))),
-        Err(errors) => Err(Refused::Wrong(errors.0.into_iter().chain(unreadable).collect())),
+        Err(errors) => Err(ConfigError::Invalid(errors.0.into_iter().chain(unreadable).collect())),
     }
 }
 
-/// Whether a host is this machine: nothing else can be bound here.
+/// Whether a host is this machine. Only local addresses can be bound.
 fn is_here(host: &str) -> bool {
     UdpSocket::bind((host, 0)).is_ok()
 }
 
-/// The text of a file, however it was saved; `None` if it is not there.
-fn read_text(path: &Path) -> Result<Option<String>, Refused> {
+/// Reads a UTF-8 or UTF-16 file. Returns `None` if it does not exist.
+fn read_text(path: &Path) -> Result<Option<String>, ConfigError> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(Failure::new(format!("cannot read {}: {error}", path.display())).into()),
     };
     let text = config::text_of(&bytes);
-    text.map(Some).map_err(|reason| Refused::Wrong(vec![format!("{}:{reason}", path.display())]))
+    text.map(Some).map_err(|reason| ConfigError::Invalid(vec![format!("{}:{reason}", path.display())]))
 }
 
-/// The text of a krita.yaml, as a node reads it; empty if it is not there.
+/// Reads a krita.yaml as a node does. Returns an empty text if it does not exist.
 ///
 /// # Errors
 /// It cannot be read.
@@ -201,7 +202,7 @@ pub(crate) fn config_text(path: &Path) -> Result<String, Failure> {
     Ok(read_text(path)?.unwrap_or_default())
 }
 
-/// The variables of this process. One of ours that is no text would otherwise be as if it were not set.
+/// The environment variables. A `KRITA_*` variable that is not UTF-8 is an error, so that it is not silently ignored.
 fn environment() -> Result<Vec<(String, String)>, Failure> {
     let mut variables = Vec::new();
     for (name, value) in std::env::vars_os() {
@@ -216,13 +217,13 @@ fn environment() -> Result<Vec<(String, String)>, Failure> {
     Ok(variables)
 }
 
-/// Writes a file that must not exist yet; `secret` ones only their owner can read.
+/// Writes a file that must not exist yet.
 pub(crate) fn write_new(path: &Path, text: &str, secrecy: Secrecy) -> Result<(), Failure> {
     save::create(path, text, secrecy)
         .map_err(|error| Failure::new(format!("cannot write {}: {error}", path.display())))
 }
 
-/// Makes a folder and its parents.
+/// Creates a directory and its parents.
 pub(crate) fn make_folder(path: &Path) -> Result<(), Failure> {
     fs::create_dir_all(path)
         .map_err(|error| Failure::new(format!("cannot create the directory {}: {error}", path.display())))
@@ -244,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_is_read_as_editors_of_windows_save_it() {
+    fn config_in_windows_encodings_is_read() {
         let text = "\u{feff}cluster_name: c\r\nnode_id: n\r\ndata_directory: d\r\ntoken: t\r\n";
         let wide: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [text.as_bytes(), &wide] {
@@ -262,12 +263,12 @@ mod tests {
     }
 
     #[test]
-    fn a_token_file_matters_only_where_nothing_else_names_a_token() {
+    fn token_file_is_only_a_fallback() {
         let text = "cluster_name: c\nnode_id: n\ndata_directory: d\n";
         let digest = krita_node::auth::TokenDigest::of("t").to_hex();
         let with_digest = format!("{text}token_sha256: \"{digest}\"\n");
         let (folder, arguments) = folder("token", with_digest.as_bytes());
-        // Root reads whatever its mode; nobody reads a file that leads to itself.
+        // Root can read a file with any mode, but not a symbolic link to itself.
         symlink(TOKEN_FILE, folder.join(TOKEN_FILE)).unwrap();
         assert!(load_config(&arguments).unwrap().config.token_digest.is_some());
         fs::write(folder.join(CONFIG_FILE), text).unwrap();

@@ -1,6 +1,6 @@
-//! Data directories on btrfs. It writes each change of a file to a new place, so that even an overwrite needs free
-//! space: on a full disk a log could not go on in the segments that it has. Files that are made in a directory with
-//! the attribute `C` (`chattr +C`) are overwritten in place; their checksums are Krita's own.
+//! Disables copy-on-write for data directories on Btrfs. With copy-on-write, even an overwrite needs free space, so a
+//! log could not reuse its segments on a full disk. Files created in a directory with the attribute `C` (`chattr +C`)
+//! are overwritten in place. They lose Btrfs's checksums, but Krita has its own.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,8 +11,8 @@ use rustix::fs::{IFlags, fstatfs, ioctl_getflags, ioctl_setflags};
 /// `BTRFS_SUPER_MAGIC` of Linux' `magic.h`.
 const BTRFS: u64 = 0x9123_683e;
 
-/// Makes the directory, if need be, so that what is made in it is overwritten in place. Only for one that is empty:
-/// files that are there keep their ways.
+/// Creates the directory if necessary, and disables copy-on-write for new files in it. Existing files are not affected,
+/// so call this only for an empty directory.
 pub(crate) fn make(directory: &Path) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     let folder = File::open(directory)?;

@@ -1,6 +1,6 @@
-//! `init`: makes an empty folder one from which `kritad` starts, with example data.
+//! `init`: sets up a directory from which `kritad` can start, and loads example data.
 //!
-//! What is there already stays as it is, so that it may be run again at any time.
+//! Existing files are never changed, so the command can be repeated at any time.
 
 use std::fs;
 use std::path::Path;
@@ -18,26 +18,26 @@ use crate::files::{CONFIG_FILE, Secrecy, TOKEN_FILE, config_text, write_new};
 use crate::layout::{self, AdminToken, CERTIFICATES_FOLDER, LOOPBACK, NodeFile, check_ports};
 use crate::machines;
 use crate::say::say;
-use crate::wait::Vain;
+use crate::wait::WaitError;
 
-/// Where nodes keep their data, beside their krita.yaml.
+/// The data directory, next to each node's krita.yaml.
 const DATA_DIRECTORY: &str = "krita-data";
 
-/// There from before a node is laid out until its example data is loaded: a run that was broken off is finished by the
-/// next one.
+/// Exists from the start of the setup until the example data is loaded, so that the next run finishes an interrupted
+/// one.
 const UNFINISHED_FILE: &str = "examples.unfinished";
 
 /// How long the nodes may take to become healthy.
-const READY_MAX: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Lays out the current directory.
+/// Sets up the current directory.
 ///
 /// # Errors
 /// Something cannot be written, a port is in use, or the nodes do not start.
 pub fn run(arguments: &InitArguments) -> Result<(), Failure> {
     let here = Path::new("");
     if !arguments.hosts.is_empty() {
-        return machines::lay_out(here, arguments);
+        return machines::set_up(here, arguments);
     }
     machines::check("--host", &arguments.host)?;
     let ports: Vec<u16> = (0..arguments.nodes).map(|number| arguments.port + number).collect();
@@ -49,9 +49,9 @@ pub fn run(arguments: &InitArguments) -> Result<(), Failure> {
     let is_there = |folder: &String| here.join(folder).join(CONFIG_FILE).exists();
     let has_data = |folder: &String| here.join(folder).join(DATA_DIRECTORY).exists();
     let is_new = !folders.iter().any(is_there) && !folders.iter().any(has_data);
-    let (used_ports, cluster_name) = in_force(here, &folders, &ports, &arguments.cluster_name);
+    let (used_ports, cluster_name) = effective_settings(here, &folders, &ports, &arguments.cluster_name);
     let unfinished = here.join(UNFINISHED_FILE);
-    // A node that runs by now is in use.
+    // If the ports are taken, the nodes have been started since, so leave their data alone.
     let is_unfinished = unfinished.exists() && check_ports(&used_ports, "--port").is_ok();
     let loads = (is_new || is_unfinished) && !arguments.no_examples;
     if loads && !is_unfinished {
@@ -70,7 +70,7 @@ pub fn run(arguments: &InitArguments) -> Result<(), Failure> {
         data_directory: DATA_DIRECTORY,
         tls_cert_path: if ports.len() == 1 { "certs" } else { "../certs" },
     };
-    let (token, are_made) = nodes.lay_out(here)?;
+    let (token, are_made) = nodes.set_up(here)?;
     if let Some(host) = host {
         for (at, _) in are_made.iter().enumerate().filter(|(_, is_made)| !**is_made) {
             check_address(&here.join(&folders[at]).join(CONFIG_FILE), host, &addresses[at])?;
@@ -98,24 +98,24 @@ pub fn run(arguments: &InitArguments) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Nodes that are laid out together.
+/// Nodes that are set up together.
 pub(crate) struct Nodes<'a> {
     pub(crate) arguments: &'a InitArguments,
-    /// The folder of each; empty: the current one.
+    /// Each node's directory; empty for the current one.
     pub(crate) folders: &'a [String],
     pub(crate) ports: &'a [u16],
     /// How nodes and clients reach each, as host:port.
     pub(crate) addresses: &'a [String],
-    /// The names by which other machines reach them; none: they do not.
+    /// The names by which other machines reach them; empty if they are local only.
     pub(crate) hosts: &'a [String],
     pub(crate) data_directory: &'a str,
     pub(crate) tls_cert_path: &'a str,
 }
 
 impl Nodes<'_> {
-    /// Writes the certificates, the token and the krita.yaml of each, unless they are there, and says so. Returns the
-    /// token, and of each node whether its file is new.
-    pub(crate) fn lay_out(&self, here: &Path) -> Result<(AdminToken, Vec<bool>), Failure> {
+    /// Writes the certificates, the token and each krita.yaml unless they exist, and prints what it did. Returns the
+    /// token, and for each node whether its file is new.
+    pub(crate) fn set_up(&self, here: &Path) -> Result<(AdminToken, Vec<bool>), Failure> {
         let made = layout::certificates(here, self.hosts)?;
         say(format_args!("{}      {CERTIFICATES_FOLDER}/", if made { "made" } else { "kept" }));
         let token = admin_token(here, self.folders)?;
@@ -134,7 +134,7 @@ impl Nodes<'_> {
             let is_made = file.write_if_new(&here.join(folder))?;
             if !is_made {
                 let known = kritaclient::node_file::NodeFile::read(&here.join(folder).join(CONFIG_FILE));
-                known.iter().for_each(|known| note_what_stays(known, self.arguments, self.ports[at]));
+                known.iter().for_each(|known| report_ignored_flags(known, self.arguments, self.ports[at]));
             }
             Ok::<_, Failure>(is_made)
         };
@@ -143,8 +143,8 @@ impl Nodes<'_> {
     }
 }
 
-/// Tells of flags that a krita.yaml does not go by, since it stays as it is.
-fn note_what_stays(known: &kritaclient::node_file::NodeFile, arguments: &InitArguments, port: u16) {
+/// Reports flags that have no effect, because the existing krita.yaml has other values.
+fn report_ignored_flags(known: &kritaclient::node_file::NodeFile, arguments: &InitArguments, port: u16) {
     let name = &arguments.cluster_name;
     for (key, wanted, is_default) in [
         ("port", port.to_string(), arguments.port == DEFAULT_PORT),
@@ -156,7 +156,7 @@ fn note_what_stays(known: &kritaclient::node_file::NodeFile, arguments: &InitArg
     }
 }
 
-/// A krita.yaml that stays as it is must name the host already.
+/// Fails unless an existing krita.yaml already advertises the host.
 pub(crate) fn check_address(path: &Path, host: &str, address: &str) -> Result<(), Failure> {
     let text = config_text(path)?;
     if text.lines().any(|line| line.starts_with("advertised_address:") && line.contains(address)) {
@@ -168,7 +168,7 @@ pub(crate) fn check_address(path: &Path, host: &str, address: &str) -> Result<()
     )))
 }
 
-/// Makes the token, unless a krita.yaml is there that knows another one by its digest alone.
+/// Reads or creates the token. Fails if it is missing and a krita.yaml is configured for it.
 fn admin_token(here: &Path, folders: &[String]) -> Result<AdminToken, Failure> {
     for folder in folders.iter().filter(|_| !here.join(TOKEN_FILE).exists()) {
         let text = config_text(&here.join(folder).join(CONFIG_FILE))?;
@@ -185,8 +185,13 @@ fn admin_token(here: &Path, folders: &[String]) -> Result<AdminToken, Failure> {
     Ok(token)
 }
 
-/// The ports and the cluster's name: a krita.yaml that is there already has its own, whatever was typed.
-fn in_force(here: &Path, folders: &[String], ports: &[u16], cluster_name: &str) -> (Vec<u16>, String) {
+/// The ports and the cluster's name. An existing krita.yaml overrides the flags.
+fn effective_settings(
+    here: &Path,
+    folders: &[String],
+    ports: &[u16],
+    cluster_name: &str,
+) -> (Vec<u16>, String) {
     let files = folders.iter().map(|folder| here.join(folder).join(CONFIG_FILE));
     let known: Vec<_> = files.map(|file| kritaclient::node_file::NodeFile::read(&file).ok()).collect();
     let text = |at: usize, key: &str| known[at].as_ref().and_then(|file| file.text(key));
@@ -196,7 +201,7 @@ fn in_force(here: &Path, folders: &[String], ports: &[u16], cluster_name: &str) 
     (ports.iter().enumerate().map(port).collect(), cluster_name)
 }
 
-/// Runs the nodes for a moment to put the example data into them.
+/// Runs the nodes briefly to load the example data.
 fn load_examples(
     cluster_name: &str,
     folders: &[String],
@@ -205,7 +210,7 @@ fn load_examples(
     signals: &Signals,
 ) -> Result<(), Failure> {
     let mut nodes = Vec::new();
-    // Nobody else is to reach them yet, and a name may be one that this machine does not know.
+    // Use loopback addresses: the nodes must not be reachable yet, and this machine may not resolve its own name.
     let peers =
         format!("peers={}", if ports.len() > 1 { layout::local(ports).join(",") } else { String::new() });
     for (folder, port) in folders.iter().zip(ports) {
@@ -222,7 +227,7 @@ fn load_examples(
     }
     let certificates = Path::new(CERTIFICATES_FOLDER);
     let cluster = LocalCluster { name: cluster_name, ports, certificates, token: &token.text };
-    let healthy = cluster.await_health(READY_MAX, signals, || {
+    let healthy = cluster.await_health(READY_TIMEOUT, signals, || {
         match nodes.iter_mut().find_map(|node| Some((node.newly_ended()?, node.name.clone()))) {
             Some((status, name)) => {
                 Err(Failure::new(format!("{name} exited ({status}); see its output above")))
@@ -232,8 +237,8 @@ fn load_examples(
     });
     let loaded = match healthy {
         Ok(client) => client.and_then(|client| examples::load(&client)),
-        Err(Vain::Interrupted) => Err(Failure::new("interrupted; the example data was not loaded")),
-        Err(Vain::Late) => {
+        Err(WaitError::Interrupted) => Err(Failure::new("interrupted; the example data was not loaded")),
+        Err(WaitError::TimedOut) => {
             Err(Failure::new("the node did not become healthy in time; the example data was not loaded"))
         }
     };

@@ -1,6 +1,6 @@
-//! What `demo` and `init` lay out: certificates, the admin token, and a krita.yaml for each node.
+//! Writes the files of `demo` and `init`: certificates, the admin token, and a krita.yaml for each node.
 //!
-//! Nothing that exists is ever replaced: it may be in use.
+//! An existing file is never replaced, because it may be in use.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -17,8 +17,8 @@ use crate::say::say;
 /// The folder of certificates.
 pub(crate) const CERTIFICATES_FOLDER: &str = "certs";
 
-/// Makes a certificate set in `folder/certs` for nodes on this machine and on `hosts`, or leaves the one that is there.
-/// True if it was made.
+/// Creates a certificate set in `folder/certs` for this machine and `hosts`, unless one exists. Returns whether it was
+/// created.
 pub(crate) fn certificates(folder: &Path, hosts: &[String]) -> Result<bool, Failure> {
     let certs = folder.join(CERTIFICATES_FOLDER);
     let names = ["ca.crt", "node.crt", "node.key"];
@@ -27,7 +27,7 @@ pub(crate) fn certificates(folder: &Path, hosts: &[String]) -> Result<bool, Fail
         check_names(&certs.join("node.crt"), hosts)?;
         return Ok(false);
     }
-    // Its key is written first.
+    // `ca.key` is written first, so an interrupted run may have left only that.
     if missing.len() < names.len() || certs.join("ca.key").exists() {
         return Err(Failure::new(format!(
             "{} is missing {}: restore the missing files, or move the directory away to generate new certificates",
@@ -45,7 +45,7 @@ pub(crate) fn certificates(folder: &Path, hosts: &[String]) -> Result<bool, Fail
     Ok(true)
 }
 
-/// Fails if a certificate that stays as it is was made for other names: clients would refuse the nodes.
+/// Fails if an existing certificate lacks one of the hosts, because clients would reject the nodes.
 fn check_names(certificate: &Path, hosts: &[String]) -> Result<(), Failure> {
     let text = read_pem(certificate)
         .map_err(|error| Failure::new(format!("cannot read {}: {error}", certificate.display())))?;
@@ -74,7 +74,7 @@ impl AdminToken {
     }
 }
 
-/// Makes `folder/admin.token`, or reads the one that is there.
+/// Reads `folder/admin.token`, or creates it.
 pub(crate) fn admin_token(folder: &Path) -> Result<AdminToken, Failure> {
     let path = folder.join(TOKEN_FILE);
     if path.exists() {
@@ -96,24 +96,24 @@ pub(crate) fn admin_token(folder: &Path) -> Result<AdminToken, Failure> {
     Ok(AdminToken { text, is_new: true })
 }
 
-/// What stands in a node's krita.yaml.
+/// The contents of a node's krita.yaml.
 pub(crate) struct NodeFile<'a> {
     pub(crate) cluster_name: &'a str,
     pub(crate) node_id: String,
     pub(crate) port: u16,
-    /// How other machines reach it, as host:port; `None`: they do not.
+    /// How other machines reach it, as host:port; `None` if it is local only.
     pub(crate) advertised_address: Option<&'a str>,
-    /// All nodes, as host:port; one: the node is alone.
+    /// All nodes, as host:port. With only one, the node has no peers.
     pub(crate) nodes: &'a [String],
     pub(crate) data_directory: &'a str,
     pub(crate) tls_cert_path: &'a str,
     pub(crate) token: TokenDigest,
-    /// Further lines, as they stand in the file.
+    /// Additional lines, written verbatim.
     pub(crate) more: &'a str,
 }
 
 impl NodeFile<'_> {
-    /// Writes it into a folder that has none yet, and says so. True if it was written.
+    /// Writes the file unless it exists, and prints what it did. Returns whether it was written.
     pub(crate) fn write_if_new(&self, folder: &Path) -> Result<bool, Failure> {
         let path = folder.join(CONFIG_FILE);
         if path.exists() {
@@ -174,7 +174,7 @@ impl NodeFile<'_> {
     }
 }
 
-/// This machine, for itself.
+/// The loopback address.
 pub(crate) const LOOPBACK: &str = "127.0.0.1";
 
 /// The addresses of nodes on this machine.
@@ -201,7 +201,7 @@ mod tests {
     use krita_node::config::{Sources, load};
 
     #[test]
-    fn what_is_written_is_a_valid_configuration() {
+    fn generated_config_is_valid() {
         for ports in [vec![8080], vec![8080, 8081, 8082]] {
             let file = NodeFile {
                 cluster_name: "mycluster",

@@ -1,13 +1,13 @@
-//! What `kritad` and `init` do; they are thin mains over these modules.
+//! The library behind `kritad` and `init`.
 //!
-//! - [`arguments`]: what can be typed. [`files`]: configuration, certificates and tokens on disk.
-//! - [`node`]: runs a node in this process. [`log`]: where its log lines go. `audit`: its audit log. `memory`: what
-//!   budgets are shares of. `certificates`: which certificate sets it accepts. `systemd`: start and reload results.
-//! - [`demo`] and [`init`] lay out folders (`layout`), run nodes as child processes (`children`) and load example
-//!   data (`examples`). `temporary` runs a demo cluster for the duration of a test.
+//! - [`arguments`] defines the command lines, and [`files`] loads the configuration and the token.
+//! - [`node`] runs a node in this process. [`log`] and `audit` write its logs, and `memory` finds its memory limit.
+//! - `certificates` verifies a node's certificates, `reload` watches its files, and `systemd` reports the results.
+//! - [`demo`] and [`init`] write files (`layout`), start nodes (`children`) and load example data (`examples`).
+//! - `temporary` runs a demo cluster for the duration of a test.
 //!
-//! Only here, above all parts, may code touch files, processes and threads. The server process never uses tokio; the
-//! commands that act as clients use the client library.
+//! Unlike the crates below it, this one may use files, processes and threads directly. A server process never uses
+//! tokio; commands that act as clients use the client library.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -44,7 +44,7 @@ use krita_cli::documents;
 use krita_cli::output::{Output, Printer, Style};
 pub use krita_node::Build;
 
-/// Why a command ends without success, for people: what is wrong, and what to do.
+/// Why a command failed: a message for the user, with the problem and its remedy.
 #[derive(Debug)]
 pub struct Failure(pub String);
 
@@ -63,7 +63,7 @@ impl std::fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
-/// Does what `kritad` was told.
+/// Runs the parsed `kritad` command.
 pub fn kritad(arguments: &Arguments, build: Build) -> ExitCode {
     let result = match &arguments.command {
         None if arguments.node.check => files::check(&arguments.node),
@@ -85,7 +85,7 @@ pub fn kritad(arguments: &Arguments, build: Build) -> ExitCode {
     finish("kritad", result)
 }
 
-/// Prints something that is made from the command line of `kritad`.
+/// Prints a document that is generated from the command line of `kritad`.
 fn document(
     make: impl FnOnce(clap::Command, &mut Printer<'_>) -> Result<(), krita_cli::failure::Failure>,
 ) -> Result<(), Failure> {
@@ -93,11 +93,11 @@ fn document(
     let style = Style::of(&out);
     let mut print = Printer::new(&mut out, Output::Text, style);
     let made = make(Arguments::command(), &mut print).and(print.flush().map_err(Into::into));
-    // Without a message it is no failure: whoever read the output has read enough.
+    // A failure without a message is a closed stdout, which is not an error.
     made.or_else(|failure| failure.message().map_or(Ok(()), |message| Err(Failure::new(message))))
 }
 
-/// The exit code of a command; the reason of a failure goes to stderr.
+/// Flushes the logs, prints any failure to stderr, and returns the exit code.
 pub fn finish(command: &str, result: Result<(), Failure>) -> ExitCode {
     audit::flush();
     log::flush();

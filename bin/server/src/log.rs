@@ -1,4 +1,4 @@
-//! Where log lines go: standard error or a file, written by a thread of their own so that no core waits for it.
+//! Writes the log to standard error or a file. A dedicated thread does the writing, so that no core waits for it.
 
 use std::fs::OpenOptions;
 use std::io::{self, IsTerminal, Write};
@@ -14,31 +14,31 @@ use tracing_subscriber::fmt::MakeWriter;
 
 use crate::{Failure, readable, streams};
 
-/// Lines that wait to be written, at most; further ones are counted and dropped.
+/// The most queued lines. Further ones are counted and dropped.
 const LINES_MAX: usize = 8192;
 
-/// How long an ending process waits for its last lines.
-const FLUSH_MAX: Duration = Duration::from_secs(1);
+/// How long the process waits at exit for the last lines to be written.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 static WRITER: OnceLock<SyncSender<Message>> = OnceLock::new();
 static DROPPED: AtomicU64 = AtomicU64::new(0);
 
-/// The mode of new log files, by the umask of the start: later a node's own keeps everybody out.
+/// The mode of new log files, from the umask at startup. The node later sets a stricter umask for its data.
 static MODE: OnceLock<u32> = OnceLock::new();
 
-/// Changes what is logged.
+/// Replaces the log filter.
 type SetFilter = Box<dyn Fn(EnvFilter) -> Result<(), String> + Send + Sync>;
 
 static FILTER: OnceLock<SetFilter> = OnceLock::new();
 
 enum Message {
     Line(Vec<u8>),
-    /// Lines go there from now on.
-    GoOnIn(Box<dyn Write + Send>),
+    /// Switch to this destination.
+    SwitchTo(Box<dyn Write + Send>),
     Flush(SyncSender<()>),
 }
 
-/// Starts logging for this process. `RUST_LOG` wins over `level`.
+/// Starts logging for this process. `RUST_LOG` overrides `level`.
 ///
 /// # Errors
 /// The file cannot be opened, or a filter is not valid.
@@ -66,7 +66,7 @@ pub fn start(file: Option<&Path>, level: &str, format: LogFormat) -> Result<(), 
         }
     };
     begun.map_err(|error| Failure::new(format!("cannot start logging: {error}")))?;
-    // The subscriber was started just now, for the first time.
+    // `try_init` succeeds only once, so `WRITER` is still unset.
     WRITER.get_or_init(|| sender);
     Ok(())
 }
@@ -75,22 +75,22 @@ fn remember(set_filter: impl Fn(EnvFilter) -> Result<(), String> + Send + Sync +
     FILTER.get_or_init(|| Box::new(set_filter));
 }
 
-/// Goes on in this file, which is opened anew, and with this level. `RUST_LOG` wins over it.
+/// Opens or reopens the log file, and sets the level. `RUST_LOG` overrides `level`.
 ///
 /// # Errors
 /// As for [`start`]; nothing has changed then.
-pub(crate) fn take_up(file: Option<&Path>, level: &str) -> Result<(), Failure> {
+pub(crate) fn reconfigure(file: Option<&Path>, level: &str) -> Result<(), Failure> {
     let (Some(writer), Some(set_filter)) = (WRITER.get(), FILTER.get()) else { return Ok(()) };
     let filter = filter(level, std::env::var("RUST_LOG").ok().as_deref())?;
     let (out, _) = open(file)?;
     set_filter(filter).map_err(|error| Failure::new(format!("cannot change log_level: {error}")))?;
-    // The thread that writes lives as long as the process.
-    let _taken = writer.send(Message::GoOnIn(out));
+    // The writer thread runs until the process exits, so this cannot fail.
+    let _taken = writer.send(Message::SwitchTo(out));
     Ok(())
 }
 
-/// `variable` is the value of `RUST_LOG`, which wins if it says anything that is understood: other programs read it,
-/// too.
+/// Builds the filter. `variable` is the value of `RUST_LOG`, which overrides `level` if it is valid. An invalid one is
+/// ignored, because it may be meant for another program.
 fn filter(level: &str, variable: Option<&str>) -> Result<EnvFilter, Failure> {
     let of_variable = variable.and_then(log_filter).and_then(|filter| EnvFilter::try_new(filter).ok());
     if let Some(filter) = of_variable {
@@ -104,9 +104,9 @@ fn filter(level: &str, variable: Option<&str>) -> Result<EnvFilter, Failure> {
     EnvFilter::try_new(filter).map_err(|error| wrong(&format!(" ({error})")))
 }
 
-/// Where lines go, and whether that is a terminal.
+/// Opens the log's destination, and returns whether it is a terminal.
 fn open(file: Option<&Path>) -> Result<(Box<dyn Write + Send>, bool), Failure> {
-    // Also without a file: one may be set later, when the node has another umask for its data.
+    // Record the mode even without a file: a reload may add one after the node has changed its umask.
     let mode = *MODE.get_or_init(|| mode_under(readable::umask()));
     let Some(path) = file else { return Ok((Box::new(io::stderr()), io::stderr().is_terminal())) };
     if let Some(stream) = streams::standard_stream(path) {
@@ -121,34 +121,34 @@ fn open(file: Option<&Path>) -> Result<(Box<dyn Write + Send>, bool), Failure> {
     Ok((Box::new(file), false))
 }
 
-/// Whoever collects logs reads them by the node's group, if new files are for that. Lines may tell of keys, which are
-/// nobody else's business.
+/// Log collectors may read through the node's group, if the umask allows that. Other users may not, because log lines
+/// can contain keys.
 fn mode_under(umask: u32) -> u32 {
     0o640 & !umask
 }
 
-/// Waits, within a bound, until all lines so far are written. Call it before the process ends.
+/// Waits up to a second until all queued lines are written. Call it before the process exits.
 pub fn flush() {
     let Some(writer) = WRITER.get() else { return };
     let (done, wait) = sync_channel(1);
     if writer.try_send(Message::Flush(done)).is_ok() {
-        let _written_or_late = wait.recv_timeout(FLUSH_MAX);
+        let _written_or_late = wait.recv_timeout(FLUSH_TIMEOUT);
     }
 }
 
 fn write_lines(lines: &Receiver<Message>, mut out: Box<dyn Write + Send>, format: LogFormat) {
     for message in lines {
-        // A log that cannot be written must not end the node that it tells of.
+        // A failure to write the log must not stop the node.
         let _written = match message {
             Message::Line(line) => out.write_all(&line),
-            Message::GoOnIn(next) => {
+            Message::SwitchTo(next) => {
                 out = next;
                 Ok(())
             }
             Message::Flush(done) => {
                 let flushed = out.flush();
-                // Whoever asked may have given up waiting.
-                let _told = done.try_send(());
+                // The caller may have timed out.
+                let _notified = done.try_send(());
                 flushed
             }
         };
@@ -176,7 +176,7 @@ impl<'a> MakeWriter<'a> for Lines {
     }
 }
 
-/// Takes one event, which the formatter writes at once.
+/// Queues one event, which the formatter passes in a single write.
 struct Line<'a>(&'a SyncSender<Message>);
 
 impl Write for Line<'_> {
@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn levels_have_their_usual_names_wherever_they_stand() {
+    fn filter_accepts_level_aliases_and_prefers_rust_log() {
         let shown = |level, variable| filter(level, variable).map(|filter| filter.to_string());
         let good = |level, variable| shown(level, variable).unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(good("info", Some("warning")), "warn");
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn the_group_may_read_logs_unless_the_umask_is_against_it() {
+    fn log_is_group_readable_if_the_umask_allows() {
         assert_eq!([0o022, 0o027, 0o077].map(mode_under), [0o640, 0o640, 0o600]);
     }
 }

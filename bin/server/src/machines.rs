@@ -1,4 +1,4 @@
-//! `init --hosts`: a folder for each of several machines, complete with certificates, to be copied there.
+//! `init --hosts`: creates a directory for each machine, with its configuration and certificates, to be copied there.
 
 use std::io;
 use std::path::Path;
@@ -13,11 +13,11 @@ use crate::init::{Nodes, check_address};
 use crate::layout::CERTIFICATES_FOLDER;
 use crate::say::say;
 
-/// Below the node's folder, unless `--data-directory` says otherwise.
+/// The data directory within each node's directory, unless `--data-directory` overrides it.
 const DATA_DIRECTORY: &str = "data";
 
-/// Writes what is not there yet.
-pub(crate) fn lay_out(here: &Path, arguments: &InitArguments) -> Result<(), Failure> {
+/// Writes the files that do not exist yet.
+pub(crate) fn set_up(here: &Path, arguments: &InitArguments) -> Result<(), Failure> {
     let hosts = &arguments.hosts;
     check("--hosts", hosts)?;
     let folders: Vec<String> = (1..=hosts.len()).map(|number| format!("node{number}")).collect();
@@ -31,11 +31,11 @@ pub(crate) fn lay_out(here: &Path, arguments: &InitArguments) -> Result<(), Fail
         data_directory: DATA_DIRECTORY,
         tls_cert_path: CERTIFICATES_FOLDER,
     };
-    let (_, are_made) = nodes.lay_out(here)?;
+    let (_, are_made) = nodes.set_up(here)?;
     for (at, _) in are_made.iter().enumerate().filter(|(_, is_made)| !**is_made) {
         check_address(&here.join(&folders[at]).join(CONFIG_FILE), &hosts[at], &addresses[at])?;
     }
-    // Also into those that were there: an earlier run may have been broken off before this.
+    // Include existing directories: an earlier run may have been interrupted before this step.
     for folder in &folders {
         copy_certificates(here, &here.join(folder))?;
     }
@@ -49,17 +49,17 @@ pub(crate) fn lay_out(here: &Path, arguments: &InitArguments) -> Result<(), Fail
     Ok(())
 }
 
-/// Fails where one of the hosts that `flag` names can be none.
+/// Validates the hosts given with `flag`.
 pub(crate) fn check(flag: &str, hosts: &[String]) -> Result<(), Failure> {
     check_hosts(flag, hosts, "and set one --port for all hosts").map_err(Failure::new)
 }
 
-/// A host's address as nodes write it.
+/// Formats host:port, with brackets around an IPv6 address.
 pub(crate) fn address(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-/// All but the key that signs further ones.
+/// Copies the certificates and the node key, but not the CA key.
 fn copy_certificates(here: &Path, folder: &Path) -> Result<(), Failure> {
     let (from, to) = (here.join(CERTIFICATES_FOLDER), folder.join(CERTIFICATES_FOLDER));
     crate::files::make_folder(&to)?;
@@ -93,8 +93,8 @@ mod tests {
             (&["a b"], "names"),
             (&["zürich.example"], "xn--"),
         ] {
-            let Failure(said) = check(hosts).expect_err("it is refused");
-            assert!(said.contains(wanted), "{said}");
+            let Failure(message) = check(hosts).expect_err("it is refused");
+            assert!(message.contains(wanted), "{message}");
         }
         assert_eq!((address("fd00::3", 1), address("a", 2)), ("[fd00::3]:1".to_owned(), "a:2".to_owned()));
     }

@@ -1,4 +1,4 @@
-//! How much memory this process may have: the machine's, or less where a control group bounds it.
+//! Finds the memory limit of this process: the machine's memory, or less if a control group limits it.
 
 use std::fs;
 use std::path::{Component, Path, PathBuf};
@@ -6,25 +6,25 @@ use std::path::{Component, Path, PathBuf};
 /// Where control groups are mounted.
 const CONTROL_GROUPS: &str = "/sys/fs/cgroup";
 
-/// Bytes of memory that budgets are shares of; `None` if the system does not say.
+/// The memory from which the default budgets are derived, in bytes; `None` if it is unknown.
 pub(crate) fn machine_bytes() -> Option<u64> {
     let machine = fs::read_to_string("/proc/meminfo").ok().as_deref().and_then(total_of);
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     machine.into_iter().chain(bound_of(&groups, Path::new(CONTROL_GROUPS))).min()
 }
 
-/// The line "MemTotal:  16384 kB" of /proc/meminfo.
+/// Parses the line "MemTotal:  16384 kB" of /proc/meminfo.
 fn total_of(meminfo: &str) -> Option<u64> {
     let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
-/// The tightest bound of the groups in the lines "number:controllers:path" of /proc/self/cgroup, and of all groups that
-/// they are in.
+/// The lowest limit of the control groups in `groups` and of their ancestors. `groups` is the text of
+/// /proc/self/cgroup, with lines of the form "number:controllers:path".
 fn bound_of(groups: &str, root: &Path) -> Option<u64> {
     let unified = ["memory.max", "memory.high"];
     let of_memory = ["memory.limit_in_bytes"];
-    // In a container the path may be one of the host's, while the root holds the container's own bound.
+    // In a container, the path may be the host's, while the root has the container's own limit.
     let mut files: Vec<PathBuf> = unified.iter().map(|name| root.join(name)).collect();
     files.push(root.join("memory").join(of_memory[0]));
     for line in groups.lines() {
@@ -44,7 +44,7 @@ fn bound_of(groups: &str, root: &Path) -> Option<u64> {
     files.iter().filter_map(|file| limit_of(file)).min()
 }
 
-/// The bound in a file; none if it says "max".
+/// The limit in a file; `None` if it is "max".
 fn limit_of(file: &Path) -> Option<u64> {
     fs::read_to_string(file).ok()?.trim().parse().ok()
 }
@@ -54,14 +54,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_total_is_read() {
+    fn total_memory_is_parsed() {
         assert_eq!(total_of("MemTotal:       16384 kB\nMemFree: 1 kB\n"), Some(16 << 20));
         assert_eq!(total_of("MemFree: 1 kB\n"), None);
         assert!(machine_bytes().is_some_and(|bytes| bytes > 1 << 20), "this machine has memory");
     }
 
     #[test]
-    fn the_tightest_bound_of_a_group_and_those_around_it_counts() {
+    fn lowest_limit_of_a_cgroup_and_its_ancestors_applies() {
         let root = std::env::temp_dir().join(format!("krita-control-groups-{}", std::process::id()));
         let write = |file: &str, text: &str| {
             let file = root.join(file);
@@ -78,7 +78,7 @@ mod tests {
         let bound = |groups: &str| bound_of(groups, &root);
         assert_eq!(bound("0::/system.slice/krita.service\n"), Some(2000));
         assert_eq!(bound("12:cpu,memory:/user\n3:cpu:/other\n"), Some(3000));
-        assert_eq!(bound("0::/../other\n"), Some(3000), "what lies outside is not this process's");
+        assert_eq!(bound("0::/../other\n"), Some(3000), "a path outside the root is ignored");
         write("memory.max", "1500\n");
         assert_eq!(bound("0::/unseen/path/of/the/host\n"), Some(1500), "a container has its own root");
         fs::remove_dir_all(&root).unwrap();

@@ -24,13 +24,13 @@ use crate::arguments::NodeArguments;
 use crate::certificates::{self, VerifiedSet};
 use crate::demo::{command_line, shown};
 use crate::files::{erase_data, load_config};
-use crate::reload::{self, Poke};
+use crate::reload::{self, ReloadTrigger};
 use crate::{audit, in_place, log, readable, systemd};
 
-/// A node that was told to stop and has not by then is ended: whatever it has acknowledged is durable anyway.
-const STOP_MAX: Duration = Duration::from_secs(9);
+/// How long a shutdown may take before the process exits anyway. Acknowledged writes are already durable.
+const STOP_TIMEOUT: Duration = Duration::from_secs(9);
 
-/// Runs a node until it is told to stop.
+/// Runs a node until it is stopped.
 ///
 /// # Errors
 /// It cannot start. A node that fails later ends the process at once.
@@ -40,7 +40,7 @@ pub fn run(arguments: &NodeArguments, build: Build) -> Result<(), Failure> {
     let verified = VerifiedSet::load(&config, certificates::now())?;
     verified.iter().try_for_each(|set| set.check_start(&config))?;
     let certificates = verified.as_ref().map(VerifiedSet::files);
-    // Before a log is begun there.
+    // Check this before the log starts, because the log file may be in the data directory.
     let is_fresh = fs::read_dir(&config.data_directory).map_or(true, |mut found| found.next().is_none());
     log::start(config.log_file.as_deref(), &config.log_level, config.log_format)?;
     let audit = audit::start(&config.audit)?;
@@ -63,7 +63,7 @@ pub fn run(arguments: &NodeArguments, build: Build) -> Result<(), Failure> {
     if arguments.stop_when_stdin_closes {
         stop_when_stdin_closes(stop.clone())?;
     }
-    let (poke, reloads) = reload::watch(arguments, &config, verified)?;
+    let (trigger, reloads) = reload::watch(arguments, &config, verified)?;
     let pid_file = Arc::new(PidFile { path: arguments.pid_file.clone(), is_written: AtomicBool::new(false) });
     let (data_directory, outcome) = (config.data_directory.clone(), stop.clone());
     let hint = hint(arguments.config.as_deref(), &config);
@@ -84,8 +84,9 @@ pub fn run(arguments: &NodeArguments, build: Build) -> Result<(), Failure> {
     let input = Arc::new(input);
     let written = pid_file.clone();
     let handle = start(options, move |runtime, mesh| {
-        let outside = Outside { signals: signals.clone(), poke: poke.clone(), reloads: reloads.clone() };
-        core_main(runtime, mesh, Arc::clone(&input), outside, is_fresh, written.clone())
+        let external =
+            ExternalInputs { signals: signals.clone(), trigger: trigger.clone(), reloads: reloads.clone() };
+        core_main(runtime, mesh, Arc::clone(&input), external, is_fresh, written.clone())
     })
     .map_err(|error| Failure::new(error.to_string()))?;
     handle.join().map_err(|error| Failure::new(error.to_string()))?;
@@ -109,7 +110,7 @@ pub(crate) fn available_cores() -> u16 {
     u16::try_from(cores).unwrap_or(u16::MAX).min(1024)
 }
 
-/// What a person may type next in the folder where the node was started; empty if they would need more flags.
+/// An example command for the directory in which the node was started; empty if it would need connection flags.
 fn hint(file: Option<&Path>, config: &Config) -> String {
     let knows = |folder: &Path| {
         let profile = Profile::of_folder(folder).unwrap_or_default();
@@ -138,44 +139,44 @@ fn announce(build: Build, config: &Config, options: &NodeOptions, machine: &Pref
     );
 }
 
-/// What reaches a running node from outside.
-struct Outside {
+/// The external inputs of a running node.
+struct ExternalInputs {
     signals: Signals,
-    poke: Poke,
+    trigger: ReloadTrigger,
     reloads: flume::Receiver<Reload>,
 }
 
-/// One core from its first to its last moment. A failure of one core is the node's.
+/// The main function of one core. If a core fails, the whole node exits.
 async fn core_main(
     runtime: GlommioRuntime,
     mesh: GlommioMesh<CoreMessage<GlommioHandoff>>,
     input: Arc<NodeInput>,
-    Outside { signals, poke, reloads }: Outside,
+    ExternalInputs { signals, trigger, reloads }: ExternalInputs,
     is_fresh: bool,
     pid_file: Arc<PidFile>,
 ) {
     if runtime.core() != CoreId(0) {
-        return run_core(runtime, mesh, input).await.unwrap_or_else(|failure| give_up(&failure.0));
+        return run_core(runtime, mesh, input).await.unwrap_or_else(|failure| exit_fatally(&failure.0));
     }
     if let Err(failure) = check_storage(&runtime, &input.config, is_fresh).await {
-        give_up(&failure.0);
+        exit_fatally(&failure.0);
     }
     let directory = &input.config.data_directory;
     if is_fresh && let Err(error) = in_place::make(directory) {
-        // If it cannot be made at all, the next step says so.
+        // If the directory cannot be created, `claim_directory` reports that.
         tracing::debug!(data = %directory.display(), %error, "cannot check or disable copy-on-write");
     }
-    runtime.spawn(TaskClass::Foreground, "signals", obey(signals, poke, input.stop.clone()));
-    let claimed = claim_directory(&runtime, &input).await.unwrap_or_else(|failure| give_up(&failure.0));
-    // Not before: a second start by mistake must leave the file of the running node alone.
-    pid_file.write().unwrap_or_else(|failure| give_up(&failure.0));
+    runtime.spawn(TaskClass::Foreground, "signals", handle_signals(signals, trigger, input.stop.clone()));
+    let claimed = claim_directory(&runtime, &input).await.unwrap_or_else(|failure| exit_fatally(&failure.0));
+    // Only after the claim: an accidental second start must not overwrite the running node's pid file.
+    pid_file.write().unwrap_or_else(|failure| exit_fatally(&failure.0));
     run_first_core(runtime, mesh, input, claimed, reloads.into_stream(), systemd::notify_ready)
         .await
-        .unwrap_or_else(|failure| give_up(&failure.0));
+        .unwrap_or_else(|failure| exit_fatally(&failure.0));
 }
 
-/// Ends the process at once: a node that cannot go on must not answer any more.
-fn give_up(reason: &str) -> ! {
+/// Exits at once after a fatal error, so that the node stops responding.
+fn exit_fatally(reason: &str) -> ! {
     tracing::error!("{reason}");
     audit::flush();
     log::flush();
@@ -183,26 +184,26 @@ fn give_up(reason: &str) -> ! {
     std::process::exit(1);
 }
 
-async fn obey(signals: Signals, poke: Poke, stop: StopSignal) {
+async fn handle_signals(signals: Signals, trigger: ReloadTrigger, stop: StopSignal) {
     loop {
         match signals.next().await {
             Signal::Terminate | Signal::Interrupt => {
                 tracing::info!("received a signal, shutting down");
                 begin_stop(&stop);
             }
-            Signal::Hangup => poke.poke(),
+            Signal::Hangup => trigger.trigger(),
         }
     }
 }
 
-/// Tells the node to stop, and sees to it that it does.
+/// Starts a shutdown, and a timer that exits the process if the shutdown hangs.
 fn begin_stop(stop: &StopSignal) {
     stop.stop();
     let watch = || {
         // The sender lives as long as the receiver waits, so that this can only time out.
         let (_sender, receiver) = mpsc::channel::<()>();
-        let _timed_out = receiver.recv_timeout(STOP_MAX);
-        give_up("shutdown timed out, exiting now; no acknowledged write is lost");
+        let _timed_out = receiver.recv_timeout(STOP_TIMEOUT);
+        exit_fatally("shutdown timed out, exiting now; no acknowledged write is lost");
     };
     if let Err(error) = std::thread::Builder::new().name("krita-stop".to_owned()).spawn(watch) {
         tracing::warn!(%error, "cannot start the shutdown timer");
@@ -224,8 +225,8 @@ fn stop_when_stdin_closes(stop: StopSignal) -> Result<(), Failure> {
         .map_err(|error| Failure::new(format!("cannot start a thread: {error}")))
 }
 
-/// A new node needs the reserve, and room for its first segments and values. With an old one each log judges what it
-/// has: it knows what it can free.
+/// Checks that a new node has disk space for the reserve and its first segments. On an existing node, each log checks
+/// for itself, because it knows how much it can free.
 async fn check_storage(runtime: &GlommioRuntime, config: &Config, is_fresh: bool) -> Result<(), Failure> {
     warn_of_small_reserve(config);
     if !is_fresh {
@@ -253,7 +254,7 @@ async fn check_storage(runtime: &GlommioRuntime, config: &Config, is_fresh: bool
     )))
 }
 
-/// A full log makes room by moving what is alive in one segment into another, which comes out of the reserve.
+/// A full log frees space by moving a segment's live data to a new segment, which it takes from the reserve.
 fn warn_of_small_reserve(config: &Config) {
     let wanted = u64::from(cores(config)) * config.segment_bytes;
     if config.disk_reserve_bytes < wanted {
@@ -272,7 +273,7 @@ fn existing_parent(path: &Path) -> PathBuf {
     path.ancestors().find(exists).map_or_else(here, Path::to_owned)
 }
 
-/// The file that names this process, if one is wanted; removed at an orderly end.
+/// The optional pid file. It is removed on a clean shutdown.
 struct PidFile {
     path: Option<PathBuf>,
     is_written: AtomicBool,
@@ -281,7 +282,7 @@ struct PidFile {
 impl PidFile {
     fn write(&self) -> Result<(), Failure> {
         let Some(path) = &self.path else { return Ok(()) };
-        // Whoever watches over the process reads it, whatever user that is.
+        // A supervisor must be able to read it, whichever user it runs as.
         readable::open(path, OpenOptions::new().write(true).truncate(true), 0o644)
             .and_then(|mut file| writeln!(file, "{}", std::process::id()))
             .map_err(|error| Failure::new(format!("cannot write {}: {error}", path.display())))?;
@@ -291,7 +292,7 @@ impl PidFile {
 
     fn remove(&self) {
         if let Some(path) = self.path.as_ref().filter(|_| self.is_written.load(Ordering::Relaxed)) {
-            // Whoever reads a pid file checks whether the process lives.
+            // A stale file is harmless: its readers check whether the process exists.
             let _gone_or_stale = fs::remove_file(path);
         }
     }

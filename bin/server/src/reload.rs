@@ -1,8 +1,8 @@
-//! Reads the node's files again when they change, or on SIGHUP, and hands what comes of it to the running node: the
-//! whole configuration if it is good, or the reason why it is not.
+//! Reloads the node's files when they change or on SIGHUP. Sends the running node the new configuration, or the reason
+//! why it was rejected.
 //!
-//! Files are compared by what stands in them. So it does not matter whether they were edited, replaced, or swapped by a
-//! symbolic link; and a file that is being written is left alone until it has stayed as it is for a moment.
+//! Files are compared by content, so it does not matter whether they were edited, replaced, or swapped by a symbolic
+//! link. A change takes effect only once the content is stable, so that a half-written file is not loaded.
 
 use std::fs;
 use std::path::PathBuf;
@@ -18,76 +18,76 @@ use crate::files::{CONFIG_FILE, TOKEN_FILE, load_config};
 use crate::systemd::ReloadRequest;
 use crate::{Failure, audit, log};
 
-/// How often the files are looked at. What has changed counts after two looks.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the files are read. A change takes effect once two consecutive reads agree.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What waits to be taken up, at most.
+/// The most reloads that are queued for the node.
 const WAITING_MAX: usize = 4;
 
-/// Has the files read again at once, whether or not they changed.
+/// Triggers an immediate reload, whether or not the files have changed.
 #[derive(Clone)]
-pub(crate) struct Poke(SyncSender<()>);
+pub(crate) struct ReloadTrigger(SyncSender<()>);
 
-impl Poke {
-    pub(crate) fn poke(&self) {
-        // One that waits already does for both.
+impl ReloadTrigger {
+    pub(crate) fn trigger(&self) {
+        // If a trigger is already pending, it covers this one too.
         let _full = self.0.try_send(());
     }
 }
 
-/// What stands in the files; `None` where there is none.
+/// The content of each file; `None` if it is missing or unreadable.
 type Contents = Vec<Option<Vec<u8>>>;
 
 struct Watcher {
     arguments: NodeArguments,
     config: Config,
-    /// What the node goes by, or has refused.
+    /// The contents that were last loaded or rejected.
     known: Contents,
     /// The certificates that the node uses.
     certificates: Option<VerifiedSet>,
     /// When a certificate that was installed too early becomes valid, in seconds since 1970.
-    again_at: Option<u64>,
+    retry_at: Option<u64>,
     /// When to check next whether the certificates have expired or will soon, in seconds since 1970.
     log_expiry_at: u64,
 }
 
-/// Begins to watch the files of a node that was started like this.
+/// Starts the thread that watches the node's files.
 pub(crate) fn watch(
     arguments: &NodeArguments,
     config: &Config,
     certificates: Option<VerifiedSet>,
-) -> Result<(Poke, flume::Receiver<Reload>), Failure> {
-    let (poke, poked) = sync_channel(1);
+) -> Result<(ReloadTrigger, flume::Receiver<Reload>), Failure> {
+    let (trigger, triggers) = sync_channel(1);
     let (sender, receiver) = flume::bounded(WAITING_MAX);
     let (arguments, config) = (arguments.clone(), config.clone());
     let mut watcher =
-        Watcher { arguments, config, known: Contents::new(), certificates, again_at: None, log_expiry_at: 0 };
+        Watcher { arguments, config, known: Contents::new(), certificates, retry_at: None, log_expiry_at: 0 };
     watcher.known = watcher.contents();
     std::thread::Builder::new()
         .name("krita-reload".to_owned())
-        .spawn(move || watcher.run(&poked, &sender))
+        .spawn(move || watcher.run(&triggers, &sender))
         .map_err(|error| Failure::new(format!("cannot start a thread: {error}")))?;
-    Ok((Poke(poke), receiver))
+    Ok((ReloadTrigger(trigger), receiver))
 }
 
 impl Watcher {
-    fn run(&mut self, poked: &Receiver<()>, reloads: &flume::Sender<Reload>) {
+    fn run(&mut self, triggers: &Receiver<()>, reloads: &flume::Sender<Reload>) {
         let mut seen = None;
         loop {
             if let Some(set) = self.certificates.as_ref().filter(|_| now() >= self.log_expiry_at) {
                 self.log_expiry_at = set.log_expiry(now());
             }
-            let is_poked = match poked.recv_timeout(LOOK_INTERVAL) {
+            let is_triggered = match triggers.recv_timeout(POLL_INTERVAL) {
                 Ok(()) => true,
                 Err(RecvTimeoutError::Timeout) => false,
                 Err(RecvTimeoutError::Disconnected) => return,
             };
-            let request = if is_poked { ReloadRequest::pending() } else { None };
+            let request = if is_triggered { ReloadRequest::pending() } else { None };
             let contents = self.contents();
             let is_settled = contents != self.known && seen.as_ref() == Some(&contents);
-            let is_due = self.again_at.is_some_and(|at| now() >= at);
-            if is_poked || is_settled || is_due {
-                self.again_at = None;
+            let is_due = self.retry_at.is_some_and(|at| now() >= at);
+            if is_triggered || is_settled || is_due {
+                self.retry_at = None;
                 let folder = self.config.tls_cert_path.clone();
                 let reload = self.read();
                 if let Some(request) = request {
@@ -96,10 +96,11 @@ impl Watcher {
                         Reload::Refused(reason) => Some(reason),
                     });
                 }
-                // What has changed since then is for the next look.
+                // Record the contents from before the load, so that a later change is noticed. A new certificate
+                // directory has other files, so read those now.
                 self.known =
                     if self.config.tls_cert_path == folder { contents.clone() } else { self.contents() };
-                // Nobody is there to hear of it once the node has ended.
+                // The node has stopped.
                 if reloads.send(reload).is_err() {
                     return;
                 }
@@ -138,24 +139,24 @@ impl Watcher {
         }
     }
 
-    /// Loads and verifies the files. If they are good, switches to the logs that they name.
+    /// Loads and verifies the files. If they are valid, switches to the logs that they name.
     fn load(&mut self) -> Result<(Config, Option<VerifiedSet>), Failure> {
         let loaded = load_config(&self.arguments)?;
         let certificates = VerifiedSet::load(&loaded.config, now())?;
         if let Some(set) = &certificates {
-            self.again_at = set.valid_from();
+            self.retry_at = set.valid_from();
             set.check_reload(self.certificates.as_ref())?;
         }
-        let go_on_auditing = audit::prepare(&loaded.config.audit)?;
-        log::take_up(loaded.config.log_file.as_deref(), &loaded.config.log_level)?;
-        go_on_auditing();
+        let switch_audit_log = audit::prepare(&loaded.config.audit)?;
+        log::reconfigure(loaded.config.log_file.as_deref(), &loaded.config.log_level)?;
+        switch_audit_log();
         loaded.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         Ok((loaded.config, certificates))
     }
 
     /// Reopens the logs of the running configuration: logrotate relies on SIGHUP even if the new one is refused.
     fn reopen_logs(&self) {
-        let log = log::take_up(self.config.log_file.as_deref(), &self.config.log_level);
+        let log = log::reconfigure(self.config.log_file.as_deref(), &self.config.log_level);
         let audit = audit::prepare(&self.config.audit).map(|switch| switch());
         for failure in [log, audit].into_iter().filter_map(Result::err) {
             tracing::error!("{failure}");

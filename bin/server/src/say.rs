@@ -1,10 +1,9 @@
-//! What people are told on stdout.
+//! Prints messages for the user to stdout.
 
 use std::fmt::Display;
 use std::io::{self, Write};
 
-/// Tells whoever still reads. Where nobody does any more, as behind `| head`, the work goes on, whereas `println!`
-/// would end it halfway.
+/// Prints a line. If stdout is closed, as after `| head`, the command continues, whereas `println!` would panic.
 pub(crate) fn say(text: impl Display) {
     let _unread = writeln!(io::stdout(), "{text}");
 }

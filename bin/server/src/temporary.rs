@@ -55,7 +55,7 @@ pub(crate) fn run(arguments: &DemoArguments) -> Result<ExitCode, Failure> {
         Failure::new(format!("cannot create a directory in {parent}: {error}; set TMPDIR to another place"))
     })?;
     let demo = Demo { directory: directory.path.clone(), ports };
-    let token = demo.lay_out(SETTINGS)?;
+    let token = demo.set_up(SETTINGS)?;
     // Declared after the directory, so that the nodes are killed before it is deleted.
     let mut nodes = Vec::new();
     // Ctrl-C must not stop the nodes while the command still uses them.

@@ -1,45 +1,45 @@
-//! Waiting in commands that watch child processes, and hearing Ctrl-C meanwhile.
+//! Polls for a condition in commands that supervise child processes, and stops early on Ctrl-C.
 
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use krita_runtime::glommio::Signals;
 
-/// How often a watched condition is looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// How often a condition is checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Lets a little time pass.
+/// Sleeps for one poll interval.
 pub(crate) fn pause() {
     // The sender lives until the end, so that this can only time out.
     let (_sender, receiver) = mpsc::channel::<()>();
-    let _timed_out = receiver.recv_timeout(LOOK_EVERY);
+    let _timed_out = receiver.recv_timeout(POLL_INTERVAL);
 }
 
-/// Why waiting ended without what was waited for.
+/// Why a wait ended before its condition held.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Vain {
-    /// The time was over.
-    Late,
-    /// The user wants an end.
+pub(crate) enum WaitError {
+    /// The time limit has passed.
+    TimedOut,
+    /// A signal arrived.
     Interrupted,
 }
 
-/// Looks again and again until there is something, for at most `limit`, or until a signal comes.
+/// Calls `poll` until it returns a value, `limit` has passed, or a signal arrives.
 pub(crate) fn until<T>(
     limit: Duration,
     signals: Option<&Signals>,
-    mut look: impl FnMut() -> Option<T>,
-) -> Result<T, Vain> {
+    mut poll: impl FnMut() -> Option<T>,
+) -> Result<T, WaitError> {
     let started = Instant::now();
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return Ok(found);
         }
         if signals.is_some_and(|signals| signals.try_next().is_some()) {
-            return Err(Vain::Interrupted);
+            return Err(WaitError::Interrupted);
         }
         if started.elapsed() >= limit {
-            return Err(Vain::Late);
+            return Err(WaitError::TimedOut);
         }
         pause();
     }
