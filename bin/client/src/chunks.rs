@@ -4,8 +4,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use krita_proto::feature::Feature;
-use kritaclient::{Error, Expiry, Operation, OperationOutcome};
 use kritaclient::blocking::Client;
+use kritaclient::{Error, Expiry, Operation, OperationOutcome};
 
 use crate::connection::OnTimeout;
 use crate::data::write::OutcomeResolver;
