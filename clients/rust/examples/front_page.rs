@@ -9,7 +9,7 @@ async fn main() -> Result<()> {
     front_page(Options::find()?).await
 }
 
-/// Works for any cluster.
+/// Runs the example against any cluster.
 pub(crate) async fn front_page(options: Options) -> Result<()> {
     let client = Client::connect(options).await?;
 
@@ -23,7 +23,7 @@ pub(crate) async fn front_page(options: Options) -> Result<()> {
     match client.put_with("testkey", "too late", unchanged.into()).await {
         Err(Error::ConditionFailed { current_version, .. }) => assert!(current_version > entry.version),
         Err(error @ Error::UnknownOutcome(_)) => {
-            assert_eq!(client.settle(&error).await?, None, "the condition cannot hold");
+            assert_eq!(client.resolve(&error).await?, None, "the condition cannot hold");
         }
         other => panic!("the condition cannot hold: {other:?}"),
     }

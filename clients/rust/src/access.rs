@@ -10,6 +10,8 @@ use krita_proto::v1::cluster_change::Change;
 use crate::{Client, Result};
 
 /// The permissions of a new token. The server rejects a token with no permissions.
+///
+/// [`TokenPermissions`] and `TokenRights` name the same type.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TokenRights {
     /// Roles whose permissions the token inherits.
@@ -26,8 +28,10 @@ pub struct TokenRights {
     pub lifetime: Option<Duration>,
 }
 
-impl TokenRights {
-    /// The rights without the roles, as messages have them.
+pub use self::TokenRights as TokenPermissions;
+
+impl TokenPermissions {
+    /// Converts the permissions, except the roles, into protocol messages.
     fn grants(&self) -> Vec<v1::MetaGrant> {
         let everything = [Bytes::new()];
         let monitor: &[Bytes] = if self.monitor { &everything } else { &[] };
@@ -38,7 +42,7 @@ impl TokenRights {
             ("monitor", monitor),
         ];
         let grants = named.into_iter().flat_map(|(name, prefixes)| {
-            let rights = right_named(name).expect("a right of the table");
+            let rights = right_named(name).expect("the permission table has this name");
             prefixes.iter().map(move |prefix| v1::MetaGrant { key_prefix: prefix.clone(), rights })
         });
         grants.collect()
@@ -50,13 +54,13 @@ impl Client {
     ///
     /// # Errors
     /// The name is taken, or this client may not grant these permissions.
-    pub async fn create_token(&self, name: &str, rights: TokenRights) -> Result<String> {
+    pub async fn create_token(&self, name: &str, permissions: TokenPermissions) -> Result<String> {
         let token = v1::ClusterToken {
             name: name.to_owned(),
             digest: Bytes::new(),
-            grants: rights.grants(),
-            roles: rights.roles,
-            lifetime_ms: rights.lifetime.map_or(0, |lifetime| milliseconds(lifetime).max(1)),
+            grants: permissions.grants(),
+            roles: permissions.roles,
+            lifetime_ms: permissions.lifetime.map_or(0, |lifetime| milliseconds(lifetime).max(1)),
         };
         Ok(self.change_cluster(Change::CreateToken(token)).await?.secret)
     }
@@ -89,15 +93,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rights_are_those_of_the_table() {
-        let rights = TokenRights {
+    fn permissions_convert_to_grants() {
+        let permissions = TokenPermissions {
             read: vec!["a/".into()],
             write: vec!["a/".into(), "b/".into()],
             monitor: true,
-            ..TokenRights::default()
+            ..TokenPermissions::default()
         };
         let grants: Vec<(Bytes, u32)> =
-            rights.grants().into_iter().map(|grant| (grant.key_prefix, grant.rights)).collect();
+            permissions.grants().into_iter().map(|grant| (grant.key_prefix, grant.rights)).collect();
         assert_eq!(grants, [("a/".into(), 1), ("a/".into(), 2), ("b/".into(), 2), (Bytes::new(), 8)]);
     }
 }

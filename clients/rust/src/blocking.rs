@@ -17,7 +17,7 @@ use tokio::runtime::{Handle, Runtime};
 pub use self::expiry::Lock;
 pub use self::query::QueryResults;
 pub use self::watch::Watch;
-use crate::access::TokenRights;
+use crate::access::TokenPermissions;
 use crate::error::{Error, Result};
 use crate::lifetime::Lifetime;
 use crate::options::Options;
@@ -29,8 +29,8 @@ use crate::types::{
 };
 use crate::v1;
 
-/// The runtime. When it ends, it waits briefly for the releases in flight, but not for other tasks: a name server may
-/// not answer.
+/// Owns the runtime. On drop it waits briefly for releases in flight, but not for other tasks, because a DNS lookup may
+/// hang.
 #[derive(Debug)]
 struct Threads {
     runtime: Option<Runtime>,
@@ -41,7 +41,7 @@ impl Deref for Threads {
     type Target = Runtime;
 
     fn deref(&self) -> &Runtime {
-        self.runtime.as_ref().expect("it is taken out when it ends")
+        self.runtime.as_ref().expect("only `drop` takes the runtime")
     }
 }
 
@@ -102,9 +102,14 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// See [`crate::Snapshot::life`].
+    /// See [`crate::Snapshot::lifetime`].
+    pub fn lifetime(&self) -> Duration {
+        self.snapshot.lifetime()
+    }
+
+    /// An alias of [`Snapshot::lifetime`].
     pub fn life(&self) -> Duration {
-        self.snapshot.life()
+        self.lifetime()
     }
 
     /// See [`crate::Snapshot::get`].
@@ -309,9 +314,14 @@ impl Client {
         self.runtime.block_on(self.client.add_with(add))
     }
 
-    /// See [`crate::Client::settle_write`].
+    /// See [`crate::Client::resolve_write`].
+    pub fn resolve_write(&self, id: crate::WriteId) -> Result<Option<u64>> {
+        self.runtime.block_on(self.client.resolve_write(id))
+    }
+
+    /// An alias of [`Client::resolve_write`].
     pub fn settle_write(&self, id: crate::WriteId) -> Result<Option<u64>> {
-        self.runtime.block_on(self.client.settle_write(id))
+        self.resolve_write(id)
     }
 
     /// See [`crate::Client::batch`].
@@ -376,9 +386,14 @@ impl Client {
         self.runtime.block_on(self.client.commit_batch(checks, ranges, operations))
     }
 
-    /// See [`crate::Client::settle`].
+    /// See [`crate::Client::resolve`].
+    pub fn resolve(&self, error: &Error) -> Result<Option<u64>> {
+        self.runtime.block_on(self.client.resolve(error))
+    }
+
+    /// An alias of [`Client::resolve`].
     pub fn settle(&self, error: &Error) -> Result<Option<u64>> {
-        self.runtime.block_on(self.client.settle(error))
+        self.resolve(error)
     }
 
     /// See [`crate::Client::put_many`].
@@ -398,7 +413,7 @@ impl Client {
 
     /// See [`crate::Client::scan`].
     pub fn scan(&self, options: ScanOptions) -> Scan {
-        // A scan keeps its fetches in tasks of the runtime, which it therefore keeps alive.
+        // The scan fetches pages in tasks, so it must keep the runtime alive.
         Scan { scan: self.client.scan(options), runtime: self.runtime.clone() }
     }
 
@@ -453,9 +468,14 @@ impl Client {
         self.runtime.block_on(self.client.member_status(member, cluster_id))
     }
 
-    /// See [`crate::Client::order_shard`].
-    pub fn order_shard(&self, order: v1::ShardOrder) -> Result<v1::ShardView> {
-        self.runtime.block_on(self.client.order_shard(order))
+    /// See [`crate::Client::send_shard_command`].
+    pub fn send_shard_command(&self, command: v1::ShardCommand) -> Result<v1::ShardView> {
+        self.runtime.block_on(self.client.send_shard_command(command))
+    }
+
+    /// An alias of [`Client::send_shard_command`].
+    pub fn order_shard(&self, command: v1::ShardCommand) -> Result<v1::ShardView> {
+        self.send_shard_command(command)
     }
 
     /// See [`crate::Client::recover_shard`].
@@ -499,8 +519,8 @@ impl Client {
     }
 
     /// See [`crate::Client::create_token`].
-    pub fn create_token(&self, name: &str, rights: TokenRights) -> Result<String> {
-        self.runtime.block_on(self.client.create_token(name, rights))
+    pub fn create_token(&self, name: &str, permissions: TokenPermissions) -> Result<String> {
+        self.runtime.block_on(self.client.create_token(name, permissions))
     }
 
     /// See [`crate::Client::rotate_token`].
@@ -528,9 +548,14 @@ impl Client {
         self.runtime.block_on(self.client.compaction_status(address))
     }
 
-    /// See [`crate::Client::order_node`].
-    pub fn order_node(&self, address: &str, order: v1::node_order::Order) -> Result<()> {
-        self.runtime.block_on(self.client.order_node(address, order))
+    /// See [`crate::Client::send_node_command`].
+    pub fn send_node_command(&self, address: &str, command: v1::AdminCommand) -> Result<()> {
+        self.runtime.block_on(self.client.send_node_command(address, command))
+    }
+
+    /// An alias of [`Client::send_node_command`].
+    pub fn order_node(&self, address: &str, command: v1::AdminCommand) -> Result<()> {
+        self.send_node_command(address, command)
     }
 
     /// See [`crate::Client::health`].

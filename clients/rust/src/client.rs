@@ -15,7 +15,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
 
-use crate::cluster::map::keep_map;
+use crate::admin_commands::ADMIN_TIMEOUT;
+use crate::cluster::map::refresh_in_background;
 use crate::cluster::{Cluster, in_parallel, unexpected};
 use crate::core::batch::{Plannable, added, basic_outcome, batch_outcome, plan_atomic};
 use crate::core::call::{Call, CallKind};
@@ -24,7 +25,6 @@ use crate::core::retry::milliseconds;
 use crate::error::{Error, Result};
 use crate::expiry::{Record, RecordRead};
 use crate::options::Options;
-use crate::orders::ADMIN_TIMEOUT;
 use crate::scan::Scan;
 use crate::staggered::HEAD_START;
 use crate::types::{
@@ -33,10 +33,10 @@ use crate::types::{
 };
 use crate::v1;
 
-/// Batches of one call that are on their way at once.
-const BATCHES_AT_ONCE: usize = 128;
+/// The maximum number of concurrent requests of one call.
+const REQUESTS_IN_FLIGHT_MAX: usize = 128;
 
-/// How long a member may take to say how it is.
+/// The timeout of a status request to one member.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client for one cluster. It is cheap to clone and can be shared between the tasks and threads of a tokio runtime.
@@ -47,7 +47,7 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub struct Client {
     cluster: Arc<Cluster>,
-    /// Instead of the options', where a call says nothing.
+    /// Overrides [`Options::timeout`] for calls that specify no timeout.
     timeout: Option<Duration>,
 }
 
@@ -75,7 +75,7 @@ impl Client {
     /// The options are invalid: no nodes, a malformed address, or an unusable CA certificate.
     pub fn new(options: Options) -> Result<Self> {
         let cluster = Arc::new(Cluster::new(options)?);
-        tokio::spawn(keep_map(Arc::downgrade(&cluster)));
+        tokio::spawn(refresh_in_background(Arc::downgrade(&cluster)));
         Ok(Self { cluster, timeout: None })
     }
 
@@ -113,12 +113,13 @@ impl Client {
         self.timeout.unwrap_or(self.cluster.options.timeout)
     }
 
-    /// Shortens the time that one node has for a request to the client's timeout.
+    /// Caps the timeout of a request to one node at the client's timeout.
     fn node_timeout(&self, timeout: Duration) -> Duration {
         timeout.min(self.default_timeout())
     }
 
-    /// Bounds a request that tries the nodes in turn. The grace lets a node's more specific error arrive first.
+    /// Applies the client's timeout to a request that tries the nodes in turn. A short grace period lets a node's more
+    /// specific error arrive first.
     async fn within_timeout<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
         let limit = self.default_timeout().saturating_add(HEAD_START);
         tokio::time::timeout(limit, request).await.unwrap_or_else(|_| {
@@ -128,7 +129,7 @@ impl Client {
         })
     }
 
-    /// A call that begins now.
+    /// Starts the retry state of a call.
     pub(crate) fn call(&self, kind: CallKind, timeout: Option<Duration>) -> Call {
         self.cluster.call(kind, timeout.or(self.timeout))
     }
@@ -213,7 +214,7 @@ impl Client {
     /// # Errors
     /// [`Error::AddFailed`] if the value is not an integer, or the sum does not fit in an `i64`.
     pub async fn add(&self, key: impl Into<Bytes>, delta: i64) -> Result<i64> {
-        self.add_with(Add::new(key, delta)).await?.value.ok_or_else(mixed_up)
+        self.add_with(Add::new(key, delta)).await?.value.ok_or_else(mismatched_result)
     }
 
     /// Like [`Client::add`], with bounds; see [`Add`].
@@ -224,7 +225,7 @@ impl Client {
         self.write_one(add.into(), None).await.map(|result| added(&result))
     }
 
-    /// Sends a write that has no request of its own, as a batch of one.
+    /// Sends a write that has no request type of its own, as a batch of one.
     async fn write_one(
         &self,
         operation: BatchOperation,
@@ -236,7 +237,7 @@ impl Client {
         let slice =
             self.cluster.with_topology(&mut call, |topology| topology.slice_of(operation.key())).await?;
         let mut results = self.send_batch((call, kind), slice, &operations, Consistency::default()).await?;
-        results.pop().map(|(result, _)| result).ok_or_else(mixed_up)
+        results.pop().map(|(result, _)| result).ok_or_else(mismatched_result)
     }
 
     async fn write(&self, key: &[u8], request: Request, options: &WriteOptions) -> Result<v1::WriteReply> {
@@ -254,38 +255,48 @@ impl Client {
     /// is reachable. Much later, the shard may no longer have a record of it.
     ///
     /// # Errors
-    /// [`Error::UnknownOutcome`] if the outcome still cannot be determined; pass that error to `settle` to try again.
+    /// [`Error::UnknownOutcome`] if the outcome still cannot be determined; pass that error to `resolve` to try again.
     /// [`Error::InvalidRequest`] if `error` is not an unknown outcome.
-    pub async fn settle(&self, error: &Error) -> Result<Option<u64>> {
+    pub async fn resolve(&self, error: &Error) -> Result<Option<u64>> {
         if !matches!(error, Error::UnknownOutcome(_)) {
             return Err(Error::invalid(
                 "cannot settle this error: only UNKNOWN_OUTCOME errors can be settled",
             ));
         }
-        self.settle_id(error.write_id()).await
+        self.resolve_id(error.write_id()).await
     }
 
-    /// Like [`Client::settle`], given the error's [`Error::write_id`].
+    /// An alias of [`Client::resolve`].
+    pub async fn settle(&self, error: &Error) -> Result<Option<u64>> {
+        self.resolve(error).await
+    }
+
+    /// Like [`Client::resolve`], given the error's [`Error::write_id`].
+    pub async fn resolve_write(&self, id: crate::WriteId) -> Result<Option<u64>> {
+        self.resolve_id(Some(id)).await
+    }
+
+    /// An alias of [`Client::resolve_write`].
     pub async fn settle_write(&self, id: crate::WriteId) -> Result<Option<u64>> {
-        self.settle_id(Some(id)).await
+        self.resolve_write(id).await
     }
 
-    async fn settle_id(&self, id: Option<crate::WriteId>) -> Result<Option<u64>> {
+    async fn resolve_id(&self, id: Option<crate::WriteId>) -> Result<Option<u64>> {
         let unknown = |message: String| Err(Error::new(ErrorCode::UnknownOutcome, message));
-        let Some((write, settle)) = id.and_then(|id| self.cluster.unsettled(id)) else {
+        let Some((write, request)) = id.and_then(|id| self.cluster.unresolved(id)) else {
             return unknown(
                 "cannot settle the write: this client has no record of it; use the client that sent it"
                     .to_owned(),
             );
         };
         let call = self.call(CallKind::Read, None);
-        let reason = match self.cluster.run(call, CallKind::Read, settle.shard, Request::Settle(settle)).await
-        {
-            Ok(Response::Settle(reply)) => return Ok(reply.applied.then_some(reply.version)),
-            Ok(other) => unexpected(&other),
-            Err(reason) => reason,
-        };
-        // That nobody could be asked does not mean that nothing was applied.
+        let reason =
+            match self.cluster.run(call, CallKind::Read, request.shard, Request::Settle(request)).await {
+                Ok(Response::Settle(reply)) => return Ok(reply.applied.then_some(reply.version)),
+                Ok(other) => unexpected(&other),
+                Err(reason) => reason,
+            };
+        // The shard could not be queried, so the write may still have been applied.
         unknown(format!("{write}; cannot settle it yet: {reason}"))
     }
 
@@ -383,8 +394,13 @@ impl Client {
 
     /// Sends an admin command to a shard's leader: change the replica set, transfer leadership, or list the replicas.
     /// See `docs/internals/wire_protocol.md`. Retrying a command is safe. Requires an admin token.
-    pub async fn order_shard(&self, order: v1::ShardOrder) -> Result<v1::ShardView> {
-        self.cluster.order_shard(order).await
+    pub async fn send_shard_command(&self, command: v1::ShardCommand) -> Result<v1::ShardView> {
+        self.cluster.send_shard_command(command).await
+    }
+
+    /// An alias of [`Client::send_shard_command`].
+    pub async fn order_shard(&self, command: v1::ShardCommand) -> Result<v1::ShardView> {
+        self.send_shard_command(command).await
     }
 
     /// Recovers a shard that has permanently lost a majority of its replicas, using the replica on the node at
@@ -398,8 +414,8 @@ impl Client {
     ) -> Result<v1::ShardView> {
         let action = Some(v1::shard_order::Action::Recover(recovery));
         let timeout_ms = ADMIN_TIMEOUT.as_millis() as u32;
-        let order = v1::ShardOrder { shard, configuration_index: 0, action, timeout_ms };
-        self.cluster.recover_shard(address, order, ADMIN_TIMEOUT + HEALTH_TIMEOUT).await
+        let command = v1::ShardCommand { shard, configuration_index: 0, action, timeout_ms };
+        self.cluster.recover_shard(address, command, ADMIN_TIMEOUT + HEALTH_TIMEOUT).await
     }
 
     /// Compares a shard's replicas at a common log index, provided that all of them reach it within the timeout.
@@ -410,7 +426,7 @@ impl Client {
     /// Verifies several shards concurrently. Returns the results sorted by shard.
     pub async fn verify_all(&self, shards: Vec<u32>) -> Vec<(u32, Result<v1::VerifyReply>)> {
         let verify = |cluster: Arc<Cluster>, shard: u32| async move { (shard, cluster.verify(shard).await) };
-        let mut verified = in_parallel(shards, BATCHES_AT_ONCE, verify, &self.cluster).await;
+        let mut verified = in_parallel(shards, REQUESTS_IN_FLIGHT_MAX, verify, &self.cluster).await;
         verified.sort_by_key(|(shard, _)| *shard);
         verified
     }
@@ -433,7 +449,7 @@ impl Client {
     /// token may read it. Requires the same permission as the cluster status.
     pub async fn list_locks(&self, limit: u32, involving_shard: Option<u32>) -> Result<v1::ListLocksReply> {
         let request = v1::ListLocks { limit, involving_shard, timeout_ms: 0 };
-        match self.cluster.ask_any_node(Request::ListLocks(request), self.default_timeout()).await? {
+        match self.cluster.read_from_any_node(Request::ListLocks(request), self.default_timeout()).await? {
             Response::ListLocks(reply) => Ok(reply),
             other => Err(unexpected(&other)),
         }
@@ -465,10 +481,14 @@ impl Client {
         self.cluster.compact(address, v1::NodeCompact::default(), self.node_timeout(ADMIN_TIMEOUT)).await
     }
 
-    /// Instructs the node at `address` to create a cluster, join one, or erase itself. See `NodeOrder` in
-    /// `docs/internals/wire_protocol.md`.
-    pub async fn order_node(&self, address: &str, order: v1::node_order::Order) -> Result<()> {
-        self.cluster.order_node(address, order, self.node_timeout(HEALTH_TIMEOUT)).await
+    /// Instructs the node at `address` to create a cluster, join one, or erase itself. See [`v1::NodeCommand`].
+    pub async fn send_node_command(&self, address: &str, command: v1::AdminCommand) -> Result<()> {
+        self.cluster.send_node_command(address, command, self.node_timeout(HEALTH_TIMEOUT)).await
+    }
+
+    /// An alias of [`Client::send_node_command`].
+    pub async fn order_node(&self, address: &str, command: v1::AdminCommand) -> Result<()> {
+        self.send_node_command(address, command).await
     }
 
     /// Returns the status of every member, sorted by node number. If a member does not respond, or a different node
@@ -478,10 +498,10 @@ impl Client {
     /// Fails only if the token or the configuration is rejected, or if this client has never reached a node.
     pub async fn health(&self) -> Result<Vec<MemberHealth>> {
         self.within_timeout(self.cluster.greet_first()).await?;
-        // The fallback starts early, so that nodes that hang cost one timeout in all.
+        // The fallback starts early, so that hung nodes cost only one timeout in total.
         let mut fallback = pin!(async {
             tokio::time::sleep(HEAD_START).await;
-            self.named_nodes_and_peers().await
+            self.seeds_and_peers().await
         });
         let mut status = pin!(self.cluster_status());
         let (status, found) = tokio::select! {
@@ -495,28 +515,30 @@ impl Client {
             (Err(_), None) => (Bytes::new(), fallback.await?),
         };
         let timeout = self.node_timeout(HEALTH_TIMEOUT);
-        let ask = |cluster, member: v1::Member| {
+        let fetch = |cluster, member: v1::Member| {
             let failure = failed.get(&member.address).cloned();
-            ask_health(cluster, member, cluster_id.clone(), timeout, failure)
+            member_health(cluster, member, cluster_id.clone(), timeout, failure)
         };
-        let mut health = in_parallel(members, BATCHES_AT_ONCE, ask, &self.cluster).await;
+        let mut health = in_parallel(members, REQUESTS_IN_FLIGHT_MAX, fetch, &self.cluster).await;
         health.sort_by(|a, b| (a.node_number, &a.address).cmp(&(b.node_number, &b.address)));
         Ok(health)
     }
 
-    /// All nodes that can be found without a map, each address once, and the errors of those that did not respond.
-    async fn named_nodes_and_peers(&self) -> Result<(Vec<v1::Member>, BTreeMap<String, Error>)> {
+    /// Finds the seed nodes and their peers without a shard map. Returns each address once, and the errors of the seeds
+    /// that did not respond.
+    async fn seeds_and_peers(&self) -> Result<(Vec<v1::Member>, BTreeMap<String, Error>)> {
         let (mut found, mut failed) = (BTreeMap::new(), BTreeMap::new());
         let (addresses, timeout) = (self.cluster.options.nodes.clone(), self.node_timeout(HEALTH_TIMEOUT));
-        let ask = |cluster: Arc<Cluster>, address: String| async move {
+        let fetch = |cluster: Arc<Cluster>, address: String| async move {
             let status = cluster.node_status(&address, timeout).await;
             (address, status)
         };
-        for (address, status) in in_parallel(addresses, BATCHES_AT_ONCE, ask, &self.cluster).await {
+        for (address, status) in in_parallel(addresses, REQUESTS_IN_FLIGHT_MAX, fetch, &self.cluster).await {
             match status {
                 Ok(status) => {
                     let node = status.node.unwrap_or_default();
-                    // The node may be named by another address than it gives to others; one line is enough.
+                    // Prefer the advertised address, so that a node that is configured under another address is listed
+                    // only once.
                     let is_named = node.advertised_address.is_empty();
                     let address = if is_named { address } else { node.advertised_address };
                     found.insert(address, (node.node_number, node.node_id));
@@ -541,8 +563,8 @@ impl Client {
     }
 }
 
-/// Requests a member's status, unless that has just ended in `failure`.
-async fn ask_health(
+/// Requests a member's status, unless a request to it has just failed with `failure`.
+async fn member_health(
     cluster: Arc<Cluster>,
     member: v1::Member,
     cluster_id: Bytes,
@@ -557,6 +579,6 @@ async fn ask_health(
     MemberHealth { node_number, node_id, address, status }
 }
 
-fn mixed_up() -> Error {
+fn mismatched_result() -> Error {
     Error::new(ErrorCode::Internal, "the result does not match the requested operation")
 }

@@ -1,5 +1,5 @@
-//! What all calls of a client share: the map, the sessions, the budget and the connections; and the loop that takes
-//! one call from its first attempt to its end.
+//! The state that all calls of a client share (shard map, sessions, retry budget and connections), and the retry loop
+//! that runs each call.
 
 mod any_node;
 pub(crate) mod map;
@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use self::routing::{OnMismatch, Recipient, connection_timed_out};
-use crate::core::Moment;
+use crate::core::Timestamp;
 use crate::core::call::{Attempt, Call, CallKind, Next, Retry};
 use crate::core::message::{Request, Response};
 use crate::core::retry::{RetryBudget, milliseconds};
@@ -32,50 +32,52 @@ use crate::random::{SplitMix, unpredictable};
 use crate::reachability::Reachability;
 use crate::staggered::{HEAD_START, first_success};
 use crate::trace::Tracing;
-use crate::transport::{Connector, Patience};
-use crate::unsettled::{Clocks, Unsettled, UnsettledWrites};
+use crate::transport::{AttemptTimeout, Connector};
+use crate::unresolved::{Clocks, UnresolvedWrite, UnresolvedWrites};
 use crate::v1;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::Ring;
 use krita_proto::routing::TIMEOUT_MS_MAX;
 
-/// A read that any replica may answer leaves half of its time for a second one, but waits this long for the first.
+/// The minimum timeout for the first replica in a read that any replica may serve. Above this, the read reserves half
+/// of its time for a second replica.
 const FIRST_REPLICA_MS_MIN: u64 = 250;
 
-/// A shard judges by a write's age whether it would still remember it, and leaves half a minute for the way there. An
-/// answer that took longer than this by any clock may have been given to a request that had lain about.
-const SETTLING_MS_MAX: u64 = 10_000;
+/// A shard uses a write's reported age to decide whether it would still have a record of it, and allows 30 s for the
+/// request's transit. If the response takes longer than this by either clock, the request may have been delayed too
+/// long for that age to be valid.
+const RESOLVE_MS_MAX: u64 = 10_000;
 
-/// What is shared by all clones of a client.
+/// The state that all clones of a client share.
 pub(crate) struct Cluster {
     pub(crate) options: Options,
     pub(crate) lifetime: Lifetime,
     pool: Arc<Pool>,
-    /// A named node has answered once.
+    /// A seed node has completed a handshake at least once.
     has_greeted: AtomicBool,
     origin: Instant,
-    /// Spreads reads that any replica may answer over clients.
+    /// A random offset, so that different clients choose different replicas for stale reads.
     preference: u32,
     state: Mutex<State>,
-    /// One refresh at a time; whoever waited for it shares its result.
+    /// Serializes refreshes of the shard map. Callers that waited for a refresh share its result.
     refreshing: tokio::sync::Mutex<Refreshed>,
-    /// A write has ended: there may be room in a session's window.
+    /// Notified when a write ends, which may free a slot in its session's window.
     write_ended: Notify,
-    /// The map may be out of date, though calls go well.
-    map_wanted: Arc<Notify>,
+    /// Wakes the background task that refreshes the shard map.
+    refresh_requested: Arc<Notify>,
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        self.map_wanted.notify_one();
+        self.refresh_requested.notify_one();
     }
 }
 
-/// What the wall clock says more than the steady one has passed in sleep, or was set.
-const SLEEP_MS: u64 = 10_000;
+/// If the wall clock advances this much more than the monotonic clock, the machine was suspended or its clock was set.
+const SUSPEND_MS_MIN: u64 = 10_000;
 
-/// How often a write looks whether it must still wait for its session's window.
-const WINDOW_LOOK_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a write that waits for a slot in its session's window checks again.
+const WINDOW_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Default)]
 struct Refreshed {
@@ -86,15 +88,15 @@ struct State {
     topology: Option<Topology>,
     reachability: Reachability,
     sessions: Sessions,
-    unsettled: UnsettledWrites,
+    unresolved: UnresolvedWrites,
     budget: RetryBudget,
     random: SplitMix,
     hot_keys: HotKeys,
-    /// When a call last began.
+    /// When the most recent call began.
     called_at: Option<Clocks>,
 }
 
-/// A write's ticket, ended when dropped: also if the caller drops the call half-way.
+/// Ends a write's ticket on drop, including when the caller cancels the call.
 struct OpenTicket<'a> {
     cluster: &'a Cluster,
     ticket: Ticket,
@@ -120,8 +122,8 @@ impl Cluster {
             topology: None,
             reachability: Reachability::default(),
             sessions: Sessions::default(),
-            unsettled: UnsettledWrites::default(),
-            budget: RetryBudget::new(Moment(0)),
+            unresolved: UnresolvedWrites::default(),
+            budget: RetryBudget::new(Timestamp(0)),
             random: SplitMix(unpredictable()?),
             hot_keys: HotKeys::default(),
             called_at: None,
@@ -136,7 +138,7 @@ impl Cluster {
             state: Mutex::new(state),
             refreshing: tokio::sync::Mutex::default(),
             write_ended: Notify::new(),
-            map_wanted: Arc::default(),
+            refresh_requested: Arc::default(),
         })
     }
 
@@ -144,32 +146,32 @@ impl Cluster {
     pub(crate) fn close(&self) {
         self.lifetime.close();
         // The task that refreshes the map closes the connections.
-        self.map_wanted.notify_one();
+        self.refresh_requested.notify_one();
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // A panic elsewhere leaves nothing half-done here: each use is one method call on a part.
+        // A panic cannot leave the state inconsistent, because each use is one method call on one field.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn now(&self) -> Moment {
-        Moment(milliseconds(self.origin.elapsed()))
+    pub(crate) fn now(&self) -> Timestamp {
+        Timestamp(milliseconds(self.origin.elapsed()))
     }
 
     fn clocks(&self) -> Clocks {
         let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Clocks { steady: self.now(), wall }
+        Clocks { monotonic: self.now(), wall }
     }
 
-    fn instant(&self, moment: Moment) -> Instant {
-        self.origin + Duration::from_millis(moment.0)
+    fn instant(&self, time: Timestamp) -> Instant {
+        self.origin + Duration::from_millis(time.0)
     }
 
     pub(crate) fn timeout_ms(&self, timeout: Option<Duration>) -> u64 {
         milliseconds(timeout.unwrap_or(self.options.timeout)).clamp(1, u64::from(TIMEOUT_MS_MAX))
     }
 
-    /// A call that begins now.
+    /// Starts the retry state of a call.
     pub(crate) fn call(&self, kind: CallKind, timeout: Option<Duration>) -> Call {
         Call::new(kind, self.options.retry, self.now(), self.timeout_ms(timeout))
     }
@@ -179,18 +181,18 @@ impl Cluster {
         self.state().topology.as_ref().map(|topology| topology.ring().clone())
     }
 
-    fn has_second(&self, slice: u32, request: &Request, now: Moment) -> bool {
+    fn has_second(&self, slice: u32, request: &Request, now: Timestamp) -> bool {
         let has_second = |map: &Topology| map.has_second_replica(shard_for(map.ring(), slice, request), now);
         self.state().topology.as_ref().is_some_and(has_second)
     }
 
-    /// Says hello to the first named node that answers, unless this client has reached the cluster before.
+    /// Connects to a seed node, unless this client has already reached the cluster.
     pub(crate) async fn greet_first(&self) -> Result<()> {
         let is_new = self.state().topology.is_none() && !self.has_greeted.load(Ordering::Relaxed);
         if is_new { self.greet().await } else { Ok(()) }
     }
 
-    /// Says hello to the first named node that answers. One that is slow to answer does not hold up the others.
+    /// Connects to the first seed node that responds. A slow node does not delay the others.
     pub(crate) async fn greet(&self) -> Result<()> {
         let greeted = first_success(self.options.nodes.clone(), HEAD_START, |address| {
             let pool = self.pool.clone();
@@ -203,21 +205,21 @@ impl Cluster {
                 Ok(())
             }
             Err(errors) => {
-                let told = errors.into_iter().fold(None, |told, error| Some(more_telling(told, error)));
-                Err(told.expect("there is at least one node"))
+                let best = errors.into_iter().fold(None, |best, error| Some(more_actionable(best, error)));
+                Err(best.expect("there is at least one node"))
             }
         }
     }
 
-    /// The id of the cluster, as far as it is known.
+    /// The cluster's id, if it is known.
     pub(crate) fn id(&self) -> Option<Bytes> {
         self.state().topology.as_ref().map(|topology| topology.cluster_id().clone())
     }
 
-    /// Leaves all connections if the machine has slept: the nodes have closed them, and nobody has heard of it.
-    fn wake_up(&self, now: Clocks) {
+    /// Drops all connections after a suspend. The nodes have closed them, but this machine has not noticed.
+    fn reconnect_after_suspend(&self, now: Clocks) {
         let Some(last) = self.state().called_at.replace(now) else { return };
-        if now.since(last) > now.steady.since(last.steady).saturating_add(SLEEP_MS) {
+        if now.since(last) > now.monotonic.since(last.monotonic).saturating_add(SUSPEND_MS_MIN) {
             self.pool.retain(|_| false);
         }
     }
@@ -230,11 +232,11 @@ impl Cluster {
             }
             let now = self.now();
             if call.attempt_ms(now).is_none() {
-                return Err(call.give_up(now));
+                return Err(call.abort(now));
             }
             match self.refresh(call.deadline()).await {
                 Ok(()) => {}
-                // Every node that is named was asked.
+                // The refresh has tried every seed node, so a retry would not help.
                 Err(error @ (Error::Configuration(_) | Error::Denied(_))) => return Err(error),
                 Err(error) => {
                     self.after_failure(call, Attempt::NotSent(error)).await?;
@@ -260,8 +262,8 @@ impl Cluster {
         self.run(call, kind, slice, request).await
     }
 
-    /// Takes a call on one shard from its first attempt to its end. A write whose outcome stays unknown can be settled.
-    /// A long poll has its wait in addition to the call's timeout. For an admin request, `slice` is its shard.
+    /// Runs a call on one shard, with retries. A write whose outcome stays unknown is recorded, so that it can be
+    /// resolved. A long poll's wait is added to the call's timeout. For an admin request, `slice` is the shard number.
     pub(crate) async fn run(
         &self,
         call: Call,
@@ -270,34 +272,34 @@ impl Cluster {
         mut request: Request,
     ) -> Result<Response> {
         let sent_at = self.clocks();
-        self.wake_up(sent_at);
+        self.reconnect_after_suspend(sent_at);
         let cluster_id = self.id();
         let call = match request.wait_ms() {
             0 => call,
-            wait_ms => call.with_wait(wait_ms, sent_at.steady),
+            wait_ms => call.with_wait(wait_ms, sent_at.monotonic),
         };
         let mut ticket = match kind {
             CallKind::Read => None,
             CallKind::Write { .. } => Some(self.begin_write(slice, &request, &call).await?),
         };
         match (self.run_attempts(call, slice, &mut request, &mut ticket).await, &ticket) {
-            // Another cluster knows nothing of it.
+            // A re-created cluster has no record of the write, so it cannot resolve it.
             (Err(Error::UnknownOutcome(detail)), Some(open)) if self.id() == cluster_id => {
                 let mut state = self.state();
                 let id = state.sessions.request_id(&open.ticket);
                 state.sessions.leave(&open.ticket);
-                let write = Unsettled { slice, position: position_of(&request), id, sent_at };
-                Err(Error::UnknownOutcome(state.unsettled.add(detail, write)))
+                let write = UnresolvedWrite { slice, position: position_of(&request), id, sent_at };
+                Err(Error::UnknownOutcome(state.unresolved.add(detail, write)))
             }
             (ended, _) => ended,
         }
     }
 
-    /// What its first error said of a write whose outcome is unknown, and what to ask about it: its anchor, its id, and
-    /// how long ago it was sent.
-    pub(crate) fn unsettled(&self, id: crate::WriteId) -> Option<(String, v1::Settle)> {
+    /// Looks up a write with an unknown outcome. Returns its first error message, and the request that resolves it,
+    /// with its anchor, id and age.
+    pub(crate) fn unresolved(&self, id: crate::WriteId) -> Option<(String, v1::Settle)> {
         let state = self.state();
-        let (message, Unsettled { slice, position, id, sent_at }) = state.unsettled.find(id)?;
+        let (message, UnresolvedWrite { slice, position, id, sent_at }) = state.unresolved.find(id)?;
         let age_ms = self.clocks().since(*sent_at).max(1);
         let (shard, position) = (*slice, *position);
         let settle = v1::Settle { shard, position, request_id: Some(*id), age_ms, ..v1::Settle::default() };
@@ -315,43 +317,43 @@ impl Cluster {
         let mut tracing = tracer.map(|tracer| Tracing::begin(tracer, request.kind()));
         let bytes = request.bytes();
         let mut avoid = None;
-        let mut last_asked = None;
+        let mut last_sent = None;
         let cluster_id = self.id();
         let recipient = cluster_id.clone().map_or(Recipient::Address, Recipient::AnyNode);
         loop {
             let now = self.now();
             if self.id() != cluster_id {
-                // The shard was one of the other cluster.
-                return Err(call.give_up(now));
+                // The cluster was re-created, so the request's shard no longer exists.
+                return Err(call.abort(now));
             }
-            let Some(mut attempt_ms) = call.attempt_ms_of(bytes, now) else { return Err(call.give_up(now)) };
+            let Some(mut attempt_ms) = call.attempt_ms_of(bytes, now) else { return Err(call.abort(now)) };
             if request.takes_any() && call.attempts() == 0 && self.has_second(slice, request, now) {
                 let half = call.deadline().since(now) / 2;
                 attempt_ms = attempt_ms.min(half.max(FIRST_REPLICA_MS_MIN));
             }
             let target = self.prepare(&call, slice, avoid, ticket.as_ref(), request, now);
-            let Some(mut target) = target else { return Err(call.give_up(now)) };
+            let Some(mut target) = target else { return Err(call.abort(now)) };
             request.set_timeout_ms(server_timeout_ms(attempt_ms));
             request.set_wait_ms(call.wait_ms(now));
             if let Request::Settle(settle) = &mut *request {
-                // The write gets older while its shard cannot be reached.
-                let asked = self.clocks();
-                settle.age_ms += asked.since(last_asked.replace(asked).unwrap_or(asked));
+                // Add the time since the previous attempt to the write's age.
+                let sent = self.clocks();
+                settle.age_ms += sent.since(last_sent.replace(sent).unwrap_or(sent));
             }
             let began = Instant::now();
-            let patience = Patience {
+            let attempt_timeout = AttemptTimeout {
                 began,
-                quiet: Duration::from_millis(attempt_ms),
-                at_most: self.instant(call.deadline()),
+                idle: Duration::from_millis(attempt_ms),
+                deadline: self.instant(call.deadline()),
             };
             let preferred = target.node_number;
-            let ended = self.attempt(&mut target, &recipient, request.clone(), patience).await;
-            let ended = ended.and_then(|response| self.still_holds(response, last_asked));
+            let ended = self.attempt(&mut target, &recipient, request.clone(), attempt_timeout).await;
+            let ended = ended.and_then(|response| self.discard_late_resolution(response, last_sent));
             if let Some(tracing) = &mut tracing {
                 let (failure, steps) = match &ended {
                     Ok(response) => (None, response.trace()),
                     Err(attempt) => {
-                        let (why, steps) = attempt.told();
+                        let (why, steps) = attempt.describe();
                         (Some(why), steps)
                     }
                 };
@@ -363,7 +365,7 @@ impl Cluster {
                     return Ok(response);
                 }
                 Err(attempt) => {
-                    self.note_failure(&target, &attempt);
+                    self.record_failure(&target, &attempt);
                     let retry = self.after_failure(&mut call, attempt).await?;
                     call.check_route(|| self.ring().is_some_and(|ring| is_divided(&ring, slice, request)))?;
                     avoid = retry.avoid.then_some(preferred);
@@ -380,17 +382,17 @@ impl Cluster {
         }
     }
 
-    /// Refuses the answer that a write was not applied if the machine has slept since that was `asked`: nobody knows
-    /// how old the write was when the shard heard of it.
-    fn still_holds(&self, response: Response, asked: Option<Clocks>) -> Result<Response, Attempt> {
-        let took_ms = asked.map_or(0, |asked| self.clocks().since(asked));
+    /// Discards a "not applied" response that arrives too long after `sent`, for example after a suspend. The write's
+    /// real age when the shard received the request is then unknown.
+    fn discard_late_resolution(&self, response: Response, sent: Option<Clocks>) -> Result<Response, Attempt> {
+        let took_ms = sent.map_or(0, |sent| self.clocks().since(sent));
         match &response {
-            Response::Settle(reply) if !reply.applied && took_ms > SETTLING_MS_MAX => Err(Attempt::TimedOut),
+            Response::Settle(reply) if !reply.applied && took_ms > RESOLVE_MS_MAX => Err(Attempt::TimedOut),
             _ => Ok(response),
         }
     }
 
-    /// The state's part in an attempt: where it goes, and under which id.
+    /// Chooses the target of an attempt, and sets its request id.
     fn prepare(
         &self,
         call: &Call,
@@ -398,7 +400,7 @@ impl Cluster {
         avoid: Option<u32>,
         ticket: Option<&OpenTicket<'_>>,
         request: &mut Request,
-        now: Moment,
+        now: Timestamp,
     ) -> Option<Target> {
         let state = self.state();
         if let Some(open) = ticket {
@@ -408,7 +410,8 @@ impl Cluster {
         let shard = shard_for(topology.ring(), slice, request);
         match request.takes_any() {
             true => {
-                // The same replica for the same client and shard, so that a scan stays where it is held.
+                // A client always picks the same replica of a shard, so that a scan stays on the replica that pins its
+                // view.
                 let rotation = call.attempts().wrapping_add(self.preference).wrapping_add(shard);
                 topology.replica_target(shard, avoid, rotation, now)
             }
@@ -422,12 +425,13 @@ impl Cluster {
         target: &mut Target,
         recipient: &Recipient,
         request: Request,
-        patience: Patience,
+        attempt_timeout: AttemptTimeout,
     ) -> Result<Response, Attempt> {
         let is_status = matches!(request, Request::ClusterStatus(_) | Request::NodeStatus(_));
         let on_mismatch = if is_status { OnMismatch::Send } else { OnMismatch::Fail };
-        let route = self.route(target, recipient, on_mismatch, patience.until() - patience.began);
-        let route = match tokio::time::timeout_at(patience.until(), route).await {
+        let route =
+            self.route(target, recipient, on_mismatch, attempt_timeout.until() - attempt_timeout.began);
+        let route = match tokio::time::timeout_at(attempt_timeout.until(), route).await {
             Ok(Ok(route)) => route,
             Ok(Err(error)) => return Err(Attempt::NotSent(error)),
             Err(_) => return Err(connection_timed_out(target)),
@@ -438,10 +442,10 @@ impl Cluster {
             self.learn_log_time(route.link.take_log_time());
         }
         if request.wait_ms() == 0 {
-            return route.link.call(request, patience).await;
+            return route.link.call(request, attempt_timeout).await;
         }
         // Boxed, so that the future of an ordinary call stays small.
-        Box::pin(self.long_poll(target, recipient, request, patience)).await
+        Box::pin(self.long_poll(target, recipient, request, attempt_timeout)).await
     }
 
     fn learn_log_time(&self, log_time_ms: Option<u64>) {
@@ -451,12 +455,12 @@ impl Cluster {
         }
     }
 
-    /// A place in the write's session; waits while its window is full.
+    /// Allocates a sequence number in the write's session. Waits while the session's window is full.
     async fn begin_write(&self, slice: u32, request: &Request, call: &Call) -> Result<OpenTicket<'_>> {
         let random = unpredictable()?;
         loop {
             let mut ended = std::pin::pin!(self.write_ended.notified());
-            // Registered before the look, so that no end is missed between the two.
+            // Register before checking the window, so that no notification is missed in between.
             ended.as_mut().enable();
             let now = self.now();
             let ticket = {
@@ -473,10 +477,10 @@ impl Cluster {
                 return Ok(OpenTicket { cluster: self, ticket });
             }
             let deadline = self.instant(call.deadline());
-            // A window that slow writes hold up is left after a while.
-            let until = deadline.min(Instant::now() + WINDOW_LOOK_INTERVAL);
+            // Check periodically, because a session that slow writes block is replaced after a while.
+            let until = deadline.min(Instant::now() + WINDOW_POLL_INTERVAL);
             if tokio::time::timeout_at(until, ended).await.is_err() && until == deadline {
-                return Err(call.give_up(self.now()));
+                return Err(call.abort(self.now()));
             }
         }
     }
@@ -492,12 +496,12 @@ impl Cluster {
             topology.clear_suspicion(target.node_number);
             let is_behind = response.served_by().is_some_and(|hint| topology.hint(hint));
             if topology.is_old(now) || is_behind {
-                self.map_wanted.notify_one();
+                self.refresh_requested.notify_one();
             }
         }
     }
 
-    fn note_failure(&self, target: &Target, attempt: &Attempt) {
+    fn record_failure(&self, target: &Target, attempt: &Attempt) {
         let now = self.now();
         let mut state = self.state();
         match attempt {
@@ -508,10 +512,10 @@ impl Cluster {
                 if let (Some(topology), Some(hint)) = (&mut state.topology, &error.message.hint)
                     && topology.hint(hint)
                 {
-                    self.map_wanted.notify_one();
+                    self.refresh_requested.notify_one();
                 }
             }
-            // The node may be back at once; the next attempt avoids it, no more.
+            // The node may be back immediately, so only the next attempt avoids it.
             Attempt::Lost(_) => {}
             Attempt::NotSent(_) | Attempt::TimedOut => {
                 if let Some(topology) = &mut state.topology {
@@ -521,7 +525,7 @@ impl Cluster {
         }
     }
 
-    /// Decides what follows a failed attempt; if that is another one, waits until it may be sent.
+    /// Decides whether to retry after a failed attempt. If so, waits for the backoff.
     async fn after_failure(&self, call: &mut Call, attempt: Attempt) -> Result<Retry> {
         let now = self.now();
         let random = self.state().random.next();
@@ -542,7 +546,7 @@ impl Cluster {
             tokio::time::sleep_until(self.instant(until)).await;
         }
         if retry.refresh && self.state().topology.is_some() {
-            // Without news the call goes on with what it knows.
+            // If the refresh fails, the call continues with the current map.
             if let Err(error) = self.refresh(call.deadline()).await {
                 tracing::debug!(%error, "cannot refresh the shard map");
             }
@@ -550,79 +554,80 @@ impl Cluster {
         Ok(retry)
     }
 
-    /// One request to one node, once.
-    pub(crate) async fn ask(
+    /// Sends one request to one node, without retries.
+    pub(crate) async fn send_once(
         &self,
         target: &Target,
         recipient: &Recipient,
         request: Request,
         limit: Duration,
     ) -> Result<Response> {
-        let outcome = self.ask_for_change(target, recipient, request, limit).await;
-        outcome.map_err(|unanswered| unanswered.error)
+        let outcome = self.send_tracked(target, recipient, request, limit).await;
+        outcome.map_err(|node_failure| node_failure.error)
     }
 
-    /// The same for a request that may change something.
-    pub(crate) async fn ask_for_change(
+    /// Like [`Cluster::send_once`], and an error also reports whether the request may have been applied.
+    pub(crate) async fn send_tracked(
         &self,
         target: &Target,
         recipient: &Recipient,
         request: Request,
         limit: Duration,
-    ) -> Result<Response, Unanswered> {
+    ) -> Result<Response, NodeFailure> {
         let mut target = target.clone();
         let began = Instant::now();
-        let patience = Patience { began, quiet: limit, at_most: began + limit };
-        let outcome = self.attempt(&mut target, recipient, request, patience).await;
+        let attempt_timeout = AttemptTimeout { began, idle: limit, deadline: began + limit };
+        let outcome = self.attempt(&mut target, recipient, request, attempt_timeout).await;
         let address = &target.address;
         outcome.map_err(|attempt| {
-            self.note_failure(&target, &attempt);
-            let (fate, error) = match attempt {
-                Attempt::Refused(error) => (Fate::Refused, error.to_error()),
-                Attempt::NotSent(error) => (Fate::NotSent, error),
+            self.record_failure(&target, &attempt);
+            let (delivery, error) = match attempt {
+                Attempt::Refused(error) => (Delivery::Refused, error.to_error()),
+                Attempt::NotSent(error) => (Delivery::NotSent, error),
                 Attempt::Lost(reason) => {
-                    (Fate::MaybeDone, Error::new(ErrorCode::Unavailable, format!("{address}: {reason}")))
+                    (Delivery::Unknown, Error::new(ErrorCode::Unavailable, format!("{address}: {reason}")))
                 }
                 Attempt::TimedOut => {
                     let message = format!("{address} did not respond within {} ms", limit.as_millis());
-                    (Fate::MaybeDone, Error::new(ErrorCode::DeadlineExceeded, message))
+                    (Delivery::Unknown, Error::new(ErrorCode::DeadlineExceeded, message))
                 }
             };
-            Unanswered { error, fate }
+            NodeFailure { error, delivery }
         })
     }
 }
 
-/// Why a request has no good answer.
-pub(crate) struct Unanswered {
+/// The failure of a request to one node.
+pub(crate) struct NodeFailure {
     pub(crate) error: Error,
-    pub(crate) fate: Fate,
+    pub(crate) delivery: Delivery,
 }
 
-/// What became of such a request.
+/// How far a failed request got.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Fate {
-    /// The node refused it.
+pub(crate) enum Delivery {
+    /// The node rejected it.
     Refused,
-    /// The node never had it.
+    /// It was not sent.
     NotSent,
-    /// It was sent, and nobody said.
-    MaybeDone,
+    /// It was sent, but no response arrived.
+    Unknown,
 }
 
-/// A good answer of another kind than was asked for. The connection matches kinds, so this is a bug.
+/// The error for a response of the wrong type. The connection checks response types, so this is a bug.
 pub(crate) fn unexpected(response: &Response) -> Error {
     Error::new(ErrorCode::Internal, format!("unexpected response type: {response:?}"))
 }
 
-/// The server gives up a little earlier than the client, so that its reason still arrives.
+/// Returns a server-side timeout that is slightly shorter than the client's, so that the server's error arrives in
+/// time.
 pub(crate) fn server_timeout_ms(attempt_ms: u64) -> u32 {
     let early = (attempt_ms / 8).min(200);
     u32::try_from(attempt_ms - early).unwrap_or(TIMEOUT_MS_MAX).clamp(1, TIMEOUT_MS_MAX)
 }
 
-/// Of two nodes' errors the one that tells the caller what to change.
-pub(crate) fn more_telling(first: Option<Error>, second: Error) -> Error {
+/// Returns the error that better shows the caller what to fix. A tie goes to `first`.
+pub(crate) fn more_actionable(first: Option<Error>, second: Error) -> Error {
     let weight = |error: &Error| match error {
         Error::Denied(_) => 3,
         Error::Configuration(_) | Error::InvalidRequest(_) => 2,
@@ -644,7 +649,7 @@ pub(crate) fn more_telling(first: Option<Error>, second: Error) -> Error {
     }
 }
 
-/// Runs futures at the same time, at most `limit` of them, and gives their results in the order of the work.
+/// Runs `run` on each item, at most `limit` concurrently. Returns the results in the order of `work`.
 pub(crate) async fn in_parallel<W, R, F>(
     work: Vec<W>,
     limit: usize,

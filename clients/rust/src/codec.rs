@@ -175,7 +175,9 @@ mod tests {
     #[test]
     fn value_of_another_type_is_a_codec_error_that_names_the_key() {
         let item = ScanItem { key: "acct/ann".into(), value: "true".into(), version: 1 };
-        let Err(Error::Codec(detail)) = item.json::<u32>() else { panic!("a boolean is no number") };
+        let Err(Error::Codec(detail)) = item.json::<u32>() else {
+            panic!("a boolean must not decode as a number")
+        };
         assert!(detail.message.contains("acct/ann"), "{detail}");
     }
 }

@@ -84,7 +84,7 @@ pub enum Error {
     /// request was processed. Retry later. Nothing was applied.
     #[error("{0}")]
     Unavailable(Detail),
-    /// The write may have been applied, or may still be. Call `Client::settle` to find out.
+    /// The write may have been applied, or may still be. Call `Client::resolve` to find out.
     #[error("{0}")]
     UnknownOutcome(Detail),
     /// The snapshot has expired or was released. Take a new one.
@@ -229,7 +229,7 @@ mod tests {
     use krita_proto::error::ERRORS;
 
     #[test]
-    fn every_code_has_one_variant_and_keeps_its_row() {
+    fn error_matches_its_row_in_the_table() {
         for row in &ERRORS {
             let error = Error::new(row.code, "why");
             assert_eq!(error.code(), row.code);

@@ -233,7 +233,7 @@ pub(crate) fn ttl_ms(ttl: Duration) -> Result<u64> {
     check_ttl(rounded_up_ms(ttl)).map_err(|error| Error::invalid(error.to_string()))
 }
 
-/// Rounds up, so that a key never expires earlier than the caller asked.
+/// Rounds up, so that a key never expires earlier than the caller requested.
 pub(crate) fn rounded_up_ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }

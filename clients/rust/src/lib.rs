@@ -6,10 +6,7 @@
 //!
 #![cfg_attr(feature = "tokio", doc = include_str!("../README.md"))]
 #![forbid(unsafe_code)]
-#![allow(
-    clippy::disallowed_methods,
-    reason = "a client runs anywhere, with the machine's own clock and files"
-)]
+#![allow(clippy::disallowed_methods, reason = "clients use the real clock and file system")]
 
 mod codec;
 pub mod core;
@@ -21,9 +18,12 @@ mod options;
 pub mod profile;
 mod query;
 mod types;
+pub mod v1;
 
 #[cfg(feature = "tokio")]
 mod access;
+#[cfg(feature = "tokio")]
+mod admin_commands;
 #[cfg(feature = "tokio")]
 pub mod blocking;
 #[cfg(feature = "tokio")]
@@ -34,8 +34,6 @@ mod cluster;
 mod lifetime;
 #[cfg(feature = "tokio")]
 mod lock;
-#[cfg(feature = "tokio")]
-mod orders;
 #[cfg(feature = "tokio")]
 mod pool;
 #[cfg(feature = "tokio")]
@@ -59,14 +57,14 @@ mod transport;
 #[cfg(feature = "tokio")]
 mod typed;
 #[cfg(feature = "tokio")]
-mod unsettled;
+mod unresolved;
 #[cfg(feature = "tokio")]
 mod waiter;
 #[cfg(feature = "tokio")]
 mod watch;
 
 #[cfg(feature = "tokio")]
-pub use access::TokenRights;
+pub use access::{TokenPermissions, TokenRights};
 /// The type of keys and values. Strings and byte vectors convert into it.
 pub use bytes::Bytes;
 #[cfg(feature = "tokio")]
@@ -98,8 +96,6 @@ pub use krita_proto::ring::{HashRange, slice_of};
 pub use krita_proto::routing::shard_of;
 /// The checksum of a key and its value, as a page of a [`Snapshot`] reports it for omitted values.
 pub use krita_proto::routing::value_checksum;
-/// The protocol messages, as returned by status and admin calls.
-pub use krita_proto::v1;
 #[cfg(feature = "tokio")]
 pub use lock::{Fence, Lock};
 pub use options::{Options, Security};
@@ -121,6 +117,6 @@ pub use types::{
     WriteOptions, Written,
 };
 #[cfg(feature = "tokio")]
-pub use unsettled::WriteId;
+pub use unresolved::WriteId;
 #[cfg(feature = "tokio")]
 pub use watch::{Change, ChangeKind, Pause, Watch, WatchFrom, WatchOptions, WatchPage};

@@ -1,4 +1,4 @@
-//! The end of a client: whether it is closed, the snapshots that end with it, and the releases that are in flight.
+//! Closing a client: its closed flag, the snapshots that close with it, and the releases in flight.
 //!
 //! A lock, a snapshot or a transaction is released in the background when it is dropped. Those requests are counted
 //! here, so that a program can wait for them before it exits.

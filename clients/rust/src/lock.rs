@@ -13,7 +13,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::{AbortHandle, JoinHandle};
 
 use crate::client::Client;
-use crate::core::Moment;
+use crate::core::Timestamp;
 use crate::core::lock::{AcquireStep, Acquisition, Lease, LeaseStep, LockOptions, LockRequest};
 use crate::core::message::Response;
 use crate::core::topology::Topology;
@@ -24,12 +24,12 @@ use crate::waiter::Outage;
 /// The longest sleep of a holder. Timers stop while the machine is suspended, but the lease does not.
 const SLEEP_MS_MAX: u64 = 1_000;
 
-/// The caller leaves this long after the end of its wait, so that the last request's own error normally arrives first.
+/// The caller stops waiting this long after its limit, so that the last request's own error normally arrives first.
 const END_GRACE_MS: u64 = 100;
 
-/// How long, and how often, the client tries to settle an acquire after its caller has left.
-const SETTLING_MS_MAX: u64 = 60_000;
-const SETTLING_PAUSE: Duration = Duration::from_secs(1);
+/// How long, and how often, the client tries to resolve an acquire after its caller has stopped waiting.
+const RESOLVE_MS_MAX: u64 = 60_000;
+const RESOLVE_PAUSE: Duration = Duration::from_secs(1);
 
 /// A lock that was granted; see [`Client::lock`]. A background task renews it, even if the [`Client`] is dropped.
 ///
@@ -283,8 +283,8 @@ async fn acquire(
                 acquisition.received(response, now());
             }
             AcquireStep::Settle(error) => {
-                let outcome = client.settle(&error).await;
-                acquisition.settled(outcome, now());
+                let outcome = client.resolve(&error).await;
+                acquisition.resolved(outcome, now());
             }
             AcquireStep::Sleep(milliseconds) => {
                 let pause = Duration::from_millis(milliseconds);
@@ -298,19 +298,19 @@ async fn acquire(
     }
 }
 
-/// Releases what the cluster grants, once an outage has ended, to the requests of a wait that failed during it.
+/// Releases the grants that a failed wait may still receive after an outage has ended.
 async fn release_late_grants(client: &Client, acquisition: &Acquisition) {
-    let until = now().after(SETTLING_MS_MAX);
-    for unknown in acquisition.unsettled() {
+    let until = now().after(RESOLVE_MS_MAX);
+    for unknown in acquisition.unresolved() {
         loop {
-            match client.settle(unknown).await {
+            match client.resolve(unknown).await {
                 Ok(Some(version)) => {
                     let _expires_otherwise = send(client, acquisition.release(version)).await;
                     break;
                 }
                 Ok(None) => break,
                 Err(_) if client.is_closed() || now() >= until => return,
-                Err(_) => tokio::time::sleep(SETTLING_PAUSE).await,
+                Err(_) => tokio::time::sleep(RESOLVE_PAUSE).await,
             }
         }
     }
@@ -360,19 +360,19 @@ fn unconfirmed() -> Error {
 
 /// Reads a monotonic clock that keeps running while the machine is suspended.
 #[cfg(any(target_os = "linux", target_os = "macos"))]
-fn now() -> Moment {
+fn now() -> Timestamp {
     use rustix::time::{ClockId, clock_gettime};
     #[cfg(target_os = "linux")]
     let time = clock_gettime(ClockId::Boottime);
     #[cfg(target_os = "macos")]
     let time = clock_gettime(ClockId::Monotonic);
-    Moment(crate::core::retry::milliseconds(Duration::new(time.tv_sec as u64, time.tv_nsec as u32)))
+    Timestamp(crate::core::retry::milliseconds(Duration::new(time.tv_sec as u64, time.tv_nsec as u32)))
 }
 
 /// Reads the standard monotonic clock. On Windows it keeps running while the machine is suspended.
 #[cfg(not(any(target_os = "linux", target_os = "macos")))]
-fn now() -> Moment {
+fn now() -> Timestamp {
     static ORIGIN: std::sync::LazyLock<std::time::Instant> =
         std::sync::LazyLock::new(std::time::Instant::now);
-    Moment(crate::core::retry::milliseconds(ORIGIN.elapsed()))
+    Timestamp(crate::core::retry::milliseconds(ORIGIN.elapsed()))
 }

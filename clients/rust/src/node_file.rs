@@ -76,7 +76,7 @@ impl NodeFile {
         self.addresses("join")
     }
 
-    /// A list of addresses, in any form that a node takes it in.
+    /// Reads a list of addresses in any form that a node accepts.
     fn addresses(&self, key: &str) -> Vec<String> {
         let address = |line: &Value| line.get("address").unwrap_or(line).as_str().map(str::to_owned);
         match self.keys.get(key) {
@@ -111,7 +111,7 @@ pub fn read_pem(path: &Path) -> std::io::Result<Vec<u8>> {
     let flush = |text: String| -> String {
         text.split_inclusive('\n').map(|line| line.trim_start_matches([' ', '\t'])).collect()
     };
-    // What stands around them may be of any other kind.
+    // Text outside the PEM blocks may have any encoding, so a file that cannot be decoded is returned unchanged.
     Ok(decode(&bytes).map_or(bytes, |text| flush(text).into_bytes()))
 }
 
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_read_in_any_form_that_a_node_takes() {
+    fn all_address_list_forms_are_parsed() {
         let file = |text: &str| NodeFile {
             path: PathBuf::new(),
             keys: serde_saphyr::from_str(text).expect("it is YAML"),
@@ -145,13 +145,13 @@ mod tests {
             );
             let new = file(&format!("port: 7\njoin: {list}"));
             assert_eq!(new.join(), ["a:1", "b:2"], "{list}");
-            assert_eq!(new.nodes(), ["127.0.0.1:7"], "the commands ask the node itself");
+            assert_eq!(new.nodes(), ["127.0.0.1:7"], "without peers, clients use the node itself");
         }
         assert!(file("peers:\njoin: []").join().is_empty());
     }
 
     #[test]
-    fn files_are_read_as_any_system_saves_them() {
+    fn files_may_be_utf8_or_utf16_with_a_bom() {
         let file = std::env::temp_dir().join(format!("krita-client-saved-{}", std::process::id()));
         let saves: [fn(&str) -> Vec<u8>; 2] = [
             |text| text.as_bytes().to_vec(),

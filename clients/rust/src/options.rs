@@ -124,10 +124,10 @@ impl Options {
     }
 }
 
-/// How a certificate begins in a PEM file.
+/// The first line of a certificate in a PEM file.
 const PEM_CERTIFICATE: &[u8] = b"-----BEGIN CERTIFICATE-----";
 
-/// A node as people name it, as `host:port`: without a port it has this one, and an IPv6 address needs no brackets.
+/// Normalizes a node address to `host:port`. Adds `port` if it has none, and brackets around a bare IPv6 address.
 pub(crate) fn node_address(node: &str, port: u16) -> Result<String> {
     let is_ipv6 = |text: &str| text.split('%').next().is_some_and(|text| text.parse::<Ipv6Addr>().is_ok());
     if is_ipv6(node) {
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_are_taken_as_people_name_them() {
+    fn node_addresses_are_normalized() {
         for (node, address) in [
             ("node1", "node1:7"),
             ("node1:80", "node1:80"),
@@ -182,12 +182,12 @@ mod tests {
     }
 
     #[test]
-    fn a_token_may_come_with_the_end_of_its_line() {
+    fn token_is_trimmed() {
         assert_eq!(Options::new("c", ["n:1"]).token("secret\r\n").token, "secret");
     }
 
     #[test]
-    fn an_authority_is_a_certificate() {
+    fn ca_file_must_contain_a_certificate() {
         let file = std::env::temp_dir().join(format!("krita-client-authority-{}", std::process::id()));
         let read = |text: &str| {
             std::fs::write(&file, text).unwrap();

@@ -1,4 +1,4 @@
-//! The connections of one client: one per node and core, made when first needed, shared by all calls.
+//! The connections of one client: one per node and core, opened on first use and shared by all calls.
 //!
 //! Long polls use further connections. A node stops reading from a connection that has too many open requests, so on a
 //! shared one they could hold up every other call, including the write that would end their wait.
@@ -14,7 +14,7 @@ use crate::lifetime::joined;
 use crate::transport::{Connector, Link, PollSlot};
 
 /// An address, a core and a lane: 0 for ordinary calls, and from 1 for long polls.
-type Place = (String, Option<u16>, u8);
+type LinkKey = (String, Option<u16>, u8);
 
 /// The most connections for long polls to one core.
 const POLL_LANES_MAX: u8 = 32;
@@ -22,7 +22,7 @@ const POLL_LANES_MAX: u8 = 32;
 #[derive(Default)]
 struct Slot {
     link: Option<Arc<Link>>,
-    /// When connecting last failed, and why: whoever waited for that attempt shares its result.
+    /// The time and error of the last failed connection attempt. Callers that waited for that attempt share the error.
     failure: Option<(Instant, Error)>,
 }
 
@@ -30,7 +30,7 @@ struct Slot {
 pub(crate) struct Pool {
     connector: Arc<Connector>,
     /// Bounded by the members of the cluster times their cores and lanes: see `retain`.
-    slots: Mutex<BTreeMap<Place, Arc<tokio::sync::Mutex<Slot>>>>,
+    slots: Mutex<BTreeMap<LinkKey, Arc<tokio::sync::Mutex<Slot>>>>,
 }
 
 impl Pool {
@@ -38,7 +38,7 @@ impl Pool {
         Self { connector: Arc::new(connector), slots: Mutex::default() }
     }
 
-    /// The connection to a core of a node, made if there is none. Many callers share one attempt to make it.
+    /// Returns the connection to a core of a node, and opens it if needed. Concurrent callers share one attempt.
     pub(crate) async fn link(&self, address: &str, core: Option<u16>) -> Result<Arc<Link>> {
         self.link_in(address, core, 0).await
     }
@@ -71,7 +71,7 @@ impl Pool {
             return Err(error.clone());
         }
         let (connector, address) = (self.connector.clone(), address.to_owned());
-        // In a task of its own: whoever asked may have little time, and the next one wants the connection as well.
+        // Connect in a separate task, so that the attempt survives this caller's timeout and serves the next caller.
         let connecting = tokio::spawn(async move {
             let connected = connector.connect(&address, core).await.map(Arc::new);
             *slot = match &connected {
@@ -83,7 +83,7 @@ impl Pool {
         joined(connecting.await)
     }
 
-    /// Whether there is a connection to the node that is not meant for one of its cores.
+    /// Whether the node has an open connection that is not bound to a core.
     pub(crate) fn is_open(&self, address: &str) -> bool {
         self.open_link(address, None).is_some()
     }
@@ -96,7 +96,7 @@ impl Pool {
         slot.link.clone().filter(|link| link.is_open())
     }
 
-    /// Forgets the connections to nodes that are not wanted any more. Calls in flight on them go on.
+    /// Drops the connections to addresses that are no longer needed. Calls in flight on them continue.
     pub(crate) fn retain(&self, is_wanted: impl Fn(&str) -> bool) {
         let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
         slots.retain(|(address, ..), _| is_wanted(address));

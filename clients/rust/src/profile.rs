@@ -119,12 +119,12 @@ impl Profile {
         let node = NodeFile::read(&path).map_err(configuration)?;
         Ok(Self {
             nodes: node.nodes(),
-            // For another host that is named without a port.
+            // Also applies to an explicit host that has no port.
             port: node.text("port").and_then(|port| port.parse().ok()),
             cluster_name: node.text("cluster_name"),
             token,
             insecure: node.is_insecure(),
-            // Where the certificates lie elsewhere, the file says where.
+            // Without a `certs` directory, use the path from `krita.yaml`.
             certificates: certificates.or_else(|| node.certificates()),
             ..Self::default()
         })
@@ -178,14 +178,14 @@ impl Profile {
 
     fn filled_by(self, profile: Option<&str>, here: &Path) -> Result<Self> {
         let names_a_node = !self.nodes.is_empty() || self.host.is_some() || self.port.is_some();
-        let may_enter = self.token.is_some() && (self.insecure || self.certificates.is_some());
+        let has_credentials = self.token.is_some() && (self.insecure || self.certificates.is_some());
         let mut found = match profile {
             Some(name) => Self::named(name)?,
-            // Who knows how to get in may mean another cluster than the one that was laid out here.
-            None if may_enter => return Ok(self),
+            // A caller with its own token and CA may mean a different cluster than the one in this directory.
+            None if has_credentials => return Ok(self),
             None => Self::of_folder(here)?,
         };
-        // Plain text was chosen for the folder's own nodes, not for others.
+        // The directory's `insecure` setting applies only to its own nodes.
         found.insecure &= !names_a_node;
         Ok(self.or(found))
     }
@@ -194,7 +194,7 @@ impl Profile {
     pub fn address(&self) -> String {
         let host = self.host.as_deref().unwrap_or(DEFAULT_HOST);
         let port = self.port.unwrap_or(DEFAULT_PORT);
-        // What is no address is refused by whoever connects.
+        // A malformed address is rejected later, when it is converted into options.
         node_address(host, port).unwrap_or_else(|_| host.to_owned())
     }
 
@@ -225,7 +225,7 @@ impl Profile {
     }
 }
 
-/// The profile that is what the demo left in the current folder.
+/// The name of the profile that the demo creates in the current directory.
 const DEMO: &str = "demo";
 
 /// Finds the directory of a profile. `name` is a path relative to `here`, a name under `~/.config/krita/profiles/`, or
@@ -241,11 +241,11 @@ pub fn folder_of(name: &str, here: &Path) -> std::result::Result<PathBuf, String
     }
     places.extend(profiles_folder().map(|folder| folder.join(name)));
     places.iter().find(|place| is_profile(place)).cloned().ok_or_else(|| {
-        let looked: Vec<String> = places.iter().map(|place| place.display().to_string()).collect();
+        let searched: Vec<String> = places.iter().map(|place| place.display().to_string()).collect();
         format!(
             "cannot find profile \"{name}\": specify a directory that contains {NODE_FILE}, {TOKEN_FILE} and \
                  {CERTIFICATES_FOLDER}/ (searched {})",
-            looked.join(" and ")
+            searched.join(" and ")
         )
     })
 }
@@ -262,10 +262,11 @@ fn is_profile(place: &Path) -> bool {
         || NodeFile::find(place).is_some()
 }
 
-/// Where profiles with names lie.
+/// Returns the directory of named profiles.
 fn profiles_folder() -> Option<PathBuf> {
     let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let config = set("XDG_CONFIG_HOME").or_else(|| set("HOME").map(|home| home.join(".config")));
+    let config =
+        set("XDG_CONFIG_HOME").or_else(|| set("HOME").map(|user_directory| user_directory.join(".config")));
     config.map(|config| config.join("krita/profiles"))
 }
 
@@ -295,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_are_read_and_empty_ones_are_not_set() {
+    fn empty_variables_count_as_unset() {
         let read = variables(&[("KRITA_HOST", "h"), ("KRITA_PORT", "9"), ("KRITA_TOKEN", "")]).unwrap();
         assert_eq!((read.address(), read.token), ("h:9".to_owned(), None));
         let read = variables(&[("KRITA_PORT", "tcp://10.0.0.7:8080"), ("KRITA_TOKEN", " t\r\n")]).unwrap();
@@ -305,8 +306,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_comes_before_what_is_found() {
-        let told = Profile { host: Some("told".into()), ..Profile::default() };
+    fn explicit_settings_take_precedence() {
+        let explicit = Profile { host: Some("explicit".into()), ..Profile::default() };
         let below = Profile {
             nodes: vec!["found:1".into()],
             port: Some(9),
@@ -314,20 +315,17 @@ mod tests {
             certificates: Some("c".into()),
             ..Profile::default()
         };
-        let both = told.or(below.clone());
-        assert_eq!((both.address(), both.nodes.len()), ("told:9".to_owned(), 0));
+        let both = explicit.or(below.clone());
+        assert_eq!((both.address(), both.nodes.len()), ("explicit:9".to_owned(), 0));
         assert_eq!((both.token.as_deref(), both.certificates), (Some("t"), Some("c".into())));
         let plain = Profile { insecure: true, ..Profile::default() }.or(below.clone());
         assert_eq!((plain.insecure, plain.certificates), (true, None));
         let found_plain = below.or(Profile { insecure: true, ..Profile::default() });
-        assert!(
-            !found_plain.insecure,
-            "an authority that was told is not given up for plain text that was found"
-        );
+        assert!(!found_plain.insecure, "an explicit CA overrides an inherited insecure setting");
     }
 
     #[test]
-    fn urls_are_not_taken_for_paths() {
+    fn url_is_rejected_as_a_path() {
         let url = "https://example.org/certs";
         let certificates =
             Profile { certificates: Some(url.into()), ..Profile::default() }.options().map(drop);
@@ -353,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_profile_is_found_by_its_folder() {
+    fn profile_is_found_by_its_path() {
         let here = std::env::temp_dir().join(format!("krita-client-named-{}", std::process::id()));
         std::fs::create_dir_all(here.join(CERTIFICATES_FOLDER)).unwrap();
         let name = here.to_str().unwrap();
@@ -365,7 +363,7 @@ mod tests {
         assert_eq!(
             (found.address(), found.insecure),
             ("h:5".to_owned(), false),
-            "plain text to no other node"
+            "the insecure setting does not apply to another host"
         );
         std::fs::remove_dir_all(&here).unwrap();
         let error = Profile::named(name).unwrap_err();
@@ -373,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn who_knows_how_to_get_in_is_told_nothing_by_the_folder() {
+    fn current_directory_is_skipped_if_token_and_ca_are_set() {
         let here = std::env::temp_dir().join(format!("krita-client-complete-{}", std::process::id()));
         std::fs::create_dir_all(&here).unwrap();
         std::fs::write(here.join(NODE_FILE), "cluster_name: c\nport: 5\n").unwrap();
@@ -382,7 +380,11 @@ mod tests {
         assert_eq!(complete.clone().filled_by(None, &here).unwrap(), complete);
         assert_eq!(known.filled_by(None, &here).unwrap().cluster_name.as_deref(), Some("c"));
         let named = complete.filled_by(here.to_str(), Path::new("/")).unwrap();
-        assert_eq!((named.cluster_name.as_deref(), named.port), (Some("c"), Some(5)), "it was asked for");
+        assert_eq!(
+            (named.cluster_name.as_deref(), named.port),
+            (Some("c"), Some(5)),
+            "a named profile is always read"
+        );
         std::fs::remove_dir_all(&here).unwrap();
     }
 
@@ -392,22 +394,22 @@ mod tests {
         let demo = here.join(DEMO_FOLDER);
         std::fs::create_dir_all(demo.join(CERTIFICATES_FOLDER)).unwrap();
         assert_eq!(Profile::of_folder(&here).unwrap(), Profile::default());
-        let no_authority = Profile::of_folder(&here).unwrap().options().unwrap_err();
-        assert!(matches!(no_authority, Error::Configuration(_)), "{no_authority}");
+        let no_ca = Profile::of_folder(&here).unwrap().options().unwrap_err();
+        assert!(matches!(no_ca, Error::Configuration(_)), "{no_ca}");
         std::fs::write(demo.join(TOKEN_FILE), "demo\n").unwrap();
-        let authority = "-----BEGIN CERTIFICATE-----\n";
-        std::fs::write(demo.join("certs/ca.crt"), authority).unwrap();
+        let ca = "-----BEGIN CERTIFICATE-----\n";
+        std::fs::write(demo.join("certs/ca.crt"), ca).unwrap();
         let found = Profile::of_folder(&here).unwrap();
         assert_eq!((found.token.as_deref(), found.certificates), (Some("demo"), Some(demo.join("certs"))));
         std::fs::create_dir_all(here.join(CERTIFICATES_FOLDER)).unwrap();
         std::fs::write(here.join(TOKEN_FILE), "own").unwrap();
-        std::fs::write(here.join("certs/ca.crt"), authority).unwrap();
+        std::fs::write(here.join("certs/ca.crt"), ca).unwrap();
         let found = Profile::of_folder(&here).unwrap();
         assert_eq!((found.token.as_deref(), &found.certificates), (Some("own"), &Some(here.join("certs"))));
         for certificates in [here.join("certs"), here.join("certs/ca.crt")] {
             let profile = Profile { certificates: Some(certificates), ..Profile::default() };
             let options = profile.options().unwrap();
-            assert_eq!(options.security, Security::Tls { ca_pem: authority.into() });
+            assert_eq!(options.security, Security::Tls { ca_pem: ca.into() });
         }
         std::fs::remove_dir_all(&here).unwrap();
     }

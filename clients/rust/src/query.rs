@@ -1,4 +1,4 @@
-//! What a query asks for, and what it returns.
+//! The options and results of a query.
 
 use std::time::Duration;
 

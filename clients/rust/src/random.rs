@@ -1,10 +1,10 @@
-//! Random numbers: some that spread load, and some that nobody can guess.
+//! Random numbers: a fast generator for jitter and load spreading, and unpredictable ids from the operating system.
 
 use krita_proto::error::ErrorCode;
 
 use crate::error::{Error, Result};
 
-/// Spreads pauses and choices; not for anything that must be unguessable (Steele et al., "Fast splittable
+/// A generator for jitter and load spreading. It is not cryptographically secure (Steele et al., "Fast splittable
 /// pseudorandom number generators", 2014).
 pub(crate) struct SplitMix(pub(crate) u64);
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::core::Moment;
+use crate::core::Timestamp;
 
 /// How often the client probes an unreachable address while it has requests for that node.
 const PROBE_INTERVAL_MS: u64 = 1_000;
@@ -31,7 +31,7 @@ struct History {
     /// A node of this cluster has answered at the address at least once.
     was_reached: bool,
     /// When to probe next. `Some` while the address is unreachable.
-    probe_at: Option<Moment>,
+    probe_at: Option<Timestamp>,
 }
 
 impl Reachability {
@@ -46,12 +46,12 @@ impl Reachability {
     }
 
     /// Records that `address` refused the connection, was too slow, or belongs to a different cluster.
-    pub(crate) fn failed(&mut self, address: &str, now: Moment) {
+    pub(crate) fn failed(&mut self, address: &str, now: Timestamp) {
         self.addresses.entry(address.to_owned()).or_default().probe_at = Some(now.after(PROBE_INTERVAL_MS));
     }
 
-    /// Decides how to send a request. Only one caller per interval is told to probe.
-    pub(crate) fn plan(&mut self, address: &str, now: Moment) -> Plan {
+    /// Decides how to send a request. Only one caller per interval probes.
+    pub(crate) fn plan(&mut self, address: &str, now: Timestamp) -> Plan {
         match self.addresses.get_mut(address).and_then(|history| history.probe_at.as_mut()) {
             None => Plan::Connect,
             Some(probe_at) if now < *probe_at => Plan::Bypass,
@@ -85,12 +85,12 @@ mod tests {
     #[test]
     fn unreachable_address_is_probed_once_per_interval() {
         let mut reachability = Reachability::default();
-        assert_eq!(reachability.plan("a", Moment(0)), Plan::Connect);
-        reachability.failed("a", Moment(0));
-        let plans = [999, 1_000, 1_001, 2_000].map(|now| reachability.plan("a", Moment(now)));
+        assert_eq!(reachability.plan("a", Timestamp(0)), Plan::Connect);
+        reachability.failed("a", Timestamp(0));
+        let plans = [999, 1_000, 1_001, 2_000].map(|now| reachability.plan("a", Timestamp(now)));
         assert_eq!(plans, [Plan::Bypass, Plan::BypassAndProbe, Plan::Bypass, Plan::BypassAndProbe]);
         reachability.reached("a");
-        assert_eq!(reachability.plan("a", Moment(2_001)), Plan::Connect);
+        assert_eq!(reachability.plan("a", Timestamp(2_001)), Plan::Connect);
     }
 
     #[test]
@@ -98,7 +98,7 @@ mod tests {
         let mut reachability = Reachability::default();
         reachability.reached("a");
         for address in ["a", "b"] {
-            reachability.failed(address, Moment(0));
+            reachability.failed(address, Timestamp(0));
         }
         assert_eq!(["a", "b", "c"].map(|it| reachability.was_reached(it)), [true, false, false]);
         assert_eq!(["a", "b", "c"].map(|it| reachability.has_always_failed(it)), [false, true, false]);

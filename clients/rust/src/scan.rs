@@ -22,42 +22,43 @@ use crate::core::topology::Topology;
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 use crate::random::unpredictable;
-use crate::snapshot::Held;
+use crate::snapshot::PinnedViews;
 use crate::types::{ScanItem, ScanOptions, ShardVersion};
 use crate::v1;
 
-/// Items of one page where the caller names no number: two pages per shard are in memory at most.
+/// The default page sizes without and with values. At most two pages per shard are in memory.
 const PAGE_KEYS: u32 = 512;
 const PAGE_VALUES: u32 = 64;
 
-/// Pages that are on their way at once.
-const FETCHES_AT_ONCE: usize = 64;
+/// The maximum number of concurrent page requests.
+const FETCHES_IN_FLIGHT_MAX: usize = 64;
 
-/// Shards that are told at once that a scan has ended.
-const RELEASES_AT_ONCE: usize = 32;
+/// The maximum number of concurrent requests that release a scan's views.
+const RELEASES_IN_FLIGHT_MAX: usize = 32;
 
 /// A scan in progress. Dropping it releases its resources on the servers.
 pub struct Scan {
     cluster: Arc<Cluster>,
     options: ScanOptions,
-    /// By which name the shards hold what it sees; 0 = one page of each is enough, or it reads a snapshot.
+    /// The id under which the shards pin the scan's views. It is 0 if one page per shard is enough, or if the scan
+    /// reads a snapshot.
     scan_id: u64,
     slice_count: u32,
     /// The number of stale parts when the scan ended.
     stale_parts: usize,
     /// The versions by slice; reset by each page.
     versions: OnceLock<BTreeMap<u32, ShardVersion>>,
-    /// Where it runs, for what is left to do when it is dropped.
+    /// The runtime that sends the releases when the scan is dropped.
     runtime: Option<Handle>,
-    /// Made by the first `next`: only then the number of shards must be known.
+    /// Created by the first call of `next`, so that starting a scan needs no shard map.
     merge: Option<Merge>,
     fetching: JoinSet<(u32, Result<v1::ScanReply>)>,
     waiting: Vec<Fetch>,
     returned: u64,
     has_ended: bool,
-    /// What it reads; `None` = the shards as they are.
-    snapshot: Option<Arc<Held>>,
-    /// Of which cluster the shards are.
+    /// The snapshot to read, or `None` for the current data.
+    snapshot: Option<Arc<PinnedViews>>,
+    /// The cluster's id when the scan began.
     cluster_id: Option<Bytes>,
 }
 
@@ -81,9 +82,9 @@ impl Scan {
         }
     }
 
-    pub(crate) fn of_snapshot(cluster: Arc<Cluster>, options: ScanOptions, held: Arc<Held>) -> Self {
+    pub(crate) fn of_snapshot(cluster: Arc<Cluster>, options: ScanOptions, pinned: Arc<PinnedViews>) -> Self {
         let mut scan = Self::new(cluster, options);
-        scan.snapshot = Some(held);
+        scan.snapshot = Some(pinned);
         scan
     }
 
@@ -150,37 +151,38 @@ impl Scan {
     }
 
     async fn advance(&mut self) -> Result<Option<v1::ScanItem>> {
-        self.snapshot.as_deref().map_or(Ok(()), Held::check_open)?;
+        self.snapshot.as_deref().map_or(Ok(()), PinnedViews::check_open)?;
         if self.merge.is_none() {
             let is_one_page =
                 self.options.limit.is_some_and(|limit| limit <= u64::from(items_max(&self.options)));
             self.begin(!is_one_page).await?;
         }
-        self.go_on().await
+        self.next_merged().await
     }
 
-    /// `is_held`: the shards hold what it sees until it has ended.
-    async fn begin(&mut self, is_held: bool) -> Result<()> {
+    /// Plans the scan. With `is_pinned`, the shards pin their views until the scan ends.
+    async fn begin(&mut self, is_pinned: bool) -> Result<()> {
         let mut call = self.cluster.call(CallKind::Read, self.options.timeout);
         let known = |topology: &Topology| (topology.ring().clone(), topology.cluster_id().clone());
         let (ring, cluster_id) = self.cluster.with_topology(&mut call, known).await?;
         (self.cluster_id, self.versions) = (Some(cluster_id), OnceLock::new());
         let start = &self.options.start;
-        if let Some(held) = &self.snapshot {
-            let parts = held.views.parts();
+        if let Some(pinned) = &self.snapshot {
+            let parts = pinned.views.parts();
             let versions: Vec<u64> = parts.iter().map(|part| part.version).collect();
             let merge = Merge::of_parts(parts.iter().map(|part| part.hash_range), start);
-            (self.merge, self.slice_count) = (Some(merge.as_of(&versions, start)), held.views.slice_count());
+            (self.merge, self.slice_count) =
+                (Some(merge.as_of(&versions, start)), pinned.views.slice_count());
             return Ok(());
         }
-        self.scan_id = if is_held { unpredictable()? } else { 0 };
+        self.scan_id = if is_pinned { unpredictable()? } else { 0 };
         self.slice_count = ring.slice_count();
         self.merge = Some(Merge::of_parts(ring.shards().map(|(_, range)| range), start));
         self.runtime = Handle::try_current().ok();
         Ok(())
     }
 
-    async fn go_on(&mut self) -> Result<Option<v1::ScanItem>> {
+    async fn next_merged(&mut self) -> Result<Option<v1::ScanItem>> {
         loop {
             let is_one_page = self.is_one_page();
             let Some(merge) = &mut self.merge else { return Ok(None) };
@@ -206,7 +208,7 @@ impl Scan {
 
     fn start_fetches(&mut self) {
         let Some(merge) = &self.merge else { return };
-        while self.fetching.len() < FETCHES_AT_ONCE
+        while self.fetching.len() < FETCHES_IN_FLIGHT_MAX
             && let Some(Fetch { shard: part, start, applied_index }) = self.waiting.pop()
         {
             let page = v1::Scan {
@@ -222,7 +224,7 @@ impl Scan {
             };
             let (cluster, timeout) = (self.cluster.clone(), self.options.timeout);
             let requests = match &self.snapshot {
-                Some(held) => held.views.requests(merge.hash_range(part), &page),
+                Some(pinned) => pinned.views.requests(merge.hash_range(part), &page),
                 None => vec![page_in(merge.hash_range(part), self.slice_count, &page)],
             };
             self.fetching.spawn(async move { (part, read_pages(&cluster, requests, timeout).await) });
@@ -269,12 +271,12 @@ impl Drop for Scan {
     }
 }
 
-/// Items of one page of a shard.
+/// Returns the number of items to request per page.
 fn items_max(options: &ScanOptions) -> u32 {
     let items = match options.page_items {
         0 if options.keys_only => PAGE_KEYS,
         0 => PAGE_VALUES,
-        asked => asked.min(SCAN_ITEMS_MAX as u32),
+        requested => requested.min(SCAN_ITEMS_MAX as u32),
     };
     options.limit.map_or(items, |limit| limit.clamp(1, items.into()) as u32)
 }
@@ -289,14 +291,14 @@ pub(crate) async fn read_pages(
         return send(cluster.clone(), requests.remove(0), timeout).await;
     }
     let send_one = move |cluster, request| send(cluster, request, timeout);
-    let pages = in_parallel(requests, FETCHES_AT_ONCE, send_one, cluster).await;
+    let pages = in_parallel(requests, FETCHES_IN_FLIGHT_MAX, send_one, cluster).await;
     pages.into_iter().collect::<Result<Vec<_>>>().map(join_pages)
 }
 
 /// Releases pinned views. A view whose request fails expires later.
 pub(crate) async fn release(cluster: Arc<Cluster>, requests: Vec<v1::Scan>, timeout: Option<Duration>) {
     let send_one = move |cluster, request| send(cluster, request, timeout);
-    in_parallel(requests, RELEASES_AT_ONCE, send_one, &cluster).await;
+    in_parallel(requests, RELEASES_IN_FLIGHT_MAX, send_one, &cluster).await;
 }
 
 async fn send(cluster: Arc<Cluster>, request: v1::Scan, timeout: Option<Duration>) -> Result<v1::ScanReply> {

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::successor;
 use krita_proto::ring::HashRange;
-use krita_proto::v1;
 use tokio::runtime::Handle;
 
 use crate::client::Client;
@@ -21,37 +20,38 @@ use crate::expiry::Record;
 use crate::lifetime::{Resource, joined};
 use crate::scan::{Scan, read_pages, release};
 use crate::types::{Consistency, Entry, ScanOptions};
+use crate::v1::{self, TakeSnapshotReplyExt};
 
-/// Keys that are read at the same time.
-const GETS_AT_ONCE: usize = 128;
+/// The maximum number of concurrent reads in one call.
+const GETS_IN_FLIGHT_MAX: usize = 128;
 
 /// A consistent, read-only view of all shards; see [`Client::snapshot`]. It is cheap to clone, and is released when the
 /// last clone is dropped or its client is closed.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
-    held: Arc<Held>,
+    pinned: Arc<PinnedViews>,
     timeout: Option<Duration>,
 }
 
-/// What the shards hold for it.
-pub(crate) struct Held {
+/// The views that the shards pin for a snapshot. Dropping this releases them.
+pub(crate) struct PinnedViews {
     cluster: Arc<Cluster>,
     pub(crate) views: SnapshotViews,
     /// Identifies the snapshot in a query.
-    reply: v1::MomentReply,
+    reply: v1::TakeSnapshotReply,
     range: ScanOptions,
-    /// Where it is ended when it is dropped.
+    /// The runtime that sends the release.
     runtime: Handle,
     is_released: AtomicBool,
 }
 
-impl std::fmt::Debug for Held {
+impl std::fmt::Debug for PinnedViews {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Held").field("parts", &self.views.parts()).finish_non_exhaustive()
+        f.debug_struct("PinnedViews").field("parts", &self.views.parts()).finish_non_exhaustive()
     }
 }
 
-impl Resource for Held {
+impl Resource for PinnedViews {
     fn release(&self) {
         if self.is_released.swap(true, Ordering::Relaxed) {
             return;
@@ -62,7 +62,7 @@ impl Resource for Held {
     }
 }
 
-impl Drop for Held {
+impl Drop for PinnedViews {
     fn drop(&mut self) {
         self.release();
     }
@@ -107,7 +107,7 @@ impl Client {
     pub async fn snapshot_of(&self, range: ScanOptions) -> Result<Snapshot> {
         let lifetime = &self.cluster().lifetime;
         let snapshot = lifetime.until_closed(self.take_snapshot(range)).await?;
-        lifetime.register(Arc::<Held>::downgrade(&snapshot.held))?;
+        lifetime.register(Arc::<PinnedViews>::downgrade(&snapshot.pinned))?;
         Ok(snapshot)
     }
 
@@ -120,11 +120,11 @@ impl Client {
     async fn request_snapshot(self, range: ScanOptions) -> Result<Snapshot> {
         let mut call = self.call(CallKind::Read, range.timeout).with_long_attempts();
         let cluster = self.cluster();
-        // Any shard can decide; not always the same.
+        // Any shard can coordinate the snapshot, so a random one spreads the load.
         let drawn = getrandom::u32().unwrap_or(0);
         let shard = cluster.with_topology(&mut call, |topology| 1 + drawn % topology.slice_count()).await?;
         let (start, end) = (range.start.clone(), range.end.clone());
-        let request = Request::Moment(v1::Moment { shard, start, end, timeout_ms: 0 });
+        let request = Request::Moment(v1::TakeSnapshot { shard, start, end, timeout_ms: 0 });
         let reply = match cluster.run(call, CallKind::Read, shard, request).await? {
             Response::Moment(reply) => reply,
             other => return Err(unexpected(&other)),
@@ -132,10 +132,10 @@ impl Client {
         let views = SnapshotViews::new(&reply).ok_or_else(|| {
             Error::new(ErrorCode::Internal, "the snapshot's views do not cover the hash ring")
         })?;
-        let reply = v1::MomentReply { served_by: None, ..reply };
+        let reply = v1::TakeSnapshotReply { served_by: None, ..reply };
         let (runtime, is_released) = (Handle::current(), AtomicBool::new(false));
-        let held = Held { cluster: cluster.clone(), views, reply, range, runtime, is_released };
-        Ok(Snapshot { held: Arc::new(held), timeout: self.timeout() })
+        let pinned = PinnedViews { cluster: cluster.clone(), views, reply, range, runtime, is_released };
+        Ok(Snapshot { pinned: Arc::new(pinned), timeout: self.timeout() })
     }
 }
 
@@ -143,12 +143,17 @@ impl Snapshot {
     /// Returns a handle to the same snapshot with a different timeout.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
-        Self { held: self.held.clone(), timeout: Some(timeout) }
+        Self { pinned: self.pinned.clone(), timeout: Some(timeout) }
     }
 
     /// The snapshot's maximum lifetime, counted from when it was taken.
+    pub fn lifetime(&self) -> Duration {
+        Duration::from_millis(self.pinned.reply.lifetime_ms().into())
+    }
+
+    /// An alias of [`Snapshot::lifetime`].
     pub fn life(&self) -> Duration {
-        Duration::from_millis(self.held.reply.life_ms.into())
+        self.lifetime()
     }
 
     /// Reads a key from the snapshot. Returns `None` if it did not exist.
@@ -159,14 +164,14 @@ impl Snapshot {
         Ok(self.get_record(key).await?.map(Entry::from))
     }
 
-    /// Like [`Snapshot::get`], and also returns the key's deadline. A snapshot judges expiry at the time it was taken.
+    /// Like [`Snapshot::get`], and also returns the key's deadline. Expiry is checked as of the snapshot.
     pub async fn get_record(&self, key: impl Into<Bytes>) -> Result<Option<Record>> {
         let key = key.into();
         check_key(&key)?;
         self.check_range(&key, &successor(&key))?;
         let (position, end) = (HashRange::of_key(&key), successor(&key));
         let page = v1::Scan { start: key, end, items_max: 1, ..v1::Scan::default() };
-        let found = self.held.read(position, page, self.timeout).await?.items.pop();
+        let found = self.pinned.read(position, page, self.timeout).await?.items.pop();
         Ok(found.map(|item| Record::of_item(item).1))
     }
 
@@ -182,7 +187,7 @@ impl Snapshot {
             let snapshot = snapshot.clone();
             async move { snapshot.get_record(key).await }
         };
-        in_parallel(keys, GETS_AT_ONCE, get, &self.held.cluster).await
+        in_parallel(keys, GETS_IN_FLIGHT_MAX, get, &self.pinned.cluster).await
     }
 
     /// Scans the snapshot in key order, like [`Client::scan`].
@@ -190,27 +195,28 @@ impl Snapshot {
         let (start, end) = self.clamp(options.start.clone(), options.end.clone());
         let timeout = options.timeout.or(self.timeout);
         Scan::of_snapshot(
-            self.held.cluster.clone(),
-            // Who holds the moment answers, and nobody else can.
+            self.pinned.cluster.clone(),
+            // Only the nodes that pin the views can serve the scan.
             ScanOptions { start, end, timeout, consistency: Consistency::Linearizable, ..options },
-            self.held.clone(),
+            self.pinned.clone(),
         )
     }
 
     /// The number of slices.
     pub fn shard_count(&self) -> u32 {
-        self.held.views.slice_count()
+        self.pinned.views.slice_count()
     }
 
     /// Returns the shards' views, in the order of the ring.
     pub fn parts(&self) -> &[SnapshotPart] {
-        self.held.views.parts()
+        self.pinned.views.parts()
     }
 
     /// Returns a version up to which the snapshot includes every write to a slice, or 0 if the slice does not exist.
     /// If shards share the slice, this is the lowest of their versions.
     pub fn applied_index(&self, slice: u32) -> u64 {
-        let parts = self.range_of_slice(slice).into_iter().flat_map(|range| self.held.views.parts_in(range));
+        let parts =
+            self.range_of_slice(slice).into_iter().flat_map(|range| self.pinned.views.parts_in(range));
         parts.map(|part| part.version).min().unwrap_or(0)
     }
 
@@ -227,15 +233,15 @@ impl Snapshot {
     /// # Errors
     /// [`Error::SnapshotEnded`], or [`Error::Unavailable`] if a shard is unreachable.
     pub async fn page_in(&self, range: HashRange, start: Bytes, values_since: u64) -> Result<SnapshotPage> {
-        let held = &self.held;
+        let pinned = &self.pinned;
         let page = v1::Scan {
-            start: start.clone().max(held.range.start.clone()),
-            end: held.range.end.clone(),
+            start: start.clone().max(pinned.range.start.clone()),
+            end: pinned.range.end.clone(),
             values_since,
             items_max: krita_proto::routing::SCAN_ITEMS_MAX as u32,
             ..v1::Scan::default()
         };
-        let reply = held.read(range, page, self.timeout).await?;
+        let reply = pinned.read(range, page, self.timeout).await?;
         let next = match reply.items.last() {
             Some(last) if reply.more => Some(successor(&last.key)),
             None if reply.more => Some(start),
@@ -246,7 +252,7 @@ impl Snapshot {
 
     /// Returns the part of a range that the snapshot covers.
     pub(crate) fn clamp(&self, start: Bytes, end: Bytes) -> (Bytes, Bytes) {
-        let range = &self.held.range;
+        let range = &self.pinned.range;
         let end = match (end.is_empty(), range.end.is_empty()) {
             (true, _) => range.end.clone(),
             (false, true) => end,
@@ -256,7 +262,7 @@ impl Snapshot {
     }
 
     pub(crate) fn cluster(&self) -> &Arc<Cluster> {
-        &self.held.cluster
+        &self.pinned.cluster
     }
 
     pub(crate) fn timeout(&self) -> Option<Duration> {
@@ -264,17 +270,17 @@ impl Snapshot {
     }
 
     /// Identifies the snapshot in a query.
-    pub(crate) fn to_wire(&self) -> v1::MomentReply {
-        self.held.reply.clone()
+    pub(crate) fn to_wire(&self) -> v1::TakeSnapshotReply {
+        self.pinned.reply.clone()
     }
 
     fn range_of_slice(&self, slice: u32) -> Option<HashRange> {
-        let count = self.held.views.slice_count();
+        let count = self.pinned.views.slice_count();
         (1..=count).contains(&slice).then(|| HashRange::of_slice(slice, count))
     }
 
     fn check_range(&self, start: &Bytes, end: &Bytes) -> Result<()> {
-        let range = &self.held.range;
+        let range = &self.pinned.range;
         match *start < range.start || !range.end.is_empty() && *end > range.end {
             true => Err(Error::invalid("the key is outside the snapshot's range")),
             false => Ok(()),
@@ -282,7 +288,7 @@ impl Snapshot {
     }
 }
 
-impl Held {
+impl PinnedViews {
     /// Fails if the client has released the snapshot.
     pub(crate) fn check_open(&self) -> Result<()> {
         if self.is_released.load(Ordering::Relaxed) {

@@ -1,5 +1,5 @@
-//! Several ways to one aim, of which some may be silent: each has a head start before the next one is tried beside it,
-//! as in RFC 8305.
+//! Staggered concurrent attempts, as in Happy Eyeballs (RFC 8305). Each candidate gets a head start before the next is
+//! also tried, so an unresponsive one causes only a short delay.
 
 use std::future::Future;
 use std::time::Duration;
@@ -10,13 +10,13 @@ use tokio::time::timeout;
 /// The head start that RFC 8305 recommends.
 pub(crate) const HEAD_START: Duration = Duration::from_millis(250);
 
-/// The first success. The next way is tried as soon as one has failed, or after the head start; what is still under way
-/// when one succeeds is given up.
+/// Returns the first successful result. The next candidate starts when an attempt fails or the head start has passed. A
+/// success cancels the remaining attempts.
 ///
 /// # Errors
-/// All have failed: their errors, as they came. None if there was no way.
+/// All attempts failed. The errors are in order of arrival, and empty if there were no candidates.
 pub(crate) async fn first_success<W, R, E, F>(
-    ways: Vec<W>,
+    candidates: Vec<W>,
     head_start: Duration,
     attempt: impl Fn(W) -> F,
 ) -> Result<R, Vec<E>>
@@ -26,22 +26,22 @@ where
     F: Future<Output = Result<R, E>> + Send + 'static,
 {
     let mut attempts = JoinSet::new();
-    let mut untried = ways.into_iter();
+    let mut untried = candidates.into_iter();
     let mut errors = Vec::new();
     loop {
         match untried.next() {
-            Some(way) => {
-                attempts.spawn(attempt(way));
+            Some(candidate) => {
+                attempts.spawn(attempt(candidate));
             }
             None if attempts.is_empty() => return Err(errors),
             None => {}
         }
-        let patience = if untried.len() > 0 { head_start } else { Duration::MAX };
-        match timeout(patience, attempts.join_next()).await {
+        let delay = if untried.len() > 0 { head_start } else { Duration::MAX };
+        match timeout(delay, attempts.join_next()).await {
             Ok(Some(Ok(Ok(success)))) => return Ok(success),
             Ok(Some(Ok(Err(error)))) => errors.push(error),
             Ok(Some(Err(failure))) => std::panic::resume_unwind(failure.into_panic()),
-            // None is under way, or the first ones take their time: the next one.
+            // No attempt is running, or the head start has passed: start the next candidate.
             Ok(None) | Err(_) => {}
         }
     }
@@ -53,13 +53,13 @@ mod tests {
 
     use super::*;
 
-    /// A way that ends after so many milliseconds; `None` = it is silent.
-    type Way = (Option<u64>, Result<&'static str, &'static str>);
+    /// A candidate's delay in milliseconds (`None` if it never responds), and its result.
+    type Candidate = (Option<u64>, Result<&'static str, &'static str>);
 
-    /// What comes of these ways, and after how many milliseconds.
-    async fn outcome(ways: &[Way]) -> (Result<&'static str, Vec<&'static str>>, u128) {
+    /// Returns the result of racing the candidates, and the elapsed milliseconds.
+    async fn outcome(candidates: &[Candidate]) -> (Result<&'static str, Vec<&'static str>>, u128) {
         let began = Instant::now();
-        let ended = first_success(ways.to_vec(), HEAD_START, |(after_ms, result)| async move {
+        let ended = first_success(candidates.to_vec(), HEAD_START, |(after_ms, result)| async move {
             match after_ms {
                 Some(after_ms) => sleep(Duration::from_millis(after_ms)).await,
                 None => std::future::pending().await,
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_silent_way_holds_the_others_up_for_its_head_start_alone() {
+    async fn silent_candidate_delays_others_only_by_its_head_start() {
         let silent = (None, Err("silent"));
         let answers = (Some(10), Ok("answers"));
         assert_eq!(outcome(&[silent, answers]).await, (Ok("answers"), 260));
@@ -78,12 +78,12 @@ mod tests {
         assert_eq!(
             outcome(&[(Some(300), Ok("slow")), silent]).await,
             (Ok("slow"), 300),
-            "it is not given up"
+            "a slow attempt is not canceled"
         );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_way_that_fails_has_the_next_one_tried_at_once() {
+    async fn failure_starts_the_next_candidate_immediately() {
         let fails = |after_ms, why| (Some(after_ms), Err(why));
         assert_eq!(outcome(&[fails(10, "refused"), (Some(10), Ok("answers"))]).await, (Ok("answers"), 20));
         assert_eq!(outcome(&[fails(400, "late"), fails(10, "soon")]).await, (Err(vec!["soon", "late"]), 400));

@@ -67,7 +67,7 @@ impl fmt::Display for Milliseconds {
     }
 }
 
-/// Whoever wants to know. See [`Options::trace`](crate::Options::trace).
+/// The callback that receives traces. See [`Options::trace`](crate::Options::trace).
 #[derive(Clone)]
 pub(crate) struct Tracer(pub(crate) Arc<dyn Fn(Trace) + Send + Sync>);
 
@@ -77,7 +77,7 @@ impl fmt::Debug for Tracer {
     }
 }
 
-/// A call that is being traced. Tells of itself when it ends, however it does.
+/// The trace of a running call. It is passed to the callback on drop, so canceled calls are reported too.
 pub(crate) struct Tracing {
     tracer: Tracer,
     began: Instant,
@@ -90,7 +90,7 @@ impl Tracing {
         Self { tracer: tracer.clone(), began: Instant::now(), trace }
     }
 
-    /// An attempt that began then has ended.
+    /// Records an attempt that started at `began` and has just ended.
     pub(crate) fn attempted(
         &mut self,
         node_number: u32,
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_timeline_names_what_took_the_time() {
+    fn trace_displays_attempts_and_stages() {
         let step = v1::TraceStep { node_number: 2, core: 1, took_us: 900, ..Default::default() };
         let stages = v1::Stages {
             queue_us: 10,

@@ -1,7 +1,8 @@
-//! One connection over TCP and TLS, on tokio: a task that moves bytes for [`Connection`] and hands answers out.
+//! One TCP or TLS connection on tokio. A task does the I/O for [`Connection`], and delivers each response to its
+//! caller.
 //!
-//! The TLS server name says which core shall serve the connection (`c<core>.node.krita.internal`); every node's
-//! certificate is valid for all of them.
+//! The TLS server name selects the core that serves the connection (`c<core>.node.krita.internal`). Every node's
+//! certificate is valid for all of these names.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -34,33 +35,33 @@ use crate::staggered::{HEAD_START, first_success};
 use crate::tls_error::handshake_error;
 use crate::v1;
 
-/// Requests that wait for a connection's task; more wait in their callers.
+/// The capacity of a connection's request queue. Further callers wait for a free slot.
 const QUEUE_MAX: usize = 256;
 
 /// While this many bytes wait for the socket, no more requests are encoded.
 const OUTGOING_BYTES_MAX: usize = 1024 * 1024;
 
-/// A connection is given up when something was asked on it and not a byte has come for this long. A call that has less
-/// time leaves it to the others.
+/// A connection is closed if it has an unanswered request and has received nothing for this long. A call with a shorter
+/// timeout leaves the connection open for other calls.
 const SILENCE_MS_MAX: u64 = 1_000;
 
-/// Requests and answers from this size on have time as long as their bytes move.
+/// From this size on, a request or response does not time out while its transfer makes progress.
 const LARGE_BYTES: usize = 64 * 1024;
 
-/// How long a caller waits for an answer.
+/// How long a caller waits for a response.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Patience {
+pub(crate) struct AttemptTimeout {
     pub(crate) began: Instant,
-    /// So long in any case; with a large request or answer, until the connection has been quiet for so long.
-    pub(crate) quiet: Duration,
-    /// The end of it all, which is no earlier.
-    pub(crate) at_most: Instant,
+    /// The normal timeout. With a large request or response, it counts from the connection's last activity instead.
+    pub(crate) idle: Duration,
+    /// The hard limit, which applies even while a transfer makes progress.
+    pub(crate) deadline: Instant,
 }
 
-impl Patience {
-    /// When it ends if nothing large is on its way.
+impl AttemptTimeout {
+    /// When the wait ends if no large transfer is in progress.
     pub(crate) fn until(self) -> Instant {
-        (self.began + self.quiet).min(self.at_most)
+        (self.began + self.idle).min(self.deadline)
     }
 }
 
@@ -81,16 +82,17 @@ struct Caller {
 /// A long poll's share of a connection. It is taken until the response arrives, even if the caller has left.
 pub(crate) type PollSlot = OwnedSemaphorePermit;
 
-/// A connection that has said hello. Requests share it.
+/// A connection that has completed its handshake. Concurrent requests share it.
 #[derive(Debug)]
 pub(crate) struct Link {
     sender: mpsc::Sender<Outgoing>,
     shared: Arc<Shared>,
     task: AbortHandle,
     poll_slots: Arc<Semaphore>,
-    /// The log time of the hello's answer until somebody has learnt it; then 0.
+    /// The log time from the handshake, or 0 after `take_log_time` has returned it.
     log_time_ms: AtomicU64,
-    /// The cluster of which the node said it is; empty = of none yet. `None`: it did not say.
+    /// The cluster id from the handshake. It is empty if the node has not joined a cluster, and `None` if the node
+    /// reported no identity.
     cluster_id: Option<Bytes>,
     /// The node's number in that cluster, if it has one and reported it.
     node_number: Option<u32>,
@@ -100,15 +102,14 @@ pub(crate) struct Link {
 struct Shared {
     is_open: AtomicBool,
     opened: Instant,
-    /// When the peer last gave a sign of life, in milliseconds since `opened`: it sent bytes, or took some that it had
-    /// kept waiting.
-    alive_ms: AtomicU64,
-    /// When the first of the calls began that have ended without an answer since then; else earlier than `alive_ms`.
-    in_vain_ms: AtomicU64,
-    /// So much has come of an answer that is not complete.
-    arriving_bytes: AtomicUsize,
-    /// So much of what was asked has yet to leave.
-    leaving_bytes: AtomicUsize,
+    /// The peer's last activity, in milliseconds since `opened`: it sent bytes, or a blocked write to it made progress.
+    active_ms: AtomicU64,
+    /// The start of the first call that has timed out since that activity. If there is none, it is at most `active_ms`.
+    unanswered_since_ms: AtomicU64,
+    /// The bytes received so far of an incomplete response.
+    partial_response_bytes: AtomicUsize,
+    /// The bytes of requests that have not been written to the socket yet.
+    unsent_bytes: AtomicUsize,
 }
 
 impl Shared {
@@ -116,10 +117,10 @@ impl Shared {
         Self {
             is_open: AtomicBool::new(true),
             opened: Instant::now(),
-            alive_ms: AtomicU64::new(0),
-            in_vain_ms: AtomicU64::new(0),
-            arriving_bytes: AtomicUsize::new(0),
-            leaving_bytes: AtomicUsize::new(0),
+            active_ms: AtomicU64::new(0),
+            unanswered_since_ms: AtomicU64::new(0),
+            partial_response_bytes: AtomicUsize::new(0),
+            unsent_bytes: AtomicUsize::new(0),
         }
     }
 
@@ -127,36 +128,38 @@ impl Shared {
         crate::core::retry::milliseconds(self.opened.elapsed())
     }
 
-    fn note_life(&self) {
-        self.alive_ms.store(self.elapsed_ms(), Ordering::Relaxed);
+    fn record_activity(&self) {
+        self.active_ms.store(self.elapsed_ms(), Ordering::Relaxed);
     }
 
-    /// Until when to wait because something large is on its way; `None` = nothing is.
-    fn moving_until(&self, is_request_large: bool, patience: Patience) -> Option<Instant> {
-        let is_answer_large = self.arriving_bytes.load(Ordering::Relaxed) >= LARGE_BYTES;
-        let alive = self.opened + Duration::from_millis(self.alive_ms.load(Ordering::Relaxed));
-        (is_request_large || is_answer_large).then(|| (alive + patience.quiet).min(patience.at_most))
+    /// Returns the extended deadline while a large request or response is in transit, and otherwise `None`.
+    fn extended_deadline(&self, is_request_large: bool, attempt_timeout: AttemptTimeout) -> Option<Instant> {
+        let is_response_large = self.partial_response_bytes.load(Ordering::Relaxed) >= LARGE_BYTES;
+        let active_at = self.opened + Duration::from_millis(self.active_ms.load(Ordering::Relaxed));
+        (is_request_large || is_response_large)
+            .then(|| (active_at + attempt_timeout.idle).min(attempt_timeout.deadline))
     }
 
-    /// A call that began then ends without an answer. Whether the peer is gone, whatever TCP says.
-    fn is_gone(&self, began_ms: u64) -> bool {
-        let alive_ms = self.alive_ms.load(Ordering::Relaxed);
-        if alive_ms > began_ms {
+    /// Records the timeout of a call that started at `began_ms`. Returns whether the peer has been silent long enough
+    /// to count as dead, even if TCP reports no error.
+    fn is_peer_dead(&self, began_ms: u64) -> bool {
+        let active_ms = self.active_ms.load(Ordering::Relaxed);
+        if active_ms > began_ms {
             return false;
         }
-        let mut since_ms = self.in_vain_ms.load(Ordering::Relaxed);
-        if since_ms <= alive_ms {
+        let mut since_ms = self.unanswered_since_ms.load(Ordering::Relaxed);
+        if since_ms <= active_ms {
             since_ms = began_ms;
-            self.in_vain_ms.store(began_ms, Ordering::Relaxed);
+            self.unanswered_since_ms.store(began_ms, Ordering::Relaxed);
         }
         self.elapsed_ms().saturating_sub(since_ms) >= SILENCE_MS_MAX
     }
 }
 
-/// So long a node's word counts that it is of no cluster yet.
-const EARLY_MS: u64 = 100;
+/// How long a handshake without a cluster id is trusted. After that, the node may have joined a cluster.
+const UNJOINED_TRUST_MS: u64 = 100;
 
-/// Makes connections to one cluster.
+/// Opens connections to one cluster.
 pub(crate) struct Connector {
     cluster_name: String,
     token: String,
@@ -180,7 +183,7 @@ impl Connector {
         })
     }
 
-    /// Connects and says hello. An error says nothing about any request: none was sent.
+    /// Connects and completes the handshake. After an error, no request has been sent.
     pub(crate) async fn connect(&self, address: &str, core: Option<u16>) -> Result<Link> {
         match timeout(self.connect_timeout, self.connect_unbounded(address, core)).await {
             Ok(connected) => connected,
@@ -220,13 +223,13 @@ impl Connector {
         Ok(Link::start(stream, connection, &hello))
     }
 
-    /// A name may have several addresses, of which some are silent, as where a firewall drops what is IPv6.
+    /// Tries all addresses of a host name. Some may be unresponsive, for example if a firewall drops IPv6.
     async fn connect_to_any(&self, address: &str) -> std::io::Result<TcpStream> {
         let found: Vec<SocketAddr> = match with_zone(address) {
             Some(place) => lookup_host(place).await?.collect(),
             None => lookup_host(address).await?.collect(),
         };
-        // Each has its turn, however many there are and however little time.
+        // Shorten the head start so that every address is tried within the timeout.
         let turns = u32::try_from(found.len()).unwrap_or(u32::MAX).max(1);
         let head_start = HEAD_START.min(self.connect_timeout / turns);
         let connected = first_success(found, head_start, TcpStream::connect::<SocketAddr>).await;
@@ -237,7 +240,7 @@ impl Connector {
         })
     }
 
-    /// Whoever gave no token learns where one lies, and whoever chose plain text that it was their choice.
+    /// Adds advice to a handshake error: where to find a token if none was given, or that this client has TLS disabled.
     fn explained(&self, error: Error) -> Error {
         match error {
             Error::InvalidRequest(mut detail) if self.tls.is_none() => {
@@ -255,7 +258,8 @@ impl Connector {
     }
 }
 
-/// Host and port of an IPv6 address that names its network card, `[fe80::1%eth0]:8080`: the system knows the cards.
+/// Splits an IPv6 address with a zone, such as `[fe80::1%eth0]:8080`, into host and port. Only the system's resolver
+/// understands interface names.
 fn with_zone(address: &str) -> Option<(&str, u16)> {
     let (host, port) = address.strip_prefix('[')?.rsplit_once("]:")?;
     Some((host, port.parse().ok()?)).filter(|_| host.contains('%'))
@@ -296,7 +300,7 @@ fn tls_configuration(ca_pem: &[u8]) -> Result<Arc<rustls::ClientConfig>> {
     Ok(Arc::new(configuration))
 }
 
-/// Says hello; returns the answer.
+/// Sends the handshake and returns the reply.
 async fn greet(
     stream: &mut Box<dyn Stream>,
     connection: &mut Connection,
@@ -350,7 +354,7 @@ impl Link {
             waiting: BTreeMap::new(),
             shared: shared.clone(),
             is_flushed: true,
-            is_kept_waiting: false,
+            is_write_blocked: false,
             is_abandoned: false,
         };
         let task = tokio::spawn(driver.run()).abort_handle();
@@ -362,11 +366,11 @@ impl Link {
 
     /// Whether requests may be sent on it.
     pub(crate) fn is_open(&self) -> bool {
-        // Its driver ends with the runtime that it was started in.
+        // The driver task also ends if its runtime shuts down.
         self.shared.is_open.load(Ordering::Acquire) && !self.sender.is_closed()
     }
 
-    /// Whether the node is of this cluster, as far as it said. Another one may have been formed under the same name.
+    /// Whether the node belongs to this cluster, or reported no identity. A different cluster may have the same name.
     pub(crate) fn is_of(&self, cluster_id: &Bytes) -> bool {
         self.cluster_id.as_ref().is_none_or(|own| own == cluster_id)
     }
@@ -376,7 +380,7 @@ impl Link {
         self.node_number
     }
 
-    /// The log time of the hello, to the first who asks.
+    /// Returns the log time from the handshake, to the first caller only.
     pub(crate) fn take_log_time(&self) -> Option<u64> {
         match self.log_time_ms.swap(0, Ordering::Relaxed) {
             0 => None,
@@ -384,13 +388,13 @@ impl Link {
         }
     }
 
-    /// Sends a request and waits for its answer.
+    /// Sends a request and waits for its response.
     pub(crate) fn call(
         &self,
         request: Request,
-        patience: Patience,
+        attempt_timeout: AttemptTimeout,
     ) -> impl Future<Output = Result<Response, Attempt>> {
-        self.exchange(request, None, patience)
+        self.exchange(request, None, attempt_timeout)
     }
 
     /// Takes a slot for a long poll, unless all are in use.
@@ -403,21 +407,21 @@ impl Link {
         &self,
         request: Request,
         slot: PollSlot,
-        patience: Patience,
+        attempt_timeout: AttemptTimeout,
     ) -> Result<Response, Attempt> {
-        let began = patience.began + Duration::from_millis(request.wait_ms().into());
-        self.exchange(request, Some(slot), Patience { began, ..patience }).await
+        let began = attempt_timeout.began + Duration::from_millis(request.wait_ms().into());
+        self.exchange(request, Some(slot), AttemptTimeout { began, ..attempt_timeout }).await
     }
 
     async fn exchange(
         &self,
         request: Request,
         slot: Option<PollSlot>,
-        patience: Patience,
+        attempt_timeout: AttemptTimeout,
     ) -> Result<Response, Attempt> {
         let began_ms = self.shared.elapsed_ms() + u64::from(request.wait_ms());
         let is_large = request.bytes() >= LARGE_BYTES;
-        let mut until = patience.until();
+        let mut until = attempt_timeout.until();
         let (answer, mut wait) = oneshot::channel();
         let not_sent = |reason: &str| Attempt::NotSent(Error::new(ErrorCode::Unavailable, reason));
         match timeout_at(until, self.sender.send(Outgoing { request, caller: Caller { answer, slot } })).await
@@ -432,23 +436,23 @@ impl Link {
                 Ok(Err(_)) => return Err(Attempt::Lost("closed by the server or the network".to_owned())),
                 Err(_) => {}
             }
-            match self.shared.moving_until(is_large, patience) {
+            match self.shared.extended_deadline(is_large, attempt_timeout) {
                 Some(later) if later > until => until = later,
                 Some(_) | None => break,
             }
         }
-        // Nobody waits for the rest of a large value any more, and all that comes after it would.
-        let is_in_the_way = is_large && self.shared.leaving_bytes.load(Ordering::Relaxed) >= LARGE_BYTES;
-        if is_in_the_way || self.shared.is_gone(began_ms) {
+        // The unsent rest of an abandoned large request would delay all later requests.
+        let blocks_others = is_large && self.shared.unsent_bytes.load(Ordering::Relaxed) >= LARGE_BYTES;
+        if blocks_others || self.shared.is_peer_dead(began_ms) {
             self.close();
         }
         Err(Attempt::TimedOut)
     }
 
-    /// Ends a connection that was made before the node was of any cluster: it may be of one by now.
-    pub(crate) fn leave_if_early(&self) {
-        let is_early = self.cluster_id.as_ref().is_some_and(Bytes::is_empty);
-        if is_early && self.shared.elapsed_ms() >= EARLY_MS {
+    /// Closes a connection that was opened before the node joined a cluster, because it may have joined one since.
+    pub(crate) fn close_if_unjoined(&self) {
+        let is_unjoined = self.cluster_id.as_ref().is_some_and(Bytes::is_empty);
+        if is_unjoined && self.shared.elapsed_ms() >= UNJOINED_TRUST_MS {
             self.close();
         }
     }
@@ -459,17 +463,18 @@ impl Link {
     }
 }
 
-/// The task of one connection. Ends when the peer is gone, or when nobody holds the link and only long polls are open.
+/// The I/O task of one connection. It ends when the connection fails, or when the link has been dropped and only long
+/// polls remain.
 struct Driver {
     stream: Box<dyn Stream>,
     connection: Connection,
     receiver: mpsc::Receiver<Outgoing>,
-    /// By correlation id; those in flight on `connection`.
+    /// The callers of the requests in flight, by correlation id.
     waiting: BTreeMap<u64, Caller>,
     shared: Arc<Shared>,
     is_flushed: bool,
-    /// The peer did not take what was last written.
-    is_kept_waiting: bool,
+    /// The last write blocked, because the peer was not reading.
+    is_write_blocked: bool,
     is_abandoned: bool,
 }
 
@@ -478,7 +483,7 @@ impl Driver {
         let end = std::future::poll_fn(|context| self.poll(context)).await;
         self.shared.is_open.store(false, Ordering::Release);
         tracing::debug!(reason = end, "connection closed");
-        // What was never encoded never left; what was in flight has an unknown fate.
+        // Queued requests were never sent. Requests in flight have an unknown outcome.
         self.receiver.close();
         while let Ok(outgoing) = self.receiver.try_recv() {
             let error = Error::new(
@@ -492,14 +497,14 @@ impl Driver {
         }
     }
 
-    /// Moves whatever can be moved; ready with the reason when the connection has ended.
+    /// Writes and reads until the socket blocks. Returns the reason once the connection has ended.
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<String> {
         loop {
             self.take_requests(context);
             if let Err(error) = self.write(context) {
                 return Poll::Ready(error.to_string());
             }
-            self.shared.leaving_bytes.store(self.connection.outgoing().len(), Ordering::Relaxed);
+            self.shared.unsent_bytes.store(self.connection.outgoing().len(), Ordering::Relaxed);
             if self.is_abandoned && self.waiting.values().all(|caller| caller.slot.is_some()) {
                 return Poll::Ready("no longer in use".to_owned());
             }
@@ -546,15 +551,15 @@ impl Driver {
                 Poll::Ready(Ok(bytes)) => {
                     self.connection.outgoing().advance(bytes);
                     self.is_flushed = false;
-                    self.was_taken();
-                    // Room again for requests that wait: they are taken on the next turn.
+                    self.record_write();
+                    // The buffer is empty again, so encode the requests that were waiting for space.
                     if self.connection.outgoing().is_empty() {
                         self.take_requests(context);
                     }
                 }
                 Poll::Ready(Err(error)) => return Err(error),
                 Poll::Pending => {
-                    self.is_kept_waiting = true;
+                    self.is_write_blocked = true;
                     return Ok(());
                 }
             }
@@ -563,19 +568,20 @@ impl Driver {
             match Pin::new(&mut self.stream).poll_flush(context) {
                 Poll::Ready(Ok(())) => {
                     self.is_flushed = true;
-                    self.was_taken();
+                    self.record_write();
                 }
                 Poll::Ready(Err(error)) => return Err(error),
-                Poll::Pending => self.is_kept_waiting = true,
+                Poll::Pending => self.is_write_blocked = true,
             }
         }
         Ok(())
     }
 
-    /// Bytes have left. That there was room for them says nothing of the peer; that there is room again does.
-    fn was_taken(&mut self) {
-        if std::mem::take(&mut self.is_kept_waiting) {
-            self.shared.note_life();
+    /// Records a successful write. It shows that the peer is alive only if the previous write blocked, because
+    /// otherwise the socket buffer may have absorbed it.
+    fn record_write(&mut self) {
+        if std::mem::take(&mut self.is_write_blocked) {
+            self.shared.record_activity();
         }
     }
 
@@ -591,15 +597,15 @@ impl Driver {
             return Poll::Ready(Err("closed by the server".to_owned()));
         }
         self.connection.received(bytes);
-        self.shared.note_life();
-        self.shared.arriving_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.shared.record_activity();
+        self.shared.partial_response_bytes.fetch_add(bytes, Ordering::Relaxed);
         loop {
             match self.connection.next_event() {
                 Ok(None) => return Poll::Ready(Ok(())),
                 Ok(Some(Event::Answer { correlation, answer })) => {
-                    self.shared.arriving_bytes.store(0, Ordering::Relaxed);
+                    self.shared.partial_response_bytes.store(0, Ordering::Relaxed);
                     let Some(waiting) = self.waiting.remove(&correlation) else { continue };
-                    // Whoever asked may have stopped waiting.
+                    // The caller may have stopped waiting.
                     let _gone = waiting.answer.send(answer.map_err(Attempt::Refused));
                 }
                 Ok(Some(Event::Ready(_))) => {
@@ -621,8 +627,8 @@ mod tests {
     use super::*;
     use crate::v1;
 
-    /// A slow line: so much at a time, with a pause behind it.
-    const PIECE: usize = 16 * 1024;
+    /// The simulated slow link transfers this many bytes, then pauses.
+    const CHUNK_BYTES: usize = 16 * 1024;
     const PAUSE: Duration = Duration::from_millis(100);
 
     fn encoded<M: frame::FrameMessage>(correlation: u64, message: &M) -> BytesMut {
@@ -631,7 +637,7 @@ mod tests {
         bytes
     }
 
-    /// A connection that has been greeted, and its other end.
+    /// Returns a connection that has completed its handshake, and the server's end of it.
     fn connected() -> (Link, DuplexStream) {
         let greeting = Greeting {
             cluster_name: "c".to_owned(),
@@ -645,65 +651,73 @@ mod tests {
         connection.space()[..hello.len()].copy_from_slice(&hello);
         connection.received(hello.len());
         assert!(matches!(connection.next_event(), Ok(Some(Event::Ready(_)))));
-        let (near, far) = tokio::io::duplex(PIECE);
+        let (near, far) = tokio::io::duplex(CHUNK_BYTES);
         (Link::start(Box::new(near), connection, &v1::HelloReply::default()), far)
     }
 
-    fn patience(quiet_ms: u64, at_most_ms: u64) -> Patience {
+    fn attempt_timeout(idle_ms: u64, deadline_ms: u64) -> AttemptTimeout {
         let began = Instant::now();
-        let at_most = began + Duration::from_millis(at_most_ms);
-        Patience { began, quiet: Duration::from_millis(quiet_ms), at_most }
+        let deadline = began + Duration::from_millis(deadline_ms);
+        AttemptTimeout { began, idle: Duration::from_millis(idle_ms), deadline }
     }
 
     fn get() -> Request {
         Request::Get(v1::Get { key: "k".into(), ..Default::default() })
     }
 
-    /// Takes one request, slowly, and answers it, slowly.
+    /// Reads one request and responds to it over the slow link.
     async fn answer<M: frame::FrameMessage>(mut far: DuplexStream, message: M) -> DuplexStream {
         let mut reader = FrameReader::new(BODY_BYTES_MAX);
         let correlation = loop {
             if let Some(frame) = reader.next_frame().unwrap() {
                 break frame.correlation;
             }
-            let mut piece = vec![0; PIECE];
-            let bytes = far.read(&mut piece).await.unwrap();
-            reader.feed(&piece[..bytes]);
+            let mut chunk = vec![0; CHUNK_BYTES];
+            let bytes = far.read(&mut chunk).await.unwrap();
+            reader.feed(&chunk[..bytes]);
             sleep(PAUSE).await;
         };
-        for piece in encoded(correlation, &message).chunks(PIECE) {
-            far.write_all(piece).await.unwrap();
+        for chunk in encoded(correlation, &message).chunks(CHUNK_BYTES) {
+            far.write_all(chunk).await.unwrap();
             sleep(PAUSE).await;
         }
         far
     }
 
     #[tokio::test(start_paused = true)]
-    async fn large_values_have_time_as_long_as_they_move() {
+    async fn large_transfer_does_not_time_out_while_it_progresses() {
         let value = Bytes::from(vec![7; 1024 * 1024]);
         let (link, far) = connected();
         let written = v1::WriteReply { version: 5, ..Default::default() };
         let node = tokio::spawn(answer(far, written.clone()));
         let put = Request::Put(v1::Put { key: "k".into(), value: value.clone(), ..Default::default() });
         let took = Instant::now();
-        assert_eq!(link.call(put.clone(), patience(2_000, 60_000)).await, Ok(Response::Write(written)));
-        assert!(took.elapsed() > Duration::from_secs(6), "it was a slow line");
+        assert_eq!(
+            link.call(put.clone(), attempt_timeout(2_000, 60_000)).await,
+            Ok(Response::Write(written))
+        );
+        assert!(took.elapsed() > Duration::from_secs(6), "the transfer outlasted the idle timeout");
 
         let found = v1::GetReply { found: true, value, ..Default::default() };
         let node = tokio::spawn(answer(node.await.unwrap(), found.clone()));
-        assert_eq!(link.call(get(), patience(2_000, 60_000)).await, Ok(Response::Get(found.clone())));
+        assert_eq!(link.call(get(), attempt_timeout(2_000, 60_000)).await, Ok(Response::Get(found.clone())));
 
         let _node = tokio::spawn(answer(node.await.unwrap(), found));
-        assert_eq!(link.call(put, patience(2_000, 4_000)).await, Err(Attempt::TimedOut), "the end of it all");
-        assert!(!link.is_open(), "the rest of it would keep others waiting");
+        assert_eq!(
+            link.call(put, attempt_timeout(2_000, 4_000)).await,
+            Err(Attempt::TimedOut),
+            "the deadline applies"
+        );
+        assert!(!link.is_open(), "the unsent bytes would delay other requests");
     }
 
     #[tokio::test(start_paused = true)]
     async fn long_poll_is_silent_without_ending_the_connection() {
         let (link, _far) = connected();
         let wait = Request::Wait(v1::Wait { key: "k".into(), wait_ms: 30_000, ..Default::default() });
-        let poll =
-            |timeout_ms| link.long_poll(wait.clone(), link.reserve().unwrap(), patience(timeout_ms, 60_000));
+        let poll = |timeout_ms| {
+            link.long_poll(wait.clone(), link.reserve().unwrap(), attempt_timeout(timeout_ms, 60_000))
+        };
         let began = Instant::now();
         assert_eq!(poll(10).await, Err(Attempt::TimedOut));
         assert!(began.elapsed() >= Duration::from_millis(30_010) && link.is_open());
@@ -713,7 +727,7 @@ mod tests {
     }
 
     #[test]
-    fn only_addresses_with_a_zone_are_taken_apart() {
+    fn only_addresses_with_a_zone_are_split() {
         assert_eq!(with_zone("[fe80::1%eth0]:8080"), Some(("fe80::1%eth0", 8080)));
         for plain in ["[fe80::1]:8080", "node1:8080", "10.0.0.1:8080", "[fe80::1%eth0]"] {
             assert_eq!(with_zone(plain), None, "{plain}");
@@ -721,12 +735,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_has_little_time_leaves_the_connection_to_the_others() {
+    async fn short_timeouts_close_the_connection_only_after_long_silence() {
         let (link, far) = connected();
         let began = Instant::now();
         let mut calls = 0;
         while link.is_open() && calls < 1_000 {
-            assert_eq!(link.call(get(), patience(10, 10)).await, Err(Attempt::TimedOut));
+            assert_eq!(link.call(get(), attempt_timeout(10, 10)).await, Err(Attempt::TimedOut));
             calls += 1;
         }
         let silent = Duration::from_millis(SILENCE_MS_MAX);

@@ -1,4 +1,4 @@
-//! Carries a waiting call through an outage, until the caller's time limit if there is one.
+//! Retries a waiting call during an outage, until the caller's time limit if there is one.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ impl<'a> Waiter<'a> {
 /// reads meanwhile.
 pub(crate) struct Outage<'a> {
     client: &'a Client,
-    /// The key of the read that tells the two apart.
+    /// The key of the probe read that distinguishes the two.
     key: Bytes,
     is_logged: bool,
     /// The cluster served that read just before the latest request.

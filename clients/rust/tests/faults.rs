@@ -1,5 +1,5 @@
-//! The async client against pretended nodes: routing, failover, request ids, honest outcomes, batches and scans.
-#![allow(clippy::disallowed_methods, missing_docs, reason = "a test on the machine's own clock and sockets")]
+//! The async client against fake nodes: routing, failover, request ids, unknown outcomes, batches and scans.
+#![allow(clippy::disallowed_methods, missing_docs, reason = "the tests use real clocks and sockets")]
 
 mod fake;
 mod locks;
@@ -19,7 +19,7 @@ use kritaclient::{
 use fake::{Fake, Fault, refusal, session_refusal};
 
 #[tokio::test]
-async fn a_key_is_put_read_and_removed() {
+async fn put_get_and_delete() {
     let cluster = Fake::start(3, 4).await;
     let client = cluster.client().await;
     let written = client.put("k", "v").await.unwrap();
@@ -33,7 +33,7 @@ async fn a_key_is_put_read_and_removed() {
 }
 
 #[tokio::test]
-async fn a_hint_is_followed_and_remembered() {
+async fn leader_hint_is_followed_and_cached() {
     let cluster = Fake::start(3, 1).await;
     let client = cluster.client().await;
     client.get("k").await.unwrap();
@@ -45,7 +45,7 @@ async fn a_hint_is_followed_and_remembered() {
 }
 
 #[tokio::test]
-async fn a_write_whose_answer_is_lost_is_applied_once() {
+async fn write_with_a_lost_response_is_applied_once() {
     let cluster = Fake::start(3, 1).await;
     let client = cluster.client().await;
     for fault in [Fault::ApplyAndClose, Fault::Close, Fault::Silence] {
@@ -57,7 +57,7 @@ async fn a_write_whose_answer_is_lost_is_applied_once() {
 }
 
 #[tokio::test]
-async fn a_refused_session_is_opened_anew_if_nothing_can_have_been_applied() {
+async fn rejected_session_is_replaced_if_nothing_was_applied() {
     let cluster = Fake::start(1, 1).await;
     let client = cluster.client().await;
     client.put("k", "1").await.unwrap();
@@ -65,13 +65,13 @@ async fn a_refused_session_is_opened_anew_if_nothing_can_have_been_applied() {
     client.put("k", "2").await.unwrap();
     let world = cluster.world();
     assert_eq!(world.applied, 2);
-    let [first, second] = world.request_ids[..] else { panic!("two were applied") };
+    let [first, second] = world.request_ids[..] else { panic!("expected two writes") };
     assert_ne!(first.session, second.session);
-    assert!(second.register_until_ms > 5_000_000, "it learnt the log time of the refusal");
+    assert!(second.register_until_ms > 5_000_000, "the new session uses the rejection's log time");
 }
 
 #[tokio::test]
-async fn a_refused_session_after_a_lost_attempt_is_unknown() {
+async fn rejected_session_after_a_lost_attempt_is_unknown() {
     let cluster = Fake::start(1, 1).await;
     let client = cluster.client().await;
     client.put("k", "1").await.unwrap();
@@ -79,11 +79,11 @@ async fn a_refused_session_after_a_lost_attempt_is_unknown() {
     let error = client.put("k", "2").await.unwrap_err();
     assert!(matches!(error, Error::UnknownOutcome(_)), "{error}");
     client.put("k", "3").await.unwrap();
-    assert_eq!(cluster.world().applied, 3, "the client goes on with another session");
+    assert_eq!(cluster.world().applied, 3, "the client continues with a new session");
 }
 
 #[tokio::test]
-async fn what_cannot_be_settled_for_now_stays_unknown() {
+async fn failed_resolve_keeps_the_outcome_unknown() {
     let cluster = Fake::start(1, 1).await;
     let client = cluster.client().await;
     let denied = || Fault::Refuse(refusal(ErrorCode::PermissionDenied));
@@ -91,17 +91,17 @@ async fn what_cannot_be_settled_for_now_stays_unknown() {
     let mut error = client.put("k", "v").await.unwrap_err();
     for _ in 0..2 {
         cluster.world().faults.push_back(denied());
-        error = client.settle(&error).await.unwrap_err();
+        error = client.resolve(&error).await.unwrap_err();
         assert!(matches!(error, Error::UnknownOutcome(_)), "it was applied: {error}");
         assert_eq!(error.to_string().matches("cannot settle it yet").count(), 1, "{error}");
     }
-    assert_eq!(client.settle(&error).await, Ok(Some(1)));
-    let stranger = cluster.client().await.settle(&error).await.unwrap_err();
+    assert_eq!(client.resolve(&error).await, Ok(Some(1)));
+    let stranger = cluster.client().await.resolve(&error).await.unwrap_err();
     assert!(matches!(stranger, Error::UnknownOutcome(_)), "{stranger}");
 }
 
 #[tokio::test]
-async fn a_lost_attempt_makes_later_refusals_unknown_but_not_reads() {
+async fn rejection_after_a_lost_attempt_is_unknown_only_for_writes() {
     let cluster = Fake::start(1, 1).await;
     let client = cluster.client().await;
     for code in [ErrorCode::PermissionDenied, ErrorCode::InvalidArgument] {
@@ -115,13 +115,13 @@ async fn a_lost_attempt_makes_later_refusals_unknown_but_not_reads() {
 }
 
 #[tokio::test]
-async fn without_a_quorum_calls_end_in_time_and_say_what_they_know() {
+async fn calls_without_a_quorum_time_out_with_the_right_code() {
     let cluster = Fake::start(3, 1).await;
     let mut options = cluster.options();
     options.timeout = Duration::from_millis(500);
     let client = Client::connect(options).await.unwrap();
     let began = Instant::now();
-    // With time to spare for the last attempt, even where the machine is busy.
+    // A long backoff leaves the last attempt enough time, even on a busy machine.
     let unavailable = v1::Error { retry_after_ms: 200, ..refusal(ErrorCode::Unavailable) };
     cluster.world().always = Some(Fault::Refuse(unavailable));
     assert_eq!(client.put("k", "v").await.unwrap_err().code(), ErrorCode::Unavailable);
@@ -134,7 +134,7 @@ async fn without_a_quorum_calls_end_in_time_and_say_what_they_know() {
 }
 
 #[tokio::test]
-async fn an_order_waits_for_an_election_but_not_for_ever() {
+async fn admin_command_waits_a_limited_time_for_an_election() {
     let cluster = Fake::start(2, 1).await;
     let client = cluster.client().await;
     let electing = || Fault::Refuse(refusal(ErrorCode::Unavailable));
@@ -146,7 +146,7 @@ async fn an_order_waits_for_an_election_but_not_for_ever() {
 }
 
 #[tokio::test]
-async fn an_order_that_may_have_been_done_is_not_called_refused() {
+async fn admin_command_rejected_after_a_lost_attempt_is_unknown() {
     let cluster = Fake::start(2, 1).await;
     let client = cluster.client().await;
     let gone = Fault::Refuse(refusal(ErrorCode::InvalidArgument));
@@ -157,7 +157,7 @@ async fn an_order_that_may_have_been_done_is_not_called_refused() {
 }
 
 #[tokio::test]
-async fn a_short_scan_of_large_values_is_of_one_moment_too() {
+async fn short_scan_pins_its_view_if_pages_end_early() {
     let cluster = Fake::start(1, 2).await;
     let client = cluster.client().await;
     for number in 0..12 {
@@ -170,13 +170,13 @@ async fn a_short_scan_of_large_values_is_of_one_moment_too() {
         keys.push(item.unwrap().key);
     }
     assert!(keys.len() == 10 && keys.is_sorted(), "{keys:?}");
-    let asked = cluster.world().scan_ids.clone();
-    let held: Vec<u64> = asked.into_iter().skip_while(|name| *name == 0).collect();
-    assert!(held.len() > 2 && held.iter().all(|name| *name == held[0]), "{held:?}");
+    let scan_ids = cluster.world().scan_ids.clone();
+    let pinned: Vec<u64> = scan_ids.into_iter().skip_while(|id| *id == 0).collect();
+    assert!(pinned.len() > 2 && pinned.iter().all(|id| *id == pinned[0]), "{pinned:?}");
 }
 
 #[tokio::test]
-async fn a_dead_leader_is_left_behind() {
+async fn client_fails_over_from_a_dead_leader() {
     let mut cluster = Fake::start(3, 8).await;
     let client = cluster.client().await;
     client.put("k", "v").await.unwrap();
@@ -187,11 +187,11 @@ async fn a_dead_leader_is_left_behind() {
     }
     assert_eq!(cluster.world().applied, 21);
     let late = cluster.client().await;
-    assert!(late.get("k").await.unwrap().is_some(), "the first named node is dead, another is asked");
+    assert!(late.get("k").await.unwrap().is_some(), "the client skips the dead seed node");
 }
 
 #[tokio::test]
-async fn a_wrong_token_is_told_at_once() {
+async fn wrong_token_fails_the_connect() {
     let cluster = Fake::start(1, 1).await;
     let error = Client::connect(cluster.options().token("guess")).await.unwrap_err();
     assert!(matches!(error, Error::Denied(_)), "{error}");
@@ -199,7 +199,7 @@ async fn a_wrong_token_is_told_at_once() {
 }
 
 #[tokio::test]
-async fn plain_text_and_tls_do_not_mix() {
+async fn invalid_ca_is_a_configuration_error() {
     let cluster = Fake::start(1, 1).await;
     let mut options = cluster.options();
     options.security = kritaclient::Security::Tls { ca_pem: b"nonsense".to_vec() };
@@ -207,7 +207,7 @@ async fn plain_text_and_tls_do_not_mix() {
 }
 
 #[tokio::test]
-async fn a_thousand_writes_at_once_keep_the_window() {
+async fn concurrent_writes_stay_within_the_session_window() {
     let cluster = Fake::start(1, 1).await;
     let client = cluster.client().await;
     let mut tasks = tokio::task::JoinSet::new();
@@ -218,13 +218,13 @@ async fn a_thousand_writes_at_once_keep_the_window() {
     while let Some(result) = tasks.join_next().await {
         result.unwrap().unwrap();
     }
-    // The pretended node checks the window of each.
+    // The fake node asserts that each request id is within the window.
     let world = cluster.world();
     assert_eq!((world.applied, world.data.len()), (1000, 1000));
 }
 
 #[tokio::test]
-async fn a_batch_is_grouped_and_each_operation_has_its_result() {
+async fn batch_is_grouped_and_returns_a_result_per_operation() {
     let cluster = Fake::start(3, 16).await;
     let client = cluster.client().await;
     let pairs =
@@ -255,7 +255,7 @@ async fn a_batch_is_grouped_and_each_operation_has_its_result() {
 }
 
 #[tokio::test]
-async fn a_scan_is_in_order_over_all_shards_despite_faults() {
+async fn scan_is_ordered_across_shards_despite_faults() {
     let cluster = Fake::start(3, 7).await;
     let client = cluster.client().await;
     let keys: Vec<_> = (0..500).map(|number| Bytes::from(format!("p{number:04}"))).collect();
@@ -284,17 +284,17 @@ async fn a_scan_is_in_order_over_all_shards_despite_faults() {
 }
 
 #[tokio::test]
-async fn a_secret_is_not_replaced_twice() {
+async fn token_rotation_is_not_retried() {
     let cluster = Fake::start(3, 1).await;
     let client = cluster.client().await;
     cluster.world().faults.push_back(Fault::ApplyAndClose);
     let error = client.rotate_token("till", Duration::from_secs(60)).await.unwrap_err();
     assert!(matches!(error, Error::UnknownOutcome(_)), "{error}");
-    assert_eq!(cluster.world().requests.len(), 1, "no other node is asked");
+    assert_eq!(cluster.world().requests.len(), 1, "the rotation is not retried");
 }
 
 #[tokio::test]
-async fn a_cluster_that_was_formed_anew_is_scanned_whole() {
+async fn scan_of_a_recreated_cluster_is_complete() {
     let cluster = Fake::start(3, 1).await;
     let client = cluster.client().await;
     for key in 0..20 {
@@ -314,9 +314,9 @@ async fn a_cluster_that_was_formed_anew_is_scanned_whole() {
     assert_eq!(found, 20);
 }
 
-/// Its nodes have started anew, and the client has heard nothing of that yet.
+/// The nodes have restarted as a new cluster, and the client has not noticed yet.
 #[tokio::test]
-async fn a_scan_of_a_cluster_that_is_formed_anew_fails_or_misses_nothing() {
+async fn scan_during_cluster_recreation_fails_or_is_complete() {
     let cluster = Fake::start(3, 1).await;
     let client = cluster.client().await;
     for key in 0..20 {
@@ -342,7 +342,7 @@ async fn a_scan_of_a_cluster_that_is_formed_anew_fails_or_misses_nothing() {
 }
 
 #[tokio::test]
-async fn health_lists_the_member_that_is_gone() {
+async fn health_lists_an_unreachable_member() {
     let mut cluster = Fake::start(3, 1).await;
     let client = cluster.client().await;
     cluster.kill(2).await;
@@ -353,7 +353,7 @@ async fn health_lists_the_member_that_is_gone() {
 }
 
 #[tokio::test]
-async fn health_says_who_answers_in_place_of_a_member() {
+async fn health_reports_a_different_node_at_a_members_address() {
     let (cluster, other) = (Fake::start(3, 1).await, Fake::start(3, 1).await);
     cluster.world().cluster_id = "ours".into();
     other.world().cluster_id = "theirs".into();
@@ -379,7 +379,7 @@ async fn health_says_who_answers_in_place_of_a_member() {
 }
 
 #[test]
-fn the_blocking_face_does_the_same() {
+fn blocking_client_puts_and_lists_keys() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let cluster = runtime.block_on(Fake::start(3, 4));
     let client = kritaclient::blocking::Client::connect(cluster.options()).unwrap();
@@ -391,7 +391,7 @@ fn the_blocking_face_does_the_same() {
 }
 
 #[tokio::test]
-async fn a_named_node_that_says_nothing_holds_nobody_up() {
+async fn silent_seed_node_does_not_delay_the_connect() {
     let cluster = Fake::start(1, 1).await;
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut options = cluster.options();
@@ -405,7 +405,7 @@ async fn a_named_node_that_says_nothing_holds_nobody_up() {
 }
 
 #[tokio::test]
-async fn a_client_with_another_timeout_shares_the_rest() {
+async fn with_timeout_does_not_affect_the_original_client() {
     let cluster = Fake::start(1, 1).await;
     let client = cluster.client().await;
     client.put("k", "v").await.unwrap();
@@ -421,7 +421,7 @@ async fn a_client_with_another_timeout_shares_the_rest() {
 }
 
 #[tokio::test]
-async fn values_that_do_not_fit_one_answer_come_in_several() {
+async fn oversized_get_many_is_split() {
     let cluster = Fake::start(1, 2).await;
     let client = cluster.client().await;
     let pairs: Vec<_> = (0..100).map(|number| format!("{number}")).map(|text| (text.clone(), text)).collect();
@@ -436,12 +436,12 @@ async fn values_that_do_not_fit_one_answer_come_in_several() {
     let together = client.batch(keys.into_iter().map(Operation::get).collect()).await;
     assert!(
         together.iter().all(|got| matches!(got, Err(Error::InvalidRequest(_)))),
-        "it is one moment or none"
+        "an atomic group is never split"
     );
 }
 
 #[tokio::test]
-async fn the_first_call_connects_and_tries_again() {
+async fn first_call_connects_with_retries() {
     let cluster = Fake::start(3, 1).await;
     cluster.world().connections_refused = 7;
     let client = Client::new(cluster.options()).unwrap();
@@ -454,11 +454,11 @@ async fn the_first_call_connects_and_tries_again() {
     let client = Client::new(options).unwrap();
     assert_eq!(client.known_nodes(), addresses[..1]);
     client.get("k").await.unwrap();
-    assert_eq!(client.known_nodes(), addresses, "it has learnt of the others");
+    assert_eq!(client.known_nodes(), addresses, "the client has discovered the other nodes");
 }
 
 #[tokio::test]
-async fn a_connection_is_made_for_whoever_comes_next() {
+async fn connection_attempt_outlives_its_caller() {
     let cluster = Fake::start(1, 1).await;
     cluster.greets.send_replace(false);
     let mut options = cluster.options();

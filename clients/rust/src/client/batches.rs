@@ -1,11 +1,11 @@
-//! Sends the groups of a batch, and divides a group again if its keys have come to lie on several shards.
+//! Sends the groups of a batch, and splits a group again if its keys now belong to several shards.
 
 use std::collections::BTreeMap;
 
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 
-use super::{BATCHES_AT_ONCE, Client};
+use super::{Client, REQUESTS_IN_FLIGHT_MAX};
 use crate::cluster::{in_parallel, unexpected};
 use crate::core::batch::{Group, Plan, at_once};
 use crate::core::call::{Call, CallKind};
@@ -42,7 +42,7 @@ impl Client {
         let client = options.timeout.map_or_else(|| self.clone(), |timeout| self.with_timeout(timeout));
         let consistency = options.consistency;
         let send = move |_, group| client.clone().send_group(group, consistency);
-        let at_once = at_once(&groups).min(BATCHES_AT_ONCE);
+        let at_once = at_once(&groups).min(REQUESTS_IN_FLIGHT_MAX);
         let sent = in_parallel(groups, at_once, send, &self.cluster).await;
         let mut results: BTreeMap<usize, Result<Outcome>> =
             refused.into_iter().map(|(position, error)| (position, Err(error))).collect();
@@ -89,7 +89,7 @@ impl Client {
                     results.extend(group.positions.into_iter().zip(outcomes.into_iter().map(Ok)));
                 }
                 Sent::Done(Err(error)) => {
-                    let error = in_callers_terms(error, &group.positions);
+                    let error = with_batch_position(error, &group.positions);
                     results
                         .extend(group.positions.into_iter().map(|position| (position, Err(error.clone()))));
                 }
@@ -115,7 +115,7 @@ impl Client {
         match (error.code(), self.cluster.ring().and_then(|ring| group.divide(&ring))) {
             (ErrorCode::RangeMoved, Some(groups)) => Sent::Again(groups),
             // The new groups get new request ids, so the old request must never be applied.
-            (ErrorCode::UnknownOutcome, Some(groups)) => match Box::pin(self.settle(&error)).await {
+            (ErrorCode::UnknownOutcome, Some(groups)) => match Box::pin(self.resolve(&error)).await {
                 Ok(None) => Sent::Again(groups),
                 Ok(Some(version)) => Sent::Done(outcomes_of_puts(group, version).ok_or(error)),
                 Err(_) => Sent::Done(Err(error)),
@@ -140,8 +140,8 @@ fn is_patch(operation: &v1::Operation) -> bool {
     matches!(operation.operation, Some(v1::operation::Operation::Patch(_)))
 }
 
-/// The server counts operations within the group, the caller over the whole batch.
-fn in_callers_terms(mut error: Error, positions: &[usize]) -> Error {
+/// Converts the index of a failed operation from its position in the group to its position in the caller's batch.
+fn with_batch_position(mut error: Error, positions: &[usize]) -> Error {
     if let Error::ConditionFailed { operation, .. }
     | Error::AddFailed { operation, .. }
     | Error::PatchFailed { operation, .. } = &mut error

@@ -20,8 +20,8 @@ use crate::waiter::Waiter;
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
-/// The shards that are verified concurrently. Each reads all of its values under the prefix.
-const VERIFIED_AT_ONCE: usize = 8;
+/// The number of shards that are verified concurrently. Each reads all of its values under the prefix.
+const VERIFICATIONS_IN_FLIGHT_MAX: usize = 8;
 
 /// The most keys that an [`IndexCheck`] names.
 const MISSING_KEYS_MAX: usize = 10;
@@ -42,7 +42,7 @@ pub struct Index {
     pub shards_total: u32,
     /// The number of shards that have built it.
     pub shards_ready: u32,
-    /// The shards that did not respond. The other figures lack them.
+    /// The shards that did not respond. The other counts exclude them.
     pub unreachable_shards: Vec<u32>,
     /// The number of keys that the build has examined.
     pub keys_built: u64,
@@ -193,7 +193,7 @@ impl Client {
             let (client, name) = (self.clone(), name.to_owned());
             async move { (shard, client.verify_shard(name, shard).await) }
         };
-        in_parallel(shards, VERIFIED_AT_ONCE, verify, &self.cluster).await
+        in_parallel(shards, VERIFICATIONS_IN_FLIGHT_MAX, verify, &self.cluster).await
     }
 
     async fn verify_shard(&self, name: String, shard: u32) -> Result<IndexCheck> {

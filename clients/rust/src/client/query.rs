@@ -72,7 +72,7 @@ impl Client {
     }
 
     /// Deletes the next keys of a range with one request, for callers that show progress. Call it until
-    /// [`RangeDelete::is_done`]. After an error, the next call continues from the same place.
+    /// [`RangeDelete::is_done`]. After an error, the next call continues from the same position.
     pub async fn delete_next(&self, delete: &mut RangeDelete) -> Result<()> {
         let Some(request) = delete.request()? else { return Ok(()) };
         match self.cluster.run_anywhere(Request::DeleteRange(request), self.timeout).await? {

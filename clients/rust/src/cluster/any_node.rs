@@ -11,7 +11,7 @@ use crate::core::message::{Request, Response};
 use crate::error::{Error, Result};
 use crate::v1;
 
-/// The timeout of the request that tells an older node from an invalid request.
+/// The timeout of the probe that distinguishes an older node from an invalid request.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Cluster {
@@ -31,8 +31,8 @@ impl Cluster {
         }
     }
 
-    /// Replaces the error of a node that is too old for queries, patches and indexes. Such a node calls them invalid,
-    /// as a newer node does a malformed one. The two differ in their response to a request that is always valid.
+    /// Replaces the error of a node that is too old for queries, patches and indexes. An old node rejects them with the
+    /// same code that a newer node uses for a malformed request. A probe that is always valid distinguishes the two.
     pub(crate) async fn explain_rejection(&self, slice: u32, error: Error) -> Error {
         if !matches!(error, Error::InvalidRequest(_)) {
             return error;

@@ -1,4 +1,4 @@
-//! What a client knows of the cluster's map: who asks for it when, and whom it believes.
+//! Fetches and refreshes the client's shard map, and detects a cluster that was re-created.
 
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
@@ -7,36 +7,36 @@ use std::time::Duration;
 use krita_proto::error::ErrorCode;
 use tokio::time::Instant;
 
-use super::{Cluster, more_telling, unexpected};
-use crate::core::Moment;
+use super::{Cluster, more_actionable, unexpected};
+use crate::core::Timestamp;
 use crate::core::message::{Request, Response};
 use crate::core::retry::milliseconds;
 use crate::core::session::Sessions;
 use crate::core::topology::{Target, Topology, TopologyError};
 use crate::error::{Error, Result};
-use crate::unsettled::UnsettledWrites;
+use crate::unresolved::UnresolvedWrites;
 use crate::v1;
 
-/// How long one node may take to say what it knows of the cluster.
+/// The timeout of a cluster status request to one node.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a map that nobody waits for may take.
+/// The timeout of a background refresh.
 const MAP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often a client at rest looks where the nodes are now: all of them may have moved before its next call.
-const MAP_AT_REST: Duration = Duration::from_secs(60);
+/// How often an idle client refreshes the map. Otherwise all nodes could change their addresses before its next call.
+const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Fetches the map whenever it is wanted, and now and then, until the client is closed or dropped.
-pub(crate) async fn keep_map(cluster: Weak<Cluster>) {
-    let Some(wanted) = cluster.upgrade().map(|cluster| cluster.map_wanted.clone()) else { return };
+/// Refreshes the map on request and periodically, until the client is closed or dropped.
+pub(crate) async fn refresh_in_background(cluster: Weak<Cluster>) {
+    let Some(requested) = cluster.upgrade().map(|cluster| cluster.refresh_requested.clone()) else { return };
     loop {
-        let _rested = tokio::time::timeout(MAP_AT_REST, wanted.notified()).await;
+        let _elapsed = tokio::time::timeout(IDLE_REFRESH_INTERVAL, requested.notified()).await;
         let Some(cluster) = cluster.upgrade() else { return };
         if cluster.lifetime.is_closed() {
             cluster.lifetime.wait_for_releases().await;
             return cluster.pool.retain(|_| false);
         }
-        // The first call connects, no sooner.
+        // Do not connect before the client's first call does.
         if cluster.state().topology.is_none() && !cluster.has_greeted.load(Ordering::Relaxed) {
             continue;
         }
@@ -48,8 +48,8 @@ pub(crate) async fn keep_map(cluster: Weak<Cluster>) {
 }
 
 impl Cluster {
-    /// Asks the members, and the nodes named at the start, for the map, until one answers.
-    pub(crate) async fn refresh(&self, deadline: Moment) -> Result<()> {
+    /// Requests the map from the members and the seed nodes, until one responds.
+    pub(crate) async fn refresh(&self, deadline: Timestamp) -> Result<()> {
         let began = Instant::now();
         let until = self.instant(deadline);
         let late = || Error::new(ErrorCode::DeadlineExceeded, "timed out fetching the shard map");
@@ -63,15 +63,15 @@ impl Cluster {
         let result = match tokio::time::timeout_at(until, self.find_status()).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(error),
-            // Not remembered: another caller may have more time.
+            // The timeout is not cached, because another caller may have a later deadline.
             Err(_) => return Err(late()),
         };
         refreshed.last = Some((Instant::now(), result.clone()));
         result
     }
 
-    /// The same as [`Cluster::fetch_status`] for a client that may have no connection yet: then all named nodes are
-    /// greeted first, so that one which does not answer holds nobody up.
+    /// Like [`Cluster::fetch_status`], for a client that may have no connection yet. It first connects to the seed
+    /// nodes concurrently, so that an unresponsive one causes no delay.
     async fn find_status(&self) -> Result<v1::ClusterStatusReply> {
         let is_new = self.state().topology.is_none();
         if is_new && !self.options.nodes.iter().any(|address| self.pool.is_open(address)) {
@@ -80,8 +80,8 @@ impl Cluster {
         self.fetch_status().await
     }
 
-    /// Where nodes are: those that were named, and the members. Never waits: a forked child may ask its parent's
-    /// client, where nobody is left who would unlock it.
+    /// Returns the addresses of the seed nodes and the members. It never blocks: a forked child may call it on its
+    /// parent's client, whose mutex may be held by a thread that does not exist in the child.
     pub(crate) fn known_nodes(&self) -> Vec<String> {
         let mut nodes = self.options.nodes.clone();
         if let Ok(state) = self.state.try_lock()
@@ -90,21 +90,21 @@ impl Cluster {
             let members = topology.members().map(|(_, address)| address.to_owned());
             // An address that has never worked may belong to a different cluster, so it must not become a seed.
             let members = members.filter(|address| !state.reachability.has_always_failed(address));
-            let unnamed: Vec<String> = members.filter(|address| !nodes.contains(address)).collect();
-            nodes.extend(unnamed);
+            let discovered: Vec<String> = members.filter(|address| !nodes.contains(address)).collect();
+            nodes.extend(discovered);
         }
         nodes
     }
 
-    /// The status that the first node that has one tells; the map is updated by it.
+    /// Returns the first usable status that a node reports, and updates the map from it.
     pub(crate) async fn fetch_status(&self) -> Result<v1::ClusterStatusReply> {
-        let (mut told, mut asked, mut others) = (None, 0, Vec::new());
+        let (mut best_error, mut voters, mut others) = (None, 0, Vec::new());
         for target in self.informants() {
             // Behind a tunnel, an advertised address may lead to an unrelated cluster. Such an address has no vote on
             // whether this cluster was re-created.
             let has_vote =
                 self.is_seed(&target.address) || self.state().reachability.was_reached(&target.address);
-            asked += usize::from(has_vote);
+            voters += usize::from(has_vote);
             let error = match self.status_of(&target).await {
                 Ok(status) => match self.learn(&status) {
                     Ok(()) => return Ok(status),
@@ -117,22 +117,22 @@ impl Cluster {
                 },
                 Err(error) => error,
             };
-            told = Some(more_telling(told, error));
+            best_error = Some(more_actionable(best_error, error));
         }
-        // One node may be a stranger. If most are, and nobody knows the old cluster, it was formed anew, perhaps from a
-        // backup.
+        // A single node may belong to an unrelated cluster. If a majority reports the same new id and no node reports
+        // the old one, the cluster was re-created, perhaps from a backup.
         if let Some(status) = others.first()
-            && others.len() * 2 > asked
+            && others.len() * 2 > voters
             && others.iter().all(|other| other.cluster_id == status.cluster_id)
         {
-            self.begin_anew(status)?;
+            self.reset_cluster(status)?;
             return Ok(others.swap_remove(0));
         }
-        Err(told.expect("there is at least one node"))
+        Err(best_error.expect("there is at least one node"))
     }
 
-    /// Forgets the cluster that was known, and what its shards remembered.
-    fn begin_anew(&self, status: &v1::ClusterStatusReply) -> Result<()> {
+    /// Discards the map, sessions and unresolved writes of the previous cluster.
+    fn reset_cluster(&self, status: &v1::ClusterStatusReply) -> Result<()> {
         let topology =
             Topology::new(status).map_err(|error| Error::new(ErrorCode::NotReady, error.to_string()))?;
         tracing::warn!(
@@ -140,15 +140,15 @@ impl Cluster {
         );
         let mut state = self.state();
         (state.topology, state.sessions) = (Some(topology), Sessions::default());
-        state.unsettled = UnsettledWrites::default();
+        state.unresolved = UnresolvedWrites::default();
         drop(state);
-        // What else there is to know: the log time, and whose connections are of no more use.
+        // Also record the log time, and drop the connections to former members.
         self.learn(status).map_err(|error| Error::new(ErrorCode::NotReady, error.to_string()))
     }
 
     async fn status_of(&self, target: &Target) -> Result<v1::ClusterStatusReply> {
         let request = Request::ClusterStatus(v1::ClusterStatus {});
-        match self.ask(target, &self.any_node(), request, STATUS_TIMEOUT).await? {
+        match self.send_once(target, &self.any_node(), request, STATUS_TIMEOUT).await? {
             Response::ClusterStatus(status) => Ok(status),
             other => Err(unexpected(&other)),
         }
@@ -165,11 +165,11 @@ impl Cluster {
             state.sessions.learn_log_time(status.log_time_ms, now);
         }
         drop(state);
-        self.forget_strangers(status);
+        self.prune_connections(status);
         Ok(())
     }
 
-    fn forget_strangers(&self, status: &v1::ClusterStatusReply) {
+    fn prune_connections(&self, status: &v1::ClusterStatusReply) {
         let is_in_use = |address: &str| {
             self.is_seed(address) || status.members.iter().any(|member| member.address == address)
         };
@@ -184,10 +184,10 @@ impl Cluster {
         let mut targets =
             state.topology.as_ref().map_or_else(Vec::new, |known| known.informants(rotation, now));
         drop(state);
-        let mut named: Vec<&String> = self.options.nodes.iter().collect();
-        // One that has answered before is likely to answer again.
-        named.sort_by_key(|address| !self.pool.is_open(address));
-        for address in named {
+        let mut seeds: Vec<&String> = self.options.nodes.iter().collect();
+        // Try connected seeds first, because they are likely to respond.
+        seeds.sort_by_key(|address| !self.pool.is_open(address));
+        for address in seeds {
             if targets.iter().all(|target| target.address != *address) {
                 targets.push(Target { node_number: 0, address: address.clone(), core: None });
             }

@@ -18,7 +18,7 @@ use crate::core::topology::Target;
 use crate::error::{Error, Result};
 use crate::reachability::Plan;
 use crate::staggered::first_success;
-use crate::transport::{Link, Patience};
+use crate::transport::{AttemptTimeout, Link};
 
 /// How long the advertised address may take to connect before a seed is used. The connection attempt continues in the
 /// background, and later requests use it if it succeeds.
@@ -57,7 +57,7 @@ impl Recipient {
 /// What to do if the target's address leads to an unexpected node and no seed can be used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum OnMismatch {
-    /// Send the request anyway: it asks for a status, and the caller checks the identity in the response.
+    /// Send the request anyway: it is a status request, and the caller checks the identity in the response.
     Send,
     /// Fail without sending the request.
     Fail,
@@ -87,7 +87,7 @@ impl Cluster {
     }
 
     /// Resolves an address that the caller named. A member's advertised address stands for that member.
-    pub(crate) fn resolve(&self, address: &str) -> (Target, Recipient) {
+    pub(crate) fn resolve_address(&self, address: &str) -> (Target, Recipient) {
         let target = |node_number| Target { node_number, address: address.to_owned(), core: None };
         let state = self.state();
         let member = state.topology.as_ref().filter(|_| !self.is_seed(address)).and_then(|topology| {
@@ -126,7 +126,7 @@ impl Cluster {
                 match pool.link(&candidate.address, candidate.core).await {
                     Ok(link) if accepts(&recipient, &link, &target) => Ok((candidate, link)),
                     Ok(link) => {
-                        link.leave_if_early();
+                        link.close_if_unjoined();
                         Err((candidate, Unusable::Mismatch(link)))
                     }
                     Err(error) => Err((candidate, Unusable::Failed(error))),
@@ -160,18 +160,18 @@ impl Cluster {
         target: &Target,
         recipient: &Recipient,
         request: Request,
-        patience: Patience,
+        attempt_timeout: AttemptTimeout,
     ) -> Result<Response, Attempt> {
         let connecting = self.pool.poll_link(&target.address, target.core);
-        let (link, slot) = match tokio::time::timeout_at(patience.until(), connecting).await {
+        let (link, slot) = match tokio::time::timeout_at(attempt_timeout.until(), connecting).await {
             Ok(connected) => connected.map_err(Attempt::NotSent)?,
             Err(_) => return Err(connection_timed_out(target)),
         };
         if !recipient.accepts(&link, target) {
-            link.leave_if_early();
+            link.close_if_unjoined();
             return Err(Attempt::NotSent(mismatch(target, recipient)));
         }
-        link.long_poll(request, slot, patience).await
+        link.long_poll(request, slot, attempt_timeout).await
     }
 
     fn direct(&self, target: &Target, recipient: &Recipient, link: Arc<Link>) -> Route {
@@ -233,7 +233,7 @@ impl Cluster {
         let (pool, address) = (self.pool.clone(), address.to_owned());
         tokio::spawn(async move {
             if let Ok(link) = pool.link(&address, core).await {
-                link.leave_if_early();
+                link.close_if_unjoined();
             }
         });
     }

@@ -16,14 +16,14 @@ use crate::types::{
     Add, Added, BatchOperation, BatchOutcome, Entry, Operation, OperationOutcome, Patch, Written,
 };
 
-/// Bytes that one operation takes beside its key and value, at most.
+/// An upper bound on the encoded size of an operation, excluding its key and value.
 const OPERATION_OVERHEAD_BYTES: usize = 64;
 
-/// Room in an entry for what is not an operation.
+/// The bytes of a log entry that are reserved for everything except the operations.
 const ENTRY_OVERHEAD_BYTES: usize = 4 * 1024;
 
-/// Bytes of pieces that are on their way at once.
-const BYTES_AT_ONCE: usize = 16 << 20;
+/// The maximum total size of the chunks in flight.
+const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
 
 /// The size limits of a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,7 +40,9 @@ impl GroupLimit {
         Self { operations: BATCH_OPERATIONS_MAX, bytes: ENTRY_BYTES_MAX - ENTRY_OVERHEAD_BYTES };
     /// The chunk size when atomicity is not required: large enough to be efficient, small enough not to delay other
     /// requests.
-    pub const PIECE: Self = Self { operations: 512, bytes: 512 * 1024 };
+    pub const CHUNK: Self = Self { operations: 512, bytes: 512 * 1024 };
+    /// An alias of [`GroupLimit::CHUNK`].
+    pub const PIECE: Self = Self::CHUNK;
 }
 
 /// Operations on one slice that are sent as one request.
@@ -56,8 +58,8 @@ pub struct Group {
     pub has_writes: bool,
     /// Whether any operation has a condition on a value.
     pub has_value_conditions: bool,
-    /// Nothing was said of what it does as a whole.
-    is_piece: bool,
+    /// The group is a chunk: the caller does not rely on its atomicity, so it may be split.
+    is_chunk: bool,
     bytes: usize,
 }
 
@@ -112,10 +114,10 @@ fn atomic_group(shard: u32, part: &Part<&impl Plannable>) -> Result<Group> {
 }
 
 /// Groups operations into chunks that succeed or fail independently. Keys must be unique.
-pub fn plan_pieces<O: Plannable>(operations: &[O], slice_count: u32) -> Plan {
+pub fn plan_chunks<O: Plannable>(operations: &[O], slice_count: u32) -> Plan {
     let mut plan = Plan::default();
     for (shard, part) in split_by_shard(operations, slice_count, |operation| operation.key()) {
-        let mut group = Group::piece(shard);
+        let mut group = Group::chunk(shard);
         let mut keys = BTreeSet::new();
         for (position, operation) in part.positions.into_iter().zip(part.operations) {
             let wire = match keys.insert(operation.key()) {
@@ -129,10 +131,10 @@ pub fn plan_pieces<O: Plannable>(operations: &[O], slice_count: u32) -> Plan {
                     continue;
                 }
             };
-            let is_full = group.operations.len() >= GroupLimit::PIECE.operations
-                || group.bytes + operation_bytes(&wire) > GroupLimit::PIECE.bytes;
+            let is_full = group.operations.len() >= GroupLimit::CHUNK.operations
+                || group.bytes + operation_bytes(&wire) > GroupLimit::CHUNK.bytes;
             if is_full && !group.operations.is_empty() {
-                plan.groups.push(std::mem::replace(&mut group, Group::piece(shard)));
+                plan.groups.push(std::mem::replace(&mut group, Group::chunk(shard)));
             }
             group.push(position, wire);
         }
@@ -146,18 +148,23 @@ pub fn plan_pieces<O: Plannable>(operations: &[O], slice_count: u32) -> Plan {
     plan
 }
 
+/// An alias of [`plan_chunks`].
+pub fn plan_pieces<O: Plannable>(operations: &[O], slice_count: u32) -> Plan {
+    plan_chunks(operations, slice_count)
+}
+
 /// Returns how many chunks to have in flight. They share the bandwidth, and each must finish within the caller's
 /// timeout.
 pub fn at_once(groups: &[Group]) -> usize {
-    let mut pieces: Vec<usize> =
-        groups.iter().filter(|group| group.is_piece).map(|group| group.bytes).collect();
-    pieces.sort_unstable_by(|one, other| other.cmp(one));
+    let mut chunks: Vec<usize> =
+        groups.iter().filter(|group| group.is_chunk).map(|group| group.bytes).collect();
+    chunks.sort_unstable_by(|one, other| other.cmp(one));
     let mut sum = 0;
-    let fits = pieces.iter().skip(1).take_while(|bytes| {
+    let fits = chunks.iter().skip(1).take_while(|bytes| {
         sum += **bytes;
-        sum <= BYTES_AT_ONCE
+        sum <= IN_FLIGHT_BYTES_MAX
     });
-    if pieces.is_empty() { usize::MAX } else { 1 + fits.count() }
+    if chunks.is_empty() { usize::MAX } else { 1 + fits.count() }
 }
 
 impl Group {
@@ -168,13 +175,13 @@ impl Group {
             operations: Vec::new(),
             has_writes: false,
             has_value_conditions: false,
-            is_piece: false,
+            is_chunk: false,
             bytes: 0,
         }
     }
 
-    fn piece(shard: u32) -> Self {
-        Self { is_piece: true, ..Self::new(shard) }
+    fn chunk(shard: u32) -> Self {
+        Self { is_chunk: true, ..Self::new(shard) }
     }
 
     /// Splits the group into one per shard. Returns `None` if one shard owns all of its keys.
@@ -186,7 +193,7 @@ impl Group {
         let mut groups = BTreeMap::new();
         for (position, operation) in self.positions.iter().zip(&self.operations) {
             let group = groups.entry(ring.shard_of(operation.key()?));
-            let group = group.or_insert_with(|| Self { is_piece: self.is_piece, ..Self::new(self.shard) });
+            let group = group.or_insert_with(|| Self { is_chunk: self.is_chunk, ..Self::new(self.shard) });
             group.push(*position, operation.operation.clone()?);
         }
         (groups.len() > 1).then(|| groups.into_values().collect())
@@ -194,7 +201,7 @@ impl Group {
 
     /// Splits a group of gets whose values do not fit in one response. Returns `None` if it cannot be split.
     pub fn halves(&self) -> Option<[Self; 2]> {
-        if !self.is_piece || self.has_writes || self.operations.len() < 2 {
+        if !self.is_chunk || self.has_writes || self.operations.len() < 2 {
             return None;
         }
         let (positions, operations) = (&self.positions, &self.operations);
@@ -202,7 +209,7 @@ impl Group {
         let part = |range: std::ops::Range<usize>| Self {
             positions: positions[range.clone()].to_vec(),
             operations: operations[range].to_vec(),
-            ..Self::piece(self.shard)
+            ..Self::chunk(self.shard)
         };
         Some([part(0..middle), part(middle..operations.len())])
     }
@@ -384,7 +391,7 @@ pub fn outcome(operation: &v1::Operation, result: v1::OperationResult) -> Operat
     }
 }
 
-/// Values up to this size are copied out of the read buffer before a caller may keep them for long.
+/// Values up to this size are copied out of the read buffer, because the caller may keep them for a long time.
 const COPIED_BYTES_MAX: usize = 32 * 1024;
 
 /// Copies a small value, so that it does not keep a whole read buffer alive.
@@ -402,7 +409,8 @@ mod tests {
         keys.iter().map(|key| Operation::put(key.to_string(), vec![0u8; value_bytes])).collect()
     }
 
-    /// Every position is in exactly one place, and groups are of their shard, in order, with as many operations.
+    /// Checks that each operation appears exactly once, and that each group is non-empty, ordered and on the right
+    /// slice.
     fn check(plan: &Plan, operations: &[Operation], slice_count: u32) {
         let mut seen: Vec<_> = plan.refused.iter().map(|(position, _)| *position).collect();
         for group in &plan.groups {
@@ -421,33 +429,33 @@ mod tests {
         #[test]
         fn every_operation_is_planned_once(keys in prop::collection::vec(0u32..3000, 0..2000), slice_count in 1u32..9) {
             let operations = puts(&keys, 3);
-            let pieces = plan_pieces(&operations, slice_count);
-            check(&pieces, &operations, slice_count);
-            prop_assert!(pieces.groups.iter().all(|group| group.fits(GroupLimit::PIECE)));
+            let chunks = plan_chunks(&operations, slice_count);
+            check(&chunks, &operations, slice_count);
+            prop_assert!(chunks.groups.iter().all(|group| group.fits(GroupLimit::CHUNK)));
             check(&plan_atomic(&operations, slice_count), &operations, slice_count);
         }
     }
 
     #[test]
-    fn only_gets_that_stand_alone_are_parted() {
+    fn only_chunks_of_gets_are_halved() {
         let gets: Vec<_> = (0..5).map(|key| Operation::get(key.to_string())).collect();
-        let [first, second] = plan_pieces(&gets, 1).groups[0].halves().expect("they stand alone");
+        let [first, second] = plan_chunks(&gets, 1).groups[0].halves().expect("a chunk of gets can be split");
         assert_eq!((&first.positions[..], &second.positions[..]), (&[0, 1][..], &[2, 3, 4][..]));
         assert_eq!(second.operations[0].operation, gets[2].to_wire().ok());
-        assert_eq!(plan_pieces(&gets[..1], 1).groups[0].halves(), None);
+        assert_eq!(plan_chunks(&gets[..1], 1).groups[0].halves(), None);
         assert_eq!(plan_atomic(&gets, 1).groups[0].halves(), None);
-        assert_eq!(plan_pieces(&puts(&[1, 2], 1), 1).groups[0].halves(), None);
+        assert_eq!(plan_chunks(&puts(&[1, 2], 1), 1).groups[0].halves(), None);
     }
 
     #[test]
-    fn an_atomic_group_is_refused_whole() {
+    fn invalid_atomic_group_is_rejected_entirely() {
         let too_large = puts(&(0..20).collect::<Vec<_>>(), 1024 * 1024);
         let plan = plan_atomic(&too_large, 1);
         assert_eq!((plan.groups.len(), plan.refused.len()), (0, 20));
         let twice = puts(&[1, 2, 1], 1);
         assert_eq!(plan_atomic(&twice, 1).refused.len(), 3);
-        let pieces = plan_pieces(&twice, 1);
-        assert_eq!((pieces.refused[0].0, pieces.groups.len()), (2, 1));
-        assert!(plan_pieces(&too_large, 1).groups.len() >= 20, "each is a piece of its own");
+        let chunks = plan_chunks(&twice, 1);
+        assert_eq!((chunks.refused[0].0, chunks.groups.len()), (2, 1));
+        assert!(plan_chunks(&too_large, 1).groups.len() >= 20, "each large put is its own chunk");
     }
 }

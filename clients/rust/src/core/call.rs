@@ -8,28 +8,30 @@
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 
-use crate::core::Moment;
+use crate::core::Timestamp;
 use crate::core::message::ServerError;
 use crate::core::retry::{RetryPolicy, milliseconds};
 use crate::error::{Detail, Error};
 
-/// Redirects in a row that are followed at once; after them the nodes disagree, and waiting helps more.
-const REDIRECTS_AT_ONCE: u32 = 3;
+/// The number of consecutive redirects that are followed without a backoff. More suggest that the nodes disagree about
+/// the leader, so waiting is better.
+const IMMEDIATE_REDIRECTS_MAX: u32 = 3;
 
 /// A hash range has no owner for a few commits while it moves. So the first retries of a misrouted request have a
 /// short backoff, and are free of the retry budget.
 const BRIEF_PAUSES_MAX: u32 = 12;
 
-/// The backoff of those retries doubles this often.
+/// The backoff of those retries doubles at most this many times.
 const BRIEF_DOUBLINGS_MAX: u32 = 2;
 
-/// Sessions that one call opens at most.
+/// The maximum number of sessions that one call opens.
 const SESSIONS_MAX: u32 = 4;
 
-/// So many nodes that do not let a client in are right.
+/// A call fails after this many rejected handshakes.
 const REFUSALS_MAX: u32 = 3;
 
-/// How fast a cluster takes in large values at the least. The way there has time of its own: see `transport`.
+/// The lowest rate at which a cluster is assumed to store large values. `transport` allows for the transfer time
+/// separately.
 const STORED_BYTES_PER_MS: u64 = 4 * 1024;
 
 /// After a lock wait has timed out, a call with less time left than this ends. A shorter attempt would probably time
@@ -66,8 +68,8 @@ pub enum Attempt {
 }
 
 impl Attempt {
-    /// Why it failed, and what the nodes tell of their part.
-    pub(crate) fn told(&self) -> (String, &[v1::TraceStep]) {
+    /// Returns the reason for the failure, and the trace steps that the nodes reported.
+    pub(crate) fn describe(&self) -> (String, &[v1::TraceStep]) {
         match self {
             Self::Refused(error) => (error.to_error().to_string(), &error.message.trace),
             Self::NotSent(error) => (error.to_string(), &[]),
@@ -107,16 +109,16 @@ pub struct Retry {
 pub struct Call {
     kind: CallKind,
     policy: RetryPolicy,
-    began: Moment,
-    deadline: Moment,
+    began: Timestamp,
+    deadline: Timestamp,
     /// The end of a long poll's wait; `began` for any other call.
-    wait_until: Moment,
+    wait_until: Timestamp,
     attempts: u32,
     pauses: u32,
     brief_pauses: u32,
     redirects: u32,
     sessions_opened: u32,
-    /// Nodes that did not let the client in.
+    /// The number of handshakes that nodes have rejected.
     refusals: u32,
     /// An attempt under the current request id may have been, or may yet be, applied.
     is_ambiguous: bool,
@@ -129,7 +131,7 @@ pub struct Call {
 
 impl Call {
     /// Starts a call with a deadline `timeout_ms` from now.
-    pub fn new(kind: CallKind, policy: RetryPolicy, now: Moment, timeout_ms: u64) -> Self {
+    pub fn new(kind: CallKind, policy: RetryPolicy, now: Timestamp, timeout_ms: u64) -> Self {
         Self {
             kind,
             policy,
@@ -160,13 +162,13 @@ impl Call {
     /// The same call for a long poll, which the node may hold for `wait_ms` from now. The timeout applies on top of the
     /// wait, both to the call and to each attempt. An attempt waits only for [`Call::wait_ms`].
     #[must_use]
-    pub fn with_wait(mut self, wait_ms: u32, now: Moment) -> Self {
+    pub fn with_wait(mut self, wait_ms: u32, now: Timestamp) -> Self {
         (self.wait_until, self.deadline) = (now.after(wait_ms.into()), self.deadline.after(wait_ms.into()));
         self
     }
 
     /// Returns how much of a long poll's wait is left, in milliseconds.
-    pub fn wait_ms(&self, now: Moment) -> u32 {
+    pub fn wait_ms(&self, now: Timestamp) -> u32 {
         u32::try_from(self.wait_until.since(now)).unwrap_or(u32::MAX)
     }
 
@@ -178,23 +180,24 @@ impl Call {
     }
 
     /// Returns the timeout of the next attempt in milliseconds, or `None` if the deadline has passed.
-    pub fn attempt_ms(&self, now: Moment) -> Option<u64> {
+    pub fn attempt_ms(&self, now: Timestamp) -> Option<u64> {
         self.attempt_ms_of(0, now)
     }
 
     /// Like [`Call::attempt_ms`], with extra time to replicate and store a request of `request_bytes`.
-    pub fn attempt_ms_of(&self, request_bytes: usize, now: Moment) -> Option<u64> {
+    pub fn attempt_ms_of(&self, request_bytes: usize, now: Timestamp) -> Option<u64> {
         let rest = self.deadline.since(now.max(self.wait_until));
         let storing_ms = request_bytes as u64 / STORED_BYTES_PER_MS;
         let least_ms = milliseconds(self.policy.attempt_timeout).max(1);
-        // What is more than storing takes leaves time for another attempt: the node may be gone.
+        // Beyond the time needed to store the request, reserve half of the rest for a retry, because the node may be
+        // down.
         let enough_ms = least_ms.max(storing_ms + storing_ms / 4);
         let attempt_ms = least_ms.saturating_add(storing_ms).min(enough_ms.max(rest / 2));
         if rest == 0 { None } else { Some(rest.min(attempt_ms)) }
     }
 
     /// The call's deadline.
-    pub fn deadline(&self) -> Moment {
+    pub fn deadline(&self) -> Timestamp {
         self.deadline
     }
 
@@ -209,7 +212,7 @@ impl Call {
     }
 
     /// Records a failed attempt and decides what to do next. `random` supplies the jitter.
-    pub fn failed(&mut self, attempt: Attempt, now: Moment, random: u64) -> Next {
+    pub fn failed(&mut self, attempt: Attempt, now: Timestamp, random: u64) -> Next {
         self.attempts += 1;
         self.is_misrouted = false;
         match attempt {
@@ -217,7 +220,8 @@ impl Call {
             Attempt::NotSent(error) => {
                 let is_final = match &error {
                     Error::Unavailable(_) => false,
-                    // Some node has let it in: this one may be a stranger that lives where a member did.
+                    // Another node has accepted this client, so this one may be an unrelated node at a former member's
+                    // address.
                     Error::Configuration(_) | Error::Denied(_) => {
                         self.refusals += 1;
                         self.refusals >= REFUSALS_MAX
@@ -256,7 +260,7 @@ impl Call {
     /// [`crate::core::routing::is_divided`].
     ///
     /// # Errors
-    /// `RANGE_MOVED` if the caller should plan the request again, or an unknown outcome that it must settle first.
+    /// `RANGE_MOVED` if the caller should plan the request again, or an unknown outcome that it must resolve first.
     pub fn check_route(&self, is_divided: impl FnOnce() -> bool) -> Result<(), Error> {
         match self.is_misrouted && is_divided() {
             true => {
@@ -267,7 +271,7 @@ impl Call {
     }
 
     /// Returns the call's final error when no further attempt will be made.
-    pub fn give_up(&self, now: Moment) -> Error {
+    pub fn abort(&self, now: Timestamp) -> Error {
         let attempts = self.attempts;
         let waited = now.since(self.began);
         let last = self.last.as_ref();
@@ -280,7 +284,7 @@ impl Call {
             );
         }
         let code = match last.map(Error::code) {
-            // A read that the server calls unknown was not read, no more.
+            // A read changes nothing, so an unknown outcome is reported as a timeout.
             None | Some(ErrorCode::UnknownOutcome) => ErrorCode::DeadlineExceeded,
             Some(code) => code,
         };
@@ -296,7 +300,12 @@ impl Call {
         Error::from_detail(Detail { code, message, retry_after })
     }
 
-    fn refused(&mut self, error: &ServerError, now: Moment, random: u64) -> Next {
+    /// An alias of [`Call::abort`].
+    pub fn give_up(&self, now: Timestamp) -> Error {
+        self.abort(now)
+    }
+
+    fn refused(&mut self, error: &ServerError, now: Timestamp, random: u64) -> Next {
         if error.session_refused() && self.kind != CallKind::Read {
             return self.session_refused(error, now);
         }
@@ -320,7 +329,7 @@ impl Call {
         match error.code {
             ErrorCode::DeadlineExceeded if error.message.contended => {
                 if self.deadline.since(now) < LOCK_WAIT_MS_MIN {
-                    return Next::Fail(self.give_up(now));
+                    return Next::Fail(self.abort(now));
                 }
                 // The leader is healthy, so the retry goes to the same node, after the shortest backoff.
                 self.pauses = 0;
@@ -339,7 +348,7 @@ impl Call {
             | ErrorCode::NotAnInteger
             | ErrorCode::NotJson => Next::Fail(error.to_error()),
             ErrorCode::ConditionFailed => match self.kind {
-                // Remembered under the id: the answer to every attempt.
+                // The shard records the failure under the request id, so it is the outcome of every attempt.
                 CallKind::Write { condition_is_remembered: true } => Next::Fail(error.to_error()),
                 CallKind::Write { condition_is_remembered: false } | CallKind::Read => {
                     self.end(error.to_error())
@@ -365,7 +374,7 @@ impl Call {
         }
     }
 
-    /// Nothing can be learnt by another attempt: the error, or unknown.
+    /// Fails the call without a retry: with `error`, or as unknown if an earlier attempt may have been applied.
     fn end(&self, error: Error) -> Next {
         Next::Fail(self.final_error(error))
     }
@@ -378,15 +387,15 @@ impl Call {
         Error::new(ErrorCode::UnknownOutcome, message)
     }
 
-    fn session_refused(&mut self, error: &ServerError, now: Moment) -> Next {
+    fn session_refused(&mut self, error: &ServerError, now: Timestamp) -> Next {
         if self.is_ambiguous {
-            // The shard has forgotten what it knew of the earlier attempt; asking again tells nothing more.
+            // The shard has no record of the earlier attempt, so a retry cannot reveal its outcome.
             return self.end(error.to_error());
         }
         let message = format!("the shard rejected this client's session: {}", error.message.message);
         self.last = Some(Error::new(ErrorCode::Unavailable, message));
         if self.sessions_opened >= SESSIONS_MAX {
-            return Next::Fail(self.give_up(now));
+            return Next::Fail(self.abort(now));
         }
         self.sessions_opened += 1;
         let retry = Retry {
@@ -399,9 +408,9 @@ impl Call {
         self.retry(retry, now)
     }
 
-    fn redirected(&mut self, error: &ServerError, now: Moment, random: u64) -> Next {
-        let is_told = error.message.hint.is_some_and(|hint| hint.node_number != 0);
-        if is_told && self.redirects < REDIRECTS_AT_ONCE {
+    fn redirected(&mut self, error: &ServerError, now: Timestamp, random: u64) -> Next {
+        let has_leader_hint = error.message.hint.is_some_and(|hint| hint.node_number != 0);
+        if has_leader_hint && self.redirects < IMMEDIATE_REDIRECTS_MAX {
             self.redirects += 1;
             let retry = Retry {
                 pause_ms: 0,
@@ -413,7 +422,7 @@ impl Call {
             return self.retry(retry, now);
         }
         self.redirects = 0;
-        if !is_told {
+        if !has_leader_hint {
             return self.misrouted(error, now, random);
         }
         // The hints may be for a shard that the map does not show as the owner.
@@ -425,7 +434,7 @@ impl Call {
     }
 
     /// The node knows no leader for the request's keys: they are moving, or their shard is electing one.
-    fn misrouted(&mut self, error: &ServerError, now: Moment, random: u64) -> Next {
+    fn misrouted(&mut self, error: &ServerError, now: Timestamp, random: u64) -> Next {
         self.is_misrouted = true;
         if self.brief_pauses == BRIEF_PAUSES_MAX {
             return self.pause(error, true, now, random);
@@ -437,8 +446,8 @@ impl Call {
         self.retry(Retry { pause_ms, new_session_at_ms: None, refresh: true, avoid, is_charged: false }, now)
     }
 
-    /// The server says: not now.
-    fn pause(&mut self, error: &ServerError, elsewhere: bool, now: Moment, random: u64) -> Next {
+    /// Backs off after a temporary rejection, for at least as long as the server advises.
+    fn pause(&mut self, error: &ServerError, elsewhere: bool, now: Timestamp, random: u64) -> Next {
         let advised = u64::from(error.message.retry_after_ms);
         let pause_ms = self.next_pause_ms(random).max(advised);
         let retry = Retry {
@@ -451,8 +460,8 @@ impl Call {
         self.retry(retry, now)
     }
 
-    /// The node does not answer: another one, soon.
-    fn elsewhere(&mut self, now: Moment, random: u64) -> Next {
+    /// Retries on another node, because this one did not respond.
+    fn elsewhere(&mut self, now: Timestamp, random: u64) -> Next {
         let pause_ms = self.next_pause_ms(random);
         let retry = Retry { pause_ms, new_session_at_ms: None, refresh: true, avoid: true, is_charged: true };
         self.retry(retry, now)
@@ -464,10 +473,10 @@ impl Call {
         pause_ms
     }
 
-    fn retry(&self, retry: Retry, now: Moment) -> Next {
+    fn retry(&self, retry: Retry, now: Timestamp) -> Next {
         let is_over = now.after(retry.pause_ms) >= self.deadline
             || self.pauses + self.brief_pauses > self.policy.retries_max;
-        if is_over { Next::Fail(self.give_up(now)) } else { Next::Retry(retry) }
+        if is_over { Next::Fail(self.abort(now)) } else { Next::Retry(retry) }
     }
 }
 
@@ -498,13 +507,13 @@ mod tests {
         Attempt::Lost("reset".to_owned())
     }
 
-    /// Plays attempts one after the other; the last step decides.
+    /// Feeds the attempts to a new call, and returns its decision after the last one.
     fn play(kind: CallKind, attempts: &[Attempt]) -> Next {
-        let mut call = Call::new(kind, RetryPolicy::default(), Moment(0), 60_000);
+        let mut call = Call::new(kind, RetryPolicy::default(), Timestamp(0), 60_000);
         let mut next = None;
         for (attempt, at) in attempts.iter().zip(0..) {
             assert!(!matches!(next, Some(Next::Fail(_))), "the call had ended before {attempt:?}");
-            next = Some(call.failed(attempt.clone(), Moment(at), 0));
+            next = Some(call.failed(attempt.clone(), Timestamp(at), 0));
         }
         next.expect("at least one attempt")
     }
@@ -517,14 +526,14 @@ mod tests {
     }
 
     #[test]
-    fn the_stories_of_a_write() {
+    fn failed_attempts_determine_the_outcome() {
         use ErrorCode as E;
-        // What happened to the attempts; how the call ends, if it does.
-        let stories: [(&str, CallKind, Vec<Attempt>, Option<E>); 18] = [
+        // Each case has a name, the kind of call, its failed attempts, and its final error (`None` if it retries).
+        let cases: [(&str, CallKind, Vec<Attempt>, Option<E>); 18] = [
             ("no leader", WRITE, vec![refused(E::Unavailable)], None),
             ("too busy", WRITE, vec![refused(E::Overloaded)], None),
-            ("no room", WRITE, vec![refused(E::ResourceExhausted)], Some(E::ResourceExhausted)),
-            ("no room, but sent before", WRITE, vec![lost(), refused(E::ResourceExhausted)], None),
+            ("disk full", WRITE, vec![refused(E::ResourceExhausted)], Some(E::ResourceExhausted)),
+            ("lost, then disk full", WRITE, vec![lost(), refused(E::ResourceExhausted)], None),
             ("lost", WRITE, vec![lost()], None),
             ("lost, then denied", WRITE, vec![lost(), refused(E::PermissionDenied)], Some(E::UnknownOutcome)),
             ("denied", WRITE, vec![refused(E::PermissionDenied)], Some(E::PermissionDenied)),
@@ -538,13 +547,13 @@ mod tests {
                 Some(E::UnknownOutcome),
             ),
             (
-                "unknown there, session refused",
+                "unknown on the server, session refused",
                 WRITE,
                 vec![refused(E::UnknownOutcome), session_refused()],
                 Some(E::UnknownOutcome),
             ),
             ("refused attempts, session refused", WRITE, vec![refused(E::NotReady), session_refused()], None),
-            ("no session lasts", WRITE, vec![session_refused(); 4], Some(E::Unavailable)),
+            ("every session refused", WRITE, vec![session_refused(); 4], Some(E::Unavailable)),
             ("lost, not JSON", WRITE, vec![lost(), refused(E::NotJson)], Some(E::NotJson)),
             ("condition", WRITE_UNREMEMBERED, vec![refused(E::ConditionFailed)], Some(E::ConditionFailed)),
             (
@@ -560,17 +569,17 @@ mod tests {
                 Some(E::UnknownOutcome),
             ),
         ];
-        for (name, kind, attempts, end) in stories {
+        for (name, kind, attempts, end) in cases {
             assert_eq!(ends_as(kind, &attempts), end, "{name}");
         }
     }
 
     #[test]
-    fn redirects_are_followed_at_once_a_few_times() {
+    fn first_redirects_have_no_backoff() {
         let mut pauses = Vec::new();
-        let mut call = Call::new(CallKind::Read, RetryPolicy::default(), Moment(0), 60_000);
+        let mut call = Call::new(CallKind::Read, RetryPolicy::default(), Timestamp(0), 60_000);
         for _ in 0..8 {
-            let Next::Retry(retry) = call.failed(redirect(), Moment(1), 0) else { panic!("time is left") };
+            let Next::Retry(retry) = call.failed(redirect(), Timestamp(1), 0) else { panic!("time is left") };
             pauses.push((retry.pause_ms > 0, retry.is_charged));
         }
         let (at_once, later) = ((false, false), (true, true));
@@ -580,15 +589,15 @@ mod tests {
     #[test]
     fn moving_range_is_retried_promptly_with_a_new_map() {
         for code in [ErrorCode::NotLeader, ErrorCode::RangeMoved] {
-            let mut call = Call::new(WRITE, RetryPolicy::default(), Moment(0), 60_000);
+            let mut call = Call::new(WRITE, RetryPolicy::default(), Timestamp(0), 60_000);
             for random in 0..u64::from(BRIEF_PAUSES_MAX) {
-                let Next::Retry(retry) = call.failed(refused(code), Moment(1), random) else {
+                let Next::Retry(retry) = call.failed(refused(code), Timestamp(1), random) else {
                     panic!("time is left")
                 };
                 assert!(retry.refresh && !retry.is_charged && retry.pause_ms <= 80, "{retry:?}");
             }
             assert!(matches!(
-                call.failed(refused(code), Moment(1), 0),
+                call.failed(refused(code), Timestamp(1), 0),
                 Next::Retry(Retry { is_charged: true, .. })
             ));
         }
@@ -597,8 +606,8 @@ mod tests {
     #[test]
     fn divided_write_is_unknown_if_an_attempt_was_lost() {
         let end = |attempts: Vec<Attempt>| {
-            let mut call = Call::new(WRITE, RetryPolicy::default(), Moment(0), 60_000);
-            attempts.into_iter().for_each(|attempt| drop(call.failed(attempt, Moment(1), 0)));
+            let mut call = Call::new(WRITE, RetryPolicy::default(), Timestamp(0), 60_000);
+            attempts.into_iter().for_each(|attempt| drop(call.failed(attempt, Timestamp(1), 0)));
             call.check_route(|| true).err().map(|error| error.code())
         };
         assert_eq!(end(vec![refused(ErrorCode::RangeMoved)]), Some(ErrorCode::RangeMoved));
@@ -607,21 +616,21 @@ mod tests {
     }
 
     #[test]
-    fn a_large_request_has_more_time_within_the_deadline() {
-        let call = Call::new(WRITE, RetryPolicy::default(), Moment(0), 5_000);
+    fn large_request_gets_a_longer_attempt_timeout() {
+        let call = Call::new(WRITE, RetryPolicy::default(), Timestamp(0), 5_000);
         let sizes = [0, 100, 1 << 20, 16 << 20];
-        let times = sizes.map(|bytes| call.attempt_ms_of(bytes, Moment(0)));
+        let times = sizes.map(|bytes| call.attempt_ms_of(bytes, Timestamp(0)));
         assert_eq!(times, [Some(2_000), Some(2_000), Some(2_256), Some(5_000)]);
-        assert_eq!(call.attempt_ms_of(8 << 20, Moment(0)), Some(2_560), "storing it takes 2 s");
-        assert_eq!(call.attempt_ms_of(16 << 20, Moment(5_000)), None);
+        assert_eq!(call.attempt_ms_of(8 << 20, Timestamp(0)), Some(2_560), "storing it takes 2 s");
+        assert_eq!(call.attempt_ms_of(16 << 20, Timestamp(5_000)), None);
     }
 
     #[test]
     fn long_poll_has_its_timeout_on_top_of_the_remaining_wait() {
-        let call = Call::new(CallKind::Read, RetryPolicy::default(), Moment(0), 500);
-        let call = call.with_wait(30_000, Moment(0));
-        let times =
-            [0, 20_000, 30_400, 30_500].map(|now| (call.wait_ms(Moment(now)), call.attempt_ms(Moment(now))));
+        let call = Call::new(CallKind::Read, RetryPolicy::default(), Timestamp(0), 500);
+        let call = call.with_wait(30_000, Timestamp(0));
+        let times = [0, 20_000, 30_400, 30_500]
+            .map(|now| (call.wait_ms(Timestamp(now)), call.attempt_ms(Timestamp(now))));
         assert_eq!(times, [(30_000, Some(500)), (10_000, Some(500)), (0, Some(100)), (0, None)]);
     }
 
@@ -630,17 +639,17 @@ mod tests {
         let code = ErrorCode::DeadlineExceeded as u32;
         let error = v1::Error { code, contended: true, message: "k is locked".into(), ..Default::default() };
         let waited = Attempt::Refused(ServerError::new(error));
-        let mut call = Call::new(WRITE, RetryPolicy::default(), Moment(0), 4_000).with_add_advice();
-        let next = call.failed(waited.clone(), Moment(1_800), 0);
+        let mut call = Call::new(WRITE, RetryPolicy::default(), Timestamp(0), 4_000).with_add_advice();
+        let next = call.failed(waited.clone(), Timestamp(1_800), 0);
         assert!(matches!(next, Next::Retry(Retry { avoid: false, refresh: false, .. })), "{next:?}");
-        let Next::Fail(Error::Unavailable(detail)) = call.failed(waited, Moment(3_600), 0) else {
+        let Next::Fail(Error::Unavailable(detail)) = call.failed(waited, Timestamp(3_600), 0) else {
             panic!("too little time is left for another wait")
         };
         assert!(detail.message.starts_with(&format!("k is locked; {ADD_ADVICE}")), "{detail}");
     }
 
     #[test]
-    fn the_server_says_when_to_come_back() {
+    fn backoff_honors_retry_after() {
         let error =
             v1::Error { code: ErrorCode::Overloaded as u32, retry_after_ms: 700, ..Default::default() };
         let Next::Retry(retry) = play(WRITE, &[Attempt::Refused(ServerError::new(error))]) else {
@@ -675,12 +684,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_write_that_may_have_been_applied_ends_as_not_applied(
+        fn ambiguous_write_always_ends_as_unknown(
             attempts in prop::collection::vec((any_attempt(), 0u64..500), 1..100),
             timeout_ms in 1u64..20_000,
             randoms: u64,
         ) {
-            let mut now = Moment(0);
+            let mut now = Timestamp(0);
             let mut call = Call::new(WRITE_UNREMEMBERED, RetryPolicy::default(), now, timeout_ms);
             let mut ambiguous = false;
             for (attempt, took_ms) in attempts {
@@ -696,22 +705,22 @@ mod tests {
                     }
                     Next::Retry(retry) => {
                         let is_new_id = retry.new_session_at_ms.is_some();
-                        prop_assert!(!(is_new_id && ambiguous), "a new id for what may be applied");
+                        prop_assert!(!(is_new_id && ambiguous), "an ambiguous write got a new request id");
                         now = now.after(retry.pause_ms);
                         prop_assert!(now < call.deadline(), "a pause past the deadline");
                     }
                 }
             }
-            let end = call.give_up(now).code();
+            let end = call.abort(now).code();
             prop_assert_eq!(end == ErrorCode::UnknownOutcome, ambiguous);
         }
 
         #[test]
-        fn a_call_ends(attempt in any_attempt(), timeout_ms in 1u64..100_000) {
-            let mut now = Moment(0);
+        fn retries_are_bounded(attempt in any_attempt(), timeout_ms in 1u64..100_000) {
+            let mut now = Timestamp(0);
             let mut call = Call::new(WRITE, RetryPolicy::default(), now, timeout_ms);
             for round in 0.. {
-                // Up to three redirects go before each pause.
+                // Up to three redirects precede each backoff.
                 prop_assert!(round <= 4 * (RetryPolicy::default().retries_max + 2));
                 match call.failed(attempt.clone(), now, 1) {
                     Next::Fail(_) => break,
@@ -721,10 +730,10 @@ mod tests {
         }
 
         #[test]
-        fn no_read_is_unknown(attempts in prop::collection::vec(any_attempt(), 1..100)) {
-            let mut call = Call::new(CallKind::Read, RetryPolicy::default(), Moment(0), 1_000_000);
+        fn read_never_ends_as_unknown(attempts in prop::collection::vec(any_attempt(), 1..100)) {
+            let mut call = Call::new(CallKind::Read, RetryPolicy::default(), Timestamp(0), 1_000_000);
             for attempt in attempts {
-                if let Next::Fail(error) = call.failed(attempt, Moment(1), 1) {
+                if let Next::Fail(error) = call.failed(attempt, Timestamp(1), 1) {
                     prop_assert_ne!(error.code(), ErrorCode::UnknownOutcome);
                     break;
                 }

@@ -17,7 +17,7 @@ use crate::core::message::{Request, Response, ServerError};
 /// The maximum number of requests in flight on one connection.
 pub const IN_FLIGHT_MAX: usize = 1024;
 
-/// The correlation id of the hello; requests count on from it.
+/// The correlation id of the handshake. Requests use the ids after it.
 const HELLO_CORRELATION: u64 = 1;
 
 /// The contents of the client's handshake.
@@ -89,7 +89,7 @@ pub struct Connection {
     /// The largest body that the peer accepts.
     body_bytes_max: usize,
     next_correlation: u64,
-    /// Correlation id to the kind of its answer; at most [`IN_FLIGHT_MAX`].
+    /// The expected response kind for each correlation id; at most [`IN_FLIGHT_MAX`] entries.
     in_flight: BTreeMap<u64, FrameKind>,
 }
 
@@ -133,7 +133,7 @@ impl Connection {
         let bytes = match encoded {
             Ok(()) => self.outgoing.len() - before - frame::HEADER_BYTES,
             Err(FrameError::TooLong { length, .. }) => length,
-            Err(other) => unreachable!("encoding fails by length alone, not by: {other}"),
+            Err(other) => unreachable!("encoding can only fail on length: {other}"),
         };
         if bytes > self.body_bytes_max {
             self.outgoing.truncate(before);
@@ -229,7 +229,7 @@ mod tests {
     fn feed<M: frame::FrameMessage>(connection: &mut Connection, correlation: u64, message: &M) {
         let mut bytes = BytesMut::new();
         frame::encode(&mut bytes, Flags::NONE, correlation, message).unwrap();
-        // Byte by byte: no boundary of a read means anything.
+        // Feed one byte at a time, to show that read boundaries do not matter.
         for byte in bytes {
             connection.space()[0] = byte;
             connection.received(1);
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hello_is_this_to_the_byte() {
+    fn handshake_bytes_are_stable() {
         let mut connection = Connection::new(&greeting());
         let expected =
             b"\x1e\0\0\0\x01\0\0\0\x01\0\0\0\0\0\0\0\x08\x01\x12\x01c\x1a\x01t\x20\x01\x32\x04test\x40\x02";
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_come_in_any_order() {
+    fn responses_may_arrive_in_any_order() {
         let mut connection = ready();
         let [first, second] = [get("a"), get("b")].map(|request| connection.send(&request).unwrap());
         let reply = v1::GetReply { found: true, value: "v".into(), ..Default::default() };
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_breaks_the_protocol_is_left() {
+    fn protocol_violation_ends_the_connection() {
         let mut strange = ready();
         feed(&mut strange, 99, &v1::GetReply::default());
         assert!(matches!(strange.next_event(), Err(ConnectionError::Protocol(_))));
@@ -300,11 +300,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_flight_and_what_is_sent_are_bounded() {
+    fn request_size_and_count_are_bounded() {
         let mut connection = ready();
         let large = Request::Put(v1::Put { value: vec![0; 2000].into(), ..Default::default() });
         assert!(matches!(connection.send(&large), Err(SendError::TooLarge { limit: 1000, .. })));
-        assert!(connection.outgoing().is_empty(), "nothing of it is sent");
+        assert!(connection.outgoing().is_empty(), "the oversized request is not queued");
         for _ in 0..IN_FLIGHT_MAX {
             connection.send(&get("k")).unwrap();
         }

@@ -150,7 +150,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_merge_is_the_sorted_union_in_bounded_memory(
+        fn merge_yields_sorted_union_in_bounded_memory(
             shards in prop::collection::vec(
                 prop::collection::btree_set(prop::collection::vec(any::<u8>(), 1..4), 0..40),
                 1..8,
@@ -168,7 +168,7 @@ mod tests {
                     Merged::Item(item) => got.push(item.key.to_vec()),
                     Merged::Waiting => {
                         let fetches = merge.fetches();
-                        prop_assert!(!fetches.is_empty(), "it waits for what it did not ask for");
+                        prop_assert!(!fetches.is_empty(), "the merge waits for a page that it never requested");
                         for Fetch { shard, start, .. } in fetches {
                             merge.page(shard, page_of(&shards[shard as usize - 1], &start, items_max)).unwrap();
                         }
@@ -182,22 +182,22 @@ mod tests {
     }
 
     #[test]
-    fn a_page_that_cannot_be_is_refused() {
+    fn invalid_page_is_rejected() {
         let mut merge = Merge::new(1, &Bytes::from("m"));
         let reply = |keys: &[&[u8]], more| v1::ScanReply {
             items: keys.iter().map(|key| item(key)).collect(),
             more,
             ..Default::default()
         };
-        assert!(merge.page(1, reply(&[], false)).is_err(), "not asked for");
+        assert!(merge.page(1, reply(&[], false)).is_err(), "the page was not requested");
         assert_eq!(merge.fetches().len(), 1);
-        assert!(merge.fetches().is_empty(), "asked once");
+        assert!(merge.fetches().is_empty(), "a page is requested only once");
         for bad in [reply(&[b"a"], false), reply(&[b"n", b"m"], false)] {
             assert!(merge.page(1, bad).is_err());
         }
         assert_eq!(merge.next_item(), Merged::Waiting);
         merge.page(1, reply(&[], true)).unwrap();
-        assert_eq!(merge.next_item(), Merged::Waiting, "all keys of the page have gone: it goes on");
+        assert_eq!(merge.next_item(), Merged::Waiting, "an empty page does not end the shard");
         assert_eq!(merge.fetches().len(), 1);
         merge.page(1, reply(&[b"m"], false)).unwrap();
         assert_eq!(merge.next_item(), Merged::Item(item(b"m")));
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_that_is_seen_as_of_a_later_entry_says_from_which_key_on() {
+    fn newer_version_reports_its_first_key() {
         let mut merge = Merge::new(1, &Bytes::new());
         let page = |key: &[u8], applied_index| v1::ScanReply {
             items: vec![item(key)],

@@ -4,10 +4,10 @@ use bytes::BytesMut;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{self, Flags, Frame, FrameError, FrameKind};
 use krita_proto::routing::{KEY_BYTES_MAX, VALUE_BYTES_MAX, WAIT_MS_MAX};
-use krita_proto::v1;
 
 use crate::error::{Detail, Error, Result};
 use crate::types::Condition;
+use crate::v1;
 
 /// One request.
 #[derive(Clone, PartialEq, Debug)]
@@ -25,7 +25,7 @@ pub enum Request {
     /// Resolves a write whose outcome is unknown.
     Settle(v1::Settle),
     /// Takes a snapshot of all shards.
-    Moment(v1::Moment),
+    Moment(v1::TakeSnapshot),
     /// Reads one page of a shard's keys.
     Scan(v1::Scan),
     /// Reads the members and the shard map.
@@ -41,9 +41,9 @@ pub enum Request {
     /// Changes the cluster metadata.
     ClusterChange(v1::ClusterChange),
     /// Changes or lists a shard's replicas. It is safe to retry.
-    ShardOrder(v1::ShardOrder),
+    ShardOrder(v1::ShardCommand),
     /// Instructs a node to create a cluster, join one, or erase itself.
-    NodeOrder(v1::NodeOrder),
+    NodeOrder(v1::NodeCommand),
     /// Lists the oldest locks of all shards.
     ListLocks(v1::ListLocks),
     /// Acquires a lease, waiting for its turn.
@@ -310,10 +310,10 @@ pub enum Response {
     Batch(v1::BatchReply),
     /// The response to a transaction.
     Transact(v1::TransactReply),
-    /// The response to a settle request.
+    /// The response to a request that resolves an unknown outcome.
     Settle(v1::SettleReply),
     /// The response to a snapshot request.
-    Moment(v1::MomentReply),
+    Moment(v1::TakeSnapshotReply),
     /// The response to a scan.
     Scan(v1::ScanReply),
     /// The response to a cluster status request.
@@ -331,7 +331,7 @@ pub enum Response {
     /// The response to a shard admin command.
     ShardView(v1::ShardView),
     /// The response to a node admin command.
-    NodeOrder(v1::NodeOrderReply),
+    NodeOrder(v1::NodeCommandReply),
     /// The response to a lock listing.
     ListLocks(v1::ListLocksReply),
     /// The response to an acquire.
@@ -374,7 +374,7 @@ impl Response {
             FrameKind::DeleteRangeReply => frame.decode().map(Self::DeleteRange),
             FrameKind::ListIndexesReply => frame.decode().map(Self::ListIndexes),
             FrameKind::VerifyIndexReply => frame.decode().map(Self::VerifyIndex),
-            other => unreachable!("no request of a client is answered by a {other} frame"),
+            other => unreachable!("no client request has a {other} response"),
         }
     }
 
@@ -424,7 +424,7 @@ impl Response {
             Self::Scan(reply) => reply.served_by.as_ref().filter(|_| !reply.stale && !reply.held),
             Self::ShardView(reply) => reply.served_by.as_ref(),
             Self::Acquire(reply) => reply.served_by.as_ref(),
-            // Where the cluster's own state is kept is nobody's business but the nodes'.
+            // These responses name no leader of a data shard. The client does not track the meta group's leader.
             Self::ClusterStatus(_)
             | Self::NodeStatus(_)
             | Self::Verify(_)

@@ -35,10 +35,14 @@ pub mod transaction;
 pub(crate) mod wait_limit;
 
 /// A point in time, in milliseconds since an origin chosen by the caller.
+///
+/// [`Timestamp`] and `Moment` name the same type.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Moment(pub u64);
 
-impl Moment {
+pub use self::Moment as Timestamp;
+
+impl Timestamp {
     /// Returns the point `milliseconds` later.
     #[must_use]
     pub fn after(self, milliseconds: u64) -> Self {

@@ -1,7 +1,8 @@
 //! Reads by hash range: the views of a snapshot, and the pages of a range that several shards share.
 
 use krita_proto::ring::{HashRange, slice_at};
-use krita_proto::v1;
+
+use crate::v1::{self, TakeSnapshotReplyExt, ViewExt};
 
 /// One shard's view in a snapshot. It keeps its hash range if shards split or merge later.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -13,8 +14,8 @@ pub struct SnapshotPart {
     pub hash_range: HashRange,
     /// A write to the range is in the snapshot exactly if its version is at most this.
     pub version: u64,
-    /// The node that holds the view.
-    held_by: u32,
+    /// The node that pins the view.
+    holder: u32,
 }
 
 /// The views of one snapshot.
@@ -28,18 +29,18 @@ pub struct SnapshotViews {
 
 impl SnapshotViews {
     /// Decodes the response to a snapshot request. Returns `None` unless its views cover the ring exactly.
-    pub fn new(reply: &v1::MomentReply) -> Option<Self> {
+    pub fn new(reply: &v1::TakeSnapshotReply) -> Option<Self> {
         let slice_count = u32::try_from(reply.applied_index.len()).ok().filter(|count| *count > 0)?;
         let of_slice = |(shard, version): (u32, &u64)| SnapshotPart {
             shard,
             hash_range: HashRange::of_slice(shard, slice_count),
             version: *version,
-            held_by: reply.held_by.get(shard as usize - 1).copied().unwrap_or(0),
+            holder: reply.holders().get(shard as usize - 1).copied().unwrap_or(0),
         };
         let of_wire = |part: &v1::SnapshotPart| {
             let hash_range = HashRange::from_wire(part.hash_range.as_ref()?)?;
-            let (shard, version, held_by) = (part.shard_number, part.applied_index, part.held_by);
-            Some(SnapshotPart { shard, hash_range, version, held_by })
+            let (shard, version, holder) = (part.shard_number, part.applied_index, part.holder());
+            Some(SnapshotPart { shard, hash_range, version, holder })
         };
         let parts: Vec<SnapshotPart> = match reply.parts.is_empty() {
             true => (1..).zip(&reply.applied_index).map(of_slice).collect(),
@@ -74,7 +75,7 @@ impl SnapshotViews {
             scan_id: self.scan_id,
             applied_index: part.version,
             of_moment: true,
-            held_by: part.held_by,
+            held_by: part.holder,
             ..page_in(part.hash_range, self.slice_count, page)
         };
         self.parts_in(range).map(request).collect()
@@ -134,7 +135,7 @@ mod tests {
             ..Default::default()
         };
         let parts = parts.iter().map(part).collect();
-        SnapshotViews::new(&v1::MomentReply { applied_index: vec![1, 2], parts, ..Default::default() })
+        SnapshotViews::new(&v1::TakeSnapshotReply { applied_index: vec![1, 2], parts, ..Default::default() })
     }
 
     #[test]

@@ -8,11 +8,11 @@ use bytes::Bytes;
 use krita_json::{Filter, Path};
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::SCAN_ITEMS_MAX;
-use krita_proto::v1;
 
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 use crate::query::{Direction, Explanation, Query, QueryPage};
+use crate::v1;
 
 /// The items of one request if the caller names no number. The node also limits a page's bytes.
 const PAGE_ITEMS_DEFAULT: u32 = 1_000;
@@ -28,7 +28,7 @@ pub struct Pager {
     /// Whether the filter is within its limits.
     validity: Result<()>,
     page_items: u32,
-    /// The number of items still wanted.
+    /// The number of items that the limit still allows.
     remaining: u64,
     position: Position,
     count: u64,
@@ -84,7 +84,7 @@ impl Pager {
 
     /// Reads from a snapshot, which must cover the range.
     #[must_use]
-    pub fn on_snapshot(mut self, snapshot: v1::MomentReply) -> Self {
+    pub fn on_snapshot(mut self, snapshot: v1::TakeSnapshotReply) -> Self {
         self.template.snapshot = Some(snapshot);
         // Only the nodes that hold the snapshot can serve it.
         self.template.set_consistency(v1::Consistency::Linearizable);

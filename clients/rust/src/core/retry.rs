@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::core::Moment;
+use crate::core::Timestamp;
 
 /// How calls are retried.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,7 +50,7 @@ pub(crate) fn milliseconds(duration: Duration) -> u64 {
 pub struct RetryBudget {
     /// In thousandths of a retry; at most [`Self::CAPACITY`].
     tokens: u64,
-    filled_at: Moment,
+    filled_at: Timestamp,
 }
 
 impl RetryBudget {
@@ -61,7 +61,7 @@ impl RetryBudget {
     const PER_MILLISECOND: u64 = Self::RETRY / 5;
 
     /// A full budget.
-    pub fn new(now: Moment) -> Self {
+    pub fn new(now: Timestamp) -> Self {
         Self { tokens: Self::CAPACITY, filled_at: now }
     }
 
@@ -72,7 +72,7 @@ impl RetryBudget {
 
     /// Takes one retry from the budget. Returns how many milliseconds to wait before sending it: 0 unless the budget is
     /// exhausted.
-    pub fn take(&mut self, now: Moment) -> u64 {
+    pub fn take(&mut self, now: Timestamp) -> u64 {
         let earned = now.since(self.filled_at).saturating_mul(Self::PER_MILLISECOND);
         self.filled_at = self.filled_at.max(now);
         self.tokens = self.tokens.saturating_add(earned).min(Self::CAPACITY);
@@ -82,7 +82,7 @@ impl RetryBudget {
                 0
             }
             None => {
-                // Borrowed from the time to come: whoever asks next waits longer. `filled_at` may be ahead of now.
+                // Borrow from future refills, so later callers wait longer. `filled_at` may then be after `now`.
                 let missing_ms = (Self::RETRY - self.tokens).div_ceil(Self::PER_MILLISECOND);
                 self.tokens = 0;
                 self.filled_at = self.filled_at.after(missing_ms);
@@ -107,8 +107,8 @@ mod tests {
         }
 
         #[test]
-        fn the_budget_bounds_the_rate_of_retries(arrivals in prop::collection::vec(0u64..20, 1..2000)) {
-            let mut now = Moment(5);
+        fn budget_bounds_the_retry_rate(arrivals in prop::collection::vec(0u64..20, 1..2000)) {
+            let mut now = Timestamp(5);
             let mut budget = RetryBudget::new(now);
             let mut sent_at = Vec::new();
             for gap in arrivals {
@@ -117,7 +117,7 @@ mod tests {
             }
             sent_at.sort();
             for (count, at) in sent_at.iter().enumerate() {
-                let allowed = 1_000 + at.since(Moment(5)) / 5;
+                let allowed = 1_000 + at.since(Timestamp(5)) / 5;
                 prop_assert!(count as u64 <= allowed, "{count} retries by {at:?}");
             }
         }
@@ -125,15 +125,15 @@ mod tests {
 
     #[test]
     fn successes_earn_retries() {
-        let mut budget = RetryBudget::new(Moment(0));
+        let mut budget = RetryBudget::new(Timestamp(0));
         for _ in 0..1_000 {
-            assert_eq!(budget.take(Moment(0)), 0);
+            assert_eq!(budget.take(Timestamp(0)), 0);
         }
-        assert_eq!(budget.take(Moment(0)), 5);
-        assert_eq!(budget.take(Moment(0)), 10);
+        assert_eq!(budget.take(Timestamp(0)), 5);
+        assert_eq!(budget.take(Timestamp(0)), 10);
         for _ in 0..5 {
             budget.succeeded();
         }
-        assert_eq!(budget.take(Moment(0)), 0);
+        assert_eq!(budget.take(Timestamp(0)), 0);
     }
 }

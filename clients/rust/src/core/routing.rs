@@ -52,7 +52,7 @@ pub fn position_of(request: &Request) -> Option<u64> {
     }
 }
 
-/// Whether several shards share what a request needs on one, so that its sender must plan it again.
+/// Whether a request that must run on one shard now spans several, so that the sender must plan it again.
 pub fn is_divided(ring: &Ring, slice: u32, request: &Request) -> bool {
     let named = |range: &Option<v1::HashRange>| range.as_ref().and_then(HashRange::from_wire);
     let span = if let Request::Batch(batch) = request {

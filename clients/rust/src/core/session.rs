@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use krita_proto::v1;
 
-use crate::core::Moment;
+use crate::core::Timestamp;
 
 /// The maximum distance between a session's lowest unacknowledged and newest sequence numbers. It bounds what a shard
 /// must record.
@@ -23,14 +23,16 @@ pub const WINDOW: u64 = 256;
 /// may wait for a leader. Shards allow 30 s, which leaves a margin for clock skew.
 pub const REGISTRATION_MS: u64 = 20_000;
 
-/// So long after its last write a session is not used again, in milliseconds of log time: a shard forgets it after ten
+/// A session that has been idle this long is replaced, in milliseconds of log time. Shards expire a session after ten
 /// minutes.
 const IDLE_MS: u64 = 540_000;
 
-/// A session is given up for slow writes no sooner than so long after it was opened: its shard goes on to remember it.
-const HELD_UP_AFTER_MS: u64 = 1_000;
+/// The minimum age of a session that is replaced because slow writes block it. This limits the number of abandoned
+/// sessions that the shard retains.
+const BLOCKED_AGE_MS_MIN: u64 = 1_000;
 
-/// A session this close to the end of its registration is not begun with: its writes would arrive too late.
+/// An unregistered session takes no new writes this close to its registration deadline, because they would arrive too
+/// late.
 const REGISTRATION_MARGIN_MS: u64 = 10_000;
 
 /// The most sessions per slice for long polls.
@@ -39,22 +41,22 @@ const POLL_SESSIONS_MAX: u8 = 64;
 /// An estimate of the cluster's log time: the last reported value plus the local time elapsed since.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LogClock {
-    heard_ms: u64,
-    at: Moment,
+    reported_ms: u64,
+    at: Timestamp,
 }
 
 impl LogClock {
     /// Records a log time reported by a server. The estimate never decreases: nodes differ slightly, and the latest
     /// time is the safe one.
-    pub fn learn(&mut self, log_time_ms: u64, now: Moment) {
+    pub fn learn(&mut self, log_time_ms: u64, now: Timestamp) {
         if log_time_ms > self.estimate(now) {
-            *self = Self { heard_ms: log_time_ms, at: now };
+            *self = Self { reported_ms: log_time_ms, at: now };
         }
     }
 
     /// Returns the estimated log time, or 0 if no server has reported one.
-    pub fn estimate(&self, now: Moment) -> u64 {
-        if self.heard_ms == 0 { 0 } else { self.heard_ms.saturating_add(now.since(self.at)) }
+    pub fn estimate(&self, now: Timestamp) -> u64 {
+        if self.reported_ms == 0 { 0 } else { self.reported_ms.saturating_add(now.since(self.at)) }
     }
 }
 
@@ -84,7 +86,7 @@ pub struct Ticket {
     lane: u8,
     session: u64,
     sequence: u64,
-    /// As of its beginning; a lower bound for ever.
+    /// The session's value when the write began. It remains a valid lower bound.
     lowest_unacknowledged: u64,
     register_until_ms: u64,
 }
@@ -92,7 +94,7 @@ pub struct Ticket {
 #[derive(Debug)]
 struct Session {
     id: u64,
-    /// A write under it has succeeded, so that the shard knows it.
+    /// A write in this session has succeeded, so the shard has registered it.
     is_registered: bool,
     register_until_ms: u64,
     /// The log time when its last write began.
@@ -107,10 +109,11 @@ impl Session {
         self.outstanding.first().copied().unwrap_or(self.next_sequence)
     }
 
-    /// The window is full, and most of it has ended: some slow writes would keep all others waiting.
-    fn is_held_up(&self, log_time_ms: u64) -> bool {
+    /// Whether a few slow writes block the session: the window is full, although at least half of its writes have
+    /// ended.
+    fn is_blocked(&self, log_time_ms: u64) -> bool {
         let is_full = self.next_sequence - self.lowest_unacknowledged() >= WINDOW;
-        let is_due = log_time_ms + REGISTRATION_MS >= self.register_until_ms + HELD_UP_AFTER_MS;
+        let is_due = log_time_ms + REGISTRATION_MS >= self.register_until_ms + BLOCKED_AGE_MS_MIN;
         is_full && is_due && self.outstanding.len() as u64 <= WINDOW / 2
     }
 }
@@ -119,7 +122,7 @@ impl Session {
 #[derive(Debug, Default)]
 pub struct Sessions {
     clock: LogClock,
-    /// By slice: the log time of a shard that has refused a session, which may be far from the latest one reported.
+    /// The log time of each slice whose shard has rejected a session. It may differ greatly from `clock`.
     shard_clocks: BTreeMap<u32, LogClock>,
     /// By scope and lane.
     by_scope: BTreeMap<(SessionScope, u8), Session>,
@@ -127,13 +130,13 @@ pub struct Sessions {
 
 impl Sessions {
     /// Records a log time reported by a server.
-    pub fn learn_log_time(&mut self, log_time_ms: u64, now: Moment) {
+    pub fn learn_log_time(&mut self, log_time_ms: u64, now: Timestamp) {
         self.clock.learn(log_time_ms, now);
     }
 
     /// Allocates a sequence number for a write to a slice. Returns `None` if the window is full; try again after a
     /// write has ended. `random` must be 64 unpredictable bits, and becomes the id if a session is opened.
-    pub fn begin(&mut self, slice: u32, now: Moment, random: u64) -> Option<Ticket> {
+    pub fn begin(&mut self, slice: u32, now: Timestamp, random: u64) -> Option<Ticket> {
         self.begin_write(SessionScope::of_slice(slice), 0, now, random)
     }
 
@@ -142,20 +145,20 @@ impl Sessions {
         &mut self,
         scope: SessionScope,
         wait_ms: u32,
-        now: Moment,
+        now: Timestamp,
         random: u64,
     ) -> Option<Ticket> {
         let mut lanes = if wait_ms == 0 { 0..=0 } else { 1..=POLL_SESSIONS_MAX };
         lanes.find_map(|lane| self.begin_in(scope, lane, now, random))
     }
 
-    fn begin_in(&mut self, scope: SessionScope, lane: u8, now: Moment, random: u64) -> Option<Ticket> {
+    fn begin_in(&mut self, scope: SessionScope, lane: u8, now: Timestamp, random: u64) -> Option<Ticket> {
         let clock = self.shard_clocks.get(&scope.slice).unwrap_or(&self.clock);
         let log_time_ms = clock.estimate(now);
         let is_usable = self.by_scope.get(&(scope, lane)).is_some_and(|session| {
             let is_fresh = log_time_ms + REGISTRATION_MARGIN_MS < session.register_until_ms;
             let is_known = is_fresh || (session.is_registered && log_time_ms < session.used_ms + IDLE_MS);
-            is_known && !session.is_held_up(log_time_ms)
+            is_known && !session.is_blocked(log_time_ms)
         });
         if !is_usable {
             let session = Session {
@@ -168,7 +171,7 @@ impl Sessions {
                 outstanding: BTreeSet::new(),
             };
             if scope.offset != 0 {
-                // Parts come and go with splits and merges.
+                // Splits and merges change the parts, so drop their idle sessions.
                 self.by_scope
                     .retain(|(other, _), old| other.offset == 0 || log_time_ms < old.used_ms + IDLE_MS);
             }
@@ -221,8 +224,8 @@ impl Sessions {
 
     /// Records that the shard rejected the session and reported its log time. Later writes use a new session based on
     /// that time, even if it is earlier than the client's estimate.
-    pub fn refused(&mut self, ticket: &Ticket, log_time_ms: u64, now: Moment) {
-        self.shard_clocks.insert(ticket.shard, LogClock { heard_ms: log_time_ms, at: now });
+    pub fn refused(&mut self, ticket: &Ticket, log_time_ms: u64, now: Timestamp) {
+        self.shard_clocks.insert(ticket.shard, LogClock { reported_ms: log_time_ms, at: now });
         if self.current(ticket).is_some() {
             self.by_scope.remove(&(ticket.scope, ticket.lane));
         }
@@ -258,37 +261,37 @@ mod tests {
 
     fn sessions() -> Sessions {
         let mut sessions = Sessions::default();
-        sessions.learn_log_time(1_000_000, Moment(0));
+        sessions.learn_log_time(1_000_000, Timestamp(0));
         sessions
     }
 
     #[test]
-    fn a_session_registers_until_its_first_success() {
+    fn session_registers_until_its_first_success() {
         let mut sessions = sessions();
-        let first = sessions.begin(1, Moment(500), 77).unwrap();
-        let second = sessions.begin(1, Moment(600), 78).unwrap();
+        let first = sessions.begin(1, Timestamp(500), 77).unwrap();
+        let second = sessions.begin(1, Timestamp(600), 78).unwrap();
         let id = sessions.request_id(&first);
         assert_eq!((id.session, id.sequence, id.lowest_unacknowledged), (77, 1, 1));
         assert_eq!(id.register_until_ms, 1_000_500 + REGISTRATION_MS);
         assert_eq!(
             sessions.request_id(&second).register_until_ms,
             1_000_500 + REGISTRATION_MS,
-            "fixed at the opening"
+            "the deadline is fixed when the session opens"
         );
         sessions.succeeded(&first);
         sessions.end(&first);
         let id = sessions.request_id(&second);
         assert_eq!((id.sequence, id.lowest_unacknowledged, id.register_until_ms), (2, 2, 0));
-        let elsewhere = sessions.begin(2, Moment(600), 79).unwrap();
+        let elsewhere = sessions.begin(2, Timestamp(600), 79).unwrap();
         assert_eq!(sessions.request_id(&elsewhere).session, 79, "one session per shard");
     }
 
     #[test]
-    fn a_session_nobody_registered_in_time_is_replaced_and_its_writes_keep_their_id() {
+    fn unregistered_session_is_replaced_without_changing_request_ids() {
         let mut sessions = sessions();
-        let old = sessions.begin(1, Moment(0), 77).unwrap();
+        let old = sessions.begin(1, Timestamp(0), 77).unwrap();
         let before = sessions.request_id(&old);
-        let new = sessions.begin(1, Moment(REGISTRATION_MS), 78).unwrap();
+        let new = sessions.begin(1, Timestamp(REGISTRATION_MS), 78).unwrap();
         assert_eq!(sessions.request_id(&new).session, 78);
         assert_eq!(sessions.request_id(&old), before);
         sessions.succeeded(&old);
@@ -298,12 +301,12 @@ mod tests {
     }
 
     #[test]
-    fn a_session_that_the_shard_may_have_forgotten_is_replaced() {
+    fn idle_session_is_replaced() {
         let mut sessions = sessions();
         let mut now = 0;
         let mut begin = |idle_ms: u64, random| {
             now += idle_ms;
-            let ticket = sessions.begin(1, Moment(now), random).unwrap();
+            let ticket = sessions.begin(1, Timestamp(now), random).unwrap();
             sessions.succeeded(&ticket);
             sessions.end(&ticket);
             ticket.session
@@ -313,18 +316,18 @@ mod tests {
     }
 
     #[test]
-    fn the_window_bounds_the_span_not_only_the_count() {
+    fn window_bounds_the_span_of_sequence_numbers() {
         let mut sessions = sessions();
-        let slow = sessions.begin(1, Moment(0), 77).unwrap();
+        let slow = sessions.begin(1, Timestamp(0), 77).unwrap();
         sessions.succeeded(&slow);
         for _ in 1..WINDOW {
-            let quick = sessions.begin(1, Moment(0), 78).unwrap();
+            let quick = sessions.begin(1, Timestamp(0), 78).unwrap();
             sessions.end(&quick);
         }
-        assert_eq!(sessions.begin(1, Moment(HELD_UP_AFTER_MS - 1), 78), None);
-        let now = Moment(HELD_UP_AFTER_MS);
+        assert_eq!(sessions.begin(1, Timestamp(BLOCKED_AGE_MS_MIN - 1), 78), None);
+        let now = Timestamp(BLOCKED_AGE_MS_MIN);
         let next = sessions.begin(1, now, 78).unwrap();
-        assert_eq!((next.session, next.sequence), (78, 1), "one slow write holds up nobody");
+        assert_eq!((next.session, next.sequence), (78, 1), "one slow write does not block the others");
         let _others: Vec<Ticket> = (1..WINDOW).map(|_| sessions.begin(1, now, 79).unwrap()).collect();
         assert_eq!(sessions.begin(1, now, 79), None);
         assert!(sessions.begin(2, now, 79).is_some(), "other shards have windows of their own");
@@ -339,44 +342,44 @@ mod tests {
     fn long_polls_do_not_fill_the_window_of_other_writes() {
         let mut sessions = sessions();
         let polls: Vec<_> = (0..3 * WINDOW)
-            .map(|n| sessions.begin_write(SessionScope::of_slice(1), 9, Moment(0), 100 + n).unwrap())
+            .map(|n| sessions.begin_write(SessionScope::of_slice(1), 9, Timestamp(0), 100 + n).unwrap())
             .collect();
         assert_eq!(polls.iter().map(|poll| poll.session).collect::<BTreeSet<_>>().len(), 3);
-        let write = sessions.begin(1, Moment(0), 77).unwrap();
+        let write = sessions.begin(1, Timestamp(0), 77).unwrap();
         assert_eq!((write.session, write.sequence), (77, 1));
     }
 
     #[test]
-    fn a_refusal_opens_a_new_session_once() {
+    fn rejection_opens_only_one_new_session() {
         let mut sessions = sessions();
-        let first = sessions.begin(1, Moment(0), 77).unwrap();
-        let second = sessions.begin(1, Moment(0), 78).unwrap();
-        sessions.refused(&first, 2_000_000, Moment(0));
-        let again = sessions.begin(1, Moment(0), 80).unwrap();
-        sessions.refused(&second, 2_000_000, Moment(0));
-        assert_eq!(sessions.request_id(&again).session, 80, "a late refusal of the old one changes nothing");
-        assert_eq!(sessions.begin(1, Moment(0), 81).unwrap().session, 80);
+        let first = sessions.begin(1, Timestamp(0), 77).unwrap();
+        let second = sessions.begin(1, Timestamp(0), 78).unwrap();
+        sessions.refused(&first, 2_000_000, Timestamp(0));
+        let again = sessions.begin(1, Timestamp(0), 80).unwrap();
+        sessions.refused(&second, 2_000_000, Timestamp(0));
+        assert_eq!(sessions.request_id(&again).session, 80, "a late rejection of the old session is ignored");
+        assert_eq!(sessions.begin(1, Timestamp(0), 81).unwrap().session, 80);
     }
 
     #[test]
-    fn a_shard_whose_clock_is_behind_is_asked_by_its_own_clock() {
+    fn session_uses_the_log_time_of_a_lagging_shard() {
         let mut sessions = sessions();
-        let first = sessions.begin(1, Moment(0), 77).unwrap();
-        sessions.refused(&first, 900_000, Moment(5));
-        let second = sessions.begin(1, Moment(6), 78).unwrap();
+        let first = sessions.begin(1, Timestamp(0), 77).unwrap();
+        sessions.refused(&first, 900_000, Timestamp(5));
+        let second = sessions.begin(1, Timestamp(6), 78).unwrap();
         assert_eq!(sessions.request_id(&second).register_until_ms, 900_001 + REGISTRATION_MS);
-        let elsewhere = sessions.begin(2, Moment(6), 79).unwrap();
+        let elsewhere = sessions.begin(2, Timestamp(6), 79).unwrap();
         assert_eq!(sessions.request_id(&elsewhere).register_until_ms, 1_000_006 + REGISTRATION_MS);
     }
 
     #[test]
-    fn log_time_never_goes_back() {
+    fn log_time_estimate_is_monotonic() {
         let mut clock = LogClock::default();
-        assert_eq!(clock.estimate(Moment(9)), 0);
-        clock.learn(100, Moment(10));
-        clock.learn(90, Moment(20));
-        assert_eq!(clock.estimate(Moment(20)), 110);
-        clock.learn(500, Moment(20));
-        assert_eq!(clock.estimate(Moment(30)), 510);
+        assert_eq!(clock.estimate(Timestamp(9)), 0);
+        clock.learn(100, Timestamp(10));
+        clock.learn(90, Timestamp(20));
+        assert_eq!(clock.estimate(Timestamp(20)), 110);
+        clock.learn(500, Timestamp(20));
+        assert_eq!(clock.estimate(Timestamp(30)), 510);
     }
 }

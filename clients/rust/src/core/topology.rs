@@ -14,7 +14,7 @@ use krita_proto::ring::{HashRange, Ring, slice_of};
 use krita_proto::routing::SHARDS_MAX;
 use krita_proto::v1;
 
-use crate::core::Moment;
+use crate::core::Timestamp;
 use crate::core::parts::covers_ring;
 
 /// The destination of a request.
@@ -77,9 +77,9 @@ impl Shard {
 }
 
 #[derive(Clone, Debug, Default)]
-struct Place {
+struct Placement {
     nodes: Vec<u32>,
-    /// 0 = none known.
+    /// The leader's node number, or 0 if unknown.
     leader: u32,
     core: Option<u16>,
 }
@@ -89,26 +89,26 @@ struct Place {
 pub struct Topology {
     cluster_id: Bytes,
     epoch: u64,
-    /// Epochs that hints have named; a greater one than `epoch` asks for a refresh, once.
+    /// The highest epoch seen in a hint or a status. Each new epoch in a hint triggers one refresh.
     epoch_hinted: u64,
     members: BTreeMap<u32, String>,
     ring: Arc<Ring>,
     /// By shard number, for each shard of `ring`.
-    places: BTreeMap<u32, Place>,
-    /// Nodes that failed lately, and until when they are asked last.
-    suspects: BTreeMap<u32, Moment>,
-    /// For how long each of them was last suspected; kept until it answers.
+    places: BTreeMap<u32, Placement>,
+    /// The nodes that failed recently, each with the time until which it is tried last.
+    suspects: BTreeMap<u32, Timestamp>,
+    /// The length of each node's latest suspicion. It is cleared when the node responds.
     suspicions_ms: BTreeMap<u32, u64>,
-    /// From then on it should be heard anew; `None` until somebody asks.
-    old_at: Option<Moment>,
+    /// When the next periodic refresh is due. `None` until the first call of `is_old`.
+    old_at: Option<Timestamp>,
 }
 
-/// A map is asked for anew when it is this old, though all goes well: members may have moved to other addresses, and a
-/// client whose every node has moved while it was content with one would find none any more.
+/// The map is refreshed at this age even if all calls succeed. Members may change their addresses, and a client that
+/// missed all of those changes could no longer find the cluster.
 const AGE_MAX_MS: u64 = 10_000;
 
-/// For how long a node that failed is asked last: the first time, and at most. Finding out again that it is gone costs
-/// a call up to two seconds.
+/// The first and the longest period for which a failed node is tried last. Each attempt on a node that is still down
+/// can cost a call two seconds.
 const SUSPICION_MS_MIN: u64 = 1_000;
 const SUSPICION_MS_MAX: u64 = 32_000;
 
@@ -168,8 +168,8 @@ impl Topology {
         let mut known = std::mem::take(&mut self.places);
         for Shard { number, nodes, leader, leader_core, .. } in shards {
             let place = match leader {
-                Some(leader) => Place { nodes, leader, core: leader_core },
-                None => Place { nodes, ..known.remove(&number).unwrap_or_default() },
+                Some(leader) => Placement { nodes, leader, core: leader_core },
+                None => Placement { nodes, ..known.remove(&number).unwrap_or_default() },
             };
             self.places.insert(number, place);
         }
@@ -229,13 +229,14 @@ impl Topology {
         }
         place.leader = hint.node_number;
         place.core = u16::try_from(hint.core).ok();
-        // Another node has just heard it: if it is gone all the same, the next attempt suspects it again.
+        // Another node has just been in contact with this leader. If it is down anyway, the next attempt suspects it
+        // again.
         self.clear_suspicion(hint.node_number);
         is_newer || !self.members.contains_key(&hint.node_number)
     }
 
     /// Returns whether a periodic refresh is due. Only one caller per interval gets `true`.
-    pub fn is_old(&mut self, now: Moment) -> bool {
+    pub fn is_old(&mut self, now: Timestamp) -> bool {
         let is_old = self.old_at.is_some_and(|old_at| now >= old_at);
         if is_old || self.old_at.is_none() {
             self.old_at = Some(now.after(AGE_MAX_MS));
@@ -245,9 +246,9 @@ impl Topology {
 
     /// Records that a node did not respond. It is deprioritized for a period that doubles with each consecutive
     /// failure.
-    pub fn failed(&mut self, node_number: u32, now: Moment) {
+    pub fn failed(&mut self, node_number: u32, now: Timestamp) {
         if self.suspects.get(&node_number).is_some_and(|until| now < *until) {
-            // One of many calls that were under way when it went.
+            // Concurrent calls report the same failure, which counts only once.
             return;
         }
         let last_ms = self.suspicions_ms.get(&node_number);
@@ -259,7 +260,7 @@ impl Topology {
     }
 
     /// Deprioritizes a node until `until`.
-    pub fn suspect(&mut self, node_number: u32, until: Moment) {
+    pub fn suspect(&mut self, node_number: u32, until: Timestamp) {
         if self.members.contains_key(&node_number) {
             self.suspects.insert(node_number, until);
         }
@@ -272,7 +273,7 @@ impl Topology {
     }
 
     /// Like [`Topology::shard_target`], for the shard that owns the first position of a slice.
-    pub fn target(&self, slice: u32, avoid: Option<u32>, rotation: u32, now: Moment) -> Option<Target> {
+    pub fn target(&self, slice: u32, avoid: Option<u32>, rotation: u32, now: Timestamp) -> Option<Target> {
         self.shard_target(self.first_owner(slice)?, avoid, rotation, now)
     }
 
@@ -282,20 +283,26 @@ impl Topology {
         slice: u32,
         avoid: Option<u32>,
         rotation: u32,
-        now: Moment,
+        now: Timestamp,
     ) -> Option<Target> {
         self.replica_target(self.first_owner(slice)?, avoid, rotation, now)
     }
 
     /// Like [`Topology::has_second_replica`], for the shard that owns the first position of a slice.
-    pub fn has_second(&self, slice: u32, now: Moment) -> bool {
+    pub fn has_second(&self, slice: u32, now: Timestamp) -> bool {
         self.first_owner(slice).is_some_and(|shard| self.has_second_replica(shard, now))
     }
 
     /// Chooses the node for the next attempt on `shard`. It skips `avoid` and recently failed nodes, and prefers the
     /// leader, then another replica (chosen by `rotation`), then any member, which forwards the request. If all were
     /// skipped, it still returns one. The map lacks the shards that own no range, so any member serves for those.
-    pub fn shard_target(&self, shard: u32, avoid: Option<u32>, rotation: u32, now: Moment) -> Option<Target> {
+    pub fn shard_target(
+        &self,
+        shard: u32,
+        avoid: Option<u32>,
+        rotation: u32,
+        now: Timestamp,
+    ) -> Option<Target> {
         let place = self.place(shard);
         let is_fit = |node: u32| Some(node) != avoid && self.is_fit(node, now);
         if is_fit(place.leader) {
@@ -318,7 +325,7 @@ impl Topology {
         shard: u32,
         avoid: Option<u32>,
         rotation: u32,
-        now: Moment,
+        now: Timestamp,
     ) -> Option<Target> {
         let place = self.place(shard);
         let fit = place.nodes.iter().copied().filter(|node| Some(*node) != avoid && self.is_fit(*node, now));
@@ -329,12 +336,12 @@ impl Topology {
     }
 
     /// Whether the shard has at least two replicas that have not failed recently.
-    pub fn has_second_replica(&self, shard: u32, now: Moment) -> bool {
+    pub fn has_second_replica(&self, shard: u32, now: Timestamp) -> bool {
         self.place(shard).nodes.iter().filter(|node| self.is_fit(**node, now)).count() > 1
     }
 
-    fn place(&self, shard: u32) -> &Place {
-        static UNKNOWN: Place = Place { nodes: Vec::new(), leader: 0, core: None };
+    fn place(&self, shard: u32) -> &Placement {
+        static UNKNOWN: Placement = Placement { nodes: Vec::new(), leader: 0, core: None };
         self.places.get(&shard).unwrap_or(&UNKNOWN)
     }
 
@@ -343,8 +350,8 @@ impl Topology {
         (1..=count).contains(&slice).then(|| self.ring.shard_at(HashRange::of_slice(slice, count).first()))
     }
 
-    /// Whether a node is a member that has not failed a moment ago.
-    fn is_fit(&self, node: u32, now: Moment) -> bool {
+    /// Whether a node is a member that has not failed recently.
+    fn is_fit(&self, node: u32, now: Timestamp) -> bool {
         self.members.contains_key(&node) && self.suspects.get(&node).is_none_or(|until| now >= *until)
     }
 
@@ -355,7 +362,7 @@ impl Topology {
 
     /// Returns all members in the order in which to request the map: rotated by `rotation`, with recently failed nodes
     /// last.
-    pub fn informants(&self, rotation: u32, now: Moment) -> Vec<Target> {
+    pub fn informants(&self, rotation: u32, now: Timestamp) -> Vec<Target> {
         let mut targets: Vec<_> =
             self.members.keys().filter_map(|node| self.target_at(*node, None)).collect();
         if !targets.is_empty() {
@@ -389,7 +396,7 @@ fn pick(nodes: impl Iterator<Item = u32> + Clone, rotation: u32) -> Option<u32> 
 mod tests {
     use super::*;
 
-    const NOW: Moment = Moment(1_000);
+    const NOW: Timestamp = Timestamp(1_000);
 
     fn status(epoch: u64, leaders: &[u32]) -> v1::ClusterStatusReply {
         v1::ClusterStatusReply {
@@ -420,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_and_its_core_are_asked_first() {
+    fn target_is_the_leader_and_its_core() {
         let topology = Topology::new(&status(1, &[2, 3])).unwrap();
         let target = topology.target(1, None, 0, NOW).unwrap();
         assert_eq!(target, Target { node_number: 2, address: "n2".into(), core: Some(1) });
@@ -428,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn failing_nodes_are_asked_last_and_forgiven_later() {
+    fn suspect_nodes_are_tried_last_until_suspicion_expires() {
         let mut topology = Topology::new(&status(1, &[2])).unwrap();
         topology.suspect(2, NOW.after(10));
         assert_eq!([node(&topology, None, 0), node(&topology, None, 1)], [1, 3]);
@@ -437,47 +444,47 @@ mod tests {
         topology.suspect(3, NOW.after(10));
         assert_eq!(node(&topology, None, 0), 4, "a member without a replica forwards");
         topology.suspect(4, NOW.after(10));
-        assert!([1, 2, 3].contains(&node(&topology, None, 0)), "all suspect: still somebody is asked");
+        assert!([1, 2, 3].contains(&node(&topology, None, 0)), "a replica is chosen even if all are suspect");
         assert_eq!(topology.target(1, None, 0, NOW.after(10)).unwrap().node_number, 2);
     }
 
     #[test]
-    fn a_node_that_stays_away_is_asked_ever_less_often() {
+    fn suspicion_doubles_with_each_failure() {
         let mut topology = Topology::new(&status(1, &[2])).unwrap();
-        let is_asked = |topology: &Topology, at| {
+        let is_chosen = |topology: &Topology, at| {
             (0..3).any(|rotation| topology.target_of_any(1, None, rotation, at).unwrap().node_number == 3)
         };
         let mut now = NOW;
         for pause_ms in [1_000, 2_000, 4_000, 8_000, 16_000, 32_000, 32_000] {
-            // Several calls hit upon it at the same time.
+            // Several calls report the same failure.
             topology.failed(3, now);
             topology.failed(3, now.after(pause_ms - 1));
-            assert!(!is_asked(&topology, now.after(pause_ms - 1)), "{pause_ms}");
+            assert!(!is_chosen(&topology, now.after(pause_ms - 1)), "{pause_ms}");
             now = now.after(pause_ms);
-            assert!(is_asked(&topology, now), "{pause_ms}");
+            assert!(is_chosen(&topology, now), "{pause_ms}");
         }
         topology.clear_suspicion(3);
         topology.failed(3, now);
-        assert!(is_asked(&topology, now.after(1_000)), "it had answered");
+        assert!(is_chosen(&topology, now.after(1_000)), "a response resets the backoff");
         assert!(topology.has_second(1, now), "1 and 2 are left");
         topology.failed(2, now);
         assert!(!topology.has_second(1, now) && topology.has_second(1, now.after(1_000)));
     }
 
     #[test]
-    fn hints_correct_the_map_and_ask_for_a_refresh_once() {
+    fn hints_update_the_map_and_trigger_one_refresh() {
         let mut topology = Topology::new(&status(5, &[2])).unwrap();
         let hint =
             |node_number, epoch| v1::ServedBy { shard: 1, node_number, core: 0, epoch, shard_number: 0 };
         assert!(!topology.hint(&hint(3, 5)));
         assert_eq!(node(&topology, None, 0), 3);
         assert!(topology.hint(&hint(3, 6)), "a newer map exists");
-        assert!(!topology.hint(&hint(3, 6)), "asked once");
+        assert!(!topology.hint(&hint(3, 6)), "an epoch triggers only one refresh");
         assert!(topology.hint(&hint(9, 6)), "an unknown node");
         assert!([1, 2, 3].contains(&node(&topology, None, 0)));
         topology.suspect(3, NOW.after(10));
         topology.hint(&hint(3, 6));
-        assert_eq!(node(&topology, None, 0), 3, "who is named a leader is not suspect");
+        assert_eq!(node(&topology, None, 0), 3, "a leader hint clears the suspicion");
         assert!(!topology.hint(&v1::ServedBy { shard: 77, ..hint(1, 6) }));
     }
 
@@ -501,19 +508,19 @@ mod tests {
     }
 
     #[test]
-    fn a_map_is_asked_for_anew_from_time_to_time() {
+    fn map_is_refreshed_periodically() {
         let mut topology = Topology::new(&status(5, &[2])).unwrap();
         let old = [0, 9_999, 10_000, 10_001, 19_999, 20_000].map(|after| topology.is_old(NOW.after(after)));
         assert_eq!(old, [false, false, true, false, false, true]);
     }
 
     #[test]
-    fn an_older_map_and_another_cluster_change_nothing() {
+    fn stale_or_foreign_status_is_ignored() {
         let mut topology = Topology::new(&status(5, &[2])).unwrap();
         topology.update(&status(4, &[3])).unwrap();
         assert_eq!(node(&topology, None, 0), 2);
         topology.update(&status(5, &[0])).unwrap();
-        assert_eq!(node(&topology, None, 0), 2, "who knows no leader does not unseat one");
+        assert_eq!(node(&topology, None, 0), 2, "a status without a leader keeps the known one");
         let other = v1::ClusterStatusReply { cluster_id: "x".into(), ..status(9, &[1]) };
         assert_eq!(topology.update(&other), Err(TopologyError::OtherCluster));
         assert!(Topology::new(&status(1, &[])).is_err());

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use crate::core::Moment;
+use crate::core::Timestamp;
 use crate::expiry::rounded_up_ms;
 
 /// The shortest timeout of a request. The last long poll is answered only at the limit, so it may exceed it by this.
@@ -13,7 +13,7 @@ pub(crate) const RESPONSE_GRACE_MS: u64 = 500;
 /// The time that a call with a shorter limit still has to connect and to complete one request.
 const DURATION_MS_MIN: u64 = 1_000;
 
-/// The same for a limit of zero, which asks for one try instead of a duration.
+/// The same for a limit of zero, which requests a single attempt.
 const TRY_MS: u64 = 1_500;
 
 /// The pause after a request that failed despite its own retries.
@@ -23,50 +23,50 @@ pub(crate) const PAUSE_MS: u64 = 250;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct WaitLimit {
     /// When the call stops waiting.
-    deadline: Moment,
+    deadline: Timestamp,
     /// When its requests time out, unless that leaves them less than the grace; `deadline <= due <= end`.
-    due: Moment,
+    due: Timestamp,
     /// When it fails for lack of a response.
-    end: Moment,
+    end: Timestamp,
 }
 
 impl WaitLimit {
     /// Starts the limit. `None` means no limit.
-    pub(crate) fn new(now: Moment, limit: Option<Duration>) -> Self {
+    pub(crate) fn new(now: Timestamp, limit: Option<Duration>) -> Self {
         let deadline = now.after(limit.map_or(u64::MAX, rounded_up_ms));
         let due = deadline.max(now.after(if deadline == now { TRY_MS } else { DURATION_MS_MIN }));
         Self { deadline, due, end: due.max(deadline.after(RESPONSE_GRACE_MS)) }
     }
 
     /// Returns how much longer the call may wait.
-    pub(crate) fn remaining_ms(self, now: Moment) -> u64 {
+    pub(crate) fn remaining_ms(self, now: Timestamp) -> u64 {
         self.deadline.since(now)
     }
 
     /// The time by which the call returns, with or without a response.
-    pub(crate) fn end(self) -> Moment {
+    pub(crate) fn end(self) -> Timestamp {
         self.end
     }
 
     /// Shortens the timeout of a request, which applies after the `wait_ms` of its long poll.
-    pub(crate) fn request_timeout_ms(self, now: Moment, wait_ms: u64, timeout_ms: u64) -> u64 {
+    pub(crate) fn request_timeout_ms(self, now: Timestamp, wait_ms: u64, timeout_ms: u64) -> u64 {
         // A process that was paused beyond its limit still makes one proper try.
         timeout_ms.min(self.due.since(now.after(wait_ms)).max(RESPONSE_GRACE_MS))
     }
 
     /// Whether there is time for another request.
-    pub(crate) fn allows_request(self, now: Moment) -> bool {
+    pub(crate) fn allows_request(self, now: Timestamp) -> bool {
         self.due.since(now) >= RESPONSE_GRACE_MS
     }
 
     /// Whether there is time for a pause and another request.
-    pub(crate) fn allows_retry(self, now: Moment) -> bool {
+    pub(crate) fn allows_retry(self, now: Timestamp) -> bool {
         self.remaining_ms(now) > PAUSE_MS
     }
 
     /// Stops waiting. A request in flight keeps its time.
     pub(crate) fn cancel(&mut self) {
-        self.deadline = Moment(0);
+        self.deadline = Timestamp(0);
     }
 }
 
@@ -77,8 +77,8 @@ mod tests {
     #[test]
     fn requests_end_shortly_after_the_limit() {
         let timeout_ms = |limit_ms: Option<u64>, now, wait_ms| {
-            let limit = WaitLimit::new(Moment(0), limit_ms.map(Duration::from_millis));
-            limit.request_timeout_ms(Moment(now), wait_ms, 10_000)
+            let limit = WaitLimit::new(Timestamp(0), limit_ms.map(Duration::from_millis));
+            limit.request_timeout_ms(Timestamp(now), wait_ms, 10_000)
         };
         assert_eq!(timeout_ms(Some(0), 0, 0), 1_500);
         assert_eq!(timeout_ms(Some(1), 0, 0), 1_000);

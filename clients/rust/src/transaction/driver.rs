@@ -139,7 +139,7 @@ impl TransactionAttempt {
     }
 
     /// Commits the attempt, or only validates its reads if the function failed. Returns `None` if the function's result
-    /// stands. After a conflict, returns the next attempt, with which the function must run again.
+    /// is final. After a conflict, returns the next attempt, with which the function must run again.
     ///
     /// # Errors
     /// Those of [`Client::transact`]. They replace the function's result.

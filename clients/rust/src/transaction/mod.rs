@@ -184,7 +184,7 @@ impl Transaction {
         }
     }
 
-    /// Ends this attempt with its function's `result`. Returns the next attempt, or `None` if the result stands.
+    /// Ends this attempt with its function's `result`. Returns the next attempt, or `None` if the result is final.
     pub(crate) fn finish<T>(self, result: &Result<T>) -> impl Future<Output = Result<Option<Self>>> + use<T> {
         let outcome = if result.is_ok() { FunctionOutcome::Returned } else { FunctionOutcome::Failed };
         async move { Ok(self.attempt.finish(outcome).await?.map(|attempt| Self { attempt })) }

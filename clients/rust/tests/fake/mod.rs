@@ -1,7 +1,6 @@
-//! A cluster of pretended nodes on loopback: real sockets and frames, a map for a store, and faults by script.
+//! A cluster of fake nodes on loopback, with real sockets and frames, an in-memory store, and scripted faults.
 //!
-//! It keeps the contract of request ids (an id applies once and repeats its first answer), so that what a test sees
-//! is what a client may rely on.
+//! It deduplicates writes like a real node: a request id is applied once, and a retry gets the first response.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -18,16 +17,16 @@ use tokio::task::JoinHandle;
 
 pub(crate) const TOKEN: &str = "sesame";
 
-/// What goes wrong with one request on data.
+/// A fault that affects one data request.
 #[derive(Clone, Debug)]
 pub(crate) enum Fault {
-    /// It is applied, and the connection closes before the answer.
+    /// The node applies the request, then closes the connection without responding.
     ApplyAndClose,
-    /// The connection closes before it is applied.
+    /// The node closes the connection without applying the request.
     Close,
-    /// It is not applied and not answered.
+    /// The node ignores the request.
     Silence,
-    /// It is not applied and refused.
+    /// The node rejects the request with this error.
     Refuse(v1::Error),
 }
 
@@ -35,7 +34,7 @@ pub(crate) fn refusal(code: ErrorCode) -> v1::Error {
     v1::Error { code: code as u32, message: "by script".to_owned(), ..Default::default() }
 }
 
-/// The shard does not take the session.
+/// The error with which a shard rejects a session.
 pub(crate) fn session_refusal() -> v1::Error {
     v1::Error { log_time_ms: 5_000_000, ..refusal(ErrorCode::UnknownOutcome) }
 }
@@ -45,32 +44,32 @@ pub(crate) struct World {
     pub(crate) shard_count: u32,
     /// The shards, unless each slice is one.
     pub(crate) ring: Option<Ring>,
-    /// Replaces `ring` after the next request on data.
+    /// Replaces `ring` after the next data request.
     pub(crate) next_ring: Option<Ring>,
     pub(crate) cluster_id: Bytes,
-    /// By node number - 1.
+    /// The nodes' addresses, starting with node 1.
     pub(crate) addresses: Vec<String>,
-    /// Every shard's leader, as all nodes say.
+    /// The node that leads every shard.
     pub(crate) leader: u32,
     /// Nodes other than the leader serve requests too, as real nodes do by forwarding them.
     pub(crate) forwards: bool,
     pub(crate) faults: VecDeque<Fault>,
-    /// What happens to every request on data that no fault is left for.
+    /// The fault for every data request once `faults` is empty.
     pub(crate) always: Option<Fault>,
-    /// `(node, kind)` of each request on data, as it came.
+    /// The node and kind of each data request, in order of arrival.
     pub(crate) requests: Vec<(u32, FrameKind)>,
     pub(crate) request_ids: Vec<v1::RequestId>,
     pub(crate) applied: u64,
     pub(crate) data: BTreeMap<Bytes, (Bytes, u64)>,
     answers: BTreeMap<(u64, u64), v1::WriteReply>,
-    /// Connections that were made, and so many of the next ones are closed at once.
+    /// The number of accepted connections, and the number of further ones to close immediately.
     pub(crate) connections: u32,
     pub(crate) connections_refused: u32,
-    /// The most gets of a batch whose values fit one answer.
+    /// The maximum number of gets in a batch whose values fit in one response.
     pub(crate) gets_max: Option<usize>,
-    /// The most items of a page, as if they were large.
+    /// The maximum number of items per page, to simulate large values.
     pub(crate) page_items_max: Option<usize>,
-    /// By which name each page was asked for.
+    /// The scan id of each page request.
     pub(crate) scan_ids: Vec<u64>,
     /// The number of acquires that wait.
     pub(crate) waiters: watch::Sender<usize>,
@@ -86,7 +85,7 @@ pub(crate) struct World {
 
 pub(crate) struct Fake {
     world: Arc<Mutex<World>>,
-    /// Whether connections are greeted; until then they wait.
+    /// While this is `false`, the nodes delay all handshakes.
     pub(crate) greets: watch::Sender<bool>,
     nodes: Vec<JoinHandle<()>>,
 }
@@ -114,7 +113,7 @@ impl Fake {
         self.world.lock().unwrap()
     }
 
-    /// The node is gone: nobody listens, all its connections close.
+    /// Stops a node, which closes its listener and its connections.
     pub(crate) async fn kill(&mut self, number: u32) {
         let task = &mut self.nodes[number as usize - 1];
         task.abort();
@@ -155,7 +154,7 @@ async fn accept(
         }
         let (world, mut greeting) = (world.clone(), greeting.clone());
         connections.spawn(async move {
-            // An error is the end of the test.
+            // An error means that the test has ended.
             if greeting.wait_for(|greets| *greets).await.is_ok() {
                 serve(number, stream, world).await;
             }
@@ -183,7 +182,7 @@ async fn serve(number: u32, mut stream: TcpStream, world: Arc<Mutex<World>>) {
 }
 
 impl World {
-    /// Whether the connection goes on.
+    /// Handles one frame. Returns whether to keep the connection open.
     fn answer(&mut self, node: u32, frame: &Frame, out: &mut BytesMut) -> bool {
         let correlation = frame.correlation;
         match frame.kind {
@@ -242,7 +241,7 @@ impl World {
                 send(out, correlation, &error);
                 true
             }
-            // Any node takes an order to the cluster.
+            // Any node accepts a metadata change.
             None if node != self.leader && !self.forwards && frame.kind != FrameKind::ClusterChange => {
                 let hint = Some(self.served_by(1));
                 send(out, correlation, &v1::Error { hint, ..refusal(ErrorCode::NotLeader) });
@@ -287,7 +286,7 @@ impl World {
             }
             FrameKind::Settle => {
                 let settle: v1::Settle = frame.decode().unwrap();
-                let id = settle.request_id.expect("it names a write");
+                let id = settle.request_id.expect("the request names a write");
                 let version = self.answers.get(&(id.session, id.sequence)).map(|answer| answer.version);
                 let (applied, version) = (version.is_some(), version.unwrap_or_default());
                 send(out, correlation, &v1::SettleReply { applied, version, ..Default::default() });
@@ -358,7 +357,7 @@ impl World {
             Wire::PutExpiring(_) | Wire::Touch(_) | Wire::Renew(_) | Wire::Patch(_) => {
                 unreachable!("no test sends it")
             }
-            Wire::CheckRange(_) => unreachable!("it is for transactions"),
+            Wire::CheckRange(_) => unreachable!("only transactions check ranges"),
         });
         let keys: Vec<_> = keys.collect();
         if self.gets_max.is_some_and(|most| keys.len() > most) {
@@ -371,7 +370,7 @@ impl World {
         if distinct.iter().map(owner).collect::<BTreeSet<_>>().len() > 1 {
             return send(out, correlation, &refusal(ErrorCode::RangeMoved));
         }
-        // Every condition in these tests is one that does not hold.
+        // Every condition in these tests fails.
         if let Some(operation) = keys.iter().position(|(_, has_condition)| *has_condition) {
             let operation = operation as u32;
             let error = v1::Error { operation, current_version: 9, ..refusal(ErrorCode::ConditionFailed) };

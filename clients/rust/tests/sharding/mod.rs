@@ -66,7 +66,7 @@ async fn divided_batch_is_planned_again() {
 }
 
 #[tokio::test]
-async fn divided_batch_is_settled_before_it_is_planned_again() {
+async fn divided_batch_is_resolved_before_it_is_planned_again() {
     for fault in [Fault::Close, Fault::ApplyAndClose] {
         let (cluster, client) = before_split().await;
         cluster.world().faults.push_back(fault.clone());
@@ -79,14 +79,14 @@ async fn divided_batch_is_settled_before_it_is_planned_again() {
 }
 
 #[tokio::test]
-async fn settled_batch_whose_results_are_lost_stays_unknown() {
+async fn resolved_batch_whose_results_are_lost_stays_unknown() {
     let (cluster, client) = before_split().await;
     cluster.world().faults.push_back(Fault::ApplyAndClose);
     cluster.world().next_ring = halves();
     let results = client.batch(pairs().into_iter().map(|(key, _)| Operation::delete(key)).collect()).await;
     let error = results[0].as_ref().unwrap_err();
     assert_eq!(error.code(), ErrorCode::UnknownOutcome);
-    assert!(client.settle(error).await.unwrap().is_some());
+    assert!(client.resolve(error).await.unwrap().is_some());
 }
 
 #[tokio::test]

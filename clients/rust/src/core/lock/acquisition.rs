@@ -7,7 +7,7 @@ use krita_proto::v1;
 
 use super::lease::{Lease, release, renewal};
 use super::{LockOptions, LockRequest, WRITE};
-use crate::core::Moment;
+use crate::core::Timestamp;
 use crate::core::message::{Request, Response, check_key};
 use crate::core::wait_limit::{PAUSE_MS, WaitLimit};
 use crate::error::{Error, Result};
@@ -23,14 +23,14 @@ const POLL_MS_MAX: u64 = 10_000;
 const SLOW_RENEWALS_MAX: u32 = 3;
 
 /// How many acquires with an unknown outcome are remembered. Only the first ones of an outage reach a shard.
-const UNSETTLED_MAX: usize = 4;
+const UNRESOLVED_MAX: usize = 4;
 
 /// What the waiter's driver does next.
 #[derive(Clone, PartialEq, Debug)]
 pub enum AcquireStep {
     /// Send the request, then call [`Acquisition::received`].
     Send(LockRequest),
-    /// Settle the last request, which failed with this error. Then call [`Acquisition::settled`].
+    /// Resolve the outcome of the last request, which failed with this error. Then call [`Acquisition::resolved`].
     Settle(Error),
     /// Wait this many milliseconds, then call [`Acquisition::step`] again.
     Sleep(u64),
@@ -44,7 +44,7 @@ enum Phase {
     Queuing,
     /// An acquire has an unknown outcome.
     Unknown(Error),
-    /// The lock is taken, perhaps by this earlier acquire that could not be settled during an outage.
+    /// The lock is taken, perhaps by this earlier acquire that could not be resolved during an outage.
     Recovering(Error),
     /// The lease with this version was granted too long ago to rely on it without a renewal.
     Confirming(u64),
@@ -65,11 +65,11 @@ pub struct Acquisition {
     /// The place in the queue. `None` until the shard has responded.
     ticket: Option<u64>,
     /// The errors of the acquires that may have been granted, oldest first.
-    unsettled: Vec<Error>,
+    unresolved: Vec<Error>,
     slow_renewals: u32,
     /// When the last request was sent.
-    sent_at: Moment,
-    pause_until: Moment,
+    sent_at: Timestamp,
+    pause_until: Timestamp,
     phase: Phase,
 }
 
@@ -78,7 +78,7 @@ impl Acquisition {
     ///
     /// # Errors
     /// The key or an option is invalid.
-    pub fn new(key: Bytes, options: &LockOptions, now: Moment, timeout_ms: u64) -> Result<Self> {
+    pub fn new(key: Bytes, options: &LockOptions, now: Timestamp, timeout_ms: u64) -> Result<Self> {
         check_key(&key)?;
         let ttl_ms = check_lease_ttl(rounded_up_ms(options.ttl));
         let ttl_ms = ttl_ms.map_err(|error| Error::invalid(error.to_string()))?;
@@ -95,7 +95,7 @@ impl Acquisition {
             timeout_ms,
             limit: WaitLimit::new(now, options.wait),
             ticket: None,
-            unsettled: Vec::new(),
+            unresolved: Vec::new(),
             slow_renewals: 0,
             sent_at: now,
             pause_until: now,
@@ -104,7 +104,7 @@ impl Acquisition {
     }
 
     /// Returns what to do next.
-    pub fn step(&mut self, now: Moment) -> AcquireStep {
+    pub fn step(&mut self, now: Timestamp) -> AcquireStep {
         let request = match &self.phase {
             Phase::Done(result) => return AcquireStep::Done(result.clone()),
             Phase::Unknown(error) | Phase::Recovering(error) => return AcquireStep::Settle(error.clone()),
@@ -120,7 +120,7 @@ impl Acquisition {
     }
 
     /// Continues after [`AcquireStep::Send`].
-    pub fn received(&mut self, response: Result<Response>, now: Moment) {
+    pub fn received(&mut self, response: Result<Response>, now: Timestamp) {
         self.phase = match (self.phase.clone(), response) {
             (Phase::Queuing, response) => self.acquire_ended(response, now),
             (Phase::Confirming(version), Ok(_)) => self.granted(version, now),
@@ -138,32 +138,42 @@ impl Acquisition {
     }
 
     /// Continues after [`AcquireStep::Settle`], with the version that the request wrote if it was applied.
-    pub fn settled(&mut self, outcome: Result<Option<u64>>, now: Moment) {
+    pub fn resolved(&mut self, outcome: Result<Option<u64>>, now: Timestamp) {
         self.phase = match (self.phase.clone(), outcome) {
             (Phase::Unknown(_) | Phase::Recovering(_), Ok(Some(version))) => Phase::Confirming(version),
             (Phase::Unknown(_), Ok(None)) => {
                 let message = "the request for the lock was interrupted, and was not granted";
                 self.failed(Error::new(ErrorCode::Unavailable, message), now)
             }
-            (Phase::Unknown(unknown), Err(_)) => self.left_unsettled(unknown, now),
+            (Phase::Unknown(unknown), Err(_)) => self.left_unresolved(unknown, now),
             // If the lease was granted, it is never renewed and expires after its TTL.
             (Phase::Recovering(_), Ok(None) | Err(_)) => self.keep_waiting(now),
             (Phase::Queuing | Phase::Confirming(_) | Phase::Releasing(..) | Phase::Done(_), _) => {
-                panic!("the acquisition is not settling")
+                panic!("the acquisition is not resolving an outcome")
             }
         };
     }
 
+    /// An alias of [`Acquisition::resolved`].
+    pub fn settled(&mut self, outcome: Result<Option<u64>>, now: Timestamp) {
+        self.resolved(outcome, now);
+    }
+
     /// The time by which the caller must have its result, shortly after [`LockOptions::wait`]. The steps after it only
     /// clean up.
-    pub fn end(&self) -> Moment {
+    pub fn end(&self) -> Timestamp {
         self.limit.end()
     }
 
-    /// The errors of the acquires that may still have been granted. If the wait ends without a lease, settle them and
+    /// The errors of the acquires that may still have been granted. If the wait ends without a lease, resolve them and
     /// send [`Acquisition::release`] for each grant. Otherwise such a grant blocks the lock for its TTL.
+    pub fn unresolved(&self) -> &[Error] {
+        &self.unresolved
+    }
+
+    /// An alias of [`Acquisition::unresolved`].
     pub fn unsettled(&self) -> &[Error] {
-        &self.unsettled
+        self.unresolved()
     }
 
     /// Returns the request that releases the grant with this version.
@@ -181,7 +191,7 @@ impl Acquisition {
     }
 
     /// The first request does not wait, so an uncontended lock needs no connection for long polls.
-    fn acquire(&self, now: Moment) -> LockRequest {
+    fn acquire(&self, now: Timestamp) -> LockRequest {
         let poll_ms = (self.ttl_ms / 3).clamp(POLL_MS_MIN, POLL_MS_MAX).min(self.limit.remaining_ms(now));
         let wait_ms = self.ticket.map_or(0, |_| poll_ms);
         let acquire = v1::Acquire {
@@ -196,13 +206,13 @@ impl Acquisition {
         LockRequest { kind: WRITE, timeout_ms, key: self.key.clone(), request: Request::Acquire(acquire) }
     }
 
-    fn acquire_ended(&mut self, response: Result<Response>, now: Moment) -> Phase {
+    fn acquire_ended(&mut self, response: Result<Response>, now: Timestamp) -> Phase {
         match response {
             Ok(Response::Acquire(reply)) if reply.acquired => self.granted(reply.version, now),
             Ok(Response::Acquire(reply)) => self.not_granted(reply.ticket, now),
             Ok(_) => self.failed(Error::new(ErrorCode::Internal, "unexpected response to an acquire"), now),
             Err(error @ Error::UnknownOutcome(_)) if self.limit.allows_request(now) => Phase::Unknown(error),
-            Err(error @ Error::UnknownOutcome(_)) => self.left_unsettled(error, now),
+            Err(error @ Error::UnknownOutcome(_)) => self.left_unresolved(error, now),
             // The request was validated here, so the node does not know its kind.
             Err(Error::InvalidRequest(detail)) => self.failed(
                 Error::invalid(format!(
@@ -216,7 +226,7 @@ impl Acquisition {
     }
 
     /// The shard granted or renewed the lease in response to the last request.
-    fn granted(&mut self, version: u64, now: Moment) -> Phase {
+    fn granted(&mut self, version: u64, now: Timestamp) -> Phase {
         if now.since(self.sent_at) <= self.ttl_ms / 2 {
             return Phase::Done(Ok(Some(Lease::new(self.key.clone(), version, self.ttl_ms, self.sent_at))));
         }
@@ -228,26 +238,26 @@ impl Acquisition {
         Phase::Releasing(version, Error::new(ErrorCode::DeadlineExceeded, message))
     }
 
-    fn not_granted(&mut self, ticket: u64, now: Moment) -> Phase {
+    fn not_granted(&mut self, ticket: u64, now: Timestamp) -> Phase {
         self.ticket = Some(ticket);
         self.keep_waiting(now)
     }
 
-    fn keep_waiting(&mut self, now: Moment) -> Phase {
+    fn keep_waiting(&mut self, now: Timestamp) -> Phase {
         if self.limit.remaining_ms(now) == 0 {
             return Phase::Done(Ok(None));
         }
-        self.unsettled.pop().map_or(Phase::Queuing, Phase::Recovering)
+        self.unresolved.pop().map_or(Phase::Queuing, Phase::Recovering)
     }
 
-    fn left_unsettled(&mut self, unknown: Error, now: Moment) -> Phase {
-        if self.unsettled.len() < UNSETTLED_MAX {
-            self.unsettled.push(unknown.clone());
+    fn left_unresolved(&mut self, unknown: Error, now: Timestamp) -> Phase {
+        if self.unresolved.len() < UNRESOLVED_MAX {
+            self.unresolved.push(unknown.clone());
         }
         self.failed(unknown, now)
     }
 
-    fn failed(&mut self, error: Error, now: Moment) -> Phase {
+    fn failed(&mut self, error: Error, now: Timestamp) -> Phase {
         let is_temporary = match &error {
             Error::UnknownOutcome(_) => true,
             Error::Unavailable(_) if self.ticket.is_some() => true,

@@ -5,19 +5,20 @@ use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 
 use super::{LockRequest, WRITE};
-use crate::core::Moment;
+use crate::core::Timestamp;
 use crate::core::call::CallKind;
 use crate::core::message::{Request, Response};
 use crate::error::{Error, Result};
 
-/// The holder gives up this share of the TTL, for clocks that run at different rates. It is the default of the nodes'
-/// `max_clock_drift_percent`.
+/// The holder subtracts one tenth of the TTL, to allow for clocks that run at different rates. This matches the default
+/// of the nodes' `max_clock_drift_percent`.
 const DRIFT_DIVISOR: u64 = 10;
 
 /// The number of renewals per TTL. With a TTL of 5 s, a lease then outlasts an outage of 3 s, such as an election.
 const RENEWALS_PER_TTL: u64 = 4;
 
-/// A renewal has until the next is due, which leaves time to try another node, but at least this long.
+/// The minimum timeout of a renewal. Above this, a renewal times out when the next is due, which leaves time to try
+/// another node.
 const RENEWAL_TIMEOUT_MS_MIN: u64 = 500;
 
 /// The longest pause after a failed renewal.
@@ -43,17 +44,17 @@ pub struct Lease {
     version: u64,
     ttl_ms: u64,
     /// When the last request that succeeded was sent.
-    confirmed_at: Moment,
+    confirmed_at: Timestamp,
     /// When the last renewal was sent.
-    sent_at: Moment,
-    renew_at: Moment,
+    sent_at: Timestamp,
+    renew_at: Timestamp,
     /// Why the last renewal failed, if it did.
     failure: Option<Error>,
     ended: Option<Error>,
     release: Release,
 }
 
-/// Whether a lease was given up while it was valid.
+/// Whether a lease was released while it was valid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Release {
     /// It is valid, or was lost.
@@ -65,7 +66,7 @@ enum Release {
 }
 
 impl Lease {
-    pub(super) fn new(key: Bytes, version: u64, ttl_ms: u64, sent_at: Moment) -> Self {
+    pub(super) fn new(key: Bytes, version: u64, ttl_ms: u64, sent_at: Timestamp) -> Self {
         let renew_at = sent_at.after(ttl_ms / RENEWALS_PER_TTL);
         Self {
             key,
@@ -91,7 +92,7 @@ impl Lease {
     }
 
     /// Until this time, exclusive, the shard does not expire the lease.
-    pub fn valid_until(&self) -> Moment {
+    pub fn valid_until(&self) -> Timestamp {
         // One more millisecond, because both sides truncate their times.
         self.confirmed_at.after(self.ttl_ms - self.ttl_ms / DRIFT_DIVISOR - 1)
     }
@@ -100,7 +101,7 @@ impl Lease {
     ///
     /// # Errors
     /// [`Error::LockLost`] if the lease has ended.
-    pub fn remaining_ms(&mut self, now: Moment) -> Result<u64> {
+    pub fn remaining_ms(&mut self, now: Timestamp) -> Result<u64> {
         if self.ended.is_none() && now >= self.valid_until() {
             let reason = match &self.failure {
                 Some(error) => format!("it was not renewed within its TTL; last error: {error}"),
@@ -112,7 +113,7 @@ impl Lease {
     }
 
     /// Returns what to do next. At most one renewal may be in flight.
-    pub fn step(&mut self, now: Moment) -> LeaseStep {
+    pub fn step(&mut self, now: Timestamp) -> LeaseStep {
         match self.remaining_ms(now) {
             Err(error) => LeaseStep::Lost(error),
             Ok(remaining_ms) if now < self.renew_at => {
@@ -128,7 +129,7 @@ impl Lease {
     }
 
     /// Continues after [`LeaseStep::Renew`].
-    pub fn renewed(&mut self, response: Result<Response>, now: Moment) {
+    pub fn renewed(&mut self, response: Result<Response>, now: Timestamp) {
         if self.remaining_ms(now).is_err() {
             return;
         }
@@ -157,7 +158,7 @@ impl Lease {
 
     /// Returns why the lease was lost, or `None` if it is valid or was valid until its release. Call it just before
     /// [`Lease::release`], which reads no clock.
-    pub fn loss(&mut self, now: Moment) -> Option<Error> {
+    pub fn loss(&mut self, now: Timestamp) -> Option<Error> {
         self.remaining_ms(now).err().filter(|_| self.release == Release::None)
     }
 
@@ -176,7 +177,7 @@ impl Lease {
     ///
     /// # Errors
     /// The release of a lease that seemed valid has failed.
-    pub fn released(&mut self, response: Result<Response>, now: Moment) -> Result<bool> {
+    pub fn released(&mut self, response: Result<Response>, now: Timestamp) -> Result<bool> {
         match response {
             _lost if self.release == Release::None => Ok(false),
             _deleted if self.release == Release::Committed => Ok(true),

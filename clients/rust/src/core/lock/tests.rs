@@ -4,7 +4,7 @@ use krita_proto::error::ErrorCode;
 use proptest::prelude::*;
 
 use super::*;
-use crate::core::Moment;
+use crate::core::Timestamp;
 use crate::core::message::Response;
 use crate::error::{Error, Result};
 
@@ -12,7 +12,7 @@ const TTL_MS: u64 = 6_000;
 
 fn waiter(wait_ms: Option<u64>) -> Acquisition {
     let options = LockOptions { wait: wait_ms.map(Duration::from_millis), ..options(TTL_MS) };
-    Acquisition::new("lock".into(), &options, Moment(0), 10_000).unwrap()
+    Acquisition::new("lock".into(), &options, Timestamp(0), 10_000).unwrap()
 }
 
 fn options(ttl_ms: u64) -> LockOptions {
@@ -29,7 +29,7 @@ fn describe(request: LockRequest) -> String {
 }
 
 fn step(waiter: &mut Acquisition, now: u64) -> String {
-    match waiter.step(Moment(now)) {
+    match waiter.step(Timestamp(now)) {
         AcquireStep::Send(request) => describe(request),
         AcquireStep::Settle(_) => "settle".to_owned(),
         AcquireStep::Sleep(milliseconds) => format!("sleep {milliseconds}"),
@@ -43,7 +43,7 @@ fn step(waiter: &mut Acquisition, now: u64) -> String {
 #[track_caller]
 fn exchange(waiter: &mut Acquisition, sent: u64, expected: &str, received: u64, response: Result<Response>) {
     assert_eq!(step(waiter, sent), expected);
-    waiter.received(response, Moment(received));
+    waiter.received(response, Timestamp(received));
 }
 
 /// A waiter that has ticket 3.
@@ -73,19 +73,19 @@ fn failed<T>(code: ErrorCode) -> Result<T> {
 }
 
 fn holder() -> Lease {
-    Lease::new("lock".into(), 7, TTL_MS, Moment(0))
+    Lease::new("lock".into(), 7, TTL_MS, Timestamp(0))
 }
 
 #[track_caller]
 fn renew(lease: &mut Lease, sent: u64, received: u64, response: Result<Response>) {
-    assert!(matches!(lease.step(Moment(sent)), LeaseStep::Renew(_)));
-    lease.renewed(response, Moment(received));
+    assert!(matches!(lease.step(Timestamp(sent)), LeaseStep::Renew(_)));
+    lease.renewed(response, Timestamp(received));
 }
 
 #[test]
 fn invalid_options_are_rejected() {
     for options in [options(0), options(99), options(86_400_001), options(100).value(vec![0; 513])] {
-        let error = Acquisition::new("lock".into(), &options, Moment(0), 1).unwrap_err();
+        let error = Acquisition::new("lock".into(), &options, Timestamp(0), 1).unwrap_err();
         assert!(matches!(error, Error::InvalidRequest(_)), "{options:?}");
     }
 }
@@ -138,11 +138,11 @@ fn limit_bounds_the_requests_of_an_outage() {
     for (mut waiter, timeout_ms) in
         [(waiter(Some(0)), 1_500), (waiter(Some(1_000)), 1_000), (queued(Some(1_000)), 500)]
     {
-        let AcquireStep::Send(request) = waiter.step(Moment(0)) else { panic!("it sends an acquire") };
+        let AcquireStep::Send(request) = waiter.step(Timestamp(0)) else { panic!("it sends an acquire") };
         assert_eq!(request.timeout_ms, timeout_ms);
-        let end = Moment(timeout_ms.max(1_000) - 1);
+        let end = Timestamp(timeout_ms.max(1_000) - 1);
         waiter.received(failed(ErrorCode::UnknownOutcome), end);
-        assert_eq!((step(&mut waiter, end.0), waiter.unsettled().len()), ("UNKNOWN_OUTCOME".to_owned(), 1));
+        assert_eq!((step(&mut waiter, end.0), waiter.unresolved().len()), ("UNKNOWN_OUTCOME".to_owned(), 1));
     }
 }
 
@@ -150,10 +150,10 @@ fn limit_bounds_the_requests_of_an_outage() {
 fn grant_from_before_an_outage_is_recovered() {
     let mut waiter = waiter(None);
     exchange(&mut waiter, 0, FIRST, 10_000, failed(ErrorCode::UnknownOutcome));
-    waiter.settled(failed(ErrorCode::UnknownOutcome), Moment(20_000));
+    waiter.resolved(failed(ErrorCode::UnknownOutcome), Timestamp(20_000));
     exchange(&mut waiter, 21_000, FIRST, 22_000, busy());
     assert_eq!(step(&mut waiter, 22_000), "settle");
-    waiter.settled(Ok(Some(7)), Moment(22_000));
+    waiter.resolved(Ok(Some(7)), Timestamp(22_000));
     exchange(&mut waiter, 22_000, "renew", 23_000, failed(ErrorCode::Unavailable));
     exchange(&mut waiter, 24_000, "renew", 24_010, renewed());
     assert_eq!(step(&mut waiter, 24_010), "7 until 29399");
@@ -174,13 +174,13 @@ fn waiter_without_a_limit_outlasts_an_outage() {
 }
 
 #[test]
-fn unknown_outcome_is_settled() {
+fn unknown_outcome_is_resolved() {
     let outcomes = [(Ok(Some(7)), "renew"), (Ok(None), POLL), (failed(ErrorCode::UnknownOutcome), POLL)];
     for (outcome, next) in outcomes {
         let mut waiter = queued(None);
         exchange(&mut waiter, 0, POLL, 12_000, failed(ErrorCode::UnknownOutcome));
         assert_eq!(step(&mut waiter, 12_000), "settle");
-        waiter.settled(outcome, Moment(12_000));
+        waiter.resolved(outcome, Timestamp(12_000));
         assert_eq!(step(&mut waiter, 13_000), next);
     }
 }
@@ -200,16 +200,16 @@ fn canceled_waiter_still_returns_a_grant_to_release() {
 #[test]
 fn renewal_counts_from_when_it_was_sent() {
     let mut lease = holder();
-    assert_eq!(lease.step(Moment(500)), LeaseStep::Sleep(1_000));
+    assert_eq!(lease.step(Timestamp(500)), LeaseStep::Sleep(1_000));
     renew(&mut lease, 2_000, 3_900, renewed());
-    assert_eq!(lease.valid_until(), Moment(7_399));
+    assert_eq!(lease.valid_until(), Timestamp(7_399));
 }
 
 #[test]
 fn lease_stays_lost_after_a_late_renewal() {
     let mut lease = holder();
     renew(&mut lease, 5_000, 6_000, renewed());
-    assert!(matches!(lease.step(Moment(6_000)), LeaseStep::Lost(Error::LockLost { .. })));
+    assert!(matches!(lease.step(Timestamp(6_000)), LeaseStep::Lost(Error::LockLost { .. })));
     assert_eq!(describe(lease.release(1_000)), "release");
 }
 
@@ -217,27 +217,27 @@ fn lease_stays_lost_after_a_late_renewal() {
 fn failed_renewal_extends_nothing() {
     let mut lease = holder();
     renew(&mut lease, 2_000, 4_000, failed(ErrorCode::UnknownOutcome));
-    assert_eq!(lease.step(Moment(4_000)), LeaseStep::Sleep(250));
+    assert_eq!(lease.step(Timestamp(4_000)), LeaseStep::Sleep(250));
     renew(&mut lease, 4_250, 4_260, failed(ErrorCode::Unavailable));
-    assert_eq!(lease.remaining_ms(Moment(5_398)), Ok(1));
-    assert!(lease.remaining_ms(Moment(5_399)).is_err());
+    assert_eq!(lease.remaining_ms(Timestamp(5_398)), Ok(1));
+    assert!(lease.remaining_ms(Timestamp(5_399)).is_err());
 }
 
 #[test]
 fn deleted_lease_is_lost_at_once() {
     let mut lease = holder();
     renew(&mut lease, 2_000, 2_010, failed(ErrorCode::ConditionFailed));
-    assert!(lease.remaining_ms(Moment(2_010)).is_err());
+    assert!(lease.remaining_ms(Timestamp(2_010)).is_err());
 }
 
 #[test]
 fn release_reports_a_loss() {
     let release = |sent, received, response| {
         let mut lease = holder();
-        lease.loss(Moment(sent));
+        lease.loss(Timestamp(sent));
         lease.release(1_000);
-        let result = lease.released(response, Moment(received)).map_err(|error| error.code());
-        let loss = lease.loss(Moment(60_000)).map(|error| error.detail().message.clone());
+        let result = lease.released(response, Timestamp(received)).map_err(|error| error.code());
+        let loss = lease.loss(Timestamp(60_000)).map(|error| error.detail().message.clone());
         (result, loss.unwrap_or_default().replace("the lock \"lock\" is no longer held: ", ""))
     };
     let (deleted, down) = (|| failed(ErrorCode::ConditionFailed), || failed(ErrorCode::Unavailable));
@@ -255,7 +255,7 @@ proptest! {
     fn holder_stops_before_the_shard_expires_the_lease(
         renewals in prop::collection::vec((0u64..4_000, 0u64..4_000, any::<bool>(), any::<bool>()), 1..50),
     ) {
-        let (mut lease, mut now, mut expires_at) = (holder(), Moment(0), Moment(TTL_MS));
+        let (mut lease, mut now, mut expires_at) = (holder(), Timestamp(0), Timestamp(TTL_MS));
         for (request_ms, response_ms, is_applied, is_answered) in renewals {
             match lease.step(now) {
                 LeaseStep::Lost(_) => break,

@@ -7,7 +7,7 @@ use krita_proto::routing::ring_position;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 
-use crate::core::Moment;
+use crate::core::Timestamp;
 use crate::core::call::{Call, CallKind};
 use crate::core::message::{Request, Response};
 use crate::core::retry::RetryPolicy;
@@ -65,7 +65,7 @@ impl Exchange {
     }
 
     /// Returns the retry state for sending the request.
-    pub fn call(&self, policy: RetryPolicy, now: Moment, timeout_ms: u64) -> Call {
+    pub fn call(&self, policy: RetryPolicy, now: Timestamp, timeout_ms: u64) -> Call {
         let call = Call::new(self.kind(), policy, now, timeout_ms);
         let call = if self.advises_add { call.with_add_advice() } else { call };
         match &self.message {

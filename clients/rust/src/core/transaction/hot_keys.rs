@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::core::Moment;
+use crate::core::Timestamp;
 
 /// The maximum number of keys. The key that was contended least recently is evicted first.
 const KEYS_MAX: usize = 256;
@@ -23,7 +23,7 @@ pub struct HotKeys {
 #[derive(Debug, Default)]
 struct HotKey {
     last_report: u64,
-    lock_until: Moment,
+    lock_until: Timestamp,
 }
 
 impl HotKeys {
@@ -33,18 +33,18 @@ impl HotKeys {
     }
 
     /// Records that a read-modify-write of `key` conflicted or waited.
-    pub(super) fn lock_for_a_while(&mut self, key: &Bytes, now: Moment) {
+    pub(super) fn lock_for_a_while(&mut self, key: &Bytes, now: Timestamp) {
         self.report(key).lock_until = now.after(LOCK_FOR_MS);
     }
 
     /// Records that a transaction locked `key` and did not write it.
     pub(super) fn stop_locking(&mut self, key: &Bytes) {
         if let Some(hot) = self.keys.get_mut(key) {
-            hot.lock_until = Moment::default();
+            hot.lock_until = Timestamp::default();
         }
     }
 
-    pub(super) fn should_lock(&self, key: &Bytes, now: Moment) -> bool {
+    pub(super) fn should_lock(&self, key: &Bytes, now: Timestamp) -> bool {
         self.keys.get(key).is_some_and(|hot| now < hot.lock_until)
     }
 

@@ -30,7 +30,7 @@ pub(super) enum LockMode {
     Exclusive,
 }
 
-/// Which locks the transaction requests on its own initiative. It only narrows.
+/// Which locks the transaction requests automatically. The scope only ever narrows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Scope {
     #[default]
@@ -53,7 +53,7 @@ pub struct LockPlan {
 
 /// The locks of the current attempt.
 #[derive(Debug, Default)]
-struct Held {
+struct HeldLocks {
     /// The owner id, or 0 before the first request.
     id: u64,
     /// The ranges of the shards that may have granted a lock, including those whose response is outstanding.
@@ -70,7 +70,7 @@ pub(super) struct Locks {
     began_ms: Option<u64>,
     lease_ms: u64,
     scope: Scope,
-    held: Held,
+    held: HeldLocks,
     releases: Vec<Exchange>,
 }
 

@@ -13,7 +13,7 @@
 //! Locks are advisory. The commit validates versions regardless, so a lost lock costs only another attempt.
 //!
 //! An attempt's reads may be mutually inconsistent, so the function may fail on a state that never existed. Its error
-//! therefore stands only after its reads have been validated. The same holds for a failed bound or condition.
+//! is therefore returned only after its reads have been validated. The same holds for a failed bound or condition.
 //!
 //! # Driving a transaction
 //!
@@ -56,7 +56,7 @@ pub use self::hot_keys::HotKeys;
 pub use self::locks::LockPlan;
 use self::locks::{LockMode, Locks};
 pub use self::scan::{KeyRange, RangeRead};
-use crate::core::Moment;
+use crate::core::Timestamp;
 use crate::core::call::ADD_ADVICE;
 use crate::core::message::{Response, check_key};
 use crate::error::{Error, Result};
@@ -76,7 +76,7 @@ const HOT_READ_KEYS_MAX: usize = 16;
 #[derive(Debug)]
 pub struct Context<'a> {
     /// The current time.
-    pub now: Moment,
+    pub now: Timestamp,
     /// A fresh random number, for jitter and lock owner ids.
     pub random: u64,
     /// The shards. `None` until the client has a shard map; no lock is requested without it.
@@ -159,19 +159,19 @@ enum SnapshotScope {
 #[derive(Debug)]
 struct Stopwatch {
     elapsed_ms: u64,
-    running_since: Option<Moment>,
+    running_since: Option<Timestamp>,
 }
 
 impl Stopwatch {
-    fn started(now: Moment) -> Self {
+    fn started(now: Timestamp) -> Self {
         Self { elapsed_ms: 0, running_since: Some(now) }
     }
 
-    fn stop(&mut self, now: Moment) {
+    fn stop(&mut self, now: Timestamp) {
         self.elapsed_ms += self.running_since.take().map_or(0, |since| now.since(since));
     }
 
-    fn resume(&mut self, now: Moment) {
+    fn resume(&mut self, now: Timestamp) {
         self.running_since.get_or_insert(now);
     }
 }
@@ -194,15 +194,15 @@ impl Footprint {
 /// One transaction, across all of its attempts.
 #[derive(Debug)]
 pub struct Transaction {
-    began: Moment,
-    deadline: Moment,
+    began: Timestamp,
+    deadline: Timestamp,
     phase: Phase,
     /// `None` in the first attempt, which is optimistic.
     strategy: Option<Strategy>,
     snapshot_scope: SnapshotScope,
     attempt: Attempt,
     /// When the current attempt started to lock or prefetch.
-    attempt_began: Moment,
+    attempt_began: Timestamp,
     function_time: Stopwatch,
     /// The number of attempts that conflicted, which is also the current attempt's number.
     conflicts: u32,
@@ -222,7 +222,7 @@ pub struct Transaction {
 
 impl Transaction {
     /// Starts a transaction whose attempts must all end within `timeout_ms`. Attempt 0 is running.
-    pub fn new(now: Moment, timeout_ms: u64) -> Self {
+    pub fn new(now: Timestamp, timeout_ms: u64) -> Self {
         Self {
             began: now,
             deadline: now.after(timeout_ms),
@@ -265,7 +265,7 @@ impl Transaction {
     ///
     /// # Errors
     /// The deadline has passed.
-    pub fn remaining_ms(&self, now: Moment) -> Result<u64> {
+    pub fn remaining_ms(&self, now: Timestamp) -> Result<u64> {
         match self.deadline.since(now) {
             0 => Err(self.timed_out(now)),
             remaining_ms => Ok(remaining_ms),
@@ -273,7 +273,7 @@ impl Transaction {
     }
 
     /// Returns the error of a transaction that has run out of time. It names the last conflict, if there was one.
-    pub fn timed_out(&self, now: Moment) -> Error {
+    pub fn timed_out(&self, now: Timestamp) -> Error {
         self.contention_error(now, "").unwrap_or_else(|| {
             let mut message =
                 "the transaction timed out before it could commit: nothing was written".to_owned();
@@ -360,7 +360,7 @@ impl Transaction {
     }
 
     /// Records that a read of attempt `number` failed. Returns the error to give to the function.
-    pub fn read_failed(&mut self, number: u32, error: Error, now: Moment) -> Error {
+    pub fn read_failed(&mut self, number: u32, error: Error, now: Timestamp) -> Error {
         let error = self.explained(error, now);
         if number == self.conflicts {
             self.read_error = Some(error.clone());
@@ -565,7 +565,7 @@ impl Transaction {
     }
 
     /// Replaces the attempt with an empty one, records its footprint, and returns the next attempt's strategy.
-    fn remember_attempt(&mut self, now: Moment) -> Strategy {
+    fn remember_attempt(&mut self, now: Timestamp) -> Strategy {
         let attempt = std::mem::take(&mut self.attempt);
         let mut read: BTreeSet<Bytes> = attempt.keys_read().chain(&self.rejected).cloned().collect();
         let ranges: Vec<KeyRange> = attempt.ranges_read().collect();
@@ -607,7 +607,7 @@ impl Transaction {
         }
     }
 
-    fn prefetch(&mut self, now: Moment) -> Step {
+    fn prefetch(&mut self, now: Timestamp) -> Step {
         let keys: Vec<Bytes> = self.footprint.read.iter().cloned().collect();
         match Exchange::atomic_read(&keys) {
             Some(exchange) => self.send(exchange, Phase::Prefetching(keys), now),
@@ -615,7 +615,7 @@ impl Transaction {
         }
     }
 
-    fn take_snapshot(&mut self, now: Moment) -> Step {
+    fn take_snapshot(&mut self, now: Timestamp) -> Step {
         let range = match self.snapshot_scope {
             SnapshotScope::AllKeys => Some(KeyRange::default()),
             SnapshotScope::Footprint => self.footprint.span(),
@@ -626,12 +626,12 @@ impl Transaction {
         Step::Snapshot { range, timeout_ms: (self.deadline.since(now) / 2).max(1) }
     }
 
-    fn run(&mut self, now: Moment) -> Step {
+    fn run(&mut self, now: Timestamp) -> Step {
         (self.phase, self.function_time) = (Phase::Running, Stopwatch::started(now));
         Step::Run(self.conflicts)
     }
 
-    fn send(&mut self, exchange: Exchange, phase: Phase, now: Moment) -> Step {
+    fn send(&mut self, exchange: Exchange, phase: Phase, now: Timestamp) -> Step {
         if let Err(error) = self.remaining_ms(now) {
             let error = self.unavailable_read().unwrap_or(error);
             return self.done(Err(error));
@@ -641,7 +641,7 @@ impl Transaction {
     }
 
     /// Ends the transaction after a failed request.
-    fn failed(&mut self, error: Error, now: Moment) -> Step {
+    fn failed(&mut self, error: Error, now: Timestamp) -> Step {
         let error = match (error, self.unavailable_read()) {
             (Error::Unavailable(_), Some(read_error)) => read_error,
             (error, _) => self.explained(error, now),
@@ -649,20 +649,21 @@ impl Transaction {
         self.done(Err(error))
     }
 
-    /// Takes the error of a read that used up the time. It explains more than that of a request that had none left.
+    /// Takes the error of a read that exhausted the timeout. It is more informative than the timeout of a later
+    /// request.
     fn unavailable_read(&mut self) -> Option<Error> {
         self.read_error.take().filter(|error| matches!(error, Error::Unavailable(_)))
     }
 
     /// Attributes a timeout in a lock queue to the conflicts that preceded it. Other timeouts are not contention.
-    fn explained(&self, error: Error, now: Moment) -> Error {
+    fn explained(&self, error: Error, now: Timestamp) -> Error {
         if !error.is_lock_timeout() {
             return error;
         }
         self.contention_error(now, &format!("; last error: {}", error.detail().message)).unwrap_or(error)
     }
 
-    fn contention_error(&self, now: Moment, suffix: &str) -> Option<Error> {
+    fn contention_error(&self, now: Timestamp, suffix: &str) -> Option<Error> {
         let Failure { subject, error } = self.last_conflict.as_ref()?;
         let mut error = error.clone();
         let advice = match subject {

@@ -17,7 +17,7 @@ fn fetch(driver: &mut Driver, key: &str, record: Option<Record>) {
 }
 
 fn fenced() -> Driver {
-    let transaction = Transaction::new(Moment(0), TIMEOUT_MS).fenced("lock".into(), 7);
+    let transaction = Transaction::new(Timestamp(0), TIMEOUT_MS).fenced("lock".into(), 7);
     Driver { transaction, ..Driver::new() }
 }
 

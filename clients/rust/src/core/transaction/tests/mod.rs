@@ -17,14 +17,14 @@ use crate::types::{Add, Condition, ScanOptions};
 
 const TIMEOUT_MS: u64 = 10_000;
 
-/// The priority that the played cluster assigns.
+/// The priority that the simulated cluster assigns.
 const BEGAN_MS: u64 = 77;
 
 struct Driver {
     transaction: Transaction,
     hot_keys: HotKeys,
     ring: Ring,
-    now: Moment,
+    now: Timestamp,
     draws: u64,
     number: u32,
     /// The requests and steps since the last [`Driver::expect`].
@@ -36,10 +36,10 @@ struct Driver {
 impl Driver {
     fn new() -> Self {
         Self {
-            transaction: Transaction::new(Moment(0), TIMEOUT_MS),
+            transaction: Transaction::new(Timestamp(0), TIMEOUT_MS),
             hot_keys: HotKeys::default(),
             ring: Ring::plain(1),
-            now: Moment(0),
+            now: Timestamp(0),
             draws: 0,
             number: 0,
             log: Vec::new(),
@@ -242,8 +242,8 @@ fn lock_timeout(exchange: &Exchange) -> Error {
     use crate::core::call::{Attempt, Next};
     let error = v1::Error { code: ErrorCode::DeadlineExceeded as u32, contended: true, ..Default::default() };
     let refused = Attempt::Refused(crate::core::message::ServerError::new(error));
-    let mut call = exchange.call(Default::default(), Moment(0), TIMEOUT_MS);
-    let Next::Fail(error) = call.failed(refused, Moment(TIMEOUT_MS), 0) else { panic!("no time is left") };
+    let mut call = exchange.call(Default::default(), Timestamp(0), TIMEOUT_MS);
+    let Next::Fail(error) = call.failed(refused, Timestamp(TIMEOUT_MS), 0) else { panic!("no time is left") };
     error
 }
 
@@ -344,7 +344,7 @@ fn failure_on_torn_reads_is_retried_on_one_atomic_read() {
 }
 
 #[test]
-fn failure_does_not_stand_if_validation_fails() {
+fn function_error_is_replaced_if_validation_fails() {
     let mut driver = Driver::new();
     driver.get("a");
     driver.get("b");
@@ -354,11 +354,11 @@ fn failure_does_not_stand_if_validation_fails() {
 }
 
 #[test]
-fn failure_does_not_stand_without_time_to_validate() {
+fn function_error_is_replaced_if_no_time_is_left_to_validate() {
     let mut driver = Driver::new();
     driver.get("a");
     driver.get("b");
-    driver.now = Moment(TIMEOUT_MS);
+    driver.now = Timestamp(TIMEOUT_MS);
     driver.fails();
     driver.expect(&["DEADLINE_EXCEEDED"]);
 }
@@ -366,7 +366,7 @@ fn failure_does_not_stand_without_time_to_validate() {
 #[test]
 fn timeout_names_the_contended_key_and_suggests_add() {
     let mut driver = Driver::new();
-    driver.now = Moment(TIMEOUT_MS / 2);
+    driver.now = Timestamp(TIMEOUT_MS / 2);
     driver.update_x();
     driver.conflict(1);
     driver.expect(&["commit x=5@1 price@1", "CONDITION_FAILED"]);
@@ -378,7 +378,7 @@ fn timeout_names_the_contended_key_and_suggests_add() {
 fn timeout_after_a_lock_wait_names_the_key() {
     let mut driver = Driver::new();
     driver.read("x", Intent::Update).unwrap();
-    driver.now = Moment(TIMEOUT_MS);
+    driver.now = Timestamp(TIMEOUT_MS);
     driver.put("x");
     driver.returns();
     driver.expect(&["lock x", "release", "DEADLINE_EXCEEDED"]);
@@ -415,7 +415,7 @@ fn later_attempt_keeps_its_priority_and_gets_a_longer_lease() {
     let mut driver = Driver::after_conflict();
     let first = driver.lock_request();
     driver.respond(Ok(granted(2)));
-    driver.now = Moment(1_500);
+    driver.now = Timestamp(1_500);
     driver.update_x();
     driver.conflict(0);
     driver.expect(&["run", "commit x=5@2 price@2", "release", "lock price? x"]);
@@ -508,11 +508,11 @@ fn read_for_update_locks_and_is_released_without_a_commit() {
 fn hot_key_is_locked_from_the_first_attempt_for_a_while() {
     let mut driver = Driver::after_conflict();
     driver.restart();
-    driver.now = Moment(1_500);
+    driver.now = Timestamp(1_500);
     driver.update_x();
     driver.expect(&["lock x", "commit x=5@2 price@1"]);
     for (now, expected) in [(3_000, &["lock x"][..]), (3_500, &[])] {
-        driver.now = Moment(now);
+        driver.now = Timestamp(now);
         driver.restart();
         driver.get("x");
         driver.expect(expected);
@@ -556,7 +556,7 @@ fn read_only_scan_is_retried_on_a_snapshot_that_the_token_may_read() {
 }
 
 #[test]
-fn reader_of_ever_new_keys_prefetches_them_all_and_then_takes_a_snapshot() {
+fn reader_of_changing_keys_prefetches_then_takes_a_snapshot() {
     let mut driver = Driver::new();
     for conflicts in 1..=CONFLICTS_BEFORE_SNAPSHOT as usize {
         driver.get("head");

@@ -7,7 +7,7 @@ fn contention_timeout_is_not_a_failed_write_condition() {
     let mut driver = Driver::new();
     driver.attempt().put("receipt".into(), "5".into(), Condition::IfVersion(0));
     driver.update_x();
-    driver.now = Moment(TIMEOUT_MS);
+    driver.now = Timestamp(TIMEOUT_MS);
     driver.conflict(1);
     assert!(matches!(driver.error(), Error::ConditionFailed { .. }));
 }
@@ -15,9 +15,9 @@ fn contention_timeout_is_not_a_failed_write_condition() {
 #[test]
 fn slow_commit_leaves_time_for_a_locking_attempt() {
     let mut driver = Driver::new();
-    driver.now = Moment(5);
+    driver.now = Timestamp(5);
     driver.update_x();
-    driver.now = Moment(5_100);
+    driver.now = Timestamp(5_100);
     driver.conflict(0);
     driver.expect(&["commit x=5@1 price@1", "lock price? x"]);
 }
@@ -27,7 +27,7 @@ fn lock_wait_is_not_counted_as_the_functions_time() {
     let mut driver = Driver::new();
     let mut plan = driver.decide(|t, context| t.plan_get(0, &[bytes("x")], Intent::Update, context)).unwrap();
     assert!(driver.decide(|t, context| t.next_lock(0, &mut plan, context)).unwrap().is_some());
-    driver.now = Moment(5_100);
+    driver.now = Timestamp(5_100);
     driver.transaction.lock_received(0, &mut plan, Ok(granted(1))).unwrap();
     driver.update_x();
     driver.conflict(1);
@@ -47,7 +47,7 @@ fn read_of_an_unreachable_shard_is_not_contention() {
     driver.respond(Ok(granted(2)));
     driver.get("price");
     driver.get("x");
-    driver.now = Moment(TIMEOUT_MS);
+    driver.now = Timestamp(TIMEOUT_MS);
     let error = Error::new(ErrorCode::DeadlineExceeded, "the request timed out");
     assert_eq!(driver.transaction.read_failed(1, error.clone(), driver.now), error);
     driver.fails();

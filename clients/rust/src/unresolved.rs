@@ -1,37 +1,37 @@
-//! The writes whose outcome this client does not know, by id, so that `Client::settle` can resolve them.
+//! The writes whose outcome this client does not know, by id, so that `Client::resolve` can resolve them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use krita_proto::v1;
 
-use crate::core::Moment;
+use crate::core::Timestamp;
 use crate::core::retry::milliseconds;
 use crate::error::{Detail, Error};
 
-/// Most writes that are remembered; the oldest are forgotten first.
+/// The maximum number of recorded writes. The oldest are evicted first.
 const WRITES_MAX: usize = 4096;
 
-/// One moment by two clocks: the steady one stands still while the machine sleeps, and the other may be set.
+/// A reading of two clocks. The monotonic clock stops during a suspend, and the wall clock can be set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Clocks {
-    pub(crate) steady: Moment,
-    /// Since 1970.
+    pub(crate) monotonic: Timestamp,
+    /// The time since the Unix epoch.
     pub(crate) wall: Duration,
 }
 
 impl Clocks {
-    /// Milliseconds from `earlier` to here, by the clock that counts more of them: a write that is taken for too old
-    /// stays unknown, and one that is taken for too young might be called not applied although it was.
+    /// Returns the milliseconds since `earlier`, by the clock that has advanced more. Overestimating a write's age only
+    /// leaves its outcome unknown. Underestimating it could report an applied write as not applied.
     pub(crate) fn since(self, earlier: Self) -> u64 {
         let wall = self.wall.saturating_sub(earlier.wall);
-        self.steady.since(earlier.steady).max(milliseconds(wall))
+        self.monotonic.since(earlier.monotonic).max(milliseconds(wall))
     }
 }
 
 /// A write with an unknown outcome.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) struct Unsettled {
+pub(crate) struct UnresolvedWrite {
     pub(crate) slice: u32,
     /// The write's anchor.
     pub(crate) position: Option<u64>,
@@ -50,7 +50,7 @@ pub struct WriteId {
 }
 
 impl Error {
-    /// The id of the write whose outcome is unknown, for [`Client::settle_write`](crate::Client::settle_write).
+    /// The id of the write whose outcome is unknown, for [`Client::resolve_write`](crate::Client::resolve_write).
     pub fn write_id(&self) -> Option<WriteId> {
         let Self::UnknownOutcome(detail) = self else { return None };
         WriteId::attached_to(detail)
@@ -58,7 +58,7 @@ impl Error {
 }
 
 impl WriteId {
-    fn of(write: &Unsettled) -> Self {
+    fn of(write: &UnresolvedWrite) -> Self {
         Self { session: write.id.session, sequence: write.id.sequence }
     }
 
@@ -77,14 +77,14 @@ impl WriteId {
 
 /// The most recent writes with an unknown outcome.
 #[derive(Default)]
-pub(crate) struct UnsettledWrites {
+pub(crate) struct UnresolvedWrites {
     /// Each write with the message of its first error, oldest first.
-    writes: VecDeque<(String, Unsettled)>,
+    writes: VecDeque<(String, UnresolvedWrite)>,
 }
 
-impl UnsettledWrites {
+impl UnresolvedWrites {
     /// Records a write, and attaches its id to its error.
-    pub(crate) fn add(&mut self, mut detail: Detail, write: Unsettled) -> Detail {
+    pub(crate) fn add(&mut self, mut detail: Detail, write: UnresolvedWrite) -> Detail {
         WriteId::of(&write).attach_to(&mut detail);
         if self.writes.len() == WRITES_MAX {
             self.writes.pop_front();
@@ -94,7 +94,7 @@ impl UnsettledWrites {
     }
 
     /// Returns the write with this id, with the message of its first error.
-    pub(crate) fn find(&self, id: WriteId) -> Option<&(String, Unsettled)> {
+    pub(crate) fn find(&self, id: WriteId) -> Option<&(String, UnresolvedWrite)> {
         self.writes.iter().rev().find(|(_, write)| WriteId::of(write) == id)
     }
 }
@@ -106,22 +106,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_gets_older_while_the_machine_sleeps() {
-        let at = |steady, wall| Clocks { steady: Moment(steady), wall: Duration::from_millis(wall) };
+    fn write_age_includes_suspend() {
+        let at =
+            |monotonic, wall| Clocks { monotonic: Timestamp(monotonic), wall: Duration::from_millis(wall) };
         let sent = at(5_000, 1_000_000);
         assert_eq!(at(6_500, 1_001_500).since(sent), 1_500);
-        assert_eq!(at(6_500, 4_601_500).since(sent), 3_601_500, "it slept for an hour");
-        assert_eq!(at(6_500, 900_000).since(sent), 1_500, "its clock was set back");
+        assert_eq!(at(6_500, 4_601_500).since(sent), 3_601_500, "the machine was suspended for an hour");
+        assert_eq!(at(6_500, 900_000).since(sent), 1_500, "the wall clock was set back");
     }
 
     #[test]
-    fn each_error_finds_its_own_write_until_many_others_have_failed() {
-        let mut writes = UnsettledWrites::default();
-        let write = |sequence| Unsettled {
+    fn error_identifies_its_write_until_eviction() {
+        let mut writes = UnresolvedWrites::default();
+        let write = |sequence| UnresolvedWrite {
             slice: 3,
             position: None,
             id: v1::RequestId { session: 0xfeed, sequence, lowest_unacknowledged: 1, ..Default::default() },
-            sent_at: Clocks { steady: Moment(sequence), wall: Duration::ZERO },
+            sent_at: Clocks { monotonic: Timestamp(sequence), wall: Duration::ZERO },
         };
         let error = Error::new(ErrorCode::UnknownOutcome, "no answer");
         let details: Vec<Detail> =
