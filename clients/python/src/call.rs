@@ -1,5 +1,5 @@
-//! One call: made, and not yet begun. A thread waits for it with the GIL released; or it runs on the network's
-//! threads and its answer is handed to an asyncio loop.
+//! A call that has been created but not started. Either a thread runs it and waits with the GIL released, or it runs on
+//! the network threads and its result is delivered to an asyncio loop.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -14,15 +14,15 @@ use tokio::task::AbortHandle;
 use crate::convert::{Reply, failure};
 use crate::process::{Owned, Process};
 
-/// How often a waiting thread looks for signals, Ctrl-C above all.
-const SIGNALS_EVERY: Duration = Duration::from_millis(50);
+/// How often a waiting thread checks for signals such as Ctrl-C.
+const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How a call ends.
-pub(crate) type Answer = Result<Reply, Error>;
+/// The result of a call.
+pub(crate) type CallResult = Result<Reply, Error>;
 
-type Running = Pin<Box<dyn Future<Output = Answer> + Send>>;
+type Running = Pin<Box<dyn Future<Output = CallResult> + Send>>;
 
-/// A call that was made and has not begun. It begins, once, with `wait` or with `start`.
+/// A call that has not started. Start it once, with `wait` or `start`.
 #[pyclass(frozen, generic, module = "kritaclient._native")]
 pub(crate) struct Call {
     call: Mutex<Option<Owned<Running>>>,
@@ -31,7 +31,7 @@ pub(crate) struct Call {
 impl Call {
     pub(crate) fn new(
         process: &'static Process,
-        future: impl Future<Output = Answer> + Send + 'static,
+        future: impl Future<Output = CallResult> + Send + 'static,
     ) -> Self {
         let running: Running = Box::pin(future);
         Self { call: Mutex::new(Some(Owned::new(process, running))) }
@@ -50,15 +50,15 @@ impl Call {
 
 #[pymethods]
 impl Call {
-    /// Runs the call and waits for its end, with the GIL released.
+    /// Runs the call to completion, with the GIL released.
     ///
-    /// A signal handler that raises, as Ctrl-C does, ends the wait: what becomes of a write is then not known.
+    /// A signal handler that raises, as for Ctrl-C, cancels the call. The outcome of a write is then unknown.
     fn wait(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         let (process, mut running) = self.take()?;
         loop {
             let running = &mut running;
             let ended = py.detach(|| {
-                let wait = async move { tokio::time::timeout(SIGNALS_EVERY, running).await };
+                let wait = async move { tokio::time::timeout(SIGNAL_CHECK_INTERVAL, running).await };
                 process.runtime.block_on(wait)
             });
             match ended {
@@ -69,22 +69,22 @@ impl Call {
         }
     }
 
-    /// As `wait`, for a call that gives a list: `taken` is extended by it. A signal handler that raises after that
-    /// loses nothing, whereas it could come between `wait` and the next step of whoever called it.
+    /// Like `wait`, but appends the returned list to `taken`. If Python did that after `wait`, a signal handler could
+    /// raise in between, and the items would be lost.
     fn wait_into(&self, taken: &Bound<'_, PyAny>) -> PyResult<()> {
         let items = self.wait(taken.py())?;
         taken.call_method1("extend", (items,)).map(drop)
     }
 
-    /// Runs the call in the background; its answer goes to `future`, on the loop of `completions`. Once the
+    /// Runs the call in the background; its result goes to `future`, on the loop of `completions`. Once the
     /// interpreter is exiting, the loop is no longer woken, and must poll [`Completions::deliver`].
     fn start(&self, completions: &Bound<'_, Completions>, future: Py<PyAny>) -> PyResult<Task> {
         let (process, running) = self.take()?;
         let (waiting, slot) = (completions.get().waiting.clone(), Slot::default());
         let mut promise = Promise { process, waiting, slot: slot.clone(), future: Some(future) };
         let task = process.runtime.spawn(async move {
-            let answer = running.await;
-            promise.keep(answer);
+            let result = running.await;
+            promise.complete(result);
         });
         Ok(Task { task: Owned::new(process, (task.abort_handle(), slot)) })
     }
@@ -98,49 +98,49 @@ pub(crate) struct Task {
 
 #[pymethods]
 impl Task {
-    /// Cancels the call, and drops an answer that has not been delivered. The loop may never run again, and the answer
+    /// Cancels the call, and drops a result that has not been delivered. The loop may never run again, and the result
     /// may hold a lock or a snapshot.
     fn abort(&self) {
         if self.task.process().is_this_one() {
             let (task, slot) = &*self.task;
             task.abort();
-            slot.answer().replace(no_response());
+            slot.result().replace(no_response());
         }
     }
 }
 
-/// The answer of a background call, from its arrival until its delivery.
+/// The result of a background call, from its arrival until its delivery.
 #[derive(Clone, Default)]
-struct Slot(Arc<Mutex<Option<Answer>>>);
+struct Slot(Arc<Mutex<Option<CallResult>>>);
 
 impl Slot {
-    fn answer(&self) -> MutexGuard<'_, Option<Answer>> {
+    fn result(&self) -> MutexGuard<'_, Option<CallResult>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn no_response() -> Answer {
+fn no_response() -> CallResult {
     Err(Error::new(ErrorCode::UnknownOutcome, "the call ended without a response"))
 }
 
-/// Sees to it that a future is answered, also if the call panics.
+/// Ensures that a future is completed, even if the call panics.
 struct Promise {
     process: &'static Process,
-    waiting: Arc<Waiting>,
+    waiting: Arc<ResultQueue>,
     slot: Slot,
     future: Option<Py<PyAny>>,
 }
 
 impl Promise {
-    fn keep(&mut self, answer: Answer) {
+    fn complete(&mut self, result: CallResult) {
         let Some(future) = self.future.take() else { return };
         // If the call was aborted, the slot is already filled.
-        self.slot.answer().get_or_insert(answer);
-        let mut answers = self.waiting.answers();
-        let is_first = answers.is_empty();
-        answers.push((future, self.slot.clone()));
-        drop(answers);
-        // Who is not the first finds a loop that has been called and has not yet come.
+        self.slot.result().get_or_insert(result);
+        let mut results = self.waiting.results();
+        let is_first = results.is_empty();
+        results.push((future, self.slot.clone()));
+        drop(results);
+        // If the queue was not empty, a wake-up of the loop is already pending.
         if is_first {
             self.process.wake(self.waiting.clone());
         }
@@ -149,66 +149,66 @@ impl Promise {
 
 impl Drop for Promise {
     fn drop(&mut self) {
-        // A call that was given up has a future that is done: the loop passes over it.
+        // The future of a canceled call is already done, so the loop skips this result.
         if self.future.is_some() {
-            self.keep(no_response());
+            self.complete(no_response());
         }
     }
 }
 
-/// The answers that one asyncio loop has not yet taken.
-pub(crate) struct Waiting {
+/// The results that one asyncio loop has not yet received.
+pub(crate) struct ResultQueue {
     /// `loop.call_soon_threadsafe`.
     schedule: Py<PyAny>,
-    /// Bounded by the calls that the loop has under way.
-    answers: Mutex<Vec<(Py<PyAny>, Slot)>>,
+    /// Bounded by the number of the loop's calls in flight.
+    results: Mutex<Vec<(Py<PyAny>, Slot)>>,
 }
 
-impl Waiting {
-    fn answers(&self) -> MutexGuard<'_, Vec<(Py<PyAny>, Slot)>> {
-        self.answers.lock().unwrap_or_else(PoisonError::into_inner)
+impl ResultQueue {
+    fn results(&self) -> MutexGuard<'_, Vec<(Py<PyAny>, Slot)>> {
+        self.results.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Has the loop take the answers that have come.
-pub(crate) fn wake(py: Python<'_>, waiting: Arc<Waiting>) -> PyResult<()> {
+/// Schedules the delivery of the queued results on their loop.
+pub(crate) fn wake(py: Python<'_>, waiting: Arc<ResultQueue>) -> PyResult<()> {
     let schedule = waiting.schedule.clone_ref(py);
     let deliver = Bound::new(py, Completions { waiting: waiting.clone() })?.getattr("deliver")?;
     if schedule.call1(py, (deliver,)).is_err() {
-        // The loop is closed. Dropping its answers releases the locks and snapshots among them.
-        let answers = std::mem::take(&mut *waiting.answers());
-        answers.iter().for_each(|(_, slot)| drop(slot.answer().take()));
+        // The loop is closed. Dropping its results releases the locks and snapshots among them.
+        let results = std::mem::take(&mut *waiting.results());
+        results.iter().for_each(|(_, slot)| drop(slot.result().take()));
     }
     Ok(())
 }
 
-/// Hands answers to the futures of one asyncio loop.
+/// Delivers results to the futures of one asyncio loop.
 #[pyclass(frozen, module = "kritaclient._native")]
 pub(crate) struct Completions {
-    waiting: Arc<Waiting>,
+    waiting: Arc<ResultQueue>,
 }
 
 #[pymethods]
 impl Completions {
-    /// For the loop with this `call_soon_threadsafe`.
+    /// Creates the queue for a loop. `schedule` is the loop's `call_soon_threadsafe`.
     #[new]
     fn new(schedule: Py<PyAny>) -> Self {
-        Self { waiting: Arc::new(Waiting { schedule, answers: Mutex::default() }) }
+        Self { waiting: Arc::new(ResultQueue { schedule, results: Mutex::default() }) }
     }
 
-    /// Hands out all answers that have come. The loop is made to call it when there are some.
+    /// Completes the futures of all queued results. It is scheduled on the loop when results arrive.
     fn deliver(&self, py: Python<'_>) -> PyResult<()> {
-        let answers = std::mem::take(&mut *self.waiting.answers());
-        for (future, slot) in answers {
-            let answer = slot.answer().take().unwrap_or_else(no_response);
+        let results = std::mem::take(&mut *self.waiting.results());
+        for (future, slot) in results {
+            let result = slot.result().take().unwrap_or_else(no_response);
             if future.call_method0(py, "done")?.is_truthy(py)? {
                 continue;
             }
-            let answer = match answer {
+            let result = match result {
                 Ok(reply) => reply.into_python(py),
                 Err(error) => Err(failure(py, &error)),
             };
-            match answer {
+            match result {
                 Ok(value) => future.call_method1(py, "set_result", (value,))?,
                 Err(error) => future.call_method1(py, "set_exception", (error.into_value(py),))?,
             };

@@ -1,4 +1,4 @@
-//! Python's arguments in, Python's values and exceptions out.
+//! Converts Python arguments to Rust, and results and errors to Python.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use crate::transaction::Attempt;
 /// What a call returns when it succeeds.
 pub(crate) enum Reply {
     Nothing,
-    Settled(Option<u64>),
+    Resolved(Option<u64>),
     Secret(String),
     Written(Written),
     Flag(bool),
@@ -49,7 +49,7 @@ pub(crate) enum Reply {
     Snapshot(Taken),
 }
 
-/// Keys and values: text as UTF-8, and everything that is bytes.
+/// Converts a key or a value: a `str` as UTF-8, or a bytes-like object.
 pub(crate) fn data(object: &Bound<'_, PyAny>) -> PyResult<Bytes> {
     if let Ok(text) = object.cast::<PyString>() {
         return Ok(Bytes::copy_from_slice(text.to_cow()?.as_bytes()));
@@ -68,7 +68,7 @@ pub(crate) fn data(object: &Bound<'_, PyAny>) -> PyResult<Bytes> {
     Err(PyTypeError::new_err(format!("a key or value must be str or bytes, not {name}")))
 }
 
-/// A condition on a write; at most one of the two.
+/// Converts the condition of a write. At most one of the arguments may be set.
 pub(crate) fn condition(if_version: Option<u64>, if_value: Option<&Bound<'_, PyAny>>) -> PyResult<Condition> {
     match (if_version, if_value) {
         (None, None) => Ok(Condition::None),
@@ -78,8 +78,8 @@ pub(crate) fn condition(if_version: Option<u64>, if_value: Option<&Bound<'_, PyA
     }
 }
 
-/// How fresh a read must be.
-pub(crate) fn freshness(name: &str) -> PyResult<Consistency> {
+/// Parses the name of a consistency level.
+pub(crate) fn parse_consistency(name: &str) -> PyResult<Consistency> {
     match name {
         "linearizable" => Ok(Consistency::Linearizable),
         "available" => Ok(Consistency::Available),
@@ -91,7 +91,7 @@ pub(crate) fn freshness(name: &str) -> PyResult<Consistency> {
     }
 }
 
-/// Seconds, as Python counts time.
+/// Converts a positive number of seconds.
 pub(crate) fn duration(seconds: Option<f64>) -> PyResult<Option<Duration>> {
     let Some(seconds) = seconds else { return Ok(None) };
     let invalid = || PyValueError::new_err("a timeout or duration must be a positive number of seconds");
@@ -138,18 +138,18 @@ pub(crate) fn operation(object: &Bound<'_, PyAny>) -> PyResult<BatchOperation> {
         "get" => BatchOperation::GetRecord(data(&key)?),
         "delete" => Operation::Delete { key: data(&key)?, condition: condition(rest.extract()?)? }.into(),
         "put" => {
-            let (value, wanted, arguments): (Any<'_>, _, ExpiryArguments<'_>) = rest.extract()?;
+            let (value, precondition, arguments): (Any<'_>, _, ExpiryArguments<'_>) = rest.extract()?;
             let put = ExpiringPut::new(data(&key)?, data(&value)?, expiry(object.py(), &arguments)?);
-            put.condition(condition(wanted)?).into()
+            put.condition(condition(precondition)?).into()
         }
         "touch" => {
-            let (lifetime, wanted): (Any<'_>, _) = rest.extract()?;
-            Touch::new(data(&key)?, ttl(&lifetime)?).condition(condition(wanted)?).into()
+            let (lifetime, precondition): (Any<'_>, _) = rest.extract()?;
+            Touch::new(data(&key)?, ttl(&lifetime)?).condition(condition(precondition)?).into()
         }
         "persist" => Touch::persist(data(&key)?).condition(condition(rest.extract()?)?).into(),
         "patch" => {
-            let (patch, wanted): (Any<'_>, _) = rest.extract()?;
-            Patch::new(data(&key)?, data(&patch)?).condition(condition(wanted)?).into()
+            let (patch, precondition): (Any<'_>, _) = rest.extract()?;
+            Patch::new(data(&key)?, data(&patch)?).condition(condition(precondition)?).into()
         }
         "add" => {
             let (delta, at_least, at_most, lifetime, return_value): (
@@ -167,7 +167,7 @@ pub(crate) fn operation(object: &Bound<'_, PyAny>) -> PyResult<BatchOperation> {
     })
 }
 
-/// An object of the Python half, looked up once.
+/// Looks up an object in the Python package, and caches it.
 fn of_package<'py>(
     py: Python<'py>,
     place: &'static PyOnceLock<Py<PyAny>>,
@@ -178,7 +178,7 @@ fn of_package<'py>(
     Ok(object.bind(py))
 }
 
-/// A value as people see it: `kritaclient.Value`.
+/// Creates a `kritaclient.Value`.
 fn value(py: Python<'_>, record: &Record, stale_at: Option<u64>) -> PyResult<Py<PyAny>> {
     static VALUE: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
     let class = of_package(py, &VALUE, "kritaclient._values", "Value")?;
@@ -199,12 +199,12 @@ pub(crate) fn confirmed(record: Option<Record>) -> RecordRead {
     RecordRead { record, stale_at: None }
 }
 
-/// The exception for an error, of the class that belongs to its code.
+/// Converts an error into the exception class for its code.
 pub(crate) fn failure(py: Python<'_>, error: &Error) -> PyErr {
     exception(py, error).map_or_else(|broken| broken, |exception| PyErr::from_value(exception))
 }
 
-/// The exception for an argument that breaks a rule.
+/// Returns the exception for an invalid argument.
 pub(crate) fn invalid(py: Python<'_>, message: impl Into<String>) -> PyErr {
     failure(py, &Error::new(ErrorCode::InvalidArgument, message))
 }
@@ -258,12 +258,14 @@ fn list<T>(py: Python<'_>, items: Vec<T>, convert: impl Fn(T) -> PyResult<Py<PyA
 }
 
 impl Reply {
-    /// In Python's terms. Where operations have results of their own, a failed one's is its exception.
+    /// Converts the reply into a Python object. In a list of results, a failed operation appears as its exception.
     pub(crate) fn into_python(self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         let version = |written: Written| Ok(written.version.into_pyobject(py)?.into_any().unbind());
         match self {
             Self::Nothing => Ok(py.None()),
-            Self::Settled(version) => Ok(version.is_some().into_pyobject(py)?.to_owned().into_any().unbind()),
+            Self::Resolved(version) => {
+                Ok(version.is_some().into_pyobject(py)?.to_owned().into_any().unbind())
+            }
             Self::Secret(secret) => Ok(PyString::new(py, &secret).into_any().unbind()),
             Self::Written(written) => version(written),
             Self::Flag(flag) => Ok(flag.into_pyobject(py)?.to_owned().into_any().unbind()),
@@ -311,7 +313,7 @@ impl Reply {
     }
 }
 
-/// `(version, existed, value)`; what the operation does not tell is `None`.
+/// Returns `(version, existed, value)`, with `None` for what the operation does not report.
 fn outcome(py: Python<'_>, outcome: BatchOutcome) -> PyResult<Py<PyAny>> {
     let parts: Bound<'_, PyTuple> = match outcome {
         BatchOutcome::Basic(OperationOutcome::Put(written)) => {
@@ -361,24 +363,24 @@ fn lock(py: Python<'_>, info: &v1::LockInfo) -> PyResult<Py<PyAny>> {
 }
 
 fn health(py: Python<'_>, member: &MemberHealth) -> PyResult<Py<PyAny>> {
-    let told = PyDict::new(py);
-    told.set_item("node_id", &member.node_id)?;
-    told.set_item("address", &member.address)?;
+    let fields = PyDict::new(py);
+    fields.set_item("node_id", &member.node_id)?;
+    fields.set_item("address", &member.address)?;
     match &member.status {
         Ok(status) => {
-            told.set_item("state", &status.state)?;
-            told.set_item("problems", &status.problems)?;
-            told.set_item("shards_led", status.shards_led)?;
-            told.set_item("shards_with_leader", status.shards_with_leader)?;
-            told.set_item("shards_total", status.shards_total)?;
-            told.set_item("error", py.None())?;
+            fields.set_item("state", &status.state)?;
+            fields.set_item("problems", &status.problems)?;
+            fields.set_item("shards_led", status.shards_led)?;
+            fields.set_item("shards_with_leader", status.shards_with_leader)?;
+            fields.set_item("shards_total", status.shards_total)?;
+            fields.set_item("error", py.None())?;
         }
-        Err(error) => told.set_item("error", exception(py, error)?)?,
+        Err(error) => fields.set_item("error", exception(py, error)?)?,
     }
-    Ok(told.into_any().unbind())
+    Ok(fields.into_any().unbind())
 }
 
-/// The table of errors: `(number, name, exit code, retryable, category, advice)` of each.
+/// Returns `(number, name, exit code, retryable, category, advice)` for each error code.
 #[pyfunction]
 pub(crate) fn error_table() -> Vec<(u32, &'static str, u8, bool, &'static str, &'static str)> {
     let rows =
@@ -390,7 +392,7 @@ pub(crate) fn error_table() -> Vec<(u32, &'static str, u8, bool, &'static str, &
     .collect()
 }
 
-/// What the caller does next, as the Rust client sorts errors.
+/// Returns the name of the Rust client's category for an error.
 fn category(error: &Error) -> &'static str {
     match error {
         Error::InvalidRequest(_) => "InvalidRequest",
@@ -404,7 +406,7 @@ fn category(error: &Error) -> &'static str {
         Error::SnapshotEnded(_) => "Snapshot",
         Error::HistoryGone(_) => "History",
         Error::Failed(_) => "Failed",
-        // The enum may grow; a new kind shows in the test that compares the table with the classes.
+        // The enum is non-exhaustive. A new variant fails the test that compares the table with the classes.
         _new => "New",
     }
 }

@@ -1,4 +1,4 @@
-//! A client of a cluster in each process that uses it, and the calls that can be made on it.
+//! The native client object. It keeps a separate Rust client in each process that uses it, and creates the calls.
 
 use std::future::Future;
 use std::path::PathBuf;
@@ -8,13 +8,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use kritaclient::{
     Client, Error, ErrorCode, LockOptions, Options, Profile, ReadOptions, RecordRead, ScanOptions, Security,
-    TokenRights, TransactionAttempt, WatchFrom, WatchOptions, WriteOptions,
+    TokenPermissions, TransactionAttempt, WatchFrom, WatchOptions, WriteOptions,
 };
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 
 use crate::call::Call;
-use crate::convert::{Reply, addition, condition, confirmed, data, duration, failure, freshness, operation};
+use crate::convert::{
+    Reply, addition, condition, confirmed, data, duration, failure, operation, parse_consistency,
+};
 use crate::expiry::{self, ExpiryArguments};
 use crate::lock::Lock;
 use crate::process::{Owned, Process};
@@ -24,29 +26,29 @@ use crate::snapshot::Snapshot;
 use crate::transaction::Attempt;
 use crate::watch::{Watch, waiting_time};
 
-/// What one process has of a client: connections, and sessions under which its writes count once.
+/// One process's client, with its own connections and sessions.
 pub(crate) struct Connection {
-    /// Or what is wrong with the options: the first call says so.
+    /// The error is that of invalid options. The first call reports it.
     client: Result<Client, Error>,
 }
 
 impl Connection {
-    /// The client; its first call connects.
+    /// Returns the client, which connects on its first call.
     pub(crate) fn client(&self) -> Result<&Client, Error> {
         self.client.as_ref().map_err(Clone::clone)
     }
 }
 
-/// How a cluster is reached, and the connection to it. Each method that returns a `Call` only makes the call.
+/// A client's options and connection. Methods that return a `Call` only create the call, and do not start it.
 #[pyclass(frozen, module = "kritaclient._native")]
 pub(crate) struct Handle {
     options: Options,
-    /// `None` = closed. Only ever locked with the GIL held, so that a forked child finds it open.
+    /// `None` once it is closed. Only locked with the GIL held, so a forked child never finds it locked.
     current: Mutex<Option<Owned<Arc<Connection>>>>,
 }
 
 impl Handle {
-    /// Runs `work` on this process's connection; after a fork that is a new one.
+    /// Runs `work` on this process's connection. After a fork, it first creates a new one.
     fn on_connection<R>(
         &self,
         py: Python<'_>,
@@ -57,7 +59,7 @@ impl Handle {
         if !connection.process().is_this_one() {
             let mut options = self.options.clone();
             if let Ok(parents) = connection.client() {
-                // The nodes that were named may be gone since.
+                // The seed nodes may have left the cluster, so also use the members that the parent has discovered.
                 options.nodes = parents.known_nodes();
             }
             *connection = new_connection(py, options)?;
@@ -92,10 +94,11 @@ fn new_connection(py: Python<'_>, options: Options) -> PyResult<Owned<Arc<Connec
 
 #[pymethods]
 impl Handle {
-    /// Says how the cluster is reached; what is not said comes from `KRITA_*` and the profile, or the current folder.
+    /// Creates a client. Missing settings come from `KRITA_*` variables, then from the profile or the current
+    /// directory.
     #[new]
     #[pyo3(signature = (*, profile, nodes, host, port, cluster_name, token, ca_path, ca_pem, insecure, timeout))]
-    #[expect(clippy::too_many_arguments, reason = "they have names where they are called")]
+    #[expect(clippy::too_many_arguments, reason = "mirrors the Python signature")]
     fn new(
         py: Python<'_>,
         profile: Option<&str>,
@@ -110,11 +113,11 @@ impl Handle {
         timeout: Option<f64>,
     ) -> PyResult<Self> {
         let timeout = duration(timeout)?;
-        // An authority in hand makes looking for one needless; it takes its place below.
+        // With PEM text there is no CA file to find. `insecure` skips that search, and TLS is enabled again below.
         let insecure = insecure || ca_pem.is_some();
-        let told =
+        let explicit =
             Profile { nodes, host, port, cluster_name, token, certificates: ca_path, insecure, timeout };
-        let known = if profile.is_some() { told.completed_by(profile) } else { told.completed() };
+        let known = if profile.is_some() { explicit.completed_by(profile) } else { explicit.completed() };
         let options = known.and_then(Profile::options);
         let mut options = options.map_err(|error| failure(py, &error))?;
         options.client_name = concat!("kritaclient-python ", env!("CARGO_PKG_VERSION")).to_owned();
@@ -155,18 +158,18 @@ impl Handle {
         self.current.lock().unwrap_or_else(PoisonError::into_inner).is_none()
     }
 
-    /// Where it asks first, for people.
+    /// The cluster name and the seed nodes, for `repr`.
     #[getter]
     fn description(&self) -> String {
         format!("{} at {}", self.options.cluster_name, self.options.nodes.join(", "))
     }
 
-    /// Connects, if that has not happened yet: each node that was named is tried once.
+    /// Connects if necessary, trying each seed node once.
     fn connect(&self, py: Python<'_>) -> PyResult<Call> {
         self.call(py, |client| async move { client.greet().await.map(|()| Reply::Nothing) })
     }
 
-    /// Sets a key's value. Gives the version.
+    /// Sets a key's value. Returns the version.
     fn put(
         &self,
         key: &Bound<'_, PyAny>,
@@ -177,16 +180,18 @@ impl Handle {
         timeout: Option<f64>,
     ) -> PyResult<Call> {
         let expiry = expiry::expiry(key.py(), &expiry)?;
-        let (py, value, wanted) = (key.py(), data(value)?, condition(if_version, if_value)?);
-        let (key, options) = (data(key)?, WriteOptions { condition: wanted, timeout: duration(timeout)? });
+        let (py, value, precondition) = (key.py(), data(value)?, condition(if_version, if_value)?);
+        let (key, options) =
+            (data(key)?, WriteOptions { condition: precondition, timeout: duration(timeout)? });
         self.call(py, move |client| async move {
             client.put_expiring_with(key, value, expiry, options).await.map(Reply::Written)
         })
     }
 
-    /// Reads a key. Gives the value, or `None`.
+    /// Reads a key. Returns the value, or `None`.
     fn get(&self, key: &Bound<'_, PyAny>, consistency: &str, timeout: Option<f64>) -> PyResult<Call> {
-        let options = ReadOptions { timeout: duration(timeout)?, consistency: freshness(consistency)? };
+        let options =
+            ReadOptions { timeout: duration(timeout)?, consistency: parse_consistency(consistency)? };
         let (py, key) = (key.py(), data(key)?);
         self.call(
             py,
@@ -194,9 +199,10 @@ impl Handle {
         )
     }
 
-    /// Reads a key. Gives the value or `None`, and as of which entry that is if no quorum confirmed it, or `None`.
+    /// Reads a key. Returns `(value or None, stale_at)`.
     fn read(&self, key: &Bound<'_, PyAny>, consistency: &str, timeout: Option<f64>) -> PyResult<Call> {
-        let options = ReadOptions { timeout: duration(timeout)?, consistency: freshness(consistency)? };
+        let options =
+            ReadOptions { timeout: duration(timeout)?, consistency: parse_consistency(consistency)? };
         let (py, key) = (key.py(), data(key)?);
         self.call(
             py,
@@ -204,7 +210,7 @@ impl Handle {
         )
     }
 
-    /// Removes a key. Gives whether it was there.
+    /// Deletes a key. Returns whether it existed.
     fn delete(
         &self,
         key: &Bound<'_, PyAny>,
@@ -212,12 +218,13 @@ impl Handle {
         if_value: Option<&Bound<'_, PyAny>>,
         timeout: Option<f64>,
     ) -> PyResult<Call> {
-        let (py, wanted) = (key.py(), condition(if_version, if_value)?);
-        let (key, options) = (data(key)?, WriteOptions { condition: wanted, timeout: duration(timeout)? });
+        let (py, precondition) = (key.py(), condition(if_version, if_value)?);
+        let (key, options) =
+            (data(key)?, WriteOptions { condition: precondition, timeout: duration(timeout)? });
         self.call(py, move |client| async move { client.delete_with(key, options).await.map(Reply::Deleted) })
     }
 
-    /// Reads many keys. Gives a list of values, `None` and exceptions.
+    /// Reads many keys. Returns a list of values, `None` and exceptions.
     fn get_many(
         &self,
         py: Python<'_>,
@@ -226,14 +233,15 @@ impl Handle {
         timeout: Option<f64>,
     ) -> PyResult<Call> {
         let keys = keys.iter().map(data).collect::<PyResult<Vec<_>>>()?;
-        let options = ReadOptions { timeout: duration(timeout)?, consistency: freshness(consistency)? };
+        let options =
+            ReadOptions { timeout: duration(timeout)?, consistency: parse_consistency(consistency)? };
         self.call(
             py,
             move |client| async move { Ok(Reply::Reads(client.read_records_with(keys, options).await)) },
         )
     }
 
-    /// Sets many keys. Gives a list of versions and exceptions.
+    /// Sets many keys. Returns a list of versions and exceptions.
     fn put_many(
         &self,
         py: Python<'_>,
@@ -250,7 +258,7 @@ impl Handle {
         })
     }
 
-    /// Runs many operations. Gives a list of `(version, existed, value)` and exceptions.
+    /// Runs many operations. Returns a list of `(version, existed, value)` and exceptions.
     fn batch(
         &self,
         py: Python<'_>,
@@ -266,7 +274,7 @@ impl Handle {
 
     /// Resolves an unknown outcome, and returns whether the write was applied. The message identifies the write only
     /// if the caller rebuilt the exception without its id.
-    fn settle(
+    fn resolve(
         &self,
         py: Python<'_>,
         write_id: Option<(u64, u64)>,
@@ -276,17 +284,17 @@ impl Handle {
         let timeout = duration(timeout)?;
         self.call(py, move |client| async move {
             let client = with_timeout(client, timeout);
-            let settled = match write_id {
+            let resolved = match write_id {
                 Some((session, sequence)) => {
-                    client.settle_write(kritaclient::WriteId { session, sequence }).await
+                    client.resolve_write(kritaclient::WriteId { session, sequence }).await
                 }
-                None => client.settle(&Error::new(ErrorCode::UnknownOutcome, message)).await,
+                None => client.resolve(&Error::new(ErrorCode::UnknownOutcome, message)).await,
             };
-            settled.map(Reply::Settled)
+            resolved.map(Reply::Resolved)
         })
     }
 
-    /// Reads keys at one moment. Gives a list of values and `None`.
+    /// Reads keys atomically. Returns a list of values and `None`.
     fn get_together(
         &self,
         py: Python<'_>,
@@ -409,9 +417,9 @@ impl Handle {
         self.call(py, move |client| async move { client.merge_shard(shard, neighbour).await.map(Reply::Job) })
     }
 
-    /// Goes over keys in order.
+    /// Creates a scan. Does no I/O.
     #[pyo3(signature = (*, prefix, start, end, keys_only, reverse, limit, page_items, consistency, timeout))]
-    #[expect(clippy::too_many_arguments, reason = "they have names where they are called")]
+    #[expect(clippy::too_many_arguments, reason = "mirrors the Python signature")]
     fn scan(
         &self,
         py: Python<'_>,
@@ -429,7 +437,7 @@ impl Handle {
             keys_only,
             limit,
             page_items,
-            consistency: freshness(consistency)?,
+            consistency: parse_consistency(consistency)?,
             timeout: duration(timeout)?,
             ..scan_options(prefix, start, end)?
         };
@@ -531,7 +539,7 @@ impl Handle {
 
     /// Creates a watch. Does no I/O. The caller has checked that the arguments do not conflict.
     #[pyo3(signature = (*, prefix, start, end, key, initial, after, after_version, since, timeout))]
-    #[expect(clippy::too_many_arguments, reason = "they have names where they are called")]
+    #[expect(clippy::too_many_arguments, reason = "mirrors the Python signature")]
     fn watch(
         &self,
         py: Python<'_>,
@@ -575,7 +583,7 @@ impl Handle {
         })
     }
 
-    /// All shards as of one moment, which its `begin` brings about.
+    /// Creates a snapshot object. Its `begin` method takes the snapshot.
     fn snapshot(
         &self,
         py: Python<'_>,
@@ -586,8 +594,8 @@ impl Handle {
         self.on_connection(py, |connection| Snapshot::new(connection, range))
     }
 
-    /// Makes a token. Gives its secret.
-    #[expect(clippy::too_many_arguments, reason = "they have names where they are called")]
+    /// Creates a token. Returns its secret.
+    #[expect(clippy::too_many_arguments, reason = "mirrors the Python signature")]
     fn create_token(
         &self,
         py: Python<'_>,
@@ -601,7 +609,7 @@ impl Handle {
     ) -> PyResult<Call> {
         let prefixes =
             |given: Vec<Bound<'_, PyAny>>| given.iter().map(data).collect::<PyResult<Vec<Bytes>>>();
-        let rights = TokenRights {
+        let permissions = TokenPermissions {
             roles,
             read: prefixes(read)?,
             write: prefixes(write)?,
@@ -609,46 +617,45 @@ impl Handle {
             monitor,
             lifetime: duration(lifetime)?,
         };
-        self.call(
-            py,
-            move |client| async move { client.create_token(&name, rights).await.map(Reply::Secret) },
-        )
+        self.call(py, move |client| async move {
+            client.create_token(&name, permissions).await.map(Reply::Secret)
+        })
     }
 
-    /// Gives a token a new secret, and returns it.
+    /// Replaces a token's secret. Returns the new one.
     fn rotate_token(&self, py: Python<'_>, name: String, keep: f64) -> PyResult<Call> {
-        // Nothing at all is a length of time here.
+        // Zero is valid here, unlike for a timeout.
         let keep = if keep == 0.0 { Duration::ZERO } else { duration(Some(keep))?.unwrap_or_default() };
         self.call(py, move |client| async move { client.rotate_token(&name, keep).await.map(Reply::Secret) })
     }
 
-    /// Removes a token.
+    /// Revokes a token.
     fn revoke_token(&self, py: Python<'_>, name: String) -> PyResult<Call> {
         self.call(py, move |client| async move { client.revoke_token(&name).await.map(|()| Reply::Nothing) })
     }
 
-    /// How all members are. Gives a list of dictionaries.
+    /// Returns the health of all members as a list of dictionaries.
     fn health(&self, py: Python<'_>) -> PyResult<Call> {
         self.call(py, |client| async move { client.health().await.map(Reply::Health) })
     }
 }
 
-/// The keys of a prefix from `start` to `end`.
+/// Returns the intersection of a prefix with the range from `start` to `end`.
 pub(crate) fn scan_options(
     prefix: Option<&Bound<'_, PyAny>>,
     start: Option<&Bound<'_, PyAny>>,
     end: Option<&Bound<'_, PyAny>>,
 ) -> PyResult<ScanOptions> {
-    let whole = match prefix {
+    let of_prefix = match prefix {
         Some(prefix) => ScanOptions::prefix(data(prefix)?),
         None => ScanOptions::default(),
     };
     let bound = |object: Option<&Bound<'_, PyAny>>| object.map_or(Ok(Bytes::new()), data);
     let (start, end) = (bound(start)?, bound(end)?);
-    // An empty end is behind everything.
-    let is_wider = end.is_empty() || (!whole.end.is_empty() && whole.end < end);
-    let end = if is_wider { whole.end.clone() } else { end };
-    Ok(ScanOptions { start: whole.start.clone().max(start), end, ..ScanOptions::default() })
+    // An empty end means no upper bound.
+    let is_wider = end.is_empty() || (!of_prefix.end.is_empty() && of_prefix.end < end);
+    let end = if is_wider { of_prefix.end.clone() } else { end };
+    Ok(ScanOptions { start: of_prefix.start.clone().max(start), end, ..ScanOptions::default() })
 }
 
 fn with_timeout(client: Client, timeout: Option<std::time::Duration>) -> Client {

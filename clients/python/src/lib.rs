@@ -1,23 +1,23 @@
-//! The native half of the Python package `kritaclient`: the Rust client behind Python objects.
+//! The native module of the Python package `kritaclient`: the Rust client behind Python objects.
 //!
-//! | module | does |
+//! | module | provides |
 //! |---|---|
-//! | [`process`] | one network runtime per process; notices a fork |
-//! | [`handle`] | a connection to a cluster, and the calls that can be made on it |
+//! | [`process`] | one network runtime per process; fork detection |
+//! | [`handle`] | the client object, which creates calls |
 //! | [`call`] | one call: waited for with the GIL released, or run for an asyncio loop |
 //! | [`scan`] | a scan, a few items at a time |
 //! | [`query`] | filters and fields as arguments; pages and indexes as results |
-//! | [`snapshot`] | all shards as of one moment |
+//! | [`snapshot`] | a consistent snapshot of all shards |
 //! | [`transaction`] | one attempt of a transaction |
 //! | [`lock`] | a distributed lock that was granted |
 //! | [`expiry`] | TTLs and deadlines as arguments |
 //! | [`watch`] | a watch, one page at a time |
-//! | [`convert`] | Python's arguments in, Python's values out |
+//! | [`convert`] | the conversion of arguments, results and errors |
 //! | [`command`] | the command `kritaclient` |
 //!
-//! What people see is written in Python, in `python/kritaclient`: this module is private to it.
+//! The public API is written in Python, in `python/kritaclient`. This module is private to it.
 #![forbid(unsafe_code)]
-#![allow(clippy::disallowed_methods, reason = "a client runs anywhere, with the machine's own threads")]
+#![allow(clippy::disallowed_methods, reason = "clients use real threads")]
 
 mod call;
 mod command;

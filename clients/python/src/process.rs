@@ -1,9 +1,8 @@
-//! One network runtime per process, shared by all clients in it, never ended: the process ends it.
+//! The network runtime that all clients of a process share. It runs until the process exits.
 //!
-//! A forked child has none of its parent's threads, and must not touch its parent's connections: whatever was sent
-//! on them would be mixed with what the parent sends, and a request id used by both would make one's write count
-//! for the other's. So everything here remembers which process made it; in another one it is left alone, neither
-//! used nor dropped, and made anew where it is needed.
+//! A forked child has none of its parent's threads, and must not use its parent's connections. Their traffic would
+//! interleave, and if both used the same request id, one write would be taken for a retry of the other. So every object
+//! here records the process that created it. Another process neither uses nor drops it, and creates its own.
 
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
@@ -14,36 +13,37 @@ use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use tokio::runtime::Runtime;
 
-use crate::call::{Waiting, wake};
+use crate::call::{ResultQueue, wake};
 
-/// Threads that move bytes and encrypt; each call is otherwise run by the thread that waits for it.
+/// The number of threads for socket I/O and TLS. The rest of a blocking call runs on the thread that waits for it.
 const NETWORK_THREADS: usize = 2;
 
-/// What all clients of one process share.
+/// The state that all clients of one process share.
 pub(crate) struct Process {
     id: u32,
     pub(crate) runtime: Runtime,
-    /// To the thread that wakes asyncio loops. It alone waits for the GIL: a busy interpreter delays no network.
+    /// The channel to the thread that wakes asyncio loops. Only that thread waits for the GIL, so a busy interpreter
+    /// does not delay network I/O.
     wakes: mpsc::Sender<Wake>,
-    /// That thread, until it has been ended.
+    /// That thread, until it is stopped.
     waker: Mutex<Option<JoinHandle<()>>>,
     /// The tasks that wait for the releases of clients that have ended. Only locked with the GIL held.
     releases: Mutex<Vec<tokio::task::JoinHandle<()>>>,
 }
 
-/// What the thread is told that wakes asyncio loops.
+/// A message to the thread that wakes asyncio loops.
 enum Wake {
-    /// Wake the loop of these calls.
-    Loop(Arc<Waiting>),
-    /// End: the interpreter will.
+    /// Wake the loop that owns this queue.
+    Loop(Arc<ResultQueue>),
+    /// Stop, because the interpreter is exiting.
     End,
 }
 
-/// Only ever locked by a thread that holds the GIL, as a thread that forks does: so a child never finds it locked.
+/// Only locked with the GIL held. A thread that forks holds the GIL, so a child never finds this locked.
 static CURRENT: Mutex<Option<&'static Process>> = Mutex::new(None);
 
 impl Process {
-    /// This process's; made if it has none yet.
+    /// Returns the current process's state, and creates it on first use.
     pub(crate) fn current(_py: Python<'_>) -> PyResult<&'static Self> {
         let mut current = CURRENT.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(process) = current.filter(|process| process.is_this_one()) {
@@ -57,10 +57,10 @@ impl Process {
             .enable_all()
             .build()
             .map_err(cannot)?;
-        let (wakes, wanted) = mpsc::channel();
+        let (wakes, receiver) = mpsc::channel();
         let name = thread::Builder::new().name("kritaclient-wake".to_owned());
-        let waker = name.spawn(move || wake_loops(&wanted)).map_err(cannot)?;
-        // Never dropped: Python offers no moment for it at which all of its objects are gone.
+        let waker = name.spawn(move || wake_loops(&receiver)).map_err(cannot)?;
+        // Leaked, because Python has no hook that runs after all of its objects are destroyed.
         let waker = Mutex::new(Some(waker));
         let process: &'static Self = Box::leak(Box::new(Self {
             id: std::process::id(),
@@ -73,7 +73,7 @@ impl Process {
         Ok(process)
     }
 
-    /// Whether it belongs to the process that asks, and not to one that it was forked from.
+    /// Whether this state belongs to the current process, and was not inherited through a fork.
     pub(crate) fn is_this_one(&self) -> bool {
         self.id == std::process::id()
     }
@@ -85,9 +85,9 @@ impl Process {
         releases.push(self.runtime.spawn(async move { client.wait_for_releases().await }));
     }
 
-    /// Has the loop of these calls be woken.
-    pub(crate) fn wake(&self, waiting: Arc<Waiting>) {
-        // The thread is gone only when the interpreter is about to be.
+    /// Requests a wake-up of the loop that owns `waiting`.
+    pub(crate) fn wake(&self, waiting: Arc<ResultQueue>) {
+        // The send fails only if the interpreter is exiting.
         let _gone = self.wakes.send(Wake::Loop(waiting));
     }
 }
@@ -101,14 +101,14 @@ pub(crate) fn wait_for_releases(py: Python<'_>) {
     py.detach(|| tasks.into_iter().for_each(|task| drop(process.runtime.block_on(task))));
 }
 
-/// Has [`end_wakes`] be called when Python exits. The last that was registered is called first: so this is done when
-/// the module is imported, and whoever registers later may still use a loop.
+/// Registers [`end_wakes`] as an exit handler. Handlers run in reverse order, so registering it at import lets handlers
+/// that are registered later still use a loop.
 pub(crate) fn end_wakes_at_exit(py: Python<'_>) -> PyResult<()> {
     py.import("atexit")?.call_method1("register", (wrap_pyfunction!(end_wakes, py)?,)).map(drop)
 }
 
-/// Ends the thread that wakes asyncio loops. Python calls it when it exits: no loop runs any more, and a thread that
-/// was in the midst of a call into the interpreter while that is taken down would end the process with an error.
+/// Stops the thread that wakes asyncio loops, at exit. If the thread were calling into the interpreter during
+/// finalization, the process would exit with an error.
 #[pyfunction]
 fn end_wakes(py: Python<'_>) {
     let current = *CURRENT.lock().unwrap_or_else(PoisonError::into_inner);
@@ -116,15 +116,15 @@ fn end_wakes(py: Python<'_>) {
     let waker = process.waker.lock().unwrap_or_else(PoisonError::into_inner).take();
     let Some(waker) = waker else { return };
     let _gone = process.wakes.send(Wake::End);
-    // It may wait for the GIL.
+    // Release the GIL, because the thread may be waiting for it.
     py.detach(|| {
-        // If it has panicked it is gone as well.
+        // A thread that has panicked has also stopped.
         let _ended = waker.join();
     });
 }
 
-fn wake_loops(wanted: &mpsc::Receiver<Wake>) {
-    while let Ok(Wake::Loop(waiting)) = wanted.recv() {
+fn wake_loops(receiver: &mpsc::Receiver<Wake>) {
+    while let Ok(Wake::Loop(waiting)) = receiver.recv() {
         match Python::try_attach(|py| wake(py, waiting)) {
             Some(Ok(())) => {}
             // Out of memory, or the interpreter is ending.
@@ -133,7 +133,8 @@ fn wake_loops(wanted: &mpsc::Receiver<Wake>) {
     }
 }
 
-/// A value that only its own process drops: in a forked child its locks may be held by threads that are not there.
+/// A value that only the process that created it drops. In a forked child, its mutexes may be held by threads that do
+/// not exist.
 pub(crate) struct Owned<T> {
     process: &'static Process,
     value: Option<T>,
@@ -144,12 +145,12 @@ impl<T> Owned<T> {
         Self { process, value: Some(value) }
     }
 
-    /// The process that made it.
+    /// The process that created the value.
     pub(crate) fn process(&self) -> &'static Process {
         self.process
     }
 
-    /// The value, if this process made it.
+    /// Returns the value if the current process created it.
     pub(crate) fn into_inner(mut self) -> Option<T> {
         if self.process.is_this_one() { self.value.take() } else { None }
     }
@@ -159,7 +160,7 @@ impl<T> Deref for Owned<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        self.value.as_ref().expect("it is taken out only by value")
+        self.value.as_ref().expect("only `into_inner` and `drop` take the value")
     }
 }
 

@@ -1,4 +1,4 @@
-//! Queries and indexes: Python's filters and fields in, pages and index descriptions out.
+//! Converts the filters and fields of queries from Python, and pages and index descriptions to Python.
 
 use kritaclient::json::FILTER_DEPTH_MAX;
 use kritaclient::{
@@ -9,12 +9,12 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyString};
 
-use crate::convert::{Reply, duration, failure, freshness, invalid};
+use crate::convert::{Reply, duration, failure, invalid, parse_consistency};
 use crate::handle::scan_options;
 
 type Any<'py> = Bound<'py, PyAny>;
 
-/// What a query asks for, without its position. Creating it validates the filter and the fields.
+/// The parameters of a query, without its position. Creating it validates the filter and the fields.
 #[pyclass(frozen, module = "kritaclient._native")]
 pub(crate) struct Query(kritaclient::Query);
 
@@ -30,7 +30,7 @@ impl Query {
         consistency: &str,
         timeout: Option<f64>,
     ) -> PyResult<Self> {
-        let (consistency, timeout) = (freshness(consistency)?, duration(timeout)?);
+        let (consistency, timeout) = (parse_consistency(consistency)?, duration(timeout)?);
         let mut query = kritaclient::Query::from(ScanOptions {
             consistency,
             timeout,

@@ -1,4 +1,4 @@
-//! A scan, some items at a time: the first is waited for, and those that have come with it are taken along.
+//! A scan that returns items in batches. Each step waits for one item, then adds those that are already buffered.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -17,17 +17,17 @@ use crate::convert::Reply;
 use crate::handle::Connection;
 use crate::process::{Owned, Process};
 
-/// Most items that one step takes.
+/// The maximum number of items per step.
 const ITEMS_MAX: usize = 256;
 
 struct State {
     connection: Arc<Connection>,
-    /// What it reads, if not the shards as they are.
-    held: Option<Result<Snapshot, Error>>,
-    /// Until the first step.
+    /// The snapshot to read, or `None` for the current data.
+    pinned: Option<Result<Snapshot, Error>>,
+    /// `None` once the first step has started the scan.
     options: Option<(ScanOptions, Direction)>,
     scan: Option<Running>,
-    /// Has ended it, perhaps behind items that were good.
+    /// The error that ended the scan. It is raised after the items that preceded it.
     failure: Option<Error>,
     versions: Versions,
 }
@@ -54,7 +54,7 @@ pub(crate) struct Scan {
     versions: Versions,
 }
 
-/// What was known of the shards' versions after the last step.
+/// The shards' versions after the last step.
 type Versions = Arc<Mutex<BTreeMap<u32, ShardVersion>>>;
 
 impl Scan {
@@ -62,26 +62,26 @@ impl Scan {
         Self::of(connection.process(), (**connection).clone(), None, options)
     }
 
-    /// Over what a snapshot holds; its error, if it has ended, comes with the first step.
+    /// Creates a scan of a snapshot. If the snapshot has ended, the first step raises the error.
     pub(crate) fn of_snapshot(
         process: &'static Process,
         connection: Arc<Connection>,
-        held: Result<Snapshot, Error>,
+        pinned: Result<Snapshot, Error>,
         options: (ScanOptions, Direction),
     ) -> Self {
-        Self::of(process, connection, Some(held), options)
+        Self::of(process, connection, Some(pinned), options)
     }
 
     fn of(
         process: &'static Process,
         connection: Arc<Connection>,
-        held: Option<Result<Snapshot, Error>>,
+        pinned: Option<Result<Snapshot, Error>>,
         options: (ScanOptions, Direction),
     ) -> Self {
         let versions = Versions::default();
         let state = State {
             connection,
-            held,
+            pinned,
             options: Some(options),
             scan: None,
             failure: None,
@@ -93,17 +93,17 @@ impl Scan {
 
 #[pymethods]
 impl Scan {
-    /// What each shard's items are as of: `(shard, applied index, first key, is newer, is stale)`.
+    /// Returns `(shard, applied index, first key, is newer, is stale)` for each shard.
     fn versions<'py>(&self, py: Python<'py>) -> Vec<(u32, u64, Bound<'py, PyBytes>, bool, bool)> {
         let versions = self.versions.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let told = versions.into_iter().map(|(shard, version)| {
+        let fields = versions.into_iter().map(|(shard, version)| {
             let start = PyBytes::new(py, &version.start);
             (shard, version.applied_index, start, version.is_newer, version.is_stale)
         });
-        told.collect()
+        fields.collect()
     }
 
-    /// The next items in order of keys, at least one; none at the end.
+    /// Returns the next items in key order. The list is empty only at the end.
     fn step(&self) -> PyResult<Call> {
         let process = self.state.process();
         if !process.is_this_one() {
@@ -122,7 +122,7 @@ impl State {
             None => self.items().await,
         };
         if let Err(error) = &items {
-            // Whoever asks again must not take it for whole.
+            // Later steps repeat the error, so that the caller cannot mistake the scan for complete.
             self.failure = Some(error.clone());
         }
         if let Some(Running::Forward(scan)) = &self.scan {
@@ -134,9 +134,11 @@ impl State {
     async fn items(&mut self) -> Result<Vec<(Bytes, Record)>, Error> {
         if let Some((options, direction)) = self.options.clone() {
             let client = self.connection.client()?;
-            let scan = match (self.held.take().transpose()?, direction) {
-                (Some(held), Direction::Forward) => Running::Forward(Box::new(held.scan(options))),
-                (Some(held), Direction::Reverse) => Running::Reverse(Box::new(held.scan_reverse(options))),
+            let scan = match (self.pinned.take().transpose()?, direction) {
+                (Some(pinned), Direction::Forward) => Running::Forward(Box::new(pinned.scan(options))),
+                (Some(pinned), Direction::Reverse) => {
+                    Running::Reverse(Box::new(pinned.scan_reverse(options)))
+                }
                 (None, Direction::Forward) => Running::Forward(Box::new(client.scan(options))),
                 (None, Direction::Reverse) => Running::Reverse(Box::new(client.scan_reverse(options))),
             };
@@ -162,7 +164,7 @@ impl State {
     }
 }
 
-/// What a future gives without waiting. Its waker is lost, so it is for futures that are asked again from the start.
+/// Polls a future once, and returns its result if it is ready. The future is then dropped, so it must be cancel safe.
 fn ready_now<T>(future: impl Future<Output = T>) -> Option<T> {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => Some(value),

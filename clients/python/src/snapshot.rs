@@ -1,4 +1,4 @@
-//! All shards as of one moment.
+//! A consistent snapshot of all shards.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,8 +16,8 @@ use crate::scan::Scan;
 struct State {
     connection: Arc<Connection>,
     range: ScanOptions,
-    /// From its beginning to its end.
-    held: Mutex<Option<kritaclient::Snapshot>>,
+    /// `Some` between `begin` and `end`.
+    pinned: Mutex<Option<kritaclient::Snapshot>>,
 }
 
 /// A snapshot that has arrived, but has not been delivered to Python. Dropping it releases it.
@@ -29,11 +29,11 @@ pub(crate) struct Taken {
 impl Taken {
     /// Makes the snapshot readable. This runs with the GIL held, so it cannot overtake an `end`.
     pub(crate) fn deliver(self) {
-        *self.state.held.lock().unwrap_or_else(PoisonError::into_inner) = Some(self.snapshot);
+        *self.state.pinned.lock().unwrap_or_else(PoisonError::into_inner) = Some(self.snapshot);
     }
 }
 
-/// A snapshot that was asked for. It is made by `begin`, and ended by `end` or when it is dropped.
+/// A snapshot object. `begin` takes the snapshot, and `end` or a drop releases it.
 #[pyclass(frozen, weakref, module = "kritaclient._native")]
 pub(crate) struct Snapshot {
     state: Owned<Arc<State>>,
@@ -41,22 +41,22 @@ pub(crate) struct Snapshot {
 
 impl Snapshot {
     pub(crate) fn new(connection: &Owned<Arc<Connection>>, range: ScanOptions) -> Self {
-        let state = State { connection: (**connection).clone(), range, held: Mutex::new(None) };
+        let state = State { connection: (**connection).clone(), range, pinned: Mutex::new(None) };
         Self { state: Owned::new(connection.process(), Arc::new(state)) }
     }
 
-    fn held(&self, timeout: Option<f64>) -> PyResult<Result<kritaclient::Snapshot, Error>> {
-        let held = self.state.held.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    fn pinned(&self, timeout: Option<f64>) -> PyResult<Result<kritaclient::Snapshot, Error>> {
+        let pinned = self.state.pinned.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let ended = || {
             Error::new(
                 ErrorCode::SnapshotEnded,
                 "the snapshot is closed, or was never opened with `async with`",
             )
         };
-        let held = held.ok_or_else(ended);
+        let pinned = pinned.ok_or_else(ended);
         Ok(match duration(timeout)? {
-            Some(timeout) => held.map(|held| held.with_timeout(timeout)),
-            None => held,
+            Some(timeout) => pinned.map(|pinned| pinned.with_timeout(timeout)),
+            None => pinned,
         })
     }
 
@@ -68,14 +68,14 @@ impl Snapshot {
     where
         F: Future<Output = Result<Reply, Error>> + Send,
     {
-        let held = self.held(timeout)?;
-        Ok(Call::new(self.state.process(), async move { run(held?).await }))
+        let pinned = self.pinned(timeout)?;
+        Ok(Call::new(self.state.process(), async move { run(pinned?).await }))
     }
 }
 
 #[pymethods]
 impl Snapshot {
-    /// Has all shards held.
+    /// Takes the snapshot.
     fn begin(&self) -> Call {
         let state = Arc::clone(&self.state);
         Call::new(self.state.process(), async move {
@@ -86,29 +86,29 @@ impl Snapshot {
 
     /// Releases the snapshot. A forked child leaves it to its parent.
     fn end(&self) {
-        let held = self.state.held.lock().unwrap_or_else(PoisonError::into_inner).take();
-        drop(Owned::new(self.state.process(), held));
+        let pinned = self.state.pinned.lock().unwrap_or_else(PoisonError::into_inner).take();
+        drop(Owned::new(self.state.process(), pinned));
     }
 
-    /// Reads a key. Gives the value, or `None`.
+    /// Reads a key. Returns the value, or `None`.
     fn get(&self, key: &Bound<'_, PyAny>, timeout: Option<f64>) -> PyResult<Call> {
         let key = data(key)?;
-        self.call(timeout, |held| async move { Ok(Reply::Read(confirmed(held.get_record(key).await?))) })
+        self.call(timeout, |pinned| async move { Ok(Reply::Read(confirmed(pinned.get_record(key).await?))) })
     }
 
-    /// Reads many keys. Gives a list of values, `None` and exceptions.
+    /// Reads many keys. Returns a list of values, `None` and exceptions.
     fn get_many(&self, keys: Vec<Bound<'_, PyAny>>, timeout: Option<f64>) -> PyResult<Call> {
         let keys = keys.iter().map(data).collect::<PyResult<Vec<_>>>()?;
-        self.call(timeout, |held| async move {
-            let found = held.get_records(keys).await.into_iter();
+        self.call(timeout, |pinned| async move {
+            let found = pinned.get_records(keys).await.into_iter();
             let found = found.map(|record| record.map(confirmed));
             Ok(Reply::Reads(found.collect()))
         })
     }
 
-    /// Goes over keys in order.
+    /// Creates a scan of the snapshot. Does no I/O.
     #[pyo3(signature = (*, prefix, start, end, keys_only, reverse, limit, page_items, timeout))]
-    #[expect(clippy::too_many_arguments, reason = "they have names where they are called")]
+    #[expect(clippy::too_many_arguments, reason = "mirrors the Python signature")]
     fn scan(
         &self,
         prefix: Option<&Bound<'_, PyAny>>,
@@ -126,7 +126,7 @@ impl Snapshot {
         Ok(Scan::of_snapshot(
             self.state.process(),
             connection,
-            self.held(timeout)?,
+            self.pinned(timeout)?,
             (options, direction(reverse)),
         ))
     }
@@ -134,12 +134,12 @@ impl Snapshot {
     /// Reads one page of a query. Returns `(items, cursor, explanation)`.
     fn query_page(&self, query: &Query, cursor: Option<String>, limit: Option<u64>) -> PyResult<Call> {
         let query = query.at(cursor, limit);
-        self.call(None, |held| next_page(held.query(query)))
+        self.call(None, |pinned| next_page(pinned.query(query)))
     }
 
     /// Counts the matches of a query.
     fn count(&self, query: &Query) -> PyResult<Call> {
         let query = query.at(None, None);
-        self.call(None, |held| async move { held.count(query).await.map(Reply::Count) })
+        self.call(None, |pinned| async move { pinned.count(query).await.map(Reply::Count) })
     }
 }

@@ -135,7 +135,7 @@ impl Attempt {
     }
 
     /// Commits, or only validates the reads if the function failed. Returns the next attempt, or `None` if the
-    /// function's result stands.
+    /// function's result is final.
     fn finish(&self, failed: bool) -> PyResult<Call> {
         let (process, attempt) = self.running()?;
         self.abort();

@@ -1,6 +1,6 @@
-"""The cluster that the tests talk to: named by KRITA_HOST, KRITA_PORT, KRITA_CLUSTER_NAME, KRITA_TOKEN and
-KRITA_TLS_CERT_PATH, as users name theirs. `cargo test -p krita-tests --test processes python::` starts one of three
-nodes with TLS, and runs these tests on the wheel.
+"""Shared fixtures. The tests find their cluster through KRITA_HOST, KRITA_PORT, KRITA_CLUSTER_NAME, KRITA_TOKEN and
+KRITA_TLS_CERT_PATH. `cargo test -p krita-tests --test processes python::` starts a three-node cluster
+with TLS, and runs these tests on the wheel.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from kritaclient import KritaClient
 
 @pytest.fixture(scope="session", autouse=True)
 def cluster() -> None:
-    """Refuses to run without a cluster: nothing would be tested."""
+    """Stops the run if no cluster is configured."""
     if "KRITA_PORT" not in os.environ:
-        pytest.exit("KRITA_PORT and the like name no cluster: see tests/conftest.py", returncode=4)
+        pytest.exit("KRITA_PORT is not set, so there is no cluster to test: see tests/conftest.py", returncode=4)
 
 
 @pytest.fixture(scope="session")
@@ -30,7 +30,7 @@ def shared() -> Iterator[KritaClient]:
 
 @pytest.fixture
 def client(shared: KritaClient) -> KritaClient:
-    """The same, for tests that do nothing to it."""
+    """The shared client, for tests that do not close it."""
     return shared
 
 
@@ -39,12 +39,12 @@ _numbers = itertools.count()
 
 @pytest.fixture
 def prefix(request: pytest.FixtureRequest) -> str:
-    """What this test's keys begin with."""
+    """A key prefix that is unique to this test."""
     return f"py/{request.node.name}/{os.getpid()}-{next(_numbers)}/"
 
 
 @pytest.fixture
 def silent_port() -> Iterator[int]:
-    """A port where connections are taken and nothing is ever said."""
+    """A port that accepts connections and never responds."""
     with socket.create_server(("127.0.0.1", 0), backlog=64) as server:
         yield server.getsockname()[1]

@@ -1,4 +1,4 @@
-"""Counts a key up by compare-and-swap, from many clients at once, until stdin closes; then says how often.
+"""Increments a key by compare-and-swap from many concurrent clients until stdin closes, then prints the counts.
 
     increments.py KEY CLIENTS
 
@@ -22,7 +22,7 @@ class Counter:
 
     def __init__(self, number: int, key: str, stop: threading.Event) -> None:
         self.name, self.key, self.stop = f"python-{number}", key, stop
-        #: Every other client is impatient: its deadline passes while leaders are elected.
+        #: Every second client has a short timeout, which expires during leader elections.
         self.timeout = 0.5 if number % 2 else None
         self.acknowledged = self.unknown = 0
         #: An increment may have been applied, and may still be.
@@ -30,11 +30,11 @@ class Counter:
         self.error: BaseException | None = None
 
     def run(self) -> None:
-        """Counts until it is told to stop and knows of all of its increments what became of them."""
+        """Increments until it is stopped and the outcome of every increment is known."""
         try:
             with self.connect() as client:
                 while self.is_pending or not self.stop.is_set():
-                    # Nothing was applied then; a write that was pending still is.
+                    # This attempt was not applied. An earlier pending write remains pending.
                     with contextlib.suppress(UnavailableError):
                         self.increment(client)
         except BaseException as error:
@@ -43,7 +43,7 @@ class Counter:
 
     @staticmethod
     def connect() -> KritaClient:
-        """The node that is named may have been killed just before."""
+        """Connects with retries, because the configured node may just have been killed."""
         deadline = time.monotonic() + 60
         while True:
             try:
@@ -54,7 +54,7 @@ class Counter:
                 time.sleep(0.2)
 
     def increment(self, client: KritaClient) -> None:
-        """One attempt."""
+        """Makes one attempt to increment the key."""
         found = client.get(self.key)
         words = found.text.split() if found is not None else ["0"]
         done = {name: int(count) for name, count in (word.split("=") for word in words[1:])}
@@ -70,17 +70,17 @@ class Counter:
             version = found.version if found is not None else 0
             client.put(self.key, value, if_version=version, timeout=self.timeout)
         except ConditionFailed as failed:
-            # The key has moved on: whatever was pending was applied before that, or never will be.
+            # The version has changed, so the pending write was either applied already or never will be.
             if self.is_pending and failed.current_version:
-                self.settle(client)
+                self.resolve(client)
         except OutcomeUnknown:
             self.unknown += 1
             self.is_pending = True
         else:
             self.acknowledged, self.is_pending = mine + 1, False
 
-    def settle(self, client: KritaClient) -> None:
-        """Learns what became of the pending increment; the version that it depended on is gone."""
+    def resolve(self, client: KritaClient) -> None:
+        """Determines the outcome of the pending increment, whose expected version is no longer current."""
         found = client.get(self.key)
         words = found.text.split()[1:] if found is not None else []
         mine = dict(word.split("=") for word in words).get(self.name, "0")

@@ -47,7 +47,7 @@ def test_all_calls(prefix: str) -> None:
     asyncio.run(main())
 
 
-def test_a_thousand_calls_at_once(prefix: str) -> None:
+def test_thousand_concurrent_calls(prefix: str) -> None:
     async def main() -> None:
         client = AsyncKritaClient()
         await asyncio.gather(*(client.put(f"{prefix}{number}", str(number)) for number in range(1000)))
@@ -58,7 +58,7 @@ def test_a_thousand_calls_at_once(prefix: str) -> None:
     asyncio.run(main())
 
 
-def test_the_loop_turns_while_a_call_waits(silent_port: int) -> None:
+def test_call_does_not_block_the_loop(silent_port: int) -> None:
     async def main() -> int:
         client = AsyncKritaClient(host="127.0.0.1", port=silent_port, timeout=3)
         call = asyncio.ensure_future(client.get("k"))
@@ -70,10 +70,10 @@ def test_the_loop_turns_while_a_call_waits(silent_port: int) -> None:
             await call
         return turns
 
-    assert asyncio.run(main()) > 10, "the loop stood still"
+    assert asyncio.run(main()) > 10, "the call blocked the loop"
 
 
-def test_a_cancelled_call_leaves_the_others_alone(silent_port: int, prefix: str) -> None:
+def test_cancelled_call_does_not_affect_others(silent_port: int, prefix: str) -> None:
     async def main() -> None:
         silent = AsyncKritaClient(host="127.0.0.1", port=silent_port)
         with pytest.raises(asyncio.TimeoutError):
@@ -92,7 +92,7 @@ def test_a_cancelled_call_leaves_the_others_alone(silent_port: int, prefix: str)
     asyncio.run(main())
 
 
-def test_a_client_goes_from_loop_to_loop(prefix: str) -> None:
+def test_client_works_across_successive_loops(prefix: str) -> None:
     client = AsyncKritaClient()
 
     async def main(turn: int) -> None:
@@ -108,7 +108,7 @@ def test_a_client_goes_from_loop_to_loop(prefix: str) -> None:
 
 
 def test_loops_of_several_threads_share_a_client(prefix: str) -> None:
-    """Another loop makes a call in the very moment in which this one begins its own."""
+    """A second loop makes a call while the first is in the middle of starting its own."""
     client = AsyncKritaClient()
 
     async def put(key: str) -> int:
@@ -128,7 +128,7 @@ def test_loops_of_several_threads_share_a_client(prefix: str) -> None:
         loop.close()
 
 
-def test_a_loop_that_ends_in_the_middle_harms_nobody(prefix: str, capfd: pytest.CaptureFixture[str]) -> None:
+def test_client_survives_a_loop_that_ends_with_calls_in_flight(prefix: str, capfd: pytest.CaptureFixture[str]) -> None:
     client = AsyncKritaClient()
 
     async def main() -> None:
@@ -147,13 +147,13 @@ def test_a_loop_that_ends_in_the_middle_harms_nobody(prefix: str, capfd: pytest.
 
 
 async def _read_impatiently(scan: AsyncIterator[T], client: KritaClient) -> list[T]:
-    """Reads to the end. Whenever the scan has to wait, that is given up just after the answer has come."""
+    """Reads a scan to the end, and cancels each wait just after its response has arrived."""
     found: list[T] = []
     while True:
         wait = asyncio.ensure_future(anext(scan))
         await asyncio.sleep(0)
         if not wait.done():
-            # The loop stands still, and the network does not.
+            # Block the loop, so that the response arrives in the background.
             assert len(list(client.scan(limit=300))) == 300
             wait.cancel()
         try:
@@ -168,7 +168,7 @@ async def _read_impatiently(scan: AsyncIterator[T], client: KritaClient) -> list
             return found
 
 
-def test_a_scan_loses_nothing_when_a_wait_is_given_up(client: KritaClient, prefix: str) -> None:
+def test_cancelled_wait_loses_no_scan_items(client: KritaClient, prefix: str) -> None:
     keys = [f"{prefix}{number:04}" for number in range(2000)]
     client.put_many(dict.fromkeys(keys, "v"))
 
@@ -197,17 +197,17 @@ def test_tasks_may_share_a_scan(client: KritaClient, prefix: str) -> None:
     asyncio.run(main())
 
 
-def test_a_scan_that_is_thrown_away_leaves_no_complaint(silent_port: int) -> None:
-    complaints: list[dict[str, Any]] = []
+def test_discarded_scan_logs_no_exception(silent_port: int) -> None:
+    reports: list[dict[str, Any]] = []
 
     async def main() -> None:
-        asyncio.get_running_loop().set_exception_handler(lambda _, context: complaints.append(context))
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: reports.append(context))
         client = AsyncKritaClient(host="127.0.0.1", port=silent_port, timeout=0.2)
         scans = [client.scan(), client.scan()]
         for scan in scans:
             with pytest.raises(asyncio.TimeoutError):
                 await asyncio.wait_for(anext(scan), 0.02)
-        # One goes before its step has failed, the other after that.
+        # Drop one scan before its fetch fails, and the other afterwards.
         del scan, scans[0]
         with pytest.raises(UnavailableError):
             await client.get("k")
@@ -217,19 +217,19 @@ def test_a_scan_that_is_thrown_away_leaves_no_complaint(silent_port: int) -> Non
 
     asyncio.run(main())
     gc.collect()
-    assert not complaints
+    assert not reports
 
 
-def test_a_scan_does_not_wait_for_another_loop(silent_port: int) -> None:
+def test_scan_waiting_on_another_loop_raises(silent_port: int) -> None:
     scan = AsyncKritaClient(host="127.0.0.1", port=silent_port).scan()
 
-    async def give_up() -> None:
+    async def abort() -> None:
         with pytest.raises(asyncio.TimeoutError):
             await asyncio.wait_for(anext(scan), 0.02)
 
-    async def go_on() -> None:
+    async def resume() -> None:
         with pytest.raises(RuntimeError, match="another event loop"):
             await anext(scan)
 
-    asyncio.run(give_up())
-    asyncio.run(go_on())
+    asyncio.run(abort())
+    asyncio.run(resume())

@@ -29,7 +29,7 @@ from kritaclient import (
 )
 
 
-def test_text_comes_back_as_it_was_put(client: KritaClient, prefix: str) -> None:
+def test_text_round_trips(client: KritaClient, prefix: str) -> None:
     for text in ["testvalue", "", "Zürich, 東京, 🦀", "a\x00b"]:
         client.put(prefix + "k", text)
         value = client.get(prefix + "k")
@@ -39,14 +39,14 @@ def test_text_comes_back_as_it_was_put(client: KritaClient, prefix: str) -> None
         assert value == text.encode() and bytes(value) == text.encode()
 
 
-def test_bytes_come_back_as_they_were_put(client: KritaClient, prefix: str) -> None:
+def test_bytes_round_trip(client: KritaClient, prefix: str) -> None:
     every = bytes(range(256))
     for kind in (bytes, bytearray, memoryview):
         client.put(prefix + "k", kind(every))
         value = client.get((prefix + "k").encode())
         assert value == every and type(value) is Value and isinstance(value, bytes)
         assert value != "text" and value != 7
-        assert str(value) == repr(every), "what is no text is shown as bytes, not guessed at"
+        assert str(value) == repr(every), "invalid UTF-8 is shown as bytes"
         with pytest.raises(UnicodeDecodeError):
             _ = value.text
     key = b"\xff\x00" + prefix.encode()
@@ -66,7 +66,7 @@ def test_values_behave_like_bytes() -> None:
     assert Data(b"x") != "y" and Data(b"\xff") != "\udcff"
 
 
-def test_what_is_no_key_or_value_is_refused_before_it_is_sent(client: KritaClient, prefix: str) -> None:
+def test_invalid_arguments_are_rejected_before_sending(client: KritaClient, prefix: str) -> None:
     for wrong in (1, None, 1.5, ["k"], object()):
         with pytest.raises(TypeError, match="must be str or bytes"):
             client.put(prefix + "k", wrong)  # type: ignore[arg-type]
@@ -111,8 +111,8 @@ def test_versions_and_conditions(client: KritaClient, prefix: str) -> None:
     assert client.get(key) is None
 
 
-def test_none_is_no_condition(client: KritaClient, prefix: str) -> None:
-    """Programs hand on what they were given, or not given."""
+def test_none_means_no_condition(client: KritaClient, prefix: str) -> None:
+    """Callers often forward optional arguments that are ``None``."""
     key = prefix + "k"
     client.put(key, "1")
     assert client.put(key, "2", if_value=None) and client.put(key, "3", if_version=None, if_value=None)
@@ -123,7 +123,7 @@ def test_none_is_no_condition(client: KritaClient, prefix: str) -> None:
         client.put(key, "7", if_version=0)
 
 
-def test_many_at_once(client: KritaClient, prefix: str) -> None:
+def test_put_many_and_get_many(client: KritaClient, prefix: str) -> None:
     pairs = {f"{prefix}{number:04}": f"value {number}" for number in range(2500)}
     versions = client.put_many(pairs)
     assert len(versions) == len(pairs) and all(version > 0 for version in versions)
@@ -136,7 +136,7 @@ def test_many_at_once(client: KritaClient, prefix: str) -> None:
     assert client.get_many([]) == [] and client.put_many({}) == []
 
 
-def test_a_part_that_fails_is_told_beside_those_that_did_not(client: KritaClient, prefix: str) -> None:
+def test_partial_failure_reports_every_result(client: KritaClient, prefix: str) -> None:
     with pytest.raises(ManyFailed) as caught:
         client.put_many([(prefix + "a", "1"), ("", "no key"), (prefix + "b", "2")])
     failed = caught.value
@@ -144,12 +144,12 @@ def test_a_part_that_fails_is_told_beside_those_that_did_not(client: KritaClient
     assert len(failed.errors) == 1 and not isinstance(failed, NotApplied)
     assert client.get_many([prefix + "a", prefix + "b"]) == [b"1", b"2"]
     with pytest.raises(RequestError):
-        client.put_many([("", "alone it is the error itself")])
+        client.put_many([("", "a single failure is raised directly")])
 
 
 def test_a_batch_has_a_result_for_each_operation(client: KritaClient) -> None:
-    # A failed condition fails what shares its shard, so these keys are the same in every run: of 64 shards, each has
-    # one of its own.
+    # A failed condition fails all operations on its shard. These fixed keys are each on a different one of the 64
+    # shards.
     prefix = "py/each/"
     client.put_many({prefix + "old": "1", prefix + "gone": "2"})
     results = client.batch(
@@ -191,7 +191,7 @@ def test_scans_are_ordered_and_lazy(client: KritaClient, prefix: str) -> None:
     assert list(client.scan(prefix + "nothing")) == []
 
 
-def test_a_scan_of_many_pages_is_of_what_was_there_when_it_began(client: KritaClient, prefix: str) -> None:
+def test_scan_does_not_see_later_inserts(client: KritaClient, prefix: str) -> None:
     # About 19 keys on each of the 64 shards, a page of one key at a time.
     keys = [f"{prefix}{number:04}" for number in range(1200)]
     client.put_many(dict.fromkeys(keys, ""))
@@ -204,7 +204,7 @@ def test_a_scan_of_many_pages_is_of_what_was_there_when_it_began(client: KritaCl
         assert len(seen) == 1200, "the key came after the scan began"
 
 
-def test_a_closed_client_says_so(prefix: str) -> None:
+def test_closed_client_rejects_calls(prefix: str) -> None:
     with KritaClient() as client:
         client.put(prefix + "k", "v")
         assert "closed" not in repr(client)
@@ -214,7 +214,7 @@ def test_a_closed_client_says_so(prefix: str) -> None:
         client.get(prefix + "k")
 
 
-def test_a_wrong_token_and_a_wrong_cluster_are_told_apart() -> None:
+def test_wrong_token_and_wrong_cluster_raise_different_errors() -> None:
     with pytest.raises(AccessError) as caught:
         KritaClient(token="guess")
     assert caught.value.name == "UNAUTHENTICATED" and caught.value.exit_code == 4
@@ -228,26 +228,26 @@ def test_a_wrong_token_and_a_wrong_cluster_are_told_apart() -> None:
         KritaClient(ca="certs", insecure=True)
 
 
-def test_the_authority_may_be_a_folder_a_file_or_its_text(prefix: str) -> None:
+def test_ca_may_be_a_directory_a_file_or_pem_text(prefix: str) -> None:
     import os
     import pathlib
 
     folder = pathlib.Path(os.environ["KRITA_TLS_CERT_PATH"])
     text = (folder / "ca.crt").read_text()
-    authorities: list[kritaclient._calls.Authority] = [folder, str(folder), folder / "ca.crt", text, text.encode()]
-    for authority in authorities:
-        with KritaClient(ca=authority) as client:
+    certificates: list[kritaclient._calls.CaCertificate] = [folder, str(folder), folder / "ca.crt", text, text.encode()]
+    for certificate in certificates:
+        with KritaClient(ca=certificate) as client:
             assert client.get(prefix + "absent") is None
 
 
-def test_a_node_that_is_not_there_is_unavailable(silent_port: int) -> None:
+def test_silent_node_is_unavailable(silent_port: int) -> None:
     began = time.monotonic()
     with pytest.raises(UnavailableError):
         KritaClient(host="127.0.0.1", port=silent_port, timeout=0.3)
     assert time.monotonic() - began < 5
 
 
-def test_any_of_several_nodes_suffices(silent_port: int, prefix: str) -> None:
+def test_one_reachable_seed_is_enough(silent_port: int, prefix: str) -> None:
     import os
 
     good = f"{os.environ['KRITA_HOST']}:{os.environ['KRITA_PORT']}"
@@ -280,23 +280,23 @@ def test_threads_share_a_client(client: KritaClient, prefix: str) -> None:
 def test_other_threads_run_while_a_call_waits(silent_port: int) -> None:
     ended = threading.Event()
 
-    def wait_in_vain() -> None:
+    def time_out() -> None:
         with pytest.raises(KritaError):
             KritaClient(host="127.0.0.1", port=silent_port, timeout=1.0)
         ended.set()
 
-    thread = threading.Thread(target=wait_in_vain)
+    thread = threading.Thread(target=time_out)
     thread.start()
     turns = 0
     while not ended.is_set():
         turns += 1
     thread.join()
-    assert turns > 1000, "the interpreter was held while a call waited"
+    assert turns > 1000, "a waiting call held the GIL"
 
 
-def test_everybody_is_healthy(client: KritaClient) -> None:
+def test_all_members_are_healthy(client: KritaClient) -> None:
     deadline = time.monotonic() + 60
-    # A shard may look for a new leader just now.
+    # A shard may be in the middle of an election.
     members = client.health()
     while not all(member.healthy for member in members) and time.monotonic() < deadline:
         time.sleep(0.1)
@@ -314,7 +314,7 @@ def test_shards_cover_the_ring(client: KritaClient) -> None:
             change(1_000_000)
 
 
-def test_scans_say_as_of_what_they_are_and_hold_to_it(client: KritaClient, prefix: str) -> None:
+def test_scan_reports_versions_and_ignores_later_writes(client: KritaClient, prefix: str) -> None:
     keys = [f"{prefix}{number:03}" for number in range(200)]
     client.put_many(dict.fromkeys(keys, "old"))
     scan = client.scan(prefix, page_items=4)
@@ -347,14 +347,14 @@ def test_threads_may_share_a_scan(client: KritaClient, prefix: str) -> None:
     assert sorted(seen) == keys
 
 
-def test_reads_may_take_any_replica(client: KritaClient, prefix: str) -> None:
+def test_reads_with_weaker_consistency(client: KritaClient, prefix: str) -> None:
     client.put(prefix + "k", "v")
     deadline = time.monotonic() + 60
     while (confirmed := client.get(prefix + "k", consistency="available")) is None or confirmed.stale_at is not None:
-        assert time.monotonic() < deadline, "no leader ever answers"
+        assert time.monotonic() < deadline, "no leader confirmed the read"
     assert confirmed == "v"
     while (value := client.get(prefix + "k", consistency="any")) is None:
-        assert time.monotonic() < deadline, "a replica that never applies it"
+        assert time.monotonic() < deadline, "the replica never applied the write"
     assert value == "v" and value.stale_at is not None and value.stale_at >= value.version
     read = client.read(prefix + "k", consistency="any")
     assert read.value == "v" and read.stale_at is not None

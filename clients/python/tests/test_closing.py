@@ -86,7 +86,7 @@ assert not KritaClient().lock({prefix!r}, ttl={LONG}, timeout=0.2).acquire()
     assert (ended.returncode, ended.stderr, client.get(prefix)) == (0, "", None)
 
 
-def test_fenced_delete_of_the_lock_is_no_loss(
+def test_fenced_delete_of_the_lock_is_not_reported_as_lost(
     client: KritaClient, prefix: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with client.lock(prefix, ttl=LONG) as held:

@@ -28,7 +28,7 @@ class Address:
 @dataclass
 class Account:
     balance: Decimal
-    home: Address | None = None
+    address: Address | None = None
     others: list[Address] = field(default_factory=list)
     rates: dict[str, float] = field(default_factory=dict)
     plan: Plan = Plan.FREE
@@ -77,7 +77,7 @@ def test_other_types_are_rejected(value: object) -> None:
     [r'{"\udc00":"great \\\ud83d"}', "[1E+999,-1E-999]", "9" * 5000, "[" * 800 + "]" * 800],
     ids=["surrogates", "exponents", "digits", "depth"],
 )
-def test_what_is_read_can_be_written(text: str) -> None:
+def test_decoded_json_can_be_encoded_again(text: str) -> None:
     assert Json().encode(Data(text.encode()).json()) == text.encode()
 
 
@@ -89,7 +89,7 @@ def test_a_cycle_is_rejected() -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"NaN", b"{", b'"\xff"', b"\xef\xbb\xbf1", "1".encode("utf-16")])
-def test_what_the_server_does_not_take_for_json_is_not_decoded(data: bytes) -> None:
+def test_invalid_json_is_not_decoded(data: bytes) -> None:
     with pytest.raises(DecodeError):
         Data(data).json()
 
@@ -115,7 +115,7 @@ def test_defaults_apply_and_unknown_members_are_ignored() -> None:
         ("{}", "value.balance is missing"),
         ('{"balance": "1"}', "value.balance must be Decimal, not a string"),
         ('{"balance": 1, "others": [{"city": "a", "floor": true}]}', "value.others[0].floor must be int"),
-        ('{"balance": 1, "home": {"city": "a", "floor": 1.5}}', "value.home.floor must be int"),
+        ('{"balance": 1, "address": {"city": "a", "floor": 1.5}}', "value.address.floor must be int"),
         ('{"balance": 1, "plan": "gold"}', "value.plan must be one of"),
         ('{"balance": 1, "side": true}', "value.side must be one of"),
         ('{"balance": 1, "opened": ["a", "b", "c"]}', "value.opened[0] is invalid"),

@@ -117,7 +117,7 @@ def test_asyncio_payments_never_conflict_or_overdraw(prefix: str) -> None:
     assert len(runs) == 10
 
 
-def test_transaction_commits_beside_faster_writers(client: KritaClient, prefix: str) -> None:
+def test_transaction_commits_despite_faster_writers(client: KritaClient, prefix: str) -> None:
     stop = threading.Event()
 
     def write() -> None:

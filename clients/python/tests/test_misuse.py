@@ -134,7 +134,7 @@ def test_single_pair_or_operation_is_not_a_collection(client: KritaClient) -> No
         untyped.batch(["k"])
 
 
-def test_a_redis_method_points_to_ours(client: KritaClient) -> None:
+def test_redis_method_name_suggests_the_equivalent(client: KritaClient) -> None:
     with pytest.raises(AttributeError, match="use 'put'") as raised:
         client.set("a", "1")  # type: ignore[attr-defined]
     assert raised.value.name is None

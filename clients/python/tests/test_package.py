@@ -1,4 +1,4 @@
-"""What comes with the package: its errors, its types, its documentation, its command."""
+"""The contents of the package: its errors, types, documentation and command."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ HERE = Path(__file__).parent
 PROJECT = HERE.parent
 
 
-def test_every_row_of_the_table_has_its_class() -> None:
+def test_every_error_code_has_a_class() -> None:
     rows = _native.error_table()
     assert [row[0] for row in rows] == list(range(1, len(rows) + 1)) and len(rows) >= 14
     for number, name, exit_code, retryable, category, advice in rows:
@@ -35,8 +35,8 @@ def test_every_row_of_the_table_has_its_class() -> None:
     assert isinstance(errors._from_code(9999, "of a newer server", None, 0, 0), errors.Internal)
 
 
-def test_what_is_handed_out_can_be_copied_and_sent_to_other_processes() -> None:
-    """All but what is bound to a connection."""
+def test_public_objects_can_be_copied_and_pickled() -> None:
+    """Covers every public class, except codecs and those that are bound to a connection."""
     bound = {
         *(kritaclient.Watch, kritaclient.AsyncWatch),
         *(KritaClient, kritaclient.Scan, kritaclient.Snapshot, kritaclient.Transaction),
@@ -72,18 +72,18 @@ def test_what_is_handed_out_can_be_copied_and_sent_to_other_processes() -> None:
     made += [member("why", retry_after=1.5) for member in of_errors - {type(failed), type(parts)}]
     assert {type(one) for one in made} == (public | of_errors) - bound - codecs
 
-    def told(one: object) -> object:
-        """What it says, down to the exceptions within, which are equal only to themselves."""
+    def described(one: object) -> object:
+        """Returns a comparable description of an object. Nested exceptions compare by identity, so it uses repr."""
         inner = {name: repr(part) for name, part in getattr(one, "__dict__", {}).items()}
         return type(one), repr(one), str(one), inner
 
     for one in made:
         copies = [copy.copy(one), copy.deepcopy(one)]
         copies += [pickle.loads(pickle.dumps(one, protocol)) for protocol in range(2, pickle.HIGHEST_PROTOCOL + 1)]
-        assert all(told(copied) == told(one) for copied in copies), one
+        assert all(described(copied) == described(one) for copied in copies), one
 
 
-def test_the_errors_are_those_that_the_table_makes() -> None:
+def test_generated_errors_are_up_to_date() -> None:
     made = subprocess.run(
         [sys.executable, str(PROJECT / "generate_errors.py"), "--print"], capture_output=True, text=True, check=True
     )
@@ -102,14 +102,14 @@ def test_types_are_strict() -> None:
     assert checked.returncode == 0, checked.stdout + checked.stderr
 
 
-def test_wrong_types_are_found() -> None:
+def test_mypy_rejects_wrong_types() -> None:
     program = "from kritaclient import KritaClient\nc = KritaClient()\nx: str = c.get(1)\n"
     mypy = [sys.executable, "-m", "mypy", "--strict", "--cache-dir", os.devnull, "-c", program]
     found = subprocess.run(mypy, cwd=HERE, capture_output=True, text=True).stdout
     assert "incompatible type" in found and "Incompatible types in assignment" in found, found
 
 
-def test_the_stubs_are_those_of_the_native_module() -> None:
+def test_stubs_match_the_native_module() -> None:
     stubtest = [sys.executable, "-m", "mypy.stubtest", "kritaclient._native"]
     checked = subprocess.run(stubtest, cwd=HERE, capture_output=True, text=True)
     assert checked.returncode == 0, checked.stdout + checked.stderr
@@ -145,13 +145,13 @@ def test_everything_public_is_documented() -> None:
     assert re.fullmatch(r"\d+\.\d+\.\d+", kritaclient.__version__)
 
 
-def test_the_package_says_what_it_is() -> None:
-    told = metadata.metadata("kritaclient")
-    assert (told["License-Expression"], told["Author"]) == ("MIT", "The Krita maintainers")
+def test_package_metadata() -> None:
+    described = metadata.metadata("kritaclient")
+    assert (described["License-Expression"], described["Author"]) == ("MIT", "The Krita maintainers")
     licence = next(file for file in metadata.files("kritaclient") or () if file.name == "LICENSE")
     assert "Permission is hereby granted" in licence.read_text()
-    # Its page is shown where there is no repository around it.
-    page = told["Description"]
+    # The description is shown outside the repository, so relative links would break.
+    page = described["Description"]
     links = re.findall(r"\]\((.*?)\)", page)
     assert "# kritaclient" in page and all(link.startswith("https://") for link in links), links
 
@@ -160,7 +160,7 @@ def test_the_package_says_what_it_is() -> None:
 def test_the_examples_of_the_readme_run(block: int, prefix: str, tmp_path: Path) -> None:
     blocks = re.findall(r"```python\n(.*?)```", (PROJECT / "README.md").read_text(), re.DOTALL)
     assert len(blocks) == 2, "the parameters of this test number the blocks"
-    # The first is the one of the front page; the cluster of this test has another port and name.
+    # The first block is the front-page example. The test cluster has a different port and name.
     text = blocks[block - 1]
     text = text.replace("host='localhost', port=8080, cluster_name='mycluster'", "")
     ended = subprocess.run([sys.executable, "-c", text], capture_output=True, text=True, timeout=30, cwd=tmp_path)
@@ -171,7 +171,7 @@ def test_the_examples_of_the_readme_run(block: int, prefix: str, tmp_path: Path)
         assert ended.stdout == "testvalue\n"
 
 
-def test_the_package_brings_the_command(prefix: str) -> None:
+def test_package_installs_the_command(prefix: str) -> None:
     command = str(Path(sys.executable).parent / "kritaclient")
 
     def run(*arguments: str) -> subprocess.CompletedProcess[str]:

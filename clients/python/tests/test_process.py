@@ -1,4 +1,4 @@
-"""What a process can do to a client: signals, forks, exit."""
+"""How a client handles signals, forks and process exit."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from types import FrameType
 import pytest
 from kritaclient import KritaClient
 
-only_where_there_is_fork = pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no fork")
+requires_fork = pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no fork")
 
 
-@only_where_there_is_fork
+@requires_fork
 def test_a_forked_child_uses_connections_of_its_own(client: KritaClient, prefix: str) -> None:
     assert client.put(prefix + "parent", "before")
     scan = client.scan(prefix)
@@ -48,8 +48,8 @@ def test_a_forked_child_uses_connections_of_its_own(client: KritaClient, prefix:
 
 
 @contextmanager
-def _another_way() -> Iterator[int]:
-    """A port that leads to the cluster until the end."""
+def _proxy() -> Iterator[int]:
+    """Yields the port of a TCP proxy to the cluster. The proxy stops at the end of the block."""
     node = (os.environ["KRITA_HOST"], int(os.environ["KRITA_PORT"]))
     ends: list[socket.socket] = []
 
@@ -78,9 +78,9 @@ def _another_way() -> Iterator[int]:
         end.close()
 
 
-@only_where_there_is_fork
-def test_a_forked_child_knows_the_members_that_its_parent_had_learnt_of(prefix: str) -> None:
-    with _another_way() as port:
+@requires_fork
+def test_forked_child_inherits_discovered_members(prefix: str) -> None:
+    with _proxy() as port:
         client = KritaClient(host="127.0.0.1", port=port)
         client.put(prefix + "k", "v")
     child = os.fork()
@@ -107,8 +107,8 @@ def _increment(client: KritaClient, key: str, times: int) -> None:
             assert type(error).__name__ == "ConditionFailed", error
 
 
-@only_where_there_is_fork
-def test_forked_workers_count_together(client: KritaClient, prefix: str) -> None:
+@requires_fork
+def test_forked_workers_lose_no_increments(client: KritaClient, prefix: str) -> None:
     key = prefix + "counter"
     client.put(key, "0")
     forked = multiprocessing.get_context("fork")
@@ -122,7 +122,7 @@ def test_forked_workers_count_together(client: KritaClient, prefix: str) -> None
     assert client.get(key) == "125"
 
 
-@only_where_there_is_fork
+@requires_fork
 def test_a_fork_while_threads_are_busy_does_not_hang(client: KritaClient, prefix: str) -> None:
     is_done = threading.Event()
 
@@ -172,13 +172,13 @@ def test_a_signal_ends_a_wait(silent_port: int) -> None:
         signal.signal(signal.SIGALRM, before)
 
 
-def test_a_program_ends_although_its_client_is_open() -> None:
+def test_program_exits_with_an_open_client() -> None:
     program = "import kritaclient; c = kritaclient.KritaClient(); c.put('py/exit', 'v'); s = c.scan('py/'); next(s)"
     ended = subprocess.run([sys.executable, "-c", program], timeout=30, capture_output=True, text=True)
     assert (ended.returncode, ended.stderr) == (0, "")
 
 
-def test_an_exit_amid_answers_is_a_clean_one(prefix: str) -> None:
+def test_exit_with_calls_in_flight_is_clean(prefix: str) -> None:
     program = f"""
 import asyncio
 from kritaclient import AsyncKritaClient

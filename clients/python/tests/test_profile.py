@@ -1,4 +1,4 @@
-"""How a client finds its cluster where nothing is said: by the folder in which `init` or the demo was run."""
+"""How a client without arguments finds its cluster through the directory where `init` or the demo was run."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from kritaclient import AccessError, ConfigurationError, KritaClient, RequestError, UnavailableError
 
-#: Prints where each of the two clients has gone, or why it went nowhere.
+#: Prints the cluster that each of the two clients connected to, or the configuration error.
 PROGRAM = """
 import asyncio
 from kritaclient import AsyncKritaClient, ConfigurationError, KritaClient
@@ -30,8 +30,8 @@ except ConfigurationError as error:
 """
 
 
-def lay_out(folder: Path, name: str, node_file: str) -> None:
-    """What `init` or the demo leaves in a folder, for the cluster of these tests."""
+def write_profile(folder: Path, name: str, node_file: str) -> None:
+    """Writes the files that `init` or the demo would create for the test cluster."""
     (folder / node_file).parent.mkdir(parents=True)
     node = f"{os.environ['KRITA_HOST']}:{os.environ['KRITA_PORT']}"
     (folder / node_file).write_text(f'cluster_name: "{name}"\npeers: [{{address: "{node}"}}]\n')
@@ -40,7 +40,7 @@ def lay_out(folder: Path, name: str, node_file: str) -> None:
 
 
 def run_in(folder: Path, **variables: str) -> list[str]:
-    """What a program says there that names nothing."""
+    """Runs PROGRAM in a directory with only the given KRITA_* variables, and returns its output lines."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("KRITA_")}
     command = [sys.executable, "-c", PROGRAM]
     ended = subprocess.run(
@@ -54,33 +54,33 @@ def test_a_client_finds_the_cluster_of_its_folder(tmp_path: Path) -> None:
     name = os.environ["KRITA_CLUSTER_NAME"]
     node = f"{os.environ['KRITA_HOST']}:{os.environ['KRITA_PORT']}"
     found = [f"None <KritaClient {name} at {node}>", f"None <AsyncKritaClient {name} at {node}>"]
-    lay_out(tmp_path / "init", name, "krita.yaml")
-    lay_out(tmp_path / "demo" / ".krita-demo", name, "node1/krita.yaml")
+    write_profile(tmp_path / "init", name, "krita.yaml")
+    write_profile(tmp_path / "demo" / ".krita-demo", name, "node1/krita.yaml")
     assert run_in(tmp_path / "init") == found
     assert run_in(tmp_path / "demo") == found
-    # What `init` wrote comes before what the demo left below it.
+    # The files of `init` take precedence over those in the demo's subdirectory.
     both = tmp_path / "both"
-    lay_out(both, name, "krita.yaml")
-    lay_out(both / ".krita-demo", "another", "node1/krita.yaml")
+    write_profile(both, name, "krita.yaml")
+    write_profile(both / ".krita-demo", "another", "node1/krita.yaml")
     assert run_in(both) == found
     elsewhere = tmp_path / "elsewhere"
     elsewhere.mkdir()
     assert run_in(elsewhere, KRITA_PROFILE="../demo") == found
-    said = run_in(elsewhere)
-    assert len(said) == 1 and f"no certificates found in {elsewhere}: run this in the directory" in said[0]
-    said = run_in(elsewhere, KRITA_PROFILE="dmeo")
-    assert len(said) == 1 and 'cannot find profile "dmeo"' in said[0]
+    output = run_in(elsewhere)
+    assert len(output) == 1 and f"no certificates found in {elsewhere}: run this in the directory" in output[0]
+    output = run_in(elsewhere, KRITA_PROFILE="dmeo")
+    assert len(output) == 1 and 'cannot find profile "dmeo"' in output[0]
 
 
 def test_a_profile_may_be_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    lay_out(tmp_path / "here", os.environ["KRITA_CLUSTER_NAME"], "krita.yaml")
+    write_profile(tmp_path / "here", os.environ["KRITA_CLUSTER_NAME"], "krita.yaml")
     for name in [name for name in os.environ if name.startswith("KRITA_")]:
         monkeypatch.delenv(name)
     with KritaClient(profile=tmp_path / "here") as client:
         assert client.get("absent") is None
 
 
-def test_a_wrong_way_to_the_cluster_is_told_as_what_it_is() -> None:
+def test_each_connection_mistake_has_its_own_error() -> None:
     host, port = os.environ["KRITA_HOST"], int(os.environ["KRITA_PORT"])
     for node in (f"{host}:{port}", [f"{host}:{port}"]):
         KritaClient(nodes=node).close()
@@ -91,10 +91,10 @@ def test_a_wrong_way_to_the_cluster_is_told_as_what_it_is() -> None:
         KritaClient(token="")
     with pytest.raises(ConfigurationError, match="contains no certificate"):
         KritaClient(ca=__file__)
-    with socket.socket() as nobody:
-        nobody.bind(("127.0.0.1", 0))
+    with socket.socket() as unlistening:
+        unlistening.bind(("127.0.0.1", 0))
         with pytest.raises(UnavailableError, match="check that a node is running"):
-            KritaClient(host="127.0.0.1", port=nobody.getsockname()[1])
+            KritaClient(host="127.0.0.1", port=unlistening.getsockname()[1])
     for wrong in ("https://localhost:8080", "local host"):
         with pytest.raises(RequestError, match="must be host:port"):
             KritaClient(host=wrong)

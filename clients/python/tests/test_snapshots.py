@@ -1,4 +1,4 @@
-"""All shards as of one moment, on a real cluster."""
+"""Snapshots on a real cluster."""
 
 from __future__ import annotations
 
@@ -11,36 +11,36 @@ from kritaclient import AsyncKritaClient, KritaClient, RequestError, SnapshotEnd
 ACCOUNTS = 40
 
 
-def test_a_snapshot_stays_as_it_was(client: KritaClient, prefix: str) -> None:
+def test_snapshot_ignores_later_writes(client: KritaClient, prefix: str) -> None:
     keys = [f"{prefix}{number:02}" for number in range(ACCOUNTS)]
     client.put_many(dict.fromkeys(keys, "old"))
-    with client.snapshot(timeout=60) as moment:
+    with client.snapshot(timeout=60) as snapshot:
         client.put_many(dict.fromkeys(keys[1:], "new"))
         client.delete(keys[0])
         client.put(prefix + "added", "new")
-        assert [item.value for item in moment.scan(prefix)] == ["old"] * ACCOUNTS
-        assert [item.key for item in moment.scan(prefix, start=keys[3], limit=2, keys_only=True)] == keys[3:5]
-        assert moment.get_many([keys[0], keys[-1], prefix + "added", keys[0]]) == ["old", "old", None, "old"]
-        found = moment.get(keys[1])
+        assert [item.value for item in snapshot.scan(prefix)] == ["old"] * ACCOUNTS
+        assert [item.key for item in snapshot.scan(prefix, start=keys[3], limit=2, keys_only=True)] == keys[3:5]
+        assert snapshot.get_many([keys[0], keys[-1], prefix + "added", keys[0]]) == ["old", "old", None, "old"]
+        found = snapshot.get(keys[1])
         assert found == "old" and found.version
     with pytest.raises(SnapshotEnded):
-        moment.get(keys[0])
-    late = moment.scan(prefix)
+        snapshot.get(keys[0])
+    late = snapshot.scan(prefix)
     for _ in range(2):
         with pytest.raises(SnapshotEnded):
             next(late)
     assert client.get_many(keys[:2]) == [None, "new"]
 
 
-def test_one_of_a_prefix_has_nothing_else(client: KritaClient, prefix: str) -> None:
+def test_prefix_snapshot_excludes_other_keys(client: KritaClient, prefix: str) -> None:
     client.put_many({prefix + "in/a": "1", prefix + "out": "2"})
-    with client.snapshot(prefix + "in/", timeout=60) as moment:
-        assert [item.key for item in moment.scan()] == [prefix + "in/a"]
+    with client.snapshot(prefix + "in/", timeout=60) as snapshot:
+        assert [item.key for item in snapshot.scan()] == [prefix + "in/a"]
         with pytest.raises(RequestError):
-            moment.get(prefix + "out")
+            snapshot.get(prefix + "out")
 
 
-def test_every_report_has_every_coin(client: KritaClient, prefix: str) -> None:
+def test_snapshot_total_is_constant_during_transfers(client: KritaClient, prefix: str) -> None:
     keys = [f"{prefix}{number:02}" for number in range(ACCOUNTS)]
     client.put_many(dict.fromkeys(keys, "10"))
     ended = threading.Event()
@@ -64,25 +64,25 @@ def test_every_report_has_every_coin(client: KritaClient, prefix: str) -> None:
         payer.start()
     try:
         for _ in range(5):
-            with client.snapshot(prefix, timeout=60) as moment:
-                assert sum(int(item.value) for item in moment.scan()) == 10 * ACCOUNTS
+            with client.snapshot(prefix, timeout=60) as snapshot:
+                assert sum(int(item.value) for item in snapshot.scan()) == 10 * ACCOUNTS
     finally:
         ended.set()
         for payer in payers:
             payer.join()
 
 
-def test_asyncio_has_them(client: KritaClient, prefix: str) -> None:
+def test_asyncio_snapshot(client: KritaClient, prefix: str) -> None:
     client.put(prefix + "a", "1")
 
     async def run() -> None:
         async with AsyncKritaClient() as later:
-            async with later.snapshot(timeout=60) as moment:
+            async with later.snapshot(timeout=60) as snapshot:
                 await later.put(prefix + "a", "2")
-                assert await moment.get(prefix + "a") == "1"
-                assert await moment.get_many([prefix + "a", prefix + "b"]) == ["1", None]
-                assert [item.value async for item in moment.scan(prefix)] == ["1"]
+                assert await snapshot.get(prefix + "a") == "1"
+                assert await snapshot.get_many([prefix + "a", prefix + "b"]) == ["1", None]
+                assert [item.value async for item in snapshot.scan(prefix)] == ["1"]
             with pytest.raises(SnapshotEnded):
-                await moment.get(prefix + "a")
+                await snapshot.get(prefix + "a")
 
     asyncio.run(run())

@@ -1,4 +1,4 @@
-"""Tokens with rights of their own, made and used by the package."""
+"""Creating, using, rotating and revoking tokens with limited permissions."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 def once_known(call: Callable[[], T]) -> T:
-    """A node knows a new token as soon as its own disk has it, which may be slow."""
+    """Retries a call until the nodes accept a new token. A node accepts it only after writing it to its own disk."""
     deadline = time.monotonic() + 60
     while True:
         try:
@@ -27,14 +27,14 @@ def once_known(call: Callable[[], T]) -> T:
             time.sleep(0.1)
 
 
-def test_a_token_may_do_what_it_was_granted(client: KritaClient, prefix: str) -> None:
+def test_token_has_only_its_granted_permissions(client: KritaClient, prefix: str) -> None:
     client.put(prefix + "shop/a", "1")
     client.put(prefix + "till/a", "1")
     secret = client.create_token(read=[prefix + "shop/"])
     assert secret.startswith("krita_")
     assert secret not in repr(secret)
     with once_known(lambda: KritaClient(token=secret)) as reader:
-        # A scan asks every node.
+        # A scan contacts every node.
         assert once_known(lambda: [item.key for item in reader.scan(prefix + "shop/")]) == [prefix + "shop/a"]
         assert reader.get(prefix + "shop/a") == "1"
         for refused in (
@@ -48,7 +48,7 @@ def test_a_token_may_do_what_it_was_granted(client: KritaClient, prefix: str) ->
     client.revoke_token(secret.name)
 
 
-def test_secrets_are_replaced(client: KritaClient, prefix: str) -> None:
+def test_rotation_keeps_the_old_secret_valid(client: KritaClient, prefix: str) -> None:
     client.put(prefix + "a", "1")
     first = client.create_token(prefix + "name", read=[prefix], lifetime=3600)
     second = client.rotate_token(first.name, keep=60)
@@ -61,12 +61,12 @@ def test_secrets_are_replaced(client: KritaClient, prefix: str) -> None:
     client.revoke_token(first.name)
 
 
-def test_a_prefix_is_no_list(client: KritaClient) -> None:
+def test_single_prefix_is_rejected_as_a_list(client: KritaClient) -> None:
     with pytest.raises(TypeError, match="must be a list"):
         client.create_token(read="acct/")
 
 
-def test_the_same_for_asyncio(prefix: str) -> None:
+def test_asyncio_tokens(prefix: str) -> None:
     async def main() -> None:
         async with AsyncKritaClient() as client:
             secret = await client.create_token(write=[prefix])

@@ -1,4 +1,4 @@
-"""Transactions on a real cluster: everything at one moment, or nothing."""
+"""Transactions and atomic batches on a real cluster."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from kritaclient import (
 from kritaclient.errors import DeadlineExceeded
 
 
-def test_a_batch_is_applied_whole_or_not_at_all(client: KritaClient, prefix: str) -> None:
+def test_atomic_batch_is_all_or_nothing(client: KritaClient, prefix: str) -> None:
     keys = [f"{prefix}{number}" for number in range(20)]
     results = client.batch([Put(key, "1") for key in keys], atomic=True)
     assert len(results) == 20 and all(result.ok and result.version is None for result in results)
@@ -45,17 +45,17 @@ def test_a_batch_is_applied_whole_or_not_at_all(client: KritaClient, prefix: str
         client.batch([], atomic=True)
 
 
-def test_a_batch_of_gets_reads_at_one_moment(client: KritaClient, prefix: str) -> None:
+def test_atomic_batch_of_gets(client: KritaClient, prefix: str) -> None:
     version = client.put(prefix + "a", "1")
     operations = [Get(prefix + "a"), Get(prefix + "absent")]
-    wanted = [Result(operations[0], Value("1"), version, True), Result(operations[1], None, None, False)]
-    assert client.batch(operations, atomic=True) == wanted
+    expected = [Result(operations[0], Value("1"), version, True), Result(operations[1], None, None, False)]
+    assert client.batch(operations, atomic=True) == expected
 
     async def main() -> list[Result]:
         async with AsyncKritaClient() as other:
             return await other.batch(operations, atomic=True)
 
-    assert asyncio.run(main()) == wanted
+    assert asyncio.run(main()) == expected
 
 
 def test_a_transaction_sees_its_own_changes(client: KritaClient, prefix: str) -> None:
@@ -68,22 +68,22 @@ def test_a_transaction_sees_its_own_changes(client: KritaClient, prefix: str) ->
         t.delete(b)
         seen = t.get_many([a, b])
         assert seen == ["1", None]
-        assert client.get(a) is None, "nobody else sees them"
+        assert client.get(a) is None, "buffered writes are not visible outside"
         return "done"
 
     assert client.transact(change) == "done"
     assert client.get_together([b, a, a]) == [None, "1", "1"]
 
-    def give_up(t: Transaction) -> None:
+    def abort(t: Transaction) -> None:
         t.put(a, "3")
         raise KeyError("enough")
 
     with pytest.raises(KeyError):
-        client.transact(give_up)
+        client.transact(abort)
     assert client.get(a) == "1"
 
 
-def test_reading_more_than_one_answer_holds_comes_to_its_end(client: KritaClient, prefix: str) -> None:
+def test_retries_finish_if_reads_exceed_one_response(client: KritaClient, prefix: str) -> None:
     keys = [f"{prefix}{number}" for number in range(5)]
     client.put_many(dict.fromkeys(keys, b"x" * (4 << 20)))
     runs = 0
@@ -100,7 +100,7 @@ def test_reading_more_than_one_answer_holds_comes_to_its_end(client: KritaClient
     assert client.transact(body, timeout=60) == 5 << 22 and runs == 5
 
 
-def test_an_error_about_what_never_was_is_not_raised(client: KritaClient, prefix: str) -> None:
+def test_exception_from_inconsistent_reads_is_retried(client: KritaClient, prefix: str) -> None:
     left, right = prefix + "left", prefix + "right"
     client.batch([Put(left, "100"), Put(right, "0")], atomic=True)
     runs: list[int] = []
@@ -119,8 +119,8 @@ def test_an_error_about_what_never_was_is_not_raised(client: KritaClient, prefix
     assert runs == [100, 0]
 
 
-def test_a_key_that_never_was_is_not_complained_of(client: KritaClient, prefix: str) -> None:
-    """A name is read out of one key, and another is called so: both change between the two reads."""
+def test_invalid_key_from_inconsistent_reads_is_retried(client: KritaClient, prefix: str) -> None:
+    """Two keys change between their reads, so the function computes an invalid key from the inconsistent values."""
     name, number = prefix + "name", prefix + "number"
     client.batch([Put(name, "a"), Put(number, "1")], atomic=True)
     runs = 0
@@ -131,15 +131,15 @@ def test_a_key_that_never_was_is_not_complained_of(client: KritaClient, prefix: 
         found = t.get(name)
         if runs == 1:
             client.batch([Put(name, "b"), Put(number, "0")], atomic=True)
-        # Empty only if the two do not belong together.
+        # The key is empty, and so invalid, only if the two reads are inconsistent.
         return t.get(str(found) if str(t.get(number)) == ("1" if found == "a" else "0") else "")
 
     assert client.transact(body) is None
     assert runs == 2
 
 
-def test_what_others_change_meanwhile_is_seen(client: KritaClient, prefix: str) -> None:
-    """Two threads add to the same two keys: no addition is lost, and both stay equal."""
+def test_concurrent_transactions_lose_no_updates(client: KritaClient, prefix: str) -> None:
+    """Four threads increment the same two keys. No increment is lost, and the keys stay equal."""
     left, right = prefix + "left", prefix + "right"
 
     def add(t: Transaction) -> None:
@@ -159,8 +159,8 @@ def test_what_others_change_meanwhile_is_seen(client: KritaClient, prefix: str) 
     assert client.get_together([left, right]) == ["80", "80"]
 
 
-def test_nobody_slips_into_what_was_scanned(client: KritaClient, prefix: str) -> None:
-    """Each counts who is there, and comes in if there is room."""
+def test_scan_prevents_phantoms(client: KritaClient, prefix: str) -> None:
+    """Each thread scans the range, and inserts a key only if it has fewer than three."""
 
     def join(t: Transaction, name: str) -> bool:
         if len(t.scan(prefix, limit=3)) == 3:
@@ -188,7 +188,7 @@ def test_a_scan_sees_the_transactions_own_changes(client: KritaClient, prefix: s
     def change(t: Transaction) -> None:
         runs.append(t)
         if len(runs) == 2:
-            raise KeyError("somebody has changed the range")
+            raise KeyError("the range has changed")
         t.put(prefix + "aa", "new")
         t.delete(prefix + "b")
         t.put(prefix + "c", "changed")
@@ -205,7 +205,7 @@ def test_a_scan_sees_the_transactions_own_changes(client: KritaClient, prefix: s
     assert client.get(prefix + "aa") is None
 
 
-def test_a_transaction_keeps_to_its_time(silent_port: int) -> None:
+def test_transaction_honors_its_timeout(silent_port: int) -> None:
     async def read(t: AsyncTransaction) -> None:
         await t.get("k")
 
@@ -256,7 +256,7 @@ def test_stop_iteration_of_the_function_is_not_converted(client: KritaClient) ->
         client.transact(lambda t: next(iter(())))
 
 
-def test_asyncio_has_the_same(prefix: str) -> None:
+def test_asyncio_transactions(prefix: str) -> None:
     async def main() -> None:
         async with AsyncKritaClient() as client:
             a, b = prefix + "a", prefix + "b"
@@ -279,7 +279,7 @@ def test_asyncio_has_the_same(prefix: str) -> None:
     asyncio.run(main())
 
 
-def test_an_unknown_outcome_is_made_final(client: KritaClient, prefix: str) -> None:
+def test_unknown_outcome_is_resolved(client: KritaClient, prefix: str) -> None:
     for number in range(5000):
         key = f"{prefix}{number}"
         try:
@@ -287,8 +287,8 @@ def test_an_unknown_outcome_is_made_final(client: KritaClient, prefix: str) -> N
         except OutcomeUnknown as error:
             assert error.write_id is not None
             error.message = "reworded by the caller"
-            was_applied = error.settle(timeout=20)
-            assert was_applied == client.settle(error) == (client.get(key) is not None)
+            was_applied = error.resolve(timeout=20)
+            assert was_applied == client.resolve(error) == (client.get(key) is not None)
             elsewhere = pickle.loads(pickle.dumps(error))
             assert (elsewhere.message, elsewhere.client) == (error.message, None)
             return
@@ -305,7 +305,7 @@ def _unknown(error: KritaError) -> OutcomeUnknown | None:
     return _unknown_of(error.results if isinstance(error, ManyFailed) else [error])
 
 
-def test_each_part_of_many_is_settled_by_its_error(client: KritaClient, prefix: str) -> None:
+def test_unknown_outcome_in_a_multi_key_write_is_resolved(client: KritaClient, prefix: str) -> None:
     def put_many(keys: list[str]) -> OutcomeUnknown | None:
         try:
             client.put_many(dict.fromkeys(keys, "v"), timeout=0.002)
@@ -322,7 +322,7 @@ def test_each_part_of_many_is_settled_by_its_error(client: KritaClient, prefix: 
         assert error.settle(timeout=20) == client.settle(error)
 
 
-def test_asyncio_settles_what_it_made(prefix: str) -> None:
+def test_asyncio_resolves_unknown_outcomes(prefix: str) -> None:
     async def main() -> None:
         async with AsyncKritaClient() as client:
 
@@ -350,7 +350,7 @@ def test_asyncio_settles_what_it_made(prefix: str) -> None:
                     pass
                 with pytest.raises(RequestError, match=r"client\.settle"):
                     error.settle()
-                was_applied = await client.settle(error, timeout=20)
+                was_applied = await client.resolve(error, timeout=20)
                 assert was_applied == await client.settle(error)
 
     asyncio.run(main())

@@ -69,7 +69,7 @@ def test_only_values_above_64_kib_can_be_omitted(client: KritaClient, prefix: st
     assert small.value == bytes(64 * 1024)
 
 
-def test_unrecorded_past_says_how_to_start_again(client: KritaClient, prefix: str) -> None:
+def test_history_gone_suggests_initial(client: KritaClient, prefix: str) -> None:
     with pytest.raises(HistoryGone, match="initial=True"):
         client.watch(prefix, since=timedelta(minutes=30))
 

@@ -1,4 +1,4 @@
-"""`python -m kritaclient`: the command."""
+"""Runs the ``kritaclient`` command as ``python -m kritaclient``."""
 
 from ._command import main
 

@@ -52,7 +52,7 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         profile: str | os.PathLike[str] | None = None,
         nodes: str | Iterable[str] = (),
         token: str | None = None,
-        ca: _calls.Authority | None = None,
+        ca: _calls.CaCertificate | None = None,
         insecure: bool = False,
         timeout: float | None = None,
     ) -> None:
@@ -81,8 +81,8 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         return self._handle
 
     @property
-    def _settler(self) -> object:
-        """The client to attach to an unknown outcome, so that ``error.settle()`` works. ``None`` with asyncio."""
+    def _resolver(self) -> object:
+        """The client to attach to an unknown outcome, so that ``error.resolve()`` works. ``None`` with asyncio."""
         return None
 
     def __repr__(self) -> str:
@@ -201,7 +201,7 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         :param after: resume after this cursor, which a watch of the same range returned.
         :param after_version: start with the first change whose version is greater than this. A version that the cluster
             has not reached raises :class:`~kritaclient.RequestError`.
-        :param since: start with the changes of the last so many seconds.
+        :param since: start with the changes of this many seconds before now.
         :param timeout: the timeout for establishing the watch. ``None`` waits through any outage. To wait for a change
             with a timeout, use :meth:`Watch.poll`.
         :raises kritaclient.HistoryGone: changes after the starting point are not stored. The iteration also raises it
@@ -258,7 +258,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         :param expires_at: the key expires at this time by the cluster's clocks: seconds since 1970, or a ``datetime``
             with a time zone. If that time has passed, the key is absent after the put.
         :raises kritaclient.ConditionFailed: the condition did not hold, and nothing was written.
-        :raises kritaclient.OutcomeUnknown: the write may have been applied, or may still be. See :meth:`settle`.
+        :raises kritaclient.OutcomeUnknown: the write may have been applied, or may still be. See :meth:`resolve`.
         """
         return await self._run(self._handle.put(key, value, if_version, if_value, (ttl, keep_ttl, expires_at), timeout))
 
@@ -365,7 +365,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         :raises kritaclient.OutOfBounds: the sum would violate a bound, and nothing was written.
         :raises kritaclient.IntegerOverflow: the sum does not fit in 64 bits, and nothing was written.
         :raises kritaclient.NotAnInteger: the key holds something else, and nothing was written.
-        :raises kritaclient.OutcomeUnknown: the add may have been applied, or may still be. See :meth:`settle`.
+        :raises kritaclient.OutcomeUnknown: the add may have been applied, or may still be. See :meth:`resolve`.
         """
         return await self._run(self._handle.add(key, delta, at_least, at_most, ttl, timeout))
 
@@ -380,14 +380,19 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         """Removes a key's deadline, and keeps its value. Returns ``False`` if the key does not exist."""
         return await self._run(self._handle.persist(key, timeout))
 
-    async def settle(self, error: OutcomeUnknown, *, timeout: float | None = None) -> bool:
+    async def resolve(self, error: OutcomeUnknown, *, timeout: float | None = None) -> bool:
         """Resolves an unknown outcome: ``True`` if the write was applied, ``False`` if it was not and never will be.
 
-        With the blocking client, :meth:`kritaclient.OutcomeUnknown.settle` does the same.
+        With the blocking client, :meth:`kritaclient.OutcomeUnknown.resolve` does the same.
 
-        :raises kritaclient.OutcomeUnknown: the outcome still cannot be determined. Settle the new error to try again.
+        :raises kritaclient.OutcomeUnknown: the outcome still cannot be determined. Resolve the new error to try again.
         """
-        return await self._run(self._handle.settle(error.write_id, error.message, timeout))
+        return await self._run(self._handle.resolve(error.write_id, error.message, timeout))
+
+    async def settle(self, error: OutcomeUnknown, *, timeout: float | None = None) -> bool:
+        """An alias of :meth:`resolve`."""
+        # On the blocking client, self.resolve is not a coroutine function.
+        return await ClientMethods.resolve(self, error, timeout=timeout)
 
     async def get_many(
         self,
@@ -437,7 +442,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         """
         return _calls.all_or_raise(
             await self._run(self._handle.put_many(_calls.pairs_of(pairs), (ttl, keep_ttl, expires_at), timeout)),
-            self._settler,
+            self._resolver,
         )
 
     async def batch(
@@ -462,7 +467,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
             await self._run(self._handle.commit([operation._native() for operation in operations], timeout))
             return [Result(operation) for operation in operations]
         answers = await self._run(self._handle.batch([operation._native() for operation in operations], timeout))
-        return _calls.results_of(operations, answers, self._settler)
+        return _calls.results_of(operations, answers, self._resolver)
 
     async def create_token(
         self,
@@ -486,8 +491,8 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         :param lifetime: how many seconds the token is valid. ``None`` means until it is revoked.
         :raises kritaclient.AccessError: this client may not grant these permissions.
         """
-        name, rights = _calls.token_of(name, roles, read, write, admin)
-        return Secret(await self._run(self._handle.create_token(name, *rights, monitor, lifetime)), name)
+        name, permissions = _calls.token_of(name, roles, read, write, admin)
+        return Secret(await self._run(self._handle.create_token(name, *permissions, monitor, lifetime)), name)
 
     async def rotate_token(self, name: str, *, keep: float = 0.0) -> Secret:
         """Replaces a token's secret and returns the new one. The old secret stays valid for ``keep`` seconds."""

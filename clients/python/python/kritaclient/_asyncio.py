@@ -40,7 +40,7 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
 
     def _start(self) -> None:
         #: The loop and process that receive results, and their queue. One tuple, so threads replace it atomically.
-        self._answers: tuple[asyncio.AbstractEventLoop, int, _native.Completions] | None = None
+        self._delivery: tuple[asyncio.AbstractEventLoop, int, _native.Completions] | None = None
         self._is_address_checked = False
 
     async def __aenter__(self) -> AsyncKritaClient:
@@ -84,13 +84,13 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
     def _begin(self, call: _native.Call[T]) -> tuple[asyncio.Future[T], _native.Task]:
         """Starts a call whose result is delivered to the running loop. It runs until it finishes or is aborted."""
         loop, process = asyncio.get_running_loop(), os.getpid()
-        answers = self._answers
-        if answers is None or answers[0] is not loop or answers[1] != process:
-            answers = self._answers = (loop, process, _native.Completions(loop.call_soon_threadsafe))
+        delivery = self._delivery
+        if delivery is None or delivery[0] is not loop or delivery[1] != process:
+            delivery = self._delivery = (loop, process, _native.Completions(loop.call_soon_threadsafe))
         future: asyncio.Future[T] = loop.create_future()
         if is_exiting():
-            loop.call_later(_EXIT_POLL_INTERVAL, _poll, answers[2], future)
-        return future, call.start(answers[2], future)
+            loop.call_later(_EXIT_POLL_INTERVAL, _poll, delivery[2], future)
+        return future, call.start(delivery[2], future)
 
     async def _run(self, call: _native.Call[T]) -> T:
         future, task = self._begin(call)
@@ -170,7 +170,7 @@ class AsyncScan(AsyncIterator[Item]):
         self._client = client
         self._scan = scan
         self._fetched: deque[tuple[bytes, Value]] = deque()
-        #: What fetches the next items, also if nobody waits for it any more.
+        #: The fetch of the next items. It continues if the waiting task is cancelled.
         self._step: tuple[asyncio.Future[list[tuple[bytes, Value]]], _native.Task] | None = None
 
     def __del__(self) -> None:
@@ -184,10 +184,10 @@ class AsyncScan(AsyncIterator[Item]):
         while not self._fetched:
             if self._step is None:
                 self._step = self._client._begin(self._scan.step())
-                self._step[0].add_done_callback(_hear)
+                self._step[0].add_done_callback(_retrieve_exception)
             step = self._step
             await _ended(step[0])
-            # Another task may have waited as well, and taken them.
+            # Another task may have waited for the same fetch, and taken its items.
             if self._step is step:
                 self._step = None
                 items = step[0].result()
@@ -209,7 +209,7 @@ def _poll(completions: _native.Completions, future: asyncio.Future[T]) -> None:
         future.get_loop().call_later(_EXIT_POLL_INTERVAL, _poll, completions, future)
 
 
-def _hear(future: asyncio.Future[T]) -> None:
+def _retrieve_exception(future: asyncio.Future[T]) -> None:
     """Retrieves the future's exception, so that asyncio does not log it as never retrieved."""
     if not future.cancelled():
         future.exception()

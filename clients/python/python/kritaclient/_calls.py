@@ -33,8 +33,10 @@ from .errors import KritaError, ManyFailed, OutcomeUnknown, RequestError
 
 T = TypeVar("T")
 
-#: A file, or the text of it.
-Authority = Union[str, bytes, "os.PathLike[str]"]
+#: A CA certificate: a path, or PEM text.
+CaCertificate = Union[str, bytes, "os.PathLike[str]"]
+#: An alias of ``CaCertificate``.
+Authority = CaCertificate
 
 Pairs = Union[Mapping[Any, Bytes], Iterable[tuple[Bytes, Bytes]]]
 
@@ -49,7 +51,7 @@ def handle(
     profile: str | os.PathLike[str] | None,
     nodes: str | Iterable[str],
     token: str | None,
-    ca: Authority | None,
+    ca: CaCertificate | None,
     insecure: bool,
     timeout: float | None,
 ) -> _native.Handle:
@@ -218,9 +220,9 @@ def item_of(parts: tuple[bytes, Value]) -> Item:
     return Item(Data(key), value)
 
 
-def members_of(told: Sequence[dict[str, Any]]) -> list[MemberHealth]:
+def members_of(reports: Sequence[dict[str, Any]]) -> list[MemberHealth]:
     """Converts the native health reports."""
-    return [MemberHealth(**{**member, "problems": tuple(member.get("problems", ()))}) for member in told]
+    return [MemberHealth(**{**member, "problems": tuple(member.get("problems", ()))}) for member in reports]
 
 
 def locks_of(locks: Sequence[dict[str, Any]], unreachable_shards: Sequence[int], truncated: bool) -> LockList:

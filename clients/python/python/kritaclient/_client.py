@@ -78,11 +78,11 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
         try:
             return wait(call)
         except OutcomeUnknown as error:
-            error.client = self._settler
+            error.client = self._resolver
             raise
 
     @property
-    def _settler(self) -> object:
+    def _resolver(self) -> object:
         return self
 
     def _wrap_scan(self, scan: _native.Scan) -> Scan:
@@ -121,6 +121,7 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
     add = blocking(ClientMethods.add)
     touch = blocking(ClientMethods.touch)
     persist = blocking(ClientMethods.persist)
+    resolve = blocking(ClientMethods.resolve)
     settle = blocking(ClientMethods.settle)
     get_many = blocking(ClientMethods.get_many)
     get_together = blocking(ClientMethods.get_together)

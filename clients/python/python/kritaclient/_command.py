@@ -11,6 +11,6 @@ from . import _native
 
 def main() -> NoReturn:
     """Runs the command with this process's arguments, and exits."""
-    # Ctrl-C ends it as it ends any other command; Python would only take note of it.
+    # Restore the default handler: Python's only sets a flag, so Ctrl-C would not stop the native command.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     _native.run_command(["kritaclient", *sys.argv[1:]])

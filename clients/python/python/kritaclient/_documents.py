@@ -36,7 +36,7 @@ class Index:
     progress: float
     shards_ready: int
     shards_total: int
-    #: The shards that did not respond, which the other figures lack.
+    #: The shards that did not respond. The other counts exclude them.
     unreachable_shards: list[int]
 
 
@@ -46,7 +46,7 @@ class BaseQueries(Runner, Generic[QueryT]):
     @property
     @abstractmethod
     def _source(self) -> _native.Handle | _native.Snapshot:
-        """What is read."""
+        """The client or snapshot to read from."""
 
     @abstractmethod
     def _wrap_query(self, pager: Pager) -> QueryT: ...

@@ -1,4 +1,4 @@
-"""What the blocking and the asyncio version of :class:`kritaclient.Typed` share: results, keys and options."""
+"""The results, keys and options that the blocking and asyncio versions of :class:`kritaclient.Typed` share."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What lets the blocking and the asyncio API share one definition of a method; see ``_api``."""
+"""Helpers that let the blocking and the asyncio API share one definition of a method; see ``_api``."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from . import _native
 P = ParamSpec("P")
 T = TypeVar("T")
 
-#: Methods of Redis clients, each with ours that does the same.
+#: Maps the method names of Redis clients to their equivalents here.
 _EQUIVALENTS = {
     **dict.fromkeys(["set", "setex", "setnx"], "put"),
     **dict.fromkeys(["incr", "incrby", "decr", "decrby"], "add"),
@@ -57,7 +57,7 @@ class Runner(ABC):
     def _before_waiting(self) -> None:  # noqa: B027
         """Runs before a call that may wait through an outage."""
 
-    # A type checker would take any attribute for valid.
+    # Hidden from type checkers, which would otherwise accept any attribute.
     if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> Any:  # noqa: ANN401

@@ -1,4 +1,4 @@
-"""AsyncTyped access to a prefix with the asyncio client; see ``_typed``."""
+"""Typed access to a prefix with the asyncio client; see ``_typed``."""
 
 from __future__ import annotations
 

@@ -322,18 +322,22 @@ class OutcomeUnknown(KritaError):
     write_id: tuple[int, int] | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # The error may go to another process, the client may not.
+        # The error can be sent to another process, but the client cannot.
         return type(self), self.args, {name: value for name, value in vars(self).items() if name != "client"}
 
-    def settle(self, *, timeout: float | None = None) -> bool:
+    def resolve(self, *, timeout: float | None = None) -> bool:
         """Resolves the outcome: ``True`` if the write was applied, ``False`` if it was not and never will be.
 
-        Equivalent to ``client.settle(error)``. With asyncio, use ``await client.settle(error)``. Call it within 30
+        Equivalent to ``client.resolve(error)``. With asyncio, use ``await client.resolve(error)``. Call it within 30
         seconds of the write: much later, the shard may no longer have a record of it.
         """
         if self.client is None:
             raise RequestError("this error has no client attached: call client.settle(error), awaited with asyncio")
         return bool(self.client.settle(self, timeout=timeout))
+
+    def settle(self, *, timeout: float | None = None) -> bool:
+        """An alias of :meth:`resolve`."""
+        return self.resolve(timeout=timeout)
 
 
 class SnapshotEnded(NotApplied):
