@@ -20,7 +20,7 @@ use futures_channel::oneshot;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{Flags, Frame, FrameError, FrameKind, FrameMessage, KindRole, RequestMessage};
 use krita_proto::v1;
-use krita_runtime::{Instant, TaskClass, timeout};
+use krita_runtime::{Backoff, Instant, TaskClass, timeout};
 
 use crate::NetRuntime;
 use crate::connect::{ConnectOptions, connect};
@@ -29,7 +29,7 @@ use crate::memory::{Lane, MemoryBudget, UNMETERED_BYTES};
 use crate::outgoing::{FrameSender, SendError};
 use crate::waiting::Waiters;
 
-/// A connection that has lasted this long resets the pause to the shortest one.
+/// A connection that has lasted this long resets the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
 
 /// The settings of a link.
@@ -44,10 +44,8 @@ pub struct PeerOptions {
     /// Called with each connection gained or lost. It runs on the link's task, so it must be short; it may use the
     /// link.
     pub on_event: Rc<dyn Fn(LinkEvent)>,
-    /// The first pause after a loss. It doubles up to `pause_max`.
-    pub pause_min: Duration,
-    /// The longest pause between attempts.
-    pub pause_max: Duration,
+    /// The pause before each attempt to reconnect.
+    pub backoff: Backoff,
     /// Most requests that may wait for their answer, including forwarded long polls.
     pub requests_max: usize,
     /// The budget to which large frames are charged. They never wait for it.
@@ -65,8 +63,7 @@ impl PeerOptions {
             hello,
             check: Rc::new(|_| Ok(())),
             on_event: Rc::new(|_| {}),
-            pause_min: Duration::from_millis(20),
-            pause_max: Duration::from_secs(1),
+            backoff: Backoff::new(Duration::from_millis(20), Duration::from_secs(1)),
             requests_max: 4096 + 32 * 1024,
             memory: MemoryBudget::new(usize::MAX),
         }
@@ -341,23 +338,24 @@ impl<R: NetRuntime> Inner<R> {
     }
 
     async fn run(self: Rc<Self>) {
-        let mut pause = self.options.pause_min;
+        let mut failures = 0_u32;
         while !self.stopped.get() {
-            let Some(problem) = self.unless_stopped(self.connect_once(&mut pause)).await else {
+            let Some(problem) = self.unless_stopped(self.connect_once(&mut failures)).await else {
                 break;
             };
             self.state.borrow_mut().problem = problem;
             self.changed.wake_all();
-            if self.unless_stopped(self.runtime.sleep(self.jittered(pause))).await.is_none() {
+            failures = failures.saturating_add(1);
+            let pause = self.jittered(self.options.backoff.delay(failures));
+            if self.unless_stopped(self.runtime.sleep(pause)).await.is_none() {
                 break;
             }
-            pause = (pause * 2).min(self.options.pause_max);
         }
         self.disconnected("the connection was shut down");
     }
 
     /// Runs one connection from start to end, and returns what ended it.
-    async fn connect_once(&self, pause: &mut Duration) -> String {
+    async fn connect_once(&self, failures: &mut u32) -> String {
         let connected = connect(&self.runtime, &self.options.connect, (self.options.hello)()).await;
         let (connection, reply) = match connected {
             Ok(connected) => connected,
@@ -379,7 +377,7 @@ impl<R: NetRuntime> Inner<R> {
         (self.options.on_event)(LinkEvent::Connected(Box::new(reply)));
         let problem = self.receive_answers(receiver).await;
         if self.runtime.now().since(connected_at) >= STABLE_AFTER {
-            *pause = self.options.pause_min;
+            *failures = 0;
         }
         self.disconnected(&problem);
         (self.options.on_event)(LinkEvent::Lost { problem: problem.clone() });

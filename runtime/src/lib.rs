@@ -14,6 +14,7 @@
 //! A `Runtime` value is a cheap handle that belongs to one core. Only what crosses the mesh is `Send`; futures are
 //! `!Send` and run where they were spawned.
 
+mod backoff;
 pub mod sim;
 mod time;
 mod wait;
@@ -34,6 +35,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::io::{AsyncRead, AsyncWrite};
 
+pub use backoff::{Backoff, jitter};
 pub use time::{Instant, WallTime};
 pub use wait::{Elapsed, Notify, timeout};
 

@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
+use krita_runtime::Backoff;
 
 use crate::base::failure::Failure;
 
 /// The most shards in one request.
 pub(crate) const BATCH_SHARDS_MAX: usize = 64;
 
-/// The pause after the first failure of a shard. It doubles with each further one, up to the maximum.
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(2);
-const RETRY_DELAY_MAX: Duration = Duration::from_millis(250);
+/// The pause before a shard that has failed is tried again.
+pub(crate) const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(250));
 
 /// Where the replicas of the shards are.
 pub(crate) trait Topology {
@@ -93,9 +93,4 @@ pub(crate) fn requested_part(
         Some(named) => HashRange::from_wire(named),
         None => (1..=slice_count).contains(&shard).then(|| HashRange::of_slice(shard, slice_count)),
     }
-}
-
-/// How long to wait after so many consecutive failures.
-pub(crate) fn retry_delay(failures: u32) -> Duration {
-    RETRY_DELAY_MIN.saturating_mul(2_u32.saturating_pow(failures.saturating_sub(1))).min(RETRY_DELAY_MAX)
 }

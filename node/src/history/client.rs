@@ -9,7 +9,7 @@ use krita_proto::v1::{self, HistoryMode};
 use krita_runtime::{Clock as _, Instant, timeout};
 
 use crate::base::failure::Failure;
-use crate::context::leaders::retry_delay;
+use crate::context::leaders::RETRY_BACKOFF;
 use crate::history::api::{History, HistoryError, RANGES_MAX, RangeAfter};
 use crate::history::page::{part_from_wire, position_to_wire};
 use crate::history::reader::Reader;
@@ -49,7 +49,7 @@ impl<H: Host> HistoryClient<H> {
         let (mut clocks, mut failure, mut failures) = (Vec::new(), Failure::deadline(), 0);
         while !missing.is_empty() && highest(&clocks) < enough {
             if failures > 0 {
-                runtime.sleep(retry_delay(failures).min(deadline.since(runtime.now()))).await;
+                runtime.sleep(RETRY_BACKOFF.delay(failures).min(deadline.since(runtime.now()))).await;
             }
             let left = deadline.since(runtime.now());
             let ring = self.router.host().ring();

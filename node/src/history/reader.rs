@@ -21,7 +21,7 @@ use krita_proto::v1::{self, HistoryMode};
 use krita_runtime::{Clock as _, Instant, timeout};
 
 use crate::base::failure::Failure;
-use crate::context::leaders::retry_delay;
+use crate::context::leaders::RETRY_BACKOFF;
 use crate::history::api::{ChangeReader, HistoryError, Page, PageLimits, RangeAfter};
 use crate::history::merge::Merge;
 use crate::history::page::{part_from_wire, position_from_wire, position_to_wire};
@@ -357,7 +357,7 @@ impl<H: Host> Reader<H> {
             State::Failing { failures, .. } => failures.saturating_add(1),
             State::Behind | State::CaughtUp => 1,
         };
-        shard.state = State::Failing { failures, retry_at: now + retry_delay(failures) };
+        shard.state = State::Failing { failures, retry_at: now + RETRY_BACKOFF.delay(failures) };
         shard.stalled_since.get_or_insert(now);
         shard.blocking_shard = None;
     }
@@ -450,7 +450,7 @@ async fn get<H: Host>(router: Rc<Router<H>>, key: bytes::Bytes) -> Response {
             Ok(reply) => return Response::Value(reply),
             Err(_) => failures = failures.saturating_add(1),
         }
-        router.host().runtime().sleep(retry_delay(failures)).await;
+        router.host().runtime().sleep(RETRY_BACKOFF.delay(failures)).await;
     }
 }
 

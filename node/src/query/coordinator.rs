@@ -19,7 +19,7 @@ use krita_runtime::{Instant, Runtime};
 
 use crate::base::failure::Failure;
 use crate::base::shares::{ScanMemory, ScanShares, ScanSlot};
-use crate::context::leaders::{self, Batch, Destination, LeaderCache, Topology, retry_delay};
+use crate::context::leaders::{self, Batch, Destination, LeaderCache, RETRY_BACKOFF, Topology};
 use crate::context::{Handles, MetaView, ReplicaSet};
 use crate::meta::MetaState;
 use crate::meta::indexes::NamedIndex;
@@ -212,7 +212,9 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
             // The first failure usually names the new leader, so its retry does not wait.
             if failed_rounds > 1 {
                 runtime
-                    .sleep(retry_delay(failed_rounds - 1).min(self.times.deadline.since(runtime.now())))
+                    .sleep(
+                        RETRY_BACKOFF.delay(failed_rounds - 1).min(self.times.deadline.since(runtime.now())),
+                    )
                     .await;
             }
             if runtime.now() >= self.times.deadline {

@@ -10,7 +10,7 @@ use futures_util::stream::{self, StreamExt};
 use krita_engine::{LogError, LogMark, ShardId, Store};
 use krita_proto::feature::Feature;
 use krita_raft::Suspicion;
-use krita_runtime::Runtime;
+use krita_runtime::{Backoff, Runtime};
 
 use crate::context::{Lifecycle, MetaView, ReplicaSet};
 use crate::meta::node_of;
@@ -24,8 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The same while nothing is written, since asking is expensive with many shards.
 const POLL_INTERVAL_IDLE: Duration = Duration::from_millis(500);
 
-/// The interval doubles after each failed round, up to this many times, since a full disk stays full for a while.
-const BACKOFF_DOUBLINGS_MAX: u32 = 4;
+/// The interval doubles after each failed round, up to this multiple, since a full disk stays full for a while.
+const BACKOFF_MULTIPLE_MAX: u32 = 16;
 
 /// The most concurrent checkpoints of one log. Each syncs a file and its directory, and the file system combines
 /// concurrent syncs. One at a time, they would delay the log's own writes many times as often.
@@ -78,8 +78,9 @@ impl<R: Runtime> Checkpointer<R> {
             failures = if is_any_taken || !has_any_failed { 0 } else { failures + 1 };
             if !is_any_taken {
                 let is_idle = std::mem::replace(&mut seen, marks.clone()) == marks;
-                let pause = if is_idle { POLL_INTERVAL_IDLE } else { POLL_INTERVAL };
-                self.runtime.sleep(pause * (1 << failures.min(BACKOFF_DOUBLINGS_MAX))).await;
+                let interval = if is_idle { POLL_INTERVAL_IDLE } else { POLL_INTERVAL };
+                let backoff = Backoff::new(2 * interval, BACKOFF_MULTIPLE_MAX * interval);
+                self.runtime.sleep(if failures == 0 { interval } else { backoff.delay(failures) }).await;
             }
         }
     }

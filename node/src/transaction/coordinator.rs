@@ -10,7 +10,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::ring::{HashRange, slice_of};
 use krita_proto::v1;
-use krita_runtime::{Clock as _, Instant, Rng as _, timeout};
+use krita_runtime::{Backoff, Clock as _, Instant, Rng as _, jitter, timeout};
 
 use crate::base::failure::Failure;
 use crate::base::shares::LockShares;
@@ -34,9 +34,11 @@ use crate::transaction::range_order::{RangeOrder, RangeState, Turn};
 use crate::transaction::seniority::Retried;
 use crate::transaction::wire::send;
 
-/// The first and the longest pause between two attempts.
-const BACKOFF_MIN: Duration = Duration::from_millis(2);
-const BACKOFF_MAX: Duration = Duration::from_millis(100);
+/// The pause between two attempts, before jitter.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(200));
+
+/// A retry starts only if four times its pause, or this much, is then left before the deadline.
+const RETRY_MARGIN_MAX: Duration = Duration::from_millis(100);
 
 /// The bits of a transaction's number that come from its lock owner, so that advisory and replicated locks order two
 /// transactions of the same millisecond alike.
@@ -156,7 +158,7 @@ impl<H: Host> Coordinator<H> {
         let began_ms =
             owner.map_or_else(|| locks.seniority().resume(retried, host.clock_ms()), |owner| owner.began_ms);
         let mut ids = AttemptIds::new(began_ms);
-        let mut backoff = BACKOFF_MIN;
+        let mut failures = 0;
         loop {
             let mut id = ids.next(host, request.shard);
             id.number = owner.map_or(id.number, |owner| (owner.id & OWNER_BITS) | (id.number & !OWNER_BITS));
@@ -177,16 +179,16 @@ impl<H: Host> Coordinator<H> {
                 }
                 Err(AttemptError::Retry(failure)) => failure,
             };
-            let pause = backoff.mul_f64(1.0 + (host.runtime().random_u64() % 1024) as f64 / 1024.0);
+            failures += 1;
+            let pause = jitter(BACKOFF.delay(failures), host.runtime().random_u64());
             // An attempt that starts just before the deadline would end with an unknown outcome.
-            if host.now() + pause + BACKOFF_MAX.min(4 * pause) >= request.deadline {
+            if host.now() + pause + RETRY_MARGIN_MAX.min(4 * pause) >= request.deadline {
                 locks.seniority().suspend(retried, began_ms);
                 return Err(failure);
             }
             ids.observe(&failure);
             host.metrics().transactions.count_retry();
             host.runtime().sleep(pause).await;
-            backoff = (2 * backoff).min(BACKOFF_MAX);
         }
     }
 

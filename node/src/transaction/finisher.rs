@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
-use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
+use krita_runtime::{Backoff, Clock as _, Instant, Spawn as _, TaskClass};
 
 use crate::base::failure::Failure;
 use crate::machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
@@ -17,9 +17,9 @@ use crate::transaction::freezes::Freezes;
 use crate::transaction::host::{Host, HostExt as _, shard_left};
 use crate::transaction::wire::{STEP_TIMEOUT, send_step, step_message};
 
-/// How often a decision is sent before it is left to the resolver, and the first pause between two attempts.
+/// How often a decision is sent before it is left to the resolver, and the pause after each attempt.
 const ATTEMPTS_MAX: u32 = 5;
-const BACKOFF_MIN: Duration = Duration::from_millis(2);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(512)).with_factor(4);
 
 pub(super) struct Finisher<H: Host> {
     host: H,
@@ -51,8 +51,7 @@ impl<H: Host> Finisher<H> {
 
     /// Returns whether every participant has finished.
     async fn deliver(&self, id: TransactionId, mut participants: Vec<u32>, decision: Decision) -> bool {
-        let mut backoff = BACKOFF_MIN;
-        for _ in 0..ATTEMPTS_MAX {
+        for attempt in 1..=ATTEMPTS_MAX {
             // A shard is removed only after all its locks are released.
             participants.retain(|shard| !self.host.is_removed(*shard));
             let requests = participants.iter().map(|shard| {
@@ -67,8 +66,7 @@ impl<H: Host> Finisher<H> {
             if participants.is_empty() {
                 return true;
             }
-            self.host.runtime().sleep(backoff).await;
-            backoff *= 4;
+            self.host.runtime().sleep(BACKOFF.delay(attempt)).await;
         }
         false
     }

@@ -20,7 +20,7 @@ use krita_proto::feature::Feature;
 use krita_proto::ring::{HashRange, Ring, slice_at};
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
-use krita_runtime::{Clock as _, Instant, Rng as _, Spawn as _, TaskClass};
+use krita_runtime::{Clock as _, Instant, Rng as _, Spawn as _, TaskClass, jitter};
 
 use crate::base::failure::Failure;
 use crate::base::shares::LockShares;
@@ -132,8 +132,8 @@ impl<H: Host> SnapshotCoordinator<H> {
             if now.since(began) >= STEP_TIMEOUT {
                 step_timeout = STEP_TIMEOUT_SLOW;
             }
-            let jitter = 0.5 + (self.host.runtime().random_u64() % 1024) as f64 / 2048.0;
-            let backoff = (BACKOFF_FACTOR * now.since(began)).max(BACKOFF_MIN).mul_f64(jitter);
+            let backoff = (BACKOFF_FACTOR * now.since(began)).max(BACKOFF_MIN);
+            let backoff = jitter(backoff, self.host.runtime().random_u64());
             if now + backoff >= deadline {
                 return Err(failure);
             }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use krita_runtime::Instant;
+use krita_runtime::{Backoff, Instant};
 
 use crate::transfer::export::JOURNAL_PAGES_MAX;
 
@@ -24,9 +24,8 @@ const BEHIND_MAX: Duration = Duration::from_secs(600);
 /// How long one attempt to seal rejects new locks.
 const DRAIN_MAX: Duration = Duration::from_secs(1);
 
-/// The pause after a failed attempt to seal doubles within these bounds.
-const BACKOFF_MIN: Duration = Duration::from_secs(2);
-const BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// The pause after a failed attempt to seal.
+const SEAL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(30));
 
 /// How long to rest after a round of bulk work. The time of a round includes its commit, so bulk work slows down when
 /// the cluster is busy, and never uses more than half of a core.
@@ -88,7 +87,7 @@ impl CatchUp {
 pub(super) struct SealSchedule {
     /// The end of the current attempt.
     until: Option<Instant>,
-    backoff: Duration,
+    failures: u32,
     not_before: Instant,
 }
 
@@ -107,8 +106,8 @@ impl SealSchedule {
         match self.until {
             Some(until) if now < until => SealTurn::Drain(until),
             Some(until) => {
-                self.backoff = (2 * self.backoff).clamp(BACKOFF_MIN, BACKOFF_MAX);
-                (self.until, self.not_before) = (None, until + self.backoff);
+                self.failures += 1;
+                (self.until, self.not_before) = (None, until + SEAL_BACKOFF.delay(self.failures));
                 SealTurn::Failed
             }
             None if now < self.not_before => SealTurn::Wait,
