@@ -12,10 +12,9 @@
 //! All reads run in the background, in slices, with pauses that enforce a rate limit.
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use krita_runtime::{File, Runtime, TaskClass};
+use krita_runtime::{File, Rate, Runtime, TaskClass};
 
 use crate::batch::{self, BATCH_HEADER_BYTES, CheckedHeader};
 use crate::checkpoint;
@@ -108,8 +107,7 @@ impl<R: Runtime> ScrubPass<R> {
 
     async fn pause_for(&self, bytes: u64) {
         self.inner.statistics.borrow_mut().scrub_bytes += bytes;
-        let nanoseconds = bytes.saturating_mul(1_000_000_000) / self.bytes_per_second;
-        self.inner.runtime.sleep(Duration::from_nanos(nanoseconds)).await;
+        self.inner.runtime.sleep(Rate::per_second(self.bytes_per_second).cost(bytes)).await;
     }
 
     /// Checks every shard's runs and metadata.

@@ -15,6 +15,7 @@
 //! `!Send` and run where they were spawned.
 
 mod backoff;
+mod rate_limit;
 pub mod sim;
 mod time;
 mod wait;
@@ -36,6 +37,7 @@ use bytes::Bytes;
 use futures_util::io::{AsyncRead, AsyncWrite};
 
 pub use backoff::{Backoff, jitter};
+pub use rate_limit::{Rate, RateLimiter};
 pub use time::{Instant, WallTime};
 pub use wait::{Elapsed, Notify, timeout};
 

@@ -2,10 +2,9 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use bytes::Bytes;
-use krita_runtime::{File, OpenOptions, Runtime, TaskClass};
+use krita_runtime::{File, OpenOptions, Rate, Runtime, TaskClass};
 
 use super::envelope::{Checked, check, claimed_bytes};
 use super::{RunIdentity, RunRecord};
@@ -116,7 +115,7 @@ impl<R: Runtime> RunFile<R> {
             position += offset as u64;
             match walk.bytes_per_second {
                 None => self.runtime.pause().await,
-                Some(rate) => self.runtime.sleep(duration_of(offset, rate)).await,
+                Some(rate) => self.runtime.sleep(Rate::per_second(rate).cost(offset as u64)).await,
             }
         }
         Ok(())
@@ -131,12 +130,6 @@ pub(super) struct Walk {
     pub(super) seed: u64,
     /// The rate limit, if any.
     pub(super) bytes_per_second: Option<u64>,
-}
-
-/// How long reading `bytes` should take.
-fn duration_of(bytes: usize, bytes_per_second: u64) -> Duration {
-    let nanoseconds = (bytes as u64).saturating_mul(1_000_000_000) / bytes_per_second.max(1);
-    Duration::from_nanos(nanoseconds)
 }
 
 fn corruption(path: &Path, offset: u64, what: &str) -> ReadError {

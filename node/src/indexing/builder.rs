@@ -3,9 +3,7 @@
 //! The position is replicated, so a new leader continues from it. A batch is read from a view that already has the
 //! index. A write is therefore either visible to the builder, or has inserted its own entry, or both.
 
-use std::time::Duration;
-
-use krita_runtime::Runtime;
+use krita_runtime::{Rate, Runtime};
 
 use crate::base::failure::Failure;
 use crate::indexing::cleaner;
@@ -16,8 +14,8 @@ use crate::machine::command::step::KeyRange;
 use crate::machine::indexes::{IndexId, Phase};
 
 /// A core builds at most 100,000 keys, or 100 MB of values, per second.
-pub(super) const COST_PER_KEY: Duration = Duration::from_micros(10);
-const COST_NS_PER_BYTE: u64 = 10;
+pub(super) const KEY_RATE: Rate = Rate::per_second(100_000);
+const BYTE_RATE: Rate = Rate::per_second(100_000_000);
 
 const _: () = assert!(PAGE_ITEMS_MAX <= STEP_ENTRIES_MAX);
 
@@ -31,7 +29,7 @@ pub(super) async fn build<R: Runtime>(worker: &Worker<R>, id: IndexId) -> Result
     let Phase::Building { next: from } = index.phase else { return Ok(()) };
     let page = view.page_of_keys(&KeyRange { start: from.clone(), end: index.definition.keys().end }).await?;
     let keys = page.items.len() as u32;
-    let cost = (COST_PER_KEY * keys).max(Duration::from_nanos(COST_NS_PER_BYTE * view.bytes_read()));
+    let cost = KEY_RATE.cost(keys.into()).max(BYTE_RATE.cost(view.bytes_read()));
     drop(view);
     let (next, entries) = (page.next.unwrap_or_default(), page.items.into_iter().flatten().collect());
     worker.commit(IndexStep::Build(BuildBatch { id, from, next, keys, entries })).await?;

@@ -6,16 +6,15 @@
 //! machine keeps any that a put has inserted again since that check.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
-use krita_runtime::Runtime;
+use krita_runtime::{Rate, Runtime};
 
 use crate::base::events;
 use crate::base::failure::Failure;
 use crate::indexing::Indexer;
-use crate::indexing::builder::COST_PER_KEY;
+use crate::indexing::builder::KEY_RATE;
 use crate::indexing::view::{Entries, IndexedView, PAGE_ITEMS_MAX};
 use crate::indexing::worker::Worker;
 use crate::machine::Outcome;
@@ -24,10 +23,12 @@ use crate::machine::command::step::KeyRange;
 use crate::machine::indexes::{IndexId, split};
 use crate::replica::indexing::{Event, Window};
 
-/// A core sweeps at most 5,000 entries, or 10 MB of values, per second.
+/// The most entries in one page of a sweep.
 const SWEEP_ENTRIES: usize = 256;
-const SWEEP_COST_PER_ENTRY: Duration = Duration::from_micros(200);
-const SWEEP_COST_NS_PER_BYTE: u64 = 100;
+
+/// A core sweeps at most 5,000 entries, or 10 MB of values, per second.
+const SWEEP_ENTRY_RATE: Rate = Rate::per_second(5_000);
+const SWEEP_BYTE_RATE: Rate = Rate::per_second(10_000_000);
 
 /// A page in which one entry in this many was stale is worth its reads, and costs the sweep no time.
 const WORTHWHILE_SHARE: usize = 8;
@@ -58,7 +59,7 @@ pub(super) async fn clean<R: Runtime>(worker: &Worker<R>) -> Result<(), Failure>
 
 /// Checks the next entries of the live indexes.
 pub(super) async fn sweep<R: Runtime>(worker: &Worker<R>) -> Result<(), Failure> {
-    let Indexer { runtime, sweep_pace, metrics, .. } = &*worker.indexer;
+    let Indexer { runtime, sweep_limiter, metrics, .. } = &*worker.indexer;
     let from = worker.with_cleaning(|_, cleaning| {
         cleaning.sweep_from.clone().unwrap_or_else(|| {
             metrics.indexes.count_sweep();
@@ -84,8 +85,8 @@ pub(super) async fn sweep<R: Runtime>(worker: &Worker<R>) -> Result<(), Failure>
     }
     let removal = removal?;
     if removal.entries * WORTHWHILE_SHARE < count {
-        let of_bytes = Duration::from_nanos(SWEEP_COST_NS_PER_BYTE * removal.bytes_read);
-        sweep_pace.charge(runtime.now(), of_bytes.max(SWEEP_COST_PER_ENTRY * count as u32));
+        let cost = SWEEP_ENTRY_RATE.cost(count as u64).max(SWEEP_BYTE_RATE.cost(removal.bytes_read));
+        sweep_limiter.charge(runtime.now(), cost);
     }
     Ok(())
 }
@@ -101,7 +102,7 @@ pub(super) async fn purge<R: Runtime>(worker: &Worker<R>, id: IndexId) -> Result
         Some(next) => worker.with_cleaning(|_, cleaning| cleaning.purge_from = next)?,
         None => drop(worker.commit(IndexStep::Forget(id)).await?),
     }
-    worker.pace_bulk(COST_PER_KEY * count as u32).await;
+    worker.pace_bulk(KEY_RATE.cost(count as u64)).await;
     Ok(())
 }
 

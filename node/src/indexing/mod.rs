@@ -12,13 +12,12 @@
 //! | `view` | Reads values from a pinned view, and computes their entries |
 //! | `inspect` | Serves `IndexProgress` and `VerifyIndex` |
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
-use std::time::Duration;
 
 use krita_proto::feature::Feature;
-use krita_runtime::{Instant, Runtime, TaskClass};
+use krita_runtime::{RateLimiter, Runtime, TaskClass};
 
 use crate::base::budget::Budget;
 use crate::context::{Handles, Lifecycle, LogClock, MetaView, ReplicaSet};
@@ -54,26 +53,8 @@ pub(crate) struct Indexer<R: Runtime> {
     /// The shards that have a task.
     working: RefCell<BTreeSet<u32>>,
     /// Builds and the removal of dropped indexes share one rate, and sweeps have another.
-    bulk_pace: Pace,
-    sweep_pace: Pace,
-}
-
-/// Limits the rate of some work over all shards of a core.
-#[derive(Default)]
-struct Pace {
-    paid_until: Cell<Instant>,
-}
-
-impl Pace {
-    /// Accounts for work that is worth this much time.
-    fn charge(&self, now: Instant, cost: Duration) {
-        self.paid_until.update(|until| until.max(now) + cost);
-    }
-
-    /// How long the next work must wait.
-    fn delay(&self, now: Instant) -> Duration {
-        self.paid_until.get().since(now)
-    }
+    bulk_limiter: RateLimiter,
+    sweep_limiter: RateLimiter,
 }
 
 impl<R: Runtime> Indexer<R> {
@@ -88,8 +69,8 @@ impl<R: Runtime> Indexer<R> {
             disk_space,
             reading: Budget::new(READING_BYTES_MAX),
             working: RefCell::default(),
-            bulk_pace: Pace::default(),
-            sweep_pace: Pace::default(),
+            bulk_limiter: RateLimiter::default(),
+            sweep_limiter: RateLimiter::default(),
         }
     }
 
@@ -123,7 +104,7 @@ impl<R: Runtime> Indexer<R> {
         let conditions = Conditions {
             now,
             is_disk_full: self.disk_space.rejection_of_values(replica).is_some(),
-            may_sweep: self.sweep_pace.delay(now).is_zero(),
+            may_sweep: self.sweep_limiter.delay(now).is_zero(),
         };
         plan::jobs(catalog, indexes, cleaning, conditions)
     }

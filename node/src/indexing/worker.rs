@@ -89,9 +89,8 @@ impl<R: Runtime> Worker<R> {
 
     /// Waits until the core may do more bulk work, after work that is worth `cost`.
     pub(super) async fn pace_bulk(&self, cost: Duration) {
-        let Indexer { runtime, bulk_pace, .. } = &*self.indexer;
-        bulk_pace.charge(runtime.now(), cost);
-        runtime.sleep(bulk_pace.delay(runtime.now())).await;
+        let Indexer { runtime, bulk_limiter, .. } = &*self.indexer;
+        runtime.sleep(bulk_limiter.charge(runtime.now(), cost)).await;
     }
 
     async fn execute(&self, job: Job) -> Result<(), Failure> {

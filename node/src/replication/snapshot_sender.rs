@@ -19,7 +19,7 @@ use krita_net::RequestError;
 use krita_proto::routing::{PAGE_BYTES_MAX, VALUE_BYTES_MAX};
 use krita_proto::v1;
 use krita_raft::{Index, ReplicaId, ReplicationMode};
-use krita_runtime::{Instant, Runtime, TaskClass};
+use krita_runtime::{Instant, Rate, RateLimiter, Runtime, TaskClass};
 use prost::Message;
 
 use crate::context::{Lifecycle, ReplicaSet};
@@ -72,7 +72,7 @@ impl<R: Runtime> SnapshotSender<R> {
             replicas,
             peers,
             transfers: Transfers::default(),
-            throttle: Throttle::default(),
+            throttle: Throttle::new(),
         }
     }
 
@@ -304,30 +304,26 @@ impl Transfers {
 }
 
 /// A rate limit that all throttled transfers of the core share.
-#[derive(Default)]
 struct Throttle {
-    /// 0 means no limit.
-    bytes_per_second: Cell<u64>,
-    free_at: Cell<Instant>,
+    /// `None` means no limit.
+    rate: Cell<Option<Rate>>,
+    limiter: RateLimiter,
 }
 
 impl Throttle {
+    fn new() -> Self {
+        // The debt is limited to one pause, so that a higher rate takes effect quickly.
+        Self { rate: Cell::new(None), limiter: RateLimiter::with_debt_max(THROTTLE_PAUSE_MAX) }
+    }
+
     fn set(&self, node_bytes_per_second: u64, cores: u16) {
-        self.bytes_per_second.set(node_bytes_per_second.div_ceil(u64::from(cores.max(1))));
+        let bytes_per_second = node_bytes_per_second.div_ceil(u64::from(cores.max(1)));
+        self.rate.set((bytes_per_second > 0).then(|| Rate::per_second(bytes_per_second)));
     }
 
     /// Returns how long to wait after sending this many bytes.
     fn pause_after(&self, now: Instant, bytes: u64) -> Duration {
-        let rate = u128::from(self.bytes_per_second.get());
-        if rate == 0 {
-            return Duration::ZERO;
-        }
-        let nanoseconds = u64::try_from(u128::from(bytes) * 1_000_000_000 / rate).unwrap_or(u64::MAX);
-        let took = Duration::from_nanos(nanoseconds).min(THROTTLE_PAUSE_MAX);
-        // The debt is limited to one pause, so that a higher rate takes effect quickly.
-        let free_at = (self.free_at.get().max(now) + took).min(now + THROTTLE_PAUSE_MAX);
-        self.free_at.set(free_at);
-        free_at.since(now)
+        self.rate.get().map_or(Duration::ZERO, |rate| self.limiter.charge(now, rate.cost(bytes)))
     }
 }
 
@@ -350,7 +346,7 @@ mod tests {
 
     #[test]
     fn concurrent_transfers_share_the_rate() {
-        let throttle = Throttle::default();
+        let throttle = Throttle::new();
         throttle.set(2_000_000, 2);
         let mut now = Instant::default();
         for _ in 0..50 {
@@ -364,7 +360,7 @@ mod tests {
 
     #[test]
     fn pause_is_bounded() {
-        let throttle = Throttle::default();
+        let throttle = Throttle::new();
         assert_eq!(throttle.pause_after(Instant::default(), 1 << 40), Duration::ZERO, "no limit");
         throttle.set(1, 1);
         assert_eq!(throttle.pause_after(Instant::default(), 1 << 20), THROTTLE_PAUSE_MAX);

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use krita_runtime::{Backoff, Instant};
+use krita_runtime::{Backoff, Instant, Rate};
 
 use crate::transfer::export::JOURNAL_PAGES_MAX;
 
 /// Bulk work moves at most 32 MB per second.
-const COST_NS_PER_BYTE: u64 = 31;
+const BYTE_RATE: Rate = Rate::one_per(Duration::from_nanos(31));
 
 /// A slow round is followed by a rest of at most this, so that a transfer also finishes in an overloaded cluster.
 const REST_MAX: Duration = Duration::from_millis(50);
@@ -30,7 +30,7 @@ const SEAL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::fro
 /// How long to rest after a round of bulk work. The time of a round includes its commit, so bulk work slows down when
 /// the cluster is busy, and never uses more than half of a core.
 pub(super) fn rest_after(round: Duration, bytes: u64) -> Duration {
-    round.min(REST_MAX).max(Duration::from_nanos(COST_NS_PER_BYTE * bytes).saturating_sub(round))
+    round.min(REST_MAX).max(BYTE_RATE.cost(bytes).saturating_sub(round))
 }
 
 /// How long to rest after a purge has deleted `bytes` of the log, at the store's garbage `pressure`. A purge that

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use krita_runtime::Instant;
+use krita_runtime::{Instant, Rate};
 
 /// After it has woken many watchers, a tail pauses for about as long as their replies take.
-const PAUSE_PER_WATCHER: Duration = Duration::from_micros(20);
+const WATCHER_RATE: Rate = Rate::one_per(Duration::from_micros(20));
 const WATCHERS_PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// The rate of changes is measured over this period.
@@ -14,7 +14,7 @@ const PERIOD: Duration = Duration::from_millis(100);
 
 /// Each change of the last period beyond this number, which is 2,000 per second, lengthens the pause.
 const UNPACED_CHANGES_MAX: usize = 200;
-const PAUSE_PER_CHANGE: Duration = Duration::from_micros(20);
+const EXCESS_CHANGE_RATE: Rate = Rate::one_per(Duration::from_micros(20));
 const CHANGES_PAUSE_MAX: Duration = Duration::from_millis(10);
 
 /// A shorter pause is not worth a timer.
@@ -45,10 +45,9 @@ impl Pacing {
             (self.period_start, self.current) = (now, 0);
         }
         self.current += published.changes;
-        let times = |each: Duration, count: usize| each * u32::try_from(count).unwrap_or(u32::MAX);
-        let for_watchers = times(PAUSE_PER_WATCHER, published.watchers_woken).min(WATCHERS_PAUSE_MAX);
+        let for_watchers = WATCHER_RATE.cost(published.watchers_woken as u64).min(WATCHERS_PAUSE_MAX);
         let excess = self.previous.saturating_sub(UNPACED_CHANGES_MAX);
-        let pause = for_watchers.max(times(PAUSE_PER_CHANGE, excess).min(CHANGES_PAUSE_MAX));
+        let pause = for_watchers.max(EXCESS_CHANGE_RATE.cost(excess as u64).min(CHANGES_PAUSE_MAX));
         (published.changes > 0 && pause >= PAUSE_MIN).then_some(pause)
     }
 }
