@@ -15,7 +15,7 @@ use crate::replica::source::Counters;
 use crate::replica::views::Views;
 
 pub(crate) mod compaction;
-pub(crate) mod leaders;
+pub(crate) mod fan_out;
 mod lifecycle;
 mod local_node;
 mod log_clock;

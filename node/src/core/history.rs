@@ -13,7 +13,7 @@ use krita_runtime::Runtime;
 use crate::access::Caller;
 use crate::base::failure::Failure;
 use crate::context::Handles;
-use crate::context::leaders::Destination;
+use crate::context::fan_out::Destination;
 use crate::context::messages::NodeRequest;
 use crate::core::Core;
 use crate::core::shard_cores::ShardCores;

@@ -11,7 +11,7 @@ use krita_proto::frame::RequestMessage;
 use krita_runtime::{CoreId, Runtime};
 
 use crate::base::failure::Failure;
-use crate::context::leaders::{Destination, Topology};
+use crate::context::fan_out::{Destination, Topology};
 use crate::context::messages::NodeRequest;
 use crate::context::{Handles, MetaView, ReplicaSet};
 use crate::core::Core;

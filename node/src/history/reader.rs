@@ -21,7 +21,7 @@ use krita_proto::v1::{self, HistoryMode};
 use krita_runtime::{Clock as _, Instant, timeout};
 
 use crate::base::failure::Failure;
-use crate::context::leaders::RETRY_BACKOFF;
+use crate::context::fan_out::RETRY_BACKOFF;
 use crate::history::api::{ChangeReader, HistoryError, Page, PageLimits, RangeAfter};
 use crate::history::merge::Merge;
 use crate::history::page::{part_from_wire, position_from_wire, position_to_wire};

@@ -11,7 +11,7 @@ use krita_proto::v1;
 use krita_runtime::Runtime;
 
 use crate::base::failure::Failure;
-use crate::context::leaders::{self, Batch, Destination, LeaderCache, Topology};
+use crate::context::fan_out::{self, Batch, Destination, LeaderCache, Topology};
 use crate::history::service::CONFIRM_TIMEOUT;
 
 /// How long a response may take beyond the request's wait and the leader's confirmation.
@@ -59,7 +59,7 @@ impl<H: Host> Router<H> {
     pub(super) fn batches(&self, positions: Vec<v1::HistoryPosition>) -> Vec<Batch<v1::HistoryPosition>> {
         let routed =
             positions.into_iter().map(|position| (self.leaders.leader(&self.host, position.shard), position));
-        leaders::batches(&self.host, routed)
+        fan_out::batches(&self.host, routed)
     }
 
     /// Sends `request` with the positions of the batch, once. Returns a result for each of them.
@@ -72,25 +72,16 @@ impl<H: Host> Router<H> {
         let limit = Duration::from_millis(request.wait_ms.into()) + CONFIRM_TIMEOUT + RESPONSE_TIMEOUT;
         let reply =
             self.host.send(node, v1::ReadHistory { positions: positions.clone(), ..request }, limit).await;
-        let mut parts = reply.map(|reply| reply.shards.into_iter());
-        let results = positions.into_iter().map(|position| {
-            let result = match &mut parts {
-                Ok(parts) => result_of(position.shard, parts.next()),
-                Err(failure) => Err(failure.clone()),
-            };
+        let shards = positions.iter().map(|position| Destination { node, shard: position.shard });
+        let results = fan_out::results(shards, reply.map(|reply| reply.shards));
+        let results = positions.iter().zip(results).map(|(position, (from, result))| {
             if let Err(failure) = &result
                 && !matches!(failure.code, ErrorCode::HistoryGone | ErrorCode::RangeMoved)
             {
-                self.leaders.on_failure(&self.host, Destination { node, shard: position.shard }, failure);
+                self.leaders.on_failure(&self.host, from, failure);
             }
-            (position, result)
+            (*position, result)
         });
         results.collect()
     }
-}
-
-fn result_of(shard: u32, part: Option<v1::ShardHistory>) -> Result<v1::ShardHistory, Failure> {
-    let part = part.filter(|part| part.next.is_some_and(|next| next.shard == shard));
-    let mut part = part.ok_or_else(|| Failure::new(ErrorCode::Internal, "the response lacks a shard"))?;
-    part.error.take().map_or(Ok(part), |error| Err(Failure::from_wire(error)))
 }

@@ -17,7 +17,7 @@ use krita_proto::v1::{self, HistoryMode};
 use krita_runtime::{Instant, Notify, Runtime, TaskClass, timeout};
 
 use crate::base::failure::Failure;
-use crate::context::leaders::{BATCH_SHARDS_MAX, requested_part};
+use crate::context::fan_out::{BATCH_SHARDS_MAX, requested_part};
 use crate::context::{Handles, LogClock, MetaView, ReplicaSet};
 use crate::history::api::{RANGES_MAX, RangeAfter};
 use crate::history::page::{ShardPage, position_from_wire, position_to_wire};

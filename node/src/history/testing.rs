@@ -17,7 +17,7 @@ use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
 use prost::Message as _;
 
 use crate::base::failure::Failure;
-use crate::context::leaders::Topology;
+use crate::context::fan_out::Topology;
 use crate::context::testing::{self, TestContext};
 use crate::history::api::{ChangeReader, History as _, HistoryError, Page, PageLimits, RangeAfter};
 use crate::history::reader::Reader;

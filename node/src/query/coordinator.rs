@@ -19,7 +19,7 @@ use krita_runtime::{Instant, Runtime};
 
 use crate::base::failure::Failure;
 use crate::base::shares::{ScanMemory, ScanShares, ScanSlot};
-use crate::context::leaders::{self, Batch, Destination, LeaderCache, RETRY_BACKOFF, Topology};
+use crate::context::fan_out::{self, Batch, Destination, LeaderCache, RETRY_BACKOFF, Topology};
 use crate::context::{Handles, MetaView, ReplicaSet};
 use crate::meta::MetaState;
 use crate::meta::indexes::NamedIndex;
@@ -285,7 +285,7 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
             let routed = parts
                 .filter(|(_, part, _)| self.consistency(part.shard) == consistency)
                 .map(|(number, part, after)| (self.destination(part), (number, position(part, after))));
-            let batches = leaders::batches(&self.coordinator.host, routed);
+            let batches = fan_out::batches(&self.coordinator.host, routed);
             requests.extend(batches.into_iter().map(|batch| self.send_batch(round, consistency, batch)));
         }
         join_all(requests).await.into_iter().flatten().collect()
@@ -318,17 +318,12 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
             until: round.until.to_wire(),
         };
         let reply = self.coordinator.host.send(shards[0], request, left + self.times.grace).await;
-        let mut parts = reply.map(|reply| reply.shards.into_iter());
-        let results = numbers.into_iter().zip(shards).map(|(number, from)| {
-            let result = match &mut parts {
-                Ok(parts) => result_of(from.shard, parts.next()),
-                // Only a shard's own NOT_READY concerns its index.
-                Err(failure) if failure.is_passing() => Err(Failure::unavailable(failure.message.clone())),
-                Err(failure) => Err(failure.clone()),
-            };
-            PartResult { number, from, result }
+        // Only a shard's own NOT_READY concerns its index.
+        let pages = reply.map(|reply| reply.shards).map_err(|failure| {
+            if failure.is_passing() { Failure::unavailable(failure.message) } else { failure }
         });
-        results.collect()
+        let results = numbers.into_iter().zip(fan_out::results(shards, pages));
+        results.map(|(number, (from, result))| PartResult { number, from, result }).collect()
     }
 
     /// Returns the failure, as an error if a retry cannot help.
@@ -407,10 +402,4 @@ fn snapshot_parts(
     let parts = plan::of_snapshot(snapshot, ring, &transfers)?;
     let is_held = parts.iter().flat_map(|part| &part.view).all(|view| cluster.has_member(view.held_by));
     is_held.then_some(parts).ok_or_else(moment_ended)
-}
-
-fn result_of(shard: u32, part: Option<v1::ShardPage>) -> Result<v1::ShardPage, Failure> {
-    let part = part.filter(|part| part.shard == shard);
-    let mut part = part.ok_or_else(|| Failure::new(ErrorCode::Internal, "the response lacks a shard"))?;
-    part.error.take().map_or(Ok(part), |error| Err(Failure::from_wire(error)))
 }

@@ -14,7 +14,7 @@ use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass, timeout};
 
 use crate::base::failure::Failure;
-use crate::context::leaders::{BATCH_SHARDS_MAX, requested_part};
+use crate::context::fan_out::{BATCH_SHARDS_MAX, requested_part};
 use crate::context::{Handles, ReplicaSet};
 use crate::machine::command::step::KeyRange;
 use crate::machine::indexes::IndexId;

@@ -11,7 +11,7 @@ use prost::Message as _;
 
 use crate::access::Caller;
 use crate::base::failure::Failure;
-use crate::context::leaders::Destination;
+use crate::context::fan_out::Destination;
 use crate::context::messages::NodeRequest;
 use crate::core::Core;
 use crate::core::shard_cores::ShardCores;

@@ -25,7 +25,7 @@ use crate::access::testing::{encode, state_with_tokens};
 use crate::access::{Authorizer, Caller};
 use crate::base::auth::TokenDigest;
 use crate::base::failure::Failure;
-use crate::context::leaders::{Destination, Topology};
+use crate::context::fan_out::{Destination, Topology};
 use crate::context::testing::{self, TestContext};
 use crate::expiry::return_postponed_reads;
 use crate::machine::Outcome;
