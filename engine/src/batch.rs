@@ -4,7 +4,9 @@
 //! predecessor. Stale bytes in a recycled segment have a lower sequence number and another segment ID, so they are
 //! never mistaken for a new batch.
 
-use crate::format::{FORMAT_VERSION, Reader, checksum};
+use krita_runtime::ByteReader;
+
+use crate::format::{DiskFields as _, FORMAT_VERSION, checksum};
 use crate::types::{LogId, SegmentId};
 
 /// Length of a batch's header.
@@ -63,7 +65,7 @@ pub(crate) struct CheckedHeader {
 
 /// Reads a header. `None` unless the bytes are a header of this format with a valid checksum.
 pub(crate) fn decode_header(bytes: &[u8], nonce: u64) -> Option<CheckedHeader> {
-    let mut reader = Reader::new(bytes);
+    let mut reader = ByteReader::new(bytes);
     let sum = reader.u64()?;
     let body_checksum = reader.u64()?;
     let (magic, version) = (reader.u32()?, reader.u16()?);
@@ -73,10 +75,10 @@ pub(crate) fn decode_header(bytes: &[u8], nonce: u64) -> Option<CheckedHeader> {
     }
     let header = BatchHeader {
         log: LogId(reader.u16()?),
-        segment: SegmentId(reader.counted()?),
+        segment: SegmentId(reader.counter()?),
         offset: reader.u32()?,
         length: reader.u32()?,
-        sequence: reader.counted()?,
+        sequence: reader.counter()?,
         previous: reader.u64()?,
         records: reader.u32()?,
         flags: reader.u32()?,

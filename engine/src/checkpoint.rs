@@ -8,11 +8,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use krita_runtime::{File, OpenOptions, Runtime};
+use krita_runtime::{ByteReader, File, OpenOptions, Runtime};
 
 use crate::error::{Corruption, ReadError};
 use crate::format::{
-    BLOCK, CHECKPOINT_PREFIX, FORMAT_VERSION, Reader, checksum, length_u32, padded, put_string,
+    BLOCK, CHECKPOINT_PREFIX, DiskFields as _, FORMAT_VERSION, checksum, length_u32, padded, put_string,
 };
 use crate::manifest::MetaFileRecord;
 use crate::types::{CheckpointMeta, Index, LogId, ShardId, Term};
@@ -160,7 +160,7 @@ pub(crate) async fn read<R: Runtime>(
 
 /// A block's checksum, kind and payload.
 fn parse<'a>(bytes: &'a [u8], identity: &CheckpointIdentity, expected: u64) -> Option<(u64, u32, &'a [u8])> {
-    let mut reader = Reader::new(bytes);
+    let mut reader = ByteReader::new(bytes);
     let (sum, magic) = (reader.u64()?, reader.u32()?);
     let (version, log) = (reader.u16()?, LogId(reader.u16()?));
     let (shard, kind) = (ShardId(reader.u32()?), reader.u32()?);
@@ -177,7 +177,7 @@ fn parse<'a>(bytes: &'a [u8], identity: &CheckpointIdentity, expected: u64) -> O
 }
 
 fn decode_meta(bytes: &[u8]) -> Option<CheckpointMeta> {
-    let mut reader = Reader::new(bytes);
+    let mut reader = ByteReader::new(bytes);
     let (applied, term) = (Index(reader.u64()?), Term(reader.u64()?));
     let generation = reader.u64()?;
     let configuration = Bytes::copy_from_slice(reader.string()?);

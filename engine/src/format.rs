@@ -1,9 +1,9 @@
-//! What all file formats share: names, constants, checksums, and a reader that never panics on bytes from a disk.
+//! What all file formats share: names, constants, checksums, and the encodings of counters and byte strings.
 //! `docs/internals/disk_format.md` has the tables; a test compares them with the code.
 
 use std::path::Path;
 
-use krita_runtime::BLOCK_SIZE;
+use krita_runtime::{BLOCK_SIZE, ByteReader};
 use twox_hash::XxHash3_64;
 
 /// The base format version. Every structure on disk has it, unless it needs one of the versions below.
@@ -51,57 +51,24 @@ pub(crate) fn number_after(path: &Path, prefix: &str) -> Option<u64> {
     digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok())?
 }
 
-/// Reads little-endian integers off the front of a slice.
-#[derive(Clone)]
-pub(crate) struct Reader<'a> {
-    bytes: &'a [u8],
-}
-
-impl<'a> Reader<'a> {
-    pub(crate) fn new(bytes: &'a [u8]) -> Self {
-        Self { bytes }
-    }
-
-    pub(crate) fn take(&mut self, length: usize) -> Option<&'a [u8]> {
-        let (head, tail) = self.bytes.split_at_checked(length)?;
-        self.bytes = tail;
-        Some(head)
-    }
-
-    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        self.take(N)?.try_into().ok()
-    }
-
-    pub(crate) fn u8(&mut self) -> Option<u8> {
-        Some(u8::from_le_bytes(self.array()?))
-    }
-
-    pub(crate) fn u16(&mut self) -> Option<u16> {
-        Some(u16::from_le_bytes(self.array()?))
-    }
-
-    pub(crate) fn u32(&mut self) -> Option<u32> {
-        Some(u32::from_le_bytes(self.array()?))
-    }
-
-    pub(crate) fn u64(&mut self) -> Option<u64> {
-        Some(u64::from_le_bytes(self.array()?))
-    }
-
+/// Reads the fields that are specific to the disk formats.
+pub(crate) trait DiskFields<'a> {
     /// Reads a counter, such as a segment ID or a sequence number. Rejects the upper half of the range as corrupt, so
     /// that incrementing the result cannot overflow.
-    pub(crate) fn counted(&mut self) -> Option<u64> {
+    fn counter(&mut self) -> Option<u64>;
+
+    /// Reads a byte string, preceded by its length (u32).
+    fn string(&mut self) -> Option<&'a [u8]>;
+}
+
+impl<'a> DiskFields<'a> for ByteReader<'a> {
+    fn counter(&mut self) -> Option<u64> {
         self.u64().filter(|number| *number < u64::MAX / 2)
     }
 
-    /// A byte string, preceded by its length (u32).
-    pub(crate) fn string(&mut self) -> Option<&'a [u8]> {
+    fn string(&mut self) -> Option<&'a [u8]> {
         let length = self.u32()?;
         self.take(usize::try_from(length).ok()?)
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.bytes.is_empty()
     }
 }
 

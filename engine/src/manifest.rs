@@ -20,11 +20,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_runtime::{File, OpenOptions, Runtime};
+use krita_runtime::{ByteReader, File, OpenOptions, Runtime};
 
 use crate::error::{OpenError, lacks_descriptors};
 use crate::format::{
-    FORMAT_VERSION, MANIFEST_PREFIX, MANIFEST_SEED, Reader, VALUES_VERSION, checksum, is_readable,
+    DiskFields as _, FORMAT_VERSION, MANIFEST_PREFIX, MANIFEST_SEED, VALUES_VERSION, checksum, is_readable,
     length_u32, number_after, padded,
 };
 use crate::gate::{Gate, GateGuard};
@@ -103,14 +103,14 @@ pub(crate) struct Frame {
 
 /// Decodes the frame at the front of `bytes`; `None` if it is torn, corrupt or not a frame.
 pub(crate) fn decode_frame(bytes: &[u8]) -> Option<Frame> {
-    let mut reader = Reader::new(bytes);
+    let mut reader = ByteReader::new(bytes);
     let sum = reader.u64()?;
     let (magic, version) = (reader.u32()?, reader.u16()?);
     if magic != FRAME_MAGIC || !is_readable(version) {
         return None;
     }
     let log = LogId(reader.u16()?);
-    let (number, sequence, previous) = (reader.counted()?, reader.counted()?, reader.u64()?);
+    let (number, sequence, previous) = (reader.counter()?, reader.counter()?, reader.u64()?);
     let identity = LogIdentity { log, nonce: reader.u64()?, segment_bytes: reader.u32()? };
     let length = usize::try_from(reader.u32()?).ok()?;
     let (offset, flags) = (reader.u32()?, reader.u32()?);
@@ -119,7 +119,7 @@ pub(crate) fn decode_frame(bytes: &[u8]) -> Option<Frame> {
     if length < FRAME_HEADER_BYTES || checksum(MANIFEST_SEED, covered) != sum {
         return None;
     }
-    let mut body = Reader::new(bytes.get(FRAME_HEADER_BYTES..length)?);
+    let mut body = ByteReader::new(bytes.get(FRAME_HEADER_BYTES..length)?);
     let count = body.u32()?;
     let changes = (0..count).map(|_| ManifestChange::decode(&mut body)).collect::<Option<Vec<_>>>()?;
     body.is_empty().then_some(Frame { header, checksum: sum, length, changes })
@@ -127,9 +127,9 @@ pub(crate) fn decode_frame(bytes: &[u8]) -> Option<Frame> {
 
 /// The version of a valid frame that this release cannot read.
 pub(crate) fn other_version(bytes: &[u8]) -> Option<u16> {
-    let mut reader = Reader::new(bytes);
+    let mut reader = ByteReader::new(bytes);
     let (sum, magic, version) = (reader.u64()?, reader.u32()?, reader.u16()?);
-    let length = usize::try_from(Reader::new(bytes.get(52..)?).u32()?).ok()?;
+    let length = usize::try_from(ByteReader::new(bytes.get(52..)?).u32()?).ok()?;
     let is_intact = checksum(MANIFEST_SEED, bytes.get(8..length)?) == sum;
     (magic == FRAME_MAGIC && !is_readable(version) && is_intact).then_some(version)
 }

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use krita_runtime::ByteReader;
 
-use crate::format::{Reader, length_u32, put_string};
+use crate::format::{DiskFields as _, length_u32, put_string};
 use crate::run::RunRecord;
 use crate::types::{
     CheckpointMeta, HardState, Index, LogPosition, ReplicaId, SegmentId, ShardId, Space, Term,
@@ -148,7 +149,7 @@ impl ManifestChange {
         }
     }
 
-    pub(crate) fn decode(reader: &mut Reader<'_>) -> Option<Self> {
+    pub(crate) fn decode(reader: &mut ByteReader<'_>) -> Option<Self> {
         match reader.u8()? {
             1 => Some(Self::Put(Box::new(ShardRecord::decode(reader)?))),
             2 => Some(Self::Advance(ShardId(reader.u32()?), ReplayRecord::decode(reader)?)),
@@ -181,9 +182,9 @@ fn put_runs(out: &mut Vec<u8>, runs: &[RunRecord]) {
     }
 }
 
-fn decode_runs(reader: &mut Reader<'_>) -> Option<Vec<RunRecord>> {
+fn decode_runs(reader: &mut ByteReader<'_>) -> Option<Vec<RunRecord>> {
     let count = reader.u32()?;
-    let run = |reader: &mut Reader<'_>| {
+    let run = |reader: &mut ByteReader<'_>| {
         let (number, length) = (reader.u64()?, reader.u64()?);
         Some(RunRecord { space: Space::DATA, number, length, root: reader.u64()?, items: reader.u64()? })
     };
@@ -200,7 +201,7 @@ fn put_spaces(out: &mut Vec<u8>, runs: &[RunRecord]) {
     out.extend(runs.iter().map(|run| run.space.0));
 }
 
-fn decode_spaces(reader: &mut Reader<'_>, runs: &mut [RunRecord]) -> Option<()> {
+fn decode_spaces(reader: &mut ByteReader<'_>, runs: &mut [RunRecord]) -> Option<()> {
     for run in runs {
         run.space = reader.u8().map(Space).filter(|space| *space == Space::DATA || space.is_secondary())?;
     }
@@ -216,9 +217,9 @@ fn put_floors(out: &mut Vec<u8>, floors: &BTreeMap<Space, Bytes>) {
     }
 }
 
-fn decode_floors(reader: &mut Reader<'_>) -> Option<BTreeMap<Space, Bytes>> {
+fn decode_floors(reader: &mut ByteReader<'_>) -> Option<BTreeMap<Space, Bytes>> {
     let count = reader.u32()?;
-    let floor = |reader: &mut Reader<'_>| {
+    let floor = |reader: &mut ByteReader<'_>| {
         let space = reader.u8().map(Space).filter(|space| space.is_secondary())?;
         Some((space, Bytes::copy_from_slice(reader.string()?)))
     };
@@ -233,9 +234,9 @@ fn put_lives(out: &mut Vec<u8>, lives: &[SegmentId]) {
     }
 }
 
-fn decode_lives(reader: &mut Reader<'_>) -> Option<Vec<SegmentId>> {
+fn decode_lives(reader: &mut ByteReader<'_>) -> Option<Vec<SegmentId>> {
     let count = reader.u32()?;
-    (0..count).map(|_| Some(SegmentId(reader.counted()?))).collect()
+    (0..count).map(|_| Some(SegmentId(reader.counter()?))).collect()
 }
 
 /// A reason: whether there is one (u8), then its text.
@@ -244,7 +245,7 @@ fn put_reason(out: &mut Vec<u8>, reason: Option<&str>) {
     put_string(out, reason.unwrap_or_default().as_bytes());
 }
 
-fn decode_reason(reader: &mut Reader<'_>) -> Option<Option<String>> {
+fn decode_reason(reader: &mut ByteReader<'_>) -> Option<Option<String>> {
     let is_present = reader.u8()? == 1;
     let text = String::from_utf8_lossy(reader.string()?).into_owned();
     Some(is_present.then_some(text))
@@ -264,14 +265,14 @@ impl ReplayRecord {
         }
     }
 
-    fn decode(reader: &mut Reader<'_>) -> Option<Self> {
+    fn decode(reader: &mut ByteReader<'_>) -> Option<Self> {
         let term = Term(reader.u64()?);
         let voted = reader.u8()? == 1;
         let vote = reader.u64()?;
         let hard_state = HardState { term, vote: voted.then_some(vote), commit: Index(reader.u64()?) };
         let hard_state_sequence = reader.u64()?;
-        let sequence = reader.counted()?;
-        let replay = LogPosition { segment: SegmentId(reader.counted()?), sequence };
+        let sequence = reader.counter()?;
+        let replay = LogPosition { segment: SegmentId(reader.counter()?), sequence };
         let (from, to) = (reader.u64()?, reader.u64()?);
         let settled = Settled { from, to, before: reader.u64()? };
         Some(Self { hard_state, hard_state_sequence, replay, settled })
@@ -304,7 +305,7 @@ impl ShardRecord {
         put_runs(out, &self.runs);
     }
 
-    fn decode(reader: &mut Reader<'_>) -> Option<Self> {
+    fn decode(reader: &mut ByteReader<'_>) -> Option<Self> {
         let shard = ShardId(reader.u32()?);
         let replica = ReplicaId(reader.u64()?);
         let generation = reader.u64()?;

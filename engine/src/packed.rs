@@ -11,10 +11,10 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use krita_runtime::Runtime;
+use krita_runtime::{ByteReader, Runtime};
 
 use crate::error::LogError;
-use crate::format::{Reader, length_u32};
+use crate::format::length_u32;
 use crate::inner::Inner;
 use crate::log::{SpaceLimit, Work};
 use crate::segment::Pin;
@@ -83,7 +83,7 @@ impl Packer {
 
 /// The values in a record's payload, or those that start in its first piece. `None` if it does not parse.
 pub(crate) fn unpack(payload: &Bytes, total: u32) -> Option<Vec<PackedItem>> {
-    let mut reader = Reader::new(payload);
+    let mut reader = ByteReader::new(payload);
     let count = reader.u32()?;
     let mut items = Vec::new();
     let mut position = PACKED_HEADER_BYTES;
@@ -141,7 +141,7 @@ impl<R: Runtime> Inner<R> {
         packer: Packer,
     ) -> impl Future<Output = Result<RelocatedValues, LogError>> + use<R> {
         let (payload, items) = packer.finish();
-        let sum_of = |item: &PackedItem| Reader::new(&payload[item.offset as usize..]).u32();
+        let sum_of = |item: &PackedItem| ByteReader::new(&payload[item.offset as usize..]).u32();
         let checksums: Vec<u32> = items.iter().map(|item| sum_of(item).unwrap_or_default()).collect();
         assert!(items.len() < 2 || payload.len() <= self.packed_bytes_max(), "several values fit one piece");
         let placed: Rc<RefCell<Option<(Extents, Pin)>>> = Rc::default();

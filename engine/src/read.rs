@@ -3,11 +3,10 @@
 use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
-use krita_runtime::{File, Runtime, TaskClass};
+use krita_runtime::{ByteReader, File, Runtime, TaskClass};
 
 use crate::cache::Lookup;
 use crate::error::{Corruption, ReadError};
-use crate::format::Reader;
 use crate::gate::detached;
 use crate::index::{IndexView, PageLimits, Skipped};
 use crate::inner::Inner;
@@ -151,7 +150,7 @@ impl<R: Runtime> Inner<R> {
                 all.freeze()
             }
         };
-        let stored = Reader::new(&region).u32();
+        let stored = ByteReader::new(&region).u32();
         let value = region.slice((VALUE_CHECKSUM_BYTES as usize).min(region.len())..);
         if stored != Some(slot.checksum) || slot.checksum != value_checksum(key, &value) {
             let first = extents[0];

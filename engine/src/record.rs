@@ -1,7 +1,9 @@
 //! The codec of records, the units inside a batch. A record's header has its position, shard, replica, term and index,
 //! and one checksum covers header and payload. So a record can be read and verified without its batch.
 
-use crate::format::{Reader, checksum, length_u32};
+use krita_runtime::ByteReader;
+
+use crate::format::{checksum, length_u32};
 use crate::types::{HardState, Index, LogId, ReplicaId, SegmentId, ShardId, Term};
 
 /// Length of a record's header.
@@ -95,7 +97,7 @@ pub(crate) fn encode(out: &mut [u8], header: &RecordHeader, payload: &[u8], nonc
 /// Decodes the record at the front of `bytes`; `None` if it is incomplete or fails its checksum. The caller must check
 /// that it is the expected record.
 pub(crate) fn decode(bytes: &[u8], nonce: u64) -> Option<(RecordHeader, &[u8])> {
-    let mut reader = Reader::new(bytes);
+    let mut reader = ByteReader::new(bytes);
     let sum = reader.u64()?;
     let kind = reader.u8()?;
     let entry_kind = reader.u8()?;
@@ -142,7 +144,7 @@ pub(crate) fn encode_hard_state(state: &HardState) -> [u8; HARD_STATE_BYTES] {
 
 /// The reverse of [`encode_hard_state`].
 pub(crate) fn decode_hard_state(term: Term, payload: &[u8]) -> Option<HardState> {
-    let mut reader = Reader::new(payload);
+    let mut reader = ByteReader::new(payload);
     let voted = reader.take(8)?.first() == Some(&1);
     let vote = reader.u64()?;
     let commit = Index(reader.u64()?);

@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_runtime::{File, OpenOptions, Runtime};
+use krita_runtime::{ByteReader, File, OpenOptions, Runtime};
 
-use crate::format::{BLOCK, FORMAT_VERSION, Reader, SEGMENT_PREFIX, checksum};
+use crate::format::{BLOCK, DiskFields as _, FORMAT_VERSION, SEGMENT_PREFIX, checksum};
 use crate::types::{LogId, SegmentId};
 
 /// Length of the used part of a segment's first block.
@@ -54,7 +54,7 @@ impl SegmentHeader {
 
     /// The version of a valid header of another format version.
     pub(crate) fn other_version(block: &[u8], nonce: u64) -> Option<u16> {
-        let mut reader = Reader::new(block);
+        let mut reader = ByteReader::new(block);
         let (sum, magic, version) = (reader.u64()?, reader.u64()?, reader.u16()?);
         let is_intact = checksum(nonce, block.get(8..SEGMENT_HEADER_BYTES)?) == sum;
         (magic == SEGMENT_MAGIC && version != FORMAT_VERSION && is_intact).then_some(version)
@@ -62,7 +62,7 @@ impl SegmentHeader {
 
     /// Decodes a header block; `None` if it is torn, corrupt or not a header.
     pub(crate) fn decode(block: &[u8], nonce: u64) -> Option<Self> {
-        let mut reader = Reader::new(block);
+        let mut reader = ByteReader::new(block);
         let sum = reader.u64()?;
         let (magic, version) = (reader.u64()?, reader.u16()?);
         if magic != SEGMENT_MAGIC || checksum(nonce, block.get(8..SEGMENT_HEADER_BYTES)?) != sum {
@@ -71,8 +71,8 @@ impl SegmentHeader {
         let header = Self {
             log: LogId(reader.u16()?),
             file: reader.u32()?,
-            segment: SegmentId(reader.counted()?),
-            first_sequence: reader.counted()?,
+            segment: SegmentId(reader.counter()?),
+            first_sequence: reader.counter()?,
             previous: reader.u64()?,
         };
         (version == FORMAT_VERSION).then_some(header)

@@ -13,8 +13,11 @@
 //!
 //! A `Runtime` value is a cheap handle that belongs to one core. Only what crosses the mesh is `Send`; futures are
 //! `!Send` and run where they were spawned.
+//!
+//! The crate also has the pure helpers that the layers above share: [`RateLimiter`], [`Backoff`] and [`ByteReader`].
 
 mod backoff;
+mod byte_reader;
 mod rate_limit;
 pub mod sim;
 mod time;
@@ -37,6 +40,7 @@ use bytes::Bytes;
 use futures_util::io::{AsyncRead, AsyncWrite};
 
 pub use backoff::{Backoff, jitter};
+pub use byte_reader::ByteReader;
 pub use rate_limit::{Rate, RateLimiter};
 pub use time::{Instant, WallTime};
 pub use wait::{Elapsed, Notify, timeout};

@@ -20,12 +20,11 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::{ByteReader, Instant, Runtime};
 
 use super::choose::{self, Candidate, WALK_ITEMS_PER_KEY};
 use super::scan::{Assembled, Assembly, SegmentScan, Step};
 use crate::error::{Corruption, Damage, LogError, ReadError};
-use crate::format::Reader;
 use crate::index::{Generation, IndexView, Relocated};
 use crate::inner::Inner;
 use crate::packed::{self, Packer};
@@ -369,7 +368,7 @@ impl<R: Runtime> Pass<R> {
             let region = bytes.slice(at..at + extent.length as usize);
             let value = region.get(VALUE_CHECKSUM_BYTES as usize..).unwrap_or_default();
             let sum = live.slot.checksum;
-            if Reader::new(&region).u32() == Some(sum) && value_checksum(&live.key, value) == sum {
+            if ByteReader::new(&region).u32() == Some(sum) && value_checksum(&live.key, value) == sum {
                 self.move_value(live, value).await?;
             } else {
                 // Read it again: it is corrupt only if the disk returns wrong bytes twice.

@@ -3,11 +3,12 @@
 use std::io;
 
 use bytes::Bytes;
+use krita_runtime::ByteReader;
 
 use crate::checkpoint::{
     BlockKind, CHECKPOINT_BLOCK_MAX, CHECKPOINT_HEADER_BYTES, CHECKPOINT_MAGIC, parse_name,
 };
-use crate::format::{FORMAT_VERSION, Reader, checksum, padded};
+use crate::format::{DiskFields as _, FORMAT_VERSION, checksum, padded};
 use crate::inspect::finding::Findings;
 use crate::inspect::segment::LogContext;
 use crate::inspect::source::{ReadAt, Window};
@@ -105,10 +106,10 @@ pub fn inspect_checkpoint(
 
 /// The file's expected identity, from its name and its log, or else from its first block.
 fn identity(head: &[u8], name: &str, context: LogContext) -> (LogId, ShardId, u64) {
-    let mut reader = Reader::new(head.get(14..).unwrap_or(&[]));
+    let mut reader = ByteReader::new(head.get(14..).unwrap_or(&[]));
     let log = LogId(reader.u16().unwrap_or(0));
     let shard = ShardId(reader.u32().unwrap_or(0));
-    let number = Reader::new(head.get(24..).unwrap_or(&[])).u64().unwrap_or(0);
+    let number = ByteReader::new(head.get(24..).unwrap_or(&[])).u64().unwrap_or(0);
     let (shard, number) = parse_name(name.as_ref()).unwrap_or((shard, number));
     (context.log.unwrap_or(log), shard, number)
 }
@@ -120,7 +121,7 @@ fn block<'a>(
     nonce: u64,
     position: u64,
 ) -> Result<(u64, u32, &'a [u8]), String> {
-    let mut reader = Reader::new(bytes);
+    let mut reader = ByteReader::new(bytes);
     let mut header = || {
         let (sum, magic) = (reader.u64()?, reader.u32()?);
         let (version, log, shard) = (reader.u16()?, LogId(reader.u16()?), ShardId(reader.u32()?));
@@ -160,7 +161,7 @@ fn block<'a>(
 }
 
 fn decode_meta(bytes: &[u8]) -> Option<MetaSummary> {
-    let mut reader = Reader::new(bytes);
+    let mut reader = ByteReader::new(bytes);
     let (applied, term, generation) = (Index(reader.u64()?), Term(reader.u64()?), reader.u64()?);
     let configuration = Bytes::copy_from_slice(reader.string()?);
     let machine_bytes = reader.string()?.len() as u64;

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
+use krita_runtime::ByteReader;
 
 use crate::format::{
-    BLOCK, MANIFEST_PREFIX, MANIFEST_SEED, Reader, checksum, is_readable, number_after, padded, what_is_read,
+    BLOCK, MANIFEST_PREFIX, MANIFEST_SEED, checksum, is_readable, number_after, padded, what_is_read,
 };
 use crate::inspect::finding::Findings;
 use crate::inspect::segment::LogContext;
@@ -438,7 +439,7 @@ impl FrameScan<'_> {
         if head.iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
-        let mut reader = Reader::new(&head);
+        let mut reader = ByteReader::new(&head);
         let (sum, magic, version) = (reader.u64(), reader.u32(), reader.u16());
         let whole = match frame_length(&head) {
             Some(length) => {
@@ -462,6 +463,6 @@ impl FrameScan<'_> {
 
 /// The length that a frame's header gives, if it is plausible.
 fn frame_length(head: &[u8]) -> Option<usize> {
-    let length = usize::try_from(Reader::new(head.get(52..56)?).u32()?).ok()?;
+    let length = usize::try_from(ByteReader::new(head.get(52..56)?).u32()?).ok()?;
     (FRAME_HEADER_BYTES..=FRAME_BYTES_MAX).contains(&length).then_some(length)
 }

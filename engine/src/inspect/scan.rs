@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
+use krita_runtime::ByteReader;
 
 use crate::batch::{self, BATCH_HEADER_BYTES, BATCH_MAGIC, CheckedHeader, FLAG_SEAL};
-use crate::format::{BLOCK, FORMAT_VERSION, Reader, padded};
+use crate::format::{BLOCK, FORMAT_VERSION, padded};
 use crate::inspect::finding::{Findings, Severity};
 use crate::inspect::segment::{BatchInfo, LogContext, RecordInfo, SegmentItem, SegmentSummary, Stray, Visit};
 use crate::inspect::source::Window;
@@ -308,7 +309,7 @@ fn resembles(head: &[u8], summary: &SegmentSummary) -> bool {
 }
 
 fn invalid_header(head: &[u8], sequence: u64) -> String {
-    let mut reader = Reader::new(head.get(20..).unwrap_or(&[]));
+    let mut reader = ByteReader::new(head.get(20..).unwrap_or(&[]));
     match reader.u16() {
         Some(version) if version != FORMAT_VERSION => {
             format!("batch {sequence}: the header has format version {version} or is corrupt")
@@ -322,9 +323,9 @@ fn invalid_record(front: &[u8]) -> String {
     if front.len() < RECORD_HEADER_BYTES {
         return "an incomplete record".to_owned();
     }
-    let mut reader = Reader::new(&front[12..]);
+    let mut reader = ByteReader::new(&front[12..]);
     let shard = reader.u32().unwrap_or(0);
-    let index = Reader::new(&front[32..]).u64().unwrap_or(0);
+    let index = ByteReader::new(&front[32..]).u64().unwrap_or(0);
     format!("an invalid record, apparently of shard {shard} at {index}")
 }
 

@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use crate::format::{BLOCK, FORMAT_VERSION, Reader, SEGMENT_PREFIX, checksum, number_after};
+use krita_runtime::ByteReader;
+
+use crate::format::{BLOCK, FORMAT_VERSION, SEGMENT_PREFIX, checksum, number_after};
 use crate::inspect::finding::{Findings, Severity};
 use crate::inspect::scan::{Scan, strays};
 use crate::inspect::source::{ReadAt, Window};
@@ -353,7 +355,7 @@ fn invalid_header(block: &[u8], name: &str, nonce: u64, findings: &mut Findings)
         findings.notice(name, 0, "no header: the file was still being created");
         return SegmentState::Unfinished;
     }
-    let mut reader = Reader::new(block);
+    let mut reader = ByteReader::new(block);
     let (sum, magic, version) = (reader.u64(), reader.u64(), reader.u16());
     let covered = block.get(8..SEGMENT_HEADER_BYTES);
     let what = match (magic, version) {

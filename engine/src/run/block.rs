@@ -18,7 +18,7 @@ use std::cmp::Ordering;
 use std::ops::{Bound, Range};
 
 use bytes::Bytes;
-use krita_runtime::BLOCK_SIZE;
+use krita_runtime::{BLOCK_SIZE, ByteReader};
 
 use super::Entry;
 use super::envelope::{BlockKind, Envelope, RUN_HEADER_BYTES, reopen};
@@ -59,14 +59,25 @@ pub(super) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     out.push(value as u8);
 }
 
-/// Reads numbers and bytes off the front of a slice.
+/// Reads the LEB128 numbers and the items of a run.
 #[derive(Clone, Copy)]
-pub(super) struct Varints<'a>(pub(super) &'a [u8]);
+pub(super) struct Varints<'a>(ByteReader<'a>);
 
 impl<'a> Varints<'a> {
+    #[inline]
+    pub(super) fn new(bytes: &'a [u8]) -> Self {
+        Self(ByteReader::new(bytes))
+    }
+
+    /// The bytes that have not been read.
+    #[inline]
+    pub(super) fn rest(&self) -> &'a [u8] {
+        self.0.rest()
+    }
+
     pub(super) fn number(&mut self) -> Option<u64> {
         let mut value = 0;
-        for (position, byte) in self.0.iter().take(10).enumerate() {
+        for (position, byte) in self.rest().iter().take(10).enumerate() {
             let bits = u64::from(byte & 0x7f);
             let shifted = bits << (7 * position);
             if shifted >> (7 * position) != bits {
@@ -74,7 +85,7 @@ impl<'a> Varints<'a> {
             }
             value |= shifted;
             if byte & 0x80 == 0 {
-                self.0 = &self.0[position + 1..];
+                *self = Self::new(&self.rest()[position + 1..]);
                 return Some(value);
             }
         }
@@ -90,9 +101,7 @@ impl<'a> Varints<'a> {
     }
 
     pub(super) fn take(&mut self, length: usize) -> Option<&'a [u8]> {
-        let (head, tail) = self.0.split_at_checked(length)?;
-        self.0 = tail;
-        Some(head)
+        self.0.take(length)
     }
 
     fn extent(&mut self) -> Option<Extent> {
@@ -113,7 +122,7 @@ impl<'a> Varints<'a> {
         if head.form == FORM_TOMBSTONE {
             return Some(Entry::Tombstone(version));
         }
-        let checksum = u32::from_le_bytes(self.take(4)?.try_into().ok()?);
+        let checksum = self.0.u32()?;
         let region = match head.form {
             FORM_INLINE => {
                 let length = self.length()?;
@@ -124,7 +133,7 @@ impl<'a> Varints<'a> {
             FORM_MANY => {
                 let count = self.length()?;
                 // An extent takes at least three bytes, so never reserve more memory than the block can justify.
-                if count < 2 || count > self.0.len() / 3 {
+                if count < 2 || count > self.rest().len() / 3 {
                     return None;
                 }
                 Extents::from_vec((0..count).map(|_| self.extent()).collect::<Option<Vec<_>>>()?)
@@ -343,7 +352,7 @@ impl<'a> Items<'a> {
 
     /// Reads the items from an offset on.
     pub(super) fn reader_at(&self, offset: usize) -> Result<Varints<'a>, Malformed> {
-        self.items.get(offset..).map(Varints).ok_or(Malformed)
+        self.items.get(offset..).map(Varints::new).ok_or(Malformed)
     }
 
     /// The last restart whose key is not above `key`, or the first if there is none.
@@ -376,7 +385,7 @@ pub(super) fn search(block: &[u8], key: &[u8]) -> Result<Option<Entry>, Malforme
     let mut reader = items.reader_at(offset)?;
     // The length of the prefix that `key` shares with the previous item, which sorts before it.
     let mut common = 0;
-    while !reader.0.is_empty() {
+    while !reader.rest().is_empty() {
         let head = reader.head().ok_or(Malformed)?;
         match head.shared.cmp(&common) {
             // This item differs from the key at the same byte as the previous one, so it also sorts before the key.
@@ -444,7 +453,7 @@ impl BlockCursor {
                 true => Some(reader.entry(&head).ok_or(Malformed)?),
                 false => reader.skip_entry(&head).map(|()| None).ok_or(Malformed)?,
             };
-            self.offset = items.items.len() - reader.0.len();
+            self.offset = items.items.len() - reader.rest().len();
             self.read += 1;
             if entry.is_some() {
                 return Ok(entry);

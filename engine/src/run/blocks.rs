@@ -77,11 +77,11 @@ pub(super) struct BlocksDecoder {
 
 impl BlocksDecoder {
     pub(super) fn new(encoded: Vec<u8>) -> Option<Self> {
-        let mut reader = Varints(&encoded);
+        let mut reader = Varints::new(&encoded);
         let length = reader.length().filter(|length| *length <= SPACE_KEY_BYTES_MAX)?;
         let last_key = reader.take(length)?.into();
         let left = reader.length()?;
-        let offset = encoded.len() - reader.0.len();
+        let offset = encoded.len() - reader.rest().len();
         let blocks =
             Blocks { last_key, bytes: Vec::new(), groups: Vec::new(), ends: Vec::new(), units: vec![0] };
         let (separator, group) = (Vec::new(), Vec::new());
@@ -90,7 +90,7 @@ impl BlocksDecoder {
 
     /// Decodes up to `blocks_max` blocks. Returns false at the end, and `None` if the bytes are not an index.
     pub(super) fn step(&mut self, blocks_max: usize) -> Option<bool> {
-        let mut reader = Varints(self.encoded.get(self.offset..)?);
+        let mut reader = Varints::new(self.encoded.get(self.offset..)?);
         for _ in 0..self.left.min(blocks_max) {
             let units = u32::try_from(reader.number()?).ok().filter(|units| *units > 0)?;
             let (shared, length) = (reader.length()?, reader.length()?);
@@ -111,7 +111,7 @@ impl BlocksDecoder {
             }
         }
         self.left -= self.left.min(blocks_max);
-        self.offset = self.encoded.len() - reader.0.len();
+        self.offset = self.encoded.len() - reader.rest().len();
         Some(self.left > 0)
     }
 

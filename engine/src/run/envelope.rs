@@ -9,10 +9,10 @@
 //! log's nonce and a random *salt*. So a stale block from an earlier attempt to write the same file fails the check.
 //! The footer, which holds the salt, uses only the log's nonce as its seed.
 
-use krita_runtime::BLOCK_SIZE;
+use krita_runtime::{BLOCK_SIZE, ByteReader};
 
 use super::RunIdentity;
-use crate::format::{FORMAT_VERSION, Reader, checksum, is_readable, length_u32, padded};
+use crate::format::{FORMAT_VERSION, checksum, is_readable, length_u32, padded};
 use crate::types::{LogId, ShardId};
 
 /// Length of a block's header.
@@ -126,7 +126,7 @@ pub(super) struct Checked<'a> {
 
 /// The block's length in the file, as its header gives it. Reads only the header.
 pub(super) fn claimed_bytes(bytes: &[u8]) -> Option<usize> {
-    let length = Reader::new(bytes.get(40..44)?).u32()?;
+    let length = ByteReader::new(bytes.get(40..44)?).u32()?;
     Some(padded(RUN_HEADER_BYTES + usize::try_from(length).ok()?))
 }
 
@@ -139,7 +139,7 @@ pub(super) fn check<'a>(
 ) -> Option<Checked<'a>> {
     let length = claimed_bytes(bytes)?;
     let bytes = bytes.get(..length)?;
-    let mut reader = Reader::new(bytes);
+    let mut reader = ByteReader::new(bytes);
     let sum = reader.u64()?;
     let magic = reader.u32()?;
     let (version, log) = (reader.u16()?, LogId(reader.u16()?));
@@ -159,7 +159,7 @@ pub(super) fn check<'a>(
 
 /// The number of items and the payload of a block that was checked when it was read.
 pub(super) fn reopen(bytes: &[u8]) -> Option<(u32, &[u8])> {
-    let mut reader = Reader::new(bytes.get(40..)?);
+    let mut reader = ByteReader::new(bytes.get(40..)?);
     let (length, count) = (reader.u32()?, reader.u32()?);
     Some((count, reader.take(usize::try_from(length).ok()?)?))
 }

@@ -1,9 +1,8 @@
 //! The last block of a run, which describes the file's parts.
 
-use krita_runtime::BLOCK_SIZE;
+use krita_runtime::{BLOCK_SIZE, ByteReader};
 
 use super::envelope::BlockKind;
-use crate::format::Reader;
 
 /// Length of the footer's payload.
 pub(crate) const FOOTER_BYTES: usize = 72;
@@ -46,7 +45,7 @@ impl Footer {
 
     /// The footer of a file of `length` bytes, if its parts fill the file.
     pub(super) fn decode(bytes: &[u8], length: u64) -> Option<Self> {
-        let mut reader = Reader::new(bytes);
+        let mut reader = ByteReader::new(bytes);
         let footer = Self {
             salt: reader.u64()?,
             data_root: reader.u64()?,

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
-use krita_runtime::BLOCK_SIZE;
+use krita_runtime::{BLOCK_SIZE, ByteReader};
 
 use super::block::{BlockCursor, Malformed};
 use super::envelope::{BlockKind, Checked, check, claimed_bytes, content_seed, fold};
 use super::footer::Footer;
 use super::{Entry, RunIdentity, count_segments, decode_segments, parse_name};
-use crate::format::{Reader, is_readable, what_is_read};
+use crate::format::{is_readable, what_is_read};
 use crate::inspect::{Findings, LogContext, ReadAt, Window};
 use crate::types::{Index, LogId, SegmentId, ShardId, Slot, Space};
 
@@ -129,17 +129,17 @@ pub fn inspect_run(
 
 /// The run's expected identity, from its file name and its log, or else from its footer.
 fn identity(footer: &[u8], name: &str, context: LogContext) -> RunIdentity {
-    let mut reader = Reader::new(footer.get(14..).unwrap_or(&[]));
+    let mut reader = ByteReader::new(footer.get(14..).unwrap_or(&[]));
     let log = LogId(reader.u16().unwrap_or(0));
     let shard = ShardId(reader.u32().unwrap_or(0));
-    let number = Reader::new(footer.get(24..).unwrap_or(&[])).u64().unwrap_or(0);
+    let number = ByteReader::new(footer.get(24..).unwrap_or(&[])).u64().unwrap_or(0);
     let (shard, number) = parse_name(name.as_ref()).unwrap_or((shard, number));
     // The file does not name its key space, and checking it does not depend on that.
     RunIdentity { log: context.log.unwrap_or(log), shard, space: Space::DATA, number, nonce: context.nonce }
 }
 
 fn without_footer(block: &[u8]) -> String {
-    let mut reader = Reader::new(block.get(8..).unwrap_or(&[]));
+    let mut reader = ByteReader::new(block.get(8..).unwrap_or(&[]));
     match (reader.u32(), reader.u16()) {
         (Some(super::RUN_MAGIC), Some(version)) if !is_readable(version) => {
             format!("the footer has format version {version} or is corrupt; {}", what_is_read())

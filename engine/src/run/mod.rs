@@ -583,7 +583,7 @@ fn count_segments(segments: &mut BTreeMap<SegmentId, u64>, key: &[u8], slot: &Sl
 }
 
 fn decode_segments(bytes: &[u8]) -> Option<BTreeMap<SegmentId, u64>> {
-    let mut reader = Varints(bytes);
+    let mut reader = Varints::new(bytes);
     let count = reader.length()?;
     let mut segments = BTreeMap::new();
     let mut segment: u64 = 0;
@@ -591,5 +591,5 @@ fn decode_segments(bytes: &[u8]) -> Option<BTreeMap<SegmentId, u64>> {
         segment = segment.checked_add(reader.number()?)?;
         segments.insert(SegmentId(segment), reader.number()?);
     }
-    (reader.0.is_empty() && segments.len() == count).then_some(segments)
+    (reader.rest().is_empty() && segments.len() == count).then_some(segments)
 }

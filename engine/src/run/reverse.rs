@@ -145,11 +145,11 @@ impl ReverseBlockCursor {
     fn decode_group(&mut self, group: usize, end: Option<&[u8]>) -> Result<(), Malformed> {
         let items = Items::of(&self.block)?;
         let (span, count) = items.group(group).ok_or(Malformed)?;
-        let mut reader = Varints(items.reader_at(span.start)?.take(span.len()).ok_or(Malformed)?);
+        let mut reader = Varints::new(items.reader_at(span.start)?.take(span.len()).ok_or(Malformed)?);
         self.keys.clear();
         let mut previous: Range<usize> = 0..0;
         for position in 0..count {
-            let (offset, key_start) = (span.end - reader.0.len(), self.keys.len());
+            let (offset, key_start) = (span.end - reader.rest().len(), self.keys.len());
             let head = reader.head().filter(|head| head.shared <= previous.len()).ok_or(Malformed)?;
             self.keys.extend_from_within(previous.start..previous.start + head.shared);
             self.keys.extend_from_slice(head.suffix);
@@ -164,7 +164,7 @@ impl ReverseBlockCursor {
             previous = key_start..self.keys.len();
             self.pending.push(Pending { offset, key_start, key_end: previous.end });
         }
-        if !reader.0.is_empty() {
+        if !reader.rest().is_empty() {
             return Err(Malformed);
         }
         self.group = group;

@@ -6,9 +6,9 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_proto::expiry::LEASE_MS_MAX;
+use krita_runtime::ByteReader;
 
-use crate::machine::sessions::take_u64;
-use crate::machine::{Applied, Machine, MachineError, Outcome};
+use crate::machine::{Applied, Machine, MachineError, Outcome, TRUNCATED};
 
 /// With so many marks, thinning them understates the age of a lease by less than a tenth.
 const MARKS_MAX: usize = 256;
@@ -86,15 +86,20 @@ impl LeaseClock {
         out.freeze()
     }
 
-    pub(super) fn decode(mut section: &[u8]) -> Result<Self, MachineError> {
+    pub(super) fn decode(section: &[u8]) -> Result<Self, MachineError> {
         if section.is_empty() {
             return Ok(Self::default());
         }
-        let (checkpoints, now_ms, mut marks) = (take_u64(&mut section)?, take_u64(&mut section)?, Vec::new());
-        while !section.is_empty() && marks.len() < MARKS_MAX {
-            marks.push(Mark { log_time_ms: take_u64(&mut section)?, reading_ms: take_u64(&mut section)? });
+        let mut reader = ByteReader::new(section);
+        let (checkpoints, now_ms, mut marks) =
+            (reader.u64().ok_or(TRUNCATED)?, reader.u64().ok_or(TRUNCATED)?, Vec::new());
+        while !reader.is_empty() && marks.len() < MARKS_MAX {
+            marks.push(Mark {
+                log_time_ms: reader.u64().ok_or(TRUNCATED)?,
+                reading_ms: reader.u64().ok_or(TRUNCATED)?,
+            });
         }
-        let is_valid = section.is_empty()
+        let is_valid = reader.is_empty()
             && checkpoints != 0
             && marks.is_sorted_by(|a, b| a.log_time_ms < b.log_time_ms && a.reading_ms <= b.reading_ms)
             && marks.last().is_none_or(|last| last.reading_ms <= now_ms);

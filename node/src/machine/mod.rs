@@ -16,6 +16,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::{Change, Deadline};
 use krita_proto::counter::AddError;
+use krita_runtime::ByteReader;
 use smallvec::SmallVec;
 use twox_hash::XxHash3_64;
 
@@ -29,7 +30,7 @@ use crate::machine::lease_clock::{LEASE_CLOCK_BYTES_MAX, LeaseClock};
 use crate::machine::ownership::{OWNERSHIP_BYTES_MAX, Ownership, Stage, journal};
 use crate::machine::receipts::{Ledger, Record, RecordKey};
 use crate::machine::sections::{SECTIONS_OVERHEAD_BYTES_MAX, Sections};
-use crate::machine::sessions::{Admission, SESSIONS_BYTES_MAX, Sessions, take, take_u64};
+use crate::machine::sessions::{Admission, SESSIONS_BYTES_MAX, Sessions};
 use crate::machine::transactions::{CommitVersions, TRANSACTIONS_BYTES_MAX, Transactions};
 use crate::machine::versions::VersionClock;
 
@@ -412,26 +413,26 @@ impl Machine {
     /// # Errors
     /// Anything else.
     pub fn decode(bytes: &[u8]) -> Result<Self, MachineError> {
-        let mut rest = bytes;
-        let [format] = take::<1>(&mut rest)?;
+        let mut reader = ByteReader::new(bytes);
+        let format = reader.u8().ok_or(TRUNCATED)?;
         if !(FORMAT_VERSION..=FORMAT_WITH_SECTIONS).contains(&format) {
             return Err(MachineError("its format is unknown to this version"));
         }
-        let applied_index = take_u64(&mut rest)?;
-        let log_time_ms = take_u64(&mut rest)?;
-        let state_hash = take_u64(&mut rest)?;
+        let applied_index = reader.u64().ok_or(TRUNCATED)?;
+        let log_time_ms = reader.u64().ok_or(TRUNCATED)?;
+        let state_hash = reader.u64().ok_or(TRUNCATED)?;
         let clock = match format {
-            FORMAT_WITH_CLOCK => match take_u64(&mut rest)? {
+            FORMAT_WITH_CLOCK => match reader.u64().ok_or(TRUNCATED)? {
                 0 => return Err(MachineError("its version clock has not started")),
                 last => VersionClock::at(last),
             },
-            FORMAT_WITH_SECTIONS => VersionClock::at(take_u64(&mut rest)?),
+            FORMAT_WITH_SECTIONS => VersionClock::at(reader.u64().ok_or(TRUNCATED)?),
             _ => VersionClock::default(),
         };
         let sections =
-            if format == FORMAT_WITH_SECTIONS { Sections::decode(&mut rest)? } else { Sections::default() };
-        let sessions = Sessions::decode(&mut rest, log_time_ms)?;
-        let transactions = match (format, rest) {
+            if format == FORMAT_WITH_SECTIONS { Sections::decode(&mut reader)? } else { Sections::default() };
+        let sessions = Sessions::decode(&mut reader, log_time_ms)?;
+        let transactions = match (format, reader.rest()) {
             (FORMAT_WITH_CLOCK | FORMAT_WITH_SECTIONS, rest) => {
                 Transactions::decode(rest, CommitVersions::Included)?
             }
@@ -491,6 +492,9 @@ impl Machine {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("state machine: {0}")]
 pub struct MachineError(pub &'static str);
+
+/// The encoded state ends within a field.
+const TRUNCATED: MachineError = MachineError("the data is truncated");
 
 #[cfg(test)]
 mod tests;

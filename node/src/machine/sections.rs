@@ -10,9 +10,9 @@
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
+use krita_runtime::ByteReader;
 
-use crate::machine::MachineError;
-use crate::machine::sessions::take;
+use crate::machine::{MachineError, TRUNCATED};
 
 const TAG_EXPIRY: u8 = 1;
 const TAG_HISTORY: u8 = 2;
@@ -57,13 +57,13 @@ impl Sections {
         }
     }
 
-    /// Takes at least one section off the front of `bytes`.
-    pub(super) fn decode(bytes: &mut &[u8]) -> Result<Self, MachineError> {
-        let [count] = take(bytes)?;
+    /// Takes at least one section off the front of `reader`.
+    pub(super) fn decode(reader: &mut ByteReader<'_>) -> Result<Self, MachineError> {
+        let count = reader.u8().ok_or(TRUNCATED)?;
         let (mut sections, mut previous_tag) = (Self::default(), 0);
         for _ in 0..count {
-            let ([tag], length) = (take(bytes)?, u32::from_le_bytes(take(bytes)?));
-            let section = bytes.split_off(..length as usize).ok_or(MachineError("a section is truncated"))?;
+            let (tag, length) = (reader.u8().ok_or(TRUNCATED)?, reader.u32().ok_or(TRUNCATED)?);
+            let section = reader.take(length as usize).ok_or(MachineError("a section is truncated"))?;
             let field = match tag {
                 _ if tag <= previous_tag => return Err(MachineError("its sections are not in order")),
                 TAG_EXPIRY => &mut sections.expiry,
@@ -103,16 +103,16 @@ mod tests {
         assert_eq!(out.len(), sections.encoded_bytes());
         out.put_u8(9);
         assert_eq!(out[..], *b"\x02\x01\0\0\0\0\x02\x02\0\0\0ab\x09");
-        let mut rest = &out[..];
-        assert_eq!((Sections::decode(&mut rest), rest), (Ok(sections), &[9][..]));
+        let mut reader = ByteReader::new(&out);
+        assert_eq!((Sections::decode(&mut reader), reader.rest()), (Ok(sections), &[9][..]));
     }
 
     #[test]
     fn empty_unknown_repeated_and_truncated_sections_are_rejected() {
         let malformed: [&[u8]; 4] =
             [b"\0", b"\x01\x09\0\0\0\0", b"\x02\x01\0\0\0\0\x01\0\0\0\0", b"\x01\x01\x01\0\0\0"];
-        for mut bytes in malformed {
-            assert!(Sections::decode(&mut bytes).is_err());
+        for bytes in malformed {
+            assert!(Sections::decode(&mut ByteReader::new(bytes)).is_err());
         }
     }
 }

@@ -56,11 +56,12 @@
 use std::ops::RangeInclusive;
 
 use bytes::{BufMut, BytesMut};
+use krita_runtime::ByteReader;
 
 use crate::machine::command::{RequestId, WriteCommand};
 use crate::machine::sessions::remembered::Remembered;
 use crate::machine::sessions::table::{SESSION_BYTES, Table};
-use crate::machine::{MachineError, Outcome};
+use crate::machine::{MachineError, Outcome, TRUNCATED};
 
 mod remembered;
 mod table;
@@ -248,21 +249,21 @@ impl Sessions {
         }
     }
 
-    /// Reads what [`Sessions::encode`] wrote, from the front of `bytes`.
-    pub(crate) fn decode(bytes: &mut &[u8], now_ms: u64) -> Result<Self, MachineError> {
+    /// Reads what [`Sessions::encode`] wrote, from the front of `reader`.
+    pub(crate) fn decode(reader: &mut ByteReader<'_>, now_ms: u64) -> Result<Self, MachineError> {
         let mut sessions = Self::default();
-        let Some(rest) = bytes.strip_prefix(&BY_SLICE.to_le_bytes()) else {
-            let decoded = Table::decode(bytes, now_ms)?;
+        let Some(rest) = reader.rest().strip_prefix(&BY_SLICE.to_le_bytes()) else {
+            let decoded = Table::decode(reader, now_ms)?;
             if !decoded.needs_no_import() {
                 return Err(MachineError("too many sessions or stored session results"));
             }
             sessions.update(UNSLICED, |table| *table = decoded);
             return Ok(sessions);
         };
-        *bytes = rest;
-        sessions.transferred_ms = take_u64(bytes)?;
-        for _ in 0..take_u32(bytes)? {
-            let (slice, decoded) = (take_u32(bytes)?, Table::decode(bytes, now_ms)?);
+        *reader = ByteReader::new(rest);
+        sessions.transferred_ms = reader.u64().ok_or(TRUNCATED)?;
+        for _ in 0..reader.u32().ok_or(TRUNCATED)? {
+            let (slice, decoded) = (reader.u32().ok_or(TRUNCATED)?, Table::decode(reader, now_ms)?);
             if decoded.is_empty() || slice <= sessions.tables.last().map_or(UNSLICED, |(last, _)| *last) {
                 return Err(MachineError("session tables are empty or not in order"));
             }
@@ -328,20 +329,4 @@ impl Sessions {
     fn forget_idle(&mut self, now_ms: u64) -> bool {
         (0..self.tables.len()).any(|position| self.update_at(position, |table| table.forget_idle(now_ms)))
     }
-}
-
-/// Takes the first bytes off `bytes`.
-pub(crate) fn take<const LENGTH: usize>(bytes: &mut &[u8]) -> Result<[u8; LENGTH], MachineError> {
-    let (first, rest) = bytes.split_first_chunk::<LENGTH>().ok_or(MachineError("the data is truncated"))?;
-    *bytes = rest;
-    Ok(*first)
-}
-
-/// Takes a little-endian integer off `bytes`.
-pub(crate) fn take_u64(bytes: &mut &[u8]) -> Result<u64, MachineError> {
-    Ok(u64::from_le_bytes(take(bytes)?))
-}
-
-fn take_u32(bytes: &mut &[u8]) -> Result<u32, MachineError> {
-    Ok(u32::from_le_bytes(take(bytes)?))
 }

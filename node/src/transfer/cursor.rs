@@ -11,8 +11,9 @@
 //!     38     -  for keys, history, sessions and records: where that part continues
 //! ```
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use krita_raft::{Index, Term};
+use krita_runtime::ByteReader;
 
 use crate::machine::ownership::journal::JournalPosition;
 use crate::machine::receipts::RecordKey;
@@ -94,11 +95,11 @@ impl Cursor {
 
     /// `None` unless [`Self::encode`] wrote the bytes.
     pub(super) fn decode(encoded: &Bytes) -> Option<Self> {
-        let mut header = encoded.get(..HEADER_BYTES)?;
-        let term = Term(header.get_u64_le());
-        let journal = JournalPosition { index: header.get_u64_le(), ordinal: header.get_u32_le() };
-        let (keys, bytes, is_sealed) = (header.get_u64_le(), header.get_u64_le(), header.get_u8() != 0);
-        let part = match (header.get_u8(), encoded.slice(HEADER_BYTES..)) {
+        let mut header = ByteReader::new(encoded.get(..HEADER_BYTES)?);
+        let term = Term(header.u64()?);
+        let journal = JournalPosition { index: header.u64()?, ordinal: header.u32()? };
+        let (keys, bytes, is_sealed) = (header.u64()?, header.u64()?, header.u8()? != 0);
+        let part = match (header.u8()?, encoded.slice(HEADER_BYTES..)) {
             (KEYS, from) => Part::Keys(from),
             (HISTORY, from) => Part::History(from),
             (RECORDS, from) => Part::Records(RecordKey::of_item(&from)?),

@@ -1,63 +1,85 @@
-//! Reads the little-endian fields of commands and of encoded transactions.
+//! Reads the fields of commands and of encoded transactions. It adds two things to [`ByteReader`]: an error names the
+//! truncated field, and keys and values share the payload's memory.
 
 use bytes::Bytes;
+use krita_runtime::ByteReader;
 
 use super::CommandError;
 
 /// Takes fields off the front of a payload, each with the name that an error gives it.
 pub(in crate::machine) struct Reader<'a> {
     payload: &'a Bytes,
-    position: usize,
+    bytes: ByteReader<'a>,
 }
 
 impl<'a> Reader<'a> {
+    #[inline]
     pub(in crate::machine) fn new(payload: &'a Bytes) -> Self {
-        Self { payload, position: 0 }
+        Self { payload, bytes: ByteReader::new(payload) }
     }
 
     /// How many bytes have been read.
+    #[inline]
     pub(super) fn position(&self) -> usize {
-        self.position
+        self.payload.len() - self.bytes.rest().len()
     }
 
+    #[inline]
     pub(in crate::machine) fn is_at_end(&self) -> bool {
-        self.position == self.payload.len()
+        self.bytes.is_empty()
     }
 
+    #[inline]
     pub(in crate::machine) fn slice(
         &mut self,
         length: usize,
         field: &'static str,
     ) -> Result<Bytes, CommandError> {
-        let end = self.position.checked_add(length).ok_or(CommandError::Truncated(field))?;
-        if end > self.payload.len() {
-            return Err(CommandError::Truncated(field));
-        }
-        let slice = self.payload.slice(self.position..end);
-        self.position = end;
-        Ok(slice)
+        let start = self.position();
+        self.bytes.take(length).ok_or(CommandError::Truncated(field))?;
+        Ok(self.payload.slice(start..start + length))
     }
 
-    fn array<const LENGTH: usize>(&mut self, field: &'static str) -> Result<[u8; LENGTH], CommandError> {
-        let rest = self.payload.get(self.position..).unwrap_or_default();
-        let array = rest.first_chunk::<LENGTH>().ok_or(CommandError::Truncated(field))?;
-        self.position += LENGTH;
-        Ok(*array)
-    }
-
+    #[inline]
     pub(in crate::machine) fn u8(&mut self, field: &'static str) -> Result<u8, CommandError> {
-        Ok(self.array::<1>(field)?[0])
+        self.bytes.u8().ok_or(CommandError::Truncated(field))
     }
 
+    #[inline]
     pub(in crate::machine) fn u16(&mut self, field: &'static str) -> Result<u16, CommandError> {
-        Ok(u16::from_le_bytes(self.array(field)?))
+        self.bytes.u16().ok_or(CommandError::Truncated(field))
     }
 
+    #[inline]
     pub(in crate::machine) fn u32(&mut self, field: &'static str) -> Result<u32, CommandError> {
-        Ok(u32::from_le_bytes(self.array(field)?))
+        self.bytes.u32().ok_or(CommandError::Truncated(field))
     }
 
+    #[inline]
     pub(in crate::machine) fn u64(&mut self, field: &'static str) -> Result<u64, CommandError> {
-        Ok(u64::from_le_bytes(self.array(field)?))
+        self.bytes.u64().ok_or(CommandError::Truncated(field))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_names_the_truncated_field() {
+        let payload = Bytes::from_static(b"abc");
+        let mut reader = Reader::new(&payload);
+        assert_eq!(reader.u32("length"), Err(CommandError::Truncated("length")));
+        assert_eq!(reader.slice(usize::MAX, "key"), Err(CommandError::Truncated("key")));
+    }
+
+    #[test]
+    fn slice_shares_the_memory_of_the_payload() {
+        let payload = Bytes::from_static(b"\x02abc");
+        let mut reader = Reader::new(&payload);
+        let length = reader.u8("length").unwrap();
+        let key = reader.slice(length.into(), "key").unwrap();
+        assert_eq!(key.as_ptr_range(), payload[1..3].as_ptr_range());
+        assert_eq!((reader.position(), reader.is_at_end()), (3, false));
     }
 }

@@ -18,6 +18,7 @@ use std::ops::RangeInclusive;
 
 use bytes::{BufMut, BytesMut};
 use krita_proto::ring::HashRange;
+use krita_runtime::ByteReader;
 use twox_hash::XxHash3_64;
 
 use super::step::Step;
@@ -97,14 +98,12 @@ impl Receipt {
 
     /// Reads a receipt from the front of `bytes`; `None` if they are too short.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let (id, rest) = bytes.split_first_chunk()?;
-        let (digest, rest) = rest.split_first_chunk()?;
-        let (retain_ms, rest) = rest.split_first_chunk()?;
+        let mut reader = ByteReader::new(bytes);
         Some(Self {
-            id: ReceiptId(*id),
-            digest: u64::from_le_bytes(*digest),
-            retain_ms: u32::from_le_bytes(*retain_ms),
-            token: TokenTag(u32::from_le_bytes(*rest.first_chunk()?)),
+            id: ReceiptId(reader.array()?),
+            digest: reader.u64()?,
+            retain_ms: reader.u32()?,
+            token: TokenTag(reader.u32()?),
         })
     }
 }

@@ -12,11 +12,11 @@
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use krita_runtime::ByteReader;
 
 use super::{RECORD_KEY_BYTES, Record, RecordKey};
-use crate::machine::MachineError;
 use crate::machine::command::receipt::TokenTag;
-use crate::machine::sessions::{take, take_u64};
+use crate::machine::{MachineError, TRUNCATED};
 
 /// The most bytes of the machine's section.
 pub(in crate::machine) const SECTION_BYTES_MAX: usize = 8 + RECORD_KEY_BYTES + TOKENS_MAX * (4 + 8 + 8);
@@ -129,14 +129,16 @@ impl Ledger {
     pub(in crate::machine) fn decode(section: Option<&Bytes>) -> Result<Self, MachineError> {
         const INVALID: MachineError = MachineError("its counts of idempotency records are invalid");
         let Some(section) = section else { return Ok(Self::default()) };
-        let mut rest = &section[..];
-        let mut ledger = Self { records: take_u64(&mut rest)?, ..Self::default() };
-        if !rest.is_empty() {
-            ledger.swept_to = RecordKey::of_item(&take::<RECORD_KEY_BYTES>(&mut rest)?).ok_or(INVALID)?;
+        let mut reader = ByteReader::new(section);
+        let mut ledger = Self { records: reader.u64().ok_or(TRUNCATED)?, ..Self::default() };
+        if !reader.is_empty() {
+            let key = reader.take(RECORD_KEY_BYTES).ok_or(TRUNCATED)?;
+            ledger.swept_to = RecordKey::of_item(key).ok_or(INVALID)?;
         }
-        while !rest.is_empty() {
-            let token = TokenTag(u32::from_le_bytes(take(&mut rest)?));
-            let usage = Usage { records: take_u64(&mut rest)?, bytes: take_u64(&mut rest)? };
+        while !reader.is_empty() {
+            let token = TokenTag(reader.u32().ok_or(TRUNCATED)?);
+            let usage =
+                Usage { records: reader.u64().ok_or(TRUNCATED)?, bytes: reader.u64().ok_or(TRUNCATED)? };
             if usage.records == 0 || !ledger.can_count(token) {
                 return Err(INVALID);
             }

@@ -2,11 +2,12 @@
 
 use bytes::{BufMut, BytesMut};
 use krita_proto::counter::AddError;
+use krita_runtime::ByteReader;
 
 use crate::machine::command::patch::PatchError;
 use crate::machine::command::{OPERATIONS_MAX, Operation, decode_add_error, encode_add_error};
-use crate::machine::sessions::{RESULT_BYTES_MAX, take, take_u32, take_u64};
-use crate::machine::{FailedOperation, MachineError, OperationOutcome, Outcome};
+use crate::machine::sessions::RESULT_BYTES_MAX;
+use crate::machine::{FailedOperation, MachineError, OperationOutcome, Outcome, TRUNCATED};
 
 const RESULT_BYTES: usize = 8 + 1 + 8 + 2;
 const DIGEST_BYTES: usize = 4;
@@ -86,23 +87,23 @@ impl Results {
 
     /// The operations' outcomes, if the write had this version.
     fn outcomes(&self, version: u64) -> impl Iterator<Item = OperationOutcome> {
-        let mut rest = self.as_slice();
+        let mut reader = ByteReader::new(self.as_slice());
         std::iter::from_fn(move || {
-            (!rest.is_empty()).then(|| take_result(&mut rest, version).expect("encoded by `Results::of`"))
+            (!reader.is_empty()).then(|| take_result(&mut reader, version).expect("encoded by `Results::of`"))
         })
     }
 }
 
-/// Takes one operation's result off `bytes`.
-fn take_result(bytes: &mut &[u8], version: u64) -> Result<OperationOutcome, MachineError> {
-    let [flags] = take(bytes)?;
+/// Takes one operation's result off `reader`.
+fn take_result(reader: &mut ByteReader<'_>, version: u64) -> Result<OperationOutcome, MachineError> {
+    let flags = reader.u8().ok_or(TRUNCATED)?;
     if flags & !(FLAG_EXISTED | FLAG_CHANGED | FLAG_SUM) != 0 {
         return Err(MachineError("a stored session result has an unknown flag"));
     }
     Ok(OperationOutcome {
         version: if flags & FLAG_CHANGED == 0 { 0 } else { version },
         existed: flags & FLAG_EXISTED != 0,
-        sum: if flags & FLAG_SUM == 0 { None } else { Some(i64::from_le_bytes(take(bytes)?)) },
+        sum: if flags & FLAG_SUM == 0 { None } else { Some(reader.u64().ok_or(TRUNCATED)?.cast_signed()) },
     })
 }
 
@@ -112,9 +113,10 @@ pub(in crate::machine) fn encode_outcome(version: u64, outcome: &Outcome, out: &
 }
 
 /// Reads what [`encode_outcome`] wrote; `None` for anything else.
-pub(in crate::machine) fn decode_outcome(mut bytes: &[u8]) -> Option<Outcome> {
-    let remembered = Remembered::decode(&mut bytes).ok()?;
-    bytes.is_empty().then(|| remembered.ended.outcome())
+pub(in crate::machine) fn decode_outcome(bytes: &[u8]) -> Option<Outcome> {
+    let mut reader = ByteReader::new(bytes);
+    let remembered = Remembered::decode(&mut reader).ok()?;
+    reader.is_empty().then(|| remembered.ended.outcome())
 }
 
 fn digest_bytes(digest: u32) -> usize {
@@ -184,16 +186,16 @@ impl Remembered {
         self.ended.encode(out);
     }
 
-    pub(super) fn decode(bytes: &mut &[u8]) -> Result<Self, MachineError> {
-        let [kind] = take::<1>(bytes)?;
+    pub(super) fn decode(reader: &mut ByteReader<'_>) -> Result<Self, MachineError> {
+        let kind = reader.u8().ok_or(TRUNCATED)?;
         if kind <= HAS_DIGEST || kind == RESULT_ADD_FAILED || kind == RESULT_PATCH_FAILED {
-            return Ok(Self { digest: 0, ended: Ended::decode(kind, bytes)? });
+            return Ok(Self { digest: 0, ended: Ended::decode(kind, reader)? });
         }
-        let digest = take_u32(bytes)?;
+        let digest = reader.u32().ok_or(TRUNCATED)?;
         if digest == 0 {
             return Err(MachineError("a stored session result has an empty digest"));
         }
-        Ok(Self { digest, ended: Ended::decode(kind - HAS_DIGEST, bytes)? })
+        Ok(Self { digest, ended: Ended::decode(kind - HAS_DIGEST, reader)? })
     }
 }
 
@@ -242,25 +244,25 @@ impl Ended {
         }
     }
 
-    fn decode(kind: u8, bytes: &mut &[u8]) -> Result<Self, MachineError> {
+    fn decode(kind: u8, reader: &mut ByteReader<'_>) -> Result<Self, MachineError> {
         match kind {
             RESULT_APPLIED => {
-                let version = take_u64(bytes)?;
-                let count = usize::from(u16::from_le_bytes(take(bytes)?));
+                let version = reader.u64().ok_or(TRUNCATED)?;
+                let count = usize::from(reader.u16().ok_or(TRUNCATED)?);
                 // None: a transaction was decided here that changed other shards alone.
                 if count > OPERATIONS_MAX {
                     return Err(MachineError("a stored session result has too many operations"));
                 }
-                let start = *bytes;
-                (0..count).try_for_each(|_| take_result(bytes, version).map(drop))?;
-                let results = match &start[..start.len() - bytes.len()] {
+                let start = reader.rest();
+                (0..count).try_for_each(|_| take_result(reader, version).map(drop))?;
+                let results = match &start[..start.len() - reader.rest().len()] {
                     [flags] => Results::One([*flags]),
                     encoded => Results::Many(encoded.into()),
                 };
                 Ok(Self::Applied { version, results })
             }
             RESULT_ADD_FAILED | RESULT_PATCH_FAILED => {
-                let (operation, [code]) = (u16::from_le_bytes(take(bytes)?), take(bytes)?);
+                let (operation, code) = (reader.u16().ok_or(TRUNCATED)?, reader.u8().ok_or(TRUNCATED)?);
                 let failed = match kind {
                     RESULT_ADD_FAILED => decode_add_error(code).map(|error| Self::AddFailed {
                         operation: FailedOperation::decode(operation),
@@ -271,8 +273,8 @@ impl Ended {
                 failed.ok_or(MachineError("a stored session result has an unknown error"))
             }
             RESULT_CONDITION_FAILED => Ok(Self::ConditionFailed {
-                operation: FailedOperation::decode(u16::from_le_bytes(take(bytes)?)),
-                current_version: take_u64(bytes)?,
+                operation: FailedOperation::decode(reader.u16().ok_or(TRUNCATED)?),
+                current_version: reader.u64().ok_or(TRUNCATED)?,
             }),
             _ => Err(MachineError("a stored session result has an unknown kind")),
         }

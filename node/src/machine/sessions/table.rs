@@ -5,14 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeBounds;
 
 use bytes::{BufMut, BytesMut};
+use krita_runtime::ByteReader;
 
 use crate::machine::command::RequestId;
 use crate::machine::sessions::remembered::Remembered;
 use crate::machine::sessions::{
     Admission, Asked, EXPIRED_PER_COMMAND, IDLE_MS, REGISTER_WINDOW_MAX_MS, RESULT_BYTES_MAX,
-    SEQUENCE_WINDOW, SESSION_TTL_MS, SESSIONS_MAX, take_u32, take_u64,
+    SEQUENCE_WINDOW, SESSION_TTL_MS, SESSIONS_MAX,
 };
-use crate::machine::{MachineError, Outcome};
+use crate::machine::{MachineError, Outcome, TRUNCATED};
 
 /// The bytes of an encoded session, with its id and without its outcomes.
 pub(super) const SESSION_BYTES: usize = 8 + 8 + 8 + 4;
@@ -261,16 +262,16 @@ impl Table {
         }
     }
 
-    /// Reads what [`Table::encode`] wrote, from the front of `bytes`.
-    pub(super) fn decode(bytes: &mut &[u8], now_ms: u64) -> Result<Self, MachineError> {
+    /// Reads what [`Table::encode`] wrote, from the front of `reader`.
+    pub(super) fn decode(reader: &mut ByteReader<'_>, now_ms: u64) -> Result<Self, MachineError> {
         let (mut table, mut id_before) = (Self::default(), 0);
-        for _ in 0..take_u32(bytes)? {
-            let id = take_u64(bytes)?;
+        for _ in 0..reader.u32().ok_or(TRUNCATED)? {
+            let id = reader.u64().ok_or(TRUNCATED)?;
             if id <= id_before {
                 return Err(MachineError("session ids are not positive and increasing"));
             }
             id_before = id;
-            table.insert(id, Session::decode(bytes, now_ms)?);
+            table.insert(id, Session::decode(reader, now_ms)?);
         }
         Ok(table)
     }
@@ -341,24 +342,24 @@ impl Session {
         }
     }
 
-    pub(super) fn decode(bytes: &mut &[u8], now_ms: u64) -> Result<Self, MachineError> {
-        let last_used_ms = take_u64(bytes)?;
+    pub(super) fn decode(reader: &mut ByteReader<'_>, now_ms: u64) -> Result<Self, MachineError> {
+        let last_used_ms = reader.u64().ok_or(TRUNCATED)?;
         if last_used_ms > now_ms {
             return Err(MachineError("a session was used after the machine's log time"));
         }
-        let watermark = take_u64(bytes)?;
+        let watermark = reader.u64().ok_or(TRUNCATED)?;
         if watermark == 0 {
             return Err(MachineError("a watermark is zero"));
         }
         let mut results = BTreeMap::new();
-        let (mut lowest, count) = (watermark, take_u32(bytes)?);
+        let (mut lowest, count) = (watermark, reader.u32().ok_or(TRUNCATED)?);
         for _ in 0..count & !CLOSED {
-            let sequence = take_u64(bytes)?;
+            let sequence = reader.u64().ok_or(TRUNCATED)?;
             if sequence < lowest || sequence - watermark >= SEQUENCE_WINDOW {
                 return Err(MachineError("stored sequence numbers are not increasing within the window"));
             }
             lowest = sequence.saturating_add(1);
-            if results.insert(sequence, Remembered::decode(bytes)?).is_some() {
+            if results.insert(sequence, Remembered::decode(reader)?).is_some() {
                 return Err(MachineError("a sequence number is stored twice"));
             }
         }

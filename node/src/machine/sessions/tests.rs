@@ -35,7 +35,7 @@ fn assert_round_trip(sessions: &Sessions, now_ms: u64) {
     let mut out = BytesMut::new();
     sessions.encode(&mut out);
     assert_eq!(out.len(), sessions.encoded_bytes());
-    assert!(Sessions::decode(&mut &out[..], now_ms).as_ref() == Ok(sessions));
+    assert!(Sessions::decode(&mut ByteReader::new(&out), now_ms).as_ref() == Ok(sessions));
 }
 
 /// Copies slice 1, and returns the number of chunks.

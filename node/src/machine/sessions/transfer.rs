@@ -13,13 +13,12 @@ use std::collections::BTreeMap;
 use std::ops::{Bound, RangeInclusive};
 
 use bytes::{BufMut, Bytes, BytesMut};
+use krita_runtime::ByteReader;
 
-use crate::machine::MachineError;
 use crate::machine::sessions::remembered::LARGEST_BYTES;
 use crate::machine::sessions::table::{SESSION_BYTES, Session};
-use crate::machine::sessions::{
-    BY_SLICE_HEADER_BYTES, SESSIONS_BYTES_MAX, Sessions, UNSLICED, take_u32, take_u64,
-};
+use crate::machine::sessions::{BY_SLICE_HEADER_BYTES, SESSIONS_BYTES_MAX, Sessions, UNSLICED};
+use crate::machine::{MachineError, TRUNCATED};
 
 /// Most bytes of an encoded chunk.
 pub const SESSION_CHUNK_BYTES_MAX: usize = 384 << 10;
@@ -74,16 +73,21 @@ impl SessionCursor {
     }
 
     /// Reads what [`Self::to_bytes`] wrote.
-    pub fn from_bytes(mut bytes: &[u8]) -> Option<Self> {
-        Self::take(&mut bytes).ok().filter(|_| bytes.is_empty())
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        let mut reader = ByteReader::new(bytes);
+        Self::take(&mut reader).ok().filter(|_| reader.is_empty())
     }
 
     const fn at_slice(slice: u32) -> Self {
         Self { slice, session: 0, sequence: 0 }
     }
 
-    fn take(bytes: &mut &[u8]) -> Result<Self, MachineError> {
-        Ok(Self { slice: take_u32(bytes)?, session: take_u64(bytes)?, sequence: take_u64(bytes)? })
+    fn take(reader: &mut ByteReader<'_>) -> Result<Self, MachineError> {
+        Ok(Self {
+            slice: reader.u32().ok_or(TRUNCATED)?,
+            session: reader.u64().ok_or(TRUNCATED)?,
+            sequence: reader.u64().ok_or(TRUNCATED)?,
+        })
     }
 
     fn key(self) -> (u32, u64) {
@@ -108,28 +112,29 @@ impl SessionChunk {
 
     /// The source's log time at the export. The target's must reach it before the import.
     pub fn log_time_ms(&self) -> u64 {
-        take_u64(&mut &self.0[..]).expect("a chunk is valid")
+        ByteReader::new(&self.0).u64().expect("a chunk is valid")
     }
 }
 
 impl Contents {
-    fn decode(mut bytes: &[u8]) -> Result<Self, MachineError> {
+    fn decode(bytes: &[u8]) -> Result<Self, MachineError> {
         if bytes.len() > SESSION_CHUNK_BYTES_MAX {
             return Err(MachineError("a chunk of sessions is too long"));
         }
-        let log_time_ms = take_u64(&mut bytes)?;
-        let (start, end) = (SessionCursor::take(&mut bytes)?, SessionCursor::take(&mut bytes)?);
+        let mut reader = ByteReader::new(bytes);
+        let log_time_ms = reader.u64().ok_or(TRUNCATED)?;
+        let (start, end) = (SessionCursor::take(&mut reader)?, SessionCursor::take(&mut reader)?);
         if start.slice == UNSLICED || start > end {
             return Err(MachineError("a chunk of sessions has invalid cursors"));
         }
         let mut sessions = BTreeMap::new();
-        while !bytes.is_empty() {
-            let key = (take_u32(&mut bytes)?, take_u64(&mut bytes)?);
+        while !reader.is_empty() {
+            let key = (reader.u32().ok_or(TRUNCATED)?, reader.u64().ok_or(TRUNCATED)?);
             let rises = sessions.last_key_value().is_none_or(|(last, _)| *last < key);
             if key.1 == 0 || !rises || !(start.key()..=end.key()).contains(&key) {
                 return Err(MachineError("the sessions of a chunk are not in order"));
             }
-            sessions.insert(key, Session::decode(&mut bytes, log_time_ms)?);
+            sessions.insert(key, Session::decode(&mut reader, log_time_ms)?);
         }
         Ok(Self { log_time_ms, start, end, sessions })
     }
