@@ -6,12 +6,13 @@
 use bytes::{Bytes, BytesMut};
 use krita_raft::Message;
 
-pub use crate::base::wire::Payload;
-use crate::base::wire::{Queued, put_burst, read_burst};
-use crate::identity::{decode_cluster, decode_identity};
-use crate::meta::replicated::MetaMachine;
+use krita_node_api::topology::replica_notes::ReplicaNotes;
+pub use krita_node_base::wire::Payload;
+use krita_node_base::wire::{Queued, put_burst, read_burst};
+use krita_node_meta::identity::{decode_cluster, decode_identity};
+use krita_node_meta::replicated::MetaMachine;
+
 use crate::peers::log_memory::LogMemory;
-use crate::peers::replica_notes::ReplicaNotes;
 use crate::storage::ownership::Ownership;
 
 /// The messages of groups in the body of a burst; none if it is refused.

@@ -15,7 +15,7 @@ use crate::process::TestDirectory;
 /// The crates whose work is counted, and those whose work is excluded. Work in any other crate (the standard library,
 /// `bytes`, `prost`, `krita_proto`) is attributed to its caller. Only nodes use hyper, which has a task for each HTTP/2
 /// request.
-const NODES: [&str; 6] = ["krita_node::", "krita_engine::", "krita_net::", "krita_raft::", "hyper::", "h2::"];
+const NODES: [&str; 6] = ["krita_node", "krita_engine::", "krita_net::", "krita_raft::", "hyper::", "h2::"];
 const OTHERS: [&str; 4] = ["krita_runtime::sim", "krita_simulation::", "krita_tests::", "kritaclient::"];
 
 /// The depth of the call stack recorded for an allocation. It must reach the crate that requested the memory.

@@ -17,7 +17,7 @@ const OF_ALL: [&str; 5] = ["Cargo.toml", "Cargo.lock", "clippy.toml", "rustfmt.t
 
 /// Documents that tests hold to the code, and where these tests are.
 const DOCUMENTS: [(&str, &str); 6] = [
-    ("docs/reference/configuration.md", "krita-node"),
+    ("docs/reference/configuration.md", "krita-node-config"),
     ("docs/internals/disk_format.md", "krita-engine"),
     ("docs/internals/wire_protocol.md", "krita-proto"),
     ("docs/reference/cluster_settings.md", "krita-proto"),

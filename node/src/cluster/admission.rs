@@ -7,19 +7,19 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_node_api::responder::Responder;
+use krita_node_api::topology::cluster::Cluster;
+use krita_node_base::failure::Failure;
+use krita_node_meta::identity::NodeUuid;
+use krita_node_meta::wire::join_from_wire;
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::VALUE_BYTES_MAX;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::{Runtime, TaskClass};
 
-use crate::base::failure::Failure;
 use crate::cluster::host::ShardRequests;
 use crate::context::{Handles, ReplicaSet};
-use crate::identity::NodeUuid;
-use crate::meta::wire::join_from_wire;
-use crate::peers::cluster::Cluster;
-use crate::replica::responder::Responder;
 
 /// The largest accepted difference between the clocks of the joining node and this member.
 const CLOCK_DIFFERENCE_MAX_MS: u64 = 30_000;

@@ -8,14 +8,15 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use krita_engine::{LogError, ShardId, Store};
+use krita_node_api::context::Lifecycle;
+use krita_node_api::context::messages::NodeRequest;
+use krita_node_base::failure::Failure;
 use krita_proto::v1;
 use krita_runtime::{CoreId, Runtime, TaskClass};
 
-use crate::base::failure::Failure;
 use crate::cluster::host::{Checkpoints, CoreRequests};
 use crate::context::compaction::ManualCompaction;
-use crate::context::messages::NodeRequest;
-use crate::context::{Handles, Lifecycle, ReplicaSet};
+use crate::context::{Handles, ReplicaSet};
 
 pub(crate) struct Compactor<R: Runtime> {
     runtime: R,

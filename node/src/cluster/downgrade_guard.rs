@@ -3,10 +3,10 @@
 
 use std::path::Path;
 
+use krita_node_meta::identity;
+use krita_node_meta::identity::{FormatMark, Identity};
 use krita_proto::feature::Feature;
 use krita_runtime::Disk;
-
-use crate::identity::{self, FormatMark, Identity};
 
 /// Owned by the task on core 0 that follows the cluster's state.
 #[derive(Default)]

@@ -12,14 +12,15 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use krita_node_api::context::{Lifecycle, LocalNode};
+use krita_node_base::failure::NodeFailure;
+use krita_node_meta::identity::{ClusterRecord, Identity, NodeUuid};
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
-use crate::base::failure::NodeFailure;
 use crate::cluster::links::NodeLinks;
 use crate::cluster::member_cache;
-use crate::context::{Handles, Lifecycle, LocalNode, ReplicaSet};
-use crate::identity::{ClusterRecord, Identity, NodeUuid};
+use crate::context::{Handles, ReplicaSet};
 use crate::peers::Peers;
 use crate::replication::node_removal::REMOVED_FILE;
 
@@ -192,10 +193,11 @@ fn was_founded_by(node: &Identity, reply: Option<&v1::IdentifyReply>) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use krita_node_meta::identity::ClusterId;
+    use krita_node_meta::testing::{record, uuid};
+
     use super::*;
     use crate::cluster::tests::run;
-    use crate::identity::ClusterId;
-    use crate::meta::tests::{record, uuid};
 
     #[test]
     fn only_another_formed_cluster_with_the_same_name_is_a_duplicate() {

@@ -16,20 +16,21 @@ use krita_net::gossip::{
     Cluster as GossipCluster, ClusterId, Event, Gossip, Health, Message, NodeUuid as GossipUuid, Options,
     Profile, Start, State, Vitals,
 };
+use krita_node_api::context::messages::CoreMessage;
+use krita_node_api::context::{CoreMesh, Lifecycle, LocalNode, MetaView};
+use krita_node_api::topology::cluster::Cluster;
+use krita_node_api::topology::view::{Sighting, Standing, View};
+use krita_node_base::clock::milliseconds;
+use krita_node_base::failure::NodeFailure;
+use krita_node_config::Config;
+use krita_node_meta::identity::NodeUuid;
 use krita_proto::frame::Frame;
 use krita_proto::{condition, v1};
 use krita_runtime::{Instant, Runtime, TaskClass};
 
-use crate::base::clock::milliseconds;
-use crate::base::failure::NodeFailure;
 use crate::cluster::status::DISK_STALL_MS;
-use crate::config::Config;
-use crate::context::messages::CoreMessage;
-use crate::context::{CoreMesh, Handles, Lifecycle, LocalNode, MetaView, ReplicaSet};
-use crate::identity::NodeUuid;
+use crate::context::{Handles, ReplicaSet};
 use crate::peers::Peers;
-use crate::peers::cluster::Cluster;
-use crate::peers::view::{Sighting, Standing, View};
 
 const LINKS_MAX: usize = 128;
 

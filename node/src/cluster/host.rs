@@ -4,16 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use krita_engine::{LogError, ShardId, Store};
+use krita_node_api::context::messages::{NodeRequest, Serve};
+use krita_node_base::audit::AuditEvent;
+use krita_node_base::failure::Failure;
+use krita_node_meta::{Command, Effect, MetaState, Outcome};
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_raft::Term;
 use krita_runtime::{CoreId, Instant, Runtime};
-
-use crate::base::audit::AuditEvent;
-use crate::base::failure::Failure;
-use crate::context::messages::{NodeRequest, Serve};
-use crate::meta::{Command, Effect, MetaState, Outcome};
 
 /// This core's replica of shard 0, the meta group.
 pub(crate) trait MetaGroup {
@@ -85,7 +84,7 @@ pub(crate) trait Startup {
 
 /// How the core acts on the cluster's membership.
 pub(crate) trait MembershipFollower {
-    /// Applies the state that was just stored in the core's [`crate::context::MetaView`].
+    /// Applies the state that was just stored in the core's [`krita_node_api::context::MetaView`].
     fn on_new_metadata(&self);
 
     /// Whether the core has learned that the cluster removed this node.

@@ -5,15 +5,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use krita_node_meta::identity::{ClusterRecord, Joined};
+use krita_node_meta::wire::node_to_wire;
+use krita_node_meta::{MetaState, NodeDescription};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
 use crate::cluster::links::NodeLinks;
 use crate::cluster::reports::describe;
 use crate::context::{Handles, ReplicaSet};
-use crate::identity::{ClusterRecord, Joined};
-use crate::meta::wire::node_to_wire;
-use crate::meta::{MetaState, NodeDescription};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 
@@ -105,8 +105,9 @@ fn parse_admission(reply: &v1::JoinReply, cluster_name: &str) -> Result<Admitted
 
 #[cfg(test)]
 mod tests {
+    use krita_node_meta::testing::formed;
+
     use super::*;
-    use crate::meta::tests::formed;
 
     #[test]
     fn an_invalid_response_is_not_an_admission() {

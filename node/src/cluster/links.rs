@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use krita_net::PeerLink;
+use krita_node_api::context::LocalNode;
 use krita_runtime::Runtime;
 
-use crate::context::LocalNode;
 use crate::peers::Peers;
 
 /// The connections of one operation, which must call [`Self::stop`] when it ends.

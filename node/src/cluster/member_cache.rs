@@ -6,10 +6,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use krita_node_api::topology::cluster::Cluster;
+use krita_node_meta::{META_BYTES_MAX, MetaState};
 use krita_runtime::Disk;
-
-use crate::meta::{META_BYTES_MAX, MetaState};
-use crate::peers::cluster::Cluster;
 
 /// In the data directory: a CRC-32, then the encoded state.
 const FILE: &str = "members";

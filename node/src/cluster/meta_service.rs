@@ -8,27 +8,28 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_node_api::context::MetaView;
+use krita_node_api::topology::view::View;
+use krita_node_base::auth::{TOKEN_RANDOM_BYTES, Token};
+use krita_node_base::failure::Failure;
+use krita_node_meta::change::MetaChange;
+use krita_node_meta::change_access::AccessChange;
+use krita_node_meta::permissions::Permissions;
+use krita_node_meta::planner::admission;
+use krita_node_meta::{
+    Command, Effect, Grant, Member, MemberState, MetaState, NodeDescription, NodeNumber, Refusal, Rights,
+    ShardNumber, TransferKind, resharding,
+};
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::VALUE_BYTES_MAX;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 use prost::Message;
 
-use crate::base::auth::{TOKEN_RANDOM_BYTES, Token};
-use crate::base::failure::Failure;
 use crate::cluster::host::{MetaGroup, ShardRequests};
 use crate::cluster::meta_leader::planning::Rebalancer;
 use crate::cluster::version_floor;
-use crate::context::{Handles, LogClock, MetaView};
-use crate::meta::change::MetaChange;
-use crate::meta::change_access::AccessChange;
-use crate::meta::permissions::Permissions;
-use crate::meta::{
-    Command, Effect, Grant, Member, MemberState, MetaState, NodeDescription, NodeNumber, Refusal, Rights,
-    ShardNumber, TransferKind, resharding,
-};
-use crate::peers::view::View;
-use crate::planner::admission;
+use crate::context::{Handles, LogClock};
 
 /// How many version conflicts end a change.
 const ATTEMPTS_MAX: u32 = 5;

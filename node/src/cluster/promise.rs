@@ -10,10 +10,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::lock::Mutex;
+use krita_node_api::context::RunningConfig;
+use krita_node_base::failure::NodeFailure;
 use krita_runtime::Runtime;
 
-use crate::base::failure::NodeFailure;
-use crate::context::{Handles, RunningConfig};
+use crate::context::Handles;
 use crate::peers::PROMISE_UNSAID;
 
 const FILE: &str = "promised-ms";

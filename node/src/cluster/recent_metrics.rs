@@ -9,15 +9,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use krita_node_api::context::Lifecycle;
+use krita_node_api::context::messages::NodeRequest;
+use krita_node_api::metrics::interval::{INTERVAL_MS, UNKNOWN_BYTES};
+use krita_node_api::metrics::{CoreMetrics, interval};
 use krita_proto::v1::MetricsInterval;
 use krita_runtime::{CoreId, Instant, Runtime};
 
 use crate::cluster::host::CoreRequests;
 use crate::cluster::status::StatusReporter;
-use crate::context::messages::NodeRequest;
-use crate::context::{Handles, Lifecycle, LogClock, ReplicaSet};
-use crate::metrics::CoreMetrics;
-use crate::metrics::interval::{self, INTERVAL_MS, UNKNOWN_BYTES};
+use crate::context::{Handles, LogClock, ReplicaSet};
 
 /// One hour. An interval takes at most 1.4 KB.
 const INTERVALS_MAX: usize = (3_600_000 / INTERVAL_MS) as usize;

@@ -8,19 +8,19 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_node_base::failure::Failure;
+use krita_node_meta::change::MetaChange;
+use krita_node_meta::recovery::Recovery;
+use krita_node_meta::{Command, MemberState, MetaState, NodeNumber, ShardNumber, node_of};
 use krita_proto::v1;
 use krita_proto::v1::OrderOutcome;
 use krita_raft::{Configuration, Index, ReplicaId};
 use krita_runtime::{Instant, Runtime};
 
-use crate::base::failure::Failure;
 use crate::cluster::host::MetaGroup;
 use crate::cluster::meta_leader::health::is_heard;
 use crate::cluster::meta_service::MetaService;
 use crate::context::{Handles, LogClock, ReplicaSet};
-use crate::meta::change::MetaChange;
-use crate::meta::recovery::Recovery;
-use crate::meta::{Command, MemberState, MetaState, NodeNumber, ShardNumber, node_of};
 use crate::peers::Peers;
 use crate::replica::{Replica, raft_time};
 

@@ -9,6 +9,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use krita_node_api::context::messages::CoreMessage;
+use krita_node_api::context::{CoreMesh, Lifecycle, LocalNode, MetaView};
+use krita_node_meta::{META_SHARD, MetaState};
 use krita_runtime::Runtime;
 
 use crate::cluster::downgrade_guard::DowngradeGuard;
@@ -16,9 +19,7 @@ use crate::cluster::host::MembershipFollower;
 use crate::cluster::joining::JoinClient;
 use crate::cluster::links::NodeLinks;
 use crate::cluster::member_cache::{self, MemberCache};
-use crate::context::messages::CoreMessage;
-use crate::context::{CoreMesh, Handles, Lifecycle, LocalNode, MetaView, ReplicaSet};
-use crate::meta::{META_SHARD, MetaState};
+use crate::context::{Handles, ReplicaSet};
 use crate::peers::Peers;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

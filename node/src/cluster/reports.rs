@@ -4,14 +4,15 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_node_api::context::{Lifecycle, MetaView};
+use krita_node_meta::wire::node_to_wire;
+use krita_node_meta::{FEATURE_MIN, NodeDescription, NodeNumber};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Runtime;
 
 use crate::cluster::host::ShardRequests;
-use crate::context::{Handles, Lifecycle, MetaView, ReplicaSet};
-use crate::meta::wire::node_to_wire;
-use crate::meta::{FEATURE_MIN, NodeDescription, NodeNumber};
+use crate::context::{Handles, ReplicaSet};
 
 /// How often the node compares its description with the metadata.
 const DESCRIBE_INTERVAL: Duration = Duration::from_secs(2);

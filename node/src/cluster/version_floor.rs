@@ -7,11 +7,11 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use krita_node_base::failure::Failure;
+use krita_node_meta::{MemberState, MetaState, Version};
 use krita_proto::feature::Feature;
 
-use crate::base::failure::Failure;
 use crate::cluster::host::{MetaGroup, ShardRequests};
-use crate::meta::{MemberState, MetaState, Version};
 
 const SHARDS_AT_ONCE: usize = 256;
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -52,11 +52,11 @@ fn check_feature(state: &MetaState) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
+    use krita_node_meta::testing::{apply, description, formed, raise_feature};
+    use krita_node_meta::{Command, NodeDescription, NodeNumber};
     use krita_proto::error::ErrorCode;
 
     use super::*;
-    use crate::meta::tests::{apply, description, formed, raise_feature};
-    use crate::meta::{Command, NodeDescription, NodeNumber};
 
     fn code(state: &MetaState) -> Result<(), ErrorCode> {
         check_feature(state).map_err(|failure| failure.code)

@@ -10,12 +10,11 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_runtime::Backoff;
-
-use crate::base::failure::Failure;
 
 /// The most shards in one request.
 pub(crate) const BATCH_SHARDS_MAX: usize = 64;

@@ -3,10 +3,9 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
+use krita_node_api::context::LocalNode;
+use krita_node_base::clock::Clock;
 use krita_runtime::{Instant, Runtime};
-
-use crate::base::clock::Clock;
-use crate::context::LocalNode;
 
 /// A clock that follows the majority of the nodes' wall clocks.
 pub(crate) struct LogClock<R: Runtime> {

@@ -5,10 +5,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::{Batch, LogMark, ShardId, Store};
+use krita_node_base::wire;
+use krita_node_base::wire::Payload;
 use krita_raft::{Entry, HardState, Index, Message, ReadyNumber};
 use krita_runtime::{Instant, Runtime};
 
-use crate::base::wire::{self, Payload};
 use crate::context::compaction::ManualCompaction;
 
 /// One log of this core.

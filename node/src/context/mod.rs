@@ -1,4 +1,5 @@
-//! The handles that the components of one core share.
+//! The handles that the components of one core share. Those that the front ends need too are in
+//! [`krita_node_api::context`].
 //!
 //! Each handle is a small struct with private fields, held in an `Rc`. A component receives only the handles that it
 //! needs, so a unit test can build it without a node; see `testing`.
@@ -7,35 +8,24 @@
 
 use std::rc::Rc;
 
+use krita_node_api::context::{CoreMesh, Lifecycle, LocalNode, MetaView, RunningConfig};
+use krita_node_api::metrics::CoreMetrics;
 use krita_runtime::Runtime;
 
-use crate::metrics::CoreMetrics;
 use crate::peers::Peers;
 use crate::replica::source::Counters;
 use crate::replica::views::Views;
 
 pub(crate) mod compaction;
 pub(crate) mod fan_out;
-mod lifecycle;
-mod local_node;
 mod log_clock;
 pub(crate) mod log_writer;
-mod mesh;
-pub(crate) mod messages;
-mod meta_view;
-pub(crate) mod old_clients;
 mod replica_set;
-mod running_config;
 #[cfg(test)]
 pub(crate) mod testing;
 
-pub(crate) use lifecycle::Lifecycle;
-pub(crate) use local_node::LocalNode;
 pub(crate) use log_clock::LogClock;
-pub(crate) use mesh::CoreMesh;
-pub(crate) use meta_view::MetaView;
 pub(crate) use replica_set::{ReplicaSet, Serving};
-pub(crate) use running_config::RunningConfig;
 
 /// The argument of the components' constructors. Each component stores only the handles that it uses.
 pub(crate) struct Handles<'a, R: Runtime> {

@@ -10,20 +10,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use krita_node_api::request::ShardRequest;
+use krita_node_api::topology::cluster::Cluster;
+use krita_node_api::topology::replica_notes::ReplicaNotes;
+use krita_node_base::by_shard::ByShard;
+use krita_node_base::failure::Failure;
+use krita_node_meta::identity::NodeUuid;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::Ring;
 use krita_proto::v1;
 use krita_runtime::{Instant, Notify, Runtime};
 
-use crate::base::by_shard::ByShard;
-use crate::base::failure::Failure;
 use crate::context::log_writer::LogWriter;
-use crate::identity::NodeUuid;
-use crate::peers::cluster::Cluster;
-use crate::peers::replica_notes::ReplicaNotes;
 use crate::replica::Replica;
 use crate::replica::reads::{AsOf, PendingRead, Read};
-use crate::replica::request::ShardRequest;
 
 /// Gives access to a core's replicas once it serves, and reports why it does not serve otherwise.
 pub(crate) struct ReplicaSet<R: Runtime> {

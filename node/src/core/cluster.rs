@@ -7,15 +7,17 @@ use std::time::Duration;
 
 use krita_engine::{LogError, ShardId, Store};
 use krita_net::MemoryBudget;
+use krita_node_api::access::Caller;
+use krita_node_base::audit::AuditEvent;
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::step::TransactionId;
+use krita_node_meta::{Command, META_SHARD, MetaState, Outcome};
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_raft::Term;
 use krita_runtime::{Instant, Runtime};
 
-use crate::access::Caller;
-use crate::base::audit::AuditEvent;
-use crate::base::failure::Failure;
 use crate::cluster::admission::Admission;
 use crate::cluster::bootstrap::Bootstrap;
 use crate::cluster::compaction::Compactor;
@@ -31,8 +33,6 @@ use crate::cluster::scrape::Scraper;
 use crate::cluster::status::StatusReporter;
 use crate::context::Handles;
 use crate::core::Core;
-use crate::machine::command::step::TransactionId;
-use crate::meta::{Command, META_SHARD, MetaState, Outcome};
 use crate::replica::Replica;
 use crate::transaction::{send_step, step_message_for_part};
 

@@ -3,12 +3,12 @@
 
 use std::rc::Rc;
 
+use krita_node_meta::META_SHARD;
 use krita_runtime::{Instant, Runtime};
 
 use crate::context::Serving;
 use crate::context::log_writer::LogWriter;
 use crate::core::Core;
-use crate::meta::META_SHARD;
 use crate::replica::Replica;
 use crate::replica::applying::Applied;
 use crate::replication::group_commit::Durability;

@@ -5,20 +5,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_node_api::access::Caller;
+use krita_node_api::context::messages::NodeRequest;
+use krita_node_base::failure::Failure;
 use krita_proto::feature::Feature;
 use krita_proto::ring::Ring;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
-use crate::access::Caller;
-use crate::base::failure::Failure;
+use crate::changes::history::{HistoryClient, HistoryService, HistoryUpkeep, Host};
+use crate::changes::watch::Hub;
 use crate::context::Handles;
 use crate::context::fan_out::Destination;
-use crate::context::messages::NodeRequest;
 use crate::core::Core;
 use crate::core::shard_cores::ShardCores;
-use crate::history::{HistoryClient, HistoryService, HistoryUpkeep, Host};
-use crate::watch::Hub;
 
 pub(crate) struct HistoryComponents<R: Runtime> {
     pub(crate) hub: Rc<Hub<R, HistoryClient<ShardCores<R>>>>,

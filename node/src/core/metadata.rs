@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use krita_node_api::topology::cluster::Cluster;
+use krita_node_meta::MetaState;
 use krita_runtime::Runtime;
 
 use crate::core::Core;
-use crate::meta::MetaState;
-use crate::peers::cluster::Cluster;
 use crate::replication::metadata::MetadataObserver;
 
 impl<R: Runtime> MetadataObserver for Core<R> {

@@ -18,41 +18,40 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use krita_net::{MemoryBudget, TlsConfig};
+use krita_node_api::access::{Auditor, Authorizer};
+use krita_node_api::context::messages::CoreMessage;
+use krita_node_api::context::{CoreMesh, Lifecycle, LocalNode, MetaView, RunningConfig};
+use krita_node_api::metrics::CoreMetrics;
+use krita_node_base::failure::NodeFailure;
+use krita_node_config::input::NodeInput;
+use krita_node_frontend::executor::Executor;
+use krita_node_frontend::http::HttpFrontEnd;
+use krita_node_meta::identity::Identity;
 use krita_runtime::{Mesh, Runtime};
 
-use crate::access::{Auditor, Authorizer};
-use crate::base::failure::NodeFailure;
-use crate::config::input::NodeInput;
-use crate::context::messages::CoreMessage;
-use crate::context::{
-    CoreMesh, Handles, Lifecycle, LocalNode, LogClock, MetaView, ReplicaSet, RunningConfig,
-};
+use crate::changes::waiters::Waiters;
+use crate::context::{Handles, LogClock, ReplicaSet};
 use crate::core::cluster::ClusterServices;
 use crate::core::history::HistoryComponents;
 use crate::core::shard_cores::ShardCores;
 use crate::core::transaction_host::TransactionHost;
 use crate::core::waiter_host::WaiterHost;
-use crate::divided_batches::DividedBatches;
 use crate::expiry::Sweeper;
-use crate::idempotency::IdempotencyRecords;
-use crate::identity::Identity;
 use crate::indexing::Indexer;
-use crate::metrics::CoreMetrics;
-use crate::patch::Patcher;
 use crate::peers::Peers;
 use crate::query::{Coordinator, QueryService};
-use crate::range_delete::RangeDeleter;
 use crate::repair::Repair;
 use crate::replica::source::Counters;
 use crate::replica::views::Views;
 use crate::replication::Replication;
-use crate::server::executor::Executor;
-use crate::server::http::HttpFrontEnd;
-use crate::snapshot_views::ViewFinder;
 use crate::storage::open::ReplicaOpener;
 use crate::transaction::TransactionService;
+use crate::transaction::snapshot_views::ViewFinder;
 use crate::transfer::{TransferDriver, Transfers};
-use crate::waiters::Waiters;
+use crate::writes::divided_batches::DividedBatches;
+use crate::writes::idempotency::IdempotencyRecords;
+use crate::writes::patch::Patcher;
+use crate::writes::range_delete::RangeDeleter;
 
 mod cluster;
 mod emit;

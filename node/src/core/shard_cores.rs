@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use krita_net::RequestError;
+use krita_node_api::context::MetaView;
+use krita_node_api::context::messages::NodeRequest;
+use krita_node_base::failure::Failure;
 use krita_proto::frame::RequestMessage;
 use krita_runtime::{CoreId, Runtime};
 
-use crate::base::failure::Failure;
 use crate::context::fan_out::{Destination, Topology};
-use crate::context::messages::NodeRequest;
-use crate::context::{Handles, MetaView, ReplicaSet};
+use crate::context::{Handles, ReplicaSet};
 use crate::core::Core;
 use crate::peers::Peers;
 

@@ -2,17 +2,18 @@
 
 use std::collections::BTreeMap;
 
+use krita_node_api::context::messages::CoreMessage;
+use krita_node_api::metrics;
+use krita_node_base::wire::{GroupMessage, Payload};
+use krita_node_machine::command::{CommandError, WriteCommand, is_sound_put};
+use krita_node_meta as meta;
+use krita_node_meta::replicated::command_bytes;
+use krita_node_meta::{node_of, shard_of};
 use krita_raft::{Body, EntryKind, Message};
 use krita_runtime::Runtime;
 
-use crate::base::wire::{GroupMessage, Payload};
 use crate::context::Serving;
-use crate::context::messages::CoreMessage;
 use crate::core::Core;
-use crate::machine::command::{CommandError, WriteCommand, is_sound_put};
-use crate::meta::replicated::command_bytes;
-use crate::meta::{self, node_of, shard_of};
-use crate::metrics;
 use crate::replica::raft_time;
 
 impl<R: Runtime> Core<R> {

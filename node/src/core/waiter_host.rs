@@ -4,19 +4,20 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_node_api::context::MetaView;
+use krita_node_api::metrics::CoreMetrics;
+use krita_node_api::request::{ClientRequest, ShardRequest, request_id};
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
 use krita_proto::frame::FrameKind;
 use krita_proto::routing::ring_position;
 use krita_proto::v1;
 use krita_runtime::{Notify, Runtime};
 
-use crate::base::failure::Failure;
-use crate::context::{LogClock, MetaView, ReplicaSet};
+use crate::changes::waiters::Host;
+use crate::context::{LogClock, ReplicaSet};
 use crate::core::Core;
-use crate::metrics::CoreMetrics;
-use crate::replica::request::{ClientRequest, ShardRequest, request_id};
-use crate::replica::responder::Responder;
 use crate::replica::subscriptions::Subscription;
-use crate::waiters::Host;
 
 /// The [`Host`] of a real core.
 #[derive(Clone)]

@@ -5,10 +5,11 @@
 
 use std::rc::Rc;
 
+use krita_node_api::context::MetaView;
+use krita_node_base::failure::Failure;
 use krita_runtime::Runtime;
 
-use crate::base::failure::Failure;
-use crate::context::{Handles, LogClock, MetaView};
+use crate::context::{Handles, LogClock};
 use crate::replica::expiry::PostponedReads;
 use crate::replica::proposals::Stamp;
 

@@ -3,9 +3,8 @@
 
 use std::time::Duration;
 
+use krita_node_machine::expiry::Queue;
 use krita_runtime::Instant;
-
-use crate::machine::expiry::Queue;
 
 /// Items per second without lag. Leases are faster, because clients wait for them to end.
 const TTLS_PER_SECOND: u64 = 2_000;

@@ -12,16 +12,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::Deadline;
+use krita_node_api::context::{Lifecycle, MetaView};
+use krita_node_api::metrics::CoreMetrics;
+use krita_node_machine::Outcome;
+use krita_node_machine::command::{DueKey, SWEEP_KEYS_MAX, Sweep};
+use krita_node_machine::expiry::{Queue, parse_queue_item, queue_item};
 use krita_proto::feature::Feature;
 use krita_runtime::{Instant, Notify, Runtime, TaskClass};
 
-use crate::context::{Handles, Lifecycle, LogClock, MetaView, ReplicaSet};
+use crate::context::{Handles, LogClock, ReplicaSet};
 use crate::expiry::pace::Pace;
 use crate::expiry::stamp;
-use crate::machine::Outcome;
-use crate::machine::command::{DueKey, SWEEP_KEYS_MAX, Sweep};
-use crate::machine::expiry::{Queue, parse_queue_item, queue_item};
-use crate::metrics::CoreMetrics;
 use crate::replica::Replica;
 use crate::replica::reads::AsOf;
 use crate::replica::source::Source;

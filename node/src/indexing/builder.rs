@@ -3,15 +3,15 @@
 //! The position is replicated, so a new leader continues from it. A batch is read from a view that already has the
 //! index. A write is therefore either visible to the builder, or has inserted its own entry, or both.
 
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::index::{BuildBatch, IndexStep, STEP_ENTRIES_MAX};
+use krita_node_machine::command::step::KeyRange;
+use krita_node_machine::indexes::{IndexId, Phase};
 use krita_runtime::{Rate, Runtime};
 
-use crate::base::failure::Failure;
 use crate::indexing::cleaner;
 use crate::indexing::view::PAGE_ITEMS_MAX;
 use crate::indexing::worker::Worker;
-use crate::machine::command::index::{BuildBatch, IndexStep, STEP_ENTRIES_MAX};
-use crate::machine::command::step::KeyRange;
-use crate::machine::indexes::{IndexId, Phase};
 
 /// A core builds at most 100,000 keys, or 100 MB of values, per second.
 pub(super) const KEY_RATE: Rate = Rate::per_second(100_000);

@@ -8,19 +8,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use krita_node_base::events;
+use krita_node_base::failure::Failure;
+use krita_node_machine::Outcome;
+use krita_node_machine::command::index::IndexStep;
+use krita_node_machine::command::step::KeyRange;
+use krita_node_machine::indexes::{IndexId, split};
 use krita_proto::error::ErrorCode;
 use krita_runtime::{Rate, Runtime};
 
-use crate::base::events;
-use crate::base::failure::Failure;
 use crate::indexing::Indexer;
 use crate::indexing::builder::KEY_RATE;
 use crate::indexing::view::{Entries, IndexedView, PAGE_ITEMS_MAX};
 use crate::indexing::worker::Worker;
-use crate::machine::Outcome;
-use crate::machine::command::index::IndexStep;
-use crate::machine::command::step::KeyRange;
-use crate::machine::indexes::{IndexId, split};
 use crate::replica::indexing::{Event, Window};
 
 /// The most entries in one page of a sweep.

@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
+use krita_node_api::request::index::IndexRequest;
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::step::KeyRange;
+use krita_node_machine::indexes::{Phase, ShardIndex, split};
 use krita_proto::feature::Feature;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
-use crate::base::failure::Failure;
 use crate::indexing::Indexer;
 use crate::indexing::view::IndexedView;
-use crate::machine::command::step::KeyRange;
-use crate::machine::indexes::{Phase, ShardIndex, split};
 use crate::replica::Replica;
-use crate::replica::indexing::IndexRequest;
-use crate::replica::responder::Responder;
 
 /// One `VerifyIndex` ends after this many keys or this much time, and at the latest after half of its timeout.
 const VERIFY_KEYS_MAX: u64 = 50_000;

@@ -16,15 +16,16 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use krita_node_api::context::{Lifecycle, MetaView};
+use krita_node_api::metrics::CoreMetrics;
+use krita_node_base::budget::Budget;
+use krita_node_machine::indexes::IndexId;
 use krita_proto::feature::Feature;
 use krita_runtime::{RateLimiter, Runtime, TaskClass};
 
-use crate::base::budget::Budget;
-use crate::context::{Handles, Lifecycle, LogClock, MetaView, ReplicaSet};
+use crate::context::{Handles, LogClock, ReplicaSet};
 use crate::indexing::plan::{Conditions, Job};
 use crate::indexing::worker::Worker;
-use crate::machine::indexes::IndexId;
-use crate::metrics::CoreMetrics;
 use crate::replica::Replica;
 use crate::replication::disk_space::DiskSpaceMonitor;
 

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use krita_node_machine::command::index::IndexStep;
+use krita_node_machine::indexes::{IndexId, Indexes};
+use krita_node_meta::IndexCatalog;
 use krita_runtime::{Instant, Runtime};
 
-use crate::machine::command::index::IndexStep;
-use crate::machine::indexes::{IndexId, Indexes};
-use crate::meta::IndexCatalog;
 use crate::replica::indexing::Cleaning;
 
 /// After this long without a write, the leader records that the shard is clean, so that its successor need not sweep.

@@ -6,21 +6,21 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_node_api::request::ClientRequest;
+use krita_node_base::failure::Failure;
+use krita_node_machine::Outcome;
+use krita_node_machine::command::index::IndexStep;
+use krita_node_machine::command::step::Step;
+use krita_node_machine::indexes::Indexes;
 use krita_raft::Term;
 use krita_runtime::Runtime;
 
-use crate::base::failure::Failure;
 use crate::indexing::plan::Job;
 use crate::indexing::view::IndexedView;
 use crate::indexing::{Indexer, builder, cleaner};
-use crate::machine::Outcome;
-use crate::machine::command::index::IndexStep;
-use crate::machine::command::step::Step;
-use crate::machine::indexes::Indexes;
 use crate::replica::Replica;
 use crate::replica::indexing::Cleaning;
 use crate::replica::proposals::Stamp;
-use crate::replica::request::ClientRequest;
 
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -3,10 +3,10 @@
 use std::io::ErrorKind;
 use std::rc::Rc;
 
+use krita_node_api::context::messages::CoreMessage;
+use krita_node_base::failure::NodeFailure;
 use krita_runtime::{Runtime, TaskClass};
 
-use crate::base::failure::NodeFailure;
-use crate::context::messages::CoreMessage;
 use crate::core::Core;
 use crate::node::front_ends::{self, FrontEnds};
 

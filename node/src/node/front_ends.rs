@@ -2,20 +2,22 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
+use krita_node_api::readiness::Readiness;
+use krita_node_api::topology::cluster::Cluster;
+use krita_node_base::failure::Failure;
+use krita_node_frontend::Handles;
+use krita_node_frontend::backend::{Management, MemberReply};
+use krita_node_frontend::listener::Listener;
+use krita_node_frontend::long_polls::LongPolls;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
-use crate::base::failure::Failure;
-use crate::cluster::readiness::Readiness;
 use crate::core::Core;
-use crate::peers::cluster::Cluster;
-use crate::server::Handles;
-use crate::server::backend::Management;
-use crate::server::listener::Listener;
-use crate::server::long_polls::LongPolls;
+use crate::requests::ask::CoreBackend;
 
 /// Descriptors of one core that do not depend on the data: its rings, manifests, and files being written.
 const DESCRIPTORS_PER_CORE: u64 = 16;
@@ -24,7 +26,7 @@ const DESCRIPTORS_PER_CORE: u64 = 16;
 const DESCRIPTORS_PER_PEER_CORE: u64 = 4;
 
 /// The front ends with a core as their backend.
-pub(super) type FrontEnds<R> = Rc<Listener<R, Rc<Core<R>>>>;
+pub(super) type FrontEnds<R> = Rc<Listener<R, CoreBackend<R>>>;
 
 /// Builds the front ends, and starts the task that withholds file descriptors from their clients.
 pub(super) fn start<R: Runtime>(core: &Rc<Core<R>>) -> FrontEnds<R> {
@@ -43,7 +45,6 @@ pub(super) fn start<R: Runtime>(core: &Rc<Core<R>>) -> FrontEnds<R> {
         running: &core.running,
         meta: &core.meta,
         mesh: &core.mesh,
-        peers: &core.peers,
         authorizer: &core.authorizer,
         auditor: &core.auditor,
         executor: &core.executor,
@@ -52,7 +53,7 @@ pub(super) fn start<R: Runtime>(core: &Rc<Core<R>>) -> FrontEnds<R> {
         memory: &core.memory,
         tls: core.tls.as_ref(),
     };
-    let front_ends = Listener::new(&handles, core.clone());
+    let front_ends = Listener::new(&handles, CoreBackend(core.clone()));
     core.http.replace(Rc::downgrade(front_ends.http()));
     let counted = core.clone();
     let reserve = front_ends.clone().reserve_descriptors(move || descriptors_needed(&counted));
@@ -71,7 +72,7 @@ fn descriptors_needed<R: Runtime>(core: &Core<R>) -> u64 {
     DESCRIPTORS_PER_CORE + files + peer_cores * DESCRIPTORS_PER_PEER_CORE
 }
 
-impl<R: Runtime> Management for Rc<Core<R>> {
+impl<R: Runtime> Management for CoreBackend<R> {
     fn cluster(&self) -> Option<Arc<Cluster>> {
         self.replicas.serving().as_ref().map(|serving| serving.cluster.clone())
     }
@@ -85,14 +86,36 @@ impl<R: Runtime> Management for Rc<Core<R>> {
     }
 
     fn readiness(&self) -> LocalBoxFuture<'_, Readiness> {
-        self.cluster.readiness.check(self).boxed_local()
+        self.cluster.readiness.check(&self.0).boxed_local()
     }
 
     fn metrics_text(&self, per_shard: bool) -> LocalBoxFuture<'_, String> {
-        self.cluster.scraper.render(self, per_shard).boxed_local()
+        self.cluster.scraper.render(&self.0, per_shard).boxed_local()
     }
 
     fn compact(&self, request: v1::NodeCompact) -> LocalBoxFuture<'_, Result<v1::CompactionStatus, Failure>> {
-        self.cluster.compactor.on_node(self, request).boxed_local()
+        self.cluster.compactor.on_node(&self.0, request).boxed_local()
+    }
+
+    fn member_cluster_status(&self, node_number: u32, limit: Duration) -> MemberReply<'_, v1::ClusterStatus> {
+        async move { self.peers.request(node_number, 0, &v1::ClusterStatus {}, limit).await }.boxed_local()
+    }
+
+    fn member_status(
+        &self,
+        node_number: u32,
+        request: v1::NodeStatus,
+        limit: Duration,
+    ) -> MemberReply<'_, v1::NodeStatus> {
+        async move { self.peers.request(node_number, 0, &request, limit).await }.boxed_local()
+    }
+
+    fn member_command(
+        &self,
+        node_number: u32,
+        command: v1::NodeOrder,
+        limit: Duration,
+    ) -> MemberReply<'_, v1::NodeOrder> {
+        async move { self.peers.request(node_number, 0, &command, limit).await }.boxed_local()
     }
 }

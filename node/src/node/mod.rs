@@ -8,14 +8,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, Stream};
+use krita_node_api::context::messages::CoreMessage;
+use krita_node_base::failure::NodeFailure;
+use krita_node_config::input::{NodeInput, Reload};
+use krita_node_meta::identity;
+use krita_node_meta::identity::Identity;
 use krita_runtime::{CoreId, Mesh, Runtime, TaskClass, takes_no_flush};
 
-use crate::base::failure::NodeFailure;
 use crate::cluster::status_log::StatusLogger;
-use crate::config::input::{NodeInput, Reload};
-use crate::context::messages::CoreMessage;
 use crate::core::Core;
-use crate::identity::{self, Identity};
 
 mod dispatch;
 mod front_ends;

@@ -1,23 +1,21 @@
 //! Passes what other nodes send to the components of this core, and builds the reply to a hello.
 
-use std::rc::Rc;
-
+use krita_node_api::context::messages::NodeRequest;
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
+use krita_node_base::wire;
+use krita_node_frontend::backend::{Backend as _, PeerHandler, unexpected_frame};
+use krita_node_meta::identity::NodeUuid;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{BODY_BYTES_MAX, Frame, FrameKind, FrameMessage, PROTOCOL_VERSION};
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
 use krita_runtime::Runtime;
 
-use crate::base::failure::Failure;
-use crate::base::wire;
-use crate::context::messages::NodeRequest;
-use crate::core::Core;
-use crate::identity::NodeUuid;
 use crate::peers::PeerCore;
-use crate::replica::responder::Responder;
-use crate::server::backend::{Backend as _, PeerHandler, unexpected_frame};
+use crate::requests::ask::CoreBackend;
 
-impl<R: Runtime> PeerHandler for Rc<Core<R>> {
+impl<R: Runtime> PeerHandler for CoreBackend<R> {
     fn on_peer_hello(&self, peer: &v1::NodeIdentity) {
         if self.node.is_first_core() {
             self.cluster.duplicates.check_peer(peer);

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt as _};
 use krita_net::TlsConfig;
+use krita_node_api::context::messages::CoreMessage;
+use krita_node_config::input::{Certificates, Reload};
 use krita_runtime::Runtime;
 
-use crate::config::input::{Certificates, Reload};
-use crate::context::messages::CoreMessage;
 use crate::core::Core;
 use crate::storage::open::{log_budgets, share};
 

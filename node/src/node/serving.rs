@@ -3,19 +3,19 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use krita_node_api::context::messages::Serve;
+use krita_node_api::topology::cluster::Cluster;
+use krita_node_base::failure::NodeFailure;
 use krita_proto::condition;
 use krita_runtime::{Runtime, TaskClass};
 
-use crate::base::failure::NodeFailure;
 use crate::cluster::groups::ShardGroups;
 use crate::cluster::host::Startup;
 use crate::cluster::meta_leader::MetaLeader;
 use crate::cluster::refresh::MembershipRefresher;
 use crate::cluster::reports::Reporter;
-use crate::context::messages::Serve;
 use crate::core::Core;
 use crate::expiry::return_postponed_reads;
-use crate::peers::cluster::Cluster;
 use crate::storage::size_sampler::sample_sizes;
 
 impl<R: Runtime> Startup for Rc<Core<R>> {

@@ -6,11 +6,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::select;
+use krita_node_meta::node_of;
 use krita_raft::{ReplicationMode, Term};
 use krita_runtime::{Instant, Runtime};
 
 use crate::core::Core;
-use crate::meta::node_of;
 use crate::replica::raft_time;
 
 /// How long a stopping node waits for its last checkpoints. Together with the steps after them, this must stay below

@@ -1,8 +1,7 @@
 //! Which core of another node owns which shard, according to that node's last hello.
 
+use krita_node_api::topology::cluster::default_log;
 use krita_proto::v1;
-
-use crate::peers::cluster::default_log;
 
 /// It stays valid until the node restarts, also for shards that are created meanwhile.
 pub(super) struct Directory {

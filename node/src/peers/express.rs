@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use krita_net::PeerLink;
+use krita_node_base::wire::Queued;
 use krita_runtime::{Instant, Runtime};
 
-use crate::base::wire::Queued;
 use crate::peers::PeerCore;
 
 /// What is as long as this may take a slow line for too long.

@@ -1,10 +1,9 @@
 //! The handshake of a connection to another node: the hello that this node sends, and the check of the reply.
 
 use bytes::Bytes;
+use krita_node_meta::identity::{Member, NodeUuid};
 use krita_proto::frame::PROTOCOL_VERSION;
 use krita_proto::v1;
-
-use crate::identity::{Member, NodeUuid};
 
 /// The hello of a connection between nodes.
 pub(super) fn hello(

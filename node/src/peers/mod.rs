@@ -16,32 +16,30 @@ use krita_net::connection::ConnectionOptions;
 use krita_net::{
     ConnectOptions, LinkEvent, LinkState, MemoryBudget, PeerLink, PeerOptions, RequestError, TlsConfig,
 };
+use krita_node_api::topology::cluster::Cluster;
+use krita_node_api::topology::view::View;
+use krita_node_base::clock::milliseconds;
+use krita_node_base::wire;
+use krita_node_base::wire::{GroupMessage, Queued};
+use krita_node_config::input::NodeInput;
+use krita_node_meta::META_SHARD;
+use krita_node_meta::identity::Member;
 use krita_proto::frame::{Frame, FrameKind, RequestMessage};
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
-use crate::base::clock::milliseconds;
-use crate::base::wire::{self, GroupMessage, Queued};
-use crate::config::input::NodeInput;
-use crate::identity::Member;
-use crate::meta::META_SHARD;
-use crate::peers::cluster::Cluster;
 use crate::peers::directory::Directory;
 use crate::peers::express::{ExpressLinks, LONG_BYTES, short_first};
 use crate::peers::handshake::{check_reply, hello};
 use crate::peers::log_memory::LogMemory;
 use crate::peers::room::Room;
-use crate::peers::view::View;
 
-pub(crate) mod cluster;
 mod directory;
 mod express;
 mod handshake;
 mod link_totals;
 pub(crate) mod log_memory;
-pub(crate) mod replica_notes;
 pub(crate) mod room;
-pub(crate) mod view;
 
 /// Most messages to one peer core in one round. More are dropped, as a network may do.
 const BURST_MESSAGES_MAX: usize = 65_536;

@@ -10,6 +10,15 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use krita_net::memory::UNMETERED_BYTES;
 use krita_net::{Lane, MemoryBudget};
+use krita_node_api::context::MetaView;
+use krita_node_api::metrics::{CoreMetrics, Limit};
+use krita_node_api::range::position::Position;
+use krita_node_api::range::query::ClientQuery;
+use krita_node_api::topology::cluster::Cluster;
+use krita_node_base::failure::Failure;
+use krita_node_base::shares::{ScanMemory, ScanShares, ScanSlot};
+use krita_node_meta::MetaState;
+use krita_node_meta::indexes::NamedIndex;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::ring::Ring;
@@ -17,18 +26,10 @@ use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_proto::v1::{self, Consistency};
 use krita_runtime::{Instant, Runtime};
 
-use crate::base::failure::Failure;
-use crate::base::shares::{ScanMemory, ScanShares, ScanSlot};
 use crate::context::fan_out::{self, Batch, Destination, LeaderCache, RETRY_BACKOFF, Topology};
-use crate::context::{Handles, MetaView, ReplicaSet};
-use crate::meta::MetaState;
-use crate::meta::indexes::NamedIndex;
-use crate::metrics::{CoreMetrics, Limit};
-use crate::peers::cluster::Cluster;
+use crate::context::{Handles, ReplicaSet};
 use crate::query::merge::{EXAMINED_MAX, Merge, Round};
 use crate::query::plan::{self, Part};
-use crate::query::position::Position;
-use crate::query::request::ClientQuery;
 use crate::replica::reads::moment_ended;
 
 /// A page starts no further round after this time, or after a third of its timeout, unless it has not advanced.

@@ -14,11 +14,10 @@
 use std::collections::BTreeMap;
 
 use krita_engine::Direction;
+use krita_node_api::range::position::Position;
+use krita_node_base::failure::Failure;
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_proto::v1::{self, QueryOutput};
-
-use crate::base::failure::Failure;
-use crate::query::position::Position;
 
 /// The keys that a shard examines in one round: at least enough to be worth the request, and so few that the shards
 /// stay close to the frontier.

@@ -2,12 +2,11 @@
 //! `docs/internals/queries.md` describes the design.
 //!
 //! Any core serves a client's `Query`, one page at a time, and keeps nothing between pages. It sends `QueryShards` to
-//! the cores that lead the shards, and merges their parts.
+//! the cores that lead the shards, and merges their parts. [`krita_node_api::range`] validates the query and encodes its
+//! cursor.
 //!
 //! | Module | Runs on | Job |
 //! |---|---|---|
-//! | `request` | Both | Validates and authorizes a query, and chooses its index |
-//! | `position` | Both | Places in the query's order, and the cursor |
 //! | `coordinator` | The client's core | Admits a page, and runs its rounds within the deadline |
 //! | `plan` | The client's core | Divides the ring among the shards, or among a snapshot's views |
 //! | `merge` | The client's core | Orders the shards' parts, and plans each round |
@@ -19,13 +18,10 @@ mod coordinator;
 mod merge;
 mod pacer;
 mod plan;
-mod position;
-mod request;
 mod service;
 mod shard_read;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use coordinator::{Coordinator, Host};
-pub(crate) use request::{ClientQuery, key_range};
 pub(crate) use service::QueryService;

@@ -9,10 +9,9 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_node_api::metrics::CoreMetrics;
+use krita_node_base::budget::Budget;
 use krita_runtime::{Instant, Runtime};
-
-use crate::base::budget::Budget;
-use crate::metrics::CoreMetrics;
 
 /// The work of about 100 microseconds. A unit is the reading and parsing of [`UNIT_BYTES`], or the reading of a key.
 const SLICE_UNITS: usize = 256;
@@ -93,12 +92,12 @@ mod tests {
     use bytes::Bytes;
     use futures_util::FutureExt as _;
     use futures_util::future::join_all;
+    use krita_node_api::metrics::FrontEnd;
     use krita_proto::frame::FrameKind;
     use krita_runtime::Clock as _;
 
     use super::*;
     use crate::context::testing::run;
-    use crate::metrics::FrontEnd;
 
     #[test]
     fn only_the_first_slice_starts_at_once() {

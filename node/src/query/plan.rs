@@ -1,10 +1,9 @@
 //! Divides a page of a query into parts, which cover the ring exactly, and finds the shard of each. Plain data.
 
+use krita_node_base::failure::Failure;
+use krita_node_meta::{MAP_SHARDS_MAX, Transfer};
 use krita_proto::ring::{HashRange, Ring};
 use krita_proto::v1;
-
-use crate::base::failure::Failure;
-use crate::meta::{MAP_SHARDS_MAX, Transfer};
 
 /// A hash range that one shard reads.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -7,26 +7,26 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use krita_json::TermRange;
+use krita_node_api::metrics::CoreMetrics;
+use krita_node_api::range::position::Position;
+use krita_node_api::range::query::Query;
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::step::KeyRange;
+use krita_node_machine::indexes::IndexId;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::{PAGE_BYTES_MAX, SCAN_ITEMS_MAX, TIMEOUT_MS_MAX};
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass, timeout};
 
-use crate::base::failure::Failure;
 use crate::context::fan_out::{BATCH_SHARDS_MAX, requested_part};
 use crate::context::{Handles, ReplicaSet};
-use crate::machine::command::step::KeyRange;
-use crate::machine::indexes::IndexId;
-use crate::metrics::CoreMetrics;
 use crate::query::merge::{EXAMINED_MAX, Limits};
 use crate::query::pacer::{Pacer, Slice};
-use crate::query::position::Position;
-use crate::query::request::Query;
 use crate::query::shard_read::{IndexAccess, ShardRead, sort_keys_between};
 use crate::replica::range_reads::PendingView;
 use crate::replica::reads::{Stopped, moment_ended};
-use crate::replica::responder::Responder;
 use crate::replica::source::{ShardView, Source};
 
 /// The most requests in progress on one core.

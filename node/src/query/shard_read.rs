@@ -14,19 +14,20 @@ use std::rc::Rc;
 use bytes::Bytes;
 use krita_engine::{Direction, ScanPage, ScanRange, Slot};
 use krita_json::{Term, TermRange, term_of};
+use krita_node_api::range::position::Position;
+use krita_node_api::range::query::Query;
+use krita_node_machine::command::step::KeyRange;
+use krita_node_machine::indexes;
+use krita_node_machine::indexes::{ID_BYTES, IndexId, entry_key};
+use krita_node_machine::spaces::INDEXES;
 use krita_proto::keys::successor;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_proto::v1::{self, QueryOutput};
 use krita_runtime::{Instant, Runtime};
 
-use crate::machine::command::step::KeyRange;
-use crate::machine::indexes::{self, ID_BYTES, IndexId, entry_key};
-use crate::machine::spaces::INDEXES;
 use crate::query::merge::Limits;
 use crate::query::pacer::Slice;
-use crate::query::position::Position;
-use crate::query::request::Query;
 use crate::replica::reads::{Stopped, index_failure};
 use crate::replica::source::{ShardView, Source};
 

@@ -8,16 +8,17 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_node_api::context::Lifecycle;
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
+use krita_node_meta::node_of;
 use krita_proto::v1;
 use krita_raft::{ReplicaId, Suspicion};
 use krita_runtime::{Instant, Runtime};
 
-use crate::base::failure::Failure;
-use crate::context::{Lifecycle, ReplicaSet};
-use crate::meta::node_of;
+use crate::context::ReplicaSet;
 use crate::peers::Peers;
 use crate::replica::Replica;
-use crate::replica::responder::Responder;
 use crate::replica::source::Counters;
 use crate::replication::suspects::SuspectTracker;
 

@@ -15,12 +15,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::LogMark;
+use krita_node_api::context::messages::CoreMessage;
+use krita_node_api::context::{CoreMesh, Lifecycle, LocalNode};
 use krita_proto::v1;
 use krita_raft::Suspicion;
 use krita_runtime::{CoreId, Runtime};
 
-use crate::context::messages::CoreMessage;
-use crate::context::{CoreMesh, Lifecycle, LocalNode, ReplicaSet};
+use crate::context::ReplicaSet;
 use crate::peers::Peers;
 use crate::peers::log_memory::LogMemory;
 use crate::replication::suspects::SuspectTracker;

@@ -11,13 +11,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::{Damage, Index, ReadError, ShardId, Store, value_checksum};
+use krita_node_api::context::Lifecycle;
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
 use krita_proto::v1;
 use krita_raft::Suspicion;
 use krita_runtime::{Runtime, TaskClass};
 
-use crate::base::failure::Failure;
-use crate::context::{Lifecycle, ReplicaSet};
-use crate::replica::responder::Responder;
+use crate::context::ReplicaSet;
 use crate::replication::suspects::SuspectTracker;
 
 /// The pause between rounds of repairs: corruption that cannot be repaired yet is reported repeatedly.

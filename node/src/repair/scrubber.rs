@@ -6,9 +6,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::Store;
+use krita_node_api::context::{Lifecycle, RunningConfig};
 use krita_runtime::{Notify, Runtime, TaskClass, timeout};
 
-use crate::context::{Lifecycle, RunningConfig};
 use crate::replica::source::Counters;
 
 /// The time from the end of one pass to the next, unless an operator requests one.

@@ -3,11 +3,11 @@
 use std::rc::Rc;
 
 use krita_engine::Store;
+use krita_node_base::wire::Payload;
 use krita_proto::v1;
 use krita_raft::{Index, Raft, ReplicaId};
 use krita_runtime::Runtime;
 
-use crate::base::wire::Payload;
 use crate::replica::Replica;
 use crate::replica::hashes::Hashes;
 use crate::replica::lifecycle::ReplicaLifecycle;

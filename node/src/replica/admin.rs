@@ -9,6 +9,9 @@
 //!   newer replica on a node, the removal of the older one is committed.
 //! - Its generation is above those of all members, so that no ID is reused.
 
+use krita_node_base::failure::Failure;
+use krita_node_meta::driver::ShardAction;
+use krita_node_meta::{NodeNumber, Role, generation_of, node_of};
 use krita_proto::v1;
 use krita_proto::v1::OrderOutcome;
 use krita_raft::{
@@ -17,9 +20,6 @@ use krita_raft::{
 };
 use krita_runtime::{Instant, Runtime};
 
-use crate::base::failure::Failure;
-use crate::meta::driver::ShardAction;
-use crate::meta::{NodeNumber, Role, generation_of, node_of};
 use crate::replica::receipts::record_bytes;
 use crate::replica::{Replica, raft_time};
 
@@ -319,9 +319,9 @@ impl<R: Runtime> Replica<R> {
 
 #[cfg(test)]
 mod tests {
+    use krita_node_meta::{ShardNumber, replica_id};
+
     use super::*;
-    use crate::meta::ShardNumber;
-    use crate::meta::replica_id;
 
     fn id(node: u32, generation: u32) -> ReplicaId {
         replica_id(ShardNumber(5), NodeNumber(node), generation)

@@ -4,14 +4,14 @@
 //! [`super::read_ahead`] has it. Other shards continue meanwhile.
 
 use krita_engine::Change;
+use krita_node_base::wire::Payload;
+use krita_node_machine::command::WriteCommand;
+use krita_node_machine::command::step::Step;
+use krita_node_machine::history::History;
+use krita_node_meta::replicated::command_of;
 use krita_raft::{Entry, EntryKind, Index, Position};
 use krita_runtime::Runtime;
 
-use crate::base::wire::Payload;
-use crate::machine::command::WriteCommand;
-use crate::machine::command::step::Step;
-use crate::machine::history::History;
-use crate::meta::replicated::command_of;
 use crate::replica::Replica;
 use crate::replica::expiry::LeaseTracker;
 use crate::replica::proposals::Answer;

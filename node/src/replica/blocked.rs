@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
+use krita_node_api::rejection::lock_timeout;
+use krita_node_api::request::KeyOperation;
+use krita_node_base::failure::Failure;
+use krita_node_base::wire::Payload;
+use krita_node_machine::command::step::{KeyRange, TransactionId};
+use krita_node_machine::transactions::Transactions;
 use krita_runtime::{Instant, Runtime};
 
-use crate::base::failure::Failure;
-use crate::base::wire::Payload;
-use crate::machine::command::step::{KeyRange, TransactionId};
-use crate::machine::transactions::Transactions;
 use crate::replica::Replica;
 use crate::replica::expiry::{Basis, Postponed, ReadTime};
 use crate::replica::proposals::Waiter;
 use crate::replica::reads::{self, BatchGets, Confirmed, PendingRead, Read};
-use crate::replica::refusals::lock_timeout;
-use crate::replica::request::KeyOperation;
 
 /// Most requests of one shard that wait so.
 const BLOCKED_MAX: usize = 4096;

@@ -2,12 +2,6 @@
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
-use krita_proto::v1;
-use prost::Message as _;
-
-use crate::replica::request::{Checked, Decoded, Route, ShardOperation, malformed};
-
 /// Hashes are kept for the last `RECENT` indexes, and for `MARKS` multiples of `MARK_EVERY` before them.
 const RECENT: usize = 128;
 
@@ -62,12 +56,6 @@ fn push(list: &mut VecDeque<(u64, u64)>, length_max: usize, item: (u64, u64)) {
         list.pop_front();
     }
     list.push_back(item);
-}
-
-/// Decodes the request to compare a shard's replicas.
-pub(super) fn decode_verify(body: &Bytes) -> Decoded {
-    let verify = v1::Verify::decode(body.clone()).map_err(malformed)?;
-    Ok(Checked::new(Route::to_shard(verify.shard)?, ShardOperation::Verify, verify.timeout_ms))
 }
 
 #[cfg(test)]

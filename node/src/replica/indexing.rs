@@ -1,5 +1,5 @@
-//! The leader's part of a shard's secondary indexes: it remembers recent writes for the cleaner, and decodes the
-//! requests about indexes. `crate::indexing` drives it, on the replica's core.
+//! The leader's part of a shard's secondary indexes: it remembers recent writes for the cleaner.
+//! `crate::indexing` drives it, on the replica's core.
 //!
 //! Nothing here affects what a query returns. If it is lost, stale entries stay until a sweep finds them.
 
@@ -7,16 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::{Change, PinnedView};
-use krita_proto::frame::FrameKind;
-use krita_proto::v1;
+use krita_node_machine::Machine;
+use krita_node_machine::indexes::{IndexId, Indexes, written};
+use krita_node_machine::spaces::INDEXES;
 use krita_runtime::{Instant, Runtime};
-use prost::Message as _;
 
-use crate::machine::Machine;
-use crate::machine::indexes::{IndexId, Indexes, written};
-use crate::machine::spaces::INDEXES;
 use crate::replica::Replica;
-use crate::replica::request::{Checked, Decoded, Route, ShardOperation, check_range, malformed};
 use crate::replica::source::Source;
 
 /// Writes are cleaned after this time, or once they take this much memory. Waiting lets them share one log entry.
@@ -28,13 +24,6 @@ const WINDOW_BYTES_MAX: usize = 4 << 20;
 
 /// What an event takes in memory besides its bytes.
 const EVENT_BYTES: usize = size_of::<Event>() + 16;
-
-/// A request to a shard's leader about its indexes.
-#[derive(Clone, Debug)]
-pub(crate) enum IndexRequest {
-    Progress,
-    Verify { name: String, start: Bytes },
-}
 
 /// The writes to covered keys that the cleaner has yet to examine.
 pub(crate) struct Window<R: Runtime> {
@@ -171,19 +160,4 @@ impl<R: Runtime> Replica<R> {
     pub(crate) fn index_bytes(&self) -> u64 {
         self.store.space_bytes(self.engine_shard(), INDEXES)
     }
-}
-
-/// Decodes an `IndexProgress` or a `VerifyIndex`.
-pub(super) fn decode(kind: FrameKind, body: &Bytes) -> Decoded {
-    let (shard, request, timeout_ms) = if kind == FrameKind::IndexProgress {
-        let v1::IndexProgress { shard, timeout_ms } =
-            v1::IndexProgress::decode(body.clone()).map_err(malformed)?;
-        (shard, IndexRequest::Progress, timeout_ms)
-    } else {
-        let v1::VerifyIndex { shard, name, start, timeout_ms } =
-            v1::VerifyIndex::decode(body.clone()).map_err(malformed)?;
-        check_range(&start, &Bytes::new())?;
-        (shard, IndexRequest::Verify { name, start }, timeout_ms)
-    };
-    Ok(Checked::new(Route::to_shard(shard)?, ShardOperation::Index(Box::new(request)), timeout_ms))
 }

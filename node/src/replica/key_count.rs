@@ -4,10 +4,10 @@
 //! shard stores foreign keys, it therefore reports at most what it owned when it got the first. After a restart during
 //! that time, the estimate includes foreign keys.
 
+use krita_node_machine::ownership::{Ownership, Stage};
 use krita_proto::ring::HashRange;
 use krita_runtime::Runtime;
 
-use crate::machine::ownership::{Ownership, Stage};
 use crate::replica::Replica;
 
 /// The upper bound on the estimate; `None` while the shard has no foreign keys.
@@ -40,10 +40,11 @@ impl<R: Runtime> Replica<R> {
 
 #[cfg(test)]
 mod tests {
+    use krita_node_machine::command::WriteCommand;
+    use krita_node_machine::command::transfer::{Outgoing, TransferAction, TransferId, TransferStep};
+    use krita_node_machine::{KeyVersions, Machine};
+
     use super::*;
-    use crate::machine::command::WriteCommand;
-    use crate::machine::command::transfer::{Outgoing, TransferAction, TransferId, TransferStep};
-    use crate::machine::{KeyVersions, Machine};
 
     struct NoKeys;
 

@@ -5,10 +5,10 @@
 
 use std::collections::VecDeque;
 
+use krita_node_base::failure::Failure;
 use krita_raft::{ReadOutcome, ReadToken};
 use krita_runtime::{Instant, Runtime};
 
-use crate::base::failure::Failure;
 use crate::replica::expiry::{Basis, ReadTime};
 use crate::replica::reads::{self, Confirmed, PendingRead};
 use crate::replica::{Replica, raft_time};

@@ -4,13 +4,12 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 
+use krita_node_machine::command::Operation;
+use krita_node_meta::planner::statistics::SAMPLES_MAX;
 use krita_proto::routing::ring_position;
 use krita_proto::v1;
 use krita_raft::Index;
 use krita_runtime::Instant;
-
-use crate::machine::command::Operation;
-use crate::planner::statistics::SAMPLES_MAX;
 
 /// The time constant with which the rate of requests for keys is smoothed.
 const SMOOTHING_MS: u64 = 20_000;

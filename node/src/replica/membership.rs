@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
+use krita_node_meta::node_of;
 use krita_proto::v1;
 use krita_raft::ReplicaId;
 use krita_runtime::{Instant, Runtime};
 
-use crate::meta::node_of;
 use crate::replica::Replica;
 
 /// A member asks whether it was removed after this long without a message from a leader.

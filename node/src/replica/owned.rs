@@ -4,10 +4,9 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
+use krita_node_base::failure::Failure;
+use krita_node_machine::ownership::Ownership;
 use krita_proto::ring::HashRange;
-
-use crate::base::failure::Failure;
-use crate::machine::ownership::Ownership;
 
 /// What the keys in a replica's store are valid for.
 pub(crate) struct Owned {

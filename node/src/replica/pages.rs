@@ -6,21 +6,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::ReadError;
+use krita_node_api::request::Scan;
+use krita_node_api::responder::Responder;
+use krita_node_base::budget::Share;
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::step::KeyRange;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::{PAGE_BYTES_MAX, RangeDigest};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
-use crate::base::budget::Share;
-use crate::base::failure::Failure;
-use crate::machine::command::step::KeyRange;
 use crate::replica::expiry::ReadTime;
 use crate::replica::expiry::live_keys::{Effort, LiveKeys, PageError, live_keys};
 use crate::replica::reads::{
     AsOf, Confirmed, Stopped, index_failure, mended_value, moment_ended, share_of_reading,
 };
-use crate::replica::request::Scan;
-use crate::replica::responder::Responder;
 use crate::replica::source::{ShardView, Source};
 use crate::replica::views::ViewKind;
 

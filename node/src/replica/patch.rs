@@ -1,21 +1,18 @@
-//! The replica's part in a batch with merge patches: it proposes one attempt of `crate::patch`, and either responds to
+//! The replica's part in a batch with merge patches: it proposes one attempt of `crate::writes::patch`, and either responds to
 //! the client or returns the request for another attempt.
 
-use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_proto::routing::PATCH_BYTES_MAX;
+use krita_node_api::request::Write;
+use krita_node_api::responder::Responder;
+use krita_node_machine::Outcome;
+use krita_node_machine::command::Operation;
+use krita_node_machine::command::patch::PatchStep;
+use krita_node_machine::command::step::Step;
 use krita_runtime::{Instant, Runtime};
 
-use crate::base::failure::Failure;
-use crate::machine::Outcome;
-use crate::machine::command::Operation;
-use crate::machine::command::patch::PatchStep;
-use crate::machine::command::step::Step;
 use crate::replica::Replica;
 use crate::replica::expiry::Basis;
 use crate::replica::proposals::{AnswerShape, Stamp, Waiter};
-use crate::replica::request::{Action, Write};
-use crate::replica::responder::Responder;
 
 /// A batch whose patches have been resolved against the versions that the leader read.
 pub(crate) struct Resolved {
@@ -36,12 +33,6 @@ pub(crate) struct PatchWaiter {
     pub(super) responder: Responder,
     shape: AnswerShape,
     retry: oneshot::Sender<Retry>,
-}
-
-impl Write {
-    pub(crate) fn has_patches(&self) -> bool {
-        self.operations.iter().any(|operation| operation.action.is_patch())
-    }
 }
 
 impl<R: Runtime> Replica<R> {
@@ -73,15 +64,4 @@ impl<R: Runtime> Replica<R> {
             self.answer(responder, shape, outcome, Basis::Applied);
         }
     }
-}
-
-/// Checks the size of a patch. Only the leader parses it, after the request has been authorized.
-pub(super) fn decode_action(patch: Bytes) -> Result<Action, Failure> {
-    if patch.len() > PATCH_BYTES_MAX {
-        let length = patch.len();
-        return Err(Failure::invalid(format!(
-            "a patch must be at most {PATCH_BYTES_MAX} bytes, not {length}"
-        )));
-    }
-    Ok(Action::Patch(patch))
 }

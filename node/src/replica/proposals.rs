@@ -10,16 +10,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use krita_node_api::metrics::Milestones;
+use krita_node_api::request::{Action, Condition, Write};
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
+use krita_node_machine::Outcome;
+use krita_node_meta as meta;
 use krita_raft::{Index, Term};
 use krita_runtime::Instant;
 
-use crate::base::failure::Failure;
-use crate::machine::Outcome;
-use crate::meta;
-use crate::metrics::Milestones;
 use crate::replica::patch::PatchWaiter;
-use crate::replica::request::{Action, Condition, Write};
-use crate::replica::responder::Responder;
 
 /// How long a replica waits for the next leader to commit: a few heartbeats, and less than clients wait for this
 /// node.

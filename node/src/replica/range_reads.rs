@@ -6,18 +6,18 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::{ReadError, Slot};
+use krita_node_api::request::Scan;
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::step::KeyRange;
 use krita_proto::ring::HashRange;
 use krita_runtime::{Instant, Runtime};
 
-use crate::base::failure::Failure;
-use crate::machine::command::step::KeyRange;
 use crate::replica::Replica;
 use crate::replica::expiry::{Postponed, ReadTime};
 use crate::replica::reads::{
     self, PendingRead, READING_COUNTED, Read, index_failure, mended_value, moment_ended, read_failure,
     share_of_reading,
 };
-use crate::replica::request::Scan;
 use crate::replica::source::{ShardView, Source};
 use crate::replica::views::ViewKind;
 

@@ -18,12 +18,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use krita_engine::{Deadline, ReadError, ShardId, Slot, StateNow, Store};
+use krita_node_machine::command::WriteCommand;
+use krita_node_machine::receipts::{Record, RecordKey};
+use krita_node_machine::{KeyVersions, needs_version};
 use krita_proto::counter::{self, COUNTER_BYTES_MAX};
 use krita_runtime::Runtime;
 
-use crate::machine::command::WriteCommand;
-use crate::machine::receipts::{Record, RecordKey};
-use crate::machine::{KeyVersions, needs_version};
 use crate::replica::receipts::{read_record, record_in_memory};
 
 mod touched;

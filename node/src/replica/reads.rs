@@ -12,21 +12,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::{Deadline, Index, ReadError, Slot};
+use krita_node_api::request::Scan;
+use krita_node_api::responder::Responder;
+use krita_node_base::budget::Share;
+use krita_node_base::events;
+use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::ENTRY_BYTES_MAX;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass, timeout};
 
-use crate::base::budget::Share;
-use crate::base::events;
-use crate::base::failure::Failure;
 use crate::replica::blocked::Blocked;
 use crate::replica::expiry::live_keys::PageError;
 use crate::replica::expiry::{Postponed, ReadTime};
 use crate::replica::pages::{held_page, read_page, share_of_page};
 use crate::replica::range_reads::RangeRead;
-use crate::replica::request::Scan;
-use crate::replica::responder::Responder;
 use crate::replica::source::Source;
 use crate::replica::views::ViewKind;
 

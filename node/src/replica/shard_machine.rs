@@ -1,16 +1,15 @@
-//! The replicated machine of any shard: that of keys ([`crate::machine`]), or that of the meta group.
+//! The replicated machine of any shard: that of keys ([`krita_node_machine`]), or that of the meta group.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use crate::machine::command::RequestId;
-use crate::machine::command::step::TransactionId;
-use crate::machine::transactions::Transactions;
-use crate::machine::{MACHINE_BYTES_MAX, Machine, Outcome};
-use crate::meta::replicated::{META_MACHINE_BYTES_MAX, MetaMachine};
-use crate::meta::{META_SHARD, MetaState};
-use crate::peers::cluster::Cluster;
+use krita_node_api::topology::cluster::Cluster;
+use krita_node_machine::command::RequestId;
+use krita_node_machine::command::step::TransactionId;
+use krita_node_machine::transactions::Transactions;
+use krita_node_machine::{MACHINE_BYTES_MAX, Machine, Outcome};
+use krita_node_meta::replicated::{META_MACHINE_BYTES_MAX, MetaMachine};
+use krita_node_meta::{META_SHARD, MetaState};
 
 /// What committed entries of a shard are applied to.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -8,14 +8,15 @@ use bytes::Bytes;
 use krita_engine::{
     Corruption, Deadline, Index, PinnedView, ReadError, ShardId, Slot, Store, value_checksum,
 };
+use krita_node_api::rejection::shown;
+use krita_node_base::budget::Budget;
+use krita_node_base::clock::Clock;
+use krita_node_machine::command::step::KeyRange;
+use krita_node_machine::ownership::Ownership;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
-use crate::base::budget::Budget;
-use crate::base::clock::Clock;
-use crate::machine::command::step::KeyRange;
-use crate::machine::ownership::Ownership;
 use crate::peers::Peers;
 use crate::replica::expiry::{LeaseTracker, PostponedReads, ReadTime};
 use crate::replica::load::Load;
@@ -33,9 +34,6 @@ const LEASE_DELAY_IGNORED_MS: u64 = 100;
 
 /// Most losses that the status lists; the log has all.
 const LOSSES_MAX: usize = 16;
-
-/// Bytes of a key that a message shows.
-const KEY_BYTES_SHOWN: usize = 64;
 
 /// What has been found and done on a core since it started.
 #[derive(Default)]
@@ -242,19 +240,12 @@ enum Fetched {
     NotNow,
 }
 
-/// A key for people: its text, or its bytes.
-pub(super) fn shown(key: &[u8]) -> String {
-    format!("\"{}\"", key[..key.len().min(KEY_BYTES_SHOWN)].escape_ascii())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_shown_in_part_and_losses_are_bounded() {
-        assert_eq!(shown(b"a\0\"b"), "\"a\\x00\\\"b\"");
-        assert_eq!(shown(&[b'k'; 100]).len(), KEY_BYTES_SHOWN + 2);
+    fn losses_are_bounded() {
         let counters = Counters::default();
         for number in 0..100 {
             counters.lose(format!("value {}", number % 50));

@@ -6,12 +6,12 @@
 //!
 //! The mark is stored with the shard, so that it survives a restart. `replication::suspects` writes it.
 
+use krita_node_meta::META_SHARD;
 use krita_proto::ring::HashRange;
 use krita_proto::v1::RepairSource;
 use krita_raft::{Suspicion, Time};
 use krita_runtime::Runtime;
 
-use crate::meta::META_SHARD;
 use crate::replica::Replica;
 
 /// Prefixes of a stored mark, part of the disk format. Marks that the engine writes itself have neither.

@@ -1,25 +1,12 @@
 //! The leader's part in a split or a merge: it drains locks, wakes the requests for a sealed range, and holds the
 //! progress. `crate::transfer` drives it, on the replica's core. All of it is in memory; safety never depends on it.
 
-use bytes::Bytes;
+use krita_node_api::request::KeyOperation;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
-use prost::Message as _;
 
-use crate::machine::command::transfer::TransferId;
 use crate::replica::Replica;
-use crate::replica::request::{Checked, Decoded, KeyOperation, Route, ShardOperation, malformed};
-
-/// A request to a shard's leader about a transfer. `peer.proto` describes each.
-#[derive(Clone, Debug)]
-pub(crate) enum TransferRequest {
-    Inspect,
-    /// An encoded command, which only the leader decodes.
-    Propose(Bytes),
-    AwaitTakeOver(TransferId),
-    Drain(TransferId),
-}
 
 /// The locks that a leader rejects, so that the existing ones end.
 #[derive(Clone, Copy, Debug)]
@@ -88,22 +75,4 @@ impl<R: Runtime> Replica<R> {
     pub(crate) fn set_ownership_problem(&mut self, problem: Option<String>) {
         self.transfer.ownership_problem = problem.map(String::into_boxed_str);
     }
-}
-
-impl TransferRequest {
-    pub(crate) fn from_wire(action: Option<v1::transfer::Action>) -> Self {
-        match action {
-            None => Self::Inspect,
-            Some(v1::transfer::Action::Command(command)) => Self::Propose(command),
-            Some(v1::transfer::Action::AwaitTakeOver(id)) => Self::AwaitTakeOver(TransferId(id)),
-            Some(v1::transfer::Action::Drain(id)) => Self::Drain(TransferId(id)),
-        }
-    }
-}
-
-/// Decodes a `Transfer`.
-pub(super) fn decode(body: &Bytes) -> Decoded {
-    let v1::Transfer { shard, timeout_ms, action } = v1::Transfer::decode(body.clone()).map_err(malformed)?;
-    let operation = ShardOperation::Transfer(Box::new(TransferRequest::from_wire(action)));
-    Ok(Checked::new(Route::to_shard(shard)?, operation, timeout_ms))
 }

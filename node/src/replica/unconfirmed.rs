@@ -5,14 +5,14 @@
 //!
 //! A stale reply is marked, and reports the version that it reflects. A linearizable get never comes here.
 
+use krita_node_api::request::{RESUMED, Scan, ShardOperation, ShardRequest};
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
-use crate::base::failure::Failure;
 use crate::replica::expiry::ReadTime;
 use crate::replica::reads::{self, Confirmed, Read};
-use crate::replica::request::{RESUMED, Scan, ShardOperation, ShardRequest};
-use crate::replica::responder::Responder;
 use crate::replica::views::ViewKind;
 use crate::replica::{Replica, gets_of};
 

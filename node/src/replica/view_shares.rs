@@ -4,9 +4,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use krita_node_base::tenant::Tenant;
 use krita_runtime::Instant;
-
-use crate::base::tenant::Tenant;
 
 /// A token may replace a view of its own that has been idle for this long.
 const IDLE_MIN: Duration = Duration::from_secs(10);
@@ -107,8 +106,9 @@ impl<M: Ord> Pinned<M> {
 
 #[cfg(test)]
 mod tests {
+    use krita_node_base::auth::TokenDigest;
+
     use super::*;
-    use crate::base::auth::TokenDigest;
 
     fn tenant(name: &str) -> Tenant {
         Tenant::of_token(&TokenDigest::of(name))

@@ -14,12 +14,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::Store;
+use krita_node_api::request::{RESUMED, Scan};
+use krita_node_base::failure::Failure;
+use krita_node_base::tenant::Tenant;
 use krita_proto::ring::HashRange;
 use krita_runtime::{Instant, Runtime};
 
-use crate::base::failure::Failure;
-use crate::base::tenant::Tenant;
-use crate::replica::request::{RESUMED, Scan};
 use crate::replica::source::{ShardView, Source};
 use crate::replica::view_shares::{self, Pin, Usage};
 

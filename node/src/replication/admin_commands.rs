@@ -7,17 +7,17 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
+use krita_node_meta::order::Order;
+use krita_node_meta::{META_SHARD, NodeNumber};
 use krita_proto::v1;
 use krita_proto::v1::OrderOutcome;
 use krita_runtime::{Instant, Runtime};
 
-use crate::base::failure::Failure;
 use crate::context::ReplicaSet;
-use crate::meta::order::Order;
-use crate::meta::{META_SHARD, NodeNumber};
 use crate::replica::admin::{Attempt, Progress};
 use crate::replica::raft_time;
-use crate::replica::responder::Responder;
 
 /// The pause between attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);

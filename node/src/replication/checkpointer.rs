@@ -8,12 +8,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use krita_engine::{LogError, LogMark, ShardId, Store};
+use krita_node_api::context::{Lifecycle, MetaView};
+use krita_node_meta::node_of;
 use krita_proto::feature::Feature;
 use krita_raft::Suspicion;
 use krita_runtime::{Backoff, Runtime};
 
-use crate::context::{Lifecycle, MetaView, ReplicaSet};
-use crate::meta::node_of;
+use crate::context::ReplicaSet;
 use crate::peers::Peers;
 use crate::replica::Replica;
 use crate::replication::suspects::SuspectTracker;

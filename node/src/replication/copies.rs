@@ -1,15 +1,15 @@
 //! How many copies of a shard there are, as its leader sees it, and which nodes it needs.
 
 use krita_engine::Headroom;
+use krita_node_api::topology::cluster::Cluster;
+use krita_node_api::topology::view::View;
+use krita_node_meta::planner::factor;
+use krita_node_meta::{META_SHARD, ShardNumber, node_of};
 use krita_raft::{Configuration, FollowerStatus, ReplicaId};
 use krita_runtime::Runtime;
 
 use crate::context::Serving;
-use crate::meta::{META_SHARD, ShardNumber, node_of};
 use crate::peers::Peers;
-use crate::peers::cluster::Cluster;
-use crate::peers::view::View;
-use crate::planner::factor;
 use crate::replica::Replica;
 
 /// A follower that lacks no more entries than this is up to date: some are always on their way.
@@ -104,8 +104,9 @@ pub(crate) fn under_replicated<R: Runtime>(peers: &Peers<R>, view: &View, servin
 
 #[cfg(test)]
 mod tests {
+    use krita_node_meta::{NodeNumber, replica_id};
+
     use super::*;
-    use crate::meta::{NodeNumber, replica_id};
 
     fn copies(voters: &[u32], outgoing: &[u32], current: &[u32]) -> Copies {
         let id = |node: &u32| replica_id(ShardNumber(5), NodeNumber(*node), 0);

@@ -10,17 +10,18 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::{Headroom, Store};
+use krita_node_api::context::{Lifecycle, LocalNode};
+use krita_node_api::request::KeyOperation;
+use krita_node_base::failure::Failure;
+use krita_node_config::Config;
+use krita_node_meta::node_of;
 use krita_proto::error::ErrorCode;
 use krita_raft::{Configuration, ReplicaId, ReplicationMode};
 use krita_runtime::{Instant, Runtime};
 
-use crate::base::failure::Failure;
-use crate::config::Config;
-use crate::context::{Lifecycle, LocalNode, ReplicaSet};
-use crate::meta::node_of;
+use crate::context::ReplicaSet;
 use crate::peers::Peers;
 use crate::peers::room::Room;
-use crate::replica::request::KeyOperation;
 use crate::replica::{Replica, raft_time};
 
 /// How often free space is measured while it is low, and while it is ample.

@@ -7,17 +7,19 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::{Batch, Headroom, LogError, Store};
+use krita_node_api::context::Lifecycle;
+use krita_node_api::metrics;
+use krita_node_api::metrics::CoreMetrics;
+use krita_node_base::events;
+use krita_node_base::wire::{GroupMessage, Payload};
+use krita_node_machine::command;
+use krita_node_meta::node_of;
 use krita_proto::v1;
 use krita_raft::{EntryKind, Message, Ready};
 use krita_runtime::{Runtime, TaskClass};
 
-use crate::base::events;
-use crate::base::wire::{GroupMessage, Payload};
+use crate::context::ReplicaSet;
 use crate::context::log_writer::{BatchContents, LogWriter, PendingReady};
-use crate::context::{Lifecycle, ReplicaSet};
-use crate::machine::command;
-use crate::meta::node_of;
-use crate::metrics::{self, CoreMetrics};
 use crate::peers::Peers;
 use crate::replica::{Replica, raft_time};
 use crate::replication::disk_space::DiskSpaceMonitor;

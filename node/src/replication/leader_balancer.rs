@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_node_api::context::{Lifecycle, RunningConfig};
+use krita_node_meta::node_of;
 use krita_raft::Term;
 use krita_runtime::{Instant, Runtime};
 
-use crate::context::{Lifecycle, ReplicaSet, RunningConfig, Serving};
-use crate::meta::node_of;
+use crate::context::{ReplicaSet, Serving};
 use crate::peers::Peers;
 use crate::replica::raft_time;
 

@@ -5,10 +5,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::{ReadError, ShardId, Store};
+use krita_node_base::wire;
+use krita_node_base::wire::Payload;
 use krita_raft::{Entry, Index, LogLoad, Suspicion, Term};
 use krita_runtime::{Runtime, TaskClass};
 
-use crate::base::wire::{self, Payload};
 use crate::context::ReplicaSet;
 use crate::replica::read_ahead::Wanted;
 use crate::replica::{Replica, raft_time};

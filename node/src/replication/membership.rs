@@ -30,19 +30,20 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::LogError;
+use krita_node_api::context::{Lifecycle, LocalNode};
+use krita_node_api::responder::Responder;
+use krita_node_api::topology::cluster::Cluster;
+use krita_node_api::topology::replica_notes::Note;
+use krita_node_base::events;
+use krita_node_base::failure::Failure;
+use krita_node_base::wire::GroupMessage;
+use krita_node_meta::{JobKind, ShardNumber, node_of, shard_of};
 use krita_proto::v1;
 use krita_raft::{Body, Configuration, Membership, ReplicaId};
 use krita_runtime::{Runtime, TaskClass};
 
-use crate::base::events;
-use crate::base::failure::Failure;
-use crate::base::wire::GroupMessage;
-use crate::context::{Handles, Lifecycle, LocalNode, ReplicaSet, Serving};
-use crate::meta::{JobKind, ShardNumber, node_of, shard_of};
+use crate::context::{Handles, ReplicaSet, Serving};
 use crate::peers::Peers;
-use crate::peers::cluster::Cluster;
-use crate::peers::replica_notes::Note;
-use crate::replica::responder::Responder;
 use crate::replica::views::Views;
 use crate::replica::{Replica, raft_time};
 use crate::replication::snapshot_receiver::SnapshotReceiver;

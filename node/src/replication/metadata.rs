@@ -5,14 +5,15 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use krita_node_api::context::messages::CoreMessage;
+use krita_node_api::context::{CoreMesh, Lifecycle, LocalNode, MetaView};
+use krita_node_api::topology::cluster::Cluster;
+use krita_node_meta::{META_SHARD, MetaState, Setting};
 use krita_raft::Term;
 use krita_runtime::Runtime;
 
-use crate::context::messages::CoreMessage;
-use crate::context::{CoreMesh, Handles, Lifecycle, LocalNode, MetaView, ReplicaSet};
-use crate::meta::{META_SHARD, MetaState, Setting};
+use crate::context::{Handles, ReplicaSet};
 use crate::peers::Peers;
-use crate::peers::cluster::Cluster;
 use crate::replication::node_removal::NodeRemoval;
 use crate::replication::snapshot_sender::SnapshotSender;
 use crate::replication::timing::RaftTiming;

@@ -11,11 +11,12 @@ use std::cell::OnceCell;
 use std::io;
 use std::rc::Rc;
 
+use krita_node_api::context::LocalNode;
+use krita_node_api::topology::cluster::Cluster;
+use krita_node_base::failure::{Failure, NodeFailure};
 use krita_runtime::{Runtime, TaskClass};
 
-use crate::base::failure::{Failure, NodeFailure};
-use crate::context::{LocalNode, ReplicaSet};
-use crate::peers::cluster::Cluster;
+use crate::context::ReplicaSet;
 
 /// The file in the data directory that says why the directory must no longer be used.
 pub(crate) const REMOVED_FILE: &str = "removed";

@@ -10,16 +10,16 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use krita_engine::{CheckpointMeta, Deadline, Installer, ShardId, SnapshotItem, Space};
+use krita_node_api::responder::Responder;
+use krita_node_base::events;
+use krita_node_base::failure::Failure;
 use krita_proto::v1;
 use krita_raft::{Index, Membership, Position, ReplicaId, SnapshotMeta, Term};
 use krita_runtime::{Instant, Runtime, TaskClass};
 
-use crate::base::events;
-use crate::base::failure::Failure;
 use crate::context::ReplicaSet;
 use crate::context::log_writer::engine_hard_state;
 use crate::replica::install::SnapshotOffer;
-use crate::replica::responder::Responder;
 use crate::replica::shard_machine::{ShardMachine, ShardMachineError, machine_bytes_max};
 use crate::replica::{Replica, raft_time};
 
@@ -335,8 +335,9 @@ fn item_from_wire(item: v1::SnapshotItem) -> SnapshotItem {
 
 #[cfg(test)]
 mod tests {
+    use krita_node_machine::MACHINE_BYTES_MAX;
+
     use super::*;
-    use crate::machine::MACHINE_BYTES_MAX;
 
     #[test]
     fn state_machine_is_reassembled() {

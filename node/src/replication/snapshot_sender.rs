@@ -16,14 +16,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_engine::{ShardId, SnapshotItem, SnapshotSource, Store};
 use krita_net::RequestError;
+use krita_node_api::context::Lifecycle;
+use krita_node_meta::node_of;
 use krita_proto::routing::{PAGE_BYTES_MAX, VALUE_BYTES_MAX};
 use krita_proto::v1;
 use krita_raft::{Index, ReplicaId, ReplicationMode};
 use krita_runtime::{Instant, Rate, RateLimiter, Runtime, TaskClass};
 use prost::Message;
 
-use crate::context::{Lifecycle, ReplicaSet};
-use crate::meta::node_of;
+use crate::context::ReplicaSet;
 use crate::peers::Peers;
 use crate::replica::{Replica, raft_time};
 

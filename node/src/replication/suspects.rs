@@ -5,10 +5,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::{ReadError, ShardId, Store};
+use krita_node_api::context::Lifecycle;
 use krita_raft::Suspicion;
 use krita_runtime::{Runtime, TaskClass};
 
-use crate::context::{Lifecycle, ReplicaSet};
+use crate::context::ReplicaSet;
 use crate::peers::Peers;
 use crate::replica::suspect::{Marked, SuspectMark};
 use crate::replica::{Replica, raft_time};

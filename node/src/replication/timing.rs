@@ -8,11 +8,12 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_node_api::context::messages::CoreMessage;
+use krita_node_api::context::{CoreMesh, RunningConfig};
 use krita_raft::Timing;
 use krita_runtime::Runtime;
 
-use crate::context::messages::CoreMessage;
-use crate::context::{CoreMesh, ReplicaSet, RunningConfig};
+use crate::context::ReplicaSet;
 use crate::peers::Peers;
 use crate::replica::raft_time;
 

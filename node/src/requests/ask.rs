@@ -1,28 +1,43 @@
 //! Connects the front ends to this core's router, and lets the node send requests of its own along the same path.
 
+use std::ops::Deref;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_node_api::access::Caller;
+use krita_node_api::context::messages::NodeRequest;
+use krita_node_api::metrics::Place;
+use krita_node_api::request::ShardRequest;
+use krita_node_api::request::long_poll::LongPoll;
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
+use krita_node_base::tenant::Tenant;
+use krita_node_frontend::backend::Backend;
+use krita_node_frontend::range_request::RangeRequest;
 use krita_proto::frame::{FrameKind, RequestMessage};
 use krita_proto::ring::Ring;
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
 use krita_runtime::{Runtime, TaskClass};
 
-use crate::access::Caller;
-use crate::base::failure::Failure;
-use crate::base::tenant::Tenant;
-use crate::context::messages::NodeRequest;
 use crate::core::Core;
-use crate::metrics::Place;
-use crate::replica::long_poll::LongPoll;
-use crate::replica::request::ShardRequest;
-use crate::replica::responder::Responder;
-use crate::server::backend::Backend;
-pub(crate) use crate::server::executor::decode_failure;
-use crate::server::range_request::RangeRequest;
+
+pub(crate) use krita_node_frontend::executor::decode_failure;
+
+/// A core as its front ends see it. It implements the traits of [`krita_node_frontend::backend`].
+#[derive(Clone)]
+pub(crate) struct CoreBackend<R: Runtime>(pub(crate) Rc<Core<R>>);
+
+impl<R: Runtime> Deref for CoreBackend<R> {
+    type Target = Rc<Core<R>>;
+
+    #[inline]
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
 
 impl<R: Runtime> Core<R> {
     /// Executes a request once, as a native client would send it. Its `timeout_ms` bounds the wait.
@@ -33,7 +48,7 @@ impl<R: Runtime> Core<R> {
         caller: &Caller,
         request: &M,
     ) -> Result<M::Reply, Failure> {
-        self.executor.execute(self, caller, request).await
+        self.executor.execute(&CoreBackend(self.clone()), caller, request).await
     }
 
     /// Dispatches a decoded request, and returns the kind and the body of its response.
@@ -45,7 +60,7 @@ impl<R: Runtime> Core<R> {
     }
 }
 
-impl<R: Runtime> Backend for Rc<Core<R>> {
+impl<R: Runtime> Backend for CoreBackend<R> {
     fn ring(&self) -> Option<Arc<Ring>> {
         self.replicas.serving().as_ref().map(|serving| serving.cluster.ring().clone())
     }
@@ -106,8 +121,7 @@ impl<R: Runtime> Backend for Rc<Core<R>> {
     }
 
     fn trace_place(&self) -> Option<Place> {
-        let node_number = self.replicas.serving().as_ref()?.cluster.node_number;
-        Some(Place { node_number, core: self.runtime.core().0 })
+        trace_place(self)
     }
 
     fn release_scan(&self, scan_id: u64) {
@@ -119,4 +133,10 @@ impl<R: Runtime> Backend for Rc<Core<R>> {
     fn reads_fall_back(&self) -> bool {
         self.replication.metadata.reads_fall_back()
     }
+}
+
+/// The core's place in the trace of a request. `None`: the core does not serve yet.
+pub(super) fn trace_place<R: Runtime>(core: &Core<R>) -> Option<Place> {
+    let node_number = core.replicas.serving().as_ref()?.cluster.node_number;
+    Some(Place { node_number, core: core.runtime.core().0 })
 }

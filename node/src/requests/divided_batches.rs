@@ -3,15 +3,16 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
+use krita_node_api::access::Caller;
+use krita_node_api::request::ShardRequest;
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
 use krita_proto::frame::FrameKind;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
-use crate::access::Caller;
-use crate::base::failure::Failure;
 use crate::core::Core;
-use crate::divided_batches::Router;
-use crate::replica::request::ShardRequest;
-use crate::replica::responder::Responder;
+use crate::requests::ask::CoreBackend;
+use crate::writes::divided_batches::Router;
 
 /// Executes the batch in a task of its own.
 #[cold]
@@ -29,7 +30,10 @@ pub(super) fn serve<R: Runtime>(
 
 impl<R: Runtime> Router for Rc<Core<R>> {
     async fn transact(&self, body: Bytes) -> Result<(), Failure> {
-        self.executor.execute_encoded(self, &Caller::Node, FrameKind::Transact, body).await.map(drop)
+        self.executor
+            .execute_encoded(&CoreBackend(self.clone()), &Caller::Node, FrameKind::Transact, body)
+            .await
+            .map(drop)
     }
 
     fn redispatch(&self, request: ShardRequest, responder: Responder) {

@@ -5,16 +5,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_node_api::metrics;
+use krita_node_api::request::ShardRequest;
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
-use crate::base::failure::Failure;
 use crate::core::Core;
-use crate::metrics;
-use crate::replica::request::ShardRequest;
-use crate::replica::responder::Responder;
 use crate::requests::ask::decode_failure;
 
 /// The pause between attempts to reach a leader.

@@ -8,7 +8,6 @@ mod queries;
 mod range_deletes;
 mod receipts;
 pub(crate) mod router;
-mod tenants;
 #[cfg(test)]
 mod tests;
 mod watches;

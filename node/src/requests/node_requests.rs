@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use krita_node_api::context::messages::{CoreMessage, NodeRequest};
+use krita_node_api::responder::{ReplySink, Responder};
+use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_runtime::{CoreId, Runtime, TaskClass, timeout};
 use prost::Message;
 
-use crate::base::failure::Failure;
 use crate::cluster::host::CoreRequests;
-use crate::context::messages::{CoreMessage, NodeRequest};
 use crate::core::Core;
-use crate::replica::responder::{ReplySink, Responder};
 use crate::requests::ask::decode_failure;
 use crate::requests::router::MeshSink;
 

@@ -4,20 +4,21 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use krita_node_api::access::Caller;
+use krita_node_api::context::messages::NodeRequest;
+use krita_node_api::range::query::ClientQuery;
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
+use krita_node_meta::indexes::NamedIndex;
 use krita_proto::ring::Ring;
 use krita_proto::v1::{self, Consistency};
 use krita_runtime::{Runtime, TaskClass};
 use prost::Message as _;
 
-use crate::access::Caller;
-use crate::base::failure::Failure;
 use crate::context::fan_out::Destination;
-use crate::context::messages::NodeRequest;
 use crate::core::Core;
 use crate::core::shard_cores::ShardCores;
-use crate::meta::indexes::NamedIndex;
-use crate::query::{ClientQuery, Host};
-use crate::replica::responder::Responder;
+use crate::query::Host;
 
 /// Serves one page in a task of its own.
 pub(super) fn serve<R: Runtime>(

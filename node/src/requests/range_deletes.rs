@@ -4,16 +4,17 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use krita_node_api::access::Caller;
+use krita_node_api::range::delete::RangeDelete;
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
 use krita_proto::feature::Feature;
 use krita_proto::ring::Ring;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
-use crate::access::Caller;
-use crate::base::failure::Failure;
 use crate::core::Core;
-use crate::range_delete::{RangeDelete, Requests};
-use crate::replica::responder::Responder;
+use crate::writes::range_delete::Requests;
 
 /// Deletes one page in a task of its own, which continues if the client disconnects.
 pub(super) fn serve<R: Runtime>(

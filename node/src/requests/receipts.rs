@@ -2,11 +2,11 @@
 
 use std::rc::Rc;
 
+use krita_node_api::request::{ShardOperation, ShardRequest};
+use krita_node_api::responder::Responder;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::core::Core;
-use crate::replica::request::{ShardOperation, ShardRequest};
-use crate::replica::responder::Responder;
 
 /// Executes the request in a task of its own, on its shard's leader.
 #[cold]

@@ -8,6 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{Either, select};
 use krita_net::RequestError;
+use krita_node_api::context::messages::{CoreMessage, RequestFromCore};
+use krita_node_api::request::{KeyOperation, KeyOperationExt as _, ShardOperation, ShardRequest};
+use krita_node_api::responder::{ReplySink, Responder};
+use krita_node_base::failure::Failure;
+use krita_node_base::tenant::Tenant;
+use krita_node_meta::{ShardMap, ShardNumber};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::frame::{Frame, FrameKind};
@@ -15,19 +21,12 @@ use krita_proto::v1;
 use krita_runtime::{CoreId, Instant, Runtime, TaskClass};
 use prost::Message as _;
 
-use crate::base::failure::Failure;
-use crate::base::tenant::Tenant;
-use crate::context::messages::{CoreMessage, RequestFromCore};
 use crate::core::Core;
-use crate::meta::{ShardMap, ShardNumber};
 use crate::replica::Replica;
 use crate::replica::reads::{self, PendingRead, Read};
-use crate::replica::request::{KeyOperation, ShardOperation, ShardRequest};
-use crate::replica::responder::{ReplySink, Responder};
 use crate::replica::unconfirmed::Unconfirmed;
-use crate::server::backend::Backend as _;
-use crate::snapshot_views::Hop;
 use crate::transaction::settle_write;
+use crate::transaction::snapshot_views::Hop;
 
 /// The answer that a request of another core is owed: it goes back over the mesh.
 pub(crate) struct MeshSink<R: Runtime> {
@@ -93,7 +92,7 @@ impl<R: Runtime> Core<R> {
         let sink = Rc::new(MeshSink { core: self.clone(), to: from });
         let mut responder = Responder::new(sink, ticket, request.changes_data());
         if request.is_traced {
-            let place = self.trace_place();
+            let place = super::ask::trace_place(self);
             responder = responder.measured(self.metrics.follow(request.kind)).traced(place);
         }
         self.submit(request, responder);

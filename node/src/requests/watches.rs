@@ -5,17 +5,17 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::{Either, select};
+use krita_node_api::access::Caller;
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
 use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::Ring;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
-use crate::access::Caller;
-use crate::base::failure::Failure;
+use crate::changes::watch::{ClusterInfo, ShardScanner};
 use crate::core::Core;
-use crate::replica::responder::Responder;
-use crate::watch::{ClusterInfo, ShardScanner};
 
 /// Serves an authorized request in a task of its own, until the front end abandons it.
 pub(super) fn serve<R: Runtime>(core: &Rc<Core<R>>, request: v1::Watch, responder: Responder) {

@@ -2,18 +2,18 @@
 
 use std::rc::Rc;
 
+use krita_node_api::request::condition::VERSION_NEVER;
+use krita_node_api::request::{Action, Condition, KeyOperation, KeyOperationExt as _, Write};
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
-use crate::base::failure::Failure;
 use crate::core::Core;
 use crate::replica::Replica;
-use crate::replica::condition::VERSION_NEVER;
 use crate::replica::proposals::Stamp;
 use crate::replica::reads::{self, AsOf};
-use crate::replica::request::{Action, Condition, KeyOperation, Write};
-use crate::replica::responder::Responder;
 
 /// How often whoever waits for a key looks whether a transaction still keeps it.
 const KEPT_LOOK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(5);
@@ -214,8 +214,9 @@ impl<R: Runtime> Core<R> {
 
 #[cfg(test)]
 mod tests {
+    use krita_node_machine::command::Expiry;
+
     use super::*;
-    use crate::machine::command::Expiry;
 
     #[test]
     fn extended_conditions_need_their_feature_version() {

@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use krita_engine::{Corruption, DamagedState, LogError, OpenError, RecoveredShard, Store, is_unreadable};
+use krita_node_api::topology::cluster::Cluster;
+use krita_node_base::failure::NodeFailure;
+use krita_node_base::wire;
+use krita_node_config::Config;
 use krita_proto::ring::Ring;
 use krita_raft::{Configuration, EntryKind, Membership, ReplicaId};
 use krita_runtime::Runtime;
 
-use crate::base::failure::NodeFailure;
-use crate::base::wire;
-use crate::config::Config;
-use crate::peers::cluster::Cluster;
 use crate::replica::suspect::{forgetful_text, key_range};
 use crate::storage::open::{log_directory, log_options};
 

@@ -7,6 +7,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use krita_engine::{Budgets, CheckpointMeta, LogId, NewShard, RecoveredShard, ShardId, Store};
+use krita_node_api::context::{LocalNode, RunningConfig};
+use krita_node_api::topology::cluster::{Cluster, META_LOG};
+use krita_node_base::budget::Budget;
+use krita_node_base::by_shard::ByShard;
+use krita_node_base::failure::NodeFailure;
+use krita_node_base::wire;
+use krita_node_config::Config;
+use krita_node_machine::command;
+use krita_node_meta::{META_SHARD, shard_of};
 use krita_proto::v1;
 use krita_raft::{
     Configuration, EntryKind, HardState, Index, Membership, Position, Raft, ReplicaId, Restored, Term,
@@ -14,17 +23,9 @@ use krita_raft::{
 };
 use krita_runtime::Runtime;
 
-use crate::base::budget::Budget;
-use crate::base::by_shard::ByShard;
-use crate::base::failure::NodeFailure;
-use crate::base::wire;
-use crate::config::Config;
 use crate::context::log_writer::{LogWriter, OpenedLog};
-use crate::context::{LocalNode, LogClock, RunningConfig, Serving};
-use crate::machine::command;
-use crate::meta::{META_SHARD, shard_of};
+use crate::context::{LogClock, Serving};
 use crate::peers::Peers;
-use crate::peers::cluster::{Cluster, META_LOG};
 use crate::replica::expiry::{LeaseTracker, PostponedReads};
 use crate::replica::owned::Owned;
 use crate::replica::reads::READING_BYTES_MAX;

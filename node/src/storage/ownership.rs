@@ -39,13 +39,12 @@ use krita_engine::{
     CheckpointMeta, EntryRecord, Index, OpenError, Options, RecoveredShard, ShardId, Store,
     bytes_for_new_logs,
 };
+use krita_node_api::topology::cluster::default_log;
+use krita_node_base::failure::NodeFailure;
+use krita_node_base::{events, twin_files};
+use krita_node_config::Config;
 use krita_runtime::Runtime;
 
-use crate::base::events;
-use crate::base::failure::NodeFailure;
-use crate::base::twin_files;
-use crate::config::Config;
-use crate::peers::cluster::default_log;
 use crate::replica::suspect::forgetful_text;
 use crate::storage::lost_logs;
 use crate::storage::open::{log_directory, log_options};
@@ -554,11 +553,11 @@ async fn copy_shard<R: Runtime>(
 
 #[cfg(test)]
 mod tests {
+    use krita_node_config as config;
     use krita_runtime::Disk;
     use krita_runtime::sim::{SimRuntime, Simulation, SimulationOptions};
 
     use super::*;
-    use crate::config;
 
     #[test]
     fn an_ownership_survives_its_bytes_and_damage_is_seen() {

@@ -4,9 +4,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::Store;
+use krita_node_api::context::Lifecycle;
 use krita_runtime::Runtime;
-
-use crate::context::Lifecycle;
 
 /// A shard's size may be too low for about this long after a Raft snapshot or a merge of runs.
 const INTERVAL: Duration = Duration::from_secs(2);

@@ -3,23 +3,21 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use krita_node_api::rejection::{add_failed, was_settled};
+use krita_node_api::request::{Action, ClientRequest, KeyOperation, KeyOperationExt as _};
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
+use krita_node_machine::{FailedOperation, Outcome, ranks};
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::{HashRange, Ring, slice_at, slice_of};
 use krita_proto::v1;
 
-use crate::base::failure::Failure;
-use crate::machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
-use crate::machine::ranks;
-use crate::machine::{FailedOperation, Outcome};
 use crate::replica::command_operation;
-use crate::replica::refusals::{add_failed, was_settled};
-use crate::replica::request::{Action, ClientRequest, KeyOperation};
 use crate::transaction::finisher::Finisher;
 use crate::transaction::gets::get_all;
 use crate::transaction::host::{Host, HostExt as _, outcome_of, timeout_ms};
-use crate::transaction::lock_manager::{
-    self, Guard, LockManager, WaitError, claims_of, conflict, stale_condition,
-};
+use crate::transaction::lock_manager;
+use crate::transaction::lock_manager::{Guard, LockManager, WaitError, claims_of, conflict, stale_condition};
 use crate::transaction::lock_queue::Priority;
 use crate::transaction::prepare::{
     AttemptError, Part, Request, condition_failed, is_rejection, position_of, prepare_all, rejection_in,

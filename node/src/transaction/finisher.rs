@@ -6,13 +6,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use krita_node_api::request::ClientRequest;
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_runtime::{Backoff, Clock as _, Instant, Spawn as _, TaskClass};
 
-use crate::base::failure::Failure;
-use crate::machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
-use crate::replica::request::ClientRequest;
 use crate::transaction::freezes::Freezes;
 use crate::transaction::host::{Host, HostExt as _, shard_left};
 use crate::transaction::wire::{STEP_TIMEOUT, send_step, step_message};

@@ -3,10 +3,9 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 
+use krita_node_machine::command::step::TransactionId;
 use krita_proto::ring::HashRange;
 use krita_runtime::Instant;
-
-use crate::machine::command::step::TransactionId;
 
 /// Whether every snapshot freezes the owner of this range first, so that snapshots start one at a time.
 pub(super) fn is_frozen_first(part: HashRange) -> bool {

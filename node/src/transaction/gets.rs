@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use krita_node_base::failure::Failure;
 use krita_proto::ring::{Ring, slice_at};
 use krita_proto::routing::{ENTRY_BYTES_MAX, ring_position};
 use krita_proto::v1;
 use prost::Message as _;
-
-use crate::base::failure::Failure;
 
 /// Sends batches like `template` in parallel, and merges their replies as if one batch had read all keys.
 pub(super) async fn get_all<F: Future<Output = Result<v1::BatchReply, Failure>>>(

@@ -5,6 +5,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use krita_node_api::metrics::CoreMetrics;
+use krita_node_api::rejection::refusal_of;
+use krita_node_api::request::transaction::ScannedRange;
+use krita_node_api::request::{ClientRequest, KeyOperation};
+use krita_node_base::failure::Failure;
+use krita_node_base::tenant::Tenant;
+use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
+use krita_node_machine::transactions::Transactions;
+use krita_node_machine::{Machine, Outcome, command};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::{HashRange, Ring};
@@ -12,15 +21,6 @@ use krita_proto::routing::RangeDigest;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
-use crate::base::failure::Failure;
-use crate::base::tenant::Tenant;
-use crate::machine::command::step::{KeyRange, Step, TransactionId};
-use crate::machine::transactions::Transactions;
-use crate::machine::{Machine, Outcome, command};
-use crate::metrics::CoreMetrics;
-use crate::replica::refusals::refusal_of;
-use crate::replica::request::{ClientRequest, KeyOperation};
-use crate::replica::transaction::ScannedRange;
 use crate::replica::transfer::NewLocks;
 
 /// A data shard's replica on this core.

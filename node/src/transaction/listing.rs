@@ -3,11 +3,10 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use krita_node_machine::command::step::{Step, TransactionId};
+use krita_node_machine::command::{Action, WriteCommand};
 use krita_proto::v1::{self, LockKind};
 
-use crate::machine::command::Action;
-use crate::machine::command::WriteCommand;
-use crate::machine::command::step::{Step, TransactionId};
 use crate::transaction::host::{Host, HostExt as _, Shard};
 use crate::transaction::lock_manager::LockManager;
 use crate::transaction::lock_queue::{Claims, Mode};

@@ -10,15 +10,15 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_node_api::rejection::lock_timeout;
+use krita_node_api::request::transaction::IfUndecided;
+use krita_node_api::request::{Condition, KeyOperation, Write, request_id};
+use krita_node_base::failure::Failure;
+use krita_node_machine::Machine;
+use krita_node_machine::command::step::{KeyRange, TransactionId};
+use krita_node_machine::transactions::LockTable;
 use krita_runtime::{Instant, Notify, timeout};
 
-use crate::base::failure::Failure;
-use crate::machine::Machine;
-use crate::machine::command::step::{KeyRange, TransactionId};
-use crate::machine::transactions::LockTable;
-use crate::replica::refusals::lock_timeout;
-use crate::replica::request::{Condition, KeyOperation, Write, request_id};
-use crate::replica::transaction::IfUndecided;
 use crate::transaction::host::{Host, HostExt as _, Shard};
 use crate::transaction::lock_queue::{Claims, LockQueue, Mode, Priority, State, Ticket};
 use crate::transaction::resolver::{ASK_AFTER, IN_DOUBT_AFTER, Resolver};

@@ -11,9 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use krita_node_machine::command::step::KeyRange;
 use krita_runtime::{Instant, Notify};
-
-use crate::machine::command::step::KeyRange;
 
 /// The most requests that wait on one shard, and the most advisory locks. A request that need not wait is never
 /// rejected, so one busy key does not affect the others.

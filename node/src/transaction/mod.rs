@@ -17,7 +17,7 @@
 
 use std::rc::Rc;
 
-use crate::base::shares::LockShares;
+use krita_node_base::shares::LockShares;
 
 mod attempt;
 mod coordinator;
@@ -39,6 +39,7 @@ mod scripts;
 mod seniority;
 mod settle;
 mod snapshot;
+pub(crate) mod snapshot_views;
 mod wire;
 
 pub(crate) use coordinator::Coordinator;

@@ -1,12 +1,12 @@
 //! Runs range transactions and snapshots, which lock something on every shard, within their token's share.
 
+use krita_node_api::metrics::Limit;
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
+use krita_node_base::shares::LockShares;
+use krita_node_base::tenant::Tenant;
 use krita_runtime::Instant;
 
-use crate::base::failure::Failure;
-use crate::base::shares::LockShares;
-use crate::base::tenant::Tenant;
-use crate::metrics::Limit;
-use crate::replica::responder::Responder;
 use crate::transaction::host::{Host, HostExt as _};
 
 /// Waits for the tenant's turn, then runs the operation, which sends the response.

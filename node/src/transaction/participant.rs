@@ -2,19 +2,19 @@
 
 use std::rc::Rc;
 
+use krita_node_api::request::transaction::{IfUndecided, ScannedRange, StepAction, StepRequest};
+use krita_node_api::request::{ClientRequest, KeyOperation};
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
+use krita_node_machine::Outcome;
+use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId};
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_runtime::Instant;
 
-use crate::base::failure::Failure;
-use crate::machine::Outcome;
-use crate::machine::command::step::{Decision, KeyRange, Step, TransactionId};
 use crate::replica::command_operation;
-use crate::replica::request::{ClientRequest, KeyOperation};
-use crate::replica::responder::Responder;
-use crate::replica::transaction::{IfUndecided, ScannedRange, StepAction, StepRequest};
 use crate::replica::transfer::NewLocks;
 use crate::transaction::finisher::Finisher;
 use crate::transaction::freezes::{Freezes, is_frozen_first};

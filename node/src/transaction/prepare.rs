@@ -4,6 +4,12 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use krita_node_api::rejection::lock_timeout;
+use krita_node_api::request::KeyOperation;
+use krita_node_api::request::transaction::Transaction;
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::step::TransactionId;
+use krita_node_machine::transactions::ATTEMPT_TTL_MS;
 use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
@@ -13,12 +19,6 @@ use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_runtime::{Instant, Rng as _};
 
-use crate::base::failure::Failure;
-use crate::machine::command::step::TransactionId;
-use crate::machine::transactions::ATTEMPT_TTL_MS;
-use crate::replica::refusals::lock_timeout;
-use crate::replica::request::KeyOperation;
-use crate::replica::transaction::Transaction;
 use crate::transaction::host::{Host, HostExt as _};
 use crate::transaction::lock_manager::conflict;
 use crate::transaction::wire::{STEP_TIMEOUT, operation_to_wire, range_to_wire, send_step, step_message};

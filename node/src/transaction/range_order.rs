@@ -8,8 +8,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-
-use crate::machine::command::step::KeyRange;
+use krita_node_machine::command::step::KeyRange;
 
 /// The running and waiting transactions, in order of arrival.
 #[derive(Clone, Default)]

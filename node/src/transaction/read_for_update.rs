@@ -4,15 +4,15 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use krita_node_api::request::lock::{KeyLockMode, LockRequest};
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
+use krita_node_base::tenant::Tenant;
+use krita_node_machine::command::step::KeyRange;
 use krita_proto::feature::Feature;
 use krita_proto::v1;
 use krita_runtime::{Instant, Rng as _};
 
-use crate::base::failure::Failure;
-use crate::base::tenant::Tenant;
-use crate::machine::command::step::KeyRange;
-use crate::replica::lock_request::{KeyLockMode, LockRequest};
-use crate::replica::responder::Responder;
 use crate::transaction::gets::get_all;
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
 use crate::transaction::lock_manager::{Guard, LockManager, Request};

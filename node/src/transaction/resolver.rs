@@ -10,12 +10,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_node_api::request::transaction::IfUndecided;
+use krita_node_machine::command::step::{Decision, TransactionId};
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_runtime::{Instant, Notify, Spawn as _, TaskClass};
 
-use crate::machine::command::step::{Decision, TransactionId};
-use crate::replica::transaction::IfUndecided;
 use crate::transaction::finisher::Finisher;
 use crate::transaction::host::{Host, HostExt as _, Shard};
 use crate::transaction::wire::{STEP_TIMEOUT, send_step, step_message};

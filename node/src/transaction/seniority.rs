@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use crate::machine::command::RequestId;
+use krita_node_machine::command::RequestId;
 
 /// The most requests that are remembered on one core.
 const REQUESTS_MAX: usize = 1_024;

@@ -16,18 +16,18 @@
 
 use std::time::Duration;
 
+use krita_node_api::request::{ClientRequest, Settle, request_id};
+use krita_node_api::responder::Responder;
+use krita_node_base::clock::STEP_MS;
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::step::Step;
+use krita_node_machine::sessions::{IDLE_MS, REGISTER_WINDOW_MAX_MS};
+use krita_node_machine::{FailedOperation, Outcome};
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_runtime::Instant;
 
-use crate::base::clock::STEP_MS;
-use crate::base::failure::Failure;
-use crate::machine::command::step::Step;
-use crate::machine::sessions::{IDLE_MS, REGISTER_WINDOW_MAX_MS};
-use crate::machine::{FailedOperation, Outcome};
-use crate::replica::request::{ClientRequest, Settle, request_id};
-use crate::replica::responder::Responder;
 use crate::transaction::host::{Host, HostExt as _, Shard};
 
 /// An applied write is remembered for at least this long after it was sent, unless log time jumps.

@@ -15,6 +15,13 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
+use krita_node_api::metrics::Limit;
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
+use krita_node_base::shares::LockShares;
+use krita_node_base::tenant::Tenant;
+use krita_node_machine::Outcome;
+use krita_node_machine::command::step::{Decision, Step, TransactionId};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::ring::{HashRange, Ring, slice_at};
@@ -22,13 +29,6 @@ use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_runtime::{Clock as _, Instant, Rng as _, Spawn as _, TaskClass, jitter};
 
-use crate::base::failure::Failure;
-use crate::base::shares::LockShares;
-use crate::base::tenant::Tenant;
-use crate::machine::Outcome;
-use crate::machine::command::step::{Decision, Step, TransactionId};
-use crate::metrics::Limit;
-use crate::replica::responder::Responder;
 use crate::replica::views;
 use crate::transaction::finisher::Finisher;
 use crate::transaction::freezes::{Freezes, is_frozen_first};

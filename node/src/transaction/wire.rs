@@ -2,6 +2,13 @@
 
 use std::time::Duration;
 
+use krita_node_api::request::transaction::{ScannedRange, id_to_wire};
+use krita_node_api::request::{Action, Condition, KeyOperation};
+use krita_node_base::events;
+use krita_node_base::failure::Failure;
+use krita_node_base::tenant::Tenant;
+use krita_node_machine::command::Expiry;
+use krita_node_machine::command::step::{KeyRange, TransactionId};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
@@ -10,13 +17,6 @@ use krita_proto::v1::TransactionState;
 use krita_proto::v1::transaction_step::Step;
 use prost::Message as _;
 
-use crate::base::events;
-use crate::base::failure::Failure;
-use crate::base::tenant::Tenant;
-use crate::machine::command::Expiry;
-use crate::machine::command::step::{KeyRange, TransactionId};
-use crate::replica::request::{Action, Condition, KeyOperation};
-use crate::replica::transaction::{ScannedRange, id_to_wire};
 use crate::transaction::host::{Host, timeout_ms};
 
 /// How long a shard may take for one step.

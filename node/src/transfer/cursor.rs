@@ -12,12 +12,11 @@
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
+use krita_node_machine::ownership::journal::JournalPosition;
+use krita_node_machine::receipts::RecordKey;
+use krita_node_machine::sessions::SessionCursor;
 use krita_raft::{Index, Term};
 use krita_runtime::ByteReader;
-
-use crate::machine::ownership::journal::JournalPosition;
-use crate::machine::receipts::RecordKey;
-use crate::machine::sessions::SessionCursor;
 
 const HEADER_BYTES: usize = 38;
 

@@ -11,16 +11,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select;
-use krita_runtime::{Instant, Runtime, TaskClass};
-
-use crate::cluster::host::{MetaGroup, ShardRequests};
-use crate::context::{Handles, Lifecycle, LogClock};
-use crate::machine::command::transfer::{TransferAction, TransferId};
-use crate::machine::ownership::Stage;
-use crate::meta::{
+use krita_node_api::context::Lifecycle;
+use krita_node_machine::command::transfer::{TransferAction, TransferId};
+use krita_node_machine::ownership::Stage;
+use krita_node_meta::{
     Command, Job, JobKind, JobNumber, JobState, META_SHARD, MetaState, Shard, ShardNumber, Transfer,
     TransferPhase,
 };
+use krita_runtime::{Instant, Runtime, TaskClass};
+
+use crate::cluster::host::{MetaGroup, ShardRequests};
+use crate::context::{Handles, LogClock};
 use crate::transfer::RETRY_INTERVAL;
 use crate::transfer::plan::{Next, Situation, is_unused};
 use crate::transfer::recovery::{Conflict, RESET_RETRY_INTERVAL, check_reset};

@@ -6,16 +6,18 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
 use krita_engine::{Deadline, Direction, PinnedView, ReadError, ScanPage, ScanRange, Slot};
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::transfer::{ImportBatch, KeyState, LeaseTtls, TRANSFER_ITEMS_MAX};
+use krita_node_machine::ownership::journal::{JournalPosition, Journaled, parse_item};
+use krita_node_machine::receipts::{
+    RECORD_PAGE_BYTES_MAX, RECORD_PAGE_ITEMS_MAX, Record, RecordKey, RecordPage,
+};
+use krita_node_machine::spaces::{JOURNAL, RECEIPTS};
 use krita_proto::keys::successor;
 use krita_proto::ring::HashRange;
 use krita_runtime::Runtime;
 
-use crate::base::failure::Failure;
-use crate::history::export as history;
-use crate::machine::command::transfer::{ImportBatch, KeyState, LeaseTtls, TRANSFER_ITEMS_MAX};
-use crate::machine::ownership::journal::{JournalPosition, Journaled, parse_item};
-use crate::machine::receipts::{RECORD_PAGE_BYTES_MAX, RECORD_PAGE_ITEMS_MAX, Record, RecordKey, RecordPage};
-use crate::machine::spaces::{JOURNAL, RECEIPTS};
+use crate::changes::history::export as history;
 use crate::replica::reads::read_failure;
 use crate::replica::source::Source;
 use crate::transfer::cursor::Part;

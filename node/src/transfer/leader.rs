@@ -4,18 +4,18 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::PinnedView;
+use krita_node_api::request::ClientRequest;
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::Operation;
+use krita_node_machine::command::step::Step;
+use krita_node_machine::command::transfer::{TransferAction, TransferId, TransferStep};
+use krita_node_machine::{Machine, Outcome};
 use krita_raft::Term;
 use krita_runtime::{Instant, Runtime};
 
-use crate::base::failure::Failure;
-use crate::machine::command::Operation;
-use crate::machine::command::step::Step;
-use crate::machine::command::transfer::{TransferAction, TransferId, TransferStep};
-use crate::machine::{Machine, Outcome};
 use crate::replica::Replica;
 use crate::replica::proposals::Stamp;
 use crate::replica::reads::read_failure;
-use crate::replica::request::ClientRequest;
 use crate::transfer::Transfers;
 
 /// How long a step of the leader's own may take.

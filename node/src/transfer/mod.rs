@@ -1,5 +1,5 @@
 //! Executes splits and merges, which transfer a hash range from a source shard to a target shard.
-//! `docs/internals/sharding.md` describes the design, and `crate::machine::ownership` applies the steps.
+//! `docs/internals/sharding.md` describes the design, and `krita_node_machine::ownership` applies the steps.
 //!
 //! Nothing here is durable: all progress is in the logs of the two shards and of shard 0, so any new leader resumes.
 //! The core's tick starts a task for each led shard that has work. Without a transfer, no task runs.
@@ -21,13 +21,14 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_node_api::context::{Lifecycle, LocalNode, MetaView};
+use krita_node_api::metrics::CoreMetrics;
+use krita_node_machine::command::transfer::{Outgoing, TransferId};
+use krita_node_machine::ownership::Stage;
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::cluster::host::ShardRequests;
-use crate::context::{Handles, Lifecycle, LocalNode, LogClock, MetaView, ReplicaSet};
-use crate::machine::command::transfer::{Outgoing, TransferId};
-use crate::machine::ownership::Stage;
-use crate::metrics::CoreMetrics;
+use crate::context::{Handles, LogClock, ReplicaSet};
 use crate::peers::Peers;
 use crate::replica::Replica;
 use crate::replication::disk_space::DiskSpaceMonitor;

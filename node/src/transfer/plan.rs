@@ -5,12 +5,13 @@
 
 use std::time::Duration;
 
-use crate::machine::command::transfer::{Outgoing, TransferAction, TransferId};
-use crate::machine::ownership::Stage;
-use crate::meta::{
+use krita_node_machine::command::transfer::{Outgoing, TransferAction, TransferId};
+use krita_node_machine::ownership::Stage;
+use krita_node_meta::planner::admission::{NO_SPACE, has_voters, needed_bytes};
+use krita_node_meta::{
     Job, JobKind, JobState, MemberState, MetaState, ShardNumber, Transfer, TransferKind, TransferPhase,
 };
-use crate::planner::admission::{NO_SPACE, has_voters, needed_bytes};
+
 use crate::transfer::recovery::is_erased;
 use crate::transfer::remote::Report;
 

@@ -8,15 +8,15 @@
 use std::fmt;
 use std::time::Duration;
 
+use krita_node_machine::Outcome;
+use krita_node_machine::command::transfer::{TransferAction, TransferId};
+use krita_node_machine::ownership::{Ownership, Stage};
+use krita_node_meta::{MemberState, MetaState, ShardNumber};
 use krita_proto::ring::HashRange;
 use krita_raft::Term;
 use krita_runtime::Runtime;
 
 use crate::cluster::host::ShardRequests;
-use crate::machine::Outcome;
-use crate::machine::command::transfer::{TransferAction, TransferId};
-use crate::machine::ownership::{Ownership, Stage};
-use crate::meta::{MemberState, MetaState, ShardNumber};
 use crate::replica::Replica;
 use crate::transfer::Transfers;
 use crate::transfer::leader::Leader;

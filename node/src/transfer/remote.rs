@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::transfer::{TransferAction, TransferId, TransferStep};
+use krita_node_machine::command::{Operation, WriteCommand};
+use krita_node_machine::ownership::{Ownership, Stage};
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_proto::v1::transfer::Action;
 
-use crate::base::failure::Failure;
 use crate::cluster::host::ShardRequests;
-use crate::machine::command::transfer::{TransferAction, TransferId, TransferStep};
-use crate::machine::command::{Operation, WriteCommand};
-use crate::machine::ownership::{Ownership, Stage};
 use crate::transfer::upkeep::must_purge;
 
 /// The timeout of a request, which grows with its size so that a large value passes a slow link.

@@ -6,18 +6,18 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_node_base::failure::Failure;
+use krita_node_machine::Outcome;
+use krita_node_machine::command::transfer::{ImportBatch, LeaseTtls, Outgoing, TransferAction, TransferId};
+use krita_node_machine::ownership::{Incoming, Stage};
+use krita_node_machine::sessions::SessionCursor;
+use krita_node_machine::spaces::JOURNAL;
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
-use crate::base::failure::Failure;
 use crate::cluster::host::ShardRequests;
-use crate::machine::Outcome;
-use crate::machine::command::transfer::{ImportBatch, LeaseTtls, Outgoing, TransferAction, TransferId};
-use crate::machine::ownership::{Incoming, Stage};
-use crate::machine::sessions::SessionCursor;
-use crate::machine::spaces::JOURNAL;
 use crate::replica::transfer::Drain;
 use crate::transfer::RETRY_INTERVAL;
 use crate::transfer::cursor::{Cursor, Part};

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use krita_engine::Slot;
+use krita_node_base::failure::Failure;
+use krita_node_machine::Outcome;
+use krita_node_machine::command::transfer::{Purge, TransferAction};
+use krita_node_machine::ownership::{Ownership, Stage};
 use krita_proto::keys::successor;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
-use crate::base::failure::Failure;
-use crate::machine::Outcome;
-use crate::machine::command::transfer::{Purge, TransferAction};
-use crate::machine::ownership::{Ownership, Stage};
 use crate::transfer::RETRY_INTERVAL;
 use crate::transfer::export::page_from;
 use crate::transfer::leader::{Leader, pin};

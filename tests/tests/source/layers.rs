@@ -9,17 +9,73 @@ use std::collections::BTreeMap;
 use krita_tests::source::{SourceFile, assert_none, files, names};
 
 /// For each crate the crates of ours that it may depend on, and why no others.
-const MAY_DEPEND_ON: [(&str, &[&str], &str); 23] = [
+const MAY_DEPEND_ON: [(&str, &[&str], &str); 29] = [
     ("proto", &[], "the wire is read by everyone, so it drags nothing along"),
     ("json", &["proto"], "nodes and clients must agree on what a filter and a patch mean"),
     ("runtime", &[], "the seam knows the machine, and nothing of Krita"),
     ("raft", &[], "consensus is replayed and tested on its own"),
     ("engine", &["runtime"], "storage knows shards and records, but no elections and no peers"),
     ("net", &["proto", "runtime"], "connections know frames, but neither storage nor consensus"),
+    ("node/base", &["proto", "raft", "runtime"], "utilities know nothing about shards or requests"),
+    (
+        "node/machine",
+        &["engine", "json", "proto"],
+        "applying a command must not depend on clocks, Raft or peers",
+    ),
+    (
+        "node/meta",
+        &["json", "node-base", "node-machine", "proto", "raft", "runtime"],
+        "the metadata and the planner are pure: they use neither the store nor the network",
+    ),
+    ("node/config", &["engine", "node-base", "node-meta", "proto"], "the configuration is plain data"),
+    (
+        "node/api",
+        &[
+            "engine",
+            "json",
+            "net",
+            "node-base",
+            "node-config",
+            "node-machine",
+            "node-meta",
+            "proto",
+            "raft",
+            "runtime",
+        ],
+        "the front ends and the node both depend on it",
+    ),
+    (
+        "node/frontend",
+        &[
+            "json",
+            "net",
+            "node-api",
+            "node-base",
+            "node-config",
+            "node-machine",
+            "node-meta",
+            "proto",
+            "runtime",
+        ],
+        "front ends reach replicas and storage only through their backend traits",
+    ),
     (
         "node",
-        &["engine", "json", "net", "proto", "raft", "runtime"],
-        "a node is all parts together, but no client",
+        &[
+            "engine",
+            "json",
+            "net",
+            "node-api",
+            "node-base",
+            "node-config",
+            "node-frontend",
+            "node-machine",
+            "node-meta",
+            "proto",
+            "raft",
+            "runtime",
+        ],
+        "a node combines all parts of the server, and needs no client",
     ),
     ("clients/rust", &["json", "proto"], "clients run anywhere: they speak the protocol, and see no server"),
     (
@@ -153,7 +209,9 @@ fn only_the_runtime_brings_an_executor() {
             if name.starts_with("glommio") && folder != "runtime" {
                 findings.push(format!("{folder}/Cargo.toml: [{section}] names {name}: use krita-runtime"));
             }
-            if name.starts_with("tokio") && ON_OUR_RUNTIME.contains(&folder.as_str()) {
+            if name.starts_with("tokio")
+                && ON_OUR_RUNTIME.iter().any(|top| folder.split('/').next() == Some(top))
+            {
                 findings.push(format!("{folder}/Cargo.toml: [{section}] names {name}: use krita-runtime"));
             }
         }

@@ -8,37 +8,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use krita_tests::source::{SourceFile, assert_none, files};
 
 /// From the lowest to the highest. `node/src/lib.rs` describes them.
-const LAYERS: [&str; 33] = [
-    "base",
-    "machine",
-    "identity",
-    "meta",
-    "planner",
-    "config",
-    "operation",
-    "metrics",
+const LAYERS: [&str; 17] = [
     "peers",
     "replica",
     "context",
-    "access",
     "storage",
     "replication",
     "repair",
     "transaction",
-    "history",
-    "watch",
+    "changes",
     "query",
-    "range_delete",
     "expiry",
-    "patch",
-    "idempotency",
-    "divided_batches",
-    "snapshot_views",
+    "writes",
     "indexing",
-    "waiters",
     "cluster",
     "transfer",
-    "server",
     "core",
     "requests",
     "node",
@@ -124,11 +108,11 @@ fn the_parser_finds_every_impl_block() {
 fn the_parser_finds_planted_violations() {
     let block = |method: &str| format!("\nimpl<R: Runtime> Core<R> {{\n    fn {method}\n}}");
     let sources = Sources::from([
-        ("base/a.rs".to_owned(), "use crate::meta::Command;\nuse crate::{peers, base};".to_owned()),
+        ("peers/a.rs".to_owned(), "use crate::cluster::Gossip;\nuse crate::{query, peers};".to_owned()),
         ("core/b.rs".to_owned(), block("low(&self) { self.high() }")),
-        ("node/c.rs".to_owned(), block("high(&self) { crate::base::a(self.low()) }")),
+        ("node/c.rs".to_owned(), block("high(&self) { crate::peers::a(self.low()) }")),
     ]);
-    let expected = [("base/a.rs", "crate::{...}"), ("base/a.rs", "meta::Command"), ("core/b.rs", "high")];
+    let expected = [("peers/a.rs", "crate::{...}"), ("peers/a.rs", "cluster::Gossip"), ("core/b.rs", "high")];
     assert_eq!(upward_uses(&sources), expected.map(|(path, name)| (path.to_owned(), name.to_owned())).into());
     assert!(names_core("core: Rc<Core<R>>,"));
     assert!(!names_core("mesh: CoreMesh<R>, request: RequestFromCore<R>,"));

@@ -1,6 +1,6 @@
 //! Every data operation exists in the native protocol, gRPC, REST, the Rust and Python clients, and the CLI.
 //!
-//! The operations are the rows of `node/src/operation` and the kinds of a batch operation. A new one fails this test
+//! The operations are the rows of `node/api/src/operation.rs` and the kinds of a batch operation. A new one fails this test
 //! until [`OPERATIONS`] names it in every column, or [`NOT_DATA`] lists it.
 
 #![allow(clippy::disallowed_methods, reason = "this test looks at the real source tree")]
@@ -10,8 +10,8 @@ use krita_tests::source::{assert_none, files, names};
 /// Where each column's names are defined: the path, and the text around a name.
 const COLUMNS: [(&str, &str, &str); 6] = [
     ("proto/proto/krita/v1/", "message ", " {"),
-    ("node/src/server/grpc/mod.rs", "\"/krita.v1.Krita/", "\" =>"),
-    ("node/src/server/rest/", "id: \"", "\""),
+    ("node/frontend/src/grpc/mod.rs", "\"/krita.v1.Krita/", "\" =>"),
+    ("node/frontend/src/rest/", "id: \"", "\""),
     ("clients/rust/src/", "pub fn ", ""),
     ("clients/python/python/kritaclient/", "def ", ""),
     ("docs/reference/cli.md", "### `", ""),
@@ -80,7 +80,8 @@ fn block<'a>(text: &'a str, opening: &str) -> impl Iterator<Item = &'a str> + us
 
 #[test]
 fn every_operation_is_listed() {
-    let (table, proto) = (text_under("node/src/operation/"), text_under("proto/proto/krita/v1/data.proto"));
+    let (table, proto) =
+        (text_under("node/api/src/operation"), text_under("proto/proto/krita/v1/data.proto"));
     let rows = block(&table, "\noperations! {\n").filter_map(|line| Some(line.split_once(':')?.0));
     let kinds = block(&proto, "message Operation {\n  oneof operation {\n");
     let kinds = kinds.filter_map(|line| Some(line.split_once(' ')?.0.trim_start_matches("Operation")));

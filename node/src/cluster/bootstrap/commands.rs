@@ -3,12 +3,12 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_node_base::failure::Failure;
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
 use krita_runtime::{Runtime, TaskClass};
 
 use super::{Bootstrap, Phase};
-use crate::base::failure::Failure;
 use crate::cluster::host::Startup;
 
 /// How often a waiting node checks whether it must stop.

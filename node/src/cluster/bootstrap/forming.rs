@@ -4,15 +4,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::{Failure, NodeFailure};
+use krita_node_meta::identity;
+use krita_node_meta::identity::forming::{Forming, Request, RequestBody};
+use krita_node_meta::identity::{ClusterId, ClusterRecord, ClusterState};
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
 use super::{Bootstrap, LOG_EVERY_ROUNDS, Membership};
-use crate::base::failure::{Failure, NodeFailure};
 use crate::cluster::links::NodeLinks;
-use crate::identity::forming::{Forming, Request, RequestBody};
-use crate::identity::{self, ClusterId, ClusterRecord, ClusterState};
-use crate::replica::responder::Responder;
 
 /// The pause between two rounds.
 const ROUND_INTERVAL: Duration = Duration::from_millis(250);

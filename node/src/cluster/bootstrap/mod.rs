@@ -11,26 +11,28 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use krita_node_api::context::messages::{CoreMessage, Serve};
+use krita_node_api::context::{CoreMesh, Lifecycle, LocalNode};
+use krita_node_api::topology::cluster::{Cluster, META_LOG};
+use krita_node_api::topology::{cluster, replica_notes};
+use krita_node_base::failure::{Failure, NodeFailure};
+use krita_node_meta::identity::forming::{Forming, FormingOptions};
+use krita_node_meta::identity::{ClusterRecord, ClusterState, Joined, Origin};
+use krita_node_meta::{MetaState, identity};
 use krita_proto::feature::Feature;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
 use self::commands::Target;
 use self::phase::Phase;
-use crate::base::failure::{Failure, NodeFailure};
 use crate::cluster::duplicates::DuplicateDetector;
 use crate::cluster::gossip::GossipService;
 use crate::cluster::host::Startup;
 use crate::cluster::joining::{Admitted, JoinClient};
 use crate::cluster::links::NodeLinks;
 use crate::cluster::promise::Promises;
-use crate::context::messages::{CoreMessage, Serve};
-use crate::context::{CoreMesh, Handles, Lifecycle, LocalNode, ReplicaSet};
-use crate::identity::forming::{Forming, FormingOptions};
-use crate::identity::{self, ClusterRecord, ClusterState, Joined, Origin};
-use crate::meta::MetaState;
-use crate::peers::cluster::{self, Cluster, META_LOG};
-use crate::peers::{Peers, replica_notes};
+use crate::context::{Handles, ReplicaSet};
+use crate::peers::Peers;
 use crate::storage::ownership;
 
 mod commands;

@@ -7,11 +7,10 @@
 //!    └── the data directory has joined earlier ─────────▲
 //! ```
 
+use krita_node_base::failure::Failure;
+use krita_node_meta::identity::Joined;
+use krita_node_meta::identity::forming::Forming;
 use krita_proto::v1;
-
-use crate::base::failure::Failure;
-use crate::identity::Joined;
-use crate::identity::forming::Forming;
 
 #[derive(Default)]
 pub(super) enum Phase {
@@ -95,10 +94,11 @@ impl Phase {
 
 #[cfg(test)]
 mod tests {
+    use krita_node_meta::identity::Identity;
+    use krita_node_meta::identity::forming::FormingOptions;
+    use krita_node_meta::testing::{record, uuid};
+
     use super::*;
-    use crate::identity::Identity;
-    use crate::identity::forming::FormingOptions;
-    use crate::meta::tests::{record, uuid};
 
     fn forming() -> Phase {
         let options = FormingOptions {

@@ -1,12 +1,12 @@
 //! Describes the planner's steps: for a dry run, and for the log and the audit log. `state` is always the one for which
 //! the step was planned.
 
-use crate::base::audit::AuditEvent;
-use crate::meta::{
+use krita_node_base::audit::AuditEvent;
+use krita_node_meta::planner::sharding::shards_wanted;
+use krita_node_meta::planner::{Step, factor};
+use krita_node_meta::{
     Enters, MetaState, Setting, StartTransfer, TransferCause, TransferPlan, TransferReason, node_of,
 };
-use crate::planner::sharding::shards_wanted;
-use crate::planner::{Step, factor};
 
 pub(super) fn step_text(state: &MetaState, step: &Step) -> String {
     match step {

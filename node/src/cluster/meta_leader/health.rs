@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_node_api::context::MetaView;
+use krita_node_api::topology::view::Standing;
+use krita_node_meta::planner::NodeView;
+use krita_node_meta::{Command, META_SHARD, Member, MemberState, MetaState, NodeNumber, node_of};
 use krita_raft::{FollowerStatus, Index, ReplicationMode};
 use krita_runtime::{Instant, Runtime};
 
-use crate::context::{Handles, MetaView, ReplicaSet};
-use crate::meta::{Command, META_SHARD, Member, MemberState, MetaState, NodeNumber, node_of};
+use crate::context::{Handles, ReplicaSet};
 use crate::peers::Peers;
-use crate::peers::view::Standing;
-use crate::planner::NodeView;
 
 /// A node that gossip does not know is down after this much silence. A new leader reports no node as down before then.
 pub(crate) const DOWN_AFTER: Duration = Duration::from_secs(4);
@@ -133,9 +134,10 @@ fn keeps_up(follower: &FollowerStatus, commit: Index) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use krita_node_meta::Version;
+    use krita_node_meta::testing::{apply, formed};
+
     use super::*;
-    use crate::meta::Version;
-    use crate::meta::tests::{apply, formed};
 
     fn view(alive: bool) -> NodeView {
         NodeView { alive, full: false, follows_meta: true }

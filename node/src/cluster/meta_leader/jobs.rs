@@ -8,18 +8,19 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use krita_node_api::context::MetaView;
+use krita_node_base::failure::Failure;
+use krita_node_meta::driver::{Next, ShardOrder, ShardView, Waiting};
+use krita_node_meta::order::{Order, to_wire, view_of};
+use krita_node_meta::{
+    Command, Job, JobKind, JobNumber, META_SHARD, MetaState, NodeNumber, ShardNumber, driver, node_of,
+};
 use krita_proto::v1::OrderOutcome;
 use krita_runtime::Runtime;
 
 use super::health::Health;
-use crate::base::failure::Failure;
 use crate::cluster::host::{MetaGroup, ShardRequests};
-use crate::context::{Handles, MetaView};
-use crate::meta::driver::{self, Next, ShardOrder, ShardView, Waiting};
-use crate::meta::order::{Order, to_wire, view_of};
-use crate::meta::{
-    Command, Job, JobKind, JobNumber, META_SHARD, MetaState, NodeNumber, ShardNumber, node_of,
-};
+use crate::context::Handles;
 
 /// How long a shard's leader has to return its configuration, and to execute a command.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -192,10 +193,11 @@ fn full_destination(next: &Next, job: &Job, health: &Health) -> Option<NodeNumbe
 mod tests {
     use std::collections::BTreeMap;
 
+    use krita_node_meta::planner::NodeView;
+    use krita_node_meta::testing::{apply, formed};
+    use krita_node_meta::{Enters, Reason, StartChange};
+
     use super::*;
-    use crate::meta::tests::{apply, formed};
-    use crate::meta::{Enters, Reason, StartChange};
-    use crate::planner::NodeView;
 
     /// Job 1 moves a replica of shard 7 to the returned node.
     fn state_with_a_move() -> (MetaState, NodeNumber) {

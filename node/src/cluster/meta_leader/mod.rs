@@ -9,6 +9,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join;
+use krita_node_api::context::{Lifecycle, MetaView};
+use krita_node_meta::planner::factor::Outages;
+use krita_node_meta::{Command, FEATURE_MAX, Member, MemberState, MetaState, NodeDescription, NodeNumber};
 use krita_raft::Term;
 use krita_runtime::{Instant, Runtime};
 
@@ -17,9 +20,7 @@ use self::jobs::{JobCursor, JobDriver};
 use self::observer::{Observer, PollSchedule};
 use self::planning::{PlanSchedule, Rebalancer};
 use crate::cluster::host::{AuditTrail, MetaGroup, ShardRequests};
-use crate::context::{Handles, Lifecycle, LogClock, MetaView};
-use crate::meta::{Command, FEATURE_MAX, Member, MemberState, MetaState, NodeDescription, NodeNumber};
-use crate::planner::factor::Outages;
+use crate::context::{Handles, LogClock};
 
 mod decisions;
 pub(super) mod health;
@@ -144,8 +145,9 @@ fn feature_command(state: &MetaState) -> Option<Command> {
 
 #[cfg(test)]
 mod tests {
+    use krita_node_meta::testing::{apply, description, formed};
+
     use super::*;
-    use crate::meta::tests::{apply, description, formed};
 
     #[test]
     fn members_can_swap_addresses() {

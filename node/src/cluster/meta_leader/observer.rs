@@ -8,16 +8,17 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use krita_node_api::context::{LocalNode, MetaView};
+use krita_node_meta::order::{Order, to_wire};
+use krita_node_meta::planner::Observed;
+use krita_node_meta::planner::factor::Outages;
+use krita_node_meta::planner::statistics::Statistics;
+use krita_node_meta::{META_SHARD, MetaState, NodeNumber, ShardNumber};
 use krita_runtime::{Instant, Runtime};
 
 use crate::cluster::host::ShardRequests;
-use crate::context::{Handles, LocalNode, LogClock, MetaView, ReplicaSet};
-use crate::meta::order::{Order, to_wire};
-use crate::meta::{META_SHARD, MetaState, NodeNumber, ShardNumber};
+use crate::context::{Handles, LogClock, ReplicaSet};
 use crate::peers::Peers;
-use crate::planner::Observed;
-use crate::planner::factor::Outages;
-use crate::planner::statistics::Statistics;
 
 /// A shard is polled again after this long, or as soon as it has changed.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -111,9 +112,10 @@ impl PollSchedule {
 
 #[cfg(test)]
 mod tests {
+    use krita_node_meta::testing::{apply, formed, raise_feature};
+    use krita_node_meta::{Command, Setting, Version};
+
     use super::*;
-    use crate::meta::tests::{apply, formed, raise_feature};
-    use crate::meta::{Command, Setting, Version};
 
     #[test]
     fn shards_are_polled_in_turn_and_only_if_needed() {

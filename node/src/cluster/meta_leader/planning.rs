@@ -5,18 +5,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_node_api::context::{LocalNode, MetaView};
+use krita_node_base::failure::Failure;
+use krita_node_meta::planner::statistics::Statistics;
+use krita_node_meta::planner::{Finding, Input, Plan, Step};
+use krita_node_meta::{META_SHARD, MetaState, NodeNumber, Reason, Setting, ShardNumber, Version, planner};
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
 use super::decisions::{audit_event, step_text};
 use super::health::{Health, HealthMonitor};
-use crate::base::failure::Failure;
 use crate::cluster::host::{AuditTrail, MetaGroup};
-use crate::context::{Handles, LocalNode, LogClock, MetaView, ReplicaSet};
-use crate::meta::{META_SHARD, MetaState, NodeNumber, Reason, Setting, ShardNumber, Version};
+use crate::context::{Handles, LogClock, ReplicaSet};
 use crate::peers::Peers;
-use crate::planner::statistics::Statistics;
-use crate::planner::{self, Finding, Input, Plan, Step};
 
 /// How long a node receives no replicas after its disk filled up during a move.
 const FULL_NODE_BACKOFF: Duration = Duration::from_secs(600);
@@ -231,9 +232,10 @@ fn finding_text(finding: &Finding) -> String {
 
 #[cfg(test)]
 mod tests {
+    use krita_node_meta::testing::formed;
+    use krita_node_meta::{Enters, StartChange};
+
     use super::*;
-    use crate::meta::tests::formed;
-    use crate::meta::{Enters, StartChange};
 
     #[test]
     fn missing_replicas_are_added_without_the_balance_setting() {

@@ -2,6 +2,9 @@
 
 use std::rc::Rc;
 
+use krita_node_api::context::messages::CoreMessage;
+use krita_node_meta::identity;
+use krita_node_meta::identity::{ClusterRecord, Joined, NodeUuid, Origin};
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
@@ -13,9 +16,7 @@ use crate::cluster::bootstrap::Bootstrap;
 use crate::cluster::duplicates::DuplicateDetector;
 use crate::cluster::gossip::GossipService;
 use crate::cluster::promise::Promises;
-use crate::context::messages::CoreMessage;
 use crate::context::testing::Responses;
-use crate::identity::{self, ClusterRecord, Joined, NodeUuid, Origin};
 
 const WAIT: &str = "wait_for_order: true";
 const JOIN: &str = "advertised_address: node1:8080\njoin: [\"node2:8080\"]";

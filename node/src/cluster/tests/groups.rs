@@ -1,11 +1,13 @@
 //! Tests of creating the group of a new shard and deleting the replicas of a removed one. This is node 1 of three.
 
+use krita_node_meta::testing::{end, remove, resharding_state, split_at};
+use krita_node_meta::{
+    JobNumber, JobState, NodeNumber, Replica as MapReplica, Role, ShardNumber, replica_id,
+};
 use krita_raft::ReplicaId;
 
 use super::*;
 use crate::cluster::groups::ShardGroups;
-use crate::meta::tests::transfers::{end, remove, resharding_state, split_at};
-use crate::meta::{JobNumber, JobState, NodeNumber, Replica as MapReplica, Role, ShardNumber, replica_id};
 use crate::replica::Replica;
 use crate::replication::Replication;
 

@@ -3,6 +3,13 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use krita_node_api::context::messages::CoreMessage;
+use krita_node_api::topology::cluster::Cluster;
+use krita_node_api::topology::view::Standing;
+use krita_node_meta::identity::NodeUuid;
+use krita_node_meta::testing::description;
+use krita_node_meta::wire::node_to_wire;
+use krita_node_meta::{MetaState, NodeDescription};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::{Clock as _, Disk as _, Mesh as _};
@@ -13,14 +20,7 @@ use crate::cluster::gossip::GossipService;
 use crate::cluster::member_cache::{self, MemberCache};
 use crate::cluster::refresh::MembershipRefresher;
 use crate::cluster::reports::{Reporter, describe};
-use crate::context::messages::CoreMessage;
 use crate::context::testing::Responses;
-use crate::identity::NodeUuid;
-use crate::meta::tests::description;
-use crate::meta::wire::node_to_wire;
-use crate::meta::{MetaState, NodeDescription};
-use crate::peers::cluster::Cluster;
-use crate::peers::view::Standing;
 
 /// Sends the join request of the node with this number.
 async fn request_join(fixture: &Fixture, number: u8, clock_offset_ms: u64) -> Rc<Responses> {

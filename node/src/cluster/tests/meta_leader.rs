@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use krita_node_meta::identity::NodeUuid;
+use krita_node_meta::testing::{description, raise_feature};
+use krita_node_meta::{Command, JobKind, META_SHARD, NodeDescription, NodeNumber, Setting, Version, node_of};
+
 use super::{Fixture, run};
 use crate::cluster::meta_leader::MetaLeader;
-use crate::identity::NodeUuid;
-use crate::meta::tests::{description, raise_feature};
-use crate::meta::{Command, JobKind, META_SHARD, NodeDescription, NodeNumber, Setting, Version, node_of};
 
 fn start(fixture: &Fixture) {
     fixture.spawn(MetaLeader::new(&fixture.handles(), fixture.host.clone()).run());

@@ -4,16 +4,16 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
+use krita_node_meta::access::TokenTerms;
+use krita_node_meta::change::MetaChange;
+use krita_node_meta::change_access::AccessChange;
+use krita_node_meta::testing::{description, raise_feature};
+use krita_node_meta::{Command, Grant, MemberState, NodeDescription, NodeNumber, Rights, Setting};
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 
 use super::{Fixture, join, run};
 use crate::cluster::meta_service::MetaService;
-use crate::meta::access::TokenTerms;
-use crate::meta::change::MetaChange;
-use crate::meta::change_access::AccessChange;
-use crate::meta::tests::{description, raise_feature};
-use crate::meta::{Command, Grant, MemberState, NodeDescription, NodeNumber, Rights, Setting};
 
 async fn lead_at_newest_feature(fixture: &Fixture, nodes: u8) {
     fixture.lead(nodes).await;

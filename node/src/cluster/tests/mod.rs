@@ -9,6 +9,14 @@ use std::time::Duration;
 
 use krita_engine::{LogError, ShardId, Store};
 use krita_net::gossip::{Health, Profile, Vitals};
+use krita_node_api::context::messages::{NodeRequest, Serve};
+use krita_node_api::topology::cluster::Cluster;
+use krita_node_api::topology::view::{Sighting, Standing, View};
+use krita_node_base::audit::AuditEvent;
+use krita_node_base::failure::Failure;
+use krita_node_meta::identity::NodeUuid;
+use krita_node_meta::testing::{apply, description};
+use krita_node_meta::{Command, Join, MetaState, NodeDescription, Outcome};
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
@@ -20,15 +28,7 @@ use prost::Message;
 use super::host::{
     AuditTrail, Checkpoints, CoreRequests, MembershipFollower, MetaGroup, ShardRequests, Startup,
 };
-use crate::base::audit::AuditEvent;
-use crate::base::failure::Failure;
-use crate::context::messages::{NodeRequest, Serve};
 use crate::context::testing::{self, TestContext};
-use crate::identity::NodeUuid;
-use crate::meta::tests::{apply, description};
-use crate::meta::{Command, Join, MetaState, NodeDescription, Outcome};
-use crate::peers::cluster::Cluster;
-use crate::peers::view::{Sighting, Standing, View};
 
 mod bootstrap;
 mod groups;

@@ -2,14 +2,14 @@
 
 use std::rc::Rc;
 
+use krita_node_meta::NodeNumber;
+use krita_node_meta::recovery::Recovery;
 use krita_proto::error::ErrorCode;
 use krita_raft::Index;
 
 use super::{Fixture, run};
 use crate::cluster::meta_service::MetaService;
 use crate::cluster::recovery::ShardRecovery;
-use crate::meta::NodeNumber;
-use crate::meta::recovery::Recovery;
 
 /// Recovers shard 0 of three nodes, with a request whose last index is off by `index_error`. Returns the error, and
 /// how many voters the group has afterwards.

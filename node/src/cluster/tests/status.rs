@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use krita_engine::ShardId;
 use krita_net::MemoryBudget;
+use krita_node_api::readiness::Readiness;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::{condition, v1};
@@ -12,7 +13,7 @@ use krita_runtime::sim::SimRuntime;
 
 use super::{Fixture, run};
 use crate::cluster::compaction::Compactor;
-use crate::cluster::readiness::{Readiness, ReadinessCheck};
+use crate::cluster::readiness::ReadinessCheck;
 use crate::cluster::recent_metrics::RecentMetrics;
 use crate::cluster::scrape::Scraper;
 use crate::cluster::status::StatusReporter;

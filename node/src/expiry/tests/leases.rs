@@ -1,8 +1,9 @@
 //! Grants, renewals and the end of leases.
 
+use krita_node_base::wire::Payload;
+use krita_node_machine::command::{DueKey, Sweep, WriteCommand};
+
 use super::*;
-use crate::base::wire::Payload;
-use crate::machine::command::{DueKey, Sweep, WriteCommand};
 
 fn grant(ttl_ms: u32) -> KeyOperation {
     at_version(0, put_with("lock", Expiry::Lease { ttl_ms }))

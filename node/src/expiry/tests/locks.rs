@@ -1,7 +1,8 @@
 //! Keys that expire while transactions and snapshots hold locks.
 
+use krita_node_machine::versions::version_at;
+
 use super::*;
-use crate::machine::versions::version_at;
 use crate::replica::expiry::Basis;
 use crate::replica::pages::content_of;
 use crate::replica::reads::AsOf;

@@ -8,6 +8,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::ShardId;
+use krita_node_api::request::{
+    Action, ClientRequest, Condition, KeyOperation, ShardOperation, ShardRequest, Write,
+};
+use krita_node_api::responder::{ReplySink, Responder};
+use krita_node_base::clock::Clock;
+use krita_node_machine::Outcome;
+use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId};
+use krita_node_machine::command::{Expiry, Operation};
+use krita_node_machine::expiry::Queue;
+use krita_node_meta::FEATURE_MAX;
 use krita_proto::counter::Addition;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, FrameMessage};
@@ -18,19 +28,9 @@ use krita_runtime::{Clock as _, Spawn as _, TaskClass, timeout};
 use prost::Message as _;
 
 use super::*;
-use crate::base::clock::Clock;
 use crate::context::testing::{self, TestContext};
-use crate::machine::Outcome;
-use crate::machine::command::step::{Decision, KeyRange, Step, TransactionId};
-use crate::machine::command::{Expiry, Operation};
-use crate::machine::expiry::Queue;
-use crate::meta::FEATURE_MAX;
 use crate::replica::applying::Applied;
 use crate::replica::reads::{PendingRead, Read};
-use crate::replica::request::{
-    Action, ClientRequest, Condition, KeyOperation, ShardOperation, ShardRequest, Write,
-};
-use crate::replica::responder::{ReplySink, Responder};
 use crate::replica::{Replica, command_operation, raft_time};
 use crate::replication::Replication;
 

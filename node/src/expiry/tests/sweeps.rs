@@ -1,7 +1,8 @@
 //! The sweeper's work on keys with a TTL.
 
+use krita_node_machine::command::{DueKey, Sweep, WriteCommand, regions_of, stores_values};
+
 use super::*;
-use crate::machine::command::{DueKey, Sweep, WriteCommand, regions_of, stores_values};
 
 #[test]
 fn sweeper_deletes_only_what_is_due_and_then_writes_nothing() {

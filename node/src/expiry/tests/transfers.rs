@@ -1,13 +1,13 @@
 //! Keys that a replica imports from another shard.
 
 use krita_engine::Deadline;
+use krita_node_machine::command::transfer::{
+    ImportBatch, KeyState, LeaseTtls, Purge, TakeOver, TransferAction, TransferId, TransferStep,
+};
 use krita_proto::ring::HashRange;
 use krita_proto::routing::value_checksum;
 
 use super::*;
-use crate::machine::command::transfer::{
-    ImportBatch, KeyState, LeaseTtls, Purge, TakeOver, TransferAction, TransferId, TransferStep,
-};
 
 async fn transfer(shard: &Fixture, id: u64, action: TransferAction, puts: Vec<Operation>) {
     let step = TransferStep { id: TransferId(id), shard: SHARD, slice_count: 1, action };

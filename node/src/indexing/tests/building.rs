@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use krita_engine::Headroom;
+use krita_node_machine::command::index::IndexStep;
+use krita_node_machine::command::step::Step;
+use krita_node_machine::command::{Condition, Operation};
+use krita_node_machine::indexes::entry_key;
 use krita_proto::v1;
 
 use super::{Fixture, MILLISECOND, SECOND, SHARD, key, put, run};
-use crate::machine::command::index::IndexStep;
-use crate::machine::command::step::Step;
-use crate::machine::command::{Condition, Operation};
-use crate::machine::indexes::entry_key;
 
 const KEYS: usize = 3_000;
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join;
 use krita_engine::Headroom;
+use krita_node_machine::command::{Condition, Operation};
 
 use super::{Fixture, SECOND, key, put, run};
-use crate::machine::command::{Condition, Operation};
 use crate::replica::Replica;
 
 fn is_sweeping(fixture: &Fixture) -> bool {

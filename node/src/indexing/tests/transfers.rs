@@ -2,13 +2,15 @@
 
 use bytes::Bytes;
 use krita_engine::{Deadline, Headroom};
+use krita_node_machine::Outcome;
+use krita_node_machine::command::Operation;
+use krita_node_machine::command::step::Step;
+use krita_node_machine::command::transfer::{
+    Import, KeyState, Purge, TransferAction, TransferId, TransferStep,
+};
 use krita_proto::ring::HashRange;
 
 use super::{Fixture, SECOND, SHARD, key, put, run};
-use crate::machine::Outcome;
-use crate::machine::command::Operation;
-use crate::machine::command::step::Step;
-use crate::machine::command::transfer::{Import, KeyState, Purge, TransferAction, TransferId, TransferStep};
 
 async fn transfer(fixture: &Fixture, action: TransferAction, puts: Vec<Operation>) {
     let step = TransferStep { id: TransferId(1), shard: SHARD, slice_count: 2, action };

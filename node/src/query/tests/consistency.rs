@@ -3,13 +3,13 @@
 use std::pin::pin;
 
 use futures_util::future::join;
+use krita_node_api::request::Scan;
+use krita_node_machine::command::step::Decision;
+use krita_node_machine::command::{Action, Expiry, PutValue};
 use krita_runtime::timeout;
 
 use super::*;
-use crate::machine::command::step::Decision;
-use crate::machine::command::{Action, Expiry, PutValue};
 use crate::replica::expiry::ReadTime;
-use crate::replica::request::Scan;
 
 const MATCH: &str = r#"{"a": 1}"#;
 
@@ -56,9 +56,9 @@ fn query_waits_for_a_prepared_write_in_its_range() {
         assert_eq!(code(fixture.page(&hurried).await), Some(ErrorCode::DeadlineExceeded));
         let mut both = pin!(join(fixture.keys(filtered("a = 1")), fixture.keys(ordered("a", all()))));
         assert!(timeout(&fixture.context.runtime, SECOND, both.as_mut()).await.is_err());
-        let next = crate::replica::request::KeyOperation {
+        let next = krita_node_api::request::KeyOperation {
             key: "d/5".into(),
-            action: crate::replica::request::Action::Delete,
+            action: krita_node_api::request::Action::Delete,
             condition: None,
         };
         let now = fixture.context.runtime.now();

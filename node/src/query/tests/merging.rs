@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use krita_engine::Direction;
+use krita_node_api::range::position::Position;
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_runtime::sim::Random;
 
 use super::*;
 use crate::query::merge::{Limits, Merge, Round, item_bytes};
-use crate::query::position::Position;
 
 /// A shard's keys in the query's order, with the value of those that match.
 type Shard = BTreeMap<Position, Option<Bytes>>;

@@ -1,13 +1,13 @@
 //! Queries while a hash range moves between the two shards. Here, each key is written to its owner.
 
 use futures_util::future::join;
+use krita_node_meta::{
+    PastTransfer, ShardNumber, Transfer, TransferCause, TransferKind, TransferPhase, TransferReason,
+};
 use krita_proto::ring::HashRange;
 
 use super::*;
-use crate::history::manual_transfer::{ManualTransfer, second_quarter};
-use crate::meta::{
-    PastTransfer, ShardNumber, Transfer, TransferCause, TransferKind, TransferPhase, TransferReason,
-};
+use crate::changes::history::manual_transfer::{ManualTransfer, second_quarter};
 
 const KEYS: u64 = 100;
 

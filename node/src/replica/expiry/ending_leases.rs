@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use krita_node_machine::command::Sweep;
+use krita_node_machine::command::step::KeyRange;
+use krita_node_machine::expiry::Queue;
 use krita_runtime::Instant;
 
-use crate::machine::command::Sweep;
-use crate::machine::command::step::KeyRange;
-use crate::machine::expiry::Queue;
 use crate::replica::expiry::SWEEP_TIMEOUT;
 
 /// The most leases at a time. Further ones get their turn when these have ended.

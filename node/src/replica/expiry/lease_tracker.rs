@@ -6,16 +6,16 @@
 use std::time::Duration;
 
 use krita_engine::{Change, Deadline};
+use krita_node_base::clock::milliseconds;
+use krita_node_machine::Machine;
+use krita_node_machine::command::step::Step;
+use krita_node_machine::command::transfer::{LeaseTtls, TransferAction};
+use krita_node_machine::lease_clock::LeaseClock;
+use krita_node_machine::ownership::Stage;
 use krita_raft::Term;
 use krita_runtime::Instant;
 
 use super::lease_timers::{LeaseTimers, renewed_ms};
-use crate::base::clock::milliseconds;
-use crate::machine::Machine;
-use crate::machine::command::step::Step;
-use crate::machine::command::transfer::{LeaseTtls, TransferAction};
-use crate::machine::lease_clock::LeaseClock;
-use crate::machine::ownership::Stage;
 
 /// The shortest interval between checkpoints.
 const INTERVAL_MIN: Duration = Duration::from_millis(200);
@@ -143,9 +143,10 @@ impl LeaseTracker {
 
 #[cfg(test)]
 mod tests {
+    use krita_node_machine::KeyVersions;
+    use krita_node_machine::command::{RequestId, WriteCommand};
+
     use super::*;
-    use crate::machine::KeyVersions;
-    use crate::machine::command::{RequestId, WriteCommand};
 
     const TERM: Term = Term(1);
     const HOUR: Duration = Duration::from_secs(3_600);

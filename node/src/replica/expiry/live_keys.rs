@@ -6,10 +6,10 @@
 
 use bytes::Bytes;
 use krita_engine::{ReadError, Slot};
+use krita_node_machine::command::step::KeyRange;
 use krita_proto::ring::HashRange;
 use krita_runtime::{Instant, Runtime};
 
-use crate::machine::command::step::KeyRange;
 use crate::replica::expiry::Postponed;
 use crate::replica::source::ShardView;
 

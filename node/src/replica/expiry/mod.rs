@@ -1,5 +1,5 @@
 //! The part of expiry that is local to one replica, on the replica's core: what reads see, when the next key is due,
-//! and the timers of leases. `crate::expiry` has the tasks that use it, and `crate::machine::expiry` the replicated
+//! and the timers of leases. `crate::expiry` has the tasks that use it, and `krita_node_machine::expiry` the replicated
 //! part.
 
 use std::cell::{Cell, RefCell};
@@ -9,26 +9,25 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::{Change, Deadline, Space};
+use krita_node_api::request::{ClientRequest, KeyOperation};
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::Sweep;
+use krita_node_machine::command::step::{KeyRange, Step};
+use krita_node_machine::command::transfer::TransferAction;
+use krita_node_machine::expiry::{Queue, parse_queue_item};
+use krita_node_machine::transactions::Transactions;
+use krita_node_machine::{Machine, Outcome};
 use krita_runtime::{Instant, Notify, Runtime};
 
-use crate::base::failure::Failure;
-use crate::machine::command::Sweep;
-use crate::machine::command::step::{KeyRange, Step};
-use crate::machine::command::transfer::TransferAction;
-use crate::machine::expiry::{Queue, parse_queue_item};
-use crate::machine::transactions::Transactions;
-use crate::machine::{Machine, Outcome};
 use crate::replica::Replica;
 use crate::replica::blocked::Blocked;
 use crate::replica::proposals::Stamp;
-use crate::replica::request::{ClientRequest, KeyOperation};
 
 mod ending_leases;
 mod lease_timers;
 mod lease_tracker;
 pub(super) mod live_keys;
 mod read_time;
-pub(super) mod request;
 
 use ending_leases::EndingLeases;
 use lease_tracker::CHECKPOINT_TIMEOUT;

@@ -9,10 +9,9 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_engine::Deadline;
-
-use crate::machine::command::step::{KeyRange, Step, TransactionId};
-use crate::machine::expiry::has_expired;
-use crate::machine::transactions::{LockTime, Transactions};
+use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
+use krita_node_machine::expiry::has_expired;
+use krita_node_machine::transactions::{LockTime, Transactions};
 
 /// The time at which a read wants expiry to be judged.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]

@@ -1,20 +1,20 @@
 //! The leader's part of a shard's change history: it resolves versions, proposes the entries that maintain the history,
-//! and wakes waiting reads. `crate::history` drives it, on the replica's core.
+//! and wakes waiting reads. `crate::changes::history` drives it, on the replica's core.
 
 use futures_channel::oneshot;
+use krita_node_base::failure::Failure;
+use krita_node_base::wire::Payload;
+use krita_node_machine::Machine;
+use krita_node_machine::command::history::HistoryStep;
+use krita_node_machine::command::step::{KeyRange, Step};
+use krita_node_machine::command::{RequestId, WriteCommand, log_time_of};
+use krita_node_machine::history::History;
+use krita_node_machine::versions::version_at;
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_raft::{EntryKind, Index, ProposeError, Term};
 use krita_runtime::{Instant, Notify, Runtime};
 
-use crate::base::failure::Failure;
-use crate::base::wire::Payload;
-use crate::machine::Machine;
-use crate::machine::command::history::HistoryStep;
-use crate::machine::command::step::{KeyRange, Step};
-use crate::machine::command::{RequestId, WriteCommand, log_time_of};
-use crate::machine::history::History;
-use crate::machine::versions::version_at;
 use crate::replica::proposals::Stamp;
 use crate::replica::reads::{AsOf, PendingRead, Read};
 use crate::replica::{Replica, raft_time};
@@ -103,7 +103,7 @@ impl<R: Runtime> Replica<R> {
         self.history.proposed > self.applied
     }
 
-    /// See [`LogTime::is_even_since`](crate::base::clock::LogTime::is_even_since).
+    /// See [`LogTime::is_even_since`](krita_node_base::clock::LogTime::is_even_since).
     pub(crate) fn has_even_time_since(&self, then: Instant) -> bool {
         self.log_time.is_even_since(then)
     }

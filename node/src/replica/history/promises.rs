@@ -13,11 +13,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use krita_node_machine::command::step::{KeyRange, TransactionId};
+use krita_node_machine::transactions::Transactions;
+use krita_node_machine::versions::version_at;
 use krita_raft::Index;
-
-use crate::machine::command::step::{KeyRange, TransactionId};
-use crate::machine::transactions::Transactions;
-use crate::machine::versions::version_at;
 
 /// How far ahead of log time a ceiling is reserved. After an election, versions run ahead of time by up to this.
 const RESERVED_MS: u64 = 4_000;

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use krita_node_machine::Machine;
 use krita_proto::ring::HashRange;
 use krita_runtime::Notify;
-
-use crate::machine::Machine;
 
 /// What a read waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

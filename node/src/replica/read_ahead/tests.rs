@@ -1,14 +1,14 @@
 //! Applies commands to a real store on the simulated disk, as a replica does.
 
 use krita_engine::{CheckpointMeta, EntryRecord, Index, LogId, Options, ReplicaId, Term};
+use krita_node_machine::command::{Condition, Operation, RequestId};
+use krita_node_machine::{Machine, Outcome};
 use krita_proto::counter::{AddError, Addition};
 use krita_runtime::Disk as _;
 use krita_runtime::sim::SimRuntime;
 
 use super::*;
 use crate::context::testing::{self, TestContext};
-use crate::machine::command::{Condition, Operation, RequestId};
-use crate::machine::{Machine, Outcome};
 
 const SHARD: ShardId = ShardId(1);
 

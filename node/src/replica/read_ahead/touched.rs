@@ -7,11 +7,11 @@
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use krita_engine::{ReadError, ShardId, Store};
+use krita_node_machine::command::{Action, WriteCommand};
+use krita_node_machine::history::{COPIED_VALUE_BYTES_MAX, Recordings};
 use krita_runtime::Runtime;
 
 use super::{ByKey, KeyState, READS_AT_ONCE, ReadAhead, WINDOW_ENTRIES_MAX, Wanted};
-use crate::machine::command::{Action, WriteCommand};
-use crate::machine::history::{COPIED_VALUE_BYTES_MAX, Recordings};
 
 /// The most bytes of touched values for one command. A window ends once it may hold as many.
 const TOUCHED_BYTES_MAX: usize = 16 << 20;

@@ -1,15 +1,15 @@
 //! Reads on a real replica of shard 1, which starts with the first four eighths of the ring.
 
+use krita_node_api::access::testing::shard_request;
+use krita_node_api::request::{Action, RESUMED, Scan};
+use krita_node_machine::command::step::Step;
+use krita_node_machine::command::transfer::{TransferAction, TransferId, TransferStep};
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 
 use super::*;
-use crate::access::testing::shard_request;
 use crate::expiry::tests::{Fixture, SHARD, operation, run};
-use crate::machine::command::step::Step;
-use crate::machine::command::transfer::{TransferAction, TransferId, TransferStep};
 use crate::replica::reads::{AsOf, Read, value_of};
-use crate::replica::request::{Action, RESUMED, Scan};
 use crate::replica::unconfirmed::Unconfirmed;
 
 const KEYS_PER_EIGHTH: usize = 6;

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use krita_node_api::access::testing::encode;
+use krita_node_api::request::ShardRequest;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameMessage;
 use krita_proto::ring::Ring;
@@ -9,8 +11,6 @@ use krita_proto::v1;
 use krita_proto::v1::operation::Operation;
 
 use super::*;
-use crate::access::testing::encode;
-use crate::replica::request::ShardRequest;
 
 fn decode<M: FrameMessage>(message: &M) -> Result<ShardRequest, ErrorCode> {
     let ring = Ring::new(4, vec![(0, 7), (eighth(6).first(), 5)]).unwrap();

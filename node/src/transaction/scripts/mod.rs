@@ -34,6 +34,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_node_base::tenant::Tenant;
+use krita_node_machine::Outcome;
+use krita_node_machine::command::WriteCommand;
+use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId};
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::{HashRange, slice_of};
 use krita_proto::v1;
@@ -41,10 +45,6 @@ use krita_proto::v1::operation::Operation as Wire;
 use krita_runtime::sim::{Simulation, SimulationOptions};
 use krita_runtime::{Spawn as _, TaskClass};
 
-use crate::base::tenant::Tenant;
-use crate::machine::Outcome;
-use crate::machine::command::WriteCommand;
-use crate::machine::command::step::{Decision, KeyRange, Step, TransactionId};
 use crate::transaction::host::Host as _;
 use crate::transaction::wire::{STEP_TIMEOUT, send, step_message, step_message_for_part};
 

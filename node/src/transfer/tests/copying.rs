@@ -1,14 +1,14 @@
 //! What a transfer copies and purges.
 
+use krita_node_machine::command::history::HistoryStep;
+use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
+use krita_node_machine::command::step::KeyRange;
+use krita_node_machine::command::{Action, Expiry, PutValue, RequestId};
+use krita_node_machine::spaces::JOURNAL;
 use krita_proto::routing::VALUE_BYTES_MAX;
 
 use super::*;
-use crate::history::export;
-use crate::machine::command::history::HistoryStep;
-use crate::machine::command::receipt::{Receipt, ReceiptId, TokenTag};
-use crate::machine::command::step::KeyRange;
-use crate::machine::command::{Action, Expiry, PutValue, RequestId};
-use crate::machine::spaces::JOURNAL;
+use crate::changes::history::export;
 use crate::replica::receipts::record_bytes;
 use crate::transfer::service::copied_bytes;
 

@@ -1,13 +1,13 @@
 //! Leader changes, cancellations, full disks and forced recoveries during a transfer.
 
 use krita_engine::Headroom;
+use krita_node_machine::command::transfer::{ImportBatch, TransferAction, TransferId, TransferStep};
+use krita_node_meta::planner::admission::NO_SPACE;
 use krita_proto::error::ErrorCode;
 use krita_raft::Index;
 
 use super::*;
-use crate::machine::command::transfer::{ImportBatch, TransferAction, TransferId, TransferStep};
 use crate::peers::room::Room;
-use crate::planner::admission::NO_SPACE;
 use crate::transfer::cursor::Cursor;
 use crate::transfer::remote::Remote;
 

@@ -2,12 +2,12 @@
 
 use futures_util::FutureExt as _;
 use krita_json::Path;
+use krita_node_machine::command::step::Decision;
+use krita_node_machine::indexes::{Definition, IndexId};
+use krita_node_meta::NamedIndex;
 use krita_runtime::Notify;
 
 use super::*;
-use crate::machine::command::step::Decision;
-use crate::machine::indexes::{Definition, IndexId};
-use crate::meta::NamedIndex;
 use crate::peers::room::Room;
 use crate::replica::transfer::NewLocks;
 

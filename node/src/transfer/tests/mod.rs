@@ -9,6 +9,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::{Deadline, ShardId};
+use krita_node_api::request::ClientRequest;
+use krita_node_api::request::transfer::TransferRequest;
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::step::{Step, TransactionId};
+use krita_node_machine::command::{Condition, Operation};
+use krita_node_machine::ownership::{Ownership, Stage};
+use krita_node_machine::{Machine, Outcome};
+use krita_node_meta as meta;
+use krita_node_meta::testing::{apply, resharding_state};
+use krita_node_meta::{
+    Command, Effect, Job, JobNumber, JobState, MetaState, ShardNumber, StartTransfer, TransferPlan,
+    TransferReason,
+};
 use krita_proto::feature::Feature;
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
@@ -18,23 +31,10 @@ use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
 use prost::Message as _;
 
-use crate::base::failure::Failure;
 use crate::cluster::host::{MetaGroup, ShardRequests};
 use crate::context::testing::{self, TestContext};
 use crate::indexing::Indexer;
-use crate::machine::command::step::{Step, TransactionId};
-use crate::machine::command::{Condition, Operation};
-use crate::machine::ownership::{Ownership, Stage};
-use crate::machine::{Machine, Outcome};
-use crate::meta::tests::apply;
-use crate::meta::tests::transfers::resharding_state;
-use crate::meta::{
-    self, Command, Effect, Job, JobNumber, JobState, MetaState, ShardNumber, StartTransfer, TransferPlan,
-    TransferReason,
-};
 use crate::replica::proposals::Stamp;
-use crate::replica::request::ClientRequest;
-use crate::replica::transfer::TransferRequest;
 use crate::replica::{Replica, raft_time};
 use crate::replication::Replication;
 use crate::transfer::{TransferDriver, Transfers};

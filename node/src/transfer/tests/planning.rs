@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
+use krita_node_machine::command::WriteCommand;
+use krita_node_machine::command::transfer::{Outgoing, TransferAction, TransferId, TransferStep};
+use krita_node_machine::{KeyVersions, Machine};
+use krita_node_meta::testing::{apply, end, formed, resharding_state, set_state, split_at, version_of};
+use krita_node_meta::{Command, JobNumber, JobState, MemberState, MetaState, NodeNumber, ShardNumber};
 use krita_proto::ring::HashRange;
 
-use crate::machine::command::WriteCommand;
-use crate::machine::command::transfer::{Outgoing, TransferAction, TransferId, TransferStep};
-use crate::machine::{KeyVersions, Machine};
-use crate::meta::tests::transfers::{end, resharding_state, split_at};
-use crate::meta::tests::{apply, formed, set_state, version_of};
-use crate::meta::{Command, JobNumber, JobState, MemberState, MetaState, NodeNumber, ShardNumber};
 use crate::transfer::plan::{NEW_SHARD_TIMEOUT, Next, Situation, is_unused};
 use crate::transfer::remote::Report;
 

@@ -1,13 +1,13 @@
 //! Forced recoveries that discard steps of a transfer. No reset may delete the only copy of a range.
 
+use krita_node_machine::command::PutValue;
+use krita_node_machine::command::transfer::{
+    ImportBatch, KeyState, Outgoing, TransferAction, TransferId, TransferStep,
+};
+use krita_node_machine::ownership::journal::JournalPosition;
 use krita_raft::Index;
 
 use super::*;
-use crate::machine::command::PutValue;
-use crate::machine::command::transfer::{
-    ImportBatch, KeyState, Outgoing, TransferAction, TransferId, TransferStep,
-};
-use crate::machine::ownership::journal::JournalPosition;
 use crate::transfer::cursor::Cursor;
 
 fn moving_range() -> HashRange {
@@ -30,7 +30,7 @@ impl Fixture {
     fn lost_shift(&self) -> JobNumber {
         let job = self.undriven_shift();
         self.switch(job);
-        self.change_metadata(|state| meta::tests::transfers::end(state, job, JobState::Done)).unwrap();
+        self.change_metadata(|state| meta::testing::end(state, job, JobState::Done)).unwrap();
         job
     }
 
@@ -172,7 +172,7 @@ fn a_merged_shard_is_not_removed_while_it_has_the_only_copy() {
         fixture.force(1, job, TransferAction::Offer(Outgoing { range, target: 2 })).await;
         fixture.force(1, job, TransferAction::Seal).await;
         fixture.switch(job);
-        fixture.change_metadata(|state| meta::tests::transfers::end(state, job, JobState::Done)).unwrap();
+        fixture.change_metadata(|state| meta::testing::end(state, job, JobState::Done)).unwrap();
         fixture.meta_led_from.set(fixture.now());
         fixture.sleep(10 * SECOND).await;
         assert!(!fixture.state().map().is_removed(ShardNumber(1)));

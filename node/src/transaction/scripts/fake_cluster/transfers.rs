@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use krita_node_machine::Outcome;
+use krita_node_machine::command::WriteCommand;
+use krita_node_machine::command::transfer::{Import, Outgoing, TransferAction, TransferId, TransferStep};
+use krita_node_machine::sessions::SessionCursor;
 use krita_proto::ring::{HashRange, Ring};
 use krita_runtime::{Clock as _, Instant};
 
 use super::{FakeCluster, SHARD_COUNT, START_MS, ShardState};
-use crate::machine::Outcome;
-use crate::machine::command::WriteCommand;
-use crate::machine::command::transfer::{Import, Outgoing, TransferAction, TransferId, TransferStep};
-use crate::machine::sessions::SessionCursor;
 
 #[derive(Clone, Copy)]
 pub(super) struct Transfer {

@@ -1,0 +1,243 @@
+//! Decides what goes into the audit log: every denied request, every admin command and, if configured, every write.
+//! The core that has the client's connection records a request when it responds.
+//!
+//! With the audit log disabled, a request costs one check of a flag.
+
+use std::cell::Cell;
+use std::net::SocketAddr;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use krita_node_base::audit::{AuditEvent, AuditLog, AuditRecord};
+use krita_node_base::failure::Failure;
+use krita_node_config as config;
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::FrameKind;
+use krita_runtime::WallTime;
+
+use crate::access::events::{Described, describe};
+use crate::access::{Authorizer, Caller, Origin};
+use crate::context::MetaView;
+use crate::operation::{Audit, OperationKind};
+
+/// The maximum length, in characters, of a rejected client's self-description in a record.
+const CLIENT_NAME_CHARS_MAX: usize = 128;
+
+/// Creates the audit records of one core.
+pub struct Auditor {
+    log: AuditLog,
+    level: Cell<Level>,
+    /// Names the caller.
+    authorizer: Rc<Authorizer>,
+    /// Names the members in admin commands.
+    meta: Rc<MetaView>,
+    wall_clock: Box<dyn Fn() -> WallTime>,
+}
+
+/// What is recorded.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Level {
+    Off,
+    /// Denied requests and admin commands.
+    Admin,
+    /// Writes as well.
+    Writes,
+}
+
+impl Auditor {
+    pub fn new(
+        log: AuditLog,
+        settings: &config::Audit,
+        authorizer: Rc<Authorizer>,
+        meta: Rc<MetaView>,
+        wall_clock: impl Fn() -> WallTime + 'static,
+    ) -> Self {
+        let auditor =
+            Self { log, level: Cell::new(Level::Off), authorizer, meta, wall_clock: Box::new(wall_clock) };
+        auditor.configure(settings);
+        auditor
+    }
+
+    /// Applies reloaded settings.
+    pub fn configure(&self, settings: &config::Audit) {
+        self.level.set(match (&settings.file, settings.writes) {
+            (None, _) => Level::Off,
+            (Some(_), false) => Level::Admin,
+            (Some(_), true) => Level::Writes,
+        });
+    }
+
+    /// Whether requests of this kind are recorded whatever their outcome.
+    #[inline]
+    pub fn records_all(&self, kind: FrameKind) -> bool {
+        self.is_enabled()
+            && match OperationKind::of_frame(kind).map(OperationKind::audit) {
+                Some(Audit::Admin) => true,
+                Some(Audit::Write) => self.level.get() == Level::Writes,
+                Some(Audit::Read) | None => false,
+            }
+    }
+
+    /// Whether access was denied, as opposed to a request that failed.
+    pub fn is_denial(failure: &Failure) -> bool {
+        matches!(
+            failure.code,
+            ErrorCode::Unauthenticated | ErrorCode::PermissionDenied | ErrorCode::WrongCluster
+        )
+    }
+
+    /// Describes an encoded request, for a later [`Self::record`].
+    pub fn describe(&self, kind: FrameKind, body: &Bytes) -> Described {
+        describe(kind, body, self.meta.state().as_deref())
+    }
+
+    /// Records the outcome of a request if it was denied, or if all requests of its kind are recorded.
+    pub fn record_request(&self, caller: &Caller, kind: FrameKind, body: &Bytes, failure: Option<&Failure>) {
+        if (self.is_enabled() && failure.is_some_and(Self::is_denial)) || self.records_all(kind) {
+            self.record(caller, self.describe(kind, body), failure);
+        }
+    }
+
+    /// Returns the result of an access check unchanged, and records it if it is a denial.
+    pub fn record_if_denied<T>(
+        &self,
+        caller: &Caller,
+        event: impl FnOnce() -> AuditEvent,
+        result: Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        result.inspect_err(|failure| self.record_denial(caller, event, failure))
+    }
+
+    /// Records that a native connection was denied. `client` is how the client described itself.
+    pub fn record_denied_connection(
+        &self,
+        address: Option<SocketAddr>,
+        what: &str,
+        client: &str,
+        failure: &Failure,
+    ) {
+        let event = || AuditEvent::new(what, client.chars().take(CLIENT_NAME_CHARS_MAX).collect::<String>());
+        self.record_denial(&Caller::Anonymous.at(Origin::native(address)), event, failure);
+    }
+
+    /// Writes a record, unless the request neither changes anything nor was denied.
+    pub fn record(&self, caller: &Caller, described: Described, failure: Option<&Failure>) {
+        let Described { event, changes } = described;
+        let denial = failure.filter(|failure| Self::is_denial(failure));
+        // The node's own requests have no origin, and are not audited.
+        let Caller::Remote(remote) = caller else { return };
+        if !changes && denial.is_none() {
+            return;
+        }
+        self.log.take(AuditRecord {
+            at: (self.wall_clock)(),
+            who: self.authorizer.name_of(&remote.caller),
+            address: remote.origin.address,
+            door: remote.origin.front_end,
+            event,
+            outcome: failure.map_or("OK", |failure| failure.code.row().name),
+            // The messages of other errors may quote the request.
+            reason: denial.map(|failure| failure.message.clone()).unwrap_or_default(),
+        });
+    }
+
+    /// Records a change that the cluster has made by itself.
+    pub fn record_automatic(&self, event: AuditEvent) {
+        if self.is_enabled() {
+            let (at, who, reason) = ((self.wall_clock)(), "cluster".to_owned(), String::new());
+            self.log.take(AuditRecord {
+                at,
+                who,
+                address: None,
+                door: "internal",
+                event,
+                outcome: "OK",
+                reason,
+            });
+        }
+    }
+
+    #[inline]
+    fn is_enabled(&self) -> bool {
+        self.level.get() != Level::Off
+    }
+
+    fn record_denial(&self, caller: &Caller, event: impl FnOnce() -> AuditEvent, failure: &Failure) {
+        if self.is_enabled() && Self::is_denial(failure) {
+            self.record(caller, Described { event: event(), changes: false }, Some(failure));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_node_base::auth::TokenDigest;
+    use krita_proto::frame::FrameMessage;
+    use krita_proto::v1;
+
+    use super::*;
+    use crate::access::testing::{Records, audit_log, encode};
+
+    fn settings(level: Level) -> config::Audit {
+        let file = (level != Level::Off).then(|| "audit.log".into());
+        config::Audit { file, writes: level != Level::Admin, file_bytes: 1 << 20, files: 1 }
+    }
+
+    fn auditor(level: Level) -> (Auditor, Records) {
+        let (log, records) = audit_log();
+        let authorizer = Rc::new(Authorizer::new(Some(TokenDigest::of("admin")), || 0));
+        (Auditor::new(log, &settings(level), authorizer, Rc::default(), || WallTime(0)), records)
+    }
+
+    fn send<M: FrameMessage>(auditor: &Auditor, message: &M, failure: Option<ErrorCode>) {
+        let caller = Caller::Admin(TokenDigest::of("admin")).at(Origin::native(None));
+        let failure = failure.map(|code| Failure::new(code, "reason"));
+        auditor.record_request(&caller, M::KIND, &encode(message), failure.as_ref());
+    }
+
+    fn send_one_of_each(auditor: &Auditor) {
+        send(auditor, &v1::Get::default(), None);
+        send(auditor, &v1::Get::default(), Some(ErrorCode::Unavailable));
+        send(auditor, &v1::Get::default(), Some(ErrorCode::PermissionDenied));
+        send(auditor, &v1::Scrub::default(), None);
+        send(auditor, &v1::Put::default(), Some(ErrorCode::ConditionFailed));
+    }
+
+    #[test]
+    fn disabled_log_records_nothing() {
+        let (auditor, records) = auditor(Level::Off);
+        send_one_of_each(&auditor);
+        assert_eq!(records.take(), [""; 0]);
+    }
+
+    #[test]
+    fn denials_and_admin_commands_are_recorded() {
+        let (auditor, records) = auditor(Level::Admin);
+        send_one_of_each(&auditor);
+        assert_eq!(records.take(), ["admin native get PERMISSION_DENIED", "admin native scrub OK"]);
+    }
+
+    #[test]
+    fn reload_enables_the_recording_of_writes() {
+        let (auditor, records) = auditor(Level::Admin);
+        auditor.configure(&settings(Level::Writes));
+        send_one_of_each(&auditor);
+        assert_eq!(records.take()[2..], ["admin native put CONDITION_FAILED"]);
+    }
+
+    #[test]
+    fn automatic_changes_are_recorded_if_the_log_is_enabled() {
+        for (level, count) in [(Level::Off, 0), (Level::Admin, 1)] {
+            let (auditor, records) = auditor(level);
+            auditor.record_automatic(AuditEvent::new("shard split", ""));
+            assert_eq!(records.take(), vec!["cluster internal shard split OK"; count]);
+        }
+    }
+
+    #[test]
+    fn requests_of_the_node_itself_are_not_recorded() {
+        let (auditor, records) = auditor(Level::Writes);
+        auditor.record_request(&Caller::Node, FrameKind::Scrub, &Bytes::new(), None);
+        assert_eq!(records.take(), [""; 0]);
+    }
+}

@@ -1,0 +1,661 @@
+//! Authenticates tokens and authorizes requests. Each core has one authorizer, which checks every client request once,
+//! whatever its front end.
+//!
+//! The configured admin token grants every permission, and a node without one allows everything. Other tokens are
+//! stored in the cluster's metadata (`meta::access`). Permissions are looked up for each request, so a change also
+//! affects open connections.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use krita_node_base::auth::{TOKEN_BYTES_MAX, TokenDigest};
+use krita_node_base::failure::Failure;
+use krita_node_machine::versions::is_far_ahead;
+use krita_node_meta::change::MetaChange;
+use krita_node_meta::change_access::USE_NOTED_EVERY_MS;
+use krita_node_meta::permissions::{Access, KnownSecret, Permissions};
+use krita_node_meta::{MetaState, Rights};
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::FrameKind;
+use krita_proto::v1;
+use prost::Message as _;
+
+use crate::access::{Caller, Idempotency};
+use crate::operation::{KeyAccess, OperationKind};
+use crate::request::KeyOperationExt as _;
+use crate::request::index::IndexRequest;
+use crate::request::receipt::receipt_of;
+use crate::request::transaction::ScannedRange;
+use crate::request::{ShardOperation, ShardRequest};
+
+const MISSING: &str = "no token given";
+const UNKNOWN: &str = "the token is not recognized";
+
+/// An authenticated caller.
+pub enum Principal {
+    /// Any client of a node that has no admin token.
+    Anyone,
+    /// The holder of the configured admin token.
+    Admin,
+    Token(KnownSecret),
+}
+
+/// One core's copy of the tokens and their permissions.
+pub struct Authorizer {
+    /// The log time in milliseconds, by which tokens expire.
+    now_ms: Box<dyn Fn() -> u64>,
+    /// The configured admin token. `None`: everything is allowed, as with `insecure: true`.
+    admin: Cell<Option<TokenDigest>>,
+    tokens: RefCell<Access>,
+    /// The tokens before the last change, to name a client that has just revoked its own token.
+    previous_tokens: RefCell<Access>,
+    /// The newest metadata. It has the roles and tokens that `tokens` was built from.
+    state: RefCell<Option<Arc<MetaState>>>,
+    /// The names of the tokens whose last use is due to be recorded in the metadata.
+    used: RefCell<BTreeSet<Rc<str>>>,
+}
+
+impl Authorizer {
+    /// `admin` is the digest of the configured admin token, and `now_ms` reads the log clock.
+    pub fn new(admin: Option<TokenDigest>, now_ms: impl Fn() -> u64 + 'static) -> Self {
+        Self {
+            now_ms: Box::new(now_ms),
+            admin: Cell::new(admin),
+            tokens: RefCell::default(),
+            previous_tokens: RefCell::default(),
+            state: RefCell::new(None),
+            used: RefCell::default(),
+        }
+    }
+
+    /// Whether a client without a token is rejected.
+    pub fn requires_token(&self) -> bool {
+        self.admin.get().is_some()
+    }
+
+    /// Replaces the admin token. The previous one stops working at once, also on open connections.
+    pub fn replace_admin(&self, admin: Option<TokenDigest>) {
+        self.admin.set(admin);
+    }
+
+    /// Loads the roles and tokens of new metadata.
+    pub fn follow(&self, state: &Arc<MetaState>) {
+        let is_same =
+            |known: &Arc<MetaState>| known.roles() == state.roles() && known.tokens() == state.tokens();
+        if !self.state.borrow().as_ref().is_some_and(is_same) {
+            self.previous_tokens.replace(self.tokens.replace(Access::of(state)));
+        }
+        // Even if the tokens are the same, so that the old state can be freed.
+        *self.state.borrow_mut() = Some(state.clone());
+    }
+
+    /// Identifies the holder of a token.
+    ///
+    /// # Errors
+    /// `Unauthenticated`, or `NotReady` while this core has not loaded the cluster's tokens.
+    pub fn authenticate(&self, token: &str) -> Result<Caller, Failure> {
+        if token.len() > TOKEN_BYTES_MAX {
+            return Err(unauthenticated(UNKNOWN));
+        }
+        if token.is_empty() && self.admin.get().is_some() {
+            return Err(unauthenticated(MISSING));
+        }
+        let digest = TokenDigest::of(token);
+        if self.is_admin(&digest) {
+            Ok(Caller::Admin(digest))
+        } else if self.tokens.borrow().find(&digest, (self.now_ms)()).is_some() {
+            Ok(Caller::Token(digest))
+        } else if self.state.borrow().is_none() {
+            Err(Failure::not_ready("this node has not loaded the cluster's tokens yet"))
+        } else {
+            Err(unauthenticated(UNKNOWN))
+        }
+    }
+
+    /// Authorizes a request to a shard. A read of the metadata is restricted to what the caller may see.
+    ///
+    /// # Errors
+    /// `PermissionDenied`, or `Unauthenticated` if the caller's token is no longer valid. The other checks fail alike.
+    #[inline]
+    pub fn authorize(&self, caller: &Caller, request: &mut ShardRequest) -> Result<(), Failure> {
+        match caller {
+            // The common cases need no call and no clock.
+            Caller::Node => Ok(()),
+            Caller::Admin(digest) if self.is_admin(digest) => Ok(()),
+            Caller::Admin(_) | Caller::Token(_) | Caller::Anonymous | Caller::Remote(_) => {
+                self.authorize_receipt(caller, &request.body)?;
+                self.check(caller, |permissions| self.check_request(permissions, request))
+            }
+        }
+    }
+
+    /// Rejects an encoded request with a receipt that this node has not attached. It could be another token's.
+    #[inline]
+    pub fn authorize_receipt(&self, caller: &Caller, body: &[u8]) -> Result<(), Failure> {
+        match receipt_of(body) {
+            Some(receipt) if caller.idempotency() != Some(&Idempotency::Claimed(receipt)) => {
+                Err(Failure::invalid("field 1001 of a request is reserved: remove it"))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Authorizes a request that concerns the node instead of a shard.
+    pub fn authorize_node_request(&self, caller: &Caller, kind: FrameKind) -> Result<(), Failure> {
+        let wanted =
+            OperationKind::of_frame(kind).map_or(Some(Rights::ADMINISTER), OperationKind::permission);
+        wanted.map_or(Ok(()), |wanted| self.authorize_everywhere(caller, wanted))
+    }
+
+    /// Authorizes a batch over many shards, before any shard is contacted. An error names the denied operation.
+    pub fn authorize_batch(&self, caller: &Caller, batch: &[v1::Operation]) -> Result<(), Failure> {
+        self.check(caller, |permissions| {
+            let mut accesses =
+                batch.iter().enumerate().filter_map(|(at, it)| Some((at, KeyAccess::of_wire(it)?)));
+            accesses.try_for_each(|(index, access)| check_operation(permissions, index, access))
+        })
+    }
+
+    /// Authorizes one operation that spans all shards, such as a scan, before any shard is contacted.
+    pub fn authorize_access(&self, caller: &Caller, access: KeyAccess<'_>) -> Result<(), Failure> {
+        self.check(caller, |permissions| check_access(permissions, access))
+    }
+
+    /// Requires a permission on all keys.
+    pub fn authorize_everywhere(&self, caller: &Caller, wanted: Rights) -> Result<(), Failure> {
+        self.check(caller, |permissions| check_everywhere(permissions, wanted))
+    }
+
+    /// Whether the caller may see the keys of other clients' requests.
+    pub fn sees_all_keys(&self, caller: &Caller) -> bool {
+        self.authorize_everywhere(caller, Rights::READ).is_ok()
+    }
+
+    /// Returns a test of whether the caller may see an index with a prefix: it must be able to read or administer it.
+    pub fn index_visibility(&self, caller: &Caller) -> Result<impl Fn(&[u8]) -> bool + use<>, Failure> {
+        let permissions = self.permissions(caller)?;
+        Ok(move |prefix: &[u8]| {
+            permissions.as_ref().is_none_or(|permissions| {
+                permissions.may(Rights::READ, prefix) || permissions.may(Rights::ADMINISTER, prefix)
+            })
+        })
+    }
+
+    /// Who the caller is. `None`: it has no valid token.
+    pub fn principal(&self, caller: &Caller) -> Option<Principal> {
+        match caller {
+            Caller::Node | Caller::Admin(_) if self.admin.get().is_none() => Some(Principal::Anyone),
+            Caller::Node => Some(Principal::Admin),
+            Caller::Admin(digest) => self.is_admin(digest).then_some(Principal::Admin),
+            Caller::Token(digest) => {
+                self.tokens.borrow().find(digest, (self.now_ms)()).cloned().map(Principal::Token)
+            }
+            Caller::Anonymous => None,
+            Caller::Remote(remote) => self.principal(&remote.caller),
+        }
+    }
+
+    /// The caller's name in the audit log.
+    pub fn name_of(&self, caller: &Caller) -> String {
+        match caller {
+            Caller::Node | Caller::Admin(_) if self.admin.get().is_none() => "anyone".to_owned(),
+            Caller::Node => "admin".to_owned(),
+            Caller::Admin(digest) if self.is_admin(digest) => "admin".to_owned(),
+            Caller::Token(digest) => {
+                let (tokens, previous) = (self.tokens.borrow(), self.previous_tokens.borrow());
+                let now_ms = (self.now_ms)();
+                let known = tokens.find(digest, now_ms).or_else(|| previous.find(digest, now_ms));
+                known.map_or_else(|| "unknown".to_owned(), |known| format!("token:{}", known.token))
+            }
+            Caller::Admin(_) | Caller::Anonymous => "unknown".to_owned(),
+            Caller::Remote(remote) => self.name_of(&remote.caller),
+        }
+    }
+
+    /// Takes the names of the tokens whose last use is due to be recorded in the metadata.
+    pub fn take_used(&self) -> BTreeSet<Rc<str>> {
+        self.used.take()
+    }
+
+    fn is_admin(&self, digest: &TokenDigest) -> bool {
+        self.admin.get().is_none_or(|admin| admin == *digest)
+    }
+
+    /// Runs `check` on the caller's permissions, unless the caller may do everything.
+    fn check(
+        &self,
+        caller: &Caller,
+        check: impl FnOnce(&Permissions) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        self.permissions(caller)?.map_or(Ok(()), |permissions| check(&permissions))
+    }
+
+    /// The caller's current permissions. `None`: the caller may do everything.
+    pub fn permissions(&self, caller: &Caller) -> Result<Option<Rc<Permissions>>, Failure> {
+        let digest = match caller {
+            Caller::Node => return Ok(None),
+            Caller::Admin(digest) if self.is_admin(digest) => return Ok(None),
+            Caller::Admin(_) => return Err(unauthenticated("the administrator's token has been replaced")),
+            Caller::Token(digest) => digest,
+            Caller::Anonymous => return Err(unauthenticated(MISSING)),
+            Caller::Remote(remote) => return self.permissions(&remote.caller),
+        };
+        let (tokens, now_ms) = (self.tokens.borrow(), (self.now_ms)());
+        let Some(known) = tokens.find(digest, now_ms) else {
+            return Err(unauthenticated("the token has been revoked, or has expired"));
+        };
+        if now_ms >= known.last_used_ms.saturating_add(USE_NOTED_EVERY_MS)
+            && !self.used.borrow().contains(&known.token)
+        {
+            self.used.borrow_mut().insert(known.token.clone());
+        }
+        Ok(Some(known.permissions.clone()))
+    }
+
+    fn check_request(&self, permissions: &Permissions, request: &mut ShardRequest) -> Result<(), Failure> {
+        let on_key = |kind, key| check_access(permissions, KeyAccess::key(kind, key));
+        let on_range = |kind, start, end| check_access(permissions, KeyAccess::range(kind, start, end));
+        let on_all_keys = |kind: OperationKind| {
+            kind.permission().map_or(Ok(()), |wanted| check_everywhere(permissions, wanted))
+        };
+        match &request.operation {
+            ShardOperation::Get { key } => on_key(OperationKind::Get, key),
+            ShardOperation::Write(write) => {
+                let mut operations = write.operations.iter().enumerate();
+                operations.try_for_each(|(index, operation)| {
+                    check_operation(permissions, index, operation.access())
+                })
+            }
+            // A release reads nothing.
+            ShardOperation::Scan(scan) if scan.release => Ok(()),
+            ShardOperation::Scan(scan) => on_range(OperationKind::Scan, &scan.start, &scan.end),
+            ShardOperation::Moment(range) => {
+                // A snapshot briefly blocks all writes, so even an empty range requires read permission on some prefix.
+                check_somewhere(permissions, Rights::READ, "take a snapshot")?;
+                on_range(OperationKind::Snapshot, &range.start, &range.end)
+            }
+            ShardOperation::MetaRead { .. } => restrict_meta_read(permissions, request),
+            ShardOperation::MetaChange(change) => self.check_meta_change(permissions, change),
+            // The session ID cannot be guessed, so knowing it is enough for a client that may write.
+            ShardOperation::Settle(settle) if settle.key.is_empty() => {
+                check_somewhere(permissions, Rights::WRITE, "settle a write")
+            }
+            ShardOperation::Settle(settle) => on_key(OperationKind::Settle, &settle.key),
+            ShardOperation::Transact(transaction) => {
+                for (index, operation) in &transaction.operations {
+                    check_operation(permissions, *index, operation.access())?;
+                }
+                transaction.ranges.iter().try_for_each(|(index, ScannedRange { range, .. })| {
+                    let access = KeyAccess::range(OperationKind::Scan, &range.start, &range.end);
+                    check_operation(permissions, *index, access)
+                })
+            }
+            ShardOperation::Lock(lock) => {
+                let keys = lock.keys.iter().map(|(key, _)| KeyAccess {
+                    reveals_value: true,
+                    ..KeyAccess::key(OperationKind::Lock, key)
+                });
+                let ranges = lock
+                    .ranges
+                    .iter()
+                    .map(|range| KeyAccess::range(OperationKind::Lock, &range.start, &range.end));
+                keys.chain(ranges)
+                    .enumerate()
+                    .try_for_each(|(index, access)| check_operation(permissions, index, access))
+            }
+            ShardOperation::Verify => on_all_keys(OperationKind::Verify),
+            ShardOperation::Index(request) => self.check_index_request(permissions, request),
+            ShardOperation::Order(_) | ShardOperation::Recover(_) => on_all_keys(OperationKind::ShardOrder),
+            ShardOperation::Step(_)
+            | ShardOperation::Round(_)
+            | ShardOperation::Transfer(_)
+            | ShardOperation::Claim(_) => check_everywhere(permissions, Rights::ADMINISTER),
+        }
+    }
+
+    /// An unknown name is denied like another tenant's index.
+    fn check_index_request(&self, permissions: &Permissions, request: &IndexRequest) -> Result<(), Failure> {
+        let IndexRequest::Verify { name, .. } = request else {
+            return check_everywhere(permissions, Rights::ADMINISTER);
+        };
+        let state = self.state.borrow();
+        let index = state.as_ref().and_then(|state| state.indexes().named(name));
+        match permissions.may(Rights::ADMINISTER, index.map_or(&[], |index| &index.definition.prefix)) {
+            true => Ok(()),
+            false => Err(denied("verify this index", permissions, Rights::ADMINISTER)),
+        }
+    }
+
+    fn check_meta_change(&self, permissions: &Permissions, change: &MetaChange) -> Result<(), Failure> {
+        match change {
+            MetaChange::Access(change) => {
+                let affected = self.state.borrow().as_ref().and_then(|state| change.grants_at_stake(state));
+                let is_admin_somewhere = permissions.with(Rights::ADMINISTER).next().is_some();
+                let is_admin_of_affected = affected.is_some_and(|grants| permissions.govern(grants.iter()));
+                match is_admin_somewhere
+                    && (is_admin_of_affected || permissions.may_everywhere(Rights::ADMINISTER))
+                {
+                    true => Ok(()),
+                    false => Err(denied("manage this role or token", permissions, Rights::ADMINISTER)),
+                }
+            }
+            MetaChange::Feed(change) => match permissions.may(Rights::ADMINISTER, change.prefix()) {
+                true => Ok(()),
+                false => Err(denied("manage a feed with this prefix", permissions, Rights::ADMINISTER)),
+            },
+            MetaChange::Index(change) => match permissions.may(Rights::ADMINISTER, change.prefix()) {
+                true => Ok(()),
+                false => Err(denied("manage an index with this prefix", permissions, Rights::ADMINISTER)),
+            },
+            MetaChange::Trial(change) => self.check_meta_change(permissions, change),
+            MetaChange::RecordBackup => check_range(permissions, Rights::READ, &[], &[]),
+            MetaChange::AdvanceVersions(floor) if !is_far_ahead(*floor, (self.now_ms)()) => {
+                match permissions.may_everywhere(Rights::WRITE) {
+                    true => Ok(()),
+                    false => Err(denied("advance the versions of all keys", permissions, Rights::WRITE)),
+                }
+            }
+            // The strictest rule is the default, also for changes that are added later.
+            _ => check_everywhere(permissions, Rights::ADMINISTER),
+        }
+    }
+}
+
+/// Checks one operation of a batch; the error names its index.
+fn check_operation(permissions: &Permissions, index: usize, access: KeyAccess<'_>) -> Result<(), Failure> {
+    check_access(permissions, access)
+        .map_err(|failure| Failure { operation: u32::try_from(index).unwrap_or(u32::MAX), ..failure })
+}
+
+fn check_access(permissions: &Permissions, access: KeyAccess<'_>) -> Result<(), Failure> {
+    let KeyAccess { kind, key, range_end, reveals_value } = access;
+    let wanted = kind.permission().expect("an operation on keys requires a permission");
+    match range_end {
+        Some(end) => check_range(permissions, wanted, key, end)?,
+        None => check_key(permissions, wanted, key)?,
+    }
+    if reveals_value { check_key(permissions, Rights::READ, key) } else { Ok(()) }
+}
+
+fn check_key(permissions: &Permissions, wanted: Rights, key: &[u8]) -> Result<(), Failure> {
+    if permissions.may(wanted, key) {
+        return Ok(());
+    }
+    Err(denied(if wanted == Rights::READ { "read this key" } else { "write this key" }, permissions, wanted))
+}
+
+fn check_range(permissions: &Permissions, wanted: Rights, start: &[u8], end: &[u8]) -> Result<(), Failure> {
+    match permissions.may_range(wanted, start, end) {
+        true => Ok(()),
+        false if wanted == Rights::READ => Err(denied("list all of these keys", permissions, wanted)),
+        false => Err(denied("write all of these keys", permissions, wanted)),
+    }
+}
+
+/// Requires a permission on at least one prefix.
+fn check_somewhere(permissions: &Permissions, wanted: Rights, action: &str) -> Result<(), Failure> {
+    permissions.with(wanted).next().map(drop).ok_or_else(|| denied(action, permissions, wanted))
+}
+
+fn check_everywhere(permissions: &Permissions, wanted: Rights) -> Result<(), Failure> {
+    if permissions.may_everywhere(wanted) {
+        return Ok(());
+    }
+    let message = match wanted {
+        Rights::MONITOR => "this token may not view the cluster's status: it lacks the monitor permission",
+        _ => "this token may not run this command: it lacks the admin permission on all keys",
+    };
+    Err(Failure::new(ErrorCode::PermissionDenied, message))
+}
+
+/// Restricts a read of the metadata to the roles and tokens that the caller administers. The caller must administer
+/// some prefix, or have the monitor permission.
+fn restrict_meta_read(permissions: &Permissions, request: &mut ShardRequest) -> Result<(), Failure> {
+    if permissions.may_everywhere(Rights::ADMINISTER) {
+        return Ok(());
+    }
+    let key_prefixes: Vec<Bytes> = permissions.with(Rights::ADMINISTER).cloned().collect();
+    if let (true, Some(wanted)) = (key_prefixes.is_empty(), OperationKind::ClusterRead.permission()) {
+        check_everywhere(permissions, wanted)?;
+    }
+    let read = v1::ClusterRead::decode(request.body.clone())
+        .map_err(|error| Failure::invalid(format!("cannot decode the request: {error}")))?;
+    if read.with_digests {
+        check_everywhere(permissions, Rights::ADMINISTER)?;
+    }
+    let read = v1::ClusterRead { access_view: Some(v1::AccessView { key_prefixes }), ..read };
+    request.body = read.encode_to_vec().into();
+    request.operation = ShardOperation::MetaRead { read: Box::new(read) };
+    Ok(())
+}
+
+fn denied(action: &str, permissions: &Permissions, wanted: Rights) -> Failure {
+    let verb = match wanted {
+        Rights::READ => "read",
+        Rights::WRITE => "write",
+        _ => "administer",
+    };
+    let message = format!("this token may not {action}: it may {verb} {}", permissions.describe(wanted));
+    Failure::new(ErrorCode::PermissionDenied, message)
+}
+
+fn unauthenticated(message: &str) -> Failure {
+    Failure::new(ErrorCode::Unauthenticated, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_proto::frame::FrameMessage;
+    use krita_proto::v1::operation::Operation;
+
+    use super::*;
+    use crate::access::testing::{shard_request, state_with_tokens};
+
+    const DENIED: Result<(), ErrorCode> = Err(ErrorCode::PermissionDenied);
+
+    fn authorizer() -> Authorizer {
+        let authorizer = Authorizer::new(Some(TokenDigest::of("admin")), || USE_NOTED_EVERY_MS * 2);
+        authorizer.follow(&state_with_tokens(&[
+            ("reader", "shop/", Rights::READ),
+            ("writer", "shop/", Rights::WRITE),
+            ("owner", "shop/", Rights::ADMINISTER),
+            ("monitor", "", Rights::MONITOR),
+        ]));
+        authorizer
+    }
+
+    fn code<T>(result: Result<T, Failure>) -> Result<(), ErrorCode> {
+        result.map(drop).map_err(|failure| failure.code)
+    }
+
+    fn authorize(token: &str, message: &impl FrameMessage) -> Result<(), ErrorCode> {
+        let authorizer = authorizer();
+        let caller = authorizer.authenticate(token).unwrap();
+        code(authorizer.authorize(&caller, &mut shard_request(message)))
+    }
+
+    #[test]
+    fn permissions_apply_to_their_prefix_and_operation() {
+        let get = |key: &'static str| v1::Get { key: key.into(), ..Default::default() };
+        let put = v1::Put { key: "shop/1".into(), ..Default::default() };
+        assert_eq!(authorize("reader", &get("shop/1")), Ok(()));
+        assert_eq!(authorize("reader", &get("bank/1")), DENIED);
+        assert_eq!(authorize("reader", &put), DENIED);
+        assert_eq!(authorize("writer", &put), Ok(()));
+        assert_eq!(authorize("writer", &get("shop/1")), DENIED);
+    }
+
+    #[test]
+    fn value_condition_requires_read_permission() {
+        let condition =
+            Some(v1::Condition { condition: Some(v1::condition::Condition::IfValue("1".into())) });
+        let put = v1::Put { key: "shop/1".into(), condition, ..Default::default() };
+        assert_eq!(authorize("writer", &put), DENIED);
+        assert_eq!(authorize("owner", &put), Ok(()));
+    }
+
+    #[test]
+    fn patch_requires_read_and_write_permission() {
+        let patch = v1::OperationPatch { key: "shop/1".into(), patch: "{}".into(), condition: None };
+        let operations = vec![v1::Operation { operation: Some(Operation::Patch(patch)) }];
+        let batch = v1::Batch { shard: 1, operations, ..Default::default() };
+        let authorizer = authorizer();
+        for (token, expected) in [("reader", DENIED), ("writer", DENIED), ("owner", Ok(()))] {
+            assert_eq!(authorize(token, &batch), expected);
+            let by_gateway =
+                authorizer.authorize_batch(&authorizer.authenticate(token).unwrap(), &batch.operations);
+            assert_eq!(by_gateway.map_err(|failure| failure.code), expected);
+        }
+    }
+
+    #[test]
+    fn scan_must_stay_within_readable_prefixes() {
+        let scan = |end: &'static str| v1::Scan {
+            shard: 1,
+            start: "shop/".into(),
+            end: end.into(),
+            ..Default::default()
+        };
+        assert_eq!(authorize("reader", &scan("shop0")), Ok(()));
+        assert_eq!(authorize("reader", &scan("")), DENIED);
+    }
+
+    #[test]
+    fn denied_batch_names_the_operation() {
+        let get = |key: &'static str| v1::Operation {
+            operation: Some(Operation::Get(v1::OperationGet { key: key.into(), shared: false })),
+        };
+        let authorizer = authorizer();
+        let reader = authorizer.authenticate("reader").unwrap();
+        let failure = authorizer.authorize_batch(&reader, &[get("shop/1"), get("bank/1")]).unwrap_err();
+        assert_eq!((failure.code, failure.operation), (ErrorCode::PermissionDenied, 1));
+    }
+
+    #[test]
+    fn node_requests_require_the_permission_of_their_row() {
+        let authorizer = authorizer();
+        let monitor = authorizer.authenticate("monitor").unwrap();
+        let authorize = |caller, kind| code(authorizer.authorize_node_request(caller, kind));
+        assert_eq!(authorize(&Caller::Anonymous, FrameKind::ClusterStatus), Ok(()));
+        assert_eq!(authorize(&monitor, FrameKind::NodeStatus), Ok(()));
+        assert_eq!(authorize(&monitor, FrameKind::Scrub), DENIED);
+        assert_eq!(authorize(&monitor, FrameKind::Join), DENIED, "it has no row");
+    }
+
+    #[test]
+    fn managing_an_index_requires_admin_permission_on_its_prefix() {
+        use v1::cluster_change::Change;
+        for (token, prefix, expected) in
+            [("owner", "shop/a/", Ok(())), ("owner", "sho", DENIED), ("writer", "shop/", DENIED)]
+        {
+            let index =
+                v1::MetaIndex { id: 0, name: "a".into(), prefix: prefix.into(), field: vec!["f".into()] };
+            let trial =
+                v1::ClusterTrial { change: Some(v1::cluster_trial::Change::CreateIndex(index.clone())) };
+            for change in [Change::CreateIndex(index.clone()), Change::DropIndex(index), Change::Trial(trial)]
+            {
+                assert_eq!(
+                    authorize(token, &v1::ClusterChange { change: Some(change), timeout_ms: 0 }),
+                    expected
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn resharding_requires_admin_permission_on_all_keys() {
+        use v1::cluster_change::Change;
+        for change in [Change::Split(v1::ClusterSplit::default()), Change::Merge(v1::ClusterMerge::default())]
+        {
+            assert_eq!(
+                authorize("owner", &v1::ClusterChange { change: Some(change), timeout_ms: 0 }),
+                DENIED
+            );
+        }
+    }
+
+    #[test]
+    fn verifying_an_index_requires_admin_permission_on_its_prefix() {
+        let authorizer = authorizer();
+        let mut state = MetaState::clone(authorizer.state.borrow().as_ref().unwrap());
+        for name in ["shop", "bank"] {
+            let index = v1::MetaIndex {
+                id: 0,
+                name: name.into(),
+                prefix: format!("{name}/").into(),
+                field: vec!["f".into()],
+            };
+            state.indexes.create(&krita_node_meta::NamedIndex::from_wire(index).unwrap()).unwrap();
+        }
+        authorizer.follow(&Arc::new(state));
+        let verify = |token, name: &str| {
+            let mut request =
+                shard_request(&v1::VerifyIndex { shard: 1, name: name.into(), ..Default::default() });
+            code(authorizer.authorize(&authorizer.authenticate(token).unwrap(), &mut request))
+        };
+        assert_eq!([verify("owner", "shop"), verify("reader", "shop")], [Ok(()), DENIED]);
+        assert_eq!([verify("owner", "bank"), verify("owner", "unknown")], [DENIED; 2]);
+    }
+
+    #[test]
+    fn prefix_admin_reads_only_its_part_of_the_metadata() {
+        let authorizer = authorizer();
+        let mut request = shard_request(&v1::ClusterRead::default());
+        authorizer.authorize(&authorizer.authenticate("owner").unwrap(), &mut request).unwrap();
+        let view = v1::ClusterRead::decode(request.body).unwrap().access_view.unwrap();
+        assert_eq!(view.key_prefixes, ["shop/"]);
+    }
+
+    #[test]
+    fn revoked_token_is_rejected_on_open_connections_but_keeps_its_name() {
+        let authorizer = authorizer();
+        let caller = authorizer.authenticate("monitor").unwrap();
+        authorizer.follow(&state_with_tokens(&[]));
+        assert_eq!(
+            code(authorizer.authorize_everywhere(&caller, Rights::MONITOR)),
+            Err(ErrorCode::Unauthenticated)
+        );
+        assert_eq!(authorizer.name_of(&caller), "token:monitor");
+    }
+
+    #[test]
+    fn replaced_admin_token_is_rejected_on_open_connections() {
+        for before in [Some(TokenDigest::of("old")), None] {
+            let authorizer = Authorizer::new(before, || 0);
+            let caller = authorizer.authenticate("old").unwrap();
+            let authorize = || code(authorizer.authorize_everywhere(&caller, Rights::ADMINISTER));
+            assert_eq!(authorize(), Ok(()));
+            authorizer.replace_admin(Some(TokenDigest::of("new")));
+            assert_eq!(authorize(), Err(ErrorCode::Unauthenticated));
+            assert_eq!(authorizer.name_of(&caller), "unknown");
+            assert!(authorizer.authenticate("new").is_ok());
+        }
+    }
+
+    #[test]
+    fn unknown_token_is_retryable_until_the_tokens_are_loaded() {
+        let authorizer = Authorizer::new(Some(TokenDigest::of("good")), || 0);
+        assert_eq!(code(authorizer.authenticate("")), Err(ErrorCode::Unauthenticated));
+        assert_eq!(code(authorizer.authenticate("goo")), Err(ErrorCode::NotReady));
+    }
+
+    #[test]
+    fn invalid_tokens_are_rejected() {
+        for token in ["", "admi", &"x".repeat(TOKEN_BYTES_MAX + 1)] {
+            assert_eq!(code(authorizer().authenticate(token)), Err(ErrorCode::Unauthenticated), "{token:?}");
+        }
+        let empty_admin = Authorizer::new(Some(TokenDigest::of("")), || 0);
+        assert_eq!(code(empty_admin.authenticate("")), Err(ErrorCode::Unauthenticated));
+    }
+
+    #[test]
+    fn use_of_a_token_is_taken_once() {
+        let authorizer = authorizer();
+        assert!(!authorizer.sees_all_keys(&authorizer.authenticate("reader").unwrap()));
+        assert_eq!(authorizer.take_used(), BTreeSet::from(["reader".into()]));
+        assert!(authorizer.take_used().is_empty());
+    }
+}

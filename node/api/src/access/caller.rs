@@ -1,0 +1,88 @@
+//! The sender of a request: its credentials, and the connection that the request arrived on. Plain data.
+
+use std::net::SocketAddr;
+use std::rc::Rc;
+
+use krita_node_base::auth::TokenDigest;
+use krita_node_base::tenant::Tenant;
+use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
+
+/// The sender of a request. It holds no permissions: the authorizer looks them up for every request.
+#[derive(Clone, Debug)]
+pub enum Caller {
+    /// This node or another one, acting for itself.
+    Node,
+    /// A client with the configured admin token, or any client of a node that has none.
+    Admin(TokenDigest),
+    /// A client with a token that the cluster stores.
+    Token(TokenDigest),
+    /// A client without a token. It may only use the public HTTP routes.
+    Anonymous,
+    /// One of the above, with its origin. Only such callers appear in the audit log.
+    Remote(Rc<RemoteCaller>),
+}
+
+/// A caller and its origin.
+#[derive(Debug)]
+pub struct RemoteCaller {
+    pub(super) caller: Caller,
+    pub(super) origin: Origin,
+    idempotency: Option<Box<Idempotency>>,
+}
+
+/// The idempotency key of a REST or gRPC request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Idempotency {
+    /// As the client sent it.
+    Key(ReceiptId, TokenTag),
+    /// Bound to the request, whose writes carry this receipt.
+    Claimed(Receipt),
+}
+
+/// The connection that a request arrived on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Origin {
+    /// The client's address, if it is known.
+    pub address: Option<SocketAddr>,
+    /// The front end, as the audit log names it.
+    pub front_end: &'static str,
+    /// The connection exceeds `connections_per_address_max`.
+    pub is_surplus: bool,
+}
+
+impl Caller {
+    /// The same caller with its origin.
+    pub fn at(self, origin: Origin) -> Self {
+        Self::Remote(Rc::new(RemoteCaller { caller: self, origin, idempotency: None }))
+    }
+
+    /// The same caller with an idempotency key. It must have its origin.
+    pub fn with_idempotency(&self, idempotency: Idempotency) -> Self {
+        let Self::Remote(remote) = self else { unreachable!("only a client sends an idempotency key") };
+        let (caller, idempotency) = (remote.caller.clone(), Some(Box::new(idempotency)));
+        Self::Remote(Rc::new(RemoteCaller { caller, origin: remote.origin, idempotency }))
+    }
+
+    /// The idempotency key of the caller's request.
+    #[inline]
+    pub fn idempotency(&self) -> Option<&Idempotency> {
+        if let Self::Remote(remote) = self { remote.idempotency.as_deref() } else { None }
+    }
+
+    /// The tenant whose share the caller's requests use.
+    pub fn tenant(&self) -> Tenant {
+        match self {
+            Self::Node | Self::Anonymous => Tenant::default(),
+            Self::Admin(_) => Tenant::ADMIN,
+            Self::Token(digest) => Tenant::of_token(digest),
+            Self::Remote(remote) => remote.caller.tenant(),
+        }
+    }
+}
+
+impl Origin {
+    /// A connection that uses the native protocol.
+    pub fn native(address: Option<SocketAddr>) -> Self {
+        Self { address, front_end: "native", is_surplus: false }
+    }
+}

@@ -1,0 +1,307 @@
+//! Turns a request into an audit event: its operation and keys, or the admin command in the words of `kritactl`. An
+//! event never contains a value or a secret. Pure functions.
+
+use bytes::Bytes;
+use krita_node_base::audit::AuditEvent;
+use krita_node_meta::{MetaState, NodeNumber, Rights, Setting};
+use krita_proto::frame::FrameKind;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
+use krita_proto::v1::cluster_trial::Change as Trial;
+use krita_proto::v1::node_order::Order;
+use krita_proto::v1::shard_order::Action;
+use prost::{DecodeError, Message as _};
+
+use crate::operation::{Audit, KeyAccess, OperationKind};
+
+/// The maximum total size of the keys in one event.
+const KEYS_BYTES_MAX: usize = 1 << 20;
+
+/// An audit event, and whether its request would change anything.
+pub struct Described {
+    pub event: AuditEvent,
+    pub changes: bool,
+}
+
+/// Describes a request by its kind and its encoded message. `state` has the names of members.
+pub(super) fn describe(kind: FrameKind, body: &Bytes, state: Option<&MetaState>) -> Described {
+    let described = OperationKind::of_frame(kind).and_then(|kind| decode(kind, body, state).ok());
+    described.unwrap_or_else(|| reading(changing(kind.name(), "")))
+}
+
+fn decode(kind: OperationKind, body: &Bytes, state: Option<&MetaState>) -> Result<Described, DecodeError> {
+    let (name, body) = (kind.event_name(), body.clone());
+    Ok(match kind {
+        OperationKind::Batch => of_operations(name, &v1::Batch::decode(body)?.operations),
+        OperationKind::Transact => of_operations(name, &v1::Transact::decode(body)?.operations),
+        OperationKind::DeleteRange => of_range_delete(name, &v1::DeleteRange::decode(body)?),
+        OperationKind::ClusterChange => of_change(v1::ClusterChange::decode(body)?.change, state),
+        OperationKind::NodeOrder => of_node_command(v1::NodeOrder::decode(body)?.order),
+        OperationKind::ShardOrder => of_shard_command(&v1::ShardOrder::decode(body)?),
+        OperationKind::ClusterRead => match v1::ClusterRead::decode(body)?.with_digests {
+            true => changing("token export", ""),
+            false => reading(changing("cluster settings, roles and jobs", "")),
+        },
+        // The table describes the rest, so a new operation needs no arm here.
+        _ => {
+            let event =
+                kind.decode_key(&body)?.map_or_else(|| AuditEvent::new(name, ""), |key| of_key(kind, &key));
+            Described { event, changes: kind.audit() != Audit::Read }
+        }
+    })
+}
+
+/// The event of a batch.
+pub fn of_batch(operations: &[v1::Operation]) -> AuditEvent {
+    describe_batch(operations).event
+}
+
+/// Describes a batch by its operations.
+pub fn describe_batch(operations: &[v1::Operation]) -> Described {
+    of_operations(OperationKind::Batch.event_name(), operations)
+}
+
+/// The event of an operation on one key, or on the range that starts there.
+pub fn of_key(kind: OperationKind, key: &[u8]) -> AuditEvent {
+    AuditEvent { keys: vec![(kind.event_name(), key.to_vec())], ..AuditEvent::new(kind.event_name(), "") }
+}
+
+fn changing(what: &str, details: impl Into<String>) -> Described {
+    Described { event: AuditEvent::new(what, details), changes: true }
+}
+
+fn reading(described: Described) -> Described {
+    Described { changes: false, ..described }
+}
+
+fn of_operations(what: &str, operations: &[v1::Operation]) -> Described {
+    let mut event = AuditEvent::new(what, "");
+    let (mut bytes, mut changes) = (0, false);
+    for KeyAccess { kind, key, .. } in operations.iter().filter_map(KeyAccess::of_wire) {
+        changes |= kind.audit() != Audit::Read;
+        bytes += key.len();
+        match bytes <= KEYS_BYTES_MAX {
+            true => event.keys.push((kind.event_name(), key.to_vec())),
+            false => event.keys_left_out += 1,
+        }
+    }
+    Described { event, changes }
+}
+
+/// Names all three bounds, so that a record shows what a single key would not: how far the range reaches.
+fn of_range_delete(what: &str, range: &v1::DeleteRange) -> Described {
+    let bounds = [("prefix", &range.prefix), ("start", &range.start), ("end", &range.end)];
+    let keys = bounds.map(|(name, key)| (name, key.to_vec())).into();
+    Described { event: AuditEvent { keys, ..AuditEvent::new(what, "") }, changes: true }
+}
+
+fn of_change(change: Option<Change>, state: Option<&MetaState>) -> Described {
+    let node = |number: u32| {
+        let member = state.and_then(|state| state.member(NodeNumber(number)));
+        member.map_or_else(|| format!("node number {number}"), |member| member.node.node_id.clone())
+    };
+    match change {
+        Some(Change::Setting(set)) => {
+            let name = Setting::from_number(set.setting).map_or("unknown", Setting::name);
+            changing("cluster set", format!("{name} {}", set.value))
+        }
+        Some(Change::Move(of)) => {
+            let from = (of.from_node != 0).then(|| format!(" from {}", node(of.from_node)));
+            let to = (of.to_node != 0).then(|| format!(" to {}", node(of.to_node)));
+            let (from, to) = (from.unwrap_or_default(), to.unwrap_or_default());
+            changing("shard move", format!("{}{from}{to}", of.shard))
+        }
+        Some(Change::Drain(number)) => changing("node drain", node(number)),
+        Some(Change::Decommission(number)) => changing("node decommission", node(number)),
+        Some(Change::CallBack(number)) => changing("node call-back", node(number)),
+        Some(Change::Retire(number)) => changing("node retire", node(number)),
+        Some(Change::CancelJob(number)) => changing("job cancel", number.to_string()),
+        Some(Change::Lead(lead)) => {
+            changing("shard transfer-leader", format!("{} to {}", lead.shard, node(lead.node)))
+        }
+        Some(Change::Split(split)) => {
+            let at = split.position.map(|position| format!(" at {position:016x}"));
+            changing("shard split", format!("{}{}", split.shard, at.unwrap_or_default()))
+        }
+        Some(Change::Merge(merge)) => {
+            let into = (merge.neighbour != 0).then(|| format!(" into {}", merge.neighbour));
+            changing("shard merge", format!("{}{}", merge.shard, into.unwrap_or_default()))
+        }
+        Some(Change::Rebalance(rebalance)) => {
+            Described { changes: !rebalance.dry_run, ..changing("cluster rebalance", "") }
+        }
+        Some(Change::Trial(v1::ClusterTrial {
+            change: Some(Trial::CreateIndex(index) | Trial::DropIndex(index)),
+        })) => reading(changing("trial of a change to an index", with_prefix(&index))),
+        Some(Change::Trial(_)) => reading(changing("dry run of a cluster change", "")),
+        Some(Change::CreateRole(role)) => changing("role create", with_grants(&role.name, &role.grants)),
+        Some(Change::Grant(role)) => changing("role grant", with_grants(&role.name, &role.grants)),
+        Some(Change::Revoke(role)) => changing("role revoke", with_grants(&role.name, &role.grants)),
+        Some(Change::DeleteRole(name)) => changing("role delete", name),
+        Some(Change::CreateToken(token)) => {
+            let roles = token.roles.iter().map(|role| format!(", role {role}")).collect::<String>();
+            let lifetime = match token.lifetime_ms {
+                0 => String::new(),
+                milliseconds => format!(", for {} s", milliseconds / 1000),
+            };
+            let named = with_grants(&token.name, &token.grants);
+            changing("token create", format!("{named}{roles}{lifetime}"))
+        }
+        Some(Change::RotateToken(rotation)) => changing("token rotate", rotation.name),
+        Some(Change::RevokeToken(name)) => changing("token revoke", name),
+        Some(Change::RestoreToken(token)) => {
+            let roles = token.roles.iter().map(|role| format!(", role {role}")).collect::<String>();
+            changing("token restore", with_grants(&token.name, &token.grants) + &roles)
+        }
+        Some(Change::AdvanceVersions(floor)) => changing("advance versions", floor.to_string()),
+        Some(Change::RecordBackup(_)) => changing("backup create", ""),
+        Some(Change::CreateFeed(feed)) => changing("feed create", with_retention(&feed)),
+        Some(Change::UpdateFeed(feed)) => changing("feed update", with_retention(&feed)),
+        Some(Change::DeleteFeed(prefix)) => {
+            changing("feed delete", format!("{:?}", String::from_utf8_lossy(&prefix)))
+        }
+        Some(Change::CreateIndex(index)) => {
+            changing("index create", format!("{}, field {:?}", with_prefix(&index), index.field))
+        }
+        Some(Change::DropIndex(index)) => changing("index drop", with_prefix(&index)),
+        // Only nodes send these.
+        Some(Change::Describe(_) | Change::Join(_) | Change::TokenUsed(_)) | None => {
+            reading(changing("change between nodes", ""))
+        }
+    }
+}
+
+/// The name of an index, followed by its prefix.
+fn with_prefix(index: &v1::MetaIndex) -> String {
+    format!("{} on {:?}", index.name, String::from_utf8_lossy(&index.prefix))
+}
+
+/// The prefix of a feed, followed by its retention.
+fn with_retention(feed: &v1::MetaFeed) -> String {
+    format!("{:?}, for {} s", String::from_utf8_lossy(&feed.prefix), feed.retain_ms / 1000)
+}
+
+/// The name of a role or token, followed by its grants.
+fn with_grants(name: &str, grants: &[v1::MetaGrant]) -> String {
+    const PERMISSIONS: [(Rights, &str); 4] = [
+        (Rights::READ, "read"),
+        (Rights::WRITE, "write"),
+        (Rights::ADMINISTER, "admin"),
+        (Rights::MONITOR, "monitor"),
+    ];
+    let one = |grant: &v1::MetaGrant| {
+        let held = PERMISSIONS.iter().filter(|(right, _)| grant.rights & right.bits() != 0);
+        let names: Vec<&str> = held.map(|(_, name)| *name).collect();
+        format!(", {} {:?}", names.join("+"), String::from_utf8_lossy(&grant.key_prefix))
+    };
+    name.chars().chain(grants.iter().map(one).collect::<String>().chars()).collect()
+}
+
+fn of_node_command(order: Option<Order>) -> Described {
+    match order {
+        Some(Order::Create(nodes)) => changing("cluster create", nodes.addresses.join(" ")),
+        Some(Order::Join(nodes)) => changing("node join", nodes.addresses.join(" ")),
+        Some(Order::Erase(erase)) => changing("cluster destroy", erase.cluster_name),
+        Some(Order::Compact(request)) => of_compaction(&request, None),
+        None => reading(changing("order to this node", "")),
+    }
+}
+
+/// A manual compaction, or a poll of it. `node` is the target, if the request names one.
+pub fn of_compaction(request: &v1::NodeCompact, node: Option<&str>) -> Described {
+    let shard = request.shard.map(|shard| format!("shard {shard}"));
+    let details: Vec<&str> = node.into_iter().chain(shard.as_deref()).collect();
+    Described { changes: request.start, ..changing("compact", details.join(" ")) }
+}
+
+fn of_shard_command(order: &v1::ShardOrder) -> Described {
+    let what = match order.action {
+        Some(Action::Recover(_)) => "shard recover",
+        Some(Action::AddLearner(_) | Action::Swap(_) | Action::RemoveLearner(_)) => "shard move",
+        Some(Action::TransferLeader(_)) => "shard transfer-leader",
+        Some(Action::Look(_)) | None => return reading(changing("shard show", order.shard.to_string())),
+    };
+    changing(what, order.shard.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_proto::v1::operation::Operation as Kind;
+
+    use super::*;
+
+    fn described(change: Change) -> (String, String, bool) {
+        let change = v1::ClusterChange { change: Some(change), timeout_ms: 0 };
+        let Described { event, changes } =
+            describe(FrameKind::ClusterChange, &change.encode_to_vec().into(), None);
+        (event.what, event.details, changes)
+    }
+
+    #[test]
+    fn resharding_events_name_their_shards() {
+        let split = described(Change::Split(v1::ClusterSplit { shard: 3, position: Some(1 << 63) }));
+        assert_eq!(split, ("shard split".to_owned(), "3 at 8000000000000000".to_owned(), true));
+        let merge = described(Change::Merge(v1::ClusterMerge { shard: 3, neighbour: 4 }));
+        assert_eq!(merge, ("shard merge".to_owned(), "3 into 4".to_owned(), true));
+    }
+
+    #[test]
+    fn events_have_keys_but_no_values() {
+        let put = v1::Put { key: "order/1".into(), value: "4711 euros".into(), ..Default::default() };
+        let put = describe(FrameKind::Put, &put.encode_to_vec().into(), None);
+        assert!(put.changes && put.event.keys == [("put", b"order/1".to_vec())]);
+        let one = |kind| v1::Operation { operation: Some(kind) };
+        let operations = vec![
+            one(Kind::Get(v1::OperationGet { key: "a".into(), shared: false })),
+            one(Kind::Put(v1::OperationPut {
+                key: "b".into(),
+                value: "4711 euros".into(),
+                ..Default::default()
+            })),
+        ];
+        let batch = v1::Batch { operations: operations.clone(), ..Default::default() };
+        let batch = describe(FrameKind::Batch, &batch.encode_to_vec().into(), None);
+        assert!(batch.changes && !format!("{:?}", batch.event).contains("4711"));
+        assert_eq!(batch.event.keys, [("get", b"a".to_vec()), ("put", b"b".to_vec())]);
+        let reads = v1::Batch { operations: operations[..1].to_vec(), ..Default::default() };
+        assert!(!describe(FrameKind::Batch, &reads.encode_to_vec().into(), None).changes);
+    }
+
+    #[test]
+    fn keys_beyond_the_size_limit_are_only_counted() {
+        let key = Bytes::from(vec![b'k'; 4096]);
+        let delete = Kind::Delete(v1::OperationDelete { key, ..Default::default() });
+        let event = of_batch(&vec![v1::Operation { operation: Some(delete) }; 300]);
+        assert_eq!((event.keys.len(), event.keys_left_out), (256, 44));
+    }
+
+    #[test]
+    fn admin_commands_are_named_as_in_kritactl() {
+        let text = |text: &str| text.to_owned();
+        assert_eq!(
+            described(Change::Setting(v1::ClusterSetting { setting: 9, value: 0 })),
+            (text("cluster set"), text("balance 0"), true)
+        );
+        let index =
+            v1::MetaIndex { id: 0, name: "by_f".into(), prefix: "a/".into(), field: vec!["f".into()] };
+        assert_eq!(
+            described(Change::CreateIndex(index)),
+            (text("index create"), text(r#"by_f on "a/", field ["f"]"#), true)
+        );
+        let grant = v1::MetaGrant { key_prefix: "shop/".into(), rights: 3 };
+        let token = v1::ClusterToken {
+            name: text("till"),
+            digest: vec![7; 32].into(),
+            roles: vec![text("seller")],
+            grants: vec![grant],
+            lifetime_ms: 90_000,
+        };
+        assert_eq!(
+            described(Change::CreateToken(token)),
+            (text("token create"), text("till, read+write \"shop/\", role seller, for 90 s"), true)
+        );
+        let trial = v1::ClusterRebalance { dry_run: true };
+        assert_eq!(described(Change::Rebalance(trial)), (text("cluster rebalance"), text(""), false));
+        assert!(!describe(FrameKind::ClusterChange, &Bytes::from_static(b"\xff"), None).changes);
+    }
+}

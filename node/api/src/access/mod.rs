@@ -1,0 +1,14 @@
+//! Access control: who sends a request, whether it is allowed, and what the audit log records about it.
+//!
+//! Each core has one [`Authorizer`] and one [`Auditor`], which all front ends share. Both take an operation's rules
+//! from the table in `operation`.
+
+mod auditor;
+mod authorizer;
+mod caller;
+pub mod events;
+pub mod testing;
+
+pub use auditor::Auditor;
+pub use authorizer::{Authorizer, Principal};
+pub use caller::{Caller, Idempotency, Origin};

@@ -1,0 +1,85 @@
+//! One core's copy of the cluster metadata and of the gossip view. Core 0 applies shard 0, runs gossip, and sends
+//! each change to the other cores.
+
+use std::cell::{Ref, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use krita_node_meta::planner::Observed;
+use krita_node_meta::{FEATURE_MIN, MetaState, Setting, ShardNumber};
+
+use crate::context::old_clients::OldClients;
+use crate::topology::view::View;
+
+/// The newest metadata that this core has received. It may be known before the core serves.
+#[derive(Default)]
+pub struct MetaView {
+    state: RefCell<Option<Arc<MetaState>>>,
+    gossip: RefCell<Arc<View>>,
+    /// These two are empty except on core 0 of the leader of shard 0.
+    observed: RefCell<Rc<Observed>>,
+    splits_waiting: RefCell<Vec<ShardNumber>>,
+    /// They are disconnected before a state that they cannot follow becomes visible.
+    old_clients: Rc<OldClients>,
+}
+
+impl MetaView {
+    /// Borrows the state, if there is one yet.
+    pub fn state(&self) -> Ref<'_, Option<Arc<MetaState>>> {
+        self.state.borrow()
+    }
+
+    /// Replaces the state.
+    pub fn set(&self, state: Arc<MetaState>) {
+        self.old_clients.follow(&state);
+        *self.state.borrow_mut() = Some(state);
+    }
+
+    /// The connected clients that know only slices.
+    pub fn old_clients(&self) -> &Rc<OldClients> {
+        &self.old_clients
+    }
+
+    /// The log index of shard 0 that the state reflects; 0 without a state.
+    pub fn applied_index(&self) -> u64 {
+        self.state().as_ref().map_or(0, |state| state.applied_index())
+    }
+
+    /// The cluster's feature version, as far as this core knows.
+    pub fn feature(&self) -> u32 {
+        self.state().as_ref().map_or(FEATURE_MIN, |state| state.feature().0)
+    }
+
+    /// The value of a setting, or its default without a state.
+    pub fn setting(&self, setting: Setting) -> u64 {
+        let (_, default, _) = setting.bounds();
+        self.state().as_ref().map_or(default, |state| state.settings().get(setting))
+    }
+
+    /// Which nodes are up and which are down, according to gossip.
+    pub fn gossip_view(&self) -> Arc<View> {
+        self.gossip.borrow().clone()
+    }
+
+    pub fn set_gossip_view(&self, view: Arc<View>) {
+        *self.gossip.borrow_mut() = view;
+    }
+
+    /// The measurements for the planner.
+    pub fn observed(&self) -> Rc<Observed> {
+        self.observed.borrow().clone()
+    }
+
+    pub fn update_observed(&self, update: impl FnOnce(&mut Observed)) {
+        update(Rc::make_mut(&mut self.observed.borrow_mut()));
+    }
+
+    /// The shards that the last plan would have divided if `client_level_min` had been 2.
+    pub fn splits_waiting(&self) -> Vec<ShardNumber> {
+        self.splits_waiting.borrow().clone()
+    }
+
+    pub fn set_splits_waiting(&self, shards: Vec<ShardNumber>) {
+        *self.splits_waiting.borrow_mut() = shards;
+    }
+}

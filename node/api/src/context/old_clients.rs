@@ -1,0 +1,136 @@
+//! The native connections of one core whose clients know only slices, which is client level 1.
+//!
+//! Such a client cannot follow a shard that ends inside a slice. The metadata allows that only after the setting
+//! `client_level_min` has risen, so closing these connections as soon as the core learns of the setting precedes any
+//! request that the core would route by such a ring.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::rc::Rc;
+
+use krita_net::FrameSender;
+use krita_node_base::failure::Failure;
+use krita_node_meta::MetaState;
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::Flags;
+use krita_proto::v1;
+
+/// The most clients that a node's status lists.
+const LISTED_MAX: usize = 16;
+
+/// The most characters of a client's name that are stored.
+const NAME_CHARACTERS_MAX: usize = 64;
+
+/// Tracks old clients, and rejects them once the cluster requires a higher level.
+#[derive(Default)]
+pub struct OldClients {
+    /// `connections` is empty while this is true.
+    are_rejected: Cell<bool>,
+    /// Bounded by the node's connection limit.
+    connections: RefCell<BTreeMap<u64, Connection>>,
+    last_id: Cell<u64>,
+}
+
+/// Keeps a connection listed until it is dropped.
+pub struct Registration {
+    clients: Rc<OldClients>,
+    id: u64,
+}
+
+struct Connection {
+    name: String,
+    address: Option<IpAddr>,
+    sender: FrameSender,
+}
+
+impl OldClients {
+    /// Fails if the cluster no longer serves old clients.
+    pub fn admit(&self) -> Result<(), Failure> {
+        if self.are_rejected.get() { Err(too_old()) } else { Ok(()) }
+    }
+
+    /// Lists a connection. The caller must not yield between [`Self::admit`] and this.
+    pub fn register(
+        self: &Rc<Self>,
+        name: &str,
+        address: Option<IpAddr>,
+        sender: FrameSender,
+    ) -> Registration {
+        assert!(!self.are_rejected.get(), "the connection was admitted");
+        // The name ends up on an operator's terminal.
+        let name =
+            name.chars().filter(|character| !character.is_control()).take(NAME_CHARACTERS_MAX).collect();
+        let id = self.last_id.get() + 1;
+        self.last_id.set(id);
+        self.connections.borrow_mut().insert(id, Connection { name, address, sender });
+        Registration { clients: self.clone(), id }
+    }
+
+    /// Applies the setting `client_level_min`: closes every connection with an error if it has risen.
+    pub(super) fn follow(&self, state: &MetaState) {
+        self.are_rejected.set(state.may_divide_slices());
+        let Err(failure) = self.admit() else { return };
+        for Connection { name, address, sender } in self.connections.take().into_values() {
+            tracing::warn!(peer = ?address, client = name, "closing a connection: {}", failure.message);
+            // If the queue is full, the client receives the error when it reconnects.
+            let _ = sender.send(Flags::NONE, 0, &failure.to_wire());
+            sender.close("the client is too old");
+        }
+    }
+
+    /// The number of connections.
+    pub fn count(&self) -> u32 {
+        u32::try_from(self.connections.borrow().len()).unwrap_or(u32::MAX)
+    }
+
+    /// The clients, as [`summarize`] lists them.
+    pub fn list(&self) -> Vec<v1::OldClient> {
+        summarize(self.connections.borrow().values().map(|connection| v1::OldClient {
+            name: connection.name.clone(),
+            address: connection.address.map(|address| address.to_string()).unwrap_or_default(),
+            connections: 1,
+        }))
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.clients.connections.borrow_mut().remove(&self.id);
+    }
+}
+
+/// Adds up the entries with the same name and address, and returns the first few in that order. The summaries of
+/// several cores can be summarized again without losing connections of a listed client.
+pub fn summarize(clients: impl Iterator<Item = v1::OldClient>) -> Vec<v1::OldClient> {
+    let mut counts: BTreeMap<(String, String), u32> = BTreeMap::new();
+    for client in clients {
+        *counts.entry((client.name, client.address)).or_default() += client.connections;
+    }
+    let first = counts.into_iter().take(LISTED_MAX);
+    first.map(|((name, address), connections)| v1::OldClient { name, address, connections }).collect()
+}
+
+/// Released clients treat this code as fatal, and print the message.
+fn too_old() -> Failure {
+    Failure::new(
+        ErrorCode::WrongCluster,
+        "cannot serve this client: it is too old for the cluster, whose setting client_level_min is 2; upgrade it",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn summary_adds_up_connections_and_is_bounded() {
+        let client = |number: usize| v1::OldClient {
+            name: format!("{number:02}"),
+            address: String::new(),
+            connections: 2,
+        };
+        let summary = summarize((0..40).chain(0..1).map(client));
+        assert_eq!((summary.len(), summary[0].connections, summary[1].connections), (LISTED_MAX, 4, 2));
+    }
+}

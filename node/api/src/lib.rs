@@ -1,0 +1,31 @@
+//! The interface between a node's front ends and the rest of the node: validated requests, their responses, and the
+//! rules and handles that both sides use. It knows nothing about replicas, storage, gRPC or REST.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | [`operation`] | The table of client operations: permission, audit event and metric label |
+//! | [`metrics`] | A core's counters and histograms |
+//! | [`request`] | Requests to one shard, decoded and validated |
+//! | [`responder`] | Delivers exactly one response for each request |
+//! | [`rejection`] | The errors for commands that a shard did not apply |
+//! | [`readiness`] | The result of a readiness check |
+//! | [`topology`] | The members, the shard map and the gossip view, as one node sees them |
+//! | [`context`] | Shared handles: lifecycle, configuration, metadata, and the mesh between cores |
+//! | [`access`] | Authentication, authorization and auditing |
+//! | [`range`] | Queries and range deletes, validated and authorized |
+
+#![allow(
+    missing_docs,
+    reason = "only the node's own crates use it, so items whose names suffice have no comment"
+)]
+
+pub mod access;
+pub mod context;
+pub mod metrics;
+pub mod operation;
+pub mod range;
+pub mod readiness;
+pub mod rejection;
+pub mod request;
+pub mod responder;
+pub mod topology;

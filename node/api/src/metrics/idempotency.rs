@@ -1,0 +1,73 @@
+//! Counts the idempotency keys and records on the shards that a core leads.
+
+use std::cell::Cell;
+
+use crate::metrics::count;
+use crate::metrics::sample::CoreSample;
+use crate::metrics::table::Id;
+
+/// How the claim of an idempotency key has ended.
+#[derive(Clone, Copy)]
+pub enum Claim {
+    New,
+    /// The key is known, with the same request.
+    Repeated,
+    /// The key is known, with another request.
+    Reused,
+    /// The key or its outcome is new, and its token is at a limit or the disk is full.
+    Full,
+}
+
+const CLAIMS: [(Claim, &str); 4] =
+    [(Claim::New, "new"), (Claim::Repeated, "repeated"), (Claim::Reused, "reused"), (Claim::Full, "full")];
+
+/// A measurement of a core's records.
+#[derive(Clone, Copy, Default)]
+pub struct Stored {
+    /// On the shards that the core leads.
+    pub led_records: u64,
+    /// Of all its replicas.
+    pub bytes: u64,
+    /// How near the fullest token is to `idempotency_records_max`, from 0 to 1.
+    pub setting_fraction: f64,
+    /// The same for its share of the disk.
+    pub disk_fraction: f64,
+}
+
+#[derive(Default)]
+pub struct IdempotencyMetrics {
+    /// By [`Claim`].
+    claims: [Cell<u64>; CLAIMS.len()],
+    stored: Cell<Stored>,
+    swept: Cell<u64>,
+}
+
+impl IdempotencyMetrics {
+    pub fn count_claim(&self, claim: Claim) {
+        count(&self.claims[claim as usize]);
+    }
+
+    pub fn claims(&self, claim: Claim) -> u64 {
+        self.claims[claim as usize].get()
+    }
+
+    pub fn set_stored(&self, stored: Stored) {
+        self.stored.set(stored);
+    }
+
+    pub fn count_swept(&self, records: usize) {
+        self.swept.update(|swept| swept + records as u64);
+    }
+
+    pub fn sample(&self, core: &str, sample: &mut CoreSample) {
+        for (claim, name) in CLAIMS {
+            sample.add(Id::IdempotencyKeys, &[name], self.claims[claim as usize].get());
+        }
+        let stored = self.stored.get();
+        sample.add(Id::IdempotencyRecords, &[], stored.led_records);
+        sample.add(Id::IdempotencyBytes, &[], stored.bytes);
+        sample.add_fraction(Id::IdempotencyLimitUsed, &[core, "setting"], stored.setting_fraction);
+        sample.add_fraction(Id::IdempotencyLimitUsed, &[core, "disk"], stored.disk_fraction);
+        sample.add(Id::IdempotencySwept, &[], self.swept.get());
+    }
+}

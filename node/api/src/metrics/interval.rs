@@ -1,0 +1,120 @@
+//! Arithmetic on `MetricsInterval`, the unit of a node's recent metrics: differences of running totals, sums over
+//! cores and nodes, and percentiles.
+//!
+//! Latencies are histograms with fixed buckets, because percentiles cannot be added. A bucket is 19 % wider than the
+//! one before it, which bounds the error of a percentile.
+
+use krita_proto::v1::MetricsInterval;
+
+/// The length of an interval. Each ends at a multiple of it in log time.
+pub const INTERVAL_MS: u64 = 5_000;
+
+/// The value of `free_bytes` if it is unknown.
+pub const UNKNOWN_BYTES: u64 = u64::MAX;
+
+const BUCKETS_PER_DOUBLING: f64 = 4.0;
+
+/// Adds `count` times of this length to a histogram. Counts wrap, so that running totals can be subtracted.
+pub(super) fn record(histogram: &mut Vec<u32>, microseconds: u64, count: u64) {
+    let bucket = ((microseconds.max(1) as f64).log2() * BUCKETS_PER_DOUBLING) as usize;
+    histogram.resize(histogram.len().max(bucket + 1), 0);
+    histogram[bucket] = histogram[bucket].wrapping_add(count as u32);
+}
+
+/// What one core counted between two readings of its running totals.
+pub fn difference(later: &MetricsInterval, earlier: &MetricsInterval) -> MetricsInterval {
+    let subtract = |later: &[u32], earlier: &[u32]| {
+        let earlier = earlier.iter().copied().chain(std::iter::repeat(0));
+        let mut counts: Vec<u32> =
+            later.iter().zip(earlier).map(|(later, earlier)| later.wrapping_sub(earlier)).collect();
+        counts.truncate(counts.iter().rposition(|count| *count != 0).map_or(0, |last| last + 1));
+        counts
+    };
+    MetricsInterval {
+        reads: later.reads - earlier.reads,
+        writes: later.writes - earlier.writes,
+        errors: later.errors - earlier.errors,
+        read_times: subtract(&later.read_times, &earlier.read_times),
+        write_times: subtract(&later.write_times, &earlier.write_times),
+        flush_times: subtract(&later.flush_times, &earlier.flush_times),
+        cores: 1,
+        busy_us: later.busy_us.saturating_sub(earlier.busy_us),
+        ..MetricsInterval::default()
+    }
+}
+
+/// Scales the counts of a longer period down to one interval, so that their rates stay true.
+pub fn shorten(interval: &mut MetricsInterval, period_ms: u64) {
+    for count in [&mut interval.reads, &mut interval.writes, &mut interval.errors, &mut interval.busy_us] {
+        *count = count.saturating_mul(INTERVAL_MS).div_ceil(period_ms);
+    }
+}
+
+/// Adds the same interval of another core or node. Sums saturate, so an unknown `free_bytes` stays unknown.
+pub fn add(sum: &mut MetricsInterval, other: &MetricsInterval) {
+    for (sum, other) in [
+        (&mut sum.reads, other.reads),
+        (&mut sum.writes, other.writes),
+        (&mut sum.errors, other.errors),
+        (&mut sum.busy_us, other.busy_us),
+        (&mut sum.stored_bytes, other.stored_bytes),
+        (&mut sum.free_bytes, other.free_bytes),
+    ] {
+        *sum = sum.saturating_add(other);
+    }
+    sum.cores = sum.cores.saturating_add(other.cores);
+    for (sum, other) in [
+        (&mut sum.read_times, &other.read_times),
+        (&mut sum.write_times, &other.write_times),
+        (&mut sum.flush_times, &other.flush_times),
+    ] {
+        sum.resize(sum.len().max(other.len()), 0);
+        sum.iter_mut().zip(other).for_each(|(sum, other)| *sum = sum.saturating_add(*other));
+    }
+}
+
+/// The time in microseconds that `percent` of a histogram's times do not exceed. `None`: it is empty.
+pub fn percentile_us(histogram: &[u32], percent: u8) -> Option<u64> {
+    let total: f64 = histogram.iter().copied().map(f64::from).sum();
+    let mut rank = total * f64::from(percent) / 100.0;
+    for (bucket, count) in histogram.iter().copied().map(f64::from).enumerate() {
+        if count > 0.0 && rank <= count {
+            return Some(((bucket as f64 + rank / count) / BUCKETS_PER_DOUBLING).exp2().round() as u64);
+        }
+        rank -= count;
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reads(times: &[(u64, u64)]) -> MetricsInterval {
+        let mut interval = MetricsInterval::default();
+        for &(microseconds, count) in times {
+            record(&mut interval.read_times, microseconds, count);
+            interval.reads += count;
+        }
+        interval
+    }
+
+    #[test]
+    fn percentiles_of_a_sum_weigh_each_node_by_its_requests() {
+        let mut sum = reads(&[(100, 980)]);
+        add(&mut sum, &reads(&[(50_000, 20)]));
+        for (percent, expected) in [(50, 100.0), (99, 50_000.0)] {
+            let ratio = percentile_us(&sum.read_times, percent).unwrap() as f64 / expected;
+            assert!((1.0 / 1.19..1.19).contains(&ratio), "p{percent} is off by {ratio}");
+        }
+        assert_eq!(percentile_us(&[0, 0], 50), None);
+    }
+
+    #[test]
+    fn difference_survives_a_wrapped_bucket() {
+        let before = u64::from(u32::MAX) - 1;
+        let earlier = reads(&[(100, before), (9_000, 1)]);
+        let interval = difference(&reads(&[(100, before + 5), (9_000, 1)]), &earlier);
+        assert_eq!(interval, MetricsInterval { cores: 1, ..reads(&[(100, 5)]) });
+    }
+}

@@ -1,0 +1,49 @@
+//! The last sample of each core that a scrape has reported. It stands in for a core that does not respond, because
+//! Prometheus would treat a smaller sum as a restart, and count the whole value again.
+//!
+//! Any core may serve the next scrape, so each has a copy, to which the others send the samples that they report.
+
+use std::sync::Arc;
+
+use super::sample::CoreSample;
+
+/// The newest known sample of each core, by core number. Cloning shares the samples.
+#[derive(Clone, Debug)]
+pub struct LastSamples(Vec<Arc<CoreSample>>);
+
+impl LastSamples {
+    pub fn new(cores: u16) -> Self {
+        Self(vec![Arc::default(); usize::from(cores)])
+    }
+
+    /// Stores a core's sample, unless a newer one is known.
+    pub fn update(&mut self, core: usize, sample: Arc<CoreSample>) {
+        if sample.sequence >= self.0[core].sequence {
+            self.0[core] = sample;
+        }
+    }
+
+    /// Takes over the newer samples of another core's copy.
+    pub fn merge(&mut self, other: Self) {
+        other.0.into_iter().enumerate().for_each(|(core, sample)| self.update(core, sample));
+    }
+
+    /// A core's last sample. It is empty if the core has never responded.
+    pub fn of(&self, core: usize) -> CoreSample {
+        CoreSample::clone(&self.0[core])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_delayed_copy_does_not_replace_newer_samples() {
+        let copy =
+            |sequences: [u64; 2]| LastSamples(sequences.map(|it| Arc::new(CoreSample::numbered(it))).into());
+        let mut samples = copy([5, 1]);
+        samples.merge(copy([4, 2]));
+        assert_eq!([samples.of(0).sequence, samples.of(1).sequence], [5, 2]);
+    }
+}

@@ -1,0 +1,54 @@
+//! Counts the long polls of one core's clients. Their duration is the client's choice, so it is not measured.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use krita_proto::error::ErrorCode;
+
+use crate::metrics::sample::CoreSample;
+use crate::metrics::table::Id;
+use crate::metrics::{CODES, code_name, place_of};
+use crate::operation::OperationKind;
+
+/// By the name of the operation.
+pub struct LongPollMetrics(RefCell<BTreeMap<&'static str, Counts>>);
+
+#[derive(Default)]
+struct Counts {
+    open: u64,
+    /// By code.
+    ended: [u64; CODES],
+}
+
+impl Default for LongPollMetrics {
+    fn default() -> Self {
+        let operations = [OperationKind::Wait, OperationKind::Acquire, OperationKind::Watch];
+        Self(RefCell::new(operations.map(|operation| (operation.event_name(), Counts::default())).into()))
+    }
+}
+
+impl LongPollMetrics {
+    /// A long poll has arrived.
+    pub fn begin(&self, operation: OperationKind) {
+        self.0.borrow_mut().entry(operation.event_name()).or_default().open += 1;
+    }
+
+    /// A long poll has been answered, with this error or with none.
+    pub fn end(&self, operation: OperationKind, error: Option<ErrorCode>) {
+        let mut by_operation = self.0.borrow_mut();
+        let counts = by_operation.entry(operation.event_name()).or_default();
+        counts.open -= 1;
+        counts.ended[error.map_or(0, place_of)] += 1;
+    }
+
+    pub(super) fn sample(&self, sample: &mut CoreSample) {
+        for (operation, counts) in self.0.borrow().iter() {
+            sample.add(Id::LongPolls, &[operation], counts.open);
+            for (code, count) in counts.ended.iter().enumerate() {
+                if *count > 0 || code == 0 {
+                    sample.add(Id::LongPollsEnded, &[operation, code_name(code)], *count);
+                }
+            }
+        }
+    }
+}

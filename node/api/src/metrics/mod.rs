@@ -1,0 +1,694 @@
+//! What a node counts, and how it is shown at `/metrics`.
+//!
+//! - [`table`]: every metric with its type, labels and help. Nothing else may be exposed.
+//! - `CoreMetrics`, here: what a core counts itself, in plain cells: recording takes no lock and no allocation. Times
+//!   go into histograms of fine resolution, which are cut into the fixed buckets of the table when they are read.
+//! - [`request_meter`]: counts a REST or gRPC request once. [`noteworthy`]: the last slow requests, and [`hot_keys`].
+//! - [`sample`]: one core's figures as they cross the mesh, and their sum. [`scrape`]: asks all cores, and reads what
+//!   the engine, Raft and the runtime count for themselves: they know nothing of metrics.
+//! - [`interval`]: the few metrics of which a node keeps the last hour.
+//! - [`text`]: the exposition format.
+//!
+//! Labels are bounded: kinds of requests, front ends, error codes, cores, members, and shards only on request.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hdrhistogram::Histogram;
+use krita_proto::error::{ERRORS, ErrorCode};
+use krita_proto::frame::FrameKind;
+use krita_proto::stages;
+use krita_proto::v1;
+use krita_runtime::Instant;
+use prost::Message as _;
+
+use self::hot_keys::RequestSampler;
+use self::noteworthy::{Asked, Noteworthy, Slow};
+use self::sample::CoreSample;
+use self::table::{BUCKETS_US, Id};
+use crate::operation::{Audit, OperationKind};
+
+pub(crate) mod expiry;
+mod hot_keys;
+pub mod idempotency;
+pub(crate) mod indexes;
+pub mod interval;
+pub mod last_samples;
+mod long_polls;
+mod noteworthy;
+mod queries;
+#[cfg(test)]
+mod reference_tests;
+#[cfg(test)]
+mod released_tests;
+mod request_meter;
+pub mod sample;
+pub mod table;
+pub mod text;
+pub mod transactions;
+pub(crate) mod transfers;
+mod watches;
+
+pub use noteworthy::KEY_BYTES_KEPT;
+pub use request_meter::RequestMeter;
+pub use text::CONTENT_TYPE;
+
+/// Slowest time that is told apart, in microseconds; slower ones count as this.
+const SLOWEST_US: u64 = 60_000_000;
+
+/// The front end that received a request: the metric label `door`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FrontEnd {
+    /// The native protocol.
+    Native,
+    /// gRPC and REST.
+    Http,
+    /// Another node, on behalf of a client of its own.
+    Peer,
+}
+
+impl FrontEnd {
+    const ALL: [Self; 3] = [Self::Native, Self::Http, Self::Peer];
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Native => "native",
+            Self::Http => "http",
+            Self::Peer => "peer",
+        }
+    }
+}
+
+/// Limits that clients may reach.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Limit {
+    /// Connections in all.
+    Connections,
+    /// Connections of one address.
+    ConnectionsPerAddress,
+    /// Connections that one address begins each second.
+    Handshakes,
+    /// Tokens that are not good, from one address.
+    WrongTokens,
+    /// The memory budget, reached by a native request.
+    Memory,
+    /// A token's share of REST and gRPC scans.
+    ScansPerToken,
+    /// A token's share of pinned views.
+    SnapshotsPerToken,
+    /// A token's share of range transactions and snapshots in progress.
+    LocksPerToken,
+    /// The long polls of a core.
+    LongPolls,
+    /// Those of one token.
+    LongPollsPerToken,
+    /// A token's share of the queries in progress.
+    QueriesPerToken,
+}
+
+impl Limit {
+    const ALL: [Self; 11] = [
+        Self::Connections,
+        Self::ConnectionsPerAddress,
+        Self::Handshakes,
+        Self::WrongTokens,
+        Self::Memory,
+        Self::ScansPerToken,
+        Self::SnapshotsPerToken,
+        Self::LocksPerToken,
+        Self::LongPolls,
+        Self::LongPollsPerToken,
+        Self::QueriesPerToken,
+    ];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Connections => "connections",
+            Self::ConnectionsPerAddress => "connections_per_address",
+            Self::Handshakes => "handshakes_per_address",
+            Self::WrongTokens => "wrong_tokens",
+            Self::Memory => "memory",
+            Self::ScansPerToken => "scans_per_token",
+            Self::SnapshotsPerToken => "snapshots_per_token",
+            Self::LocksPerToken => "locks_per_token",
+            Self::LongPolls => "long_polls",
+            Self::LongPollsPerToken => "long_polls_per_token",
+            Self::QueriesPerToken => "queries_per_token",
+        }
+    }
+}
+
+/// How many operations are measured.
+const OPERATIONS: usize = OperationKind::MEASURED.len();
+
+/// The operation of a request, if requests of its kind are measured.
+#[inline]
+fn measured_operation(kind: FrameKind) -> Option<OperationKind> {
+    OperationKind::of_frame(kind).filter(|operation| (*operation as usize) < OPERATIONS)
+}
+
+fn operation_label(operation: OperationKind) -> &'static str {
+    operation.metric_label().expect("only operations with a label are measured")
+}
+
+/// Answers by code; the first place is for those without an error.
+const CODES: usize = ERRORS.len() + 1;
+
+/// Times of one kind.
+pub(crate) struct Times {
+    histogram: RefCell<Histogram<u64>>,
+    sum_us: Cell<u64>,
+}
+
+impl Times {
+    fn new() -> Self {
+        // Two digits: a bucket's bound is met within one percent.
+        let histogram = Histogram::new_with_bounds(1, SLOWEST_US, 2).expect("the bounds are in order");
+        Self { histogram: RefCell::new(histogram), sum_us: Cell::new(0) }
+    }
+
+    fn record(&self, time: Duration) {
+        let microseconds = u64::try_from(time.as_micros()).unwrap_or(SLOWEST_US).clamp(1, SLOWEST_US);
+        self.histogram.borrow_mut().saturating_record(microseconds);
+        self.sum_us.set(self.sum_us.get() + microseconds);
+    }
+
+    /// Adds the times to a histogram of [`interval`].
+    fn add_to(&self, buckets: &mut Vec<u32>) {
+        for recorded in self.histogram.borrow().iter_recorded() {
+            interval::record(buckets, recorded.value_iterated_to(), recorded.count_at_value());
+        }
+    }
+
+    /// How many times lie in each bucket of the table, and behind the last.
+    fn buckets(&self) -> Vec<u64> {
+        let histogram = self.histogram.borrow();
+        let mut buckets = vec![0; BUCKETS_US.len() + 1];
+        for recorded in histogram.iter_recorded() {
+            let time = recorded.value_iterated_to();
+            // A slot stands for its highest value, which may lie just above the bound that its times met.
+            let lowest = histogram.lowest_equivalent(time);
+            let bucket = BUCKETS_US.partition_point(|bound| *bound < lowest);
+            buckets[bucket] += recorded.count_at_value();
+        }
+        buckets
+    }
+}
+
+/// What one core counts itself.
+pub struct CoreMetrics {
+    now: Box<dyn Fn() -> Instant>,
+    /// By operation, front end and code.
+    requests: [[[Cell<u64>; CODES]; FrontEnd::ALL.len()]; OPERATIONS],
+    times: [Times; OPERATIONS],
+    write_stages: [Times; stages::OF_WRITES.len()],
+    read_stages: [Times; stages::OF_READS.len()],
+    noteworthy: RefCell<Noteworthy>,
+    sampler: RequestSampler,
+    /// The responses to anything but queries.
+    activity: Cell<u64>,
+    in_flight: Cell<u64>,
+    log_writes: Times,
+    pub connections_open: Cell<u32>,
+    pub connections_accepted: Cell<u64>,
+    pub connections_refused: Cell<u64>,
+    limits: [Cell<u64>; Limit::ALL.len()],
+    failed_handshakes: RefCell<BTreeMap<&'static str, u64>>,
+    pub raft_messages_sent: Cell<u64>,
+    pub raft_messages_received: Cell<u64>,
+    pub reads_fallen_back: Cell<u64>,
+    pub range_deleted_keys: Cell<u64>,
+    /// Attempts of patches that lost a race or met a lock.
+    pub patch_retries: Cell<u64>,
+    pub transactions: transactions::TransactionMetrics,
+    pub expiry: expiry::ExpiryMetrics,
+    pub indexes: indexes::IndexMetrics,
+    pub idempotency: idempotency::IdempotencyMetrics,
+    pub transfers: transfers::TransferMetrics,
+    pub long_polls: long_polls::LongPollMetrics,
+    pub watches: watches::WatchMetrics,
+    pub queries: queries::QueryMetrics,
+}
+
+/// Counts one more.
+pub fn count(cell: &Cell<u64>) {
+    cell.set(cell.get() + 1);
+}
+
+impl CoreMetrics {
+    /// Nothing has been counted yet. `now` is the core's clock.
+    pub fn new(now: impl Fn() -> Instant + 'static) -> Rc<Self> {
+        Rc::new(Self {
+            now: Box::new(now),
+            requests: Default::default(),
+            times: std::array::from_fn(|_| Times::new()),
+            write_stages: std::array::from_fn(|_| Times::new()),
+            read_stages: std::array::from_fn(|_| Times::new()),
+            noteworthy: RefCell::default(),
+            sampler: RequestSampler::default(),
+            activity: Cell::new(0),
+            in_flight: Cell::new(0),
+            log_writes: Times::new(),
+            connections_open: Cell::new(0),
+            connections_accepted: Cell::new(0),
+            connections_refused: Cell::new(0),
+            limits: Default::default(),
+            failed_handshakes: RefCell::default(),
+            raft_messages_sent: Cell::new(0),
+            raft_messages_received: Cell::new(0),
+            reads_fallen_back: Cell::new(0),
+            range_deleted_keys: Cell::new(0),
+            patch_retries: Cell::new(0),
+            transactions: Default::default(),
+            expiry: Default::default(),
+            indexes: Default::default(),
+            idempotency: Default::default(),
+            transfers: Default::default(),
+            long_polls: Default::default(),
+            watches: Default::default(),
+            queries: Default::default(),
+        })
+    }
+
+    /// A request has come in, with this body. `None` if it is of a kind that is not counted.
+    pub fn begin(self: &Rc<Self>, front_end: FrontEnd, kind: FrameKind, body: &Bytes) -> Option<Measured> {
+        let operation = measured_operation(kind)?;
+        Some(self.begin_request(front_end, operation, |is_sampled| Asked::new(operation, body, is_sampled)))
+    }
+
+    /// `asked` receives whether the request is sampled for hot keys.
+    #[inline]
+    fn begin_request(
+        self: &Rc<Self>,
+        front_end: FrontEnd,
+        operation: OperationKind,
+        asked: impl FnOnce(bool) -> Asked,
+    ) -> Measured {
+        count(&self.in_flight);
+        let is_sampled =
+            front_end != FrontEnd::Peer && operation.has_single_keys() && self.sampler.sample_next();
+        let mut measured =
+            Measured::new(self.clone(), Role::Request(front_end), operation, asked(is_sampled));
+        measured.is_sampled = is_sampled;
+        measured
+    }
+
+    /// Starts one attempt of a request that a [`RequestMeter`] counts, or of the node's own request. Only its stages are
+    /// recorded.
+    pub fn attempt(self: &Rc<Self>, kind: FrameKind) -> Option<Measured> {
+        Some(Measured::new(self.clone(), Role::Attempt, measured_operation(kind)?, Asked::Key(None)))
+    }
+
+    /// Another core of this node has passed on a request that it counts itself: only its time is of interest.
+    pub fn follow(self: &Rc<Self>, kind: FrameKind) -> Option<Measured> {
+        Some(Measured::new(self.clone(), Role::Trace, measured_operation(kind)?, Asked::Key(None)))
+    }
+
+    /// A number that changes whenever this core answers a request other than a query.
+    pub fn activity_besides_queries(&self) -> u64 {
+        self.activity.get()
+    }
+
+    /// A client has reached a limit.
+    pub fn count_limit(&self, limit: Limit) {
+        count(&self.limits[limit as usize]);
+    }
+
+    /// A connection was rejected before its first request.
+    pub fn count_failed_handshake(&self, cause: &'static str) {
+        *self.failed_handshakes.borrow_mut().entry(cause).or_default() += 1;
+    }
+
+    /// The last slow requests, and hot keys.
+    pub fn noteworthy(&self) -> (Vec<v1::SlowRequest>, Vec<v1::HotKey>) {
+        self.noteworthy.borrow().to_wire((self.now)())
+    }
+
+    /// A batch of the log has been written and flushed.
+    pub fn log_written(&self, began: Instant) {
+        self.log_writes.record((self.now)().since(began));
+    }
+
+    /// The requests of this core's clients and its log writes since the start. Reads and writes are the requests that
+    /// were served, so clients that retry during an outage cause no throughput.
+    pub fn totals(&self) -> v1::MetricsInterval {
+        let mut totals = v1::MetricsInterval::default();
+        for &operation in OperationKind::MEASURED {
+            let (requests, times) = match operation.audit() {
+                Audit::Read => (&mut totals.reads, &mut totals.read_times),
+                Audit::Write | Audit::Admin => (&mut totals.writes, &mut totals.write_times),
+            };
+            self.times[operation as usize].add_to(times);
+            for front_end in [FrontEnd::Native, FrontEnd::Http] {
+                let by_code = &self.requests[operation as usize][front_end as usize];
+                *requests += by_code[0].get();
+                for (row, cell) in ERRORS.iter().zip(&by_code[1..]) {
+                    if is_served(row.code) {
+                        *requests += cell.get();
+                    } else if front_end == FrontEnd::Http || !is_redirect(row.code) {
+                        totals.errors += cell.get();
+                    }
+                }
+            }
+        }
+        self.log_writes.add_to(&mut totals.flush_times);
+        totals
+    }
+
+    /// Adds what was counted.
+    pub fn sample(&self, sample: &mut CoreSample) {
+        for &operation in OperationKind::MEASURED {
+            for front_end in FrontEnd::ALL {
+                for (code, cell) in self.requests[operation as usize][front_end as usize].iter().enumerate() {
+                    // An error that never happened has no series; that all went well has one from the start.
+                    if cell.get() > 0 || code == 0 {
+                        let labels = [operation_label(operation), front_end.name(), code_name(code)];
+                        sample.add(Id::Requests, &labels, cell.get());
+                    }
+                }
+            }
+            sample.add_times(
+                Id::RequestTimes,
+                &[operation_label(operation)],
+                &self.times[operation as usize],
+            );
+        }
+        for (stage, times) in stages::OF_WRITES.iter().zip(&self.write_stages) {
+            sample.add_times(Id::WriteStageTimes, &[stage], times);
+        }
+        for (stage, times) in stages::OF_READS.iter().zip(&self.read_stages) {
+            sample.add_times(Id::ReadStageTimes, &[stage], times);
+        }
+        sample.add(Id::RequestsInFlight, &[], self.in_flight.get());
+        self.long_polls.sample(sample);
+        sample.add_times(Id::LogWriteTimes, &[], &self.log_writes);
+        sample.add(Id::ConnectionsAccepted, &[], self.connections_accepted.get());
+        sample.add(Id::ConnectionsRefused, &[], self.connections_refused.get());
+        for limit in Limit::ALL {
+            sample.add(Id::ClientLimits, &[limit.name()], self.limits[limit as usize].get());
+        }
+        for (cause, count) in self.failed_handshakes.borrow().iter() {
+            sample.add(Id::HandshakesFailed, &[cause], *count);
+        }
+        self.watches.sample(sample);
+        sample.add(Id::PatchRetries, &[], self.patch_retries.get());
+        self.queries.sample(sample);
+        sample.add(Id::RangeDeletedKeys, &[], self.range_deleted_keys.get());
+        sample.add(Id::ReadsFallenBack, &[], self.reads_fallen_back.get());
+        sample.add(Id::RaftMessages, &["sent"], self.raft_messages_sent.get());
+        sample.add(Id::RaftMessages, &["received"], self.raft_messages_received.get());
+    }
+}
+
+/// The name of a place among the codes.
+fn code_name(place: usize) -> &'static str {
+    match place.checked_sub(1) {
+        None => "OK",
+        Some(row) => ERRORS[row].name,
+    }
+}
+
+/// Whether a request with this error was served, as with a failed condition. Otherwise the cluster failed or redirected it.
+pub fn is_served(code: ErrorCode) -> bool {
+    code.row().http < 500 && code != ErrorCode::Overloaded
+}
+
+/// Native clients follow these routinely.
+fn is_redirect(code: ErrorCode) -> bool {
+    matches!(code, ErrorCode::NotLeader | ErrorCode::RangeMoved)
+}
+
+fn place_of(code: ErrorCode) -> usize {
+    ERRORS.iter().position(|row| row.code == code).map_or(0, |row| row + 1)
+}
+
+/// What a write passes before it is applied, and when.
+#[derive(Clone, Copy, Debug)]
+pub struct Milestones {
+    pub proposed: Instant,
+    /// The log began to write it.
+    pub appended: Instant,
+    /// This node's disk had it.
+    pub flushed: Instant,
+    /// So had a quorum.
+    pub replicated: Instant,
+}
+
+/// A request that is being worked on. It counts when it is answered.
+pub struct Measured {
+    metrics: Rc<CoreMetrics>,
+    role: Role,
+    operation: OperationKind,
+    asked: Asked,
+    /// Its keys count towards the hot keys, if it is served.
+    is_sampled: bool,
+    began: Instant,
+    stages: v1::Stages,
+    /// Nothing is left but the answer.
+    answering: Option<Answering>,
+    /// The answer tells what happened here, on this core of this node.
+    traced_at: Option<Place>,
+}
+
+/// What a [`Measured`] records.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Role {
+    /// The request, and its stages.
+    Request(FrontEnd),
+    /// Only the stages.
+    Attempt,
+    /// Nothing but the trace in its response: another core counts the request.
+    Trace,
+}
+
+/// What is being answered, and since when.
+#[derive(Clone, Copy, Debug)]
+enum Answering {
+    Write(Instant),
+    Read(Instant),
+}
+
+/// A core of the cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Place {
+    pub node_number: u32,
+    pub core: u16,
+}
+
+impl Measured {
+    fn new(metrics: Rc<CoreMetrics>, role: Role, operation: OperationKind, asked: Asked) -> Self {
+        let (began, stages) = ((metrics.now)(), v1::Stages::default());
+        Self {
+            metrics,
+            role,
+            operation,
+            asked,
+            is_sampled: false,
+            began,
+            stages,
+            answering: None,
+            traced_at: None,
+        }
+    }
+
+    /// The stages so far, if this is an attempt.
+    #[inline]
+    pub(crate) fn stages_of_attempt(&self) -> Option<v1::Stages> {
+        (self.role == Role::Attempt).then_some(self.stages)
+    }
+
+    /// A write that has passed these is applied now.
+    pub fn applied(&mut self, passed: Milestones) {
+        let now = (self.metrics.now)();
+        let Milestones { proposed, appended, flushed, replicated } = passed;
+        let mut from = self.began;
+        let took = [proposed, appended, flushed, replicated, now].map(|until| {
+            let took = until.since(from);
+            from = until;
+            took
+        });
+        if self.role != Role::Trace {
+            self.metrics.write_stages.iter().zip(took).for_each(|(times, took)| times.record(took));
+        }
+        let [queue_us, append_us, flush_us, replicate_us, apply_us] = took.map(stage_us);
+        self.stages =
+            v1::Stages { queue_us, append_us, flush_us, replicate_us, apply_us, ..Default::default() };
+        self.answering = Some(Answering::Write(now));
+    }
+
+    /// A read may be answered from what was applied at that moment. Only the first one counts.
+    pub fn confirmed(&mut self, at: Option<Instant>) {
+        if self.answering.is_some() {
+            return;
+        }
+        let now = at.unwrap_or_else(&self.metrics.now);
+        let took = now.since(self.began);
+        if self.role != Role::Trace {
+            self.metrics.read_stages[0].record(took);
+        }
+        self.stages.confirm_us = stage_us(took);
+        self.answering = Some(Answering::Read(now));
+    }
+
+    /// The answer is to tell what happened here.
+    pub fn trace(&mut self, place: Place) {
+        self.traced_at = Some(place);
+    }
+
+    /// It has been answered, with an encoded message of this kind. What the answer should tell of it, if it is traced.
+    pub fn end(self, kind: FrameKind, body: &Bytes) -> Option<v1::TraceStep> {
+        let now = (self.metrics.now)();
+        let took = now.since(self.began);
+        let step = self.traced_at.map(|place| v1::TraceStep {
+            node_number: place.node_number,
+            core: u32::from(place.core),
+            took_us: u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
+            stages: Some(self.stages),
+        });
+        if self.role != Role::Trace {
+            if self.operation != OperationKind::Query {
+                count(&self.metrics.activity);
+            }
+            match self.answering {
+                Some(Answering::Write(since)) => {
+                    self.metrics.write_stages[stages::OF_WRITES.len() - 1].record(now.since(since));
+                }
+                Some(Answering::Read(since)) => {
+                    self.metrics.read_stages[stages::OF_READS.len() - 1].record(now.since(since));
+                }
+                None => {}
+            }
+        }
+        if let Role::Request(front_end) = self.role {
+            // Errors are few; their body says which one it is.
+            let error = (kind == FrameKind::Error)
+                .then(|| ErrorCode::from_number(v1::Error::decode(&body[..]).map_or(0, |error| error.code)));
+            self.count(front_end, took, error);
+        }
+        step
+    }
+
+    fn count(self, front_end: FrontEnd, took: Duration, error: Option<ErrorCode>) {
+        let metrics = &self.metrics;
+        count(&metrics.requests[self.operation as usize][front_end as usize][error.map_or(0, place_of)]);
+        metrics.in_flight.set(metrics.in_flight.get().saturating_sub(1));
+        // The node that forwarded a request records it, with the latency that its client saw.
+        if front_end != FrontEnd::Peer {
+            metrics.times[self.operation as usize].record(took);
+            // A key that overloads its shard is hot, although its requests fail.
+            let is_load = |code| is_served(code) || code == ErrorCode::Overloaded;
+            let is_sampled = self.is_sampled && error.is_none_or(is_load);
+            let (at, error) = (self.began + took, error.map_or(0, |code| code as u32));
+            let slow = Slow { operation: self.operation, took, at, error, stages: self.stages };
+            metrics.noteworthy.borrow_mut().ended(slow, self.asked, is_sampled);
+        }
+    }
+}
+
+fn stage_us(time: Duration) -> u32 {
+    u32::try_from(time.as_micros()).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_are_cut_into_the_buckets_of_the_table() {
+        let times = Times::new();
+        let (first, last) = (BUCKETS_US[0], BUCKETS_US[BUCKETS_US.len() - 1]);
+        for microseconds in [1, first, first + first / 10, last, last * 2] {
+            times.record(Duration::from_micros(microseconds));
+        }
+        let buckets = times.buckets();
+        assert_eq!((buckets[0], buckets[1]), (2, 1));
+        assert_eq!((buckets[BUCKETS_US.len() - 1], buckets[BUCKETS_US.len()]), (1, 1));
+        assert_eq!(buckets.iter().sum::<u64>(), 5);
+        for bound in BUCKETS_US {
+            let times = Times::new();
+            times.record(Duration::from_micros(bound));
+            let bucket = times.buckets().iter().position(|count| *count == 1).unwrap();
+            assert_eq!(BUCKETS_US[bucket], bound, "what meets a bound lies within it");
+        }
+    }
+
+    #[test]
+    fn a_million_requests_are_a_million() {
+        let now = Cell::new(0);
+        let metrics = CoreMetrics::new(move || {
+            now.set(now.get() + 100_000);
+            Instant::from_nanoseconds(now.get())
+        });
+        for _ in 0..1_000_000 {
+            let measured = metrics.begin(FrontEnd::Native, FrameKind::Get, &Bytes::new());
+            measured.unwrap().end(FrameKind::GetReply, &Bytes::new());
+        }
+        let mut sample = CoreSample::default();
+        metrics.sample(&mut sample);
+        assert_eq!(sample.value(Id::Requests, &["get", "native", "OK"]), Some(1e6));
+        assert_eq!(metrics.times[OperationKind::Get as usize].buckets()[1], 1_000_000);
+    }
+
+    #[test]
+    fn throughput_omits_forwarded_failed_and_redirected_requests() {
+        let metrics = CoreMetrics::new(Instant::default);
+        for (front_end, kind, code) in [
+            (FrontEnd::Native, FrameKind::Get, ErrorCode::Unavailable),
+            (FrontEnd::Peer, FrameKind::Get, ErrorCode::Unavailable),
+            (FrontEnd::Http, FrameKind::Put, ErrorCode::ConditionFailed),
+            (FrontEnd::Native, FrameKind::Put, ErrorCode::NotLeader),
+            (FrontEnd::Native, FrameKind::Batch, ErrorCode::RangeMoved),
+            (FrontEnd::Native, FrameKind::Transact, ErrorCode::UnknownOutcome),
+        ] {
+            let error = v1::Error { code: code as u32, ..Default::default() }.encode_to_vec();
+            metrics.begin(front_end, kind, &Bytes::new()).unwrap().end(FrameKind::Error, &error.into());
+        }
+        let totals = metrics.totals();
+        assert_eq!((totals.reads, totals.writes, totals.errors), (0, 1, 2));
+        assert_eq!(
+            totals.read_times.iter().sum::<u32>(),
+            1,
+            "the first node has the time of a forwarded request"
+        );
+    }
+
+    #[test]
+    fn only_served_requests_make_a_key_hot() {
+        let metrics = CoreMetrics::new(Instant::default);
+        let get = Bytes::from(v1::Get { key: "a".into(), ..Default::default() }.encode_to_vec());
+        let error = v1::Error { code: ErrorCode::Unavailable as u32, ..Default::default() }.encode_to_vec();
+        for (kind, body, hot) in [(FrameKind::Error, error.into(), 0), (FrameKind::GetReply, Bytes::new(), 1)]
+        {
+            for _ in 0..1_000 {
+                metrics.begin(FrontEnd::Native, FrameKind::Get, &get).unwrap().end(kind, &body);
+            }
+            assert_eq!(metrics.noteworthy().1.len(), hot);
+        }
+    }
+
+    #[test]
+    fn a_request_counts_once_when_it_is_answered() {
+        let now = Rc::new(Cell::new(1_000));
+        let clock = now.clone();
+        let metrics = CoreMetrics::new(move || Instant::from_nanoseconds(clock.get()));
+        let put = || metrics.begin(FrontEnd::Native, FrameKind::Put, &Bytes::new());
+        let good = put().unwrap();
+        let bad = put().unwrap();
+        assert!(metrics.begin(FrontEnd::Native, FrameKind::ClusterStatus, &Bytes::new()).is_none());
+        assert_eq!(metrics.in_flight.get(), 2);
+        now.set(now.get() + 3_000_000);
+        good.end(FrameKind::WriteReply, &Bytes::new());
+        let error = v1::Error { code: ErrorCode::Overloaded as u32, ..Default::default() };
+        bad.end(FrameKind::Error, &error.encode_to_vec().into());
+        let mut sample = CoreSample::default();
+        metrics.sample(&mut sample);
+        assert_eq!(sample.value(Id::Requests, &["put", "native", "OK"]), Some(1.0));
+        assert_eq!(sample.value(Id::Requests, &["put", "native", "OVERLOADED"]), Some(1.0));
+        assert_eq!(sample.value(Id::Requests, &["get", "native", "OK"]), Some(0.0));
+        assert_eq!(sample.value(Id::RequestsInFlight, &[]), Some(0.0));
+        assert_eq!(metrics.times[OperationKind::Put as usize].sum_us.get(), 6_000);
+    }
+}

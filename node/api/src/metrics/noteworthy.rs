@@ -1,0 +1,187 @@
+//! One core's recent slow requests and hot keys, for `kritactl slow` and `kritactl top`.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_proto::v1;
+use krita_runtime::Instant;
+use prost::Message as _;
+
+use super::hot_keys::HotKeys;
+use super::operation_label;
+use crate::operation::OperationKind;
+
+/// A request that took this long is kept, the last so many of them.
+const SLOW: Duration = Duration::from_millis(100);
+const SLOW_KEPT: usize = 32;
+
+/// A frame that is longer is not kept while its request is worked on.
+const FRAME_BYTES_KEPT: usize = 1024;
+
+/// The keys of a larger batch are not sampled: each of them is a negligible part of its cost.
+const BATCH_KEYS_MAX: usize = 32;
+
+/// No more of a key is kept.
+pub const KEY_BYTES_KEPT: usize = 128;
+
+/// A request that has been answered.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Slow {
+    pub(super) operation: OperationKind,
+    pub(super) took: Duration,
+    pub(super) at: Instant,
+    /// The error's number; 0: none.
+    pub(super) error: u32,
+    pub(super) stages: v1::Stages,
+}
+
+/// What is retained of a request in case its keys are needed when it ends.
+pub(super) enum Asked {
+    /// A small frame, which costs nothing to keep.
+    Frame(OperationKind, Bytes),
+    /// The key of a large frame.
+    Key(Option<Bytes>),
+    /// At most [`BATCH_KEYS_MAX`].
+    Keys(Vec<Bytes>),
+}
+
+impl Asked {
+    /// A large batch is decoded only if it is sampled.
+    pub(super) fn new(kind: OperationKind, body: &Bytes, is_sampled: bool) -> Self {
+        if body.len() <= FRAME_BYTES_KEPT {
+            Self::Frame(kind, body.clone())
+        } else if is_sampled {
+            Self::decode(kind, body)
+        } else {
+            Self::Key(key_of(kind, body))
+        }
+    }
+
+    pub(super) fn of_keys<'a>(keys: impl Iterator<Item = &'a Bytes>) -> Self {
+        let keys: Vec<&Bytes> = keys.take(BATCH_KEYS_MAX + 1).collect();
+        if keys.len() > BATCH_KEYS_MAX {
+            Self::Key(None)
+        } else {
+            Self::Keys(keys.into_iter().map(truncated).collect())
+        }
+    }
+
+    fn decode(kind: OperationKind, body: &Bytes) -> Self {
+        let operations = if kind == OperationKind::Batch {
+            v1::Batch::decode(body.clone()).map(|batch| batch.operations)
+        } else if kind == OperationKind::Transact {
+            v1::Transact::decode(body.clone()).map(|transaction| transaction.operations)
+        } else {
+            return Self::Key(key_of(kind, body));
+        };
+        Self::of_keys(operations.unwrap_or_default().iter().filter_map(v1::Operation::key))
+    }
+
+    fn into_keys(self) -> Vec<Bytes> {
+        match self {
+            Self::Frame(kind, body) => Self::decode(kind, &body).into_keys(),
+            Self::Key(key) => key.into_iter().collect(),
+            Self::Keys(keys) => keys,
+        }
+    }
+}
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Noteworthy {
+    slow: VecDeque<(Slow, Bytes)>,
+    hot_keys: HotKeys,
+}
+
+impl Noteworthy {
+    /// A request has ended. `is_sampled`: its keys count towards the hot keys.
+    pub(super) fn ended(&mut self, request: Slow, asked: Asked, is_sampled: bool) {
+        let is_slow = request.took >= SLOW;
+        if !is_slow && !is_sampled {
+            return;
+        }
+        let keys = asked.into_keys();
+        if is_slow {
+            if self.slow.len() == SLOW_KEPT {
+                self.slow.pop_front();
+            }
+            let key = if let [key] = &keys[..] { key.clone() } else { Bytes::new() };
+            self.slow.push_back((request, key));
+        }
+        if is_sampled {
+            keys.iter().for_each(|key| self.hot_keys.record(request.at, key));
+        }
+    }
+
+    /// The slow requests, oldest first, and the hot keys.
+    pub(super) fn to_wire(&self, now: Instant) -> (Vec<v1::SlowRequest>, Vec<v1::HotKey>) {
+        let microseconds = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+        let slow = self.slow.iter().map(|(slow, key)| v1::SlowRequest {
+            operation: operation_label(slow.operation).to_owned(),
+            key: key.clone(),
+            took_us: microseconds(slow.took),
+            ago_ms: microseconds(now.since(slow.at)) / 1000,
+            error: slow.error,
+            stages: Some(slow.stages),
+        });
+        (slow.collect(), self.hot_keys.report(now))
+    }
+}
+
+/// The key of a request, or the start of its range.
+fn key_of(kind: OperationKind, body: &Bytes) -> Option<Bytes> {
+    kind.decode_key(body).ok()?.as_ref().map(truncated)
+}
+
+/// A copy, because the key may be part of a large frame.
+fn truncated(key: &Bytes) -> Bytes {
+    Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_KEPT)])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn get(key: &str) -> Asked {
+        let get = v1::Get { key: Bytes::copy_from_slice(key.as_bytes()), ..Default::default() };
+        Asked::new(OperationKind::Get, &get.encode_to_vec().into(), false)
+    }
+
+    fn at(milliseconds: u64, took_ms: u64) -> Slow {
+        let at = Instant::from_nanoseconds(milliseconds * 1_000_000);
+        Slow {
+            operation: OperationKind::Get,
+            took: Duration::from_millis(took_ms),
+            at,
+            error: 0,
+            stages: v1::Stages::default(),
+        }
+    }
+
+    #[test]
+    fn the_last_slow_requests_are_kept() {
+        let mut noteworthy = Noteworthy::default();
+        for number in 0..100 {
+            noteworthy.ended(at(number, 99 + number % 2), get(&format!("key-{number}")), false);
+        }
+        let (slow, _) = noteworthy.to_wire(Instant::from_nanoseconds(1_099_000_000));
+        assert_eq!(slow.len(), SLOW_KEPT);
+        let last = slow.last().expect("there are some");
+        assert_eq!((&last.key[..], last.took_us, last.ago_ms), (&b"key-99"[..], 100_000, 1_000));
+    }
+
+    #[test]
+    fn the_keys_of_batches_and_transactions_are_sampled() {
+        for value_bytes in [1, 2 * FRAME_BYTES_KEPT] {
+            let put =
+                v1::OperationPut { key: "a".into(), value: vec![0; value_bytes].into(), condition: None };
+            let operations = vec![v1::Operation { operation: Some(v1::operation::Operation::Put(put)) }];
+            let batch = v1::Batch { operations: operations.clone(), ..Default::default() }.encode_to_vec();
+            let transaction = v1::Transact { operations, ..Default::default() }.encode_to_vec();
+            for (kind, body) in [(OperationKind::Batch, batch), (OperationKind::Transact, transaction)] {
+                assert_eq!(Asked::new(kind, &body.into(), true).into_keys(), ["a"]);
+            }
+        }
+    }
+}

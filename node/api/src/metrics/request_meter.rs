@@ -1,0 +1,88 @@
+//! Counts a REST or gRPC request once, however many attempts and shards it takes, with the latency and the outcome that
+//! its client sees. A native request is one frame, which its responder counts.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use krita_node_base::failure::Failure;
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::FrameKind;
+use krita_proto::v1;
+
+use super::noteworthy::Asked;
+use super::{CoreMetrics, FrontEnd, Measured, measured_operation};
+use crate::operation::{Audit, OperationKind};
+
+/// A request in progress. It is counted when this is dropped, so also if its client disconnects or cancels.
+pub struct RequestMeter {
+    /// `None`: requests of this kind are not measured.
+    measured: Option<Measured>,
+    /// The error with which the request would be counted now.
+    error: Cell<Option<ErrorCode>>,
+    stages: Cell<v1::Stages>,
+}
+
+impl CoreMetrics {
+    /// Starts to measure a request that is one message of the native protocol.
+    #[inline]
+    pub fn meter_message(self: &Rc<Self>, kind: FrameKind, body: &Bytes) -> RequestMeter {
+        RequestMeter::new(self.begin(FrontEnd::Http, kind, body))
+    }
+
+    /// Starts to measure a request that is executed in parts. `keys` are its keys, or the start of its range.
+    pub fn meter<'a>(
+        self: &Rc<Self>,
+        kind: FrameKind,
+        keys: impl Iterator<Item = &'a Bytes>,
+    ) -> RequestMeter {
+        let begin = |operation| self.begin_request(FrontEnd::Http, operation, |_| Asked::of_keys(keys));
+        RequestMeter::new(measured_operation(kind).map(begin))
+    }
+}
+
+impl RequestMeter {
+    #[inline]
+    fn new(measured: Option<Measured>) -> Self {
+        let meter = Self { measured, error: Cell::new(None), stages: Cell::default() };
+        meter.resume();
+        meter
+    }
+
+    /// Marks the request as waiting for the cluster. If it ends now, its client has stopped waiting.
+    #[inline]
+    pub fn resume(&self) {
+        let operation = self.measured.as_ref().map(|measured| measured.operation);
+        let is_read = operation.map(OperationKind::audit) == Some(Audit::Read);
+        self.error.set(Some(if is_read { ErrorCode::DeadlineExceeded } else { ErrorCode::UnknownOutcome }));
+    }
+
+    /// Takes the outcome from a result, and returns that result.
+    #[inline]
+    pub fn observe<T>(&self, result: Result<T, Failure>) -> Result<T, Failure> {
+        self.set_error(result.as_ref().err().map(|failure| failure.code));
+        result
+    }
+
+    /// Sets the outcome; `None` is a success.
+    #[inline]
+    pub fn set_error(&self, error: Option<ErrorCode>) {
+        self.error.set(error);
+    }
+
+    /// Sets the stages of the latest attempt, for the list of slow requests.
+    #[inline]
+    pub fn set_stages(&self, stages: v1::Stages) {
+        self.stages.set(stages);
+    }
+}
+
+impl Drop for RequestMeter {
+    fn drop(&mut self) {
+        if let Some(mut measured) = self.measured.take() {
+            measured.stages = self.stages.get();
+            let took = (measured.metrics.now)().since(measured.began);
+            measured.count(FrontEnd::Http, took, self.error.get());
+        }
+    }
+}

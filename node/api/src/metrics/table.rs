@@ -1,0 +1,255 @@
+//! Every metric: its name after Prometheus' conventions, type, labels and help. Base units are seconds and bytes; what
+//! only grows ends in `_total`.
+
+/// What a metric is, to Prometheus.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Kind {
+    /// Only grows, until the process ends.
+    Counter,
+    /// Goes up and down.
+    Gauge,
+    /// Times, in the buckets of [`BUCKETS_US`].
+    Histogram,
+}
+
+/// The bounds of all histograms, in microseconds.
+pub(crate) const BUCKETS_US: [u64; 17] = [
+    50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
+    2_500_000, 5_000_000, 10_000_000,
+];
+
+/// One metric.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Metric {
+    pub name: &'static str,
+    pub kind: Kind,
+    pub labels: &'static [&'static str],
+    pub(crate) help: &'static str,
+}
+
+/// Makes the enumeration of metrics and their table from one list.
+macro_rules! metrics {
+    ($($id:ident, $kind:ident, $name:literal, [$($label:literal),*], $help:literal;)*) => {
+        /// The metrics, in the order of the table.
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+        pub enum Id {
+            $($id,)*
+        }
+
+        /// The table.
+        pub(crate) const METRICS: &[Metric] = &[
+            $(Metric { name: $name, kind: Kind::$kind, labels: &[$($label),*], help: $help },)*
+        ];
+
+        impl Id {
+            /// All of them, in order.
+            pub const ALL: &[Self] = &[$(Self::$id,)*];
+        }
+    };
+}
+
+#[rustfmt::skip]
+metrics! {
+    Requests, Counter, "krita_requests_total", ["operation", "door", "code"],
+        "Data requests completed. code is OK or the error name. door is the front end: http (REST and gRPC, once per request), \
+         native (once per attempt and shard) or peer (forwarded by another node, which also counts it).";
+    RequestTimes, Histogram, "krita_request_duration_seconds", ["operation"],
+        "Latency of the requests of this node's clients, from arrival to response, including the node's retries.";
+    WriteStageTimes, Histogram, "krita_write_stage_duration_seconds", ["stage"], "Write latency by stage, measured on the shard's leader.";
+    ReadStageTimes, Histogram, "krita_read_stage_duration_seconds", ["stage"], "Read latency by stage, measured on the shard's leader.";
+    RequestsInFlight, Gauge, "krita_requests_in_flight", [], "Data requests in progress.";
+    LongPolls, Gauge, "krita_long_polls", ["operation"], "Open long polls of this node's clients. operation is wait, acquire or watch.";
+    LongPollsEnded, Counter, "krita_long_polls_total", ["operation", "code"], "Long polls completed. code is OK or the error name.";
+    QueryKeysExamined, Counter, "krita_query_keys_examined_total", ["access"],
+        "Keys and index entries that this node's replicas examined for queries. access is index or scan.";
+    QueryMatches, Counter, "krita_query_matches_total", [], "Keys among those examined that matched their query.";
+    RangeDeletedKeys, Counter, "krita_range_deleted_keys_total", [], "Keys deleted by the range deletes that this node served.";
+    WatchChanges, Counter, "krita_watch_changes_total", [], "Changes delivered to watchers, counted once per watcher.";
+    WatchCatchUpReads, Counter, "krita_watch_catch_up_reads_total", [],
+        "Pages of history read for watchers that were behind the buffer of recent changes.";
+    WatchTails, Gauge, "krita_watch_tails", [], "Key ranges that this node follows for its watchers.";
+    WatchTailsPaused, Gauge, "krita_watch_tails_paused", [], "Followed key ranges that are paused because a shard is unavailable.";
+    WatchBufferBytes, Gauge, "krita_watch_buffer_bytes", [], "Memory used to buffer recent changes for watchers.";
+    TransactionCommits, Counter, "krita_transaction_commits_total", [], "Transactions that this node coordinated and committed.";
+    TransactionAborts, Counter, "krita_transaction_aborts_total", ["cause"],
+        "Transaction attempts that did not commit. cause is condition (a read was outdated, or a condition or add failed), \
+         conflict (a lock was not granted in time), wounded (aborted by another request) or unavailable.";
+    TransactionRetries, Counter, "krita_transaction_retries_total", [],
+        "Transaction attempts that the coordinator repeated. Retries by clients are not included.";
+    LockWaits, Counter, "krita_lock_waits_total", [], "Writes, transactions and reads for update that had to wait for a lock.";
+    LockWaitTime, Counter, "krita_lock_wait_seconds_total", [], "Total duration of the lock waits that have ended.";
+    LockWaiters, Gauge, "krita_lock_waiters", [], "Requests that are waiting for a lock.";
+    OldestLockAge, Gauge, "krita_oldest_lock_age_seconds", ["core"],
+        "Age of the oldest lock of a prepared transaction on the shards that the core leads.";
+    PatchRetries, Counter, "krita_patch_retries_total", [], "Times the leader resolved a patch again because its key had changed or was locked.";
+    IndexBytes, Gauge, "krita_secondary_index_bytes", [], "Approximate size of the secondary indexes of this node's replicas.";
+    IndexesBuilding, Gauge, "krita_secondary_indexes_building", [],
+        "Secondary indexes that are being built, summed over the shards that this node leads.";
+    IndexKeysBuilt, Counter, "krita_secondary_index_keys_built_total", [], "Keys that this node has examined to build secondary indexes.";
+    IndexEntriesRemoved, Counter, "krita_secondary_index_entries_removed_total", [],
+        "Entries of secondary indexes that were stale or dropped, and removed one by one, on the shards that this node leads.";
+    IndexSweeps, Counter, "krita_secondary_index_sweeps_total", [],
+        "Sweeps of a shard's secondary indexes for stale entries. One starts after an election, or if cleaning falls behind the writes.";
+    TransferKeys, Counter, "krita_transfer_sent_keys_total", [],
+        "Keys that this node has sent to another shard in splits and merges.";
+    TransferBytes, Counter, "krita_transfer_sent_bytes_total", [],
+        "Bytes that this node has sent to another shard in splits and merges.";
+    TransferKeysPurged, Counter, "krita_transfer_purged_keys_total", [],
+        "Keys of other shards that were deleted after a split or a cancelled merge, on the shards that this node leads.";
+    TransferBackoffs, Counter, "krita_transfer_backoffs_total", [],
+        "Attempts to hand over a hash range that ended because locks remained or the target was unavailable.";
+    TransferHandovers, Counter, "krita_transfer_handovers_total", [],
+        "Hash ranges that this node has handed over to another shard.";
+    TransferPaused, Counter, "krita_transfer_pause_seconds_total", [],
+        "Total time for which no shard served those hash ranges.";
+    IdempotencyKeys, Counter, "krita_idempotency_keys_total", ["outcome"],
+        "Requests with an idempotency key, on the shards that this node leads: the key was new, repeated, \
+         reused for a different request, or rejected at a limit or on a full disk.";
+    IdempotencyRecords, Gauge, "krita_idempotency_records", [], "Idempotency records on the shards that this node leads.";
+    IdempotencyBytes, Gauge, "krita_idempotency_bytes", [], "Estimated size of the idempotency records of all replicas on this node.";
+    IdempotencyLimitUsed, Gauge, "krita_idempotency_limit_used_ratio", ["core", "limit"],
+        "How near the fullest token is to a limit for idempotency keys, on the shards that the core leads: the setting \
+         idempotency_records_max, or its share of the disk. At 1, its new keys are rejected.";
+    IdempotencySwept, Counter, "krita_idempotency_swept_records_total", [],
+        "Idempotency records that were deleted after they expired or moved, on the shards that this node leads.";
+    ExpiredKeys, Counter, "krita_expired_keys_total", [],
+        "Keys with a TTL that were deleted after their deadline, on the shards that this node leads.";
+    ExpiredLeases, Counter, "krita_expired_leases_total", [], "Leases that ended because they were not renewed, on the shards that this node leads.";
+    ExpiryLag, Gauge, "krita_expiry_lag_seconds", ["core"],
+        "Time since the deadline of the oldest expired key that the core has yet to delete. \
+         Such keys use disk space, but are not readable.";
+    ExpiryReadWaits, Counter, "krita_expiry_read_waits_total", [], "Reads that waited for a log entry or a lock because a key had just expired.";
+    Connections, Gauge, "krita_connections", ["core"], "Open connections, including those between nodes.";
+    ConnectionsAccepted, Counter, "krita_connections_accepted_total", [],
+        "Connections accepted. A connection that moves to another core is counted twice.";
+    ConnectionsRefused, Counter, "krita_connections_refused_total", [], "Connections closed immediately because of a connection limit.";
+    ClientLimits, Counter, "krita_client_limits_total", ["limit"], "Times a client was rejected or throttled, by the limit that it reached.";
+    ConnectionsMax, Gauge, "krita_client_connections_max", [], "Client connection limit, from connections_max and the open file limit.";
+    OldConnections, Gauge, "krita_old_client_connections", [], "Open connections of clients that a client_level_min of 2 would reject.";
+    HandshakesFailed, Counter, "krita_handshakes_failed_total", ["cause"], "Connections rejected during the handshake, by cause.";
+    InFlightBytes, Gauge, "krita_in_flight_bytes", ["kind"], "Memory reserved for requests, responses, scan pages and replication traffic in flight.";
+    InFlightLimit, Gauge, "krita_in_flight_limit_bytes", [], "Memory budget for requests and responses in flight, summed over all cores.";
+    InFlightWaiting, Gauge, "krita_in_flight_waiting_requests", [], "Requests and responses that are waiting for memory.";
+    InFlightRejected, Counter, "krita_in_flight_rejections_total", [], "Requests and responses rejected because the memory budget was full.";
+    ScanViewsEvicted, Counter, "krita_scan_views_evicted_total", [], "Views of scans and snapshots evicted by the count or memory limit.";
+    AuditDropped, Counter, "krita_audit_records_dropped_total", [], "Audit log records dropped.";
+    ConfigurationRefused, Gauge, "krita_configuration_refused", [],
+        "1 while changed configuration or certificate files are invalid and the node keeps using the previous ones.";
+    Shards, Gauge, "krita_shards", ["role"], "Replicas on this node, by Raft role.";
+    ShardsWithoutLeader, Gauge, "krita_shards_without_leader", [], "Replicas on this node that have no known leader.";
+    ShardsUnderReplicated, Gauge, "krita_shards_under_replicated", [], "Shards led by this node that have fewer up-to-date replicas than configured.";
+    ShardsSuspect, Gauge, "krita_shards_suspect", [], "Replicas that may have lost acknowledged writes and are waiting for repair.";
+    ShardsStopped, Gauge, "krita_shards_stopped", [], "Replicas that have stopped because of an unrecoverable error.";
+    RaftTerms, Gauge, "krita_raft_terms", [], "Sum of the Raft terms of all replicas on this node. It increases with every election.";
+    RaftUncommitted, Gauge, "krita_raft_uncommitted_entries", [], "Raft log entries that are not committed yet.";
+    RaftUnapplied, Gauge, "krita_raft_unapplied_entries", [], "Raft log entries that are committed but not applied yet.";
+    ReadsFallenBack, Counter, "krita_reads_without_quorum_total", [],
+        "Possibly stale reads served by a single replica because no leader confirmed them (read_fallback).";
+    ScanViews, Gauge, "krita_scan_views", [], "Shard views pinned by scans and snapshots.";
+    RaftMessages, Counter, "krita_raft_messages_total", ["direction"], "Raft messages sent to and received from other nodes.";
+    LogWrites, Counter, "krita_log_writes_total", [], "Batches written and flushed to the log.";
+    LogBytes, Counter, "krita_log_written_bytes_total", [], "Bytes written to the log, including padding.";
+    LogZeroed, Counter, "krita_log_zeroed_bytes_total", [], "Bytes of zeros written to preallocate new log segments.";
+    LogWriteTimes, Histogram, "krita_log_write_duration_seconds", [], "Time to write and flush a log batch, including any wait for disk space.";
+    LogQueue, Gauge, "krita_log_queue_bytes", [], "Bytes waiting in the log's write queue.";
+    LogSegments, Gauge, "krita_log_segments", ["state"], "Log segment files, by state: used, spare (preallocated) or evacuated (garbage-collected).";
+    LogSegmentsRecycled, Counter, "krita_log_segments_recycled_total", [], "Log segments reused.";
+    LogDead, Gauge, "krita_log_dead_bytes", [], "Lower bound of the log bytes that hold no live data.";
+    Checkpoints, Counter, "krita_checkpoints_total", [], "Checkpoints completed.";
+    ReplayEntries, Gauge, "krita_replay_entries", [], "Log entries applied since the last checkpoints, which a restart would replay.";
+    Tombstones, Gauge, "krita_index_tombstones", [], "Tombstones in memtables and sorted runs.";
+    TombstonesSkipped, Counter, "krita_index_tombstones_skipped_total", [], "Tombstones that scans have skipped.";
+    ManifestFrames, Counter, "krita_manifest_frames_total", [], "Frames appended to manifest files.";
+    IndexRuns, Gauge, "krita_index_runs", [], "Sorted runs (SSTables) in the indexes.";
+    IndexRunBytes, Gauge, "krita_index_run_bytes", [], "Size of the sorted runs on disk.";
+    IndexWritten, Counter, "krita_index_written_bytes_total", [], "Bytes written to sorted runs by checkpoints, merges and Raft snapshots.";
+    IndexMerges, Counter, "krita_index_merges_total", [], "Merges (compactions) of sorted runs.";
+    IndexMemory, Gauge, "krita_index_memory_bytes", ["part"], "Memory used by the indexes, by part: memtables, filters or block_indexes.";
+    BlockCacheBytes, Gauge, "krita_block_cache_bytes", [], "Bytes in the index block cache.";
+    BlockCacheRequests, Counter, "krita_block_cache_requests_total", ["result"], "Index block cache lookups, by result: hit or miss.";
+    ValueCacheBytes, Gauge, "krita_value_cache_bytes", [], "Bytes in the value cache.";
+    ValueCacheRequests, Counter, "krita_value_cache_requests_total", ["result"], "Value cache lookups, by result: hit or miss.";
+    CompactedSegments, Counter, "krita_compaction_segments_total", [], "Log segments garbage-collected by moving out their live values.";
+    CompactedValues, Counter, "krita_compaction_values_total", [], "Live values moved by log garbage collection.";
+    CompactedBytes, Counter, "krita_compaction_moved_bytes_total", [], "Bytes of live values moved by log garbage collection.";
+    ScrubBytes, Counter, "krita_scrub_read_bytes_total", [], "Bytes read and verified by the scrubber.";
+    ScrubPasses, Counter, "krita_scrub_passes_total", [], "Completed scrub passes, counted per log.";
+    Damages, Counter, "krita_storage_damages_total", [], "Corruptions detected by scrubbing or by reads.";
+    Repaired, Counter, "krita_storage_values_repaired_total", [], "Corrupt values repaired from another replica.";
+    Divergences, Counter, "krita_storage_divergences_total", [], "Times the replicas of a shard were found to differ.";
+    HistoryBytes, Gauge, "krita_history_bytes", [], "Size of the changes that this node's replicas retain for watches.";
+    HistoryAge, Gauge, "krita_history_age_seconds", ["core"], "Age of the oldest changes that the core's replicas retain for watches.";
+    HistoryRecordings, Gauge, "krita_history_recordings", [], "Key ranges whose changes are being recorded, summed over this node's replicas.";
+    HistorySpaceTrims, Counter, "krita_history_space_trims_total", [],
+        "Times a shard led by this node dropped changes because its history exceeded history_disk_percent.";
+    DiskFree, Gauge, "krita_disk_free_bytes", [], "Free space on the file system of the data directory.";
+    DiskFull, Gauge, "krita_disk_full", [], "1 while puts are rejected because the disk is full.";
+    PeerConnected, Gauge, "krita_peer_connected", ["peer"], "1 while this node is connected to the peer.";
+    PeerConnections, Counter, "krita_peer_connections_total", ["peer"], "Connections opened to the peer, summed over all cores.";
+    PeerBurstsDropped, Counter, "krita_peer_bursts_dropped_total", ["peer"],
+        "Batches of Raft messages dropped because the connection to the peer was down or its queue was full.";
+    CoreBusy, Counter, "krita_core_busy_seconds_total", ["core"], "Time the core's executor spent running tasks.";
+    CoreTasks, Counter, "krita_core_task_polls_total", ["core"], "Task polls by the core's executor.";
+    CoreResponsive, Gauge, "krita_core_responsive", ["core"],
+        "1 if the core responded to this scrape within a second. Otherwise the scrape repeats the core's last values.";
+    CoreStalls, Counter, "krita_core_stalls_total", ["core"], "Times the core did not respond to its watchdog in time.";
+    CoreStallLongest, Gauge, "krita_core_stall_longest_seconds", ["core"], "Longest time the core did not respond to its watchdog.";
+    Cores, Gauge, "krita_cores", [], "CPU cores used by this node.";
+    Uptime, Gauge, "krita_uptime_seconds", [], "Time since this node started.";
+    Serving, Gauge, "krita_node_serving", [], "1 once this node has formed or joined a cluster and opened its logs.";
+    BuildInfo, Gauge, "krita_build_info", ["version"], "Always 1. The label holds the node's release and commit.";
+    NodeInfo, Gauge, "krita_node_info", ["cluster", "node"], "Always 1. The labels hold the cluster name and the node name.";
+    MemoryLimit, Gauge, "krita_memory_limit_bytes", [],
+        "Memory available to this node at startup: the machine's total, or the cgroup limit if that is lower.";
+    ProcessCpu, Counter, "process_cpu_seconds_total", [], "User and system CPU time of the process.";
+    ProcessMemory, Gauge, "process_resident_memory_bytes", [], "Resident memory of the process.";
+    ProcessVirtual, Gauge, "process_virtual_memory_bytes", [], "Virtual memory of the process.";
+    ProcessFiles, Gauge, "process_open_fds", [], "Open file descriptors of the process.";
+    ProcessFilesMax, Gauge, "process_max_fds", [], "Maximum number of open file descriptors.";
+    ProcessStart, Gauge, "process_start_time_seconds", [], "Start time of the process, as a Unix timestamp.";
+    ClockOffset, Gauge, "krita_clock_offset_seconds", [], "Offset of this node's wall clock from the cluster's median. Positive means ahead.";
+    CertificateExpiry, Gauge, "krita_certificate_expiry_timestamp_seconds", [],
+        "Earliest expiry time in this node's certificate chain, as a Unix timestamp.";
+    LastBackup, Gauge, "krita_last_backup_timestamp_seconds", [], "Unix time at which the last backup of the cluster completed; 0 if none has.";
+    ShardLeader, Gauge, "krita_shard_leader", ["shard"], "1 if this node leads the shard. Only with detail=shards.";
+    ShardTerm, Gauge, "krita_shard_term", ["shard"], "Raft term of the shard's replica on this node. Only with detail=shards.";
+    ShardCommit, Gauge, "krita_shard_commit_index", ["shard"], "Commit index of the shard's replica on this node. Only with detail=shards.";
+    ShardApplied, Gauge, "krita_shard_applied_index", ["shard"], "Applied index of the shard's replica on this node. Only with detail=shards.";
+    ShardKeys, Gauge, "krita_shard_keys", ["shard"], "Estimated number of keys in the shard. Only with detail=shards.";
+    ShardBytes, Gauge, "krita_shard_bytes", ["shard"], "Estimated size of the shard's keys, values and idempotency records on this node. Only with detail=shards.";
+    ShardLoad, Gauge, "krita_shard_requests_per_second", ["shard"],
+        "Recent reads and writes per second of the shard's replica on this node. Only with detail=shards.";
+}
+
+impl Id {
+    /// Its row.
+    pub(crate) fn metric(self) -> &'static Metric {
+        &METRICS[self as usize]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_follow_the_conventions() {
+        let mut names: Vec<&str> = METRICS.iter().map(|metric| metric.name).collect();
+        for Metric { name, kind, labels, help } in METRICS {
+            let is_word = |text: &str| text.chars().all(|c| c.is_ascii_lowercase() || c == '_');
+            assert!(is_word(name) && labels.iter().all(|label| is_word(label)), "{name}");
+            assert!(name.starts_with("krita_") || name.starts_with("process_"), "{name}");
+            assert_eq!(name.ends_with("_total"), *kind == Kind::Counter, "{name}");
+            assert!(*kind != Kind::Histogram || name.ends_with("_duration_seconds"), "{name}");
+            assert!(help.ends_with('.') && !help.contains(['\n', '\\', '"']), "{name}: {help}");
+            assert!(!labels.contains(&"le"), "{name}");
+        }
+        names.sort_unstable();
+        names.dedup();
+        assert_eq!(names.len(), METRICS.len());
+        assert!(BUCKETS_US.windows(2).all(|pair| pair[0] < pair[1]));
+        for (place, id) in Id::ALL.iter().enumerate() {
+            assert_eq!(*id as usize, place);
+        }
+    }
+}

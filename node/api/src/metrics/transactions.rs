@@ -1,0 +1,86 @@
+//! Counts the transactions that a core coordinates, and the waits for locks on the shards that it leads.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use crate::metrics::count;
+use crate::metrics::sample::CoreSample;
+use crate::metrics::table::Id;
+
+/// Why an attempt of a transaction did not commit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum AbortCause {
+    /// A key had changed since it was read, or a condition or an add failed.
+    Condition,
+    /// It did not get a lock in time, or a shard was at a limit.
+    Conflict,
+    /// An older transaction, or a participant that had waited too long, had it aborted.
+    Wounded,
+    /// A shard did not respond, or rejected the request.
+    Unavailable,
+}
+
+impl AbortCause {
+    const ALL: [Self; 4] = [Self::Condition, Self::Conflict, Self::Wounded, Self::Unavailable];
+
+    fn label(self) -> &'static str {
+        match self {
+            Self::Condition => "condition",
+            Self::Conflict => "conflict",
+            Self::Wounded => "wounded",
+            Self::Unavailable => "unavailable",
+        }
+    }
+}
+
+#[derive(Default)]
+pub struct TransactionMetrics {
+    commits: Cell<u64>,
+    aborts: [Cell<u64>; AbortCause::ALL.len()],
+    retries: Cell<u64>,
+    waits_begun: Cell<u64>,
+    /// At most `waits_begun`.
+    waits_ended: Cell<u64>,
+    waited: Cell<Duration>,
+    oldest_lock: Cell<Duration>,
+}
+
+impl TransactionMetrics {
+    pub fn count_commit(&self) {
+        count(&self.commits);
+    }
+
+    pub fn count_abort(&self, cause: AbortCause) {
+        count(&self.aborts[cause as usize]);
+    }
+
+    pub fn count_retry(&self) {
+        count(&self.retries);
+    }
+
+    pub fn begin_lock_wait(&self) {
+        count(&self.waits_begun);
+    }
+
+    pub fn end_lock_wait(&self, waited: Duration) {
+        count(&self.waits_ended);
+        self.waited.set(self.waited.get() + waited);
+    }
+
+    pub fn set_oldest_lock_age(&self, age: Duration) {
+        self.oldest_lock.set(age);
+    }
+
+    /// Adds the series of the core with this number.
+    pub fn sample(&self, core: &str, sample: &mut CoreSample) {
+        sample.add(Id::TransactionCommits, &[], self.commits.get());
+        for cause in AbortCause::ALL {
+            sample.add(Id::TransactionAborts, &[cause.label()], self.aborts[cause as usize].get());
+        }
+        sample.add(Id::TransactionRetries, &[], self.retries.get());
+        sample.add(Id::LockWaits, &[], self.waits_begun.get());
+        sample.add_fraction(Id::LockWaitTime, &[], self.waited.get().as_secs_f64());
+        sample.add(Id::LockWaiters, &[], self.waits_begun.get() - self.waits_ended.get());
+        sample.add_fraction(Id::OldestLockAge, &[core], self.oldest_lock.get().as_secs_f64());
+    }
+}

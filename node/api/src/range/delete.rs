@@ -1,0 +1,123 @@
+//! A `DeleteRange`, validated and authorized where it enters a core.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_node_base::failure::Failure;
+use krita_node_base::tenant::Tenant;
+use krita_node_machine::command::step::KeyRange;
+use krita_proto::routing::TIMEOUT_MS_MAX;
+use krita_proto::v1;
+use prost::Message as _;
+
+use crate::access::{Authorizer, Caller};
+use crate::operation::{KeyAccess, OperationKind};
+use crate::range::query::key_range;
+use crate::request::malformed;
+
+/// Precedes the query's cursor in the client's. The tag alone means the start of the range, so a reply can always
+/// report the keys that were deleted and have the client repeat the page.
+pub const CURSOR_TAG: &str = "d";
+
+/// A client's request to delete one page of a range, which the client may make.
+pub struct RangeDelete {
+    /// May be empty.
+    pub range: KeyRange,
+    /// The cursor of the query that lists the page.
+    pub position: String,
+    pub tenant: Tenant,
+    pub timeout: Duration,
+}
+
+impl RangeDelete {
+    /// Decodes, validates and authorizes an encoded `DeleteRange`.
+    pub fn authorize(
+        authorizer: &Authorizer,
+        caller: &Caller,
+        body: &Bytes,
+        timeout_default: Duration,
+    ) -> Result<Self, Failure> {
+        let v1::DeleteRange { start, end, prefix, all, cursor, timeout_ms } =
+            v1::DeleteRange::decode(body.clone()).map_err(malformed)?;
+        if start.is_empty() && end.is_empty() && prefix.is_empty() && !all {
+            return Err(Failure::invalid(
+                "a range delete must have a prefix, a start or an end; set `all` to delete every key",
+            ));
+        }
+        let range = key_range(&start, &end, &prefix)?;
+        // The count and the cursor reveal keys, as those of a query do.
+        for kind in [OperationKind::DeleteRange, OperationKind::Query] {
+            authorizer.authorize_access(caller, KeyAccess::range(kind, &range.start, &range.end))?;
+        }
+        let position = if cursor.is_empty() { Some("") } else { cursor.strip_prefix(CURSOR_TAG) };
+        let position = position.ok_or_else(|| {
+            Failure::invalid("the cursor must be empty, or from the previous reply for the same range")
+        })?;
+        let timeout = match timeout_ms {
+            0 => timeout_default,
+            milliseconds => Duration::from_millis(milliseconds.min(TIMEOUT_MS_MAX).into()),
+        };
+        Ok(Self { range, position: position.to_owned(), tenant: caller.tenant(), timeout })
+    }
+
+    /// The time limit that the request names, or else the default.
+    pub fn timeout(&self) -> Duration {
+        self.timeout
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_node_base::auth::TokenDigest;
+    use krita_node_meta::Rights;
+    use krita_proto::error::ErrorCode;
+
+    use super::*;
+    use crate::access::testing::{encode, state_with_tokens};
+
+    fn authorize(token: &str, request: v1::DeleteRange) -> Result<KeyRange, ErrorCode> {
+        let authorizer = Authorizer::new(Some(TokenDigest::of("admin")), || 0);
+        authorizer.follow(&state_with_tokens(&[
+            ("reader", "shop/", Rights::READ),
+            ("writer", "shop/", Rights::WRITE),
+            ("owner", "shop/", Rights::ADMINISTER),
+        ]));
+        let caller = authorizer.authenticate(token).unwrap();
+        let request = RangeDelete::authorize(&authorizer, &caller, &encode(&request), Duration::ZERO);
+        request.map(|request| request.range).map_err(|failure| failure.code)
+    }
+
+    fn prefix(prefix: &'static str) -> v1::DeleteRange {
+        v1::DeleteRange { prefix: prefix.into(), ..Default::default() }
+    }
+
+    #[test]
+    fn caller_must_read_and_write_the_whole_range() {
+        let narrowed = v1::DeleteRange { start: "shop/5".into(), ..prefix("shop/") };
+        assert_eq!(
+            authorize("owner", narrowed),
+            Ok(KeyRange { start: "shop/5".into(), end: "shop0".into() })
+        );
+        let open_ended = v1::DeleteRange { start: "shop/".into(), ..Default::default() };
+        for (token, request) in [
+            ("reader", prefix("shop/")),
+            ("writer", prefix("shop/")),
+            ("owner", prefix("shop")),
+            ("owner", open_ended),
+        ] {
+            assert_eq!(authorize(token, request), Err(ErrorCode::PermissionDenied), "{token}");
+        }
+    }
+
+    #[test]
+    fn whole_key_space_must_be_confirmed() {
+        assert_eq!(authorize("admin", prefix("")), Err(ErrorCode::InvalidArgument));
+        assert_eq!(authorize("admin", v1::DeleteRange { all: true, ..prefix("") }), Ok(KeyRange::default()));
+    }
+
+    #[test]
+    fn foreign_cursor_is_rejected() {
+        let request = v1::DeleteRange { cursor: "abc".to_owned(), ..prefix("shop/") };
+        assert_eq!(authorize("admin", request), Err(ErrorCode::InvalidArgument));
+    }
+}

@@ -1,0 +1,5 @@
+//! Requests for a key range across all shards. Each is validated and authorized on the core that receives it.
+
+pub mod delete;
+pub mod position;
+pub mod query;

@@ -1,0 +1,125 @@
+//! Places in a query's order, and the cursor that carries one from page to page. Plain data.
+//!
+//! A *sort key* is the key, or with `order_by` the term followed by the key. It is never empty. A cursor is base64url
+//! without padding, of these bytes:
+//!
+//! | Bytes | Field |
+//! |---|---|
+//! | varies | The last sort key that the page covered |
+//! | 4 | CRC-32, big-endian, of the query's range, filter and order, and of the sort key |
+
+use std::cmp::Reverse;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use krita_engine::Direction;
+use krita_json::TERM_BYTES_MAX;
+use krita_node_base::failure::Failure;
+use krita_proto::routing::KEY_BYTES_MAX;
+
+const CURSOR_TEXT_MAX: usize = (TERM_BYTES_MAX + KEY_BYTES_MAX + 4).div_ceil(3) * 4;
+
+/// How far a read has come. Positions of one query compare in the query's order.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Position {
+    Start,
+    /// Just after this sort key, in an ascending query.
+    Ascending(Bytes),
+    /// The same in a descending query.
+    Descending(Reverse<Bytes>),
+    End,
+}
+
+/// Encodes and decodes the cursors of one query.
+pub struct CursorCodec {
+    direction: Direction,
+    /// The checksum of the query so far.
+    query: crc32fast::Hasher,
+}
+
+impl Position {
+    pub fn after(direction: Direction, sort_key: Bytes) -> Self {
+        match direction {
+            Direction::Forward => Self::Ascending(sort_key),
+            Direction::Backward => Self::Descending(Reverse(sort_key)),
+        }
+    }
+
+    /// `None` for an empty field, which stands for the start or the end.
+    pub fn from_wire(direction: Direction, sort_key: Bytes) -> Option<Self> {
+        (!sort_key.is_empty()).then(|| Self::after(direction, sort_key))
+    }
+
+    pub fn to_wire(&self) -> Bytes {
+        match self {
+            Self::Start | Self::End => Bytes::new(),
+            Self::Ascending(sort_key) | Self::Descending(Reverse(sort_key)) => sort_key.clone(),
+        }
+    }
+}
+
+impl CursorCodec {
+    /// `identity` is an encoding of everything that determines the query's sort keys and their order.
+    pub fn new(direction: Direction, identity: &[u8]) -> Self {
+        let mut query = crc32fast::Hasher::new();
+        query.update(identity);
+        Self { direction, query }
+    }
+
+    /// The end has the empty cursor.
+    pub fn encode(&self, position: &Position) -> String {
+        assert_ne!(*position, Position::Start, "every page advances");
+        match position.to_wire() {
+            sort_key if sort_key.is_empty() => String::new(),
+            sort_key => URL_SAFE_NO_PAD.encode([&sort_key[..], &self.checksum(&sort_key)].concat()),
+        }
+    }
+
+    /// The empty cursor is the start. A forged cursor does no harm, because it can only narrow the query's range.
+    pub fn decode(&self, text: &str) -> Result<Position, Failure> {
+        if text.is_empty() {
+            return Ok(Position::Start);
+        }
+        self.parse(text).ok_or_else(|| {
+            Failure::invalid("the cursor must come from a query with the same range, filter and order")
+        })
+    }
+
+    fn parse(&self, text: &str) -> Option<Position> {
+        let bytes = URL_SAFE_NO_PAD.decode(Some(text).filter(|text| text.len() <= CURSOR_TEXT_MAX)?).ok()?;
+        let (sort_key, checksum) = bytes.split_last_chunk()?;
+        let sort_key = (self.checksum(sort_key) == *checksum).then(|| Bytes::copy_from_slice(sort_key))?;
+        Position::from_wire(self.direction, sort_key)
+    }
+
+    fn checksum(&self, sort_key: &[u8]) -> [u8; 4] {
+        let mut checksum = self.query.clone();
+        checksum.update(sort_key);
+        checksum.finalize().to_be_bytes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn longest_cursor_round_trips() {
+        let codec = CursorCodec::new(Direction::Backward, b"query");
+        let position =
+            Position::after(Direction::Backward, vec![0xff; TERM_BYTES_MAX + KEY_BYTES_MAX].into());
+        assert_eq!(codec.decode(&codec.encode(&position)).unwrap(), position);
+        assert_eq!(codec.encode(&Position::End), "");
+    }
+
+    #[test]
+    fn damaged_cursors_are_rejected() {
+        let codec = CursorCodec::new(Direction::Forward, b"query");
+        let text = codec.encode(&Position::after(Direction::Forward, "key".into()));
+        let without_key = URL_SAFE_NO_PAD.encode(codec.checksum(b""));
+        for damaged in [&text[1..], &text[..text.len() - 2], "!", "AA", &without_key, &"A".repeat(1 << 20)] {
+            assert!(codec.decode(damaged).is_err());
+        }
+    }
+}

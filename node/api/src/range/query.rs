@@ -1,0 +1,212 @@
+//! A query, validated where it enters a core. The client's core also authorizes it and chooses its index.
+
+use std::cmp::Reverse;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_engine::Direction;
+use krita_json::{Filter, Path, Projection, TermRange};
+use krita_node_base::failure::Failure;
+use krita_node_base::tenant::Tenant;
+use krita_node_machine::command::step::KeyRange;
+use krita_node_machine::indexes::Definition;
+use krita_node_meta::Rights;
+use krita_node_meta::indexes::NamedIndex;
+use krita_node_meta::permissions::Permissions;
+use krita_proto::keys::prefix_end;
+use krita_proto::routing::{KEY_BYTES_MAX, SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX, TIMEOUT_MS_MAX};
+use krita_proto::v1::{self, QueryOutput};
+use prost::Message as _;
+
+use crate::access::{Authorizer, Caller};
+use crate::operation::{KeyAccess, OperationKind};
+use crate::range::position::{CursorCodec, Position};
+use crate::request::{check_range, consistency, malformed};
+
+/// A client's request for one page, which the client may make.
+pub struct ClientQuery {
+    pub query: Query,
+    pub cursor: CursorCodec,
+    pub start: Position,
+    /// 1 to [`SCAN_ITEMS_MAX`].
+    pub items_max: usize,
+    pub snapshot: Option<v1::MomentReply>,
+    /// What the shards receive: without the cursor, the limit and the snapshot's lists.
+    pub for_shards: v1::Query,
+    pub tenant: Tenant,
+    timeout: Duration,
+    index_use: IndexUse,
+    /// `None`: the caller may read everything.
+    permissions: Option<Rc<Permissions>>,
+}
+
+/// What a query asks for, whatever the page.
+pub struct Query {
+    /// May be empty.
+    pub range: KeyRange,
+    pub filter: Option<Filter>,
+    /// The encoded size of the filter, as a measure of the work to evaluate it.
+    pub filter_bytes: usize,
+    pub projection: Option<Projection>,
+    pub order_by: Option<Path>,
+    pub direction: Direction,
+    pub output: QueryOutput,
+    pub consistency: v1::Consistency,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum IndexUse {
+    Allowed,
+    Forbidden,
+}
+
+/// The keys from `start` to `end` that have the prefix. The range may be empty.
+pub fn key_range(start: &Bytes, end: &Bytes, prefix: &Bytes) -> Result<KeyRange, Failure> {
+    check_range(start, end)?;
+    if prefix.len() > KEY_BYTES_MAX {
+        return Err(Failure::invalid(format!("a prefix must be at most {KEY_BYTES_MAX} bytes")));
+    }
+    let bounds = KeyRange { start: start.clone(), end: end.clone() };
+    let nothing = || {
+        let at = [start, prefix, end].into_iter().max().cloned().unwrap_or_default();
+        KeyRange { start: at.clone(), end: at }
+    };
+    Ok(bounds
+        .intersection(&KeyRange { start: prefix.clone(), end: prefix_end(prefix) })
+        .unwrap_or_else(nothing))
+}
+
+impl ClientQuery {
+    /// Decodes, validates and authorizes an encoded `Query`.
+    pub fn authorize(
+        authorizer: &Authorizer,
+        caller: &Caller,
+        body: &Bytes,
+        timeout_default: Duration,
+    ) -> Result<Self, Failure> {
+        let mut wire = v1::Query::decode(body.clone()).map_err(malformed)?;
+        let query = Query::from_wire(&wire)?;
+        let KeyRange { start, end } = &query.range;
+        authorizer.authorize_access(caller, KeyAccess::range(OperationKind::Query, start, end))?;
+        if wire.without_index && query.order_by.is_some() {
+            return Err(Failure::invalid(
+                "cannot order by a field without its index: remove one of the two options",
+            ));
+        }
+        let identity = v1::Query {
+            start: start.clone(),
+            end: end.clone(),
+            filter: query.filter.as_ref().map(Filter::to_wire),
+            order_by: wire.order_by.take(),
+            reverse: wire.reverse,
+            ..Default::default()
+        };
+        let cursor = CursorCodec::new(query.direction, &identity.encode_to_vec());
+        let snapshot_id =
+            wire.snapshot.as_ref().map(|it| v1::MomentReply { scan_id: it.scan_id, ..Default::default() });
+        Ok(Self {
+            start: cursor.decode(&wire.cursor)?,
+            cursor,
+            items_max: match wire.items_max as usize {
+                0 => SCAN_ITEMS_DEFAULT,
+                items => items.min(SCAN_ITEMS_MAX),
+            },
+            snapshot: wire.snapshot,
+            for_shards: v1::Query {
+                select: wire.select,
+                output: wire.output,
+                snapshot: snapshot_id,
+                ..identity
+            },
+            tenant: caller.tenant(),
+            timeout: match wire.timeout_ms {
+                0 => timeout_default,
+                milliseconds => Duration::from_millis(milliseconds.min(TIMEOUT_MS_MAX).into()),
+            },
+            index_use: if wire.without_index { IndexUse::Forbidden } else { IndexUse::Allowed },
+            permissions: authorizer.permissions(caller)?,
+            query,
+        })
+    }
+
+    /// The time limit that the request names, or else the default.
+    pub fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    /// The index that the shards may use. Its prefix covers the range, and the caller may read all of that prefix:
+    /// cursors and the number of entries examined would otherwise reveal other keys.
+    ///
+    /// # Errors
+    /// The query is ordered by a field that has no such index.
+    pub fn choose_index<'a>(&self, indexes: &'a [NamedIndex]) -> Result<Option<&'a NamedIndex>, Failure> {
+        let usable = indexes.iter().filter(|NamedIndex { definition, .. }| {
+            let may_read =
+                self.permissions.as_ref().is_none_or(|may| may.may(Rights::READ, &definition.prefix));
+            self.index_use == IndexUse::Allowed && may_read
+        });
+        let ranked = usable.filter_map(|index| {
+            let ranges = self.query.term_ranges(&index.definition)?;
+            let has_range = !ranges.iter().all(TermRange::is_single_term);
+            // Equality before ranges, then fewer seeks, then fewer keys.
+            Some(((has_range, ranges.len(), Reverse(index.definition.prefix.len())), index))
+        });
+        match (ranked.min_by_key(|(rank, _)| *rank), &self.query.order_by) {
+            (Some((_, index)), _) => Ok(Some(index)),
+            (None, None) => Ok(None),
+            (None, Some(field)) => Err(Failure::invalid(format!(
+                "cannot order by {field}: it needs an index whose prefix covers the range and is readable with this \
+                 token; create one with `kritactl index create NAME --prefix PREFIX --field {field}`"
+            ))),
+        }
+    }
+}
+
+impl Query {
+    pub fn from_wire(wire: &v1::Query) -> Result<Self, Failure> {
+        let invalid = |error: krita_json::Error| Failure::invalid(error.to_string());
+        let output = QueryOutput::try_from(wire.output).map_err(|_| {
+            Failure::invalid(format!("query output {} is not supported by this node", wire.output))
+        })?;
+        let select = Some(&wire.select[..]).filter(|paths| !paths.is_empty());
+        Ok(Self {
+            range: key_range(&wire.start, &wire.end, &wire.prefix)?,
+            filter: wire.filter.as_ref().map(Filter::from_wire).transpose().map_err(invalid)?,
+            filter_bytes: wire.filter.as_ref().map_or(0, v1::Filter::encoded_len),
+            projection: select.map(Projection::from_wire).transpose().map_err(invalid)?,
+            order_by: wire.order_by.as_ref().map(Path::from_wire).transpose().map_err(invalid)?,
+            direction: if wire.reverse { Direction::Backward } else { Direction::Forward },
+            output,
+            consistency: consistency(wire.consistency)?,
+        })
+    }
+
+    /// The terms that the matches have in an index, ascending. `None`: the index cannot serve the query.
+    pub fn term_ranges(&self, index: &Definition) -> Option<Vec<TermRange>> {
+        let is_covered =
+            self.range.is_empty() || self.range.intersection(&index.keys()).as_ref() == Some(&self.range);
+        if !is_covered || self.order_by.as_ref().is_some_and(|field| *field != index.field) {
+            return None;
+        }
+        let of_filter = self.filter.as_ref().and_then(|filter| filter.term_ranges(&index.field));
+        of_filter.or_else(|| self.order_by.is_some().then(|| vec![TermRange::all()]))
+    }
+
+    /// Whether a key's value decides if the key matches.
+    pub fn inspects_values(&self) -> bool {
+        self.filter.is_some() || self.projection.is_some() || self.order_by.is_some()
+    }
+}
+
+/// For fake backends, whose scripts write a cursor as the key that it follows.
+impl ClientQuery {
+    pub fn to_scripted(&self) -> v1::Query {
+        let cursor = String::from_utf8_lossy(&self.start.to_wire()).into_owned();
+        v1::Query { cursor, items_max: self.items_max as u32, ..self.for_shards.clone() }
+    }
+
+    pub fn cursor_of_scripted(&self, key: String) -> String {
+        self.cursor.encode(&Position::from_wire(self.query.direction, key.into()).unwrap_or(Position::End))
+    }
+}

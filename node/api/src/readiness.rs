@@ -1,0 +1,44 @@
+//! Whether a load balancer should send requests to this node. The node decides, and the front ends report it.
+
+use std::fmt;
+
+/// The result of a readiness check.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Readiness {
+    Ready,
+    /// The node is starting, stopping or removed from its cluster, or one of its cores did not respond.
+    NotRunning,
+    /// Replicas are still applying the log that they found on disk.
+    Replaying {
+        shards: u32,
+    },
+    /// At most half of the shards are available through this node.
+    Unavailable {
+        available: u32,
+        total: u32,
+    },
+    /// The node has just started, and shards that have a quorum have no leader yet.
+    Electing {
+        shards: u32,
+    },
+    /// The cluster is new and has not reached its feature version, so it rejects transactions.
+    Initializing,
+}
+
+impl fmt::Display for Readiness {
+    /// Names no node or address, because probes need no token.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Ready => write!(f, "ready"),
+            Self::NotRunning => write!(f, "the node is starting, stopping, removed or unresponsive"),
+            Self::Replaying { shards } => write!(f, "replaying the log of {shards} shards"),
+            Self::Unavailable { available, total } => {
+                write!(f, "only {available} of {total} shards are available")
+            }
+            Self::Electing { shards } => write!(f, "electing the leaders of {shards} shards"),
+            Self::Initializing => {
+                write!(f, "the new cluster does not accept transactions until every member has registered")
+            }
+        }
+    }
+}

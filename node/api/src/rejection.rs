@@ -1,0 +1,148 @@
+//! The errors that clients receive for commands that a shard did not apply.
+
+use bytes::Bytes;
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::patch::PatchError;
+use krita_node_machine::sessions::{REGISTER_WINDOW_MAX_MS, SEQUENCE_WINDOW};
+use krita_node_machine::{FailedOperation, Outcome};
+use krita_proto::counter::AddError;
+use krita_proto::error::ErrorCode;
+use krita_proto::routing::{ENTRY_BYTES_MAX, PATCH_BYTES_MAX};
+
+/// The answer to a write that comes after somebody was told that it never will be applied.
+pub fn was_settled() -> Failure {
+    Failure::invalid(
+        "this write was settled as not applied before it arrived, and will never be applied: send a new write with a \
+         new request id",
+    )
+}
+
+/// The response to every copy of a batch whose idempotency record says [`FailedOperation::Divided`].
+pub fn was_divided() -> Failure {
+    let message = "the batch's slice is divided between shards: send each write alone";
+    Failure {
+        operation: FailedOperation::Divided.encode().into(),
+        ..Failure::new(ErrorCode::RangeMoved, message)
+    }
+}
+
+/// Whether the failure is [`was_divided`].
+pub fn is_divided(failure: &Failure) -> bool {
+    failure.code == ErrorCode::RangeMoved && failure.operation == u32::from(FailedOperation::Divided.encode())
+}
+
+/// The error of the add at `position`. The shard does not record its key: [`name_add_key`] completes the message.
+pub fn add_failed(position: usize, error: AddError) -> Failure {
+    let operation = u32::try_from(position).unwrap_or(u32::MAX);
+    Failure { operation, ..Failure::new(error.code(), "an add failed; nothing was applied") }
+}
+
+/// Names the key in the message of a failed add. `key_at` returns the key at a position of the request.
+pub fn name_add_key<'a>(failure: Failure, key_at: impl FnOnce(usize) -> Option<&'a Bytes>) -> Failure {
+    let Some(error) = AddError::from_code(failure.code) else { return failure };
+    match key_at(failure.operation as usize) {
+        Some(key) => Failure { message: error.message(key), ..failure },
+        None => failure,
+    }
+}
+
+fn patch_failed(error: PatchError) -> Failure {
+    match error {
+        PatchError::NotJson => Failure::new(
+            ErrorCode::NotJson,
+            "cannot patch the key: its value is not JSON; nothing was applied",
+        ),
+        PatchError::TooLarge => Failure::invalid(format!(
+            "a value must be at most {PATCH_BYTES_MAX} bytes before and after a patch, and the values of a batch at \
+             most {ENTRY_BYTES_MAX} bytes: use a put, or smaller batches; nothing was applied"
+        )),
+    }
+}
+
+/// The error for a request that stopped waiting for a lock on the key of the operation at `position`. `coordinator` is
+/// the coordinator shard of the transaction that holds the lock, if a prepared transaction does.
+pub fn lock_timeout(position: usize, key: &[u8], coordinator: Option<u32>) -> Failure {
+    let cause = match coordinator {
+        Some(shard) => format!(
+            "it is locked by a transaction that coordinator shard {shard} has not finished; if this persists, check \
+             that shard and run `kritactl locks`"
+        ),
+        None => "older requests hold or await its lock".to_owned(),
+    };
+    let message = format!("timed out waiting for key {}: {cause}; nothing was applied", shown(key));
+    let operation = u32::try_from(position).unwrap_or(u32::MAX);
+    Failure { contended: true, operation, ..Failure::new(ErrorCode::DeadlineExceeded, message) }
+}
+
+/// The error for a command that was not applied, on a shard with this log time.
+pub fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
+    let failure = match outcome {
+        Outcome::Applied(_) => Failure::new(ErrorCode::Internal, "an applied write was reported as rejected"),
+        Outcome::ConditionFailed { operation: FailedOperation::Settled, .. } => was_settled(),
+        Outcome::ConditionFailed { operation: FailedOperation::Divided, .. } => was_divided(),
+        Outcome::ConditionFailed { operation, current_version } => Failure {
+            current_version: *current_version,
+            operation: u32::from(operation.encode()),
+            ..Failure::new(
+                ErrorCode::ConditionFailed,
+                format!("the key's current version is {current_version}; nothing was applied"),
+            )
+        },
+        Outcome::AddFailed { operation, error } => add_failed(usize::from(operation.encode()), *error),
+        Outcome::PatchFailed { operation, error } => {
+            Failure { operation: u32::from(*operation), ..patch_failed(*error) }
+        }
+        Outcome::SessionUnknown => Failure::unknown_outcome(format!(
+            "the shard does not know this session or no longer has this request's result; this attempt was not \
+             applied. In a new session, register_until_ms must be from the log time, now {log_time_ms}, to \
+             {REGISTER_WINDOW_MAX_MS} ms after it; and sequence must not be below any lowest_unacknowledged sent"
+        )),
+        Outcome::SessionsFull => Failure::new(
+            ErrorCode::ResourceExhausted,
+            "the shard has reached its limit of client sessions; nothing was applied",
+        ),
+        Outcome::SequenceOutOfWindow => Failure::invalid(format!(
+            "this session has too many unacknowledged requests: sequence must be less than {SEQUENCE_WINDOW} \
+                 above lowest_unacknowledged; nothing was applied"
+        )),
+        Outcome::OtherRequest => Failure::invalid(
+            "the request id was already used for a different write: use a new id for each write; this write \
+             was not applied",
+        ),
+        Outcome::KeyReused => Failure {
+            idempotency_key_reused: true,
+            ..Failure::invalid(
+                "the idempotency key was already used for a different request: use a new key for each request; this \
+                 request was not applied",
+            )
+        },
+        Outcome::Locked(_) | Outcome::LostRace | Outcome::Over | Outcome::NoRoom => {
+            Failure::overloaded("conflict with other transactions on the same keys; nothing was applied")
+        }
+        Outcome::NotOwner => Failure::not_owner(),
+        Outcome::Prepared { .. } | Outcome::Finished | Outcome::Settled(_) => {
+            Failure::new(ErrorCode::Internal, "unexpected outcome for this kind of request")
+        }
+    };
+    // With UNKNOWN_OUTCOME the log time tells the client that this attempt was not applied.
+    Failure { log_time_ms, ..failure }
+}
+
+/// Bytes of a key that a message shows.
+const KEY_BYTES_SHOWN: usize = 64;
+
+/// A key for people: its text, or its bytes.
+pub fn shown(key: &[u8]) -> String {
+    format!("\"{}\"", key[..key.len().min(KEY_BYTES_SHOWN)].escape_ascii())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_escaped_and_truncated() {
+        assert_eq!(shown(b"a\0\"b"), "\"a\\x00\\\"b\"");
+        assert_eq!(shown(&[b'k'; 100]).len(), KEY_BYTES_SHOWN + 2);
+    }
+}

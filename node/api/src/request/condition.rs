@@ -1,0 +1,138 @@
+//! The condition of one operation in a request, and how the leader reduces it to one that a log entry can carry.
+
+use bytes::Bytes;
+use krita_node_base::failure::Failure;
+use krita_proto::v1;
+
+/// No key ever has this version.
+pub const VERSION_NEVER: u64 = u64::MAX;
+
+/// The most versions in a condition.
+const VERSIONS_MAX: usize = 1024;
+
+/// What must hold for the whole write to be applied.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Condition {
+    /// The key's version is this; 0 = absent.
+    Version(u64),
+    /// The key's version is not this; 0 = present.
+    NotVersion(u64),
+    /// The key is present with this value. Resolved before the write is proposed, like the two below.
+    Value(Bytes),
+    /// The key has one of these versions, none of which is 0.
+    VersionIn(Box<[u64]>),
+    /// The key has none of these versions.
+    VersionNotIn(Box<[u64]>),
+}
+
+impl Condition {
+    /// Decodes `if_version_in`.
+    pub(crate) fn version_in(list: v1::VersionList) -> Result<Self, Failure> {
+        match list.versions.contains(&0) {
+            true => {
+                Err(Failure::invalid("if_version_in must not contain 0: use if_version for an absent key"))
+            }
+            false => bounded(list).map(Self::VersionIn),
+        }
+    }
+
+    /// Decodes `if_version_not_in`.
+    pub(crate) fn version_not_in(list: v1::VersionList) -> Result<Self, Failure> {
+        match list.versions[..] {
+            [version] => Ok(Self::NotVersion(version)),
+            _ => bounded(list).map(Self::VersionNotIn),
+        }
+    }
+
+    /// Whether the leader must read the key to resolve it.
+    pub(crate) fn is_unresolved(&self) -> bool {
+        match self {
+            Self::Value(_) | Self::VersionIn(_) | Self::VersionNotIn(_) => true,
+            Self::Version(_) | Self::NotVersion(_) => false,
+        }
+    }
+
+    /// Whether the client has sent it as a list of versions.
+    pub(crate) fn is_list(&self) -> bool {
+        match self {
+            Self::NotVersion(_) | Self::VersionIn(_) | Self::VersionNotIn(_) => true,
+            Self::Version(_) | Self::Value(_) => false,
+        }
+    }
+
+    /// Reduces a list to a condition on one version, given the version that a linearizable read has found, even if it
+    /// has expired. Versions are never reused, so from then on the key can only have that one, a version that the
+    /// client cannot know, or none. Concurrent writes therefore do not fail a condition that they leave true.
+    pub fn resolve_list(self, found: u64) -> Self {
+        match self {
+            Self::VersionIn(versions) if versions.contains(&found) => Self::Version(found),
+            Self::VersionIn(_) => Self::Version(VERSION_NEVER),
+            Self::VersionNotIn(versions) => match (versions.contains(&found), versions.contains(&0)) {
+                (true, true) => Self::Version(VERSION_NEVER),
+                (true, false) => Self::NotVersion(found),
+                (false, true) => Self::NotVersion(0),
+                (false, false) => Self::NotVersion(VERSION_NEVER),
+            },
+            Self::Version(_) | Self::NotVersion(_) | Self::Value(_) => self,
+        }
+    }
+
+    /// Whether a resolved condition holds for a key with this version.
+    pub fn holds(&self, version: u64) -> bool {
+        match self {
+            Self::Version(expected) => version == *expected,
+            Self::NotVersion(excluded) => version != *excluded,
+            Self::Value(_) | Self::VersionIn(_) | Self::VersionNotIn(_) => {
+                unreachable!("the leader has resolved the condition")
+            }
+        }
+    }
+}
+
+fn bounded(list: v1::VersionList) -> Result<Box<[u64]>, Failure> {
+    match list.versions.len() {
+        ..=VERSIONS_MAX => Ok(list.versions.into()),
+        count => Err(Failure::invalid(format!(
+            "a condition must list at most {VERSIONS_MAX} versions, not {count}"
+        ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn list(versions: &[u64]) -> v1::VersionList {
+        v1::VersionList { versions: versions.to_vec() }
+    }
+
+    /// The write may take effect at the read if it fails, and otherwise must meet its condition when it is applied.
+    #[test]
+    fn resolved_lists_are_linearizable_under_concurrent_writes() {
+        const NEWER: u64 = 9;
+        let lists: [&[u64]; 6] = [&[], &[0], &[5], &[0, 5], &[4, 5], &[0, 4, 5]];
+        for (versions, is_excluded) in lists.into_iter().flat_map(|list| [(list, true), (list, false)]) {
+            let condition = match is_excluded {
+                true => Condition::version_not_in(list(versions)).unwrap(),
+                false if versions.contains(&0) => continue,
+                false => Condition::version_in(list(versions)).unwrap(),
+            };
+            let is_met = |version| versions.contains(&version) != is_excluded;
+            for (read, applied) in
+                [0, 5, 6].into_iter().flat_map(|read| [(read, read), (read, 0), (read, NEWER)])
+            {
+                match condition.clone().resolve_list(read).holds(applied) {
+                    true => assert!(is_met(applied), "{condition:?} {read} {applied}"),
+                    false => assert!(!is_met(read) || !is_met(applied), "{condition:?} {read} {applied}"),
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn invalid_lists_are_rejected() {
+        assert!(Condition::version_in(list(&[5, 0])).is_err());
+        assert!(Condition::version_in(list(&[5; VERSIONS_MAX])).is_ok());
+        assert!(Condition::version_not_in(list(&[5; VERSIONS_MAX + 1])).is_err());
+    }
+}

@@ -1,0 +1,435 @@
+//! Decodes and validates the requests to one shard, on the core that receives them. [`super::route`] finds the shard.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_node_base::failure::Failure;
+use krita_node_base::tenant::Tenant;
+use krita_node_machine::command::step::KeyRange;
+use krita_node_meta::change::MetaChange;
+use krita_node_meta::order::Order;
+use krita_node_meta::recovery::Recovery;
+use krita_proto::counter::Addition;
+use krita_proto::frame::FrameKind;
+use krita_proto::ring::Ring;
+use krita_proto::routing::{
+    BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, KEY_BYTES_MAX, PATCH_BYTES_MAX, SCAN_ITEMS_DEFAULT,
+    SCAN_ITEMS_MAX, TIMEOUT_MS_MAX, VALUE_BYTES_MAX, ring_position,
+};
+use krita_proto::v1;
+use prost::Message as _;
+
+use super::{Action, Condition, KeyOperation, Route, Scan, Settle, ShardOperation, ShardRequest, Write};
+use crate::request::KeyOperationExt as _;
+use crate::request::receipt::{self, receipt_of};
+use crate::request::{expiry, index, lock, long_poll, transaction, transfer};
+
+impl ShardRequest {
+    /// Whether frames of this kind are requests to one shard.
+    #[cold]
+    pub fn has_kind(kind: FrameKind) -> bool {
+        Self::decode(kind, &Bytes::new(), false, &Ring::plain(1), Duration::ZERO).is_some()
+    }
+
+    /// Decodes a request, and routes it by `ring`. `None` if the kind is not one.
+    pub fn decode(
+        kind: FrameKind,
+        body: &Bytes,
+        forwarded: bool,
+        ring: &Ring,
+        timeout_default: Duration,
+    ) -> Option<Result<Self, Failure>> {
+        let decoded = match kind {
+            FrameKind::Put => decode_put(body, ring),
+            FrameKind::Delete => decode_delete(body, ring),
+            FrameKind::Get => decode_get(body, ring),
+            FrameKind::Batch => decode_batch(body, ring),
+            FrameKind::Scan => decode_scan(body, ring),
+            FrameKind::Verify => decode_verify(body),
+            FrameKind::IndexProgress | FrameKind::VerifyIndex => index::decode(kind, body),
+            FrameKind::Transfer => transfer::decode(body),
+            FrameKind::ShardOrder => decode_order(body),
+            FrameKind::ClusterRead => decode_meta_read(body),
+            FrameKind::ClusterChange => decode_meta_change(body),
+            FrameKind::Transact => transaction::decode(body, ring),
+            FrameKind::TransactionStep => transaction::decode_step(body),
+            FrameKind::Settle => decode_settle(body, ring),
+            FrameKind::Moment => decode_moment(body, ring),
+            FrameKind::Wait | FrameKind::Acquire => {
+                long_poll::decode_round(kind, body, ring, timeout_default)
+            }
+            _ => return None,
+        };
+        Some(decoded.map(|Checked { route, operation, timeout_ms, consistency, is_traced }| Self {
+            shard: route.shard,
+            slice: route.slice,
+            spans_shards: route.spans_shards,
+            operation,
+            kind,
+            body: body.clone(),
+            forwarded,
+            timeout: match timeout_ms {
+                0 => timeout_default,
+                milliseconds => Duration::from_millis(u64::from(milliseconds.min(TIMEOUT_MS_MAX))),
+            },
+            consistency,
+            is_traced,
+            tenant: Tenant::default(),
+        }))
+    }
+
+    /// The same read with another consistency.
+    pub fn with_consistency(mut self, wanted: v1::Consistency) -> Result<Self, Failure> {
+        let (body, consistency) = (self.body.clone(), wanted as i32);
+        let body = match self.kind {
+            FrameKind::Get => {
+                v1::Get { consistency, ..v1::Get::decode(body).map_err(malformed)? }.encode_to_vec()
+            }
+            FrameKind::Scan => {
+                v1::Scan { consistency, ..v1::Scan::decode(body).map_err(malformed)? }.encode_to_vec()
+            }
+            FrameKind::Batch => {
+                v1::Batch { consistency, ..v1::Batch::decode(body).map_err(malformed)? }.encode_to_vec()
+            }
+            other => return Err(Failure::invalid(format!("{other} requests have no consistency option"))),
+        };
+        (self.body, self.consistency) = (body.into(), wanted);
+        Ok(self)
+    }
+}
+
+/// What a request's message says.
+pub struct Checked {
+    route: Route,
+    operation: ShardOperation,
+    timeout_ms: u32,
+    consistency: v1::Consistency,
+    is_traced: bool,
+}
+
+impl Checked {
+    pub fn traced(self, is_traced: bool) -> Self {
+        Self { is_traced, ..self }
+    }
+
+    pub fn new(route: Route, operation: ShardOperation, timeout_ms: u32) -> Self {
+        Self { route, operation, timeout_ms, consistency: v1::Consistency::Linearizable, is_traced: false }
+    }
+}
+
+pub type Decoded = Result<Checked, Failure>;
+
+/// A newer client may know others: they must not be taken for one of these.
+pub fn consistency(number: i32) -> Result<v1::Consistency, Failure> {
+    v1::Consistency::try_from(number)
+        .map_err(|_| Failure::invalid(format!("consistency level {number} is not supported by this node")))
+}
+
+fn decode_put(body: &Bytes, ring: &Ring) -> Decoded {
+    let put = v1::Put::decode(body.clone()).map_err(malformed)?;
+    check_key(&put.key)?;
+    check_value(&put.value)?;
+    let route = Route::of_key(ring, &put.key);
+    let operation =
+        KeyOperation { key: put.key, action: Action::Put(put.value), condition: condition(put.condition)? };
+    let checked = Checked::new(route, single(operation, put.request_id, body), put.timeout_ms);
+    Ok(Checked { is_traced: put.trace, ..checked })
+}
+
+fn decode_delete(body: &Bytes, ring: &Ring) -> Decoded {
+    let delete = v1::Delete::decode(body.clone()).map_err(malformed)?;
+    check_key(&delete.key)?;
+    let route = Route::of_key(ring, &delete.key);
+    let operation =
+        KeyOperation { key: delete.key, action: Action::Delete, condition: condition(delete.condition)? };
+    let checked = Checked::new(route, single(operation, delete.request_id, body), delete.timeout_ms);
+    Ok(Checked { is_traced: delete.trace, ..checked })
+}
+
+fn decode_get(body: &Bytes, ring: &Ring) -> Decoded {
+    let get = v1::Get::decode(body.clone()).map_err(malformed)?;
+    check_key(&get.key)?;
+    let (route, consistency) = (Route::of_key(ring, &get.key), consistency(get.consistency)?);
+    let operation = ShardOperation::Get { key: get.key };
+    Ok(Checked { consistency, is_traced: get.trace, ..Checked::new(route, operation, get.timeout_ms) })
+}
+
+fn decode_batch(body: &Bytes, ring: &Ring) -> Decoded {
+    let mut batch = v1::Batch::decode(body.clone()).map_err(malformed)?;
+    if let Some(lock) = batch.lock.take() {
+        return lock::decode(batch, lock, ring);
+    }
+    let receipt = receipt_of(body);
+    if let Some(receipt) = receipt.filter(|_| batch.operations.is_empty()) {
+        return Ok(receipt::claim(receipt, ring, batch.timeout_ms));
+    }
+    if batch.operations.is_empty() || batch.operations.len() > BATCH_OPERATIONS_MAX {
+        return Err(Failure::invalid(format!(
+            "a batch must have 1 to {BATCH_OPERATIONS_MAX} operations, not {}",
+            batch.operations.len()
+        )));
+    }
+    let mut entry_bytes = 0;
+    let mut operations = Vec::with_capacity(batch.operations.len());
+    for wire in batch.operations {
+        let operation = batch_operation(wire)?;
+        entry_bytes += operation.entry_bytes();
+        operations.push(operation);
+    }
+    if entry_bytes > ENTRY_BYTES_MAX {
+        return Err(Failure::invalid(format!(
+            "a batch must be at most {ENTRY_BYTES_MAX} bytes, not {entry_bytes}"
+        )));
+    }
+    check_distinct(&operations)?;
+    let write = Write {
+        receipt: receipt.filter(|_| operations.iter().any(KeyOperation::is_write)).map(Box::new),
+        operations,
+        request_id: batch.request_id.unwrap_or_default(),
+        is_batch: true,
+        transaction: batch.transaction,
+    };
+    let consistency = consistency(batch.consistency)?;
+    if consistency != v1::Consistency::Linearizable && write.changes_data() {
+        return Err(Failure::invalid("a batch with writes must use linearizable consistency"));
+    }
+    let route = Route::of_batch(ring, batch.shard, &write)?;
+    let operation = ShardOperation::Write(write);
+    Ok(Checked { consistency, is_traced: batch.trace, ..Checked::new(route, operation, batch.timeout_ms) })
+}
+
+pub fn batch_operation(wire: v1::Operation) -> Result<KeyOperation, Failure> {
+    use v1::operation::Operation as Kind;
+    let operation = match wire.operation {
+        Some(Kind::Put(put)) => {
+            check_value(&put.value)?;
+            KeyOperation {
+                key: put.key,
+                action: Action::Put(put.value),
+                condition: condition(put.condition)?,
+            }
+        }
+        Some(Kind::Delete(delete)) => {
+            KeyOperation { key: delete.key, action: Action::Delete, condition: condition(delete.condition)? }
+        }
+        Some(Kind::Get(get)) => KeyOperation { key: get.key, action: Action::Get, condition: None },
+        Some(Kind::PutExpiring(put)) => {
+            check_value(&put.value)?;
+            let action = Action::PutExpiring(put.value, expiry::expiry(put.expiry)?);
+            KeyOperation { key: put.key, action, condition: condition(put.condition)? }
+        }
+        Some(Kind::Touch(touch)) => {
+            let action = expiry::touch(&touch)?;
+            KeyOperation { key: touch.key, action, condition: condition(touch.condition)? }
+        }
+        Some(Kind::Patch(wire)) => {
+            let action = patch_action(wire.patch)?;
+            KeyOperation { key: wire.key, action, condition: condition(wire.condition)? }
+        }
+        Some(Kind::Renew(renew)) => expiry::renewal(renew)?,
+        Some(Kind::Check(_) | Kind::CheckRange(_)) => {
+            return Err(Failure::invalid(
+                "checks are allowed only in a transaction, not in a single-shard batch",
+            ));
+        }
+        Some(Kind::Add(add)) => {
+            let addition = Addition::new(add.delta, add.at_least, add.at_most);
+            if addition.at_least > addition.at_most {
+                return Err(Failure::invalid("at_least must not be greater than at_most"));
+            }
+            let ttl_ms = add.ttl_ms.map(expiry::ttl).transpose()?;
+            let action = Action::Add { addition, return_value: add.return_value, ttl_ms };
+            KeyOperation { key: add.key, action, condition: condition(add.condition)? }
+        }
+        None => {
+            return Err(Failure::invalid("an operation in the batch is empty or not supported by this node"));
+        }
+    };
+    check_key(&operation.key)?;
+    Ok(operation)
+}
+
+fn decode_scan(body: &Bytes, ring: &Ring) -> Decoded {
+    let scan = v1::Scan::decode(body.clone()).map_err(malformed)?;
+    let part = Route::part(ring, scan.shard, scan.hash_range.as_ref())?;
+    // A snapshot's view stays where it was pinned, however its hash range has been divided since.
+    let route = match scan.held_by {
+        0 => Route::of_part(ring, part)?,
+        _ => Route::at(ring, part.first()),
+    };
+    check_range(&scan.start, &scan.end)?;
+    let items_max = match scan.items_max as usize {
+        0 => SCAN_ITEMS_DEFAULT,
+        items => items.min(SCAN_ITEMS_MAX),
+    };
+    let consistency = consistency(scan.consistency)?;
+    let page = Scan {
+        part,
+        names_part: scan.hash_range.is_some(),
+        start: scan.start,
+        end: scan.end,
+        items_max,
+        keys_only: scan.keys_only,
+        scan_id: scan.scan_id,
+        applied_index: scan.applied_index,
+        keep: scan.keep,
+        release: scan.release,
+        of_moment: scan.of_moment,
+        values_since: scan.values_since,
+        held_by: scan.held_by,
+        cores_searched: 0,
+        tenant: Tenant::default(),
+    };
+    Ok(Checked { consistency, ..Checked::new(route, ShardOperation::Scan(Box::new(page)), scan.timeout_ms) })
+}
+
+fn decode_moment(body: &Bytes, ring: &Ring) -> Decoded {
+    let moment = v1::Moment::decode(body.clone()).map_err(malformed)?;
+    let route = Route::in_slice(ring, moment.shard, None)?.0;
+    check_range(&moment.start, &moment.end)?;
+    let range = KeyRange { start: moment.start, end: moment.end };
+    Ok(Checked::new(route, ShardOperation::Moment(range), moment.timeout_ms))
+}
+
+pub fn check_range(start: &[u8], end: &[u8]) -> Result<(), Failure> {
+    match start.len() > KEY_BYTES_MAX + 1 || end.len() > KEY_BYTES_MAX + 1 {
+        true => Err(Failure::invalid("a scan bound is longer than the maximum key length")),
+        false => Ok(()),
+    }
+}
+
+fn decode_settle(body: &Bytes, ring: &Ring) -> Decoded {
+    let settle = v1::Settle::decode(body.clone()).map_err(malformed)?;
+    if settle.shard == 0 {
+        check_key(&settle.key)?;
+    }
+    let position = settle_position(&settle, ring)?;
+    let route = Route::at(ring, position);
+    let request_id = settle.request_id.unwrap_or_default();
+    if request_id.session == 0 {
+        return Err(Failure::invalid("only a write with a request id can be settled"));
+    }
+    let age = (settle.age_ms != 0).then(|| Duration::from_millis(settle.age_ms));
+    let operation = ShardOperation::Settle(Settle { request_id, key: settle.key, position, age });
+    Ok(Checked::new(route, operation, settle.timeout_ms))
+}
+
+/// The anchor of the write to settle. A guess would ask a shard that never saw the write, and report it as not applied.
+fn settle_position(settle: &v1::Settle, ring: &Ring) -> Result<u64, Failure> {
+    let of_key = (!settle.key.is_empty()).then(|| ring_position(&settle.key));
+    if let (0, Some(of_key)) = (settle.shard, of_key) {
+        return Ok(settle.position.unwrap_or(of_key));
+    }
+    let slice = Route::part(ring, settle.shard, None)?;
+    match settle.position.or(of_key.filter(|position| slice.contains(*position))) {
+        Some(position) => Route::in_slice(ring, settle.shard, Some(position)).map(|_| position),
+        None => Route::of_part(ring, slice).map(|_| slice.first()),
+    }
+}
+
+fn decode_order(body: &Bytes) -> Decoded {
+    let order = v1::ShardOrder::decode(body.clone()).map_err(malformed)?;
+    let operation = match &order.action {
+        Some(v1::shard_order::Action::Recover(recovery)) => {
+            ShardOperation::Recover(Box::new(Recovery::from_wire(order.shard, recovery)?))
+        }
+        _ => ShardOperation::Order(Order::from_wire(&order)?),
+    };
+    // The meta group's members change like any other's.
+    Ok(Checked::new(Route::to_group(order.shard), operation, order.timeout_ms))
+}
+
+fn decode_meta_read(body: &Bytes) -> Decoded {
+    let read = v1::ClusterRead::decode(body.clone()).map_err(malformed)?;
+    let timeout_ms = read.timeout_ms;
+    Ok(Checked::new(Route::META, ShardOperation::MetaRead { read: Box::new(read) }, timeout_ms))
+}
+
+fn decode_meta_change(body: &Bytes) -> Decoded {
+    let change = v1::ClusterChange::decode(body.clone()).map_err(malformed)?;
+    let timeout_ms = change.timeout_ms;
+    let operation = ShardOperation::MetaChange(Box::new(MetaChange::from_wire(change)?));
+    Ok(Checked::new(Route::META, operation, timeout_ms))
+}
+
+fn single(operation: KeyOperation, request_id: Option<v1::RequestId>, body: &[u8]) -> ShardOperation {
+    let (request_id, receipt) = (request_id.unwrap_or_default(), receipt_of(body).map(Box::new));
+    ShardOperation::Write(Write {
+        operations: vec![operation],
+        request_id,
+        is_batch: false,
+        transaction: 0,
+        receipt,
+    })
+}
+
+fn condition(wire: Option<v1::Condition>) -> Result<Option<Condition>, Failure> {
+    use v1::condition::Condition as Kind;
+    match wire {
+        None => Ok(None),
+        Some(v1::Condition { condition: Some(Kind::IfVersion(version)) }) => {
+            Ok(Some(Condition::Version(version)))
+        }
+        Some(v1::Condition { condition: Some(Kind::IfValue(value)) }) => {
+            check_value(&value)?;
+            Ok(Some(Condition::Value(value)))
+        }
+        Some(v1::Condition { condition: Some(Kind::IfVersionIn(list)) }) => {
+            Condition::version_in(list).map(Some)
+        }
+        Some(v1::Condition { condition: Some(Kind::IfVersionNotIn(list)) }) => {
+            Condition::version_not_in(list).map(Some)
+        }
+        // A newer client may know others: they must not be ignored.
+        Some(v1::Condition { condition: None }) => {
+            Err(Failure::invalid("the condition is empty or not supported by this node"))
+        }
+    }
+}
+
+pub fn check_key(key: &[u8]) -> Result<(), Failure> {
+    if key.is_empty() || key.len() > KEY_BYTES_MAX {
+        return Err(Failure::invalid(format!("a key must be 1 to {KEY_BYTES_MAX} bytes, not {}", key.len())));
+    }
+    Ok(())
+}
+
+fn check_value(value: &[u8]) -> Result<(), Failure> {
+    if value.len() > VALUE_BYTES_MAX {
+        return Err(Failure::invalid(format!(
+            "a value must be at most {VALUE_BYTES_MAX} bytes, not {}",
+            value.len()
+        )));
+    }
+    Ok(())
+}
+
+pub fn check_distinct(operations: &[KeyOperation]) -> Result<(), Failure> {
+    let mut keys: Vec<&[u8]> = operations.iter().map(|operation| &operation.key[..]).collect();
+    keys.sort_unstable();
+    match keys.windows(2).any(|pair| pair[0] == pair[1]) {
+        true => Err(Failure::invalid("a batch must not contain the same key twice")),
+        false => Ok(()),
+    }
+}
+
+pub fn malformed(error: prost::DecodeError) -> Failure {
+    Failure::invalid(format!("cannot decode the request: {error}"))
+}
+
+/// Decodes the request to compare a shard's replicas.
+fn decode_verify(body: &Bytes) -> Decoded {
+    let verify = v1::Verify::decode(body.clone()).map_err(malformed)?;
+    Ok(Checked::new(Route::to_shard(verify.shard)?, ShardOperation::Verify, verify.timeout_ms))
+}
+
+/// Checks the size of a patch. Only the leader parses it, after the request has been authorized.
+fn patch_action(patch: Bytes) -> Result<Action, Failure> {
+    if patch.len() > PATCH_BYTES_MAX {
+        let length = patch.len();
+        return Err(Failure::invalid(format!(
+            "a patch must be at most {PATCH_BYTES_MAX} bytes, not {length}"
+        )));
+    }
+    Ok(Action::Patch(patch))
+}

@@ -1,0 +1,117 @@
+//! Decodes and validates a read for update: a batch of gets with a `lock` field.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::step::KeyRange;
+use krita_proto::ring::{HashRange, Ring};
+use krita_proto::routing::{BATCH_OPERATIONS_MAX, TRANSACTION_RANGES_MAX, ring_position};
+use krita_proto::v1;
+
+use crate::request::{Checked, Decoded, Route, ShardOperation, check_key, check_range};
+
+/// The lease of a request that names none, and the longest lease.
+const LEASE_DEFAULT: Duration = Duration::from_secs(1);
+const LEASE_MAX: Duration = Duration::from_secs(6);
+
+/// Takes or releases advisory locks on one shard.
+#[derive(Clone, Debug)]
+pub struct LockRequest {
+    /// The leader chooses the fields that are 0.
+    pub owner: v1::LockOwner,
+    /// The part of the ring that the shard must own. It contains the keys.
+    pub part: HashRange,
+    /// Distinct.
+    pub keys: Vec<(Bytes, KeyLockMode)>,
+    pub ranges: Vec<KeyRange>,
+    pub lease: Duration,
+    /// Releases all of the owner's locks on the shard. There are then no keys and no ranges.
+    pub is_release: bool,
+}
+
+/// Whether other transactions may lock the key too.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum KeyLockMode {
+    Shared,
+    Exclusive,
+}
+
+impl LockRequest {
+    /// The key at an index, or the start of a range. The index counts the keys first.
+    pub fn key_at(&self, index: usize) -> &[u8] {
+        match self.keys.get(index) {
+            Some((key, _)) => key,
+            None => &self.ranges[index - self.keys.len()].start,
+        }
+    }
+}
+
+pub(super) fn decode(batch: v1::Batch, lock: v1::LockRequest, ring: &Ring) -> Decoded {
+    if batch.consistency != v1::Consistency::Linearizable as i32 {
+        return Err(Failure::invalid("a read for update must use linearizable consistency"));
+    }
+    let lease = match lock.lease_ms {
+        0 => LEASE_DEFAULT,
+        ms => Duration::from_millis(ms.into()).min(LEASE_MAX),
+    };
+    let part = Route::part(ring, batch.shard, batch.hash_range.as_ref())?;
+    let owner = lock.owner.unwrap_or_default();
+    let mut request =
+        LockRequest { owner, part, keys: Vec::new(), ranges: Vec::new(), lease, is_release: lock.release };
+    if !lock.release {
+        request.keys = keys_of(batch.operations, |key| part.contains_key(key))?;
+        request.ranges = ranges_of(lock.ranges)?;
+        if request.keys.is_empty() && request.ranges.is_empty() {
+            return Err(Failure::invalid("a read for update must have at least one key or range"));
+        }
+    }
+    if request.ranges.is_empty() {
+        // The keys may all be on one side of a divided slice.
+        let positions = request.keys.iter().map(|(key, _)| ring_position(key));
+        let ends = positions.clone().min().zip(positions.max());
+        request.part = ends.and_then(|(first, last)| HashRange::new(first, last)).unwrap_or(part);
+    }
+    let route = Route::of_part(ring, request.part)?;
+    let operation = ShardOperation::Lock(Box::new(request));
+    Ok(Checked::new(route, operation, batch.timeout_ms).traced(batch.trace))
+}
+
+fn keys_of(
+    operations: Vec<v1::Operation>,
+    is_on_shard: impl Fn(&[u8]) -> bool,
+) -> Result<Vec<(Bytes, KeyLockMode)>, Failure> {
+    if operations.len() > BATCH_OPERATIONS_MAX {
+        let count = operations.len();
+        return Err(Failure::invalid(format!(
+            "a read for update must have at most {BATCH_OPERATIONS_MAX} keys, not {count}"
+        )));
+    }
+    let mut seen = BTreeSet::new();
+    let decode = |operation: v1::Operation| {
+        let Some(v1::operation::Operation::Get(get)) = operation.operation else {
+            return Err(Failure::invalid("a read for update must contain only gets"));
+        };
+        check_key(&get.key)?;
+        if !is_on_shard(&get.key) {
+            return Err(Failure::invalid("every key of a read for update must belong to its shard"));
+        }
+        if !seen.insert(get.key.clone()) {
+            return Err(Failure::invalid("a batch must not contain the same key twice"));
+        }
+        Ok((get.key, if get.shared { KeyLockMode::Shared } else { KeyLockMode::Exclusive }))
+    };
+    operations.into_iter().map(decode).collect()
+}
+
+fn ranges_of(ranges: Vec<v1::LockRange>) -> Result<Vec<KeyRange>, Failure> {
+    if ranges.len() > TRANSACTION_RANGES_MAX {
+        let count = ranges.len();
+        return Err(Failure::invalid(format!(
+            "a read for update must have at most {TRANSACTION_RANGES_MAX} ranges, not {count}"
+        )));
+    }
+    let decode = |v1::LockRange { start, end }| check_range(&start, &end).map(|()| KeyRange { start, end });
+    ranges.into_iter().map(decode).collect()
+}

@@ -1,0 +1,227 @@
+//! Long polls: the requests that may wait for up to a minute before they are answered. Plain data, decoded and
+//! validated where it enters the node.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_node_base::failure::Failure;
+use krita_node_base::quota::{QuotaExceeded, QuotaLimits};
+use krita_node_machine::command::Expiry;
+use krita_node_machine::command::receipt::Receipt;
+use krita_proto::expiry::{LEASE_VALUE_BYTES_MAX, check_lease_ttl};
+use krita_proto::frame::FrameKind;
+use krita_proto::ring::{HashRange, Ring};
+use krita_proto::routing::{KEY_BYTES_MAX, TIMEOUT_MS_MAX, WAIT_MS_MAX};
+use krita_proto::v1;
+use prost::Message as _;
+
+use crate::metrics::{CoreMetrics, Limit};
+use crate::operation::{KeyAccess, OperationKind};
+use crate::request::receipt::receipt_of;
+use crate::request::{
+    Action, Checked, Condition, Decoded, KeyOperation, Route, Scan, ShardOperation, ShardRequest, Write,
+    check_key, check_range, malformed,
+};
+
+/// How many long polls one core accepts from its clients.
+pub const LONG_POLL_LIMITS: QuotaLimits = QuotaLimits { per_token: 16 * 1024, total: 32 * 1024 };
+
+/// The longest encoded long poll. The longest keys and a cursor fit.
+const BODY_BYTES_MAX: usize = 32 << 10;
+
+/// The length of the longest cursor of a watch, which holds a key and a zero byte.
+pub const WATCH_CURSOR_TEXT_MAX: usize = (1 + 4 + 8 + KEY_BYTES_MAX + 1 + 4).div_ceil(3) * 4;
+
+/// A valid long poll. Its `wait_ms` is at most [`WAIT_MS_MAX`], and its `timeout_ms` is not 0.
+#[derive(Clone, Debug)]
+pub enum LongPoll {
+    Wait(v1::Wait),
+    Acquire(v1::Acquire, Option<Receipt>),
+    Watch(v1::Watch),
+}
+
+impl LongPoll {
+    /// Whether frames of this kind are long polls.
+    #[inline]
+    pub fn has_kind(kind: FrameKind) -> bool {
+        matches!(kind, FrameKind::Wait | FrameKind::Acquire | FrameKind::Watch)
+    }
+
+    /// Decodes a frame. The result shares no memory with `body`, which may be part of a large receive buffer.
+    pub fn decode(kind: FrameKind, body: &[u8], timeout_default: Duration) -> Result<Self, Failure> {
+        if body.len() > BODY_BYTES_MAX {
+            return Err(Failure::invalid(format!(
+                "a {kind} request must be at most {BODY_BYTES_MAX} bytes, not {}",
+                body.len()
+            )));
+        }
+        let mut poll = match kind {
+            FrameKind::Wait => Self::Wait(v1::Wait::decode(body).map_err(malformed)?),
+            FrameKind::Acquire => {
+                Self::Acquire(v1::Acquire::decode(body).map_err(malformed)?, receipt_of(body))
+            }
+            FrameKind::Watch => Self::Watch(v1::Watch::decode(body).map_err(malformed)?),
+            other => return Err(Failure::invalid(format!("{other} is not a long poll"))),
+        };
+        poll.validate()?;
+        let (wait_ms, timeout_ms) = poll.times_mut();
+        *wait_ms = WAIT_MS_MAX.min(*wait_ms);
+        if *timeout_ms == 0 {
+            *timeout_ms = to_milliseconds(timeout_default);
+        }
+        *timeout_ms = (*timeout_ms).clamp(1, TIMEOUT_MS_MAX);
+        Ok(poll)
+    }
+
+    /// What it reads or writes, for authorization.
+    pub fn access(&self) -> KeyAccess<'_> {
+        match self {
+            Self::Wait(wait) => KeyAccess::key(OperationKind::Wait, &wait.key),
+            Self::Acquire(acquire, _) => {
+                KeyAccess { reveals_value: true, ..KeyAccess::key(OperationKind::Acquire, &acquire.key) }
+            }
+            Self::Watch(watch) => KeyAccess::range(OperationKind::Watch, &watch.start, &watch.end),
+        }
+    }
+
+    /// Its kind and its encoded message.
+    pub fn encode(&self) -> (FrameKind, Bytes) {
+        match self {
+            Self::Wait(wait) => (FrameKind::Wait, wait.encode_to_vec().into()),
+            Self::Acquire(acquire, _) => (FrameKind::Acquire, acquire.encode_to_vec().into()),
+            Self::Watch(watch) => (FrameKind::Watch, watch.encode_to_vec().into()),
+        }
+    }
+
+    /// Whether a lost response leaves the outcome unknown.
+    pub fn changes_data(&self) -> bool {
+        match self {
+            Self::Acquire(..) => true,
+            Self::Wait(_) | Self::Watch(_) => false,
+        }
+    }
+
+    /// The longest time until its response: the wait plus the timeout.
+    pub fn duration_max(&self) -> Duration {
+        let (Self::Wait(v1::Wait { wait_ms, timeout_ms, .. })
+        | Self::Acquire(v1::Acquire { wait_ms, timeout_ms, .. }, _)
+        | Self::Watch(v1::Watch { wait_ms, timeout_ms, .. })) = self;
+        Duration::from_millis(u64::from(wait_ms + timeout_ms))
+    }
+
+    /// Shortens its wait to at most `wait_max`.
+    pub fn limit_wait(&mut self, wait_max: Duration) {
+        let (wait_ms, _) = self.times_mut();
+        *wait_ms = to_milliseconds(wait_max).min(*wait_ms);
+    }
+
+    fn times_mut(&mut self) -> (&mut u32, &mut u32) {
+        let (Self::Wait(v1::Wait { wait_ms, timeout_ms, .. })
+        | Self::Acquire(v1::Acquire { wait_ms, timeout_ms, .. }, _)
+        | Self::Watch(v1::Watch { wait_ms, timeout_ms, .. })) = self;
+        (wait_ms, timeout_ms)
+    }
+
+    fn validate(&self) -> Result<(), Failure> {
+        match self {
+            Self::Wait(wait) => check_key(&wait.key),
+            Self::Acquire(acquire, _) if acquire.value.len() > LEASE_VALUE_BYTES_MAX => {
+                Err(Failure::invalid(format!(
+                    "the value of a lease must be at most {LEASE_VALUE_BYTES_MAX} bytes, not {}",
+                    acquire.value.len()
+                )))
+            }
+            Self::Acquire(acquire, _) => {
+                check_lease_ttl(acquire.ttl_ms).map_err(|error| Failure::invalid(error.to_string()))?;
+                check_key(&acquire.key)
+            }
+            Self::Watch(watch) => check_range(&watch.start, &watch.end),
+        }
+    }
+}
+
+/// A step of a `Wait` or an `Acquire`, which nodes send to the shard's leader. `waiters` describes the rounds.
+#[derive(Clone, Debug)]
+pub enum Round {
+    Wait(v1::Wait),
+    Queue(v1::Acquire),
+    Grant(v1::Acquire, Option<Receipt>),
+}
+
+pub(super) fn decode_round(kind: FrameKind, body: &[u8], ring: &Ring, timeout_default: Duration) -> Decoded {
+    let poll = LongPoll::decode(kind, body, timeout_default)?;
+    let (route, timeout_ms) = (Route::of_key(ring, poll.access().key), to_milliseconds(poll.duration_max()));
+    let round = match poll {
+        LongPoll::Wait(wait) => Round::Wait(wait),
+        LongPoll::Acquire(acquire, receipt) if acquire.wait_ms == 0 => Round::Grant(acquire, receipt),
+        LongPoll::Acquire(acquire, _) => Round::Queue(acquire),
+        LongPoll::Watch(_) => unreachable!("a watch is not a request to one shard"),
+    };
+    Ok(Checked::new(route, ShardOperation::Round(Box::new(round)), timeout_ms))
+}
+
+impl ShardRequest {
+    /// Whether the leader may hold it for seconds although nothing is wrong.
+    pub fn may_park(&self) -> bool {
+        matches!(&self.operation, ShardOperation::Round(round) if !matches!(**round, Round::Grant(..)))
+    }
+}
+
+impl Write {
+    /// The put-if-absent that grants the lease of a valid request.
+    pub fn of_grant(acquire: v1::Acquire, receipt: Option<Receipt>) -> Self {
+        let ttl_ms = check_lease_ttl(acquire.ttl_ms).expect("the request has been validated");
+        let action = Action::PutExpiring(acquire.value, Expiry::Lease { ttl_ms });
+        let operation = KeyOperation { key: acquire.key, condition: Some(Condition::Version(0)), action };
+        Self {
+            operations: vec![operation],
+            request_id: acquire.request_id.unwrap_or_default(),
+            is_batch: false,
+            transaction: 0,
+            receipt: receipt.map(Box::new),
+        }
+    }
+
+    /// The key and the version, if this is only a delete on the condition of that version.
+    pub fn as_release(&self) -> Option<(Bytes, u64)> {
+        match &self.operations[..] {
+            [KeyOperation { key, condition: Some(Condition::Version(version)), action: Action::Delete }] => {
+                Some((key.clone(), *version))
+            }
+            _ => None,
+        }
+    }
+}
+
+impl Scan {
+    /// The page that has one key without its value, or nothing.
+    pub fn of_key(key: &Bytes) -> Self {
+        Self {
+            part: HashRange::of_key(key),
+            start: key.clone(),
+            end: [key, &[0][..]].concat().into(),
+            items_max: 1,
+            keys_only: true,
+            ..Self::default()
+        }
+    }
+}
+
+/// A duration in milliseconds, rounded up.
+pub fn to_milliseconds(duration: Duration) -> u32 {
+    u32::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX)
+}
+
+/// Counts that a limit on long polls was reached, and returns the error. `which` completes "long polls that ...".
+pub fn reject(metrics: &CoreMetrics, exceeded: QuotaExceeded, which: &str) -> Failure {
+    let (limit, owner, count) = match exceeded {
+        QuotaExceeded::PerToken(count) => (Limit::LongPollsPerToken, "this token has", count),
+        QuotaExceeded::Total(count) => (Limit::LongPolls, "all tokens together have", count),
+    };
+    metrics.count_limit(limit);
+    let message = format!(
+        "cannot wait: {owner} reached the limit of {count} long polls (waits, acquires and watches) that {which}; \
+         end some, or spread them over more connections and nodes"
+    );
+    Failure { retry_after_ms: 1_000, ..Failure::overloaded(message) }
+}

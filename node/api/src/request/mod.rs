@@ -1,0 +1,355 @@
+//! Requests to one shard: decoded and checked once, where they enter the node. The rest of the node relies on that.
+
+pub mod condition;
+mod decode;
+mod expiry;
+pub mod index;
+mod key_operation;
+pub mod lock;
+pub mod long_poll;
+pub mod receipt;
+mod route;
+mod tenant;
+pub mod transaction;
+pub mod transfer;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_proto::frame::FrameKind;
+use krita_proto::ring::HashRange;
+use krita_proto::routing::{ring_position, value_checksum};
+use krita_proto::v1;
+
+pub use self::decode::{Checked, Decoded, batch_operation, check_distinct};
+pub use self::decode::{check_key, check_range, consistency, malformed};
+pub use self::key_operation::KeyOperationExt;
+pub use self::route::Route;
+pub use crate::request::condition::Condition;
+use crate::request::index::IndexRequest;
+use crate::request::lock::LockRequest;
+use crate::request::long_poll::Round;
+use crate::request::transaction::{StepRequest, Transaction};
+use crate::request::transfer::TransferRequest;
+use krita_node_base::failure::Failure;
+use krita_node_base::tenant::Tenant;
+use krita_node_machine::command;
+use krita_node_machine::command::digest;
+use krita_node_machine::command::receipt::Receipt;
+use krita_node_machine::command::step::KeyRange;
+use krita_node_meta::change::MetaChange;
+use krita_node_meta::order::Order;
+use krita_node_meta::recovery::Recovery;
+
+/// A checked request for one shard, with the frame it came in (for forwarding). Cheap to send to another core.
+#[derive(Clone, Debug)]
+pub struct ShardRequest {
+    /// The number of the shard that should serve it, by the map of the core that decoded it.
+    pub shard: u32,
+    /// The slice that the reply names; 0 = the request names its shard by number.
+    pub slice: u32,
+    /// It is a batch whose keys belong to several shards, and `shard` owns its anchor.
+    pub spans_shards: bool,
+    pub operation: ShardOperation,
+    pub kind: FrameKind,
+    pub body: Bytes,
+    /// Another node forwarded it; it is not forwarded again.
+    pub forwarded: bool,
+    pub timeout: Duration,
+    /// How fresh the answer of a read must be.
+    pub consistency: v1::Consistency,
+    /// The answer tells where its time went.
+    pub is_traced: bool,
+    /// The token whose share it uses.
+    pub tenant: Tenant,
+}
+
+/// What is asked of the shard.
+#[derive(Clone, Debug)]
+pub enum ShardOperation {
+    Write(Write),
+    Get {
+        key: Bytes,
+    },
+    /// Boxed, since every request is as large as the largest.
+    Scan(Box<Scan>),
+    /// Compare the replicas.
+    Verify,
+    /// Report or verify the secondary indexes.
+    Index(Box<IndexRequest>),
+    /// Execute a step of a split or a merge.
+    Transfer(Box<TransferRequest>),
+    /// Change the group, or tell who is in it.
+    Order(Order),
+    /// Go on with one replica.
+    Recover(Box<Recovery>),
+    /// Read the cluster's own state.
+    MetaRead {
+        read: Box<v1::ClusterRead>,
+    },
+    /// Change the cluster's own state.
+    MetaChange(Box<MetaChange>),
+    /// Change keys of several shards, and decide whether.
+    Transact(Box<Transaction>),
+    /// Read keys for update, or release their locks.
+    Lock(Box<LockRequest>),
+    /// Take a step of such a transaction.
+    Step(Box<StepRequest>),
+    /// Make the outcome of a write final.
+    Settle(Settle),
+    /// Hold all shards as of one moment, for scans of these keys.
+    Moment(KeyRange),
+    /// Execute a round of a `Wait` or an `Acquire`.
+    Round(Box<Round>),
+    /// Bind an idempotency key to its request.
+    Claim(Box<Receipt>),
+}
+
+/// Changes to keys of one shard, all or none.
+#[derive(Clone, Debug)]
+pub struct Write {
+    pub operations: Vec<KeyOperation>,
+    pub request_id: v1::RequestId,
+    /// A Batch is answered by a BatchReply, Put and Delete by a WriteReply.
+    pub is_batch: bool,
+    /// Of a batch of gets: the number of the atomic read that has locked its keys; 0 = none.
+    pub transaction: u64,
+    /// Of a write with an idempotency key.
+    pub receipt: Option<Box<Receipt>>,
+}
+
+/// A write with such a value takes a while on slow lines and disks.
+const LARGE_BYTES: usize = 1 << 20;
+
+impl Write {
+    pub fn has_patches(&self) -> bool {
+        self.operations.iter().any(|operation| operation.action.is_patch())
+    }
+
+    pub fn is_large(&self) -> bool {
+        self.operations
+            .iter()
+            .any(|operation| operation.action.value().is_some_and(|value| value.len() >= LARGE_BYTES))
+    }
+
+    /// The position whose owner has the session: that of the first written key, because a command has no gets.
+    pub fn anchor(&self) -> u64 {
+        let first_write = self.operations.iter().find(|operation| !matches!(operation.action, Action::Get));
+        ring_position(
+            &first_write.or(self.operations.first()).expect("a validated write has an operation").key,
+        )
+    }
+
+    pub fn request(&self) -> ClientRequest {
+        let request = ClientRequest::new(&self.request_id, self.operations.iter());
+        match self.receipt.as_deref() {
+            Some(receipt) => {
+                ClientRequest { receipt: Some(*receipt), ..request }.within(HashRange::at(self.anchor()))
+            }
+            None => request,
+        }
+    }
+}
+
+/// An operation as the client sent it: the value has no checksum yet, and the condition may be on the value.
+pub type KeyOperation = command::Operation<Bytes, Option<Condition>>;
+
+/// What a [`KeyOperation`] does.
+pub type Action = command::Action<Bytes>;
+
+/// A request as its client names it, and what it asks for.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct ClientRequest {
+    pub id: command::RequestId,
+    /// 0 = not told.
+    pub digest: u32,
+    /// For a step: the hash range that the shard must own. Its first position selects the session's slice.
+    pub scope: Option<HashRange>,
+    /// It is recorded at the first position of `scope`, which must be set.
+    pub receipt: Option<Receipt>,
+}
+
+impl ClientRequest {
+    pub fn new<'a>(id: &v1::RequestId, operations: impl Iterator<Item = &'a KeyOperation>) -> Self {
+        let digest = match id.session {
+            0 => 0,
+            _ => digest::of_operations(operations, |key, value| value_checksum(key, value)),
+        };
+        Self { id: request_id(id), digest, scope: None, receipt: None }
+    }
+
+    /// Whether a session or an idempotency record stores the outcome.
+    pub fn is_recorded(&self) -> bool {
+        self.id.session != 0 || self.receipt.is_some()
+    }
+
+    pub fn within(self, scope: HashRange) -> Self {
+        Self { scope: Some(scope), ..self }
+    }
+
+    /// The same scope, for a step that no session records.
+    pub fn without_session(self) -> Self {
+        Self { scope: self.scope, ..Self::default() }
+    }
+}
+
+pub fn request_id(id: &v1::RequestId) -> command::RequestId {
+    command::RequestId {
+        session: id.session,
+        sequence: id.sequence,
+        lowest_unacknowledged: id.lowest_unacknowledged,
+        register_until_ms: id.register_until_ms,
+    }
+}
+
+/// A write whose outcome is to be final.
+#[derive(Clone, Debug)]
+pub struct Settle {
+    pub request_id: v1::RequestId,
+    /// One of its keys, if that was told.
+    pub key: Bytes,
+    /// The anchor of the write.
+    pub position: u64,
+    /// How long ago it was first sent, if that was told.
+    pub age: Option<Duration>,
+}
+
+/// Stands for the applied index of earlier pages where another request has read them, maybe of another leader.
+/// Requires [`Feature::ResumedScans`](krita_proto::feature::Feature::ResumedScans).
+pub const RESUMED: u64 = u64::MAX;
+
+/// One page of keys in order.
+#[derive(Clone, Default, Debug)]
+pub struct Scan {
+    /// Only keys at these positions are read. The shard, or the pinned view, must own all of them.
+    pub part: HashRange,
+    /// The request named `part` as a hash range, so its sender can divide it.
+    pub names_part: bool,
+    pub start: Bytes,
+    /// Exclusive; empty = to the last key.
+    pub end: Bytes,
+    pub items_max: usize,
+    pub keys_only: bool,
+    /// Names the scan that the page is part of; 0 = none.
+    pub scan_id: u64,
+    /// The applied index that the scan's earlier pages were read at; 0 = there were none, or see [`RESUMED`].
+    pub applied_index: u64,
+    /// The view is kept after the last page, too.
+    pub keep: bool,
+    /// Reads nothing: the scan has ended, and its view is dropped.
+    pub release: bool,
+    /// The view was taken for a moment of all shards: no other will do.
+    pub of_moment: bool,
+    /// Values that are not newer are left out; 0 = none is.
+    pub values_since: u64,
+    /// The node that has the view of a moment; 0 = not told.
+    pub held_by: u32,
+    /// How many cores of that node do not have the view.
+    pub cores_searched: u16,
+    /// As [`ShardRequest::tenant`].
+    pub tenant: Tenant,
+}
+
+impl Scan {
+    /// The failure on a shard that does not own all of `part`.
+    pub fn not_owned(&self) -> Failure {
+        if self.names_part { Failure::range_moved(self.part) } else { Failure::not_owner() }
+    }
+
+    pub fn range(&self) -> KeyRange {
+        KeyRange { start: self.start.clone(), end: self.end.clone() }
+    }
+}
+
+impl ShardRequest {
+    /// Takes the route of the same request, decoded again with a newer map.
+    pub fn reroute(&mut self, decoded: &Self) {
+        (self.shard, self.slice, self.spans_shards) = (decoded.shard, decoded.slice, decoded.spans_shards);
+    }
+
+    /// The node that has the view, if this reads or releases a snapshot.
+    #[inline]
+    pub fn view_holder(&self) -> Option<u32> {
+        let ShardOperation::Scan(scan) = &self.operation else { return None };
+        (scan.held_by != 0).then_some(scan.held_by)
+    }
+
+    /// Whether only nodes may ask for it, of themselves.
+    pub fn is_between_nodes(&self) -> bool {
+        match &self.operation {
+            ShardOperation::MetaChange(change) => change.is_between_nodes(),
+            ShardOperation::Step(_)
+            | ShardOperation::Round(_)
+            | ShardOperation::Transfer(_)
+            | ShardOperation::Claim(_) => true,
+            ShardOperation::Index(request) => matches!(**request, IndexRequest::Progress),
+            ShardOperation::Transact(_)
+            | ShardOperation::Settle(_)
+            | ShardOperation::Lock(_)
+            | ShardOperation::Moment(_)
+            | ShardOperation::Write(_)
+            | ShardOperation::Get { .. }
+            | ShardOperation::Scan(_)
+            | ShardOperation::Verify
+            | ShardOperation::Order(_)
+            | ShardOperation::Recover(_)
+            | ShardOperation::MetaRead { .. } => false,
+        }
+    }
+
+    /// Whether it only says that a scan has ended.
+    pub fn is_release(&self) -> bool {
+        matches!(&self.operation, ShardOperation::Scan(scan) if scan.release)
+    }
+
+    /// Whether it reads keys and changes nothing.
+    pub fn is_read(&self) -> bool {
+        match &self.operation {
+            ShardOperation::Get { .. } | ShardOperation::Scan(_) => true,
+            ShardOperation::Write(write) => !write.changes_data(),
+            ShardOperation::Verify
+            | ShardOperation::Index(_)
+            | ShardOperation::Transfer(_)
+            | ShardOperation::Order(_)
+            | ShardOperation::Recover(_)
+            | ShardOperation::MetaRead { .. }
+            | ShardOperation::MetaChange(_)
+            | ShardOperation::Transact(_)
+            | ShardOperation::Settle(_)
+            | ShardOperation::Lock(_)
+            | ShardOperation::Moment(_)
+            | ShardOperation::Round(_)
+            | ShardOperation::Claim(_)
+            | ShardOperation::Step(_) => false,
+        }
+    }
+
+    /// Whether a lost answer leaves the outcome open.
+    pub fn changes_data(&self) -> bool {
+        match &self.operation {
+            ShardOperation::Write(write) => write.changes_data(),
+            ShardOperation::Get { .. } | ShardOperation::Scan(_) | ShardOperation::Verify => false,
+            // Whoever repeats one does no harm.
+            ShardOperation::Order(_)
+            | ShardOperation::Index(_)
+            | ShardOperation::Transfer(_)
+            | ShardOperation::Recover(_)
+            | ShardOperation::MetaRead { .. }
+            | ShardOperation::Settle(_)
+            | ShardOperation::Lock(_)
+            | ShardOperation::Moment(_)
+            | ShardOperation::Claim(_)
+            | ShardOperation::Step(_) => false,
+            ShardOperation::MetaChange(_) => true,
+            ShardOperation::Round(round) => matches!(**round, Round::Grant(..)),
+            ShardOperation::Transact(transaction) => transaction.changes_data(),
+        }
+    }
+}
+
+impl Write {
+    /// False for a batch of nothing but gets.
+    pub fn changes_data(&self) -> bool {
+        self.operations.iter().any(|operation| !matches!(operation.action, Action::Get))
+    }
+}

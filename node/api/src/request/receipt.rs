@@ -1,0 +1,58 @@
+//! The receipt of an idempotency key, as requests carry it.
+//!
+//! The node that serves a request with an idempotency key prepends the receipt to the encoded message, as protobuf
+//! field 1001. It thus survives forwarding, and other requests pay one comparison. A batch that has a receipt but no
+//! operations is a claim.
+
+use bytes::{Bytes, BytesMut};
+use krita_node_machine::command::receipt::{RECEIPT_BYTES, Receipt};
+use krita_proto::ring::Ring;
+use krita_proto::routing::ring_position;
+
+use crate::request::long_poll::Round;
+use crate::request::{Checked, Route, ShardOperation};
+
+/// The tag of field 1001, and its length.
+const FIELD_HEADER: [u8; 3] = [0xca, 0x3e, RECEIPT_BYTES as u8];
+
+/// The encoded request `body` with a receipt.
+pub fn prepend(receipt: &Receipt, body: &[u8]) -> Bytes {
+    let mut out = BytesMut::with_capacity(FIELD_HEADER.len() + RECEIPT_BYTES + body.len());
+    out.extend_from_slice(&FIELD_HEADER);
+    receipt.encode(&mut out);
+    out.extend_from_slice(body);
+    out.freeze()
+}
+
+/// The receipt of an encoded request.
+#[inline]
+pub fn receipt_of(body: &[u8]) -> Option<Receipt> {
+    Receipt::decode(body.strip_prefix(&FIELD_HEADER)?)
+}
+
+pub(super) fn claim(receipt: Receipt, ring: &Ring, timeout_ms: u32) -> Checked {
+    Checked::new(
+        Route::at(ring, receipt.claim_position()),
+        ShardOperation::Claim(Box::new(receipt)),
+        timeout_ms,
+    )
+}
+
+impl ShardOperation {
+    /// The receipt of a write, a transaction or the grant of a lease, and its anchor.
+    #[inline]
+    pub fn receipt(&self) -> Option<(Receipt, u64)> {
+        if let Self::Write(write) = self {
+            return write.receipt.as_deref().map(|receipt| (*receipt, write.anchor()));
+        }
+        if let Self::Transact(transaction) = self {
+            return transaction.request.receipt.map(|receipt| (receipt, transaction.position));
+        }
+        if let Self::Round(round) = self
+            && let Round::Grant(acquire, Some(receipt)) = &**round
+        {
+            return Some((*receipt, ring_position(&acquire.key)));
+        }
+        None
+    }
+}

@@ -1,0 +1,102 @@
+//! Finds the shard for a request that names a key, a slice, a hash range or a shard number.
+//!
+//! The ring is only a hint: the shard itself checks that it owns what is requested.
+
+use krita_node_base::failure::Failure;
+use krita_node_meta::META_SHARD;
+use krita_proto::ring::{HashRange, Ring, slice_at};
+use krita_proto::routing::ring_position;
+use krita_proto::v1;
+
+use super::Write;
+
+/// Where a request goes. The fields are those of [`super::ShardRequest`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Route {
+    pub shard: u32,
+    pub(super) slice: u32,
+    pub(super) spans_shards: bool,
+}
+
+impl Route {
+    pub(super) const META: Self = Self::to_group(META_SHARD.0);
+
+    /// To a data shard or the meta group, by number. The router checks that it exists.
+    pub(super) const fn to_group(shard: u32) -> Self {
+        Self { shard, slice: 0, spans_shards: false }
+    }
+
+    /// To a data shard, by number.
+    pub(crate) fn to_shard(shard: u32) -> Result<Self, Failure> {
+        match shard == META_SHARD.0 {
+            true => Err(Failure::invalid("there is no shard 0 for data: shards are numbered from 1")),
+            false => Ok(Self::to_group(shard)),
+        }
+    }
+
+    /// To the owner of a position.
+    #[inline]
+    pub fn at(ring: &Ring, position: u64) -> Self {
+        let slice = slice_at(position, ring.slice_count());
+        let shard = if ring.is_plain() { slice } else { ring.shard_at(position) };
+        Self { shard, slice, spans_shards: false }
+    }
+
+    /// To the owner of a key.
+    #[inline]
+    pub fn of_key(ring: &Ring, key: &[u8]) -> Self {
+        Self::at(ring, ring_position(key))
+    }
+
+    /// To the owner of a position in a slice, by default its first. Also returns that position.
+    pub(crate) fn in_slice(ring: &Ring, slice: u32, position: Option<u64>) -> Result<(Self, u64), Failure> {
+        let range = Self::part(ring, slice, None)?;
+        let position = position.unwrap_or(range.first());
+        match range.contains(position) {
+            true => Ok((Self::at(ring, position), position)),
+            false => Err(Failure::invalid(format!("the position must be in slice {slice}"))),
+        }
+    }
+
+    /// To the shard that owns all of a hash range.
+    pub(crate) fn of_part(ring: &Ring, part: HashRange) -> Result<Self, Failure> {
+        ring.owner_of(part).map(|_| Self::at(ring, part.first())).ok_or_else(|| Failure::range_moved(part))
+    }
+
+    /// To the owner of the batch's anchor. All keys must be in the slice.
+    pub(super) fn of_batch(ring: &Ring, slice: u32, batch: &Write) -> Result<Self, Failure> {
+        check_slice(ring, slice)?;
+        let mut route = Self::at(ring, batch.anchor());
+        for of_key in batch.operations.iter().map(|operation| Self::of_key(ring, &operation.key)) {
+            if of_key.slice != slice {
+                return Err(Failure::invalid(format!("a key in the batch does not belong to shard {slice}")));
+            }
+            route.spans_shards |= of_key.shard != route.shard;
+        }
+        Ok(route)
+    }
+
+    /// The part of the ring that a request names: its hash range, or else its slice.
+    pub fn part(ring: &Ring, slice: u32, hash_range: Option<&v1::HashRange>) -> Result<HashRange, Failure> {
+        match hash_range {
+            Some(range) => Self::hash_range(range),
+            None => check_slice(ring, slice).map(|()| HashRange::of_slice(slice, ring.slice_count())),
+        }
+    }
+
+    /// Validates a hash range.
+    pub fn hash_range(range: &v1::HashRange) -> Result<HashRange, Failure> {
+        HashRange::from_wire(range)
+            .ok_or_else(|| Failure::invalid("a hash range must not end before it starts"))
+    }
+}
+
+fn check_slice(ring: &Ring, slice: u32) -> Result<(), Failure> {
+    let count = ring.slice_count();
+    match (1..=count).contains(&slice) {
+        true => Ok(()),
+        false => {
+            Err(Failure::invalid(format!("there is no shard {slice}: shards are numbered 1 to {count}")))
+        }
+    }
+}

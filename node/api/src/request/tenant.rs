@@ -1,0 +1,56 @@
+//! Attributes requests to their token.
+
+use bytes::Bytes;
+use krita_net::memory::UNMETERED_BYTES;
+use krita_node_base::tenant::Tenant;
+
+use crate::request::{ShardOperation, ShardRequest};
+
+impl ShardRequest {
+    /// Attributes the request to a tenant.
+    #[inline]
+    pub fn set_tenant(&mut self, tenant: Tenant) {
+        self.tenant = tenant;
+        if let ShardOperation::Scan(scan) = &mut self.operation {
+            scan.tenant = tenant;
+        }
+    }
+
+    /// Attributes a request from another node to the tenant that it names.
+    pub fn set_forwarded_tenant(&mut self) {
+        if self.carries_tenant() {
+            self.set_tenant(Tenant::of_forwarded(&self.body));
+        }
+    }
+
+    /// The body to send when the request is forwarded to another node.
+    pub fn forwarded_body(&self) -> Bytes {
+        match self.carries_tenant() && self.tenant != Tenant::default() {
+            true => self.tenant.append_to(&self.body),
+            false => self.body.clone(),
+        }
+    }
+
+    /// Whether the node that serves the request needs its tenant.
+    fn carries_tenant(&self) -> bool {
+        match &self.operation {
+            ShardOperation::Scan(_) | ShardOperation::Moment(_) | ShardOperation::Round(_) => true,
+            ShardOperation::Transact(transaction) if !transaction.ranges.is_empty() => true,
+            // These only show that the token is active, which is not worth copying a large body for.
+            ShardOperation::Get { .. } | ShardOperation::Write(_) | ShardOperation::Transact(_) => {
+                self.body.len() <= UNMETERED_BYTES
+            }
+            ShardOperation::Verify
+            | ShardOperation::Index(_)
+            | ShardOperation::Transfer(_)
+            | ShardOperation::Order(_)
+            | ShardOperation::Recover(_)
+            | ShardOperation::MetaRead { .. }
+            | ShardOperation::MetaChange(_)
+            | ShardOperation::Claim(_)
+            | ShardOperation::Lock(_)
+            | ShardOperation::Step(_)
+            | ShardOperation::Settle(_) => false,
+        }
+    }
+}

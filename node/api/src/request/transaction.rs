@@ -1,0 +1,261 @@
+//! Decodes and validates the requests of cross-shard transactions: a client's commit, and the steps between shards.
+
+use bytes::Bytes;
+use krita_node_base::failure::Failure;
+use krita_node_machine::Outcome;
+use krita_node_machine::command::step::{Decision, KeyRange, TransactionId};
+use krita_proto::ring::{HashRange, Ring};
+use krita_proto::routing::{
+    BATCH_OPERATIONS_MAX, RangeDigest, TRANSACTION_BYTES_MAX, TRANSACTION_RANGE_KEYS_MAX,
+    TRANSACTION_RANGES_MAX,
+};
+use krita_proto::v1;
+use prost::Message as _;
+
+use crate::request::KeyOperationExt as _;
+use crate::request::receipt::receipt_of;
+use crate::request::{
+    Action, Checked, ClientRequest, Decoded, KeyOperation, Route, ShardOperation, batch_operation,
+    check_distinct, check_range, malformed,
+};
+
+/// Changes to keys of any shards, all or none.
+#[derive(Clone, Debug)]
+pub struct Transaction {
+    /// Each with its place in the request. At least one of them is on the shard that is asked, unless there are ranges.
+    /// All are gets, or none.
+    pub operations: Vec<(usize, KeyOperation)>,
+    /// What it has scanned; not beside gets.
+    pub ranges: Vec<(usize, ScannedRange)>,
+    pub request: ClientRequest,
+    /// Its anchor: the owner of this position coordinates, and has its session.
+    pub position: u64,
+    /// The owner of the advisory locks that the transaction uses and releases.
+    pub lock_owner: Option<v1::LockOwner>,
+    /// The outcome in its idempotency record, if the leader has found one.
+    pub recorded: Option<Outcome>,
+}
+
+/// A range of keys over all shards.
+#[derive(Clone, Debug)]
+pub struct ScannedRange {
+    pub range: KeyRange,
+    /// What must be there; of a part of the shards, no more than that.
+    pub seen: RangeDigest,
+}
+
+impl Transaction {
+    pub fn has_adds(&self) -> bool {
+        self.operations.iter().any(|(_, operation)| operation.action.is_add())
+    }
+
+    pub fn has_expiry(&self) -> bool {
+        self.operations.iter().any(|(_, operation)| operation.action.has_expiry())
+    }
+
+    /// The key of the operation at this position of the request.
+    pub fn key_at(&self, position: usize) -> Option<&Bytes> {
+        self.operations.iter().find(|(at, _)| *at == position).map(|(_, operation)| &operation.key)
+    }
+
+    /// False for an atomic read, and for a transaction that only validates reads.
+    pub fn changes_data(&self) -> bool {
+        self.operations.iter().any(|(_, operation)| operation.is_write())
+    }
+
+    /// Whether the operations are gets.
+    pub fn is_atomic_read(&self) -> bool {
+        self.operations.iter().any(|(_, operation)| matches!(operation.action, Action::Get))
+    }
+}
+
+/// One step of a transaction on one shard.
+#[derive(Clone, Debug)]
+pub struct StepRequest {
+    pub transaction: TransactionId,
+    pub action: StepAction,
+    /// The part of the ring that the shard must own, if the step names one.
+    pub hash_range: Option<HashRange>,
+    /// The id in [`Transaction::lock_owner`]; 0 = none.
+    pub lock_owner: u64,
+}
+
+#[derive(Clone, Debug)]
+pub enum StepAction {
+    Prepare {
+        operations: Vec<KeyOperation>,
+        ranges: Vec<ScannedRange>,
+    },
+    /// Blocks writes to the shard.
+    Freeze,
+    Finish(Decision),
+    /// Makes every later version greater than this one. There is no transaction.
+    AdvanceClock(u64),
+    /// Lists at most this many locks. There is no transaction.
+    ListLocks(usize),
+    /// Asks the coordinator for its decision.
+    Settle(IfUndecided),
+}
+
+/// What a coordinator does when it is asked about a transaction that it has not decided.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum IfUndecided {
+    Report,
+    Abort,
+}
+
+pub(super) fn decode(body: &Bytes, ring: &Ring) -> Decoded {
+    let message = v1::Transact::decode(body.clone()).map_err(malformed)?;
+    let (route, position) = Route::in_slice(ring, message.shard, message.position)?;
+    let count = message.operations.len();
+    if count == 0 || count > BATCH_OPERATIONS_MAX {
+        let message = format!("a transaction must have 1 to {BATCH_OPERATIONS_MAX} operations, not {count}");
+        return Err(Failure::invalid(message));
+    }
+    let (mut places, mut of_keys, mut ranges) =
+        (Vec::with_capacity(count), Vec::with_capacity(count), vec![]);
+    for (place, operation) in message.operations.into_iter().enumerate() {
+        match operation.operation {
+            Some(v1::operation::Operation::CheckRange(range)) => ranges.push((place, scanned(range)?)),
+            _ => {
+                places.push(place);
+                of_keys.push(operation);
+            }
+        }
+    }
+    check_ranges(&ranges)?;
+    let operations = operations_of(of_keys)?;
+    let gets = operations.iter().filter(|operation| matches!(operation.action, Action::Get)).count();
+    if gets != 0 && gets != count {
+        let message = "a transaction cannot mix gets with other operations: read the keys first, then check their \
+                       versions in the transaction";
+        return Err(Failure::invalid(message));
+    }
+    let checks_nothing =
+        |operation: &KeyOperation| matches!(operation.action, Action::Check) && operation.condition.is_none();
+    if operations.iter().any(checks_nothing) {
+        return Err(Failure::invalid("a check must have a condition"));
+    }
+    if operations.iter().any(|operation| matches!(operation.action, Action::Add { return_value: true, .. })) {
+        return Err(Failure::invalid("an add in a transaction cannot return its sum: unset return_value"));
+    }
+    let is_on = |operation: &KeyOperation| Route::of_key(ring, &operation.key) == route;
+    let bytes: usize = operations.iter().map(KeyOperation::entry_bytes).sum();
+    if bytes > TRANSACTION_BYTES_MAX && !(ranges.is_empty() && operations.iter().all(is_on)) {
+        return Err(Failure::invalid(format!(
+            "a transaction that checks a range or has keys outside its coordinator shard must have at most \
+             {TRANSACTION_BYTES_MAX} bytes of keys and values, not {bytes}"
+        )));
+    }
+    let request = ClientRequest::new(&message.request_id.unwrap_or_default(), operations.iter())
+        .within(HashRange::at(position));
+    let receipt = receipt_of(body).filter(|_| operations.iter().any(KeyOperation::is_write));
+    let request = ClientRequest { receipt, ..request };
+    let operations = places.into_iter().zip(operations).collect();
+    let lock_owner = message.lock_owner.filter(|owner| owner.began_ms != 0 && owner.id != 0);
+    let transaction = Transaction { operations, ranges, request, position, lock_owner, recorded: None };
+    let operation = ShardOperation::Transact(Box::new(transaction));
+    Ok(Checked::new(route, operation, message.timeout_ms).traced(message.trace))
+}
+
+pub(super) fn decode_step(body: &Bytes) -> Decoded {
+    use v1::transaction_step::Step;
+    let message = v1::TransactionStep::decode(body.clone()).map_err(malformed)?;
+    let route = Route::to_shard(message.shard)?;
+    let unknown = || Failure::invalid("the transaction step is not supported by this node");
+    let step = message.step.ok_or_else(unknown)?;
+    let id = message.transaction.or(matches!(step, Step::ListLocks(_)).then(v1::TransactionId::default));
+    let id = id.ok_or_else(unknown)?;
+    let transaction = TransactionId {
+        deadline_ms: id.deadline_ms,
+        number: id.number,
+        coordinator: id.home,
+        began_ms: id.began_ms,
+        read_only: id.read_only,
+    };
+    let action = match step {
+        Step::Prepare(prepare) => StepAction::Prepare {
+            operations: operations_of(prepare.operations)?,
+            ranges: prepare.ranges.into_iter().map(scanned).collect::<Result<_, _>>()?,
+        },
+        Step::Commit(true) => StepAction::Finish(Decision::Commit { version: message.commit_version }),
+        Step::Commit(false) => StepAction::Finish(Decision::Abort),
+        Step::AdvanceClock(version) => StepAction::AdvanceClock(version),
+        Step::Settle(true) => StepAction::Settle(IfUndecided::Abort),
+        Step::Settle(false) => StepAction::Settle(IfUndecided::Report),
+        Step::Freeze(_) => StepAction::Freeze,
+        Step::ListLocks(limit) => StepAction::ListLocks(limit as usize),
+    };
+    let hash_range = message.hash_range.as_ref().map(Route::hash_range).transpose()?;
+    let operation = ShardOperation::Step(Box::new(StepRequest {
+        transaction,
+        action,
+        hash_range,
+        lock_owner: message.lock_owner,
+    }));
+    Ok(Checked::new(route, operation, message.timeout_ms))
+}
+
+fn scanned(wire: v1::OperationCheckRange) -> Result<ScannedRange, Failure> {
+    let v1::OperationCheckRange { start, end, keys, digest } = wire;
+    check_range(&start, &end)?;
+    Ok(ScannedRange { range: KeyRange { start, end }, seen: RangeDigest { keys, digest } })
+}
+
+fn check_ranges(ranges: &[(usize, ScannedRange)]) -> Result<(), Failure> {
+    if ranges.len() > TRANSACTION_RANGES_MAX {
+        let count = ranges.len();
+        return Err(Failure::invalid(format!(
+            "a transaction must check at most {TRANSACTION_RANGES_MAX} ranges, not {count}: merge adjacent ranges"
+        )));
+    }
+    let keys = ranges.iter().fold(0_u64, |keys, (_, range)| keys.saturating_add(range.seen.keys));
+    if keys > TRANSACTION_RANGE_KEYS_MAX as u64 {
+        return Err(Failure::invalid(format!(
+            "the ranges of a transaction must contain at most {TRANSACTION_RANGE_KEYS_MAX} keys, not {keys}: use a \
+             snapshot for large reads"
+        )));
+    }
+    Ok(())
+}
+
+fn operations_of(wire: Vec<v1::Operation>) -> Result<Vec<KeyOperation>, Failure> {
+    let mut operations = Vec::with_capacity(wire.len());
+    for operation in wire {
+        operations.push(match operation.operation {
+            Some(v1::operation::Operation::Check(check)) => {
+                let put = v1::OperationDelete { key: check.key, condition: check.condition };
+                let checked = v1::Operation { operation: Some(v1::operation::Operation::Delete(put)) };
+                KeyOperation { action: Action::Check, ..batch_operation(checked)? }
+            }
+            _ => batch_operation(operation)?,
+        });
+    }
+    if operations.iter().any(|operation| operation.action.is_renewal()) {
+        return Err(Failure::invalid("cannot renew a lease in a transaction: send the renewal on its own"));
+    }
+    if operations.iter().any(|operation| operation.action.is_patch()) {
+        return Err(Failure::invalid(
+            "cannot apply a patch in a transaction or an atomic batch: get the value and put the result, or send the \
+             patch on its own",
+        ));
+    }
+    if operations.iter().any(KeyOperation::has_extended_condition) {
+        return Err(Failure::invalid(
+            "a transaction cannot have a list of versions or a conditional add: use if_version on a put or a check",
+        ));
+    }
+    check_distinct(&operations)?;
+    Ok(operations)
+}
+
+/// A transaction's name on the wire.
+pub fn id_to_wire(transaction: &TransactionId) -> v1::TransactionId {
+    v1::TransactionId {
+        deadline_ms: transaction.deadline_ms,
+        number: transaction.number,
+        home: transaction.coordinator,
+        began_ms: transaction.began_ms,
+        read_only: transaction.read_only,
+    }
+}

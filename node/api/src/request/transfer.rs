@@ -1,0 +1,36 @@
+//! Decodes the requests to a shard's leader about a split or a merge.
+
+use bytes::Bytes;
+use krita_node_machine::command::transfer::TransferId;
+use krita_proto::v1;
+use prost::Message as _;
+
+use crate::request::{Checked, Decoded, Route, ShardOperation, malformed};
+
+/// A request to a shard's leader about a transfer. `peer.proto` describes each.
+#[derive(Clone, Debug)]
+pub enum TransferRequest {
+    Inspect,
+    /// An encoded command, which only the leader decodes.
+    Propose(Bytes),
+    AwaitTakeOver(TransferId),
+    Drain(TransferId),
+}
+
+impl TransferRequest {
+    pub fn from_wire(action: Option<v1::transfer::Action>) -> Self {
+        match action {
+            None => Self::Inspect,
+            Some(v1::transfer::Action::Command(command)) => Self::Propose(command),
+            Some(v1::transfer::Action::AwaitTakeOver(id)) => Self::AwaitTakeOver(TransferId(id)),
+            Some(v1::transfer::Action::Drain(id)) => Self::Drain(TransferId(id)),
+        }
+    }
+}
+
+/// Decodes a `Transfer`.
+pub(super) fn decode(body: &Bytes) -> Decoded {
+    let v1::Transfer { shard, timeout_ms, action } = v1::Transfer::decode(body.clone()).map_err(malformed)?;
+    let operation = ShardOperation::Transfer(Box::new(TransferRequest::from_wire(action)));
+    Ok(Checked::new(Route::to_shard(shard)?, operation, timeout_ms))
+}

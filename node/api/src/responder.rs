@@ -1,0 +1,330 @@
+//! The answer that a request is owed, exactly once, whether it came from a connection of this core or from another
+//! core.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use krita_net::memory::{UNMETERED_BYTES, WAIT_MAX};
+use krita_net::{Lane, MemoryBudget, Reservation};
+use krita_node_base::budget::{Budget, Share};
+use krita_node_base::failure::Failure;
+use krita_proto::frame::{FrameKind, FrameMessage};
+use krita_proto::v1;
+use krita_runtime::{Instant, Notify, Runtime, timeout};
+use prost::Message;
+use prost::encoding::message as field;
+
+use crate::metrics::{Measured, Milestones, Place};
+
+/// How long an answer waits for room if the request has no deadline.
+const ROOM_WAIT_MAX: Duration = Duration::from_secs(60);
+
+/// A response up to this size is never rejected for lack of memory.
+const SMALL_RESPONSE_BYTES: usize = 1 << 10;
+
+/// The same for a request that may have changed data: the results of the largest batch of writes fit.
+const SMALL_WRITE_RESPONSE_BYTES: usize = 256 << 10;
+
+const NO_MEMORY: &str = "cannot send the response: the node's memory for responses in flight is full";
+
+/// Where answers go: a connection's outgoing queue, or the mesh to the core that has the connection.
+pub trait ReplySink {
+    /// Queues one answer. Never blocks; an answer that no longer has a reader is dropped.
+    fn reply(&self, ticket: u64, kind: FrameKind, body: Bytes);
+
+    /// Receives the stages of an attempt, just before its response.
+    fn record_stages(&self, _stages: v1::Stages) {}
+
+    /// Whether anybody can still get the answer.
+    fn is_open(&self) -> bool {
+        true
+    }
+
+    /// Notified after [`Self::is_open`] has become false, if the sink detects that.
+    fn abandonment(&self) -> Option<&Notify> {
+        None
+    }
+
+    /// The budgets of the connection and of its core for large responses, if the reader may fall behind.
+    fn budgets(&self) -> Option<(&Rc<Budget>, &MemoryBudget)> {
+        None
+    }
+
+    /// Holds a response's part of those budgets until the response has been sent.
+    fn hold(&self, _ticket: u64, _share: Share, _reservation: Option<Reservation>) {}
+
+    /// Reserves memory for a response of `bytes` that follows at once. False: it does not fit.
+    fn admit(&self, _ticket: u64, _bytes: usize) -> bool {
+        true
+    }
+}
+
+/// The duty to answer one request. If it is dropped, it answers by itself: that a write's outcome is unknown, or that
+/// anything else failed.
+pub struct Responder {
+    sink: Option<Rc<dyn ReplySink>>,
+    ticket: u64,
+    /// The request may have changed data.
+    changes_data: bool,
+    /// When the caller gives up.
+    deadline: Option<Instant>,
+    /// Counts the answer, on requests that are counted here.
+    measured: Option<Measured>,
+    /// Replaces the shard's number in the reply's `served_by.shard`; 0 = nothing does.
+    slice: u32,
+}
+
+impl Responder {
+    /// Owes an answer under `ticket` (the frame's correlation id, or a number of the sink's own).
+    pub fn new(sink: Rc<dyn ReplySink>, ticket: u64, changes_data: bool) -> Self {
+        Self { sink: Some(sink), ticket, changes_data, deadline: None, measured: None, slice: 0 }
+    }
+
+    /// Nobody waits for the answer after the deadline.
+    #[inline]
+    #[must_use]
+    pub fn until(mut self, deadline: Instant) -> Self {
+        self.deadline = Some(deadline);
+        self
+    }
+
+    /// Makes the reply, or the hint of a failure, name the request's slice. Clients look up leaders by slice.
+    #[inline]
+    #[must_use]
+    pub fn for_slice(mut self, slice: u32) -> Self {
+        self.slice = slice;
+        self
+    }
+
+    /// When nobody waits for the answer any more, if that was told.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.deadline
+    }
+
+    /// Has the answer counted.
+    #[inline]
+    #[must_use]
+    pub fn measured(mut self, measured: Option<Measured>) -> Self {
+        self.measured = measured;
+        self
+    }
+
+    /// The answer tells what happened here, on requests that are measured here.
+    #[inline]
+    #[must_use]
+    pub fn traced(mut self, place: Option<Place>) -> Self {
+        if let (Some(measured), Some(place)) = (&mut self.measured, place) {
+            measured.trace(place);
+        }
+        self
+    }
+
+    /// Notes when the write passed each stage. It is applied now.
+    pub fn applied(&mut self, passed: Milestones) {
+        if let Some(measured) = &mut self.measured {
+            measured.applied(passed);
+        }
+    }
+
+    /// Notes that the read is confirmed: at that moment, or now, unless that was noted before.
+    pub fn confirmed(&mut self, at: Option<Instant>) {
+        if let Some(measured) = &mut self.measured {
+            measured.confirmed(at);
+        }
+    }
+
+    /// Whether anybody can still get the answer. If not, the work can be left.
+    pub fn is_wanted(&self) -> bool {
+        self.sink.as_ref().is_some_and(|sink| sink.is_open())
+    }
+
+    /// Completes once the response to a long poll is no longer wanted. Only one task may wait.
+    pub async fn abandoned(&self) {
+        while self.is_wanted() {
+            match self.sink.as_ref().and_then(|sink| sink.abandonment()) {
+                Some(abandonment) => abandonment.notified().await,
+                None => std::future::pending().await,
+            }
+        }
+    }
+
+    /// Waits until an answer of so many bytes has room beside those that its reader has not taken yet, but not beyond
+    /// the request's deadline.
+    pub async fn room<R: Runtime>(&self, runtime: &R, bytes: u64) -> Result<(), Failure> {
+        if let Some((sink, (room, memory))) =
+            self.sink.as_ref().and_then(|sink| Some((sink, sink.budgets()?)))
+        {
+            let left = || self.deadline.map_or(ROOM_WAIT_MAX, |deadline| deadline.since(runtime.now()));
+            let share = timeout(runtime, left(), room.take(bytes)).await.map_err(|_| Failure::deadline())?;
+            let mut reservation = None;
+            if bytes as usize > UNMETERED_BYTES {
+                let bytes = bytes as usize + SMALL_RESPONSE_BYTES;
+                let reserved =
+                    memory.reserve(runtime, Lane::of_response(bytes), bytes, left().min(WAIT_MAX)).await;
+                reservation = Some(reserved.ok_or_else(|| Failure::overloaded(NO_MEMORY))?);
+            }
+            sink.hold(self.ticket, share, reservation);
+        }
+        Ok(())
+    }
+
+    /// Answers with a message.
+    pub fn message<M: FrameMessage>(self, message: &M) {
+        let body = match served_by_field(M::KIND).filter(|_| self.slice != 0) {
+            Some(number) => with_slice(message, number, self.slice),
+            None => message.encode_to_vec(),
+        };
+        self.body(M::KIND, Bytes::from(body));
+    }
+
+    /// Answers with an encoded message.
+    pub fn body(mut self, kind: FrameKind, body: Bytes) {
+        self.answer(kind, body);
+    }
+
+    /// The error to send instead of a response with values that does not fit into the memory budget.
+    #[cold]
+    fn rejection(&self, kind: FrameKind, bytes: usize) -> Option<Failure> {
+        use FrameKind::{BatchReply, GetReply, QueryReply, ScanReply, TransactReply, WatchReply};
+        let has_values =
+            matches!(kind, GetReply | ScanReply | QueryReply | BatchReply | TransactReply | WatchReply)
+                && (!self.changes_data || bytes > SMALL_WRITE_RESPONSE_BYTES);
+        if !has_values || self.sink.as_ref()?.admit(self.ticket, bytes) {
+            return None;
+        }
+        Some(if self.changes_data {
+            Failure::unknown_outcome(NO_MEMORY)
+        } else {
+            Failure::overloaded(NO_MEMORY)
+        })
+    }
+
+    fn answer(&mut self, mut kind: FrameKind, mut body: Bytes) {
+        if body.len() > SMALL_RESPONSE_BYTES
+            && let Some(failure) = self.rejection(kind, body.len())
+        {
+            (kind, body) = (FrameKind::Error, failure.to_wire().encode_to_vec().into());
+        }
+        if let Some(stages) = self.measured.as_ref().and_then(Measured::stages_of_attempt)
+            && let Some(sink) = &self.sink
+        {
+            sink.record_stages(stages);
+        }
+        if let Some(step) = self.measured.take().and_then(|measured| measured.end(kind, &body)) {
+            body = with_step(&body, step);
+        }
+        if let Some(sink) = self.sink.take() {
+            sink.reply(self.ticket, kind, body);
+        }
+    }
+
+    /// Answers with a message or a failure.
+    pub fn result<M: FrameMessage>(self, result: Result<M, Failure>) {
+        match result {
+            Ok(message) => self.message(&message),
+            Err(failure) => self.fail(&failure),
+        }
+    }
+
+    /// Answers with a failure.
+    pub fn fail(self, failure: &Failure) {
+        let mut error = failure.to_wire();
+        if let Some(hint) = error.hint.as_mut().filter(|_| self.slice != 0) {
+            hint.shard = self.slice;
+        }
+        self.message(&error);
+    }
+}
+
+/// The number of the field `served_by` in a reply to a request that has a slice.
+#[inline]
+fn served_by_field(kind: FrameKind) -> Option<u32> {
+    match kind {
+        FrameKind::TransactReply => Some(1),
+        FrameKind::BatchReply => Some(2),
+        FrameKind::WriteReply | FrameKind::SettleReply | FrameKind::ScanReply => Some(3),
+        FrameKind::GetReply | FrameKind::AcquireReply | FrameKind::MomentReply => Some(4),
+        _ => None,
+    }
+}
+
+/// Encodes a reply, followed by a second `served_by` with only the slice. Protobuf decoders merge the two.
+fn with_slice(message: &impl Message, number: u32, slice: u32) -> Vec<u8> {
+    let served_by = v1::ServedBy { shard: slice, ..Default::default() };
+    let mut body = Vec::with_capacity(message.encoded_len() + field::encoded_len(number, &served_by));
+    message.encode_raw(&mut body);
+    field::encode(number, &served_by, &mut body);
+    body
+}
+
+/// The encoded answer with one step more: fields of an encoded message may follow each other in any order, and those
+/// of a repeated one add up. Every answer to a request that can be traced has `trace` under the same number.
+fn with_step(body: &Bytes, step: v1::TraceStep) -> Bytes {
+    let step = v1::WriteReply { trace: vec![step], ..Default::default() };
+    let mut longer = BytesMut::with_capacity(body.len() + step.encoded_len());
+    longer.extend_from_slice(body);
+    step.encode_raw(&mut longer);
+    longer.freeze()
+}
+
+impl Drop for Responder {
+    fn drop(&mut self) {
+        if self.sink.is_some() {
+            let failure = match self.changes_data {
+                true => {
+                    Failure::unknown_outcome("the node abandoned the request before its outcome was known")
+                }
+                false => Failure::unavailable("the node abandoned the request"),
+            };
+            let body = Bytes::from(failure.to_wire().encode_to_vec());
+            self.answer(FrameKind::Error, body);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    const OF_SHARD: v1::ServedBy =
+        v1::ServedBy { shard: 9, node_number: 2, core: 1, epoch: 5, shard_number: 9 };
+
+    impl ReplySink for RefCell<Bytes> {
+        fn reply(&self, _: u64, _: FrameKind, body: Bytes) {
+            self.replace(body);
+        }
+    }
+
+    fn received<M: FrameMessage>(respond: impl FnOnce(Responder)) -> M {
+        let sink = Rc::new(RefCell::new(Bytes::new()));
+        respond(Responder::new(sink.clone(), 0, false).for_slice(3));
+        M::decode(sink.take()).unwrap()
+    }
+
+    #[test]
+    fn replies_and_hints_name_the_slice() {
+        let expected = Some(v1::ServedBy { shard: 3, ..OF_SHARD });
+        macro_rules! check {
+            ($($reply:ident),*) => {$(
+                let reply = v1::$reply { served_by: Some(OF_SHARD), ..Default::default() };
+                let decoded: v1::$reply = received(|responder| responder.message(&reply));
+                assert_eq!(decoded, v1::$reply { served_by: expected, ..reply });
+            )*};
+        }
+        check!(
+            TransactReply,
+            BatchReply,
+            WriteReply,
+            SettleReply,
+            ScanReply,
+            GetReply,
+            AcquireReply,
+            MomentReply
+        );
+        let failure = Failure::not_owner().with_hint(Some(OF_SHARD));
+        assert_eq!(received::<v1::Error>(|responder| responder.fail(&failure)).hint, expected);
+    }
+}

@@ -1,0 +1,259 @@
+//! What every core of a node knows of its cluster: members, where each shard's replicas are, and which core and log of
+//! this node own them. An immutable value; when shard 0 has applied a change, another takes its place on every core
+//! (`replication::metadata`). A node that follows late knows an older state: a shard's own configuration rules, and
+//! whatever is done by the map is checked there.
+//!
+//! Shard 0, the meta group, always lives in log 0, and so on core 0, which speaks for the node: whoever looks for it
+//! there needs no directory, and it never moves between logs.
+
+use std::sync::Arc;
+
+use krita_node_meta as meta;
+use krita_node_meta::identity::{ClusterRecord, Identity, Member, NodeUuid};
+use krita_node_meta::placement::{Candidate, PlacedReplica, ShardPlacement, place};
+use krita_node_meta::{JobKind, META_SHARD, MemberState, MetaState, NodeNumber, Role, ShardNumber};
+use krita_proto::ring::Ring;
+use krita_proto::v1;
+use krita_raft::{Configuration, ReplicaId};
+use krita_runtime::CoreId;
+
+use crate::topology::replica_notes::{Note, ReplicaNotes};
+
+/// The log of every node that holds the meta group.
+pub const META_LOG: u16 = 0;
+
+/// The cluster as this node sees it. Data shards are numbered from 1; 0 is the meta group.
+#[derive(Clone, Debug)]
+pub struct Cluster {
+    pub record: ClusterRecord,
+    pub identity: Identity,
+    /// This node's number in the record.
+    pub node_number: u32,
+    /// The state of the meta group when the cluster was formed: it follows from the record.
+    pub genesis: Arc<MetaState>,
+    /// The newest state of the meta group that is applied here.
+    pub state: Arc<MetaState>,
+    /// Which replicas this node holds, and held, when it started.
+    pub noted: Arc<ReplicaNotes>,
+    /// By shard number: the log of this node that owns the shard, or would if the node had a replica of it. It covers
+    /// every number in `state` and in `noted`, including those of removed shards.
+    pub shard_logs: Vec<Option<u16>>,
+    /// Logs in the data directory; at least as many as cores.
+    pub logs_total: u16,
+    pub cores: u16,
+    pub boot_id: u64,
+    /// By the configuration: after a restart the state may not name this node yet.
+    pub own_address: String,
+}
+
+impl Cluster {
+    /// The number of slices, which never changes.
+    pub fn slice_count(&self) -> u32 {
+        self.record.shard_count
+    }
+
+    /// Which shard owns which hash range, as far as this node knows.
+    pub fn ring(&self) -> &Arc<Ring> {
+        self.state.map().ring()
+    }
+
+    /// The core of this node that owns the shard, whether or not there is a replica; `None`: there is no such shard.
+    pub fn core_of(&self, shard: u32) -> Option<CoreId> {
+        self.log_of(shard).map(|log| self.core_of_log(log))
+    }
+
+    /// The log of this node that owns the shard, whether or not it holds a replica; `None`: there is no such shard.
+    pub fn log_of(&self, shard: u32) -> Option<u16> {
+        *self.shard_logs.get(shard as usize)?
+    }
+
+    /// The shards of one log of this node of which it held a replica when it started.
+    pub fn shards_of(&self, log: u16) -> impl Iterator<Item = u32> {
+        let owned = (0..).zip(&self.shard_logs).filter(move |(_, owner)| **owner == Some(log));
+        owned.map(|(shard, _)| shard).filter(|shard| self.noted.held(*shard).is_some())
+    }
+
+    /// The core that owns a log of this node.
+    pub fn core_of_log(&self, log: u16) -> CoreId {
+        CoreId(log % self.cores)
+    }
+
+    /// The same with a newer state of the meta group; `None` if it is not newer.
+    pub fn with_state(&self, state: &Arc<MetaState>) -> Option<Self> {
+        let is_newer = state.applied_index() > self.state.applied_index();
+        let mut cluster = is_newer.then(|| Self { state: state.clone(), ..self.clone() })?;
+        cluster.assign_new_shards();
+        Some(cluster)
+    }
+
+    /// Assigns a log to each shard of `state` that has none yet.
+    pub fn assign_new_shards(&mut self) {
+        let (new, logs) = (self.shard_logs.len() as u32..self.state.map().next_number().0, self.logs_total);
+        self.shard_logs.extend(new.map(|shard| Some(default_log(shard, logs))));
+    }
+
+    /// Grows with every change of the shard map.
+    pub fn epoch(&self) -> u64 {
+        self.state.map().epoch()
+    }
+
+    /// Where the shard's replicas were when the cluster was formed.
+    pub(crate) fn first_placement(&self, shard: u32) -> Option<ShardPlacement> {
+        self.genesis.map().shard(ShardNumber(shard)).map(|of| placement_of(shard, of))
+    }
+
+    /// The nodes whose replicas of the shard vote; whoever should lead comes first.
+    pub fn voting_nodes(&self, shard: u32) -> Vec<u32> {
+        let Some(of) = self.state.map().shard(ShardNumber(shard)) else { return Vec::new() };
+        let mut voters: Vec<&meta::Replica> =
+            of.replicas.iter().filter(|replica| replica.role != Role::Learner).collect();
+        voters.sort_by_key(|replica| (replica.id != of.preferred_leader, replica.node()));
+        voters.into_iter().map(|replica| replica.node().0).collect()
+    }
+
+    /// The replica that should lead the shard.
+    pub fn preferred_leader(&self, shard: u32) -> Option<ReplicaId> {
+        self.state.map().shard(ShardNumber(shard)).map(|of| of.preferred_leader)
+    }
+
+    /// The same, but `None` while a job takes that replica out of the group: it must not be given what it gives away.
+    pub fn leader_to_be(&self, shard: u32) -> Option<ReplicaId> {
+        let of = self.state.map().shard(ShardNumber(shard))?;
+        let leaves = of.job.and_then(|job| self.state.job(job)).and_then(|job| match job.kind {
+            JobKind::Change(change) => change.leaves,
+            JobKind::Drain(_) | JobKind::Decommission(_) | JobKind::Transfer(_) => None,
+        });
+        (leaves != Some(of.preferred_leader)).then_some(of.preferred_leader)
+    }
+
+    /// The members of a shard's group when the cluster was formed; `None` for a shard that was created later.
+    pub fn first_configuration(&self, shard: u32) -> Option<Configuration> {
+        if shard == META_SHARD.0 {
+            return Some(first_meta_configuration(&self.genesis));
+        }
+        let placement = self.first_placement(shard)?;
+        Some(Configuration::new(placement.replicas.iter().map(|replica| ReplicaId(replica.replica_id)), []))
+    }
+
+    /// Whether this node's replica was the only voter of the shard's group when that was made: nobody else can lead it
+    /// with what it has. A shard that a split created is assumed to have as many replicas as the cluster began with.
+    pub fn began_alone(&self, shard: u32) -> bool {
+        if shard > self.record.founding_shards() {
+            let is_first = self.noted.held(shard).is_some_and(|replica| meta::generation_of(replica) == 0);
+            return is_first && self.record.replication_factor == 1;
+        }
+        let own = self.first_placement(shard).and_then(|placement| {
+            placement.replicas.into_iter().find(|replica| replica.node_number == self.node_number)
+        });
+        let configuration = self.first_configuration(shard);
+        configuration.zip(own).is_some_and(|(all, own)| all.is_sole_voter(ReplicaId(own.replica_id)))
+    }
+
+    /// The member with this number, unless its data directory is gone.
+    pub fn member(&self, node_number: u32) -> Option<Member> {
+        self.state.member(NodeNumber(node_number)).filter(|member| is_there(member)).map(as_member)
+    }
+
+    /// Whether there is a member with this number whose data directory is not gone.
+    pub fn has_member(&self, node_number: u32) -> bool {
+        self.state.member(NodeNumber(node_number)).is_some_and(is_there)
+    }
+
+    /// The number of the member with this data directory.
+    pub fn number_of(&self, node_uuid: NodeUuid) -> Option<u32> {
+        let mut members = self.state.members().filter(|member| is_there(member));
+        members.find(|member| member.node.node_uuid == node_uuid).map(|member| member.number.0)
+    }
+
+    /// All members, by number.
+    pub fn members(&self) -> impl Iterator<Item = Member> {
+        self.state.members().filter(|member| is_there(member)).map(as_member)
+    }
+
+    /// All members but this node.
+    pub fn others(&self) -> impl Iterator<Item = Member> {
+        self.members().filter(|member| member.number != self.node_number)
+    }
+
+    /// For each shard the core of this node that owns it, in the form of `HelloReply.shard_cores`.
+    pub fn shard_cores(&self) -> Vec<u32> {
+        let is_default = |shard: u32| self.log_of(shard) == Some(default_log(shard, self.logs_total));
+        // Peers compute the cores of the later shards. Earlier releases cannot, but they know only founding shards.
+        let founding = self.record.founding_shards();
+        let last = (founding + 1..self.shard_logs.len() as u32).rfind(|shard| !is_default(*shard));
+        (1..=last.unwrap_or(founding))
+            .map(|shard| self.core_of(shard).map_or(u32::MAX, |core| u32::from(core.0)))
+            .collect()
+    }
+
+    /// Who this node is, for a hello.
+    pub fn identity(&self) -> v1::NodeIdentity {
+        v1::NodeIdentity {
+            node_id: self.identity.node_id.clone(),
+            node_uuid: self.identity.node_uuid.to_bytes(),
+            cluster_id: self.record.cluster_id.to_bytes(),
+            node_number: self.node_number,
+            advertised_address: self
+                .member(self.node_number)
+                .map_or_else(|| self.own_address.clone(), |member| member.address),
+            boot_id: self.boot_id,
+        }
+    }
+}
+
+/// The log of a data shard that the node's ownership file does not list. Every core and every peer computes the same
+/// answer, so a new shard needs no coordination.
+pub fn default_log(shard: u32, logs_total: u16) -> u16 {
+    // The remainder is below `logs_total`.
+    ((shard - 1) % u32::from(logs_total)) as u16
+}
+
+/// Where every data shard of a cluster lives when it is formed: the same answer on every node.
+pub fn placements(record: &ClusterRecord) -> Vec<ShardPlacement> {
+    let candidates: Vec<Candidate> = record
+        .members
+        .iter()
+        .map(|member| Candidate { node_number: member.number, node_uuid: member.node_uuid.0 })
+        .collect();
+    place(&candidates, record.founding_shards(), record.replication_factor)
+}
+
+fn placement_of(shard: u32, of: &meta::Shard) -> ShardPlacement {
+    let mut replicas: Vec<PlacedReplica> = of
+        .replicas
+        .iter()
+        .map(|replica| PlacedReplica { node_number: replica.node().0, replica_id: replica.id.0 })
+        .collect();
+    replicas.sort_by_key(|replica| (replica.replica_id != of.preferred_leader.0, replica.node_number));
+    ShardPlacement { shard, replicas }
+}
+
+/// A retired member's data directory is gone: nobody can be it any more.
+fn is_there(member: &meta::Member) -> bool {
+    member.state != MemberState::Retired
+}
+
+fn as_member(member: &meta::Member) -> Member {
+    Member {
+        number: member.number.0,
+        node_id: member.node.node_id.clone(),
+        node_uuid: member.node.node_uuid,
+        address: member.node.address.clone(),
+    }
+}
+
+fn first_meta_configuration(genesis: &MetaState) -> Configuration {
+    let shard = genesis.map().shard(META_SHARD).expect("every map has the meta group");
+    let of = |role: Role| shard.replicas.iter().filter(move |replica| replica.role == role);
+    Configuration::new(of(Role::Voter).map(|replica| replica.id), of(Role::Learner).map(|replica| replica.id))
+}
+
+/// The replicas that a node holds when the cluster is formed.
+pub fn founding_notes(genesis: &MetaState, node_number: u32) -> ReplicaNotes {
+    let mut notes = ReplicaNotes::default();
+    let replicas = genesis.map().shards().flat_map(|(_, shard)| &shard.replicas);
+    for replica in replicas.filter(|replica| replica.node().0 == node_number) {
+        notes.note(Note { replica: replica.id, is_removed: false });
+    }
+    notes
+}

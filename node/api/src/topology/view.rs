@@ -1,0 +1,231 @@
+//! What gossip says of the nodes at one moment.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use krita_net::gossip::{Health, Profile, Vitals};
+use krita_node_base::clock::milliseconds;
+use krita_node_meta::identity::NodeUuid;
+use krita_proto::v1;
+use krita_runtime::Instant;
+
+use crate::topology::cluster::Cluster;
+
+/// A node that answers others but not this one is reported after this time.
+const UNREACHED_MIN: Duration = Duration::from_secs(5);
+
+/// How a node is, as far as gossip knows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Standing {
+    /// It answers, and has not restarted since then.
+    Up {
+        /// Since when this node has known so.
+        since: Instant,
+    },
+    /// Some node cannot reach it; it has a few seconds to contradict.
+    Suspect {
+        /// Since when this node has known so.
+        since: Instant,
+    },
+    /// It did not contradict, or was never heard.
+    Dead {
+        /// Since when it has been gone.
+        since: Instant,
+    },
+    /// It said itself that it ends.
+    Left {
+        /// Since when it has been gone.
+        since: Instant,
+    },
+}
+
+impl Standing {
+    /// Since when the node has been down; `None`: it is up, or has time yet to say so.
+    pub fn down_since(self) -> Option<Instant> {
+        match self {
+            Self::Up { .. } | Self::Suspect { .. } => None,
+            Self::Dead { since } | Self::Left { since } => Some(since),
+        }
+    }
+
+    fn since(self) -> Instant {
+        match self {
+            Self::Up { since } | Self::Suspect { since } | Self::Dead { since } | Self::Left { since } => {
+                since
+            }
+        }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Up { .. } => "alive",
+            Self::Suspect { .. } => "suspect",
+            Self::Dead { .. } => "dead",
+            Self::Left { .. } => "left",
+        }
+    }
+}
+
+/// One node as gossip knows it.
+#[derive(Clone, Debug)]
+pub struct Sighting {
+    pub standing: Standing,
+    /// What it says of itself: name, number, address, zone, capacity, versions, boot.
+    pub profile: Arc<Profile>,
+    pub incarnation: u64,
+    pub vitals: Vitals,
+    /// Since when it has answered others, but not this node.
+    pub unreached_since: Option<Instant>,
+}
+
+/// What gossip says of the cluster at one moment. Immutable; the same value on all cores.
+#[derive(Clone, Debug, Default)]
+pub struct View {
+    /// When this node began to gossip; `None`: it does not yet.
+    pub started_at: Option<Instant>,
+    /// Every node that is known, this one included, members or not.
+    pub nodes: BTreeMap<NodeUuid, Sighting>,
+}
+
+impl View {
+    /// Whether a node is up, and since when. `None`: gossip has not heard of it, which may be too early to mean
+    /// anything.
+    pub fn standing(&self, node: NodeUuid) -> Option<Standing> {
+        self.nodes.get(&node).map(|sighting| sighting.standing)
+    }
+
+    /// Whether a member says that it cannot write: its disk is full, or does not answer.
+    pub fn is_failing(&self, node_number: u32) -> bool {
+        let mut saying = self.nodes.values().filter(|sighting| sighting.profile.node_number == node_number);
+        saying.any(|sighting| sighting.vitals.health == Health::Failing)
+    }
+
+    /// All nodes that are known, members or not, this one included.
+    pub fn nodes(&self) -> impl Iterator<Item = (NodeUuid, &Sighting)> {
+        self.nodes.iter().map(|(uuid, sighting)| (*uuid, sighting))
+    }
+
+    /// Where a node answers that is not gone.
+    pub fn live_address(&self, node: NodeUuid) -> Option<&str> {
+        let sighting = self.nodes.get(&node).filter(|sighting| sighting.standing.down_since().is_none())?;
+        Some(&sighting.profile.address)
+    }
+
+    /// Where nodes answer that are not gone.
+    pub fn live_addresses(&self) -> Vec<String> {
+        let live = self.nodes.values().filter(|sighting| sighting.standing.down_since().is_none());
+        live.map(|sighting| sighting.profile.address.clone()).collect()
+    }
+
+    /// For a status.
+    pub fn to_wire(&self, now: Instant, cluster: &Cluster) -> Vec<v1::NodeSighting> {
+        let mut sightings: Vec<v1::NodeSighting> =
+            self.nodes().map(|(uuid, sighting)| sighting.to_wire(uuid, now)).collect();
+        for sighting in &mut sightings {
+            // The cluster's state says who is a member.
+            let uuid = NodeUuid::from_bytes(&sighting.node_uuid);
+            sighting.node_number = uuid.and_then(|uuid| cluster.number_of(uuid)).unwrap_or(0);
+        }
+        let unheard = cluster.members().filter(|member| !self.nodes.contains_key(&member.node_uuid));
+        sightings.extend(unheard.map(|member| v1::NodeSighting {
+            node_uuid: member.node_uuid.to_bytes(),
+            node_number: member.number,
+            node_id: member.node_id.clone(),
+            address: member.address.clone(),
+            state: "unknown".to_owned(),
+            for_ms: self.started_at.map_or(0, |started_at| milliseconds(now.since(started_at))),
+            ..Default::default()
+        }));
+        sightings.sort_by_key(|sighting| sighting.node_number);
+        sightings
+    }
+
+    /// Problems to report: nodes that answer others, but not this one.
+    pub fn problems(&self, now: Instant) -> Vec<String> {
+        let unreached = self.nodes.values().filter_map(|it| Some((it, now.since(it.unreached_since?))));
+        let long =
+            unreached.filter(|(it, long)| *long >= UNREACHED_MIN && it.standing.down_since().is_none());
+        long.map(|(it, long)| {
+            let (name, address, seconds) = (&it.profile.node_id, &it.profile.address, long.as_secs());
+            format!(
+                "{name} at {address} is reachable from other nodes, but not from this node for {seconds} s"
+            )
+        })
+        .collect()
+    }
+}
+
+impl Sighting {
+    fn to_wire(&self, uuid: NodeUuid, now: Instant) -> v1::NodeSighting {
+        let (profile, vitals) = (&self.profile, &self.vitals);
+        v1::NodeSighting {
+            node_uuid: uuid.to_bytes(),
+            node_number: profile.node_number,
+            node_id: profile.node_id.clone(),
+            address: profile.address.clone(),
+            state: self.standing.name().to_owned(),
+            for_ms: milliseconds(now.since(self.standing.since())),
+            incarnation: self.incarnation,
+            boot_id: profile.boot_id,
+            zone: profile.zone.clone(),
+            capacity: profile.capacity,
+            version: profile.software_version.clone(),
+            feature_version: profile.feature_version,
+            load_per_mille: vitals.load_per_mille,
+            stored_bytes: vitals.stored_bytes,
+            health: match vitals.health {
+                Health::Well => "well",
+                Health::Impaired => "impaired",
+                Health::Failing => "failing",
+            }
+            .to_owned(),
+            shard_map_epoch: vitals.shard_map_epoch,
+            settings_epoch: vitals.settings_epoch,
+            unreached_ms: self.unreached_since.map_or(0, |since| milliseconds(now.since(since))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> Instant {
+        Instant::from_nanoseconds(seconds * 1_000_000_000)
+    }
+
+    fn sighting(standing: Standing, unreached_since: Option<Instant>) -> Sighting {
+        let profile = Profile { node_id: "n2".into(), address: "b:8080".into(), ..Profile::default() };
+        let (profile, vitals) = (Arc::new(profile), Vitals::default());
+        Sighting { standing, profile, incarnation: 1, vitals, unreached_since }
+    }
+
+    #[test]
+    fn a_suspect_is_not_down() {
+        for (standing, down) in [
+            (Standing::Up { since: at(1) }, None),
+            (Standing::Suspect { since: at(1) }, None),
+            (Standing::Dead { since: at(1) }, Some(at(1))),
+            (Standing::Left { since: at(1) }, Some(at(1))),
+        ] {
+            assert_eq!(standing.down_since(), down);
+        }
+    }
+
+    #[test]
+    fn a_broken_pair_is_a_problem_after_a_while() {
+        let up = Standing::Up { since: at(1) };
+        let view = |standing| View {
+            started_at: Some(at(0)),
+            nodes: BTreeMap::from([(NodeUuid([1; 16]), sighting(standing, Some(at(5))))]),
+        };
+        assert!(view(up).problems(at(9)).is_empty());
+        let problems = view(up).problems(at(11));
+        assert!(
+            problems.len() == 1 && problems[0].contains("n2 at b:8080 is reachable from other nodes"),
+            "{problems:?}"
+        );
+        assert!(view(Standing::Dead { since: at(8) }).problems(at(11)).is_empty());
+    }
+}

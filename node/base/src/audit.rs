@@ -1,0 +1,217 @@
+//! What the audit log says: who asked for what, from where, and how it ended. Whoever runs the node writes it.
+//!
+//! A record holds neither tokens nor values. Each is one line of JSON, in which names and keys that clients choose are
+//! texts, so that no key looks like another line.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use krita_runtime::WallTime;
+use serde::Serialize;
+
+/// One line of the audit log.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct AuditRecord {
+    /// When it ended.
+    pub at: WallTime,
+    /// `admin`, `token:NAME`, `anyone` (of a node without tokens), `unknown`, or `cluster` for an automatic change.
+    pub who: String,
+    /// The other end of the connection, if it is known.
+    pub address: Option<SocketAddr>,
+    /// `native`, `http`, or `internal` for an automatic change.
+    pub door: &'static str,
+    /// What was asked for.
+    pub event: AuditEvent,
+    /// `OK`, or the name of the error.
+    pub outcome: &'static str,
+    /// Why it was refused, for people; empty: it was not.
+    pub reason: String,
+}
+
+/// The request that a record is about.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct AuditEvent {
+    /// In the words of `kritaclient` and `kritactl`, or the method and path of a request that went no further.
+    pub what: String,
+    /// To whom or what; empty: that is clear.
+    pub details: String,
+    /// What happens to keys, in the order of the request.
+    pub keys: Vec<(&'static str, Vec<u8>)>,
+    /// Keys that were left out because there were too many.
+    pub keys_left_out: usize,
+}
+
+impl AuditEvent {
+    /// Something that concerns no keys.
+    pub fn new(what: impl Into<String>, details: impl Into<String>) -> Self {
+        Self { what: what.into(), details: details.into(), ..Self::default() }
+    }
+}
+
+impl AuditRecord {
+    /// About how much memory it takes.
+    pub fn bytes(&self) -> usize {
+        let keys: usize = self.event.keys.iter().map(|(_, key)| key.len() + 40).sum();
+        let texts = [&self.who, &self.event.what, &self.event.details, &self.reason];
+        size_of::<Self>() + texts.map(String::len).iter().sum::<usize>() + keys
+    }
+
+    /// The line, without its end. `time` is [`Self::at`] as people read it.
+    pub fn to_json(&self, time: &str) -> String {
+        let Self { at: _, who, address, door, event, outcome, reason } = self;
+        let mut line = Line::default();
+        line.add("time", time);
+        line.add("who", who);
+        if let Some(address) = address {
+            line.add("address", address);
+        }
+        line.add("door", door);
+        line.add("what", &event.what);
+        if !event.details.is_empty() {
+            line.add("details", &event.details);
+        }
+        match &event.keys[..] {
+            [] => {}
+            [(_, key)] => line.add_bytes("key", key),
+            keys => {
+                let each = keys.iter().map(|(verb, key)| {
+                    let mut one = Line::default();
+                    one.add_bytes(verb, key);
+                    one.end()
+                });
+                line.add_json("keys", &format!("[{}]", each.collect::<Vec<_>>().join(",")));
+            }
+        }
+        if event.keys_left_out > 0 {
+            line.add("keys_left_out", &event.keys_left_out);
+        }
+        line.add("outcome", outcome);
+        if !reason.is_empty() {
+            line.add("reason", reason);
+        }
+        line.end()
+    }
+}
+
+/// A JSON object whose fields stand in the order in which they were added.
+#[derive(Default)]
+struct Line(String);
+
+impl Line {
+    fn add<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) {
+        // Texts and numbers are always valid JSON.
+        let json = serde_json::to_string(value).unwrap_or_default();
+        self.add_json(name, &without_line_ends(json));
+    }
+
+    /// Bytes as text, or in base64 under a name that says so.
+    fn add_bytes(&mut self, name: &str, bytes: &[u8]) {
+        use base64::Engine as _;
+        match std::str::from_utf8(bytes) {
+            Ok(text) => self.add(name, text),
+            Err(_) => {
+                let encoded = base64::engine::general_purpose::STANDARD.encode(bytes);
+                self.add(&format!("{name}_base64"), &encoded);
+            }
+        }
+    }
+
+    fn add_json(&mut self, name: &str, json: &str) {
+        self.0.push(if self.0.is_empty() { '{' } else { ',' });
+        self.0.push_str(&format!("\"{name}\":{json}"));
+    }
+
+    fn end(mut self) -> String {
+        self.0.push('}');
+        self.0
+    }
+}
+
+/// JSON escapes the line feed, but not what Unicode calls line ends besides, nor what steers a terminal.
+fn without_line_ends(json: String) -> String {
+    let is_harmful = |letter: char| matches!(letter, '\u{7f}'..='\u{9f}' | '\u{2028}' | '\u{2029}');
+    if !json.contains(is_harmful) {
+        return json;
+    }
+    let escaped = |letter: char| match is_harmful(letter) {
+        true => format!("\\u{:04x}", u32::from(letter)),
+        false => letter.to_string(),
+    };
+    json.chars().map(escaped).collect()
+}
+
+/// Takes records to where they are written. Called by all cores.
+pub trait AuditSink: Send + Sync {
+    /// Takes a record, or drops and counts it. Never waits.
+    fn take(&self, record: AuditRecord);
+
+    /// How many records were dropped since the start.
+    fn dropped(&self) -> u64;
+}
+
+/// The way to the audit log; the default leads nowhere.
+#[derive(Clone, Default)]
+pub struct AuditLog(Option<Arc<dyn AuditSink>>);
+
+impl AuditLog {
+    /// Records go there.
+    pub fn new(sink: impl AuditSink + 'static) -> Self {
+        Self(Some(Arc::new(sink)))
+    }
+
+    pub fn take(&self, record: AuditRecord) {
+        if let Some(sink) = &self.0 {
+            sink.take(record);
+        }
+    }
+
+    pub fn dropped(&self) -> u64 {
+        self.0.as_ref().map_or(0, |sink| sink.dropped())
+    }
+}
+
+impl fmt::Debug for AuditLog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("AuditLog")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(keys: Vec<(&'static str, Vec<u8>)>) -> AuditRecord {
+        AuditRecord {
+            at: WallTime(0),
+            who: "token:till".to_owned(),
+            address: "10.0.0.7:5000".parse().ok(),
+            door: "native",
+            event: AuditEvent { what: "put".to_owned(), keys, ..AuditEvent::default() },
+            outcome: "OK",
+            reason: String::new(),
+        }
+    }
+
+    #[test]
+    fn a_record_is_one_line() {
+        assert_eq!(
+            record(vec![("put", b"order/1".to_vec())]).to_json("now"),
+            concat!(
+                r#"{"time":"now","who":"token:till","address":"10.0.0.7:5000","door":"native","#,
+                r#""what":"put","key":"order/1","outcome":"OK"}"#
+            )
+        );
+        let several = record(vec![("put", b"a".to_vec()), ("delete", b"\xff".to_vec())]).to_json("now");
+        assert!(several.contains(r#""keys":[{"put":"a"},{"delete_base64":"/w=="}],"outcome""#), "{several}");
+    }
+
+    #[test]
+    fn no_key_forges_a_line_or_a_field() {
+        let key = "a\",\"who\":\"admin\"}\n{\"who\":\"admin\u{85}\u{2028}\u{2029}\u{9b}2J\r\u{1b}[2J\u{0}é";
+        let line = record(vec![("put", key.as_bytes().to_vec())]).to_json("now");
+        assert!(!line.contains(|letter: char| letter.is_control() || "\u{2028}\u{2029}".contains(letter)));
+        let parsed: serde_json::Value = serde_json::from_str(&line).expect("it is JSON");
+        assert_eq!((parsed["who"].as_str(), parsed["key"].as_str()), (Some("token:till"), Some(key)));
+    }
+}

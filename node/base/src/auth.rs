@@ -1,0 +1,156 @@
+//! Tokens: how a client shows that it may. Opaque, random, shown once, kept as SHA-256 digests.
+//!
+//! A token carries 256 random bits, so a plain digest is enough: there is nothing to guess slowly. Every
+//! comparison takes the same time whatever the bytes are. What each token may do stands in `meta::access`.
+
+use std::fmt;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ring::digest;
+
+/// What every token begins with, so that people and secret scanners recognise one.
+pub const TOKEN_PREFIX: &str = "krita_";
+
+/// Longest token that is looked at, in bytes.
+pub const TOKEN_BYTES_MAX: usize = 512;
+
+/// Random bytes in a token.
+pub const TOKEN_RANDOM_BYTES: usize = 32;
+
+/// A token's text. `Debug` does not show it.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Token(String);
+
+impl Token {
+    /// A new token from random bytes, which must be unguessable.
+    pub fn generate(random: &[u8; TOKEN_RANDOM_BYTES]) -> Self {
+        let mut text = String::with_capacity(TOKEN_PREFIX.len() + TOKEN_RANDOM_BYTES.div_ceil(3) * 4);
+        text.push_str(TOKEN_PREFIX);
+        URL_SAFE_NO_PAD.encode_string(random, &mut text);
+        Self(text)
+    }
+
+    /// Whether a text could be a token that was generated here.
+    pub fn has_form(text: &str) -> bool {
+        let length = TOKEN_PREFIX.len() + (TOKEN_RANDOM_BYTES * 4).div_ceil(3);
+        text.starts_with(TOKEN_PREFIX) && text.len() == length
+    }
+
+    /// The text to give to a person, once.
+    pub fn reveal(&self) -> &str {
+        &self.0
+    }
+
+    /// What may be stored.
+    pub fn digest(&self) -> TokenDigest {
+        TokenDigest::of(&self.0)
+    }
+}
+
+impl fmt::Debug for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Token(hidden)")
+    }
+}
+
+/// The SHA-256 digest of a token. Equality is constant in time.
+#[derive(Clone, Copy)]
+pub struct TokenDigest([u8; 32]);
+
+impl TokenDigest {
+    /// The digest of a token's text.
+    pub fn of(token: &str) -> Self {
+        let digest = digest::digest(&digest::SHA256, token.as_bytes());
+        let mut bytes = [0; 32];
+        bytes.copy_from_slice(digest.as_ref());
+        Self(bytes)
+    }
+
+    /// A digest that was kept.
+    pub fn from_bytes(bytes: [u8; 32]) -> Self {
+        Self(bytes)
+    }
+
+    /// The digest, to be kept.
+    pub fn to_bytes(self) -> [u8; 32] {
+        self.0
+    }
+
+    /// Its first bytes, to look it up by.
+    pub fn first_bytes(&self) -> [u8; 8] {
+        let mut first = [0; 8];
+        first.copy_from_slice(&self.0[..8]);
+        first
+    }
+
+    /// Reads 64 hexadecimal digits.
+    ///
+    /// # Errors
+    /// Anything else.
+    pub fn from_hex(text: &str) -> Result<Self, InvalidDigest> {
+        let mut bytes = [0; 32];
+        hex::decode_to_slice(text, &mut bytes).map_err(|_| InvalidDigest)?;
+        Ok(Self(bytes))
+    }
+
+    /// 64 lower-case hexadecimal digits.
+    pub fn to_hex(self) -> String {
+        hex::encode(self.0)
+    }
+}
+
+impl PartialEq for TokenDigest {
+    fn eq(&self, other: &Self) -> bool {
+        let difference = self.0.iter().zip(&other.0).fold(0u8, |sum, (a, b)| sum | (a ^ b));
+        // The compiler must not turn the fold into an early exit.
+        std::hint::black_box(difference) == 0
+    }
+}
+
+impl Eq for TokenDigest {}
+
+impl fmt::Debug for TokenDigest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("TokenDigest(hidden)")
+    }
+}
+
+/// The text is not 64 hexadecimal digits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("a token digest must be 64 hexadecimal digits")]
+pub struct InvalidDigest;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_its_random_bytes_in_base64url_behind_the_prefix() {
+        let token = Token::generate(&[0xfb; 32]);
+        assert_eq!(token.reveal(), "krita_-_v7-_v7-_v7-_v7-_v7-_v7-_v7-_v7-_v7-_v7-_s");
+        assert_eq!(token.reveal().len(), TOKEN_PREFIX.len() + 43);
+        assert!(Token::has_form(token.reveal()) && !Token::has_form("krita_short"));
+        assert_ne!(Token::generate(&[1; 32]), Token::generate(&[2; 32]));
+    }
+
+    #[test]
+    fn digests_are_sha_256_and_survive_hex() {
+        let digest = TokenDigest::of("abc");
+        let hex = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
+        assert_eq!(digest.to_hex(), hex);
+        assert_eq!(TokenDigest::from_hex(hex), Ok(digest));
+        assert_eq!(TokenDigest::from_hex(&hex.to_uppercase()), Ok(digest));
+        let accented = "é".repeat(32);
+        for wrong in ["", "ab", &hex[1..], &format!("{hex}0"), &hex.replace('b', "g"), accented.as_str()] {
+            assert_eq!(TokenDigest::from_hex(wrong), Err(InvalidDigest), "{wrong:?}");
+        }
+    }
+
+    #[test]
+    fn secrets_do_not_show_in_debug_output() {
+        let token = Token::generate(&[7; 32]);
+        let shown = format!("{token:?} {:?}", token.digest());
+        assert!(!shown.contains(token.reveal()) && !shown.contains(&token.digest().to_hex()));
+    }
+}

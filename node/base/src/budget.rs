@@ -1,0 +1,106 @@
+//! A bound on the bytes that tasks of one core hold at a time: whoever would exceed it waits, in the order of asking.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use futures_channel::oneshot;
+
+/// See the module.
+pub struct Budget {
+    bytes_max: u64,
+    free: Cell<u64>,
+    waiting: RefCell<VecDeque<(u64, oneshot::Sender<Share>)>>,
+}
+
+impl Budget {
+    pub fn new(bytes_max: u64) -> Rc<Self> {
+        Rc::new(Self { bytes_max, free: Cell::new(bytes_max), waiting: RefCell::default() })
+    }
+
+    /// Waits until so many bytes are free. Who wants more than there are in all gets all.
+    pub async fn take(self: &Rc<Self>, bytes: u64) -> Share {
+        let bytes = bytes.min(self.bytes_max);
+        loop {
+            if self.waiting.borrow().is_empty() && self.free.get() >= bytes {
+                return self.share(bytes);
+            }
+            let (sender, receiver) = oneshot::channel();
+            self.waiting.borrow_mut().push_back((bytes, sender));
+            // The budget outlives whoever waits for it, so there is always an answer.
+            if let Ok(share) = receiver.await {
+                return share;
+            }
+        }
+    }
+
+    fn share(self: &Rc<Self>, bytes: u64) -> Share {
+        self.free.set(self.free.get() - bytes);
+        Share { budget: self.clone(), bytes }
+    }
+
+    fn next(&self) -> Option<(u64, oneshot::Sender<Share>)> {
+        let mut waiting = self.waiting.borrow_mut();
+        // Skipped here, since returning their shares one by one would recurse through `drop`.
+        while waiting.front().is_some_and(|(_, sender)| sender.is_canceled()) {
+            waiting.pop_front();
+        }
+        let fits = waiting.front().is_some_and(|(bytes, _)| *bytes <= self.free.get());
+        if fits { waiting.pop_front() } else { None }
+    }
+}
+
+/// So many bytes of a budget, until it is dropped.
+pub struct Share {
+    budget: Rc<Budget>,
+    bytes: u64,
+}
+
+impl Share {
+    /// Whether other tasks are waiting for the same budget.
+    pub fn is_contended(&self) -> bool {
+        self.budget.waiting.borrow().iter().any(|(_, sender)| !sender.is_canceled())
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        let budget = self.budget.clone();
+        budget.free.set(budget.free.get() + self.bytes);
+        while let Some((bytes, sender)) = budget.next() {
+            // If nobody waits any more, the share comes back and is dropped here.
+            drop(sender.send(budget.share(bytes)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn shares_are_given_in_order_and_come_back() {
+        let budget = Budget::new(10);
+        let first = budget.take(6).now_or_never().expect("it is free");
+        let mut large = Box::pin(budget.take(50));
+        let mut small = Box::pin(budget.take(1));
+        assert!(large.as_mut().now_or_never().is_none());
+        assert!(small.as_mut().now_or_never().is_none(), "nobody overtakes");
+        drop(first);
+        let large = large.now_or_never().expect("all of it is free, and that is all one can have");
+        assert!(small.as_mut().now_or_never().is_none());
+        drop(large);
+        drop(small.now_or_never().expect("it is free"));
+        let gone = {
+            let held = budget.take(10).now_or_never().expect("all came back");
+            let mut gone = Box::pin(budget.take(10));
+            assert!(gone.as_mut().now_or_never().is_none());
+            drop(held);
+            gone
+        };
+        drop(gone);
+        assert_eq!(budget.free.get(), 10, "who went away keeps nothing");
+    }
+}

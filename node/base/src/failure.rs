@@ -1,0 +1,168 @@
+//! The failure of a request: a code for callers and a text for people. It leaves the node as an `Error` frame.
+
+use krita_proto::error::ErrorCode;
+use krita_proto::ring::HashRange;
+use krita_proto::v1;
+
+/// A request's bad end. Converted to [`v1::Error`] where it leaves the node.
+#[derive(Clone, Debug)]
+pub struct Failure {
+    /// What the caller does next follows from this alone.
+    pub code: ErrorCode,
+    /// What happened, for people.
+    pub message: String,
+    /// Come back after this long, in milliseconds; 0 = no advice.
+    pub retry_after_ms: u32,
+    /// `ConditionFailed`: the key's version now.
+    pub current_version: u64,
+    /// `ConditionFailed`: which operation of the request.
+    pub operation: u32,
+    /// The leader, where it is known.
+    pub hint: Option<v1::ServedBy>,
+    /// The shard's log time in milliseconds since 1970, for a client whose session was refused; 0 = not told.
+    pub log_time_ms: u64,
+    /// The request failed while it waited for a lock on the key or range of `operation`.
+    pub contended: bool,
+    /// `InvalidArgument`: the idempotency key was already used for a different request.
+    pub idempotency_key_reused: bool,
+}
+
+impl Failure {
+    /// A failure with a code and a message alone.
+    pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
+        Self {
+            code,
+            message: message.into(),
+            retry_after_ms: 0,
+            current_version: 0,
+            operation: 0,
+            hint: None,
+            log_time_ms: 0,
+            contended: false,
+            idempotency_key_reused: false,
+        }
+    }
+
+    /// The request breaks a rule or a limit.
+    pub fn invalid(message: impl Into<String>) -> Self {
+        Self::new(ErrorCode::InvalidArgument, message)
+    }
+
+    /// No quorum or leader can be reached; nothing was applied.
+    pub fn unavailable(message: impl Into<String>) -> Self {
+        Self { retry_after_ms: 50, ..Self::new(ErrorCode::Unavailable, message) }
+    }
+
+    /// Too much to do; nothing was applied.
+    pub fn overloaded(message: impl Into<String>) -> Self {
+        Self { retry_after_ms: 10, ..Self::new(ErrorCode::Overloaded, message) }
+    }
+
+    /// The write may or may not take effect.
+    pub fn unknown_outcome(message: impl Into<String>) -> Self {
+        Self::new(ErrorCode::UnknownOutcome, message)
+    }
+
+    /// This node does not serve yet, or no longer.
+    pub fn not_ready(message: impl Into<String>) -> Self {
+        Self { retry_after_ms: 100, ..Self::new(ErrorCode::NotReady, message) }
+    }
+
+    /// The cluster's feature version is too low for `features`, a plural noun.
+    pub fn needs_upgrade(features: &str) -> Self {
+        Self::not_ready(format!(
+            "{features} are not available until every node supports them: the cluster is being upgraded or has just \
+             started"
+        ))
+    }
+
+    /// The shard does not own a key or a slice of the request, or not yet; nothing was applied.
+    pub fn not_owner() -> Self {
+        let message = "the hash range is moving to another shard; nothing was applied: retry";
+        Self { retry_after_ms: 10, ..Self::new(ErrorCode::NotLeader, message) }
+    }
+
+    /// No single shard owns a hash range that the request names; nothing was applied.
+    pub fn range_moved(range: HashRange) -> Self {
+        let message =
+            format!("hash range {range} is moving, or belongs to several shards: reload the shard map");
+        Self { retry_after_ms: 10, ..Self::new(ErrorCode::RangeMoved, message) }
+    }
+
+    /// The deadline passed before anything was proposed or read.
+    pub fn deadline() -> Self {
+        Self::new(ErrorCode::DeadlineExceeded, "deadline exceeded; nothing was applied")
+    }
+
+    /// Nothing was applied, and an election may be all that is in the way.
+    pub fn is_passing(&self) -> bool {
+        match self.code {
+            ErrorCode::NotLeader | ErrorCode::Unavailable | ErrorCode::NotReady => true,
+            ErrorCode::InvalidArgument
+            | ErrorCode::WrongCluster
+            | ErrorCode::Unauthenticated
+            | ErrorCode::PermissionDenied
+            | ErrorCode::ConditionFailed
+            | ErrorCode::Overloaded
+            | ErrorCode::ResourceExhausted
+            | ErrorCode::DeadlineExceeded
+            | ErrorCode::UnknownOutcome
+            | ErrorCode::Corruption
+            | ErrorCode::SnapshotEnded
+            | ErrorCode::OutOfBounds
+            | ErrorCode::IntegerOverflow
+            | ErrorCode::NotAnInteger
+            | ErrorCode::HistoryGone
+            | ErrorCode::NotJson
+            | ErrorCode::RangeMoved
+            | ErrorCode::Internal => false,
+        }
+    }
+
+    /// The shard does not own the key, so the request succeeds once the map has caught up.
+    pub fn is_redirect(&self) -> bool {
+        self.code == ErrorCode::NotLeader && self.hint.is_none()
+    }
+
+    /// Adds where the leader is.
+    #[must_use]
+    pub fn with_hint(self, hint: Option<v1::ServedBy>) -> Self {
+        Self { hint, ..self }
+    }
+
+    /// What an Error frame says, from this node or from another.
+    pub fn from_wire(error: v1::Error) -> Self {
+        Self {
+            code: ErrorCode::from_number(error.code),
+            message: error.message,
+            retry_after_ms: error.retry_after_ms,
+            current_version: error.current_version,
+            operation: error.operation,
+            hint: error.hint,
+            log_time_ms: error.log_time_ms,
+            contended: error.contended,
+            idempotency_key_reused: error.idempotency_key_reused,
+        }
+    }
+
+    /// The body of an Error frame.
+    pub fn to_wire(&self) -> v1::Error {
+        v1::Error {
+            code: self.code as u32,
+            message: self.message.clone(),
+            retry_after_ms: self.retry_after_ms,
+            current_version: self.current_version,
+            operation: self.operation,
+            hint: self.hint,
+            log_time_ms: self.log_time_ms,
+            contended: self.contended,
+            idempotency_key_reused: self.idempotency_key_reused,
+            trace: Vec::new(),
+        }
+    }
+}
+
+/// Why a node cannot start or go on. The process must exit with a failure.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct NodeFailure(pub String);

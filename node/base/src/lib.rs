@@ -1,0 +1,17 @@
+//! Utilities for all other modules: errors, budgets, tokens, log time, and the encoding of Raft messages.
+
+pub mod addresses;
+pub mod audit;
+pub mod auth;
+pub mod budget;
+pub mod by_shard;
+pub mod clock;
+pub mod descriptors;
+pub mod events;
+pub mod failure;
+pub mod log_throttle;
+pub mod quota;
+pub mod shares;
+pub mod tenant;
+pub mod twin_files;
+pub mod wire;

@@ -1,0 +1,90 @@
+//! Counts how many of something each token holds on one core, against a limit per token and a total limit.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use crate::tenant::Tenant;
+
+/// The limits of a [`Quota`].
+#[derive(Clone, Copy, Debug)]
+pub struct QuotaLimits {
+    pub per_token: usize,
+    pub total: usize,
+}
+
+/// Hands out slots up to its limits.
+pub struct Quota {
+    limits: QuotaLimits,
+    counts: Rc<RefCell<Counts>>,
+}
+
+/// Counts against a quota until it is dropped.
+pub struct QuotaSlot {
+    counts: Rc<RefCell<Counts>>,
+    tenant: Tenant,
+}
+
+/// The limit that has been reached, with its value.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum QuotaExceeded {
+    PerToken(usize),
+    Total(usize),
+}
+
+#[derive(Default)]
+struct Counts {
+    /// No count is 0, and their sum is `total`.
+    by_tenant: BTreeMap<Tenant, usize>,
+    total: usize,
+}
+
+impl Quota {
+    pub fn new(limits: QuotaLimits) -> Self {
+        Self { limits, counts: Rc::default() }
+    }
+
+    /// Takes one slot for a token.
+    pub fn take(&self, tenant: Tenant) -> Result<QuotaSlot, QuotaExceeded> {
+        let mut counts = self.counts.borrow_mut();
+        let own = counts.by_tenant.get(&tenant).copied().unwrap_or(0);
+        if own >= self.limits.per_token {
+            return Err(QuotaExceeded::PerToken(self.limits.per_token));
+        }
+        if counts.total >= self.limits.total {
+            return Err(QuotaExceeded::Total(self.limits.total));
+        }
+        counts.by_tenant.insert(tenant, own + 1);
+        counts.total += 1;
+        Ok(QuotaSlot { counts: self.counts.clone(), tenant })
+    }
+}
+
+impl Drop for QuotaSlot {
+    fn drop(&mut self) {
+        let mut counts = self.counts.borrow_mut();
+        counts.total -= 1;
+        match counts.by_tenant.get_mut(&self.tenant) {
+            Some(count) if *count > 1 => *count -= 1,
+            Some(_) | None => drop(counts.by_tenant.remove(&self.tenant)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_limits_apply_until_a_slot_is_dropped() {
+        let quota = Quota::new(QuotaLimits { per_token: 2, total: 3 });
+        let (first, second) = (Tenant::ADMIN, Tenant::default());
+        let mut slots = Vec::from([first, first, second].map(|tenant| quota.take(tenant).unwrap()));
+        assert_eq!(quota.take(first).err(), Some(QuotaExceeded::PerToken(2)));
+        assert_eq!(quota.take(second).err(), Some(QuotaExceeded::Total(3)));
+        slots.remove(0);
+        assert!(quota.take(first).is_ok() && quota.take(second).is_ok());
+        drop(slots);
+        assert!(quota.counts.borrow().by_tenant.is_empty());
+    }
+}

@@ -1,0 +1,404 @@
+//! Raft messages on the wire: `krita_raft::Message` to and from the bytes of `krita.v1.RaftMessage`, and many of them
+//! as a `krita.v1.RaftBurst`.
+//!
+//! Written by hand, since a put makes four of them: it takes a third fewer instructions than prost's types, against
+//! which the tests hold it. Nearly every body is a few numbers, in fields from 1 on; see [`numbers_of`].
+
+use bytes::{Bytes, BytesMut};
+use krita_proto::v1;
+use krita_raft::{
+    AppendAnswer, Body, Entry, EntryKind, Heal, Index, Marks, Message, ReplicaId, Round, SuspectMark, Term,
+};
+use prost::Message as _;
+
+use self::fields::{Fields, Short, Value, bytes_length, fixed_length, number_length, numbers};
+
+mod fields;
+
+pub(crate) use self::fields::Malformed;
+
+/// An entry's payload: an encoded command, shared and never copied.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct Payload(pub Bytes);
+
+impl krita_raft::Payload for Payload {
+    fn length(&self) -> usize {
+        self.0.len()
+    }
+
+    fn from_bytes(bytes: Vec<u8>) -> Self {
+        Self(Bytes::from(bytes))
+    }
+
+    fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+/// One message of one group, as a burst carries it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct GroupMessage {
+    pub shard: u32,
+    pub message: Message<Payload>,
+}
+
+/// Payloads below this many bytes are copied out of the frame that they came in.
+const UNPINNED_BYTES: usize = 16 * 1024;
+
+/// The messages of a `RaftBurst`.
+const MESSAGES: u32 = 1;
+
+// Room is made for no more messages than there can well be in a burst that is read.
+const MESSAGE_BYTES: usize = 32;
+const MESSAGES_EXPECTED_MAX: usize = 64;
+
+// The fields of a `RaftMessage`: the body in one from PRE_VOTE to WAKE.
+const SHARD: u32 = 1;
+const FROM: u32 = 2;
+const TO: u32 = 3;
+const TERM: u32 = 4;
+const PRE_VOTE: u32 = 5;
+const PRE_VOTE_REPLY: u32 = 6;
+const VOTE: u32 = 7;
+const VOTE_REPLY: u32 = 8;
+const APPEND: u32 = 9;
+const APPEND_REPLY: u32 = 10;
+const HEARTBEAT: u32 = 11;
+const HEARTBEAT_REPLY: u32 = 12;
+const TIMEOUT_NOW: u32 = 13;
+const QUIESCE: u32 = 14;
+const QUIESCE_REPLY: u32 = 15;
+const WAKE: u32 = 16;
+const LIFE: u32 = 17;
+const DOUBTS: u32 = 18;
+const SUSPECT: u32 = 19;
+const HEAL: u32 = 20;
+
+/// The entries of a `RaftAppend`, among its numbers.
+const ENTRIES: u32 = 4;
+
+/// The payload of a `RaftEntry`, behind its two numbers.
+const PAYLOAD: u32 = 3;
+
+/// Which field a body stands in, and the numbers in its own fields, from 1 on.
+fn numbers_of(body: &Body<Payload>) -> (u32, [u64; 6]) {
+    match *body {
+        Body::PreVote { last_index, last_term } => (PRE_VOTE, [last_index.0, last_term.0, 0, 0, 0, 0]),
+        Body::PreVoteReply { granted } => (PRE_VOTE_REPLY, [granted.into(), 0, 0, 0, 0, 0]),
+        Body::Vote { last_index, last_term, transfer } => {
+            (VOTE, [last_index.0, last_term.0, transfer.into(), 0, 0, 0])
+        }
+        Body::VoteReply { granted } => (VOTE_REPLY, [granted.into(), 0, 0, 0, 0, 0]),
+        Body::Append { previous_index, previous_term, commit, round, .. } => {
+            (APPEND, [previous_index.0, previous_term.0, commit.0, 0, round.0, 0])
+        }
+        Body::AppendReply { round, answer: AppendAnswer::Accepted { matched } } => {
+            (APPEND_REPLY, [1, matched.0, 0, 0, 0, round.0])
+        }
+        Body::AppendReply {
+            round,
+            answer: AppendAnswer::Rejected { rejected_index, hint_index, hint_term },
+        } => (APPEND_REPLY, [0, 0, rejected_index.0, hint_index.0, hint_term.0, round.0]),
+        Body::Heartbeat { commit, round } => (HEARTBEAT, [commit.0, round.0, 0, 0, 0, 0]),
+        Body::HeartbeatReply { round } => (HEARTBEAT_REPLY, [round.0, 0, 0, 0, 0, 0]),
+        Body::TimeoutNow => (TIMEOUT_NOW, [0; 6]),
+        Body::Quiesce { last_index, last_term } => (QUIESCE, [last_index.0, last_term.0, 0, 0, 0, 0]),
+        Body::QuiesceReply { agreed } => (QUIESCE_REPLY, [agreed.into(), 0, 0, 0, 0, 0]),
+        Body::Wake => (WAKE, [0; 6]),
+    }
+}
+
+/// The body behind its field and its numbers, but for an append. `None`: of a newer version.
+fn body_of(field: u32, numbers: [u64; 6]) -> Option<Body<Payload>> {
+    let [first, second, third, fourth, fifth, sixth] = numbers;
+    let (last_index, last_term) = (Index(first), Term(second));
+    Some(match field {
+        PRE_VOTE => Body::PreVote { last_index, last_term },
+        PRE_VOTE_REPLY => Body::PreVoteReply { granted: first != 0 },
+        VOTE => Body::Vote { last_index, last_term, transfer: third != 0 },
+        VOTE_REPLY => Body::VoteReply { granted: first != 0 },
+        APPEND_REPLY => {
+            let answer = match first {
+                0 => AppendAnswer::Rejected {
+                    rejected_index: Index(third),
+                    hint_index: Index(fourth),
+                    hint_term: Term(fifth),
+                },
+                _ => AppendAnswer::Accepted { matched: Index(second) },
+            };
+            Body::AppendReply { round: Round(sixth), answer }
+        }
+        HEARTBEAT => Body::Heartbeat { commit: Index(first), round: Round(second) },
+        HEARTBEAT_REPLY => Body::HeartbeatReply { round: Round(first) },
+        TIMEOUT_NOW => Body::TimeoutNow,
+        QUIESCE => Body::Quiesce { last_index, last_term },
+        QUIESCE_REPLY => Body::QuiesceReply { agreed: first != 0 },
+        WAKE => Body::Wake,
+        _ => return None,
+    })
+}
+
+fn entries_of(body: &Body<Payload>) -> &[Entry<Payload>] {
+    if let Body::Append { entries, .. } = body { entries } else { &[] }
+}
+
+/// The numbers of a `RaftEntry`.
+fn entry_numbers(entry: &Entry<Payload>) -> [u64; 2] {
+    [entry.term.0, kind_number(entry.kind).into()]
+}
+
+fn numbers_length(numbers: &[u64]) -> usize {
+    (1..).zip(numbers).map(|(field, number)| number_length(field, *number)).sum()
+}
+
+fn entry_length(entry: &Entry<Payload>) -> usize {
+    let payload = entry.payload.0.len();
+    numbers_length(&entry_numbers(entry)) + if payload == 0 { 0 } else { bytes_length(PAYLOAD, payload) }
+}
+
+fn body_length(body: &Body<Payload>) -> usize {
+    let entries = entries_of(body).iter().map(|entry| bytes_length(ENTRIES, entry_length(entry)));
+    numbers_length(&numbers_of(body).1) + entries.sum::<usize>()
+}
+
+fn suspect_length(mark: SuspectMark) -> usize {
+    fixed_length(1, mark.nonce) + number_length(2, mark.needs_snapshot.into())
+}
+
+fn heal_length(heal: Heal) -> usize {
+    fixed_length(1, heal.nonce) + number_length(2, heal.through.0)
+}
+
+impl GroupMessage {
+    /// Bytes of the `RaftMessage`, of which the body takes `body_bytes`.
+    fn length(&self, body_bytes: usize) -> usize {
+        let Message { from, to, term, body, marks } = &self.message;
+        numbers_length(&[self.shard.into(), from.0, to.0, term.0])
+            + bytes_length(numbers_of(body).0, body_bytes)
+            + fixed_length(LIFE, marks.life)
+            + number_length(DOUBTS, marks.doubts)
+            + marks.suspect.map_or(0, |mark| bytes_length(SUSPECT, suspect_length(mark)))
+            + marks.heal.map_or(0, |heal| bytes_length(HEAL, heal_length(heal)))
+    }
+
+    /// Appends the `RaftMessage`, its fields in their order.
+    fn put(&self, out: &mut BytesMut, body_bytes: usize) {
+        let Message { from, to, term, body, marks } = &self.message;
+        let (field, numbers) = numbers_of(body);
+        let mut short = Short::new();
+        short.number(SHARD, self.shard.into());
+        short.number(FROM, from.0);
+        short.number(TO, to.0);
+        short.number(TERM, term.0);
+        short.begin_bytes(field, body_bytes);
+        let (before, behind) = numbers.split_at(ENTRIES as usize - 1);
+        (1..).zip(before).for_each(|(field, number)| short.number(field, *number));
+        for entry in entries_of(body) {
+            short.begin_bytes(ENTRIES, entry_length(entry));
+            (1..).zip(entry_numbers(entry)).for_each(|(field, number)| short.number(field, number));
+            if !entry.payload.0.is_empty() {
+                short.begin_bytes(PAYLOAD, entry.payload.0.len());
+            }
+            out.extend_from_slice(short.take());
+            out.extend_from_slice(&entry.payload.0);
+        }
+        (ENTRIES..).zip(behind).for_each(|(field, number)| short.number(field, *number));
+        short.fixed(LIFE, marks.life);
+        short.number(DOUBTS, marks.doubts);
+        if let Some(mark) = marks.suspect {
+            short.begin_bytes(SUSPECT, suspect_length(mark));
+            short.fixed(1, mark.nonce);
+            short.number(2, mark.needs_snapshot.into());
+        }
+        if let Some(heal) = marks.heal {
+            short.begin_bytes(HEAL, heal_length(heal));
+            short.fixed(1, heal.nonce);
+            short.number(2, heal.through.0);
+        }
+        out.extend_from_slice(short.take());
+    }
+
+    /// The message behind a `RaftMessage`, which is a part of `frame`. `None` if it is of a kind or shape that this
+    /// version does not know (a message may always be lost).
+    fn read(frame: &Bytes, bytes: &[u8]) -> Result<Option<Self>, Malformed> {
+        let (mut head, mut found, mut marks) = ([0; 4], None, Marks::default());
+        let mut fields = Fields(bytes);
+        while let Some((field, value)) = fields.next()? {
+            match (field, value) {
+                (SHARD..=TERM, Value::Number(number)) => head[field as usize - 1] = number,
+                (PRE_VOTE..=WAKE, Value::Bytes(body)) => found = Some((field, body)),
+                (LIFE, Value::Number(life)) => marks.life = life,
+                (DOUBTS, Value::Number(doubts)) => marks.doubts = doubts,
+                (SUSPECT, Value::Bytes(mark)) => {
+                    let [nonce, needs_snapshot] = numbers(mark)?;
+                    marks.suspect = Some(SuspectMark { nonce, needs_snapshot: needs_snapshot != 0 });
+                }
+                (HEAL, Value::Bytes(heal)) => {
+                    let [nonce, through] = numbers(heal)?;
+                    marks.heal = Some(Heal { nonce, through: Index(through) });
+                }
+                (SHARD..=HEAL, _) => return Err(Malformed),
+                // Of a newer version.
+                (_, _) => {}
+            }
+        }
+        let body = match found {
+            None => None,
+            Some((APPEND, append)) => read_append(frame, append)?,
+            Some((field, body)) => body_of(field, numbers(body)?),
+        };
+        let [shard, from, to, term] = head;
+        // As protobuf narrows a number.
+        let shard = shard as u32;
+        let message =
+            |body| Message { from: ReplicaId(from), to: ReplicaId(to), term: Term(term), body, marks };
+        Ok(body.map(|body| Self { shard, message: message(body) }))
+    }
+}
+
+fn read_append(frame: &Bytes, append: &[u8]) -> Result<Option<Body<Payload>>, Malformed> {
+    let (mut numbers, mut entries) = ([0; 5], Vec::new());
+    let mut fields = Fields(append);
+    while let Some((field, value)) = fields.next()? {
+        match (field, value) {
+            (ENTRIES, Value::Bytes(entry)) => match read_entry(frame, entry)? {
+                Some(entry) => entries.push(entry),
+                None => return Ok(None),
+            },
+            (1..=3 | 5, Value::Number(number)) => numbers[field as usize - 1] = number,
+            (1..=5, _) => return Err(Malformed),
+            (_, _) => {}
+        }
+    }
+    let [previous_index, previous_term, commit, _, round] = numbers;
+    // Indexes come from a peer: their sum must not overflow.
+    if previous_index.checked_add(entries.len() as u64 + 1).is_none() {
+        return Ok(None);
+    }
+    // The entries first: behind the last of them no further number is asked for.
+    for (entry, index) in entries.iter_mut().zip(previous_index + 1..) {
+        entry.index = Index(index);
+    }
+    Ok(Some(Body::Append {
+        previous_index: Index(previous_index),
+        previous_term: Term(previous_term),
+        commit: Index(commit),
+        entries,
+        round: Round(round),
+    }))
+}
+
+/// A `RaftEntry`, which does not say its index. `None`: its kind is of a newer version.
+fn read_entry(frame: &Bytes, entry: &[u8]) -> Result<Option<Entry<Payload>>, Malformed> {
+    let (mut term, mut kind, mut payload) = (Term(0), 0, Payload::default());
+    let mut fields = Fields(entry);
+    while let Some((field, value)) = fields.next()? {
+        match (field, value) {
+            (1, Value::Number(number)) => term = Term(number),
+            (2, Value::Number(number)) => kind = number as u32,
+            (PAYLOAD, Value::Bytes(bytes)) => payload = Payload(unpinned(frame, bytes)),
+            (1..=PAYLOAD, _) => return Err(Malformed),
+            (_, _) => {}
+        }
+    }
+    Ok(kind_of(kind).map(|kind| Entry { term, index: Index(0), kind, payload }))
+}
+
+/// A small payload is copied out of its frame: it may stay in memory for long, and would keep the whole frame with it.
+fn unpinned(frame: &Bytes, payload: &[u8]) -> Bytes {
+    match payload.len() < UNPINNED_BYTES {
+        true => Bytes::copy_from_slice(payload),
+        false => frame.slice_ref(payload),
+    }
+}
+
+/// The number of an entry's kind, in messages and on disk.
+pub fn kind_number(kind: EntryKind) -> u8 {
+    match kind {
+        EntryKind::Command => 0,
+        EntryKind::TermStart => 1,
+        EntryKind::Configuration => 2,
+    }
+}
+
+/// The kind behind a number.
+pub fn kind_of(number: u32) -> Option<EntryKind> {
+    match number {
+        0 => Some(EntryKind::Command),
+        1 => Some(EntryKind::TermStart),
+        2 => Some(EntryKind::Configuration),
+        _ => None,
+    }
+}
+
+/// A message that waits for its burst.
+pub struct Queued {
+    message: GroupMessage,
+    /// Bytes of the `RaftMessage`, and of its body.
+    bytes: usize,
+    body_bytes: usize,
+}
+
+impl Queued {
+    pub fn new(message: GroupMessage) -> Self {
+        let body_bytes = body_length(&message.message.body);
+        Self { bytes: message.length(body_bytes), body_bytes, message }
+    }
+
+    /// Bytes that it takes in a burst.
+    pub fn length(&self) -> usize {
+        bytes_length(MESSAGES, self.bytes)
+    }
+
+    /// Whether it has entries, or says which it would follow: those stay in their order.
+    pub fn is_append(&self) -> bool {
+        matches!(self.message.message.body, Body::Append { .. })
+    }
+
+    fn put(&self, out: &mut BytesMut) {
+        let mut short = Short::new();
+        short.begin_bytes(MESSAGES, self.bytes);
+        out.extend_from_slice(short.take());
+        self.message.put(out, self.body_bytes);
+    }
+}
+
+/// Bytes of a burst: `facts` is a `RaftBurst` without messages.
+pub fn burst_length(facts: &v1::RaftBurst, messages: &[Queued]) -> usize {
+    facts.encoded_len() + messages.iter().map(Queued::length).sum::<usize>()
+}
+
+/// Appends a burst.
+pub fn put_burst(out: &mut BytesMut, facts: &v1::RaftBurst, messages: &[Queued]) {
+    facts.encode_raw(out);
+    messages.iter().for_each(|message| message.put(out));
+}
+
+/// A burst behind a frame's body: what it says beside its messages, which are left out there, and these.
+pub fn read_burst(frame: &Bytes) -> Result<(v1::RaftBurst, Vec<GroupMessage>), Malformed> {
+    let mut facts = v1::RaftBurst::default();
+    let mut messages = Vec::with_capacity((frame.len() / MESSAGE_BYTES).min(MESSAGES_EXPECTED_MAX));
+    let mut fields = Fields(frame);
+    // What stands between two messages goes to prost in one piece.
+    let mut between = fields.0;
+    loop {
+        let before = fields.0;
+        let next = fields.next()?;
+        if !matches!(next, None | Some((MESSAGES, _))) {
+            continue;
+        }
+        let piece = &between[..between.len() - before.len()];
+        if !piece.is_empty() {
+            facts.merge(piece).map_err(|_| Malformed)?;
+        }
+        between = fields.0;
+        match next {
+            None => return Ok((facts, messages)),
+            Some((_, Value::Bytes(message))) => messages.extend(GroupMessage::read(frame, message)?),
+            Some((_, Value::Number(_))) => return Err(Malformed),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

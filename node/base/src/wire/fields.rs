@@ -1,0 +1,190 @@
+//! Protobuf's fields, read and written by hand: varints, fixed numbers and bytes with their length before them.
+
+/// Room for the longest run of fields between two payloads.
+const SHORT_BYTES: usize = 192;
+
+const KIND_VARINT: u32 = 0;
+const KIND_FIXED64: u32 = 1;
+const KIND_BYTES: u32 = 2;
+const KIND_FIXED32: u32 = 5;
+
+/// Bytes that are no message of the kind that was expected.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("cannot decode the message")]
+pub struct Malformed;
+
+/// What a field holds.
+pub(super) enum Value<'a> {
+    Number(u64),
+    Bytes(&'a [u8]),
+}
+
+/// The fields of a message that are still to be read.
+pub(super) struct Fields<'a>(pub(super) &'a [u8]);
+
+impl<'a> Fields<'a> {
+    /// The next field, with its number.
+    #[inline]
+    pub(super) fn next(&mut self) -> Result<Option<(u32, Value<'a>)>, Malformed> {
+        if self.0.is_empty() {
+            return Ok(None);
+        }
+        let key = u32::try_from(self.varint()?).map_err(|_| Malformed)?;
+        let value = match key & 7 {
+            KIND_VARINT => Value::Number(self.varint()?),
+            KIND_FIXED64 => Value::Number(u64::from_le_bytes(self.array()?)),
+            KIND_FIXED32 => Value::Number(u32::from_le_bytes(self.array()?).into()),
+            KIND_BYTES => {
+                let length = usize::try_from(self.varint()?).map_err(|_| Malformed)?;
+                let (bytes, rest) = self.0.split_at_checked(length).ok_or(Malformed)?;
+                self.0 = rest;
+                Value::Bytes(bytes)
+            }
+            _ => return Err(Malformed),
+        };
+        match key >> 3 {
+            0 => Err(Malformed),
+            field => Ok(Some((field, value))),
+        }
+    }
+
+    #[inline]
+    fn varint(&mut self) -> Result<u64, Malformed> {
+        // Nearly all take one byte or two.
+        match self.0 {
+            [first @ ..0x80, rest @ ..] => {
+                self.0 = rest;
+                Ok((*first).into())
+            }
+            [first, second @ ..0x80, rest @ ..] => {
+                self.0 = rest;
+                Ok(u64::from(first & 0x7f) | u64::from(*second) << 7)
+            }
+            _ => self.long_varint(),
+        }
+    }
+
+    fn long_varint(&mut self) -> Result<u64, Malformed> {
+        if let Some(word) = self.0.first_chunk() {
+            let word = u64::from_le_bytes(*word);
+            // The high bit of a byte says that another one follows.
+            let last = !word & 0x8080_8080_8080_8080;
+            if last != 0 {
+                let bits = last.trailing_zeros() + 1;
+                self.0 = &self.0[bits as usize / 8..];
+                return Ok(without_high_bits(word << (u64::BITS - bits) >> (u64::BITS - bits)));
+            }
+        }
+        let mut value = 0;
+        for (position, byte) in self.0.iter().take(10).enumerate() {
+            value |= u64::from(byte & 0x7f) << (7 * position);
+            if byte & 0x80 == 0 {
+                self.0 = &self.0[position + 1..];
+                // The tenth byte has room for one bit.
+                return if position < 9 || *byte < 2 { Ok(value) } else { Err(Malformed) };
+            }
+        }
+        Err(Malformed)
+    }
+
+    fn array<const LENGTH: usize>(&mut self) -> Result<[u8; LENGTH], Malformed> {
+        let (array, rest) = self.0.split_first_chunk().ok_or(Malformed)?;
+        self.0 = rest;
+        Ok(*array)
+    }
+}
+
+/// Moves the low seven bits of each byte together: first of pairs, then of fours, then of all eight.
+fn without_high_bits(word: u64) -> u64 {
+    let word = word & 0x7f7f_7f7f_7f7f_7f7f;
+    let word = (word & 0x007f_007f_007f_007f) | ((word & 0x7f00_7f00_7f00_7f00) >> 1);
+    let word = (word & 0x0000_3fff_0000_3fff) | ((word & 0x3fff_0000_3fff_0000) >> 2);
+    (word & 0x0fff_ffff) | ((word & 0x0fff_ffff_0000_0000) >> 4)
+}
+
+/// The numbers in fields 1 to `COUNT` of a message: 0 where there is none. Later fields are of a newer version.
+pub(super) fn numbers<const COUNT: usize>(message: &[u8]) -> Result<[u64; COUNT], Malformed> {
+    let (mut fields, mut numbers) = (Fields(message), [0; COUNT]);
+    while let Some((field, value)) = fields.next()? {
+        match (numbers.get_mut(field as usize - 1), value) {
+            (Some(number), Value::Number(value)) => *number = value,
+            (Some(_), Value::Bytes(_)) => return Err(Malformed),
+            (None, _) => {}
+        }
+    }
+    Ok(numbers)
+}
+
+/// Fields of numbers, gathered so that they are appended in one piece.
+pub(super) struct Short {
+    bytes: [u8; SHORT_BYTES],
+    length: usize,
+}
+
+impl Short {
+    pub(super) fn new() -> Self {
+        Self { bytes: [0; SHORT_BYTES], length: 0 }
+    }
+
+    /// What was gathered since the last call.
+    pub(super) fn take(&mut self) -> &[u8] {
+        &self.bytes[..std::mem::take(&mut self.length)]
+    }
+
+    /// A number; 0 is not written.
+    pub(super) fn number(&mut self, field: u32, value: u64) {
+        if value != 0 {
+            self.varint(u64::from(field << 3 | KIND_VARINT));
+            self.varint(value);
+        }
+    }
+
+    /// A number of eight bytes; 0 is not written.
+    pub(super) fn fixed(&mut self, field: u32, value: u64) {
+        if value != 0 {
+            self.varint(u64::from(field << 3 | KIND_FIXED64));
+            self.bytes[self.length..self.length + 8].copy_from_slice(&value.to_le_bytes());
+            self.length += 8;
+        }
+    }
+
+    /// What stands before `length` bytes.
+    pub(super) fn begin_bytes(&mut self, field: u32, length: usize) {
+        self.varint(u64::from(field << 3 | KIND_BYTES));
+        self.varint(length as u64);
+    }
+
+    fn varint(&mut self, mut value: u64) {
+        while value >= 0x80 {
+            self.bytes[self.length] = value as u8 | 0x80;
+            self.length += 1;
+            value >>= 7;
+        }
+        self.bytes[self.length] = value as u8;
+        self.length += 1;
+    }
+}
+
+/// Bytes that [`Short::number`] writes.
+pub(super) fn number_length(field: u32, value: u64) -> usize {
+    if value == 0 { 0 } else { key_length(field) + varint_length(value) }
+}
+
+/// Bytes that [`Short::fixed`] writes.
+pub(super) fn fixed_length(field: u32, value: u64) -> usize {
+    if value == 0 { 0 } else { key_length(field) + 8 }
+}
+
+/// Bytes that a field of `length` bytes takes with what stands before them.
+pub(super) fn bytes_length(field: u32, length: usize) -> usize {
+    key_length(field) + varint_length(length as u64) + length
+}
+
+fn key_length(field: u32) -> usize {
+    varint_length(u64::from(field << 3))
+}
+
+fn varint_length(value: u64) -> usize {
+    // Seven bits in each byte; 0 takes one, too.
+    (u64::BITS - (value | 1).leading_zeros()).div_ceil(7) as usize
+}

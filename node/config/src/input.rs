@@ -1,0 +1,122 @@
+//! What a node is started with, the same for all of its cores.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
+
+use krita_node_base::addresses::Addresses;
+use krita_node_base::audit::AuditLog;
+use krita_node_base::descriptors::Descriptors;
+
+use crate::Config;
+
+/// What a node is started with: the same for all of its cores.
+#[derive(Debug)]
+pub struct NodeInput {
+    /// The validated configuration.
+    pub config: Config,
+    /// The certificates, unless the node runs with `insecure`.
+    pub certificates: Option<Certificates>,
+    /// Random for each start of the process.
+    pub boot_id: u64,
+    /// Set to end the node in an orderly way.
+    pub stop: StopSignal,
+    /// A command that a person may try next, for the log when the node first serves; empty: none.
+    pub hint: String,
+    /// The machine's host name, if it is known.
+    pub host_name: Option<String>,
+    /// Where the audit log is written.
+    pub audit: AuditLog,
+    /// What is counted by the address of clients.
+    pub addresses: Addresses,
+    /// The process's file descriptors.
+    pub descriptors: Descriptors,
+    /// What the program contributes.
+    pub build: Build,
+}
+
+/// The parts of a node that come from the program, so that a new commit does not recompile the libraries.
+#[derive(Clone, Copy, Debug)]
+pub struct Build {
+    /// The release and, if it is known, the commit: `0.2.0+3be08e4f2a`.
+    pub version: &'static str,
+    /// What the node serves below `/ui`.
+    pub console: ConsoleFiles,
+}
+
+/// The files of the admin console: each path, such as `lib/api.js`, with its content.
+pub type ConsoleFiles = &'static [(&'static str, &'static [u8])];
+
+/// What comes of changed files while the node runs.
+#[derive(Clone, Debug)]
+pub enum Reload {
+    /// The configuration is good, and so are the certificates that it names.
+    Accepted {
+        /// All of it, whether or not it can be taken up without a restart.
+        config: Box<Config>,
+        /// As in [`NodeInput`].
+        certificates: Option<Certificates>,
+    },
+    /// The configuration or a certificate is not good, for this reason; the node goes on with what it has.
+    Refused(String),
+}
+
+/// The certificate set of a node, as PEM.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Certificates {
+    /// `ca.crt`
+    pub ca: Vec<u8>,
+    /// `node.crt`
+    pub certificate: Vec<u8>,
+    /// `node.key`
+    pub key: Vec<u8>,
+    /// When the node's certificate runs out, in seconds since 1970, if that is known.
+    pub expiry: Option<u64>,
+}
+
+impl std::fmt::Debug for Certificates {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Certificates(hidden)")
+    }
+}
+
+/// Tells all cores of a node to hand off what they lead and end. May be set from any thread.
+#[derive(Clone, Default, Debug)]
+pub struct StopSignal(Arc<AtomicU8>);
+
+/// What a [`StopSignal`] says; the greater goes.
+const STOP: u8 = 1;
+
+const STOP_AFTER_FAILURE: u8 = 2;
+
+const STOP_AND_ERASE: u8 = 3;
+
+impl StopSignal {
+    /// Asks the node to end.
+    pub fn stop(&self) {
+        self.0.fetch_max(STOP, Ordering::AcqRel);
+    }
+
+    /// The same, and what it holds is to go for ever: whoever runs the node erases its data directory then.
+    pub fn stop_and_erase(&self) {
+        self.0.fetch_max(STOP_AND_ERASE, Ordering::AcqRel);
+    }
+
+    /// Asks the node to end quickly, because one of its cores has failed.
+    pub fn stop_after_failure(&self) {
+        self.0.fetch_max(STOP_AFTER_FAILURE, Ordering::AcqRel);
+    }
+
+    /// Whether the node was asked to end without a failure, and keeps its data.
+    pub fn is_clean(&self) -> bool {
+        self.0.load(Ordering::Acquire) == STOP
+    }
+
+    /// Whether the data directory is to be erased now that the node has ended.
+    pub fn erases(&self) -> bool {
+        self.0.load(Ordering::Acquire) == STOP_AND_ERASE
+    }
+
+    pub fn is_set(&self) -> bool {
+        self.0.load(Ordering::Acquire) != 0
+    }
+}

@@ -1,0 +1,378 @@
+//! The one table of all configuration keys: type, unit, bounds, default, and what each is for.
+//!
+//! `krita.yaml`, `KRITA_*` variables and flags all bring texts; [`Key::check`] judges every one of them by
+//! this table, and `docs/reference/configuration.md` is made from it.
+
+use krita_node_base::auth::TokenDigest;
+use krita_node_meta::identity::MEMBERS_MAX;
+use krita_node_meta::{FEATURE_MAX, FEATURE_MIN};
+use krita_proto::paths::check_local;
+use krita_proto::routing::{NAME_BYTES_MAX, TIMEOUT_MS_MAX};
+use krita_proto::settings::parse_bytes;
+
+use super::log_level;
+use super::origins::{ORIGINS_MAX, is_origin};
+
+/// One configuration key.
+#[derive(Clone, Copy, Debug)]
+pub struct Key {
+    /// Its name in `krita.yaml`; in capitals behind `KRITA_` as a variable; with dashes as a flag.
+    pub name: &'static str,
+    /// What its value looks like.
+    pub kind: Kind,
+    /// The value if nobody gives one; `None` = it must be given, or stays unset where `optional`.
+    pub default: Option<&'static str>,
+    /// Without default: may it stay unset?
+    pub optional: bool,
+    /// One line for people.
+    pub help: &'static str,
+}
+
+/// What a value looks like.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Kind {
+    /// Letters, digits, `.`, `_` and `-`.
+    Name,
+    /// What to log.
+    LogLevel,
+    /// One of these words.
+    OneOf(&'static [&'static str]),
+    /// A text that is never shown.
+    Secret,
+    /// The SHA-256 digest of a token.
+    Digest,
+    /// A file or folder; in `krita.yaml` relative to the folder of that file.
+    Path,
+    /// `host:port`, or `auto`.
+    AddressOrAuto,
+    /// An IP address, or `auto`.
+    IpOrAuto,
+    /// A list of `host:port`.
+    Addresses,
+    /// A list of web origins.
+    Origins,
+    /// `true` or `false`.
+    Boolean,
+    /// A whole number.
+    Integer {
+        /// The least value.
+        min: u64,
+        /// The greatest value.
+        max: u64,
+        /// What is counted.
+        unit: &'static str,
+    },
+    /// A whole number, or `auto`.
+    IntegerOrAuto {
+        /// The least value.
+        min: u64,
+        /// The greatest value.
+        max: u64,
+        /// What is counted.
+        unit: &'static str,
+    },
+    /// A number of bytes, with KiB, MiB, GiB if wished.
+    Bytes {
+        /// The least value.
+        min: u64,
+        /// The greatest value.
+        max: u64,
+    },
+    /// `auto`, or such a number.
+    BytesOrAuto {
+        /// The least value.
+        min: u64,
+        /// The greatest value.
+        max: u64,
+    },
+}
+
+const MIB: u64 = 1024 * 1024;
+const GIB: u64 = 1024 * MIB;
+
+const fn key(name: &'static str, kind: Kind, default: Option<&'static str>, help: &'static str) -> Key {
+    Key { name, kind, default, optional: false, help }
+}
+
+const fn optional(mut key: Key) -> Key {
+    key.optional = true;
+    key
+}
+
+const fn integer(min: u64, max: u64, unit: &'static str) -> Kind {
+    Kind::Integer { min, max, unit }
+}
+
+/// Every key, in the order of the documentation.
+#[rustfmt::skip]
+pub const KEYS: [Key; 46] = [
+    key("cluster_name", Kind::Name, None,
+        "Name of the cluster. Nodes and clients that use a different name are rejected."),
+    key("node_id", Kind::Name, None,
+        "Name of this node, unique in the cluster. It cannot change after the data directory is created."),
+    key("peers", Kind::Addresses, Some(""),
+        "Addresses of all nodes that form a new cluster, including this one. Use the same list on every node. Empty: a \
+         single-node cluster. In a variable or flag, separate the addresses with commas."),
+    key("join", Kind::Addresses, Some(""),
+        "Addresses of members of an existing cluster to join; one is enough. Leave peers empty. Ignored once the node \
+         has joined."),
+    key("data_directory", Kind::Path, None,
+        "Directory for all persistent data. Each node needs its own."),
+    key("port", integer(1, 65_535, "port"), Some("8080"),
+        "Port for both client and node-to-node traffic."),
+    key("bind_address", Kind::IpOrAuto, Some("auto"),
+        "IP address to listen on. auto: the IP address in advertised_address (so a node advertised as 127.0.0.1 is \
+         reachable only locally), or all IPv4 and IPv6 addresses if advertised_address is a host name. 0.0.0.0 means \
+         all IPv4 addresses, \"::\" all IPv6 addresses."),
+    key("advertised_address", Kind::AddressOrAuto, Some("auto"),
+        "Address at which clients and other nodes reach this node. If peers is set, it must be one of them. auto: the \
+         only entry in peers with this node's port; without peers, bind_address or 127.0.0.1. Required to join a \
+         cluster on other machines."),
+    optional(key("zone", Kind::Name, None,
+        "Failure domain of this node, such as a rack or a data centre. The replicas of a shard are spread across \
+         zones.")),
+    key("capacity", integer(1, 1 << 20, "parts"), Some("100"),
+        "Placement weight: the node stores data in proportion to its capacity relative to the other nodes."),
+    key("tls_cert_path", Kind::Path, Some("certs"),
+        "Directory that contains ca.crt, node.crt and node.key."),
+    optional(key("token", Kind::Secret, None,
+        "Admin token in plain text. Prefer token_sha256, which stores only its digest. If both are set, they must \
+         match.")),
+    optional(key("token_sha256", Kind::Digest, None,
+        "SHA-256 digest of the admin token, in hexadecimal. init writes this key.")),
+    key("insecure", Kind::Boolean, Some("false"),
+        "Disable TLS, and require no token unless one is configured. Use it only for testing on one machine."),
+    key("console", Kind::Boolean, Some("true"),
+        "Serve the admin console at /ui. The REST API that it uses stays available either way."),
+    key("cors_origins", Kind::Origins, Some(""),
+        "Origins of the web pages that may call the REST API (CORS), such as https://shop.example or \
+         capacitor://localhost. Empty: none. In a variable or flag, separate the origins with commas."),
+    key("cores", Kind::IntegerOrAuto { min: 1, max: 1024, unit: "cores" }, Some("auto"),
+        "Number of CPU cores to use. auto: all cores available to the process."),
+    key("shards", Kind::IntegerOrAuto { min: 1, max: 4096, unit: "shards" }, Some("auto"),
+        "Number of shards in a new cluster. auto: one per core of the cluster, at most 64, which then split and merge \
+         automatically. It must be the same on all initial peers, and has no effect after the cluster is formed."),
+    key("replication_factor", integer(1, 7, "replicas"), Some("3"),
+        "Number of replicas per shard in a new cluster, at most one per node. It must be the same on every node. \
+         Changes have no effect after the cluster is formed."),
+    key("election_timeout_ms", integer(100, 60_000, "milliseconds"), Some("750"),
+        "Raft election timeout. A follower starts an election after a random time between this value and twice this \
+         value without a message from the leader."),
+    key("heartbeat_interval_ms", integer(10, 10_000, "milliseconds"), Some("100"),
+        "Interval between Raft heartbeats. It must be at most half of election_timeout_ms."),
+    key("leader_lease", Kind::Boolean, Some("true"),
+        "Let a leader serve reads locally while it holds a lease from a quorum. false: every read is confirmed with a \
+         quorum."),
+    key("leader_lease_ms", Kind::IntegerOrAuto { min: 1, max: 60_000, unit: "milliseconds" }, Some("auto"),
+        "Duration of a leader lease. It must be less than election_timeout_ms reduced by max_clock_drift_percent. \
+         auto: election_timeout_ms reduced by twice that percentage."),
+    key("max_clock_drift_percent", integer(1, 40, "percent"), Some("10"),
+        "Maximum difference between the clock rates of two nodes. Leader leases are safe only within this bound."),
+    key("wait_for_order", Kind::Boolean, Some("false"),
+        "Do not form or join a cluster automatically: a new node waits for `kritactl cluster create` or `kritactl node \
+         join`, and ignores peers and join."),
+    key("feature_version_max", Kind::IntegerOrAuto {
+            min: FEATURE_MIN as u64, max: FEATURE_MAX as u64, unit: "feature version",
+        }, Some("auto"),
+        "Highest feature version that this node enables. auto: the highest that it supports. The cluster moves to the \
+         highest version that all nodes enable and never goes back, so set this before an upgrade that you may want to \
+         roll back."),
+    key("segment_bytes", Kind::Bytes { min: 4 * MIB, max: GIB }, Some("64MiB"),
+        "Size of one log segment file, a multiple of 1 MiB. Each core preallocates a few segments."),
+    key("disk_reserve_bytes", Kind::BytesOrAuto { min: MIB, max: 1024 * GIB }, Some("auto"),
+        "Free space to reserve on the file system of data_directory. Below it, puts are rejected until you delete keys \
+         (deletes may use the reserve) or enlarge the disk. auto: 256 MiB, or one segment per core if that is more. \
+         With a smaller reserve, deletes may be unable to free space on a full disk."),
+    key("memtable_bytes", Kind::BytesOrAuto { min: MIB, max: 1024 * GIB }, Some("auto"),
+        "Memory for memtables, which hold recent writes until they are flushed to sorted runs. Total for all cores. \
+         auto: 1/16 of the machine's memory, at least 16 MiB and at most 2 GiB."),
+    key("block_cache_bytes", Kind::BytesOrAuto { min: MIB, max: 1024 * GIB }, Some("auto"),
+        "Memory for caching blocks of sorted runs. Total for all cores. auto: 1/8 of the machine's memory, at least 16 \
+         MiB."),
+    key("filter_bytes", Kind::BytesOrAuto { min: MIB, max: 1024 * GIB }, Some("auto"),
+        "Memory for the filters that avoid disk reads for missing keys, about 10 bits per key. Total for all cores. \
+         auto: 1/16 of the machine's memory, at least 16 MiB."),
+    key("value_cache_bytes", Kind::BytesOrAuto { min: 0, max: 1024 * GIB }, Some("auto"),
+        "Memory for caching values. Total for all cores. auto: 1/8 of the machine's memory, at least 16 MiB."),
+    key("checkpoint_after_bytes", Kind::Bytes { min: MIB, max: 1024 * GIB }, Some("256MiB"),
+        "Log growth after which a core writes checkpoints. A larger value means fewer checkpoints and longer crash \
+         recovery."),
+    key("scrub_bytes_per_second", Kind::Bytes { min: 0, max: 1024 * GIB }, Some("8MiB"),
+        "Rate of the background scrub, which reads and verifies all stored data to find corruption while it can still \
+         be repaired. Total for all cores. 0: scrub only on request."),
+    key("request_timeout_ms", integer(10, TIMEOUT_MS_MAX as u64, "milliseconds"), Some("5000"),
+        "Timeout for requests that do not specify one."),
+    key("snapshot_ttl_ms", integer(1_000, 300_000, "milliseconds"), Some("300000"),
+        "How long a snapshot or a scan may pin this node's view of a shard. Use the same value on all nodes."),
+    key("connections_max", integer(16, 1_000_000, "connections"), Some("10000"),
+        "Maximum number of client connections, total for all cores. Further connections are closed immediately. \
+         Connections from other nodes are exempt."),
+    key("connections_per_address_max", integer(0, 1_000_000, "connections"), Some("0"),
+        "Maximum number of connections from one client IP address. Further connections get an error. Connections from \
+         other nodes are exempt. 0: no limit, which clients behind a proxy or NAT may need."),
+    key("handshakes_per_address_max", integer(0, 1_000_000, "per second"), Some("0"),
+        "Maximum number of new connections per second from one IP address. Further connections are closed immediately. \
+         This also applies to other nodes, which connect from each of their cores to each core of this node, so allow \
+         more than the product of the two core counts. 0: no limit."),
+    optional(key("log_file", Kind::Path, None,
+        "File to write the log to. Unset: standard error.")),
+    key("log_level", Kind::LogLevel, Some("info"),
+        "Log level in RUST_LOG syntax, optionally per target, as in info,krita_node=debug. RUST_LOG takes precedence."),
+    key("log_format", Kind::OneOf(&["text", "json"]), Some("text"),
+        "Log format. text: human-readable lines. json: one JSON object per line, for log collectors."),
+    optional(key("audit_file", Kind::Path, None,
+        "File to write the audit log to: one line of JSON for each denied request and each administrative action. \
+         Unset: no audit log.")),
+    key("audit_writes", Kind::Boolean, Some("false"),
+        "Also record every write in the audit log, with its keys but without values."),
+    key("audit_file_bytes", Kind::Bytes { min: 64 * 1024, max: 1024 * GIB }, Some("64MiB"),
+        "Size at which the audit log is rotated. The current file is renamed with the suffix .1, the previous .1 \
+         becomes .2, and so on."),
+    key("audit_files", integer(1, 1000, "files"), Some("10"),
+        "Number of audit log files to keep, including the current one. Older files are deleted."),
+];
+
+impl Key {
+    /// The key with this name.
+    pub fn by_name(name: &str) -> Option<&'static Key> {
+        KEYS.iter().find(|key| key.name == name)
+    }
+
+    /// What its values look like, for people.
+    pub fn form(&self) -> String {
+        match self.kind {
+            Kind::Name => {
+                format!("name of at most {NAME_BYTES_MAX} letters, digits, \".\", \"_\" and \"-\"")
+            }
+            Kind::LogLevel => "off, error, warn, info, debug or trace".to_owned(),
+            Kind::OneOf(words) => words.join(" or "),
+            Kind::Secret => "secret string".to_owned(),
+            Kind::Digest => "64 hexadecimal digits".to_owned(),
+            Kind::Path => "path".to_owned(),
+            Kind::AddressOrAuto => "auto, or host:port".to_owned(),
+            Kind::IpOrAuto => "auto, or an IP address".to_owned(),
+            Kind::Addresses => format!("list of at most {MEMBERS_MAX} host:port addresses"),
+            Kind::Origins => format!("list of at most {ORIGINS_MAX} origins"),
+            Kind::Boolean => "true or false".to_owned(),
+            Kind::Integer { min, max, unit } => format!("{min} to {max} ({unit})"),
+            Kind::IntegerOrAuto { min, max, unit } => format!("auto, or {min} to {max} ({unit})"),
+            Kind::Bytes { min, max } => format!("{} to {} (bytes)", show_bytes(min), show_bytes(max)),
+            Kind::BytesOrAuto { min, max } => {
+                format!("auto, or {} to {} (bytes)", show_bytes(min), show_bytes(max))
+            }
+        }
+    }
+
+    /// The same behind "give", for somebody who gave something else.
+    pub(super) fn wanted(&self) -> String {
+        let units = "in bytes or with the unit KiB, MiB or GiB";
+        match self.kind {
+            Kind::Name | Kind::Secret | Kind::Path | Kind::Addresses | Kind::Origins => {
+                format!("a {}", self.form())
+            }
+            Kind::Bytes { min, max } => format!("{} to {}, {units}", show_bytes(min), show_bytes(max)),
+            Kind::BytesOrAuto { min, max } => {
+                format!("auto, or {} to {}, {units}", show_bytes(min), show_bytes(max))
+            }
+            Kind::LogLevel
+            | Kind::OneOf(_)
+            | Kind::Digest
+            | Kind::AddressOrAuto
+            | Kind::IpOrAuto
+            | Kind::Boolean
+            | Kind::Integer { .. }
+            | Kind::IntegerOrAuto { .. } => self.form(),
+        }
+    }
+
+    /// Judges a text by the table; the error says what is wanted instead. An optional key may be empty.
+    pub(super) fn check(&self, text: &str) -> Result<(), String> {
+        if self.optional && text.is_empty() {
+            return Ok(());
+        }
+        if self.kind == Kind::Path {
+            check_local(text).map_err(|expected| expected.to_string())?;
+        }
+        let fits = match self.kind {
+            Kind::Name => {
+                let letter = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+                (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(letter)
+            }
+            Kind::LogLevel => log_level::filter(text).is_some(),
+            Kind::OneOf(words) => words.contains(&text),
+            Kind::Secret | Kind::Path => !text.trim().is_empty() && !text.contains(['\n', '\r', '\0']),
+            Kind::Digest => TokenDigest::from_hex(text).is_ok(),
+            Kind::AddressOrAuto => text == "auto" || is_address(text),
+            Kind::IpOrAuto => text == "auto" || text.parse::<std::net::IpAddr>().is_ok(),
+            Kind::Addresses => {
+                let list = split_addresses(text);
+                if let Some(other) = list.iter().find(|address| !is_address(address)) {
+                    return Err(format!("host:port for each address, but found {other}"));
+                }
+                list.len() <= MEMBERS_MAX
+            }
+            Kind::Origins => {
+                let list = split_addresses(text);
+                if let Some(other) = list.iter().find(|origin| !is_origin(origin)) {
+                    return Err(format!(
+                        "each origin as scheme://host[:port] in lower case, without a path, a wildcard or a default \
+                         port, but found {other}"
+                    ));
+                }
+                list.len() <= ORIGINS_MAX
+            }
+            Kind::Boolean => matches!(text, "true" | "false"),
+            Kind::Integer { min, max, .. } => within(text.parse().ok(), min, max),
+            Kind::IntegerOrAuto { min, max, .. } => text == "auto" || within(text.parse().ok(), min, max),
+            Kind::Bytes { min, max } => within(parse_bytes(text), min, max),
+            Kind::BytesOrAuto { min, max } => text == "auto" || within(parse_bytes(text), min, max),
+        };
+        if fits { Ok(()) } else { Err(self.wanted()) }
+    }
+}
+
+/// The key most like `name`, if one is like it at all.
+pub(super) fn nearest(name: &str) -> Option<&'static str> {
+    let name: String = name.chars().take(64).collect::<String>().to_ascii_lowercase().replace('-', "_");
+    // As the variable is called.
+    let name = name.strip_prefix("krita_").unwrap_or(&name);
+    let likely = |key: &&Key| {
+        let distance = strsim::levenshtein(name, key.name);
+        (distance <= 2.max(key.name.len() / 3)).then_some((distance, key.name))
+    };
+    KEYS.iter().filter_map(|key| likely(&key)).min().map(|(_, name)| name)
+}
+
+pub(super) fn split_addresses(text: &str) -> Vec<String> {
+    text.split(',').map(str::trim).filter(|address| !address.is_empty()).map(str::to_owned).collect()
+}
+
+/// `host:port`, the host a name, an IPv4 address or an IPv6 address in brackets.
+pub(super) fn split_address(text: &str) -> Option<(&str, u16)> {
+    let (host, port) = text.rsplit_once(':')?;
+    let port = port.parse::<u16>().ok().filter(|port| *port != 0 && !text.ends_with('+'))?;
+    let bare = match host.strip_prefix('[') {
+        Some(rest) => rest.strip_suffix(']').filter(|host| host.parse::<std::net::Ipv6Addr>().is_ok())?,
+        None => host,
+    };
+    let letter = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
+    let named = (1..=253).contains(&host.len()) && host.bytes().all(letter);
+    (named || bare.len() != host.len()).then_some((bare, port))
+}
+
+fn is_address(text: &str) -> bool {
+    split_address(text).is_some()
+}
+
+fn within(number: Option<u64>, min: u64, max: u64) -> bool {
+    number.is_some_and(|number| (min..=max).contains(&number))
+}
+
+fn show_bytes(bytes: u64) -> String {
+    for (unit, name) in [(GIB, "GiB"), (MIB, "MiB"), (1024, "KiB")] {
+        if bytes >= unit && bytes.is_multiple_of(unit) {
+            return format!("{} {name}", bytes / unit);
+        }
+    }
+    bytes.to_string()
+}

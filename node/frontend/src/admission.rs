@@ -1,0 +1,300 @@
+//! Admission control for connections: the limits on their number, on the connections and handshakes of one address, and
+//! on its invalid tokens. Each core has an [`Admission`]; the counts are shared by the node (`base::addresses`).
+//!
+//! Other nodes are admitted whatever their address and however many clients there are, so that clients cannot cost a
+//! shard its quorum. Only their handshakes are limited like those of clients.
+
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_net::{AcceptError, AcceptFailure};
+use krita_node_api::access::{Authorizer, Caller};
+use krita_node_api::context::{Lifecycle, LocalNode, RunningConfig};
+use krita_node_api::metrics;
+use krita_node_api::metrics::{CoreMetrics, Limit};
+use krita_node_base::addresses::{Place, Seat};
+use krita_node_base::auth::Token;
+use krita_node_base::failure::Failure;
+use krita_node_base::log_throttle::LogThrottle;
+use krita_proto::error::ErrorCode;
+use krita_runtime::Runtime;
+
+use crate::Handles;
+
+/// How many invalid tokens an address may send before its rejections are delayed. The count falls by one per second.
+const FREE_FAILURES: u32 = 32;
+
+/// Each further invalid token adds this much to the delay, up to the maximum.
+const DELAY_STEP: Duration = Duration::from_millis(50);
+const DELAY_MAX: Duration = Duration::from_secs(5);
+
+/// How long a new token may take to reach this core, and how often the core checks for it.
+const NEW_TOKEN_WAIT_MAX: Duration = Duration::from_millis(750);
+const NEW_TOKEN_INTERVAL: Duration = Duration::from_millis(25);
+
+/// How often a core reports the file descriptors that its storage and peers need.
+const DESCRIPTORS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Decides which connections and credentials one core accepts.
+pub(super) struct Admission<R: Runtime> {
+    runtime: R,
+    node: Rc<LocalNode>,
+    running: Rc<RunningConfig>,
+    authorizer: Rc<Authorizer>,
+    metrics: Rc<CoreMetrics>,
+    /// Limits the log lines about rejected clients.
+    log_throttle: LogThrottle,
+}
+
+impl<R: Runtime> Admission<R> {
+    pub(super) fn new(handles: &Handles<'_, R>) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            node: handles.node.clone(),
+            running: handles.running.clone(),
+            authorizer: handles.authorizer.clone(),
+            metrics: handles.metrics.clone(),
+            log_throttle: LogThrottle::default(),
+        }
+    }
+
+    /// Counts a connection that has not identified itself yet, until the result is dropped. `None`: there are too many.
+    pub(super) fn admit_connection(&self, address: Option<SocketAddr>) -> Option<Place> {
+        let input = self.node.input();
+        let limit = self.client_limit().saturating_add(input.descriptors.handshakes_max());
+        self.report_if_full(input.addresses.take_place(limit), address)
+    }
+
+    /// Counts the same connection as a client's. `None`: there are too many clients.
+    pub(super) fn admit_client(&self, place: Place, address: Option<SocketAddr>) -> Option<Place> {
+        self.report_if_full(place.for_client(self.client_limit()), address)
+    }
+
+    /// Whether a new connection may begin its handshake.
+    pub(super) fn admit_handshake(&self, address: Option<SocketAddr>) -> bool {
+        let per_second_max = self.running.config().handshakes_per_address_max;
+        let (Some(address), 1..) = (address, per_second_max) else { return true };
+        let is_admitted =
+            self.node.input().addresses.shake_hands(address, self.runtime.now(), per_second_max);
+        if !is_admitted {
+            self.report_limit(Limit::Handshakes, Some(address));
+            metrics::count(&self.metrics.connections_refused);
+        }
+        is_admitted
+    }
+
+    /// Counts a client's connection against its address, until the result is dropped.
+    ///
+    /// # Errors
+    /// The address has too many connections. The rejected one is not counted, however long the rejection takes, so that
+    /// clients that retry do not lock each other out.
+    pub(super) fn admit_address(&self, address: Option<SocketAddr>) -> Result<Option<Seat>, Failure> {
+        let seat = self.node.input().addresses.enter(address);
+        let limit = self.running.config().connections_per_address_max;
+        if limit == 0 || seat.as_ref().is_none_or(|seat| seat.count() <= limit) {
+            return Ok(seat);
+        }
+        self.report_limit(Limit::ConnectionsPerAddress, address);
+        Err(too_many_connections())
+    }
+
+    /// Rejects a client or a node that names another cluster.
+    pub(super) fn check_cluster_name(&self, theirs: &[u8]) -> Result<(), Failure> {
+        let ours = &self.node.config().cluster_name;
+        if theirs == ours.as_bytes() {
+            return Ok(());
+        }
+        let theirs = String::from_utf8_lossy(theirs);
+        Err(Failure::new(ErrorCode::WrongCluster, format!("this is cluster {ours:?}, not {theirs:?}")))
+    }
+
+    /// Accepts a valid token at once. The rejection of an invalid one is delayed if its address has sent many.
+    pub(super) async fn authenticate(
+        &self,
+        token: &str,
+        address: Option<SocketAddr>,
+    ) -> Result<Caller, Failure> {
+        let result = self.await_token(token).await;
+        let is_invalid = |failure: &Failure| failure.code == ErrorCode::Unauthenticated && !token.is_empty();
+        if let (Some(address), true) = (address, result.as_ref().is_err_and(is_invalid)) {
+            let failures = self.node.input().addresses.fail(address, self.runtime.now());
+            if failures > FREE_FAILURES {
+                self.report_limit(Limit::WrongTokens, Some(address));
+                self.runtime.sleep(DELAY_MAX.min(DELAY_STEP * (failures - FREE_FAILURES).min(1000))).await;
+            }
+        }
+        result
+    }
+
+    /// Counts that a client has reached a limit, and logs it, rate-limited.
+    pub(super) fn report_limit(&self, limit: Limit, address: Option<SocketAddr>) {
+        self.metrics.count_limit(limit);
+        if self.log_throttle.admit(limit.name(), self.runtime.now()).is_some() {
+            let limit = limit.name();
+            tracing::warn!(
+                limit,
+                ?address,
+                "a client reached a limit; see the metric krita_client_limits_total"
+            );
+        }
+    }
+
+    /// Logs that a client was rejected for its level, rate-limited.
+    pub(super) fn report_old_client(&self, client: &str, address: Option<SocketAddr>) {
+        if let Some(suppressed) = self.log_throttle.admit("client level", self.runtime.now()) {
+            tracing::warn!(peer = ?address, client, suppressed, "rejected a client below client_level_min");
+        }
+    }
+
+    /// Counts a failed handshake and logs its cause, rate-limited: probes repeat every few seconds.
+    pub(super) fn report_failed_handshake(&self, error: &AcceptError) {
+        let cause = error.failure.cause();
+        self.metrics.count_failed_handshake(cause);
+        match (self.log_throttle.admit(cause, self.runtime.now()), &error.failure) {
+            (None, _) => tracing::debug!(cause, "{error}"),
+            (Some(suppressed), AcceptFailure::Http | AcceptFailure::TlsVersion) => {
+                tracing::warn!(cause, suppressed, "{error}");
+            }
+            (Some(suppressed), _) => tracing::info!(cause, suppressed, "{error}"),
+        }
+    }
+
+    /// Reserves the file descriptors that the core's storage and peers need, until the core ends.
+    pub(super) async fn reserve_descriptors(&self, lifecycle: &Lifecycle, needed: impl Fn() -> u64) {
+        let descriptors = &self.node.input().descriptors;
+        let Some(limit) = descriptors.limit() else { return };
+        let (mut usage, mut has_warned) = (descriptors.of_core(), false);
+        while !lifecycle.is_ending() {
+            usage.report(needed());
+            let (admitted, connections_max) = (self.client_limit(), self.running.config().connections_max);
+            if self.node.is_first_core()
+                && admitted < connections_max
+                && !std::mem::replace(&mut has_warned, true)
+            {
+                tracing::info!(
+                    limit,
+                    admitted,
+                    connections_max,
+                    "the open file limit allows fewer client connections than connections_max; raise it with \
+                     LimitNOFILE or ulimit -n"
+                );
+            }
+            self.runtime.sleep(DESCRIPTORS_INTERVAL).await;
+        }
+    }
+
+    /// Authenticates a token. If it is well-formed but unknown, it may be new, so this waits for the metadata.
+    async fn await_token(&self, token: &str) -> Result<Caller, Failure> {
+        let until = self.runtime.now() + NEW_TOKEN_WAIT_MAX;
+        loop {
+            match self.authorizer.authenticate(token) {
+                Err(failure)
+                    if failure.code == ErrorCode::Unauthenticated
+                        && Token::has_form(token)
+                        && self.runtime.now() < until =>
+                {
+                    self.runtime.sleep(NEW_TOKEN_INTERVAL).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// How many client connections the node admits: `connections_max`, or fewer if file descriptors are short.
+    fn client_limit(&self) -> u32 {
+        self.node.input().descriptors.clients_max(self.running.config().connections_max)
+    }
+
+    fn report_if_full(&self, place: Option<Place>, address: Option<SocketAddr>) -> Option<Place> {
+        if place.is_none() {
+            self.report_limit(Limit::Connections, address);
+            metrics::count(&self.metrics.connections_refused);
+        }
+        place
+    }
+}
+
+/// The error for a client whose address has too many connections.
+pub(super) fn too_many_connections() -> Failure {
+    Failure::overloaded(
+        "too many connections from this address; close some, or raise connections_per_address_max",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_runtime::Clock as _;
+
+    use super::*;
+    use crate::testing::{ADMIN_TOKEN, run};
+
+    fn address(host: u8) -> Option<SocketAddr> {
+        Some(SocketAddr::from(([127, 0, 0, host], 1)))
+    }
+
+    #[test]
+    fn full_client_limit_leaves_capacity_for_nodes() {
+        run("connections_max: 16", async |server| {
+            let admission = Admission::new(&server.handles());
+            let client = || admission.admit_client(admission.admit_connection(None)?, None);
+            let clients: Vec<Place> = std::iter::from_fn(client).take(100).collect();
+            assert_eq!((clients.len(), server.metrics.connections_refused.get()), (16, 1));
+            assert!(admission.admit_connection(None).is_some());
+        });
+    }
+
+    #[test]
+    fn connections_are_limited_per_address() {
+        run("connections_per_address_max: 1", async |server| {
+            let admission = Admission::new(&server.handles());
+            let first = admission.admit_address(address(1)).unwrap();
+            assert_eq!(admission.admit_address(address(1)).err().unwrap().code, ErrorCode::Overloaded);
+            assert!(admission.admit_address(address(2)).is_ok());
+            drop(first);
+            assert!(admission.admit_address(address(1)).is_ok());
+        });
+    }
+
+    #[test]
+    fn handshakes_are_limited_per_address() {
+        run("handshakes_per_address_max: 2", async |server| {
+            let admission = Admission::new(&server.handles());
+            assert_eq!(
+                [1, 1, 1, 2].map(|host| admission.admit_handshake(address(host))),
+                [true, true, false, true]
+            );
+        });
+    }
+
+    #[test]
+    fn repeated_invalid_tokens_delay_only_rejections() {
+        run("", async |server| {
+            let admission = Admission::new(&server.handles());
+            let is_delayed = async |token| {
+                let began = server.runtime().now();
+                let _result = admission.authenticate(token, address(1)).await;
+                server.runtime().now().since(began) >= DELAY_STEP
+            };
+            for _ in 0..FREE_FAILURES {
+                assert!(!is_delayed("wrong").await);
+            }
+            assert!(is_delayed("wrong").await);
+            assert!(!is_delayed(ADMIN_TOKEN).await);
+        });
+    }
+
+    #[test]
+    fn well_formed_unknown_token_is_awaited() {
+        run("", async |server| {
+            let (admission, token) = (Admission::new(&server.handles()), Token::generate(&[7; 32]));
+            let create = async {
+                server.runtime().sleep(NEW_TOKEN_WAIT_MAX / 2).await;
+                server.authorizer.replace_admin(Some(token.digest()));
+            };
+            let (caller, ()) =
+                futures_util::future::join(admission.authenticate(token.reveal(), None), create).await;
+            assert!(caller.is_ok());
+        });
+    }
+}

@@ -1,0 +1,146 @@
+//! What the front ends need from the rest of their core. The node implements these traits, and tests fake them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
+use krita_net::RequestError;
+use krita_node_api::context::messages::NodeRequest;
+use krita_node_api::metrics::Place;
+use krita_node_api::readiness::Readiness;
+use krita_node_api::request::ShardRequest;
+use krita_node_api::request::long_poll::LongPoll;
+use krita_node_api::responder::Responder;
+use krita_node_api::topology::cluster::Cluster;
+use krita_node_base::failure::Failure;
+use krita_node_base::tenant::Tenant;
+use krita_proto::frame::{Frame, FrameKind, RequestMessage};
+use krita_proto::ring::Ring;
+use krita_proto::v1;
+
+use crate::range_request::RangeRequest;
+
+/// Executes requests that have been authorized. No method blocks: the response goes to the [`Responder`], at once or
+/// later.
+pub trait Backend {
+    /// Which shard owns which hash range, as far as this core knows. `None`: the core does not serve yet.
+    fn ring(&self) -> Option<Arc<Ring>>;
+
+    /// [`ShardRequest::decode`] with that ring. Fails if the core does not serve yet.
+    fn decode(
+        &self,
+        kind: FrameKind,
+        body: &Bytes,
+        forwarded: bool,
+        timeout_default: Duration,
+    ) -> Option<Result<ShardRequest, Failure>>;
+
+    /// The error for a request that arrives while the core does not serve.
+    fn not_serving(&self) -> Failure;
+
+    /// Executes a request on the shard's leader, wherever that is.
+    fn execute(&self, request: ShardRequest, responder: Responder);
+
+    /// Executes a long poll for a tenant. It must respond soon after [`Responder::abandoned`] completes.
+    fn execute_long_poll(&self, poll: LongPoll, tenant: Tenant, responder: Responder);
+
+    /// Serves one page of a query or a range delete, within `timeout`.
+    fn execute_on_range(&self, request: RangeRequest, timeout: Duration, responder: Responder);
+
+    /// Executes a request that concerns this node instead of a shard.
+    fn execute_on_node(&self, request: NodeRequest, responder: Responder);
+
+    /// Responds with the members and the shard map.
+    fn cluster_status(&self, responder: Responder);
+
+    /// This core's place in the trace of a request. `None`: the core does not serve yet.
+    fn trace_place(&self) -> Option<Place>;
+
+    /// Unpins the views of a finished scan on all shards, in the background.
+    fn release_scan(&self, scan_id: u64);
+
+    /// The cluster setting `read_fallback`: any replica may serve a read that no leader confirms.
+    fn reads_fall_back(&self) -> bool;
+}
+
+/// Another member's reply to the request `Q`.
+pub type MemberReply<'a, Q> = LocalBoxFuture<'a, Result<<Q as RequestMessage>::Reply, RequestError>>;
+
+/// The state of the node and its cluster, for the health, metrics and management routes.
+pub trait Management {
+    /// The members and the shard map. `None`: the core does not serve yet.
+    fn cluster(&self) -> Option<Arc<Cluster>>;
+
+    /// The log time, in milliseconds since the Unix epoch.
+    fn log_time_ms(&self) -> u64;
+
+    /// What gossip reports about each member.
+    fn sightings(&self) -> Vec<v1::NodeSighting>;
+
+    /// Whether a load balancer should send requests to this node.
+    fn readiness(&self) -> LocalBoxFuture<'_, Readiness>;
+
+    /// The metrics of all cores in Prometheus's text format, optionally with a series per shard.
+    fn metrics_text(&self, per_shard: bool) -> LocalBoxFuture<'_, String>;
+
+    /// Starts or polls a manual compaction of this node.
+    fn compact(&self, request: v1::NodeCompact) -> LocalBoxFuture<'_, Result<v1::CompactionStatus, Failure>>;
+
+    /// Requests another member's view of the members and the shard map.
+    fn member_cluster_status(&self, node_number: u32, limit: Duration) -> MemberReply<'_, v1::ClusterStatus>;
+
+    /// Requests another member's status.
+    fn member_status(
+        &self,
+        node_number: u32,
+        request: v1::NodeStatus,
+        limit: Duration,
+    ) -> MemberReply<'_, v1::NodeStatus>;
+
+    /// Sends an admin command to another member.
+    fn member_command(
+        &self,
+        node_number: u32,
+        command: v1::NodeOrder,
+        limit: Duration,
+    ) -> MemberReply<'_, v1::NodeOrder>;
+}
+
+/// Handles the handshake of the native protocol, and the frames that only nodes send.
+pub trait PeerHandler {
+    /// A node has sent its hello, which has not been validated yet.
+    fn on_peer_hello(&self, peer: &v1::NodeIdentity);
+
+    /// Rejects a node that belongs to a different cluster with the same name.
+    fn validate_peer(&self, peer: &v1::NodeIdentity) -> Result<(), Failure>;
+
+    /// An accepted node reports what it remembers of this node's logs. This precedes all of its frames.
+    fn on_remembered_logs(&self, peer: &v1::NodeIdentity, remembered: &v1::RememberedLogs);
+
+    /// The reply to an accepted hello: of a node if `peer` is set, otherwise of a client.
+    fn hello_reply(&self, peer: Option<&v1::NodeIdentity>) -> v1::HelloReply;
+
+    /// The node's number, if it is a member. `last_known` is the previous result, which is cheaper to confirm.
+    fn member_number(&self, peer: &v1::NodeIdentity, last_known: Option<u32>) -> Option<u32>;
+
+    /// A member has sent a batch of Raft messages.
+    fn on_raft_burst(&self, node_number: u32, frame: Frame);
+
+    /// A node has sent gossip.
+    fn on_gossip(&self, peer: &v1::NodeIdentity, frame: Frame);
+
+    /// A node has sent a request that the [`Backend`] does not execute. `node_number` is set if it is a member.
+    fn on_peer_request(
+        &self,
+        peer: &v1::NodeIdentity,
+        node_number: Option<u32>,
+        frame: Frame,
+        responder: Responder,
+    );
+}
+
+/// The error for a frame that its connection may not send.
+pub fn unexpected_frame(kind: FrameKind) -> Failure {
+    Failure::invalid(format!("{kind} is not a request that this connection may send"))
+}

@@ -1,0 +1,73 @@
+//! Audits a REST or gRPC batch that is executed in parts as one request: with one record for each distinct outcome,
+//! which lists the keys that had it.
+
+use std::collections::BTreeMap;
+
+use krita_node_api::access::{Auditor, Caller, events};
+use krita_node_base::failure::Failure;
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::FrameKind;
+use krita_proto::v1;
+use krita_proto::v1::key_outcome::Outcome;
+
+use crate::batching::Outcomes;
+
+/// The outcomes of a batch in progress. They are audited even if the client disconnects first.
+pub(super) struct AuditedBatch<'a> {
+    auditor: &'a Auditor,
+    caller: &'a Caller,
+    operations: &'a [v1::Operation],
+    pub(super) outcomes: Outcomes,
+}
+
+impl<'a> AuditedBatch<'a> {
+    pub(super) fn new(auditor: &'a Auditor, caller: &'a Caller, operations: &'a [v1::Operation]) -> Self {
+        Self { auditor, caller, operations, outcomes: Outcomes::new(operations.len()) }
+    }
+
+    /// Audits the batch, and returns its response.
+    pub(super) fn into_reply(mut self) -> v1::KeyBatchReply {
+        self.record()
+    }
+
+    /// Takes the outcomes, so a second call records nothing.
+    fn record(&mut self) -> v1::KeyBatchReply {
+        let reply = std::mem::replace(&mut self.outcomes, Outcomes::new(0)).into_reply();
+        if !self.auditor.records_all(FrameKind::Batch) {
+            return reply;
+        }
+        let mut by_error: BTreeMap<Option<u32>, Vec<v1::Operation>> = BTreeMap::new();
+        for (operation, outcome) in self.operations.iter().zip(&reply.outcomes) {
+            let error = match &outcome.outcome {
+                Some(Outcome::Result(_)) => None,
+                Some(Outcome::Error(error)) => Some(error.code),
+                None => Some(ErrorCode::UnknownOutcome as u32),
+            };
+            by_error.entry(error).or_default().push(operation.clone());
+        }
+        for (error, operations) in by_error {
+            let failure = error.map(|code| Failure::new(ErrorCode::from_number(code), ""));
+            // A denied part has its own record, with the reason.
+            if !failure.as_ref().is_some_and(Auditor::is_denial) {
+                self.record_operations(&operations, failure.as_ref());
+            }
+        }
+        reply
+    }
+
+    /// Writes several records if the keys exceed the size limit of one.
+    fn record_operations(&self, mut operations: &[v1::Operation], failure: Option<&Failure>) {
+        while !operations.is_empty() {
+            let mut described = events::describe_batch(operations);
+            described.event.keys_left_out = 0;
+            operations = &operations[described.event.keys.len().max(1)..];
+            self.auditor.record(self.caller, described, failure);
+        }
+    }
+}
+
+impl Drop for AuditedBatch<'_> {
+    fn drop(&mut self) {
+        self.record();
+    }
+}

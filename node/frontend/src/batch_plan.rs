@@ -1,0 +1,214 @@
+//! Divides a REST or gRPC batch that is not atomic into requests that one shard can execute. It is pure, and `batching`
+//! sends what it plans.
+//!
+//! A shard records a request id or a receipt once per slice, so the writes of a slice stay together under it, even if a
+//! shard boundary divides them. Gets record nothing, and can leave. If the anchor's owner cannot execute the writes
+//! together, it records that for an idempotency key, and each write is then sent alone with a receipt of its own.
+
+use std::collections::BTreeMap;
+
+use krita_node_api::rejection::is_divided;
+use krita_node_base::failure::Failure;
+use krita_proto::ring::{Ring, slice_of};
+use krita_proto::routing::TRANSACTION_BYTES_MAX;
+use krita_proto::v1;
+
+use crate::batching::{is_get, key_of};
+
+/// The parts of one batch.
+pub(super) struct Plan<'a> {
+    operations: &'a [v1::Operation],
+    identity: Identity,
+}
+
+/// What makes a batch apply once.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Identity {
+    None,
+    RequestId,
+    IdempotencyKey,
+}
+
+/// One request of a plan.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) struct Part {
+    pub(super) slice: u32,
+    /// Of its operations in the batch, rising.
+    pub(super) positions: Vec<usize>,
+    pub(super) record: Record,
+}
+
+/// Under what a shard records the outcome of a part.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Record {
+    /// The batch has no identity, or the part has only gets.
+    None,
+    /// The batch's request id or receipt. The part has all writes of its slice.
+    OfBatch,
+    /// The receipt of the part's only write.
+    OfWrite,
+}
+
+/// What follows when a part has failed with `RANGE_MOVED`.
+#[derive(Debug)]
+pub(super) enum Next {
+    /// Send these parts instead.
+    Send(Vec<Part>),
+    /// Wait for a newer ring, and [`Plan::fit`] the part to it.
+    Refit,
+    Fail(Failure),
+}
+
+impl<'a> Plan<'a> {
+    pub(super) fn new(operations: &'a [v1::Operation], identity: Identity) -> Self {
+        Self { operations, identity }
+    }
+
+    /// The parts of the whole batch.
+    pub(super) fn parts(&self, ring: &Ring) -> Vec<Part> {
+        let by_slice = self.group(0..self.operations.len(), |key| slice_of(key, ring.slice_count()));
+        let parts = by_slice.into_iter().map(|(slice, positions)| {
+            let is_recorded = self.identity != Identity::None && !self.are_gets(&positions);
+            Part { slice, positions, record: if is_recorded { Record::OfBatch } else { Record::None } }
+        });
+        match ring.divides_a_slice() {
+            true => parts.flat_map(|part| self.fit(ring, part)).collect(),
+            false => parts.collect(),
+        }
+    }
+
+    /// Divides a part by shard, as far as its record allows.
+    pub(super) fn fit(&self, ring: &Ring, part: Part) -> Vec<Part> {
+        let by_shard = self.group(part.positions.iter().copied(), |key| ring.shard_of(key));
+        if by_shard.len() == 1 {
+            return vec![part];
+        }
+        if part.record == Record::None {
+            return by_shard.into_values().map(|positions| Part { positions, ..part }).collect();
+        }
+        let (gets, writes) = self.separate_gets(&part);
+        let mut parts = gets.map_or_else(Vec::new, |gets| self.fit(ring, gets));
+        parts.push(Part { positions: writes, ..part });
+        parts
+    }
+
+    /// Decides how to continue after a part has failed with `RANGE_MOVED`.
+    pub(super) fn after_move(&self, part: &Part, failure: &Failure) -> Next {
+        let (gets, writes) = self.separate_gets(part);
+        match (part.record, self.identity) {
+            // Without that record, another copy of the batch could still apply the writes together.
+            (Record::OfBatch, Identity::IdempotencyKey) if is_divided(failure) => {
+                let alone =
+                    |position| Part { slice: part.slice, positions: vec![position], record: Record::OfWrite };
+                Next::Send(writes.into_iter().map(alone).chain(gets).collect())
+            }
+            (Record::OfBatch, Identity::RequestId) if gets.is_none() => Next::Fail(needs_idempotency_key()),
+            (Record::None | Record::OfBatch | Record::OfWrite, _) => Next::Refit,
+        }
+    }
+
+    /// The gets of a part as a part of their own, and the positions of its writes.
+    fn separate_gets(&self, part: &Part) -> (Option<Part>, Vec<usize>) {
+        let (positions, writes): (Vec<usize>, Vec<usize>) =
+            part.positions.iter().partition(|position| is_get(&self.operations[**position]));
+        let gets =
+            (!positions.is_empty()).then_some(Part { slice: part.slice, positions, record: Record::None });
+        (gets, writes)
+    }
+
+    fn are_gets(&self, positions: &[usize]) -> bool {
+        positions.iter().all(|position| is_get(&self.operations[*position]))
+    }
+
+    fn group(
+        &self,
+        positions: impl Iterator<Item = usize>,
+        group_of: impl Fn(&[u8]) -> u32,
+    ) -> BTreeMap<u32, Vec<usize>> {
+        let mut groups: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
+        for position in positions {
+            groups.entry(group_of(key_of(&self.operations[position]))).or_default().push(position);
+        }
+        groups
+    }
+}
+
+fn needs_idempotency_key() -> Failure {
+    Failure::invalid(format!(
+        "cannot apply these writes under one request id: their slice is divided between shards, which allows only puts \
+         and adds without return_value, of at most {TRANSACTION_BYTES_MAX} bytes. This attempt was not applied: send \
+         only them with an Idempotency-Key, or in an atomic batch with a new request id"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use krita_node_api::rejection::was_divided;
+    use krita_proto::error::ErrorCode;
+    use krita_proto::ring::HashRange;
+    use krita_proto::v1::operation::Operation as Kind;
+
+    use super::*;
+
+    /// One slice, whose halves belong to two shards.
+    fn divided_ring() -> Ring {
+        Ring::new(1, vec![(0, 1), (1 << 63, 2)]).unwrap()
+    }
+
+    /// A delete and a get in the first half of the ring, and the same in the second.
+    fn operations() -> Vec<v1::Operation> {
+        let operation = |quarter: u32| {
+            let mut keys = (0..1000).map(|number| Bytes::from(format!("k{number}")));
+            let key = keys.find(|key| HashRange::of_slice(quarter, 4).contains_key(key)).unwrap();
+            let kind = match quarter % 2 {
+                1 => Kind::Delete(v1::OperationDelete { key, condition: None }),
+                _ => Kind::Get(v1::OperationGet { key, shared: false }),
+            };
+            v1::Operation { operation: Some(kind) }
+        };
+        (1..=4).map(operation).collect()
+    }
+
+    fn part(positions: &[usize], record: Record) -> Part {
+        Part { slice: 1, positions: positions.to_vec(), record }
+    }
+
+    #[test]
+    fn writes_with_an_identity_stay_together_and_gets_leave() {
+        let operations = operations();
+        let parts = |identity, ring| Plan::new(&operations, identity).parts(&ring);
+        assert_eq!(parts(Identity::RequestId, Ring::plain(1)), [part(&[0, 1, 2, 3], Record::OfBatch)]);
+        assert_eq!(
+            parts(Identity::RequestId, divided_ring()),
+            [part(&[1], Record::None), part(&[3], Record::None), part(&[0, 2], Record::OfBatch)]
+        );
+        assert_eq!(
+            parts(Identity::None, divided_ring()),
+            [part(&[0, 1], Record::None), part(&[2, 3], Record::None)]
+        );
+    }
+
+    #[test]
+    fn writes_are_sent_alone_only_after_their_shard_has_recorded_that() {
+        let operations = operations();
+        let (plan, whole) =
+            (Plan::new(&operations, Identity::IdempotencyKey), part(&[0, 1, 2], Record::OfBatch));
+        assert!(matches!(plan.after_move(&whole, &Failure::range_moved(HashRange::ALL)), Next::Refit));
+        let Next::Send(parts) = plan.after_move(&whole, &was_divided()) else { panic!("nothing is sent") };
+        assert_eq!(
+            parts,
+            [part(&[0], Record::OfWrite), part(&[2], Record::OfWrite), part(&[1], Record::None)]
+        );
+    }
+
+    #[test]
+    fn writes_with_a_request_id_fail_without_a_retry() {
+        let (operations, moved) = (operations(), Failure::range_moved(HashRange::ALL));
+        let next = |positions: &[usize]| {
+            Plan::new(&operations, Identity::RequestId).after_move(&part(positions, Record::OfBatch), &moved)
+        };
+        assert!(matches!(next(&[0, 1, 2]), Next::Refit), "the gets may be the cause");
+        assert!(matches!(next(&[0, 2]), Next::Fail(failure) if failure.code == ErrorCode::InvalidArgument));
+    }
+}

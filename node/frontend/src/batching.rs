@@ -1,0 +1,644 @@
+//! Executes a gRPC or REST batch over any keys. An atomic batch is one transaction, and a batch with `lock` is a read
+//! for update (`locking`). Any other batch is split by slice (`batch_plan`), and each part succeeds or fails alone.
+//! Slices never change, so a retry has the same writes under the same request id, however shards have split or merged.
+
+use std::future::Future;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{self, Stream, StreamExt as _};
+use krita_node_api::access::Caller;
+use krita_node_api::access::events::of_batch;
+use krita_node_api::metrics::is_served;
+use krita_node_base::failure::Failure;
+use krita_proto::batch::Part;
+use krita_proto::counter::{self, COUNTER_BYTES_MAX};
+use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
+use krita_proto::frame::FrameKind;
+use krita_proto::ring::{HashRange, Ring, slice_of};
+use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, coordinator_key, ring_position};
+use krita_proto::v1;
+use krita_proto::v1::key_outcome::Outcome;
+use krita_proto::v1::operation::Operation as Kind;
+use krita_runtime::{Clock, Runtime};
+use prost::Message as _;
+
+use crate::batch_audit::AuditedBatch;
+use crate::batch_plan::{Identity, Next, Plan, Record};
+use crate::deadline::Deadline;
+use crate::executor::Scope;
+use crate::gateway::Gateway;
+use crate::settling::{atomic_id, session_shard};
+use crate::{batch_plan, idempotency, locking};
+
+/// How many parts are in flight at once. It is lower with gets, whose responses may each be as large as an entry.
+pub(super) const PARTS_AT_ONCE: usize = 64;
+const PARTS_WITH_GETS_AT_ONCE: usize = 8;
+
+/// Executes a batch. `limit` is how long the client waits for all shards together, in addition to `timeout_ms`.
+///
+/// # Errors
+/// Nothing was applied, unless the error is an unknown outcome. If the batch is split by shard, the errors of the
+/// shards are outcomes in the response instead.
+pub(super) async fn batch<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    request: v1::KeyBatch,
+    limit: Option<Duration>,
+) -> Result<v1::KeyBatchReply, Failure> {
+    let kind = if request.atomic { FrameKind::Transact } else { FrameKind::Batch };
+    let meter = gateway.meter(kind, request.operations.iter().filter_map(v1::Operation::key));
+    let reply = meter.observe(execute_batch(gateway, caller, request, limit).await)?;
+    meter.set_error(worst_error(&reply));
+    Ok(reply)
+}
+
+/// The error with which a batch is counted: a failure of the cluster if any operation had one.
+fn worst_error(reply: &v1::KeyBatchReply) -> Option<ErrorCode> {
+    let errors = reply.outcomes.iter().filter_map(|outcome| match outcome.outcome.as_ref()? {
+        Outcome::Error(error) => Some(ErrorCode::from_number(error.code)),
+        Outcome::Result(_) => None,
+    });
+    errors.min_by_key(|code| is_served(*code))
+}
+
+async fn execute_batch<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    mut request: v1::KeyBatch,
+    limit: Option<Duration>,
+) -> Result<v1::KeyBatchReply, Failure> {
+    let slice_count = gateway.slice_count()?;
+    validate(&request)?;
+    // The keys of a release only name shards. Each shard checks the further permissions that a lock requires.
+    if !request.lock.as_ref().is_some_and(|lock| lock.release) {
+        let allowed = gateway.authorizer().authorize_batch(caller, &request.operations);
+        gateway.auditor().record_if_denied(caller, || of_batch(&request.operations), allowed)?;
+    }
+    match request.lock.take() {
+        Some(lock) if lock.release => locking::release(gateway, caller, request, lock, limit).await,
+        Some(lock) => locking::read_for_update(gateway, caller, request, lock, limit).await,
+        None if request.atomic => transact(gateway, caller, request, limit, slice_count).await,
+        None => execute_by_slice(gateway, caller, request, limit).await,
+    }
+}
+
+/// Executes a single add. Returns the sum, if `return_value` is set, and the key's new version.
+pub(super) async fn add<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    add: v1::OperationAdd,
+    request_id: Option<v1::RequestId>,
+    timeout_ms: u32,
+    limit: Option<Duration>,
+) -> Result<(Option<i64>, u64), Failure> {
+    let wants_sum = add.return_value;
+    let (result, _) = execute_one(gateway, caller, Kind::Add(add), request_id, timeout_ms, limit).await?;
+    let sum = counter::parse(&result.value);
+    if sum.is_some() == wants_sum { Ok((sum, result.version)) } else { Err(missing_result()) }
+}
+
+/// Executes a single write that has no request of its own: a put with a TTL, a touch, a renewal or a patch.
+pub(super) async fn write<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    operation: Kind,
+    request_id: Option<v1::RequestId>,
+    timeout_ms: u32,
+    limit: Option<Duration>,
+) -> Result<v1::WriteReply, Failure> {
+    let (result, served_by) = execute_one(gateway, caller, operation, request_id, timeout_ms, limit).await?;
+    Ok(v1::WriteReply { version: result.version, existed: result.existed, served_by, trace: Vec::new() })
+}
+
+/// Executes a batch of one operation on a key.
+async fn execute_one<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    operation: Kind,
+    request_id: Option<v1::RequestId>,
+    timeout_ms: u32,
+    limit: Option<Duration>,
+) -> Result<(v1::OperationResult, Option<v1::ServedBy>), Failure> {
+    let operation = v1::Operation { operation: Some(operation) };
+    let shard = slice_of(operation.key().expect("the operation has a key"), gateway.slice_count()?);
+    let batch =
+        v1::Batch { shard, operations: vec![operation], request_id, timeout_ms, ..Default::default() };
+    let mut reply = gateway.execute_within(caller, &batch, limit).await?;
+    Ok((reply.results.pop().ok_or_else(missing_result)?, reply.served_by))
+}
+
+fn missing_result() -> Failure {
+    Failure::unknown_outcome("the shard's response does not contain the result of the operation")
+}
+
+/// Executes an atomic batch as one transaction.
+async fn transact<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    request: v1::KeyBatch,
+    limit: Option<Duration>,
+    slice_count: u32,
+) -> Result<v1::KeyBatchReply, Failure> {
+    let v1::KeyBatch { operations, request_id, timeout_ms, lock_owner, coordinator_key, .. } = request;
+    let request_id = request_id.filter(|id| id.session != 0).map(atomic_id);
+    if !coordinator_key.is_empty() && request_id.is_some_and(|id| !id.coordinate_by_key) {
+        return Err(Failure::invalid(
+            "the request id of a batch with a coordinator_key must have coordinate_by_key set",
+        ));
+    }
+    if request_id.is_some_and(|id| id.coordinate_by_key) && gateway.feature() < Feature::Contention.version()
+    {
+        // An older node would send a retry or a settle to a different shard.
+        return Err(Failure::needs_upgrade("request ids with coordinate_by_key"));
+    }
+    // A range has keys on all shards, which is reported as shard 0.
+    let of_key = |operation: &v1::Operation| operation.key().map_or(0, |key| slice_of(key, slice_count));
+    let shards: Vec<u32> = operations.iter().map(of_key).collect();
+    let shard = coordinator(&operations, &coordinator_key, request_id.as_ref(), slice_count);
+    let request =
+        v1::Transact { shard, operations, request_id, timeout_ms, lock_owner, trace: false, position: None };
+    let results = gateway.execute_part(caller, &request, limit, Scope::MainPart).await?.results;
+    // Only a transaction of gets has results.
+    let mut results = results.into_iter().chain(std::iter::repeat_with(v1::OperationResult::default));
+    let outcomes = shards.into_iter().map(|shard| {
+        let outcome = results.next().map(Outcome::Result);
+        v1::KeyOutcome { shard, outcome, stale_at: 0 }
+    });
+    Ok(v1::KeyBatchReply { outcomes: outcomes.collect(), lock_owner: None })
+}
+
+/// The shard that coordinates an atomic batch. It records the request id, so it depends only on the request: a retry on
+/// any node reaches the same shard. By default a request id chooses the shard, so that settle can find it.
+fn coordinator(
+    operations: &[v1::Operation],
+    named_key: &Bytes,
+    request_id: Option<&v1::RequestId>,
+    slice_count: u32,
+) -> u32 {
+    if let Some(id) = request_id.filter(|id| !id.coordinate_by_key) {
+        return session_shard(id, slice_count);
+    }
+    let key = Some(named_key).filter(|key| !key.is_empty()).or_else(|| coordinator_key(operations));
+    slice_of(key.expect("a validated batch has a key or a range"), slice_count)
+}
+
+/// Executes the parts of a batch that is not atomic, in rounds: a part whose hash range has moved is planned again.
+async fn execute_by_slice<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    request: v1::KeyBatch,
+    limit: Option<Duration>,
+) -> Result<v1::KeyBatchReply, Failure> {
+    let v1::KeyBatch { ref operations, request_id, timeout_ms, consistency, .. } = request;
+    let at_once = if operations.iter().any(is_get) { PARTS_WITH_GETS_AT_ONCE } else { PARTS_AT_ONCE };
+    let deadline = gateway.deadline(timeout_ms, limit);
+    let ring = gateway.ring()?;
+    let mut audited = AuditedBatch::new(gateway.auditor(), caller, operations);
+    let outcomes = &mut audited.outcomes;
+    let claimed = idempotency::claim_batch(gateway, caller, operations, request_id, deadline).await;
+    let caller = &claimed
+        .inspect_err(|failure| outcomes.insert_error(0, &Vec::from_iter(0..operations.len()), failure))?;
+    let identity = match caller.idempotency() {
+        Some(_) => Identity::IdempotencyKey,
+        None if request_id.is_some_and(|id| id.session != 0) => Identity::RequestId,
+        None => Identity::None,
+    };
+    let falls_back = gateway.backend().reads_fall_back();
+    let send = |record: Record, batch: v1::Batch, left| async move {
+        if batch.consistency != consistency {
+            gateway.count_fallback_read();
+        }
+        let caller = match record {
+            Record::None | Record::OfBatch => caller.clone(),
+            Record::OfWrite => idempotency::for_one_write(caller, key_of(&batch.operations[0])),
+        };
+        gateway.execute_part(&caller, &batch, Some(left), Scope::Part).await
+    };
+    let plan = Plan::new(operations, identity);
+    let mut parts = plan.parts(&ring);
+    while !parts.is_empty() {
+        let batches = std::mem::take(&mut parts).into_iter().map(|part| {
+            let batch = batch_for(&request, &part);
+            (part, batch)
+        });
+        let mut results =
+            Box::pin(send_parts(gateway.runtime(), deadline, Parts { batches, at_once, falls_back }, &send));
+        let mut moved = Vec::new();
+        while let Some((part, result)) = results.next().await {
+            match result {
+                Ok(reply) => outcomes.insert_reply(part.slice, &part.positions, reply),
+                Err(failure) if failure.code == ErrorCode::RangeMoved => {
+                    match plan.after_move(&part, &failure) {
+                        Next::Send(replacements) => parts.extend(replacements),
+                        Next::Refit => moved.push((part, failure)),
+                        Next::Fail(failure) => outcomes.fail_part(&part, failure),
+                    }
+                }
+                Err(failure) => outcomes.fail_part(&part, failure),
+            }
+        }
+        let Some((_, failure)) = moved.first() else { continue };
+        let ring = gateway.ring_after(failure.clone(), deadline).await;
+        for (part, _) in moved {
+            match &ring {
+                Ok(ring) => parts.extend(plan.fit(ring, part)),
+                Err(failure) => outcomes.fail_part(&part, failure.clone()),
+            }
+        }
+    }
+    Ok(audited.into_reply())
+}
+
+fn batch_for(request: &v1::KeyBatch, part: &batch_plan::Part) -> v1::Batch {
+    v1::Batch {
+        shard: part.slice,
+        operations: part.positions.iter().map(|position| request.operations[*position].clone()).collect(),
+        request_id: request.request_id.filter(|_| part.record == Record::OfBatch),
+        timeout_ms: request.timeout_ms,
+        consistency: request.consistency,
+        ..Default::default()
+    }
+}
+
+/// Divides a hash range by shard, in the order of the ring. Each part has those of the operations at `positions` whose
+/// keys are in it, which may be none.
+pub(super) fn divide(
+    ring: &Ring,
+    range: HashRange,
+    positions: &[usize],
+    operations: &[v1::Operation],
+) -> Vec<(HashRange, Part<v1::Operation>)> {
+    let empty =
+        |(_, range): (u32, HashRange)| (range, Part { positions: Vec::new(), operations: Vec::new() });
+    let mut parts: Vec<_> = ring.parts(range).map(empty).collect();
+    for position in positions {
+        let operation = &operations[*position];
+        let at = ring_position(key_of(operation));
+        let index = parts.partition_point(|(range, _)| range.last() < at);
+        parts[index].1.positions.push(*position);
+        parts[index].1.operations.push(operation.clone());
+    }
+    parts
+}
+
+/// The key of an operation in a validated batch that is not atomic.
+pub(super) fn key_of(operation: &v1::Operation) -> &[u8] {
+    operation.key().expect("only an atomic batch passes validation with an operation that has no key")
+}
+
+/// The batches for the shards.
+struct Parts<I> {
+    /// Each with its part of the plan.
+    batches: I,
+    /// How many are in flight at once.
+    at_once: usize,
+    /// The cluster's setting `read_fallback`.
+    falls_back: bool,
+}
+
+/// Yields the responses as they arrive, each with its part. A part that has not started by the deadline fails without
+/// being sent.
+fn send_parts<C: Clock, F: Future<Output = Result<v1::BatchReply, Failure>>>(
+    clock: &C,
+    deadline: Deadline,
+    parts: Parts<impl Iterator<Item = (batch_plan::Part, v1::Batch)>>,
+    send: &impl Fn(Record, v1::Batch, Duration) -> F,
+) -> impl Stream<Item = (batch_plan::Part, Result<v1::BatchReply, Failure>)> {
+    let Parts { batches, at_once, falls_back } = parts;
+    let results = batches.map(move |(part, mut batch)| async move {
+        if !deadline.has_time_to_search(clock) && may_fall_back(&batch, falls_back) {
+            // No time is left to wait for leaders, so the remaining shards are read from any replica.
+            batch.consistency = v1::Consistency::Any as i32;
+        }
+        let result = match deadline.left(clock) {
+            Ok(left) => send(part.record, batch, left).await,
+            Err(failure) => Err(failure),
+        };
+        (part, result)
+    });
+    stream::iter(results).buffer_unordered(at_once)
+}
+
+/// Whether these are reads that any replica may answer when no leader is found.
+fn may_fall_back(batch: &v1::Batch, by_default: bool) -> bool {
+    let may = match v1::Consistency::try_from(batch.consistency) {
+        Ok(v1::Consistency::Available) => true,
+        Ok(v1::Consistency::Linearizable) => by_default,
+        Ok(v1::Consistency::Any) | Err(_) => false,
+    };
+    may && batch.operations.iter().all(is_get)
+}
+
+pub(super) fn is_get(operation: &v1::Operation) -> bool {
+    matches!(operation.operation, Some(Kind::Get(_)))
+}
+
+/// Rejects a request that only some shards would reject, or that no shard could check.
+fn validate(request: &v1::KeyBatch) -> Result<(), Failure> {
+    let v1::KeyBatch { operations, atomic, lock, lock_owner, coordinator_key, .. } = request;
+    let invalid = |message: &str| Err(Failure::invalid(message));
+    let locks_ranges = lock.as_ref().is_some_and(|lock| !lock.ranges.is_empty());
+    if (operations.is_empty() && !locks_ranges) || operations.len() > BATCH_OPERATIONS_MAX {
+        let count = operations.len();
+        return invalid(&format!(
+            "a batch must have 1 to {BATCH_OPERATIONS_MAX} operations, but has {count}"
+        ));
+    }
+    if operations.iter().any(|operation| operation.operation.is_none()) {
+        return invalid("an operation in the batch is empty or not supported by this node");
+    }
+    if let Some(lock) = lock {
+        if *atomic || !operations.iter().all(is_get) {
+            return invalid("a batch with lock must contain only gets, and must not be atomic");
+        }
+        if request.consistency != v1::Consistency::Linearizable as i32 {
+            return invalid("a batch with lock must use linearizable consistency");
+        }
+        if lock.release && lock.owner.is_none_or(|owner| owner.id == 0) {
+            return invalid("a release must name the owner of the locks");
+        }
+    }
+    if !atomic && (lock_owner.is_some() || !coordinator_key.is_empty()) {
+        return invalid(
+            "a lock owner or a coordinator key is only allowed in an atomic batch; set atomic to true",
+        );
+    }
+    let is_check = |operation: &v1::Operation| matches!(operation.operation, Some(Kind::Check(_)));
+    if !atomic && operations.iter().any(is_check) {
+        return invalid("a check is only allowed in an atomic batch; set atomic to true");
+    }
+    let mut keys: Vec<&Bytes> = operations.iter().filter_map(v1::Operation::key).collect();
+    if keys.len() < operations.len() && !atomic {
+        return invalid("a range check is only allowed in an atomic batch; set atomic to true");
+    }
+    if !coordinator_key.is_empty() && !keys.contains(&coordinator_key) {
+        return invalid("coordinator_key must be one of the batch's keys");
+    }
+    keys.sort_unstable();
+    match keys.windows(2).any(|pair| pair[0] == pair[1]) {
+        true => invalid("a batch must not contain the same key twice"),
+        false => Ok(()),
+    }
+}
+
+/// The space in a response for an outcome without a value, with a counter, or with an error.
+const OUTCOME_BYTES: usize = 120;
+
+/// Collects the outcomes of a batch's parts in the order of the request, within the size limit of a response.
+pub(super) struct Outcomes {
+    outcomes: Vec<v1::KeyOutcome>,
+    bytes: usize,
+}
+
+impl Outcomes {
+    pub(super) fn new(operations: usize) -> Self {
+        Self { outcomes: vec![v1::KeyOutcome::default(); operations], bytes: OUTCOME_BYTES * operations }
+    }
+
+    /// Stores the results of a part. A value that does not fit is replaced by an error. A counter always fits, so an
+    /// add that was applied is never reported as failed.
+    pub(super) fn insert_reply(&mut self, shard: u32, positions: &[usize], reply: v1::BatchReply) {
+        let stale_at = if reply.stale { reply.applied_index } else { 0 };
+        for (position, result) in positions.iter().zip(reply.results) {
+            let bytes = self.bytes + result.encoded_len();
+            let outcome = if bytes > ENTRY_BYTES_MAX && result.value.len() > COUNTER_BYTES_MAX {
+                let message = "the batch's values exceed the response size limit; get this key separately";
+                Outcome::Error(Failure::invalid(message).to_wire())
+            } else {
+                self.bytes = bytes;
+                Outcome::Result(result)
+            };
+            self.outcomes[*position] = v1::KeyOutcome { shard, outcome: Some(outcome), stale_at };
+        }
+    }
+
+    /// Stores the same error for every operation of a part.
+    pub(super) fn insert_error(&mut self, shard: u32, positions: &[usize], failure: &Failure) {
+        let outcome = Some(Outcome::Error(failure.to_wire()));
+        for position in positions {
+            self.outcomes[*position] = v1::KeyOutcome { shard, outcome: outcome.clone(), stale_at: 0 };
+        }
+    }
+
+    /// Stores an error that names a position in the part.
+    fn fail_part(&mut self, part: &batch_plan::Part, failure: Failure) {
+        let position = part.positions.get(failure.operation as usize).copied().unwrap_or(0);
+        let operation = u32::try_from(position).unwrap_or(u32::MAX);
+        self.insert_error(part.slice, &part.positions, &Failure { operation, ..failure });
+    }
+
+    pub(super) fn into_reply(self) -> v1::KeyBatchReply {
+        v1::KeyBatchReply { outcomes: self.outcomes, lock_owner: None }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use krita_proto::error::ErrorCode;
+    use krita_runtime::sim::{Simulation, SimulationOptions};
+
+    use super::*;
+    use crate::testing::{READER_TOKEN, SHARD_COUNT, key_on, run};
+
+    fn operation(kind: Kind) -> v1::Operation {
+        v1::Operation { operation: Some(kind) }
+    }
+
+    fn put_on(shard: u32) -> v1::Operation {
+        operation(Kind::Put(v1::OperationPut { key: key_on(shard), ..Default::default() }))
+    }
+
+    fn add_on(shard: u32, delta: i64) -> v1::Operation {
+        operation(Kind::Add(v1::OperationAdd { key: key_on(shard), delta, ..Default::default() }))
+    }
+
+    fn id(session: u64) -> v1::RequestId {
+        v1::RequestId { session, sequence: 1, ..Default::default() }
+    }
+
+    fn id_by_key(session: u64) -> v1::RequestId {
+        v1::RequestId { coordinate_by_key: true, ..id(session) }
+    }
+
+    #[test]
+    fn named_key_then_increment_coordinates_whatever_the_session() {
+        let payment = [put_on(1), add_on(2, -5), add_on(3, 5)];
+        for id in (1..20).map(|session| Some(id_by_key(session))).chain([None]) {
+            assert_eq!(coordinator(&payment, &Bytes::new(), id.as_ref(), SHARD_COUNT), 3);
+            assert_eq!(coordinator(&payment, &key_on(1), id.as_ref(), SHARD_COUNT), 1);
+        }
+    }
+
+    #[test]
+    fn session_chooses_the_coordinator_by_default() {
+        let operations = [put_on(2), add_on(1, 5)];
+        for session in 1..20_u64 {
+            let expected = slice_of(&session.to_be_bytes(), SHARD_COUNT);
+            assert_eq!(coordinator(&operations, &Bytes::new(), Some(&id(session)), SHARD_COUNT), expected);
+        }
+    }
+
+    #[test]
+    fn atomic_batch_with_adds_is_one_transaction() {
+        run("", async |server| {
+            server.backend.respond(&v1::TransactReply::default());
+            let (operations, lock_owner) =
+                (vec![put_on(1), add_on(3, 5)], Some(v1::LockOwner { began_ms: 1, id: 2 }));
+            let request = v1::KeyBatch {
+                operations,
+                atomic: true,
+                lock_owner,
+                request_id: Some(id(7)),
+                ..Default::default()
+            };
+            assert_eq!(
+                batch(&server.gateway(), &server.admin(), request, None).await.unwrap().outcomes.len(),
+                2
+            );
+            let [sent] = &server.backend.messages::<v1::Transact>()[..] else { panic!("not one request") };
+            let id = atomic_id(id(7));
+            assert_eq!((sent.shard, sent.request_id), (session_shard(&id, SHARD_COUNT), Some(id)));
+            assert_eq!(sent.lock_owner, lock_owner);
+        });
+    }
+
+    #[test]
+    fn coordinator_key_is_rejected_if_a_settle_could_miss_its_shard() {
+        run("", async |server| {
+            let request = v1::KeyBatch {
+                operations: vec![put_on(1)],
+                atomic: true,
+                coordinator_key: key_on(1),
+                ..Default::default()
+            };
+            for (id, code) in [(id(7), ErrorCode::InvalidArgument), (id_by_key(7), ErrorCode::NotReady)] {
+                let request = v1::KeyBatch { request_id: Some(id), ..request.clone() };
+                assert_eq!(
+                    batch(&server.gateway(), &server.admin(), request, None).await.unwrap_err().code,
+                    code
+                );
+            }
+        });
+    }
+
+    #[test]
+    fn single_add_returns_the_sum_and_the_version() {
+        run("", async |server| {
+            let results = vec![v1::OperationResult { value: "-3".into(), version: 9, ..Default::default() }];
+            server.backend.respond(&v1::BatchReply { results, ..Default::default() });
+            let request = v1::OperationAdd { key: key_on(2), return_value: true, ..Default::default() };
+            assert_eq!(
+                add(&server.gateway(), &server.admin(), request, None, 0, None).await.unwrap(),
+                (Some(-3), 9)
+            );
+        });
+    }
+
+    #[test]
+    fn batch_with_a_denied_add_reaches_no_shard() {
+        run("", async |server| {
+            let reader = server.authorizer.authenticate(READER_TOKEN).unwrap();
+            let request = v1::KeyBatch { operations: vec![add_on(1, 1)], ..Default::default() };
+            let failure = batch(&server.gateway(), &reader, request, None).await.unwrap_err();
+            assert_eq!((failure.code, server.backend.executed()), (ErrorCode::PermissionDenied, vec![]));
+        });
+    }
+
+    #[test]
+    fn contradictory_options_are_rejected() {
+        let get = operation(Kind::Get(v1::OperationGet { key: "a".into(), shared: false }));
+        let gets = v1::KeyBatch { operations: vec![get], ..Default::default() };
+        let lock = v1::KeyBatch { lock: Some(v1::LockRequest::default()), ..gets.clone() };
+        assert!(validate(&gets).is_ok() && validate(&lock).is_ok());
+        for request in [
+            v1::KeyBatch { atomic: true, ..lock.clone() },
+            v1::KeyBatch { operations: vec![put_on(1)], ..lock.clone() },
+            v1::KeyBatch { operations: Vec::new(), ..lock.clone() },
+            v1::KeyBatch { consistency: v1::Consistency::Any as i32, ..lock.clone() },
+            v1::KeyBatch { lock: Some(v1::LockRequest { release: true, ..Default::default() }), ..lock },
+            v1::KeyBatch { lock_owner: Some(v1::LockOwner::default()), ..gets.clone() },
+            v1::KeyBatch { coordinator_key: "a".into(), ..gets.clone() },
+            v1::KeyBatch { coordinator_key: "b".into(), atomic: true, ..gets },
+        ] {
+            assert!(validate(&request).is_err(), "{request:?}");
+        }
+    }
+
+    #[test]
+    fn sum_is_returned_even_if_the_response_is_full() {
+        let result = |value: Bytes| v1::OperationResult { value, ..Default::default() };
+        let results = vec![
+            result(vec![0; ENTRY_BYTES_MAX - 3 * OUTCOME_BYTES - 8].into()),
+            result(counter::format(i64::MIN)),
+            result(vec![0; 100].into()),
+        ];
+        let mut outcomes = Outcomes::new(3);
+        outcomes.insert_reply(1, &[0, 1, 2], v1::BatchReply { results, ..Default::default() });
+        let is_result = |outcome: &v1::KeyOutcome| matches!(outcome.outcome, Some(Outcome::Result(_)));
+        assert_eq!(
+            outcomes.into_reply().outcomes.iter().map(is_result).collect::<Vec<_>>(),
+            [true, true, false]
+        );
+    }
+
+    #[test]
+    fn only_reads_fall_back() {
+        let get = Kind::Get(v1::OperationGet { key: "a".into(), shared: false });
+        let delete = Kind::Delete(v1::OperationDelete { key: "b".into(), condition: None });
+        let may = |kinds: &[&Kind], consistency: v1::Consistency, by_default| {
+            let operations = kinds.iter().map(|&kind| v1::Operation { operation: Some(kind.clone()) });
+            let (operations, consistency) = (operations.collect(), consistency as i32);
+            may_fall_back(&v1::Batch { operations, consistency, ..Default::default() }, by_default)
+        };
+        assert!(may(&[&get], v1::Consistency::Available, false));
+        assert!(may(&[&get], v1::Consistency::Linearizable, true));
+        assert!(!may(&[&get], v1::Consistency::Linearizable, false));
+        assert!(!may(&[&get, &delete], v1::Consistency::Linearizable, true));
+    }
+
+    /// Sends to 64 shards without leaders, eight at a time, within a second. A read that may fall back succeeds after
+    /// three quarters of its time, and any other fails at its timeout. Returns the counts of sent and successful parts.
+    fn send_without_leaders(consistency: v1::Consistency) -> (usize, usize) {
+        let simulation = Simulation::new(1, SimulationOptions::default());
+        let host = simulation.add_host("node");
+        simulation.block_on(host, async move |runtime| {
+            let sent = Cell::new(0);
+            let send = |_: Record, batch: v1::Batch, left: Duration| {
+                sent.set(sent.get() + 1);
+                let (waits, result) = match v1::Consistency::try_from(batch.consistency) {
+                    Ok(v1::Consistency::Any) => (Duration::ZERO, Ok(v1::BatchReply::default())),
+                    Ok(v1::Consistency::Available) => (left * 3 / 4, Ok(v1::BatchReply::default())),
+                    Ok(v1::Consistency::Linearizable) | Err(_) => {
+                        (left, Err(Failure::unavailable("no leader")))
+                    }
+                };
+                let waited = runtime.sleep(waits);
+                async move {
+                    waited.await;
+                    result
+                }
+            };
+            let consistency = consistency as i32;
+            let part = |slice| batch_plan::Part { slice, positions: Vec::new(), record: Record::None };
+            let batches =
+                (1..=64).map(|shard| (part(shard), v1::Batch { shard, consistency, ..Default::default() }));
+            let began = runtime.now();
+            let deadline = Deadline::within(&runtime, Duration::from_secs(1));
+            let parts = Parts { batches, at_once: 8, falls_back: false };
+            let results: Vec<_> = send_parts(&runtime, deadline, parts, &send).collect().await;
+            let took = runtime.now().since(began);
+            assert!(results.len() == 64 && took < Duration::from_millis(1_100), "{took:?}");
+            (sent.get(), results.iter().filter(|(_, result)| result.is_ok()).count())
+        })
+    }
+
+    #[test]
+    fn all_parts_share_the_deadline() {
+        assert_eq!(send_without_leaders(v1::Consistency::Linearizable), (8, 0));
+        assert_eq!(send_without_leaders(v1::Consistency::Available), (64, 64));
+    }
+}

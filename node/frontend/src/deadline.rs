@@ -1,0 +1,52 @@
+//! The deadline of an HTTP request that takes several shard requests. It is fixed once: each shard request gets the
+//! remaining time, and none starts after it.
+
+use std::time::Duration;
+
+use krita_node_base::failure::Failure;
+use krita_proto::routing::TIMEOUT_MS_MAX;
+use krita_runtime::{Clock, Instant};
+
+/// When the client stops waiting.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Deadline {
+    until: Instant,
+    /// Reads that may fall back to any replica stop waiting for a leader here, after three quarters of the time.
+    search_until: Instant,
+}
+
+impl Deadline {
+    /// Counts from now. `timeout_ms` is the request's own timeout (0 for `default`), and `limit` that of its transport.
+    pub(crate) fn of(
+        clock: &impl Clock,
+        timeout_ms: u32,
+        default: Duration,
+        limit: Option<Duration>,
+    ) -> Self {
+        let stated = match timeout_ms {
+            0 => default,
+            milliseconds => Duration::from_millis(u64::from(milliseconds.min(TIMEOUT_MS_MAX))),
+        };
+        Self::within(clock, limit.map_or(stated, |limit| limit.min(stated)))
+    }
+
+    /// So long from now.
+    pub(crate) fn within(clock: &impl Clock, duration: Duration) -> Self {
+        let now = clock.now();
+        Self { until: now + duration, search_until: now + duration * 3 / 4 }
+    }
+
+    /// How much time is left.
+    ///
+    /// # Errors
+    /// The time is over, and what was to begin now does not.
+    pub(crate) fn left(self, clock: &impl Clock) -> Result<Duration, Failure> {
+        let left = self.until.since(clock.now());
+        if left.is_zero() { Err(Failure::deadline()) } else { Ok(left) }
+    }
+
+    /// Whether a leader is still looked for where the read can do without.
+    pub(crate) fn has_time_to_search(self, clock: &impl Clock) -> bool {
+        clock.now() < self.search_until
+    }
+}

@@ -1,0 +1,448 @@
+//! Runs a request for a task of this core: authorizes it, passes it to the backend, and awaits the response.
+//! The HTTP front end and the node's own requests use it, with the messages that native clients send.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_channel::oneshot;
+use krita_net::memory::UNMETERED_BYTES;
+use krita_net::{Lane, MemoryBudget, Reservation};
+use krita_node_api::access::{Auditor, Authorizer, Caller};
+use krita_node_api::context::RunningConfig;
+use krita_node_api::context::messages::NodeRequest;
+use krita_node_api::metrics::{CoreMetrics, RequestMeter};
+use krita_node_api::request::ShardRequest;
+use krita_node_api::responder::{ReplySink, Responder};
+use krita_node_base::failure::Failure;
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::{FrameKind, FrameMessage, RequestMessage};
+use krita_proto::v1;
+use krita_runtime::{Runtime, timeout};
+use prost::Message as _;
+
+use crate::backend::Backend;
+use crate::range_request::RangeRequest;
+
+/// How long a request is retried while its shard has no leader. Native clients retry on other nodes, but an HTTP client
+/// knows only this one.
+const RETRY_DURATION_MAX: Duration = Duration::from_millis(1_500);
+
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(25);
+
+/// How long after its timeout a read may still respond, usually with the reason why it failed.
+const READ_GRACE: Duration = Duration::from_millis(500);
+
+/// The kind and the body of a response frame.
+type Response = (FrameKind, Bytes);
+
+/// What an executed message is to its client's request.
+#[derive(Clone, Copy)]
+pub(super) enum Scope<'a> {
+    /// All of the request. It is audited, and the meter receives its stages.
+    Whole(&'a RequestMeter),
+    /// The part that represents the request in the audit log.
+    MainPart,
+    /// Any other part, or a request of the node itself. It is audited only if it is denied.
+    Part,
+}
+
+/// Executes the requests of one core's tasks. The backend is an argument, so that the backend can own the executor.
+pub struct Executor<R: Runtime> {
+    runtime: R,
+    running: Rc<RunningConfig>,
+    authorizer: Rc<Authorizer>,
+    auditor: Rc<Auditor>,
+    metrics: Rc<CoreMetrics>,
+    memory: MemoryBudget,
+}
+
+impl<R: Runtime> Executor<R> {
+    pub fn new(
+        runtime: R,
+        running: Rc<RunningConfig>,
+        authorizer: Rc<Authorizer>,
+        auditor: Rc<Auditor>,
+        metrics: Rc<CoreMetrics>,
+        memory: MemoryBudget,
+    ) -> Self {
+        Self { runtime, running, authorizer, auditor, metrics, memory }
+    }
+
+    /// Authorizes a request and executes it once, without auditing it. Its `timeout_ms` bounds the wait.
+    ///
+    /// Dropping the future does not cancel a write; only the response is discarded.
+    pub async fn execute<M: RequestMessage>(
+        &self,
+        backend: &dyn Backend,
+        caller: &Caller,
+        request: &M,
+    ) -> Result<M::Reply, Failure> {
+        decode_reply(self.execute_encoded(backend, caller, M::KIND, request.encode_to_vec().into()).await?)
+    }
+
+    /// As [`Self::execute`], with an encoded request and an encoded response.
+    pub async fn execute_encoded(
+        &self,
+        backend: &dyn Backend,
+        caller: &Caller,
+        kind: FrameKind,
+        body: Bytes,
+    ) -> Result<Bytes, Failure> {
+        let request = self.authorize(backend, caller, kind, body, None)?;
+        self.attempt(backend, &request, self.timeout_of(&request), Scope::Part).await
+    }
+
+    /// Authorizes, executes and audits an encoded request, for a client that waits no longer than `limit`. Errors that
+    /// an election causes are retried briefly, and redirects until the deadline. Such a request was not applied.
+    pub(super) async fn execute_with_retries(
+        &self,
+        backend: &dyn Backend,
+        caller: &Caller,
+        kind: FrameKind,
+        body: Bytes,
+        limit: Option<Duration>,
+        scope: Scope<'_>,
+    ) -> Result<Bytes, Failure> {
+        let only_denial = matches!(scope, Scope::Part);
+        let mut audit =
+            AuditGuard { auditor: &self.auditor, caller, kind, body: Some(body.clone()), only_denial };
+        let result = match self.authorize(backend, caller, kind, body, limit) {
+            Ok(request) => self.retry(backend, request, scope).await,
+            Err(failure) => Err(failure),
+        };
+        audit.record(result.as_ref().err());
+        result
+    }
+
+    /// Passes a decoded request to `dispatch`, and awaits the response. It is neither authorized nor measured.
+    pub async fn await_dispatch(
+        &self,
+        request: ShardRequest,
+        dispatch: impl FnOnce(ShardRequest, Responder),
+    ) -> Result<Response, Failure> {
+        let (sink, receiver) = TaskSink::new(None, None);
+        let responder = Responder::new(sink, 0, request.changes_data());
+        let read_timeout = request.is_read().then_some(request.timeout);
+        dispatch(request, responder);
+        self.await_response(receiver, read_timeout).await
+    }
+
+    /// The timeout of a request that specifies none.
+    pub(super) fn default_timeout(&self) -> Duration {
+        self.running.request_timeout()
+    }
+
+    fn authorize(
+        &self,
+        backend: &dyn Backend,
+        caller: &Caller,
+        kind: FrameKind,
+        body: Bytes,
+        limit: Option<Duration>,
+    ) -> Result<Authorized, Failure> {
+        match backend.decode(kind, &body, false, self.default_timeout()) {
+            Some(Ok(mut request)) => {
+                self.authorizer.authorize(caller, &mut request)?;
+                request.set_tenant(caller.tenant());
+                let timeout = limit.map_or(request.timeout, |limit| limit.min(request.timeout));
+                Ok(Authorized::Shard(ShardRequest { timeout, ..request }))
+            }
+            Some(Err(failure)) => Err(failure),
+            None => {
+                match RangeRequest::authorize(&self.authorizer, caller, kind, &body, self.default_timeout())
+                    .transpose()?
+                {
+                    Some(request) => {
+                        let timeout = limit.map_or(request.timeout(), |limit| limit.min(request.timeout()));
+                        Ok(Authorized::Range { request, kind, body, timeout })
+                    }
+                    None => {
+                        self.authorizer.authorize_node_request(caller, kind)?;
+                        Ok(Authorized::Node { kind, body, sees_keys: self.authorizer.sees_all_keys(caller) })
+                    }
+                }
+            }
+        }
+    }
+
+    fn timeout_of(&self, request: &Authorized) -> Duration {
+        match request {
+            Authorized::Shard(request) => request.timeout,
+            Authorized::Range { timeout, .. } => *timeout,
+            Authorized::Node { .. } => self.default_timeout(),
+        }
+    }
+
+    async fn retry(
+        &self,
+        backend: &dyn Backend,
+        mut request: Authorized,
+        scope: Scope<'_>,
+    ) -> Result<Bytes, Failure> {
+        let began = self.runtime.now();
+        let deadline = began + self.timeout_of(&request);
+        let mut leaderless_until = deadline.min(began + RETRY_DURATION_MAX);
+        loop {
+            let failure =
+                match self.attempt(backend, &request, deadline.since(self.runtime.now()), scope).await {
+                    Err(failure) if failure.is_passing() => failure,
+                    result => return result,
+                };
+            let now = self.runtime.now();
+            if failure.is_redirect() {
+                leaderless_until = deadline.min(now + RETRY_DURATION_MAX);
+            }
+            if now + RETRY_INTERVAL >= leaderless_until {
+                return Err(failure);
+            }
+            self.runtime.sleep(RETRY_INTERVAL).await;
+            if let Authorized::Shard(request) = &mut request
+                && let Some(decoded) = backend.decode(request.kind, &request.body, false, request.timeout)
+            {
+                request.reroute(&decoded?);
+            }
+        }
+    }
+
+    async fn attempt(
+        &self,
+        backend: &dyn Backend,
+        request: &Authorized,
+        left: Duration,
+        scope: Scope<'_>,
+    ) -> Result<Bytes, Failure> {
+        let (kind, bytes) = match request {
+            Authorized::Shard(ShardRequest { kind, body, .. })
+            | Authorized::Range { kind, body, .. }
+            | Authorized::Node { kind, body, .. } => (*kind, body.len()),
+        };
+        let (sink, receiver) = TaskSink::new(
+            matches!(kind, FrameKind::Scan | FrameKind::Query).then(|| self.memory.clone()),
+            (bytes > UNMETERED_BYTES).then(|| self.memory.charge(Lane::of_request(bytes), bytes)),
+        );
+        match request {
+            Authorized::Shard(request) => {
+                let request = ShardRequest { timeout: left, ..request.clone() };
+                let responder = Responder::new(sink.clone(), 0, request.changes_data());
+                let responder = responder.measured(self.metrics.attempt(kind));
+                backend.execute(request, responder);
+            }
+            Authorized::Range { request, .. } => {
+                let responder = Responder::new(sink.clone(), 0, request.changes_data());
+                backend.execute_on_range(request.clone(), left, responder);
+            }
+            Authorized::Node { kind, body, sees_keys } => {
+                execute_on_node(backend, *kind, body, *sees_keys, Responder::new(sink.clone(), 0, false));
+            }
+        }
+        let is_read = matches!(request, Authorized::Shard(request) if request.is_read());
+        let response = self.await_response(receiver, is_read.then_some(left)).await?;
+        if let Scope::Whole(meter) = scope {
+            meter.set_stages(sink.stages.get());
+        }
+        match response {
+            (FrameKind::Error, body) => Err(decode_failure(&body)),
+            (_, body) => Ok(body),
+        }
+    }
+
+    /// A read fails after its timeout even if the disk hangs. Anything else waits for its response.
+    async fn await_response(
+        &self,
+        receiver: oneshot::Receiver<Response>,
+        read_timeout: Option<Duration>,
+    ) -> Result<Response, Failure> {
+        let response = match read_timeout {
+            Some(limit) => {
+                timeout(&self.runtime, limit + READ_GRACE, receiver).await.map_err(|_| Failure::deadline())?
+            }
+            None => receiver.await,
+        };
+        // A responder responds even when it is dropped, so the channel does not close first.
+        response.map_err(|_| Failure::unavailable("the node abandoned the request"))
+    }
+}
+
+/// Decodes a successful response of this node.
+pub(super) fn decode_reply<M: FrameMessage>(body: Bytes) -> Result<M, Failure> {
+    M::decode(body).map_err(|error| {
+        Failure::new(ErrorCode::Internal, format!("cannot decode the node's own response: {error}"))
+    })
+}
+
+/// Decodes the body of an `Error` frame.
+pub fn decode_failure(body: &Bytes) -> Failure {
+    match v1::Error::decode(body.clone()) {
+        Ok(error) => Failure::from_wire(error),
+        Err(error) => Failure::new(ErrorCode::Internal, format!("cannot decode an error response: {error}")),
+    }
+}
+
+/// A request that its caller may make.
+enum Authorized {
+    Shard(ShardRequest),
+    Range { request: RangeRequest, kind: FrameKind, body: Bytes, timeout: Duration },
+    Node { kind: FrameKind, body: Bytes, sees_keys: bool },
+}
+
+fn execute_on_node(
+    backend: &dyn Backend,
+    kind: FrameKind,
+    body: &Bytes,
+    sees_keys: bool,
+    responder: Responder,
+) {
+    match kind {
+        FrameKind::ClusterStatus => backend.cluster_status(responder),
+        FrameKind::NodeStatus => match v1::NodeStatus::decode(body.clone()) {
+            Ok(request) => {
+                backend.execute_on_node(NodeRequest::NodeStatus { request, sees_keys }, responder);
+            }
+            Err(error) => responder.fail(&Failure::invalid(error.to_string())),
+        },
+        FrameKind::Scrub => backend.execute_on_node(NodeRequest::Scrub, responder),
+        other => responder.fail(&Failure::invalid(format!("clients cannot send {other} requests"))),
+    }
+}
+
+/// Delivers a response to a waiting task.
+struct TaskSink {
+    sender: Cell<Option<oneshot::Sender<Response>>>,
+    stages: Cell<v1::Stages>,
+    /// Charged for scan pages for as long as a scan buffers them.
+    scan_memory: Option<MemoryBudget>,
+    /// The memory of a large write, which continues even if its HTTP client disconnects.
+    _request_memory: Option<Reservation>,
+}
+
+impl TaskSink {
+    fn new(
+        scan_memory: Option<MemoryBudget>,
+        request_memory: Option<Reservation>,
+    ) -> (Rc<Self>, oneshot::Receiver<Response>) {
+        let (sender, receiver) = oneshot::channel();
+        let (sender, stages) = (Cell::new(Some(sender)), Cell::default());
+        (Rc::new(Self { sender, stages, scan_memory, _request_memory: request_memory }), receiver)
+    }
+}
+
+impl ReplySink for TaskSink {
+    fn reply(&self, _ticket: u64, kind: FrameKind, body: Bytes) {
+        if let Some(sender) = self.sender.take() {
+            let body = match &self.scan_memory {
+                Some(memory) => memory.charge(Lane::Scans, body.len()).attach(body),
+                None => body,
+            };
+            // An error means that the task has stopped waiting.
+            let _ = sender.send((kind, body));
+        }
+    }
+
+    fn record_stages(&self, stages: v1::Stages) {
+        self.stages.set(stages);
+    }
+}
+
+/// Audits a request even if its client disconnects first, since the request may still be applied.
+struct AuditGuard<'a> {
+    auditor: &'a Auditor,
+    caller: &'a Caller,
+    kind: FrameKind,
+    /// `None` once the request has been audited.
+    body: Option<Bytes>,
+    only_denial: bool,
+}
+
+impl AuditGuard<'_> {
+    fn record(&mut self, failure: Option<&Failure>) {
+        if let Some(body) = self.body.take()
+            && (!self.only_denial || failure.is_some_and(Auditor::is_denial))
+        {
+            self.auditor.record_request(self.caller, self.kind, &body, failure);
+        }
+    }
+}
+
+impl Drop for AuditGuard<'_> {
+    fn drop(&mut self) {
+        if self.body.is_some() {
+            self.record(Some(&Failure::unknown_outcome(
+                "the client disconnected or cancelled before the response",
+            )));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use krita_node_api::access::testing::encode;
+    use krita_runtime::Clock as _;
+
+    use super::*;
+    use crate::testing::{TestServer, run};
+
+    async fn put(server: &TestServer) -> Result<Bytes, Failure> {
+        let body = encode(&v1::Put { key: "a".into(), ..Default::default() });
+        server
+            .executor
+            .execute_with_retries(
+                &server.backend,
+                &server.admin(),
+                FrameKind::Put,
+                body,
+                None,
+                Scope::MainPart,
+            )
+            .await
+    }
+
+    #[test]
+    fn unknown_outcome_is_not_retried() {
+        run("", async |server| {
+            server.backend.respond(&Failure::unknown_outcome("lost").to_wire());
+            assert_eq!(put(&server).await.unwrap_err().code, ErrorCode::UnknownOutcome);
+            assert_eq!(server.backend.executed(), [FrameKind::Put]);
+        });
+    }
+
+    #[test]
+    fn retries_end_after_their_time_limit() {
+        run("", async |server| {
+            (0..1000).for_each(|_| server.backend.respond(&Failure::unavailable("no leader").to_wire()));
+            let began = server.runtime().now();
+            assert_eq!(put(&server).await.unwrap_err().code, ErrorCode::Unavailable);
+            let took = server.runtime().now().since(began);
+            assert!(took.abs_diff(RETRY_DURATION_MAX) < 2 * RETRY_INTERVAL, "{took:?}");
+        });
+    }
+
+    #[test]
+    fn abandoned_write_is_audited_as_unknown() {
+        run("", async |server| {
+            assert!(put(&server).now_or_never().is_none());
+            assert_eq!(server.records.take(), ["admin native put UNKNOWN_OUTCOME"]);
+        });
+    }
+
+    #[test]
+    fn range_delete_is_executed_and_audited() {
+        run("", async |server| {
+            server.backend.respond(&v1::DeleteRangeReply { deleted: 3, cursor: String::new() });
+            let delete = v1::DeleteRange { prefix: "shop/".into(), ..Default::default() };
+            assert_eq!(server.gateway().execute(&server.admin(), &delete).await.unwrap().deleted, 3);
+            assert_eq!(server.records.take(), ["admin native delete range OK"]);
+        });
+    }
+
+    #[test]
+    fn read_times_out_if_the_backend_hangs() {
+        run("", async |server| {
+            let get = v1::Get { key: "a".into(), timeout_ms: 100, ..Default::default() };
+            let failure = server.executor.execute(&server.backend, &Caller::Node, &get).await.unwrap_err();
+            assert_eq!(failure.code, Failure::deadline().code);
+        });
+    }
+}

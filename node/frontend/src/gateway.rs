@@ -1,0 +1,350 @@
+//! The interface that gRPC and REST handlers are written against: authenticate a request, then authorize and execute
+//! it as the message that a native client would send. Each core has one gateway.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_net::http::{HeaderMap, Uri, header};
+use krita_net::{Lane, MemoryBudget};
+use krita_node_api::access::{Auditor, Authorizer, Caller, Origin};
+use krita_node_api::context::{Lifecycle, LocalNode, MetaView, RunningConfig};
+use krita_node_api::metrics;
+use krita_node_api::metrics::{CoreMetrics, Limit, RequestMeter};
+use krita_node_api::request::long_poll::LongPoll;
+use krita_node_base::failure::Failure;
+use krita_node_base::shares::{ScanMemory, ScanShares, ScanSlot};
+use krita_node_meta::Setting;
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::{FrameKind, RequestMessage};
+use krita_proto::ring::Ring;
+use krita_proto::routing::PAGE_BYTES_MAX;
+use krita_runtime::Runtime;
+use prost::Message as _;
+
+use crate::admission::Admission;
+use crate::backend::{Backend, Management};
+use crate::deadline::Deadline;
+use crate::executor::{Executor, RETRY_INTERVAL, Scope, decode_reply};
+use crate::long_polls::{LongPolls, Received};
+use crate::monitoring::probes::Probes;
+use crate::rest::console::Console;
+use crate::rest::cors::Cors;
+use crate::survey::Listers;
+use crate::watch_memory::WatchMemory;
+use crate::{Handles, host_check, idempotency};
+
+/// The header (or gRPC metadata) that carries a token without `authorization: Bearer`.
+pub(super) const TOKEN_HEADER: &str = "token";
+
+/// The header (or gRPC metadata) in which a client may name the cluster that it expects.
+const CLUSTER_HEADER: &str = "krita-cluster";
+
+/// What the HTTP handlers of one core share.
+pub(crate) struct Gateway<R: Runtime> {
+    runtime: R,
+    node: Rc<LocalNode>,
+    lifecycle: Rc<Lifecycle>,
+    running: Rc<RunningConfig>,
+    meta: Rc<MetaView>,
+    admission: Rc<Admission<R>>,
+    authorizer: Rc<Authorizer>,
+    auditor: Rc<Auditor>,
+    executor: Rc<Executor<R>>,
+    long_polls: Rc<LongPolls<R>>,
+    metrics: Rc<CoreMetrics>,
+    memory: MemoryBudget,
+    watch_memory: WatchMemory,
+    listers: Rc<Listers<R>>,
+    /// Each token's share of the scans in progress.
+    scan_shares: ScanShares,
+    console: Console,
+    cors: Cors,
+    probes: Rc<Probes<R>>,
+    backend: Box<dyn Backend>,
+    management: Box<dyn Management>,
+}
+
+impl<R: Runtime> Gateway<R> {
+    pub(super) fn new(
+        handles: &Handles<'_, R>,
+        admission: Rc<Admission<R>>,
+        listers: Rc<Listers<R>>,
+        backend: impl Backend + Management + Clone + 'static,
+    ) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            node: handles.node.clone(),
+            lifecycle: handles.lifecycle.clone(),
+            running: handles.running.clone(),
+            meta: handles.meta.clone(),
+            admission,
+            authorizer: handles.authorizer.clone(),
+            auditor: handles.auditor.clone(),
+            executor: handles.executor.clone(),
+            long_polls: handles.long_polls.clone(),
+            metrics: handles.metrics.clone(),
+            memory: handles.memory.clone(),
+            watch_memory: WatchMemory::new(handles.memory.clone()),
+            listers,
+            scan_shares: ScanShares::default(),
+            console: Console::new(handles.node.input().build.console, handles.running.clone()),
+            cors: Cors::new(handles.running.clone()),
+            probes: Rc::new(Probes::new(handles.runtime.clone())),
+            backend: Box::new(backend.clone()),
+            management: Box::new(backend),
+        }
+    }
+
+    /// Protects a node that requires no token from DNS rebinding; see [`host_check`].
+    #[inline]
+    pub(super) fn check_host(&self, uri: &Uri, headers: &HeaderMap, origin: Origin) -> Result<(), Failure> {
+        if self.authorizer.requires_token() {
+            return Ok(());
+        }
+        let host_name = self.node.input().host_name.as_deref();
+        host_check::check(&self.running.config(), host_name, origin.address, uri, headers)
+    }
+
+    /// Authenticates a request by the rules of the native hello. The token is in `authorization: Bearer` or `token`.
+    pub(super) async fn authenticate(&self, headers: &HeaderMap, origin: Origin) -> Result<Caller, Failure> {
+        if let Some(name) = headers.get(CLUSTER_HEADER) {
+            self.admission.check_cluster_name(name.as_bytes())?;
+        }
+        self.admission.authenticate(token(headers).unwrap_or_default(), origin.address).await
+    }
+
+    /// Authorizes, executes, audits and counts a client's request; see [`Executor::execute_with_retries`].
+    pub(super) async fn execute<M: RequestMessage>(
+        &self,
+        caller: &Caller,
+        request: &M,
+    ) -> Result<M::Reply, Failure> {
+        self.execute_within(caller, request, None).await
+    }
+
+    /// As [`Self::execute`], for a client that waits no longer than `limit`.
+    pub(super) async fn execute_within<M: RequestMessage>(
+        &self,
+        caller: &Caller,
+        request: &M,
+        limit: Option<Duration>,
+    ) -> Result<M::Reply, Failure> {
+        decode_reply(self.execute_encoded(caller, M::KIND, request.encode_to_vec().into(), limit).await?)
+    }
+
+    /// As [`Self::execute_within`], with an encoded request and an encoded response.
+    pub(super) async fn execute_encoded(
+        &self,
+        caller: &Caller,
+        kind: FrameKind,
+        body: Bytes,
+        limit: Option<Duration>,
+    ) -> Result<Bytes, Failure> {
+        let meter = self.metrics.meter_message(kind, &body);
+        meter.observe(self.execute_in_scope(caller, kind, body, limit, Scope::Whole(&meter)).await)
+    }
+
+    /// Starts to measure a request that takes several calls of [`Self::execute_part`]. It is counted like a message of
+    /// this kind. `keys` are its keys, or the start of its range.
+    pub(super) fn meter<'a>(
+        &self,
+        kind: FrameKind,
+        keys: impl IntoIterator<Item = &'a Bytes>,
+    ) -> RequestMeter {
+        self.metrics.meter(kind, keys.into_iter())
+    }
+
+    /// Authorizes and executes a part of a client's request, without counting it.
+    pub(super) async fn execute_part<M: RequestMessage>(
+        &self,
+        caller: &Caller,
+        request: &M,
+        limit: Option<Duration>,
+        scope: Scope<'_>,
+    ) -> Result<M::Reply, Failure> {
+        decode_reply(
+            self.execute_in_scope(caller, M::KIND, request.encode_to_vec().into(), limit, scope).await?,
+        )
+    }
+
+    async fn execute_in_scope(
+        &self,
+        caller: &Caller,
+        kind: FrameKind,
+        body: Bytes,
+        limit: Option<Duration>,
+        scope: Scope<'_>,
+    ) -> Result<Bytes, Failure> {
+        if kind == FrameKind::ListLocks {
+            let allowed = self.authorizer.authorize_node_request(caller, kind);
+            self.auditor.record_if_denied(caller, || self.auditor.describe(kind, &body).event, allowed)?;
+            // Boxed, so that other requests do not carry this large future.
+            return Ok(Box::pin(self.listers.locks.list(caller, &body, limit)).await?.encode_to_vec().into());
+        }
+        if kind == FrameKind::ListIndexes {
+            return Ok(Box::pin(self.listers.indexes.list(caller, &body, limit))
+                .await?
+                .encode_to_vec()
+                .into());
+        }
+        let prepared;
+        let (caller, body, limit) = match caller.idempotency() {
+            None => (caller, body, limit),
+            Some(_) => {
+                prepared = Box::pin(idempotency::prepare(self, caller, kind, body, limit)).await?;
+                (&prepared.caller, prepared.body.clone(), prepared.limit)
+            }
+        };
+        if LongPoll::has_kind(kind) {
+            let received = Received { caller: caller.clone(), kind, body: &body, limit };
+            return self.long_polls.execute(self.backend(), received).await;
+        }
+        self.executor.execute_with_retries(self.backend(), caller, kind, body, limit, scope).await
+    }
+
+    /// Executes the encoded claim of an idempotency key. The handler must have authorized its client's write.
+    pub(super) async fn execute_claim(&self, body: Bytes) -> Result<(), Failure> {
+        self.executor
+            .execute_with_retries(self.backend(), &Caller::Node, FrameKind::Batch, body, None, Scope::Part)
+            .await
+            .map(drop)
+    }
+
+    /// Executes a request once, with the node's own permissions. The handler must have authorized its client.
+    pub(super) async fn execute_as_node<M: RequestMessage>(&self, request: &M) -> Result<M::Reply, Failure> {
+        self.executor.execute(self.backend(), &Caller::Node, request).await
+    }
+
+    /// Which shard owns which hash range, or an error if the core does not serve yet.
+    pub(super) fn ring(&self) -> Result<Arc<Ring>, Failure> {
+        self.backend.ring().ok_or_else(|| self.backend.not_serving())
+    }
+
+    /// After `RANGE_MOVED`: waits a little, and returns the ring by which to plan again.
+    ///
+    /// # Errors
+    /// `failure` is of another kind, or the deadline is near. It is never `RANGE_MOVED`: HTTP clients have no map.
+    pub(super) async fn ring_after(
+        &self,
+        failure: Failure,
+        deadline: Deadline,
+    ) -> Result<Arc<Ring>, Failure> {
+        if failure.code != ErrorCode::RangeMoved {
+            return Err(failure);
+        }
+        if !deadline.left(self.runtime()).is_ok_and(|left| left > 2 * RETRY_INTERVAL) {
+            return Err(Failure::unavailable(
+                "a hash range is moving to another shard; nothing was applied: retry",
+            ));
+        }
+        self.runtime().sleep(RETRY_INTERVAL).await;
+        self.ring()
+    }
+
+    /// The number of slices, or an error if the core does not serve yet.
+    pub(super) fn slice_count(&self) -> Result<u32, Failure> {
+        self.ring().map(|ring| ring.slice_count())
+    }
+
+    /// The deadline of a request that starts now. `timeout_ms` is the request's own timeout (0 for the default), and
+    /// `limit` that of its transport.
+    pub(super) fn deadline(&self, timeout_ms: u32, limit: Option<Duration>) -> Deadline {
+        Deadline::of(&self.runtime, timeout_ms, self.executor.default_timeout(), limit)
+    }
+
+    /// Whether the core's memory budget has capacity for another page of a scan.
+    pub(super) fn scan_memory(&self) -> ScanMemory {
+        match self.memory.has_capacity(Lane::Scans, PAGE_BYTES_MAX) {
+            true => ScanMemory::Available,
+            false => ScanMemory::Exhausted,
+        }
+    }
+
+    /// Counts a scan against its token's share, until the result is dropped.
+    pub(super) fn admit_scan(&self, caller: &Caller, memory: ScanMemory) -> Result<ScanSlot, Failure> {
+        self.scan_shares.admit(caller.tenant(), memory).ok_or_else(|| {
+            self.metrics.count_limit(Limit::ScansPerToken);
+            Failure::overloaded(
+                "cannot start the scan: this token has too many scans in progress; finish some and retry",
+            )
+        })
+    }
+
+    /// Counts a read that the gateway downgraded because it found no leader in time.
+    pub(super) fn count_fallback_read(&self) {
+        metrics::count(&self.metrics.reads_fallen_back);
+    }
+
+    /// The cluster's feature version.
+    pub(super) fn feature(&self) -> u32 {
+        self.meta.feature()
+    }
+
+    /// The value of a cluster setting.
+    pub(super) fn setting(&self, setting: Setting) -> u64 {
+        self.meta.setting(setting)
+    }
+
+    /// Whether the node is shutting down.
+    pub(super) fn is_stopping(&self) -> bool {
+        self.lifecycle.is_stopping() || self.lifecycle.is_ending()
+    }
+
+    pub(super) fn runtime(&self) -> &R {
+        &self.runtime
+    }
+
+    pub(super) fn node(&self) -> &LocalNode {
+        &self.node
+    }
+
+    pub(super) fn meta(&self) -> &MetaView {
+        &self.meta
+    }
+
+    pub(super) fn memory(&self) -> &MemoryBudget {
+        &self.memory
+    }
+
+    pub(super) fn watch_memory(&self) -> &WatchMemory {
+        &self.watch_memory
+    }
+
+    pub(super) fn authorizer(&self) -> &Authorizer {
+        &self.authorizer
+    }
+
+    pub(super) fn auditor(&self) -> &Auditor {
+        &self.auditor
+    }
+
+    pub(super) fn console(&self) -> &Console {
+        &self.console
+    }
+
+    pub(super) fn cors(&self) -> &Cors {
+        &self.cors
+    }
+
+    pub(super) fn probes(&self) -> &Rc<Probes<R>> {
+        &self.probes
+    }
+
+    pub(super) fn backend(&self) -> &dyn Backend {
+        &*self.backend
+    }
+
+    pub(super) fn management(&self) -> &dyn Management {
+        &*self.management
+    }
+}
+
+fn token(headers: &HeaderMap) -> Option<&str> {
+    let bearer = headers.get(header::AUTHORIZATION).and_then(|value| {
+        let (scheme, token) = value.to_str().ok()?.split_once(' ')?;
+        scheme.eq_ignore_ascii_case("bearer").then_some(token.trim())
+    });
+    bearer.or_else(|| headers.get(TOKEN_HEADER)?.to_str().ok())
+}

@@ -1,0 +1,269 @@
+//! The methods of `krita.v1.Krita`.
+
+use bytes::Bytes;
+use krita_net::http::{BodySender, Done, HeaderMap, IncomingBody, OutgoingBody, Response};
+use krita_node_base::failure::Failure;
+use krita_proto::frame::{BODY_BYTES_MAX, FrameKind};
+use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Kind;
+use krita_runtime::{Runtime, TaskClass, timeout};
+
+use super::Call;
+use super::cursor::{Mark, range};
+use super::framing::{self, frame, framed, only, only_message, unary};
+use super::status::Status;
+use crate::scanning::{Page, PageSize, Scanner};
+use crate::{batching, settling, slice_view};
+
+/// Items of a page that the caller does not limit, and most that it may ask for.
+const PAGE_ITEMS_DEFAULT: usize = 500;
+const PAGE_ITEMS_MAX: usize = 10_000;
+
+/// A page ends at this many bytes; a single item may exceed it.
+const PAGE_BYTES_MAX: usize = 256 * 1024;
+
+/// A method whose messages are those of the native protocol: they pass as they are.
+pub(super) async fn native<R: Runtime>(
+    call: &Call<R>,
+    kind: FrameKind,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let request = only_message(call, body, BODY_BYTES_MAX).await?;
+    let answer = call.gateway.execute_encoded(&caller, kind, request, call.left()).await?;
+    Ok(unary(framed(&answer)))
+}
+
+/// Returns the node's status. Its replicas are listed by slice, unless the caller follows hash ranges.
+pub(super) async fn node_status<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let request = only::<R, v1::NodeStatus>(call, body, BODY_BYTES_MAX).await?;
+    let mut status = call.gateway.execute_within(&caller, &request, call.left()).await?;
+    let meta = call.gateway.meta();
+    let is_by_slice = request.shards && request.client_level < CLIENT_LEVEL_HASH_RANGES;
+    if let Some(state) = meta.state().as_ref().filter(|_| is_by_slice) {
+        meta.old_clients().admit()?;
+        slice_view::adapt_node_status(state.map(), &mut status);
+    }
+    Ok(unary(frame(&status)))
+}
+
+/// Adds to a counter and returns the sum.
+pub(super) async fn add<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let v1::KeyAdd { key, delta, at_least, at_most, request_id, timeout_ms, ttl_ms } =
+        only(call, body, BODY_BYTES_MAX).await?;
+    let add = v1::OperationAdd { key, delta, at_least, at_most, return_value: true, ttl_ms, condition: None };
+    let (sum, version) =
+        batching::add(&call.gateway, &caller, add, request_id, timeout_ms, call.left()).await?;
+    let value = sum.expect("the sum was requested");
+    let mut response = unary(frame(&v1::KeyAddReply { value, version }));
+    response.extensions_mut().insert(Done);
+    Ok(response)
+}
+
+/// Writes a key that expires.
+pub(super) async fn put_expiring<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    write(call, body, |v1::KeyPutExpiring { key, value, condition, expiry, request_id, timeout_ms }| {
+        (
+            Kind::PutExpiring(v1::OperationPutExpiring { key, value, condition, expiry }),
+            request_id,
+            timeout_ms,
+        )
+    })
+    .await
+}
+
+/// Changes the deadline of a key.
+pub(super) async fn touch<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    write(call, body, |v1::KeyTouch { key, ttl_ms, persist, condition, request_id, timeout_ms }| {
+        (Kind::Touch(v1::OperationTouch { key, ttl_ms, persist, condition }), request_id, timeout_ms)
+    })
+    .await
+}
+
+/// Applies a JSON merge patch.
+pub(super) async fn patch<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    write(call, body, |v1::KeyPatch { key, patch, condition, request_id, timeout_ms }| {
+        (Kind::Patch(v1::OperationPatch { key, patch, condition }), request_id, timeout_ms)
+    })
+    .await
+}
+
+/// Extends a lease.
+pub(super) async fn renew<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    write(call, body, |v1::KeyRenew { key, version, ttl_ms, timeout_ms }| {
+        (Kind::Renew(v1::OperationRenew { key, version, ttl_ms }), None, timeout_ms)
+    })
+    .await
+}
+
+/// A method whose message is one write. `into_parts` returns its operation, its request id and its timeout.
+async fn write<R: Runtime, M: prost::Message + Default>(
+    call: &Call<R>,
+    body: IncomingBody,
+    into_parts: impl FnOnce(M) -> (Kind, Option<v1::RequestId>, u32),
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let (operation, request_id, timeout_ms) = into_parts(only(call, body, BODY_BYTES_MAX).await?);
+    let reply =
+        batching::write(&call.gateway, &caller, operation, request_id, timeout_ms, call.left()).await?;
+    Ok(unary(frame(&reply)))
+}
+
+/// How a write ended whose outcome is unknown.
+pub(super) async fn settle<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let request = only::<R, v1::Settle>(call, body, BODY_BYTES_MAX).await?;
+    let reply = settling::settle(&call.gateway, &caller, request, None, call.left()).await?;
+    Ok(unary(frame(&reply)))
+}
+
+/// Many operations on any keys.
+pub(super) async fn batch<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let request = only::<R, v1::KeyBatch>(call, body, BODY_BYTES_MAX).await?;
+    let only_reads = request.operations.iter().all(|it| matches!(it.operation, Some(Kind::Get(_))));
+    let reply = batching::batch(&call.gateway, &caller, request, call.left()).await?;
+    let mut response = unary(frame(&reply));
+    if !only_reads {
+        response.extensions_mut().insert(Done);
+    }
+    Ok(response)
+}
+
+/// A running scan and what it still owes.
+struct Stream<R: Runtime> {
+    call: Call<R>,
+    scanner: Scanner<R>,
+    mark: Mark,
+    scan_id: u64,
+    size: PageSize,
+    /// Items that may still be sent.
+    left: u64,
+    /// Where the next page begins, and where the last one ends.
+    bounds: (Bytes, Bytes),
+}
+
+/// Keys in order over all shards.
+pub(super) async fn scan<R: Runtime>(
+    call: Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let request = only::<R, v1::KeyScan>(&call, body, BODY_BYTES_MAX).await?;
+    let (range, mark) = range(&request, call.gateway.runtime().random_u64())?;
+    let scan_id = range.scan.id;
+    let items_max = match request.page_items as usize {
+        0 => PAGE_ITEMS_DEFAULT,
+        items => items.min(PAGE_ITEMS_MAX),
+    };
+    let left = if request.limit == 0 { u64::MAX } else { request.limit };
+    let bounds = (range.start.clone(), range.end.clone());
+    let scanner = Scanner::new(&call.gateway, caller, range)?;
+    let size = PageSize { items_max, bytes_max: PAGE_BYTES_MAX };
+    let mut stream = Stream { call, scanner, mark, scan_id, size, left, bounds };
+    // The first page before the answer begins: what refuses the whole scan shall be its only status.
+    let first = stream.next().await?;
+    let (sender, body) = OutgoingBody::channel();
+    let runtime = stream.call.gateway.runtime().clone();
+    runtime.spawn(TaskClass::Foreground, "grpc-scan", stream.send_all(first, sender));
+    Ok(framing::with_body(body))
+}
+
+impl<R: Runtime> Stream<R> {
+    async fn next(&mut self) -> Result<Page, Status> {
+        let left = usize::try_from(self.left).unwrap_or(usize::MAX);
+        let size = PageSize { items_max: self.size.items_max.min(left), ..self.size };
+        let runtime = self.call.gateway.runtime().clone();
+        let left = self.call.left();
+        let next = self.scanner.next_page(size);
+        let page = match left {
+            // Nothing of it is file I/O: the pages are read by tasks of their shards.
+            Some(left) => timeout(&runtime, left, next).await.unwrap_or_else(|_| Err(Failure::deadline()))?,
+            None => next.await?,
+        };
+        Ok(page)
+    }
+
+    /// Sends page after page, and the status at the end. Ends early if nobody listens any more.
+    async fn send_all(mut self, first: Page, mut sender: BodySender) {
+        let mut page = first;
+        let trailers = loop {
+            let check_range = page.check_range(&self.bounds.0, &self.bounds.1);
+            self.bounds.0 = check_range.end.clone();
+            let Page { items, more, versions } = page;
+            self.left -= items.len() as u64;
+            let cursor = match items.last() {
+                Some(last) if more => self.mark.cursor_behind(self.scan_id, &last.key),
+                Some(_) | None => Bytes::new(),
+            };
+            let message =
+                frame(&v1::KeyScanReply { items, cursor, versions, check_range: Some(check_range) });
+            match self.send(&mut sender, message).await {
+                Sent::Taken => {}
+                Sent::Gone => return,
+                Sent::TooLate => break Status::from(Failure::deadline()).trailers(),
+            }
+            if !more {
+                self.scanner.release();
+                break Status::ok_trailers();
+            }
+            if self.left == 0 {
+                break Status::ok_trailers();
+            }
+            page = match self.next().await {
+                Ok(page) => page,
+                Err(status) => break status.trailers(),
+            };
+        };
+        finish(sender, trailers);
+    }
+
+    async fn send(&self, sender: &mut BodySender, message: bytes::Bytes) -> Sent {
+        let sent = match self.call.left() {
+            Some(left) => timeout(self.call.gateway.runtime(), left, sender.send(message)).await,
+            None => Ok(sender.send(message).await),
+        };
+        match sent {
+            Ok(Ok(())) => Sent::Taken,
+            Ok(Err(_)) => Sent::Gone,
+            Err(_) => Sent::TooLate,
+        }
+    }
+}
+
+enum Sent {
+    Taken,
+    Gone,
+    TooLate,
+}
+
+fn finish(sender: BodySender, trailers: HeaderMap) {
+    sender.finish(Some(trailers));
+}

@@ -1,0 +1,346 @@
+//! gRPC over HTTP/2 as its project specifies it (https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md): a
+//! message is a flag, a length of four bytes in network order, and the message; a deadline is a header.
+
+use std::io::Read;
+use std::time::Duration;
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use krita_net::http::{
+    BodyError, HeaderMap, HeaderName, HeaderValue, IncomingBody, OutgoingBody, Response, StatusCode, header,
+};
+use krita_net::{Lane, MemoryBudget};
+use krita_node_base::failure::Failure;
+use krita_proto::error::ErrorCode;
+use krita_runtime::Runtime;
+use prost::Message;
+
+use super::status::Status;
+use super::{CONTENT_TYPE, Call};
+
+/// Flag and length.
+const PREFIX_BYTES: usize = 5;
+
+/// Longest deadline that is kept; a longer one is as good as none.
+const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
+
+const MESSAGE_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+
+/// Bytes that are decompressed before others have their turn.
+const SLICE_BYTES: usize = 64 * 1024;
+
+/// How the messages of a request that say that they are compressed are.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Encoding {
+    Identity,
+    Gzip,
+}
+
+impl Encoding {
+    /// What the headers say.
+    pub(super) fn of(headers: &HeaderMap) -> Result<Self, Status> {
+        match headers.get(MESSAGE_ENCODING) {
+            None => Ok(Self::Identity),
+            Some(encoding) if encoding == "identity" => Ok(Self::Identity),
+            Some(encoding) if encoding == "gzip" => Ok(Self::Gzip),
+            Some(encoding) => Err(Status::unimplemented(format!(
+                "grpc-encoding {encoding:?} is not supported: use gzip or identity"
+            ))),
+        }
+    }
+}
+
+/// Rejects a content type such as `application/grpc+json`, whose messages would be misread as protobuf.
+pub(super) fn require_protobuf(headers: &HeaderMap) -> Result<(), Status> {
+    let content_type = headers.get(header::CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
+    if content_type == CONTENT_TYPE.as_bytes() {
+        return Ok(());
+    }
+    let content_type = String::from_utf8_lossy(content_type);
+    let media_type = content_type.split(';').next().unwrap_or_default().trim();
+    match media_type.split_once('+') {
+        None | Some((_, "proto" | "protobuf")) => Ok(()),
+        Some(_) => Err(Status::unimplemented(format!(
+            "content type {media_type:?} is not supported: send protobuf messages as {CONTENT_TYPE}"
+        ))),
+    }
+}
+
+/// The caller's patience: `grpc-timeout`, up to eight digits and a unit.
+pub(super) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
+    let Some(value) = headers.get(TIMEOUT) else { return Ok(None) };
+    let invalid =
+        || Failure::invalid("grpc-timeout must be 1 to 8 digits followed by one of H, M, S, m, u, n");
+    let text = value.to_str().map_err(|_| invalid())?;
+    let (digits, unit) = text.split_at_checked(text.len().saturating_sub(1)).ok_or_else(invalid)?;
+    let are_digits = (1..=8).contains(&digits.len()) && digits.bytes().all(|digit| digit.is_ascii_digit());
+    let amount: u64 = digits.parse().ok().filter(|_| are_digits).ok_or_else(invalid)?;
+    let timeout = match unit {
+        "H" => Duration::from_secs(amount * 3600),
+        "M" => Duration::from_secs(amount * 60),
+        "S" => Duration::from_secs(amount),
+        "m" => Duration::from_millis(amount),
+        "u" => Duration::from_micros(amount),
+        "n" => Duration::from_nanos(amount),
+        _ => return Err(invalid().into()),
+    };
+    Ok((timeout <= TIMEOUT_MAX).then_some(timeout))
+}
+
+/// Takes the messages out of a request's body, one after the other.
+pub(super) struct Messages {
+    encoding: Encoding,
+    body: IncomingBody,
+    received: BytesMut,
+}
+
+impl Messages {
+    pub(super) fn new(encoding: Encoding, body: IncomingBody) -> Self {
+        Self { encoding, body, received: BytesMut::new() }
+    }
+
+    /// The next message; `None` at the end of the body.
+    pub(super) async fn next<R: Runtime>(
+        &mut self,
+        runtime: &R,
+        bytes_max: usize,
+    ) -> Result<Option<Bytes>, Status> {
+        loop {
+            if let Some(prefix) = Prefix::of(&self.received, bytes_max)?
+                && self.received.len() >= PREFIX_BYTES + prefix.length
+            {
+                self.received.advance(PREFIX_BYTES);
+                let message = self.received.split_to(prefix.length).freeze();
+                let memory = self.body.budget().clone();
+                return prefix.read(runtime, self.encoding, message, bytes_max, &memory).await.map(Some);
+            }
+            match self.body.chunk().await.map_err(body_failure)? {
+                Some(chunk) => self.received.extend_from_slice(&chunk),
+                None if self.received.is_empty() => return Ok(None),
+                None => return Err(Failure::invalid("the last message is truncated").into()),
+            }
+        }
+    }
+}
+
+/// The only message of a request, decoded by nobody yet.
+pub(super) async fn only_message<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+    bytes_max: usize,
+) -> Result<Bytes, Status> {
+    let length_of = |start: &[u8]| Some(PREFIX_BYTES + Prefix::of(start, bytes_max).ok()??.length);
+    let mut received =
+        body.collect_prefixed(PREFIX_BYTES + bytes_max, length_of).await.map_err(body_failure)?;
+    let prefix = Prefix::of(&received, bytes_max)?;
+    let prefix = prefix.filter(|prefix| received.len() == PREFIX_BYTES + prefix.length);
+    let prefix = prefix.ok_or_else(|| Failure::invalid("this method takes exactly one message"))?;
+    received.advance(PREFIX_BYTES);
+    prefix.read(call.gateway.runtime(), call.encoding, received, bytes_max, call.gateway.memory()).await
+}
+
+/// The only message of a request.
+pub(super) async fn only<R: Runtime, M: Message + Default>(
+    call: &Call<R>,
+    body: IncomingBody,
+    bytes_max: usize,
+) -> Result<M, Status> {
+    let message = only_message(call, body, bytes_max).await?;
+    M::decode(message).map_err(|error| Failure::invalid(format!("cannot decode the request: {error}")).into())
+}
+
+/// What stands before a message.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Prefix {
+    is_compressed: bool,
+    length: usize,
+}
+
+impl Prefix {
+    /// The prefix, once it is whole.
+    fn of(received: &[u8], bytes_max: usize) -> Result<Option<Self>, Status> {
+        let Some((prefix, _)) = received.split_first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
+        let [flag, length @ ..] = *prefix;
+        if flag > 1 {
+            let message = "the compressed flag of a message must be 0 or 1";
+            return Err(Failure::invalid(message).into());
+        }
+        let length = u32::from_be_bytes(length) as usize;
+        if length > bytes_max {
+            let message = format!("a message must be at most {bytes_max} bytes, not {length}");
+            return Err(Failure::invalid(message).into());
+        }
+        Ok(Some(Self { is_compressed: flag == 1, length }))
+    }
+
+    /// The message as its sender meant it.
+    async fn read<R: Runtime>(
+        self,
+        runtime: &R,
+        encoding: Encoding,
+        message: Bytes,
+        bytes_max: usize,
+        memory: &MemoryBudget,
+    ) -> Result<Bytes, Status> {
+        match (self.is_compressed, encoding) {
+            (false, _) => Ok(message),
+            (true, Encoding::Gzip) => decompressed(runtime, &message, bytes_max, memory).await,
+            (true, Encoding::Identity) => {
+                Err(Failure::invalid("a message is compressed, but grpc-encoding names no compression")
+                    .into())
+            }
+        }
+    }
+}
+
+/// What gzip made smaller, as long as it is not longer than a message may be and the core has room for it.
+async fn decompressed<R: Runtime>(
+    runtime: &R,
+    message: &[u8],
+    bytes_max: usize,
+    memory: &MemoryBudget,
+) -> Result<Bytes, Status> {
+    let mut reader = gzip_reader(message);
+    let mut whole = Vec::new();
+    let mut reservation = memory.empty(Lane::SmallRequests);
+    loop {
+        let before = whole.len();
+        let slice = (&mut reader).take(SLICE_BYTES as u64).read_to_end(&mut whole);
+        slice.map_err(|error| Failure::invalid(format!("cannot decompress the message: {error}")))?;
+        if whole.len() > bytes_max {
+            let message = format!("a message must be at most {bytes_max} bytes after decompression");
+            return Err(Failure::invalid(message).into());
+        }
+        if whole.len() > reservation.bytes() {
+            reservation.shrink_to(0);
+            let bytes = whole.capacity().min(bytes_max);
+            let lane = Lane::of_request(bytes);
+            // A message always fits if its own compressed form is all that the lane holds.
+            reservation = match memory.used_bytes(lane) <= PREFIX_BYTES + message.len() {
+                true => memory.charge(lane, bytes),
+                false => {
+                    memory.try_reserve(lane, bytes).ok_or_else(|| body_failure(BodyError::Overloaded))?
+                }
+            };
+        }
+        if whole.len() - before < SLICE_BYTES {
+            return Ok(reservation.attach(whole));
+        }
+        runtime.pause().await;
+    }
+}
+
+/// Reads every member of a gzip stream (RFC 1952, section 2.2). A message that ends after the first member may still
+/// decode, without its last fields, such as the condition of a put.
+fn gzip_reader(message: &[u8]) -> impl Read {
+    flate2::read::MultiGzDecoder::new(message)
+}
+
+fn body_failure(error: BodyError) -> Status {
+    let code = match error {
+        BodyError::TooLarge(_) | BodyError::Broken(_) | BodyError::Reset => ErrorCode::InvalidArgument,
+        BodyError::Timeout => ErrorCode::DeadlineExceeded,
+        BodyError::Overloaded => return Failure::overloaded(error.to_string()).into(),
+    };
+    Failure::new(code, error.to_string()).into()
+}
+
+/// An encoded message with its prefix.
+pub(super) fn framed(message: &[u8]) -> Bytes {
+    let mut framed = BytesMut::with_capacity(PREFIX_BYTES + message.len());
+    put_prefix(&mut framed, message.len());
+    framed.extend_from_slice(message);
+    framed.freeze()
+}
+
+/// A message with its prefix.
+pub(super) fn frame<M: Message>(message: &M) -> Bytes {
+    let length = message.encoded_len();
+    let mut framed = BytesMut::with_capacity(PREFIX_BYTES + length);
+    put_prefix(&mut framed, length);
+    message.encode(&mut framed).expect("a growing buffer takes every message");
+    framed.freeze()
+}
+
+fn put_prefix(framed: &mut BytesMut, length: usize) {
+    framed.put_u8(0);
+    framed.put_u32(u32::try_from(length).expect("answers are bounded far below 4 GiB"));
+}
+
+/// The answer of a call that went well, of one message.
+pub(super) fn unary(framed: Bytes) -> Response<OutgoingBody> {
+    with_body(OutgoingBody::with_trailers(framed, Status::ok_trailers()))
+}
+
+/// The answer whose messages and status come in the body.
+pub(super) fn with_body(body: OutgoingBody) -> Response<OutgoingBody> {
+    let mut response = Response::new(body);
+    *response.status_mut() = StatusCode::OK;
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE));
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deadlines_are_read_as_specified_and_nothing_else_is_one() {
+        let read = |text: &'static str| {
+            let headers = HeaderMap::from_iter([(
+                krita_net::http::HeaderName::from_static("grpc-timeout"),
+                HeaderValue::from_static(text),
+            )]);
+            timeout(&headers).map_err(|status| status.code())
+        };
+        assert_eq!(read("1H"), Ok(Some(Duration::from_secs(3600))));
+        assert_eq!(read("2M"), Ok(Some(Duration::from_secs(120))));
+        assert_eq!(read("99999999n"), Ok(Some(Duration::from_nanos(99_999_999))));
+        assert_eq!(read("20m"), Ok(Some(Duration::from_millis(20))));
+        assert_eq!(read("5u"), Ok(Some(Duration::from_micros(5))));
+        assert_eq!(read("99999999H"), Ok(None), "as good as none");
+        for bad in ["", "5", "S", "-1S", "+1S", "1s", "123456789m", "1 S", "1.5S"] {
+            assert_eq!(read(bad), Err(3), "{bad}");
+        }
+        assert!(matches!(timeout(&HeaderMap::new()), Ok(None)));
+    }
+
+    #[test]
+    fn only_protobuf_messages_are_accepted() {
+        let check = |text: &'static str| {
+            let headers = HeaderMap::from_iter([(header::CONTENT_TYPE, HeaderValue::from_static(text))]);
+            require_protobuf(&headers).map_err(|status| status.code())
+        };
+        for good in ["application/grpc", "application/grpc+proto", "application/grpc+proto; charset=utf-8"] {
+            assert_eq!(check(good), Ok(()), "{good}");
+        }
+        assert_eq!(check("application/grpc+json"), Err(12));
+    }
+
+    #[test]
+    fn every_gzip_member_is_read() {
+        let mut message = Vec::new();
+        for part in ["value, ", "condition"] {
+            let mut member = flate2::read::GzEncoder::new(part.as_bytes(), flate2::Compression::fast());
+            member.read_to_end(&mut message).unwrap();
+        }
+        let mut text = String::new();
+        gzip_reader(&message).read_to_string(&mut text).unwrap();
+        assert_eq!(text, "value, condition");
+    }
+
+    #[test]
+    fn prefixes_are_checked_before_memory_is_spent() {
+        let length = |bytes: &[u8]| {
+            let prefix = Prefix::of(bytes, 100).map_err(|status| status.code());
+            prefix.map(|prefix| prefix.map(|prefix| prefix.length))
+        };
+        assert_eq!(length(&[0, 0, 0, 0]), Ok(None));
+        assert_eq!(length(&[0, 0, 0, 0, 100, 9]), Ok(Some(100)));
+        assert_eq!(length(&[0, 0, 0, 0, 101]), Err(3));
+        assert_eq!(length(&[0, 255, 255, 255, 255]), Err(3));
+        assert_eq!(length(&[1, 0, 0, 0, 1]), Ok(Some(1)), "compressed");
+        assert_eq!(length(&[2, 0, 0, 0, 1]), Err(3));
+        assert_eq!(framed(b"ab"), [0, 0, 0, 0, 2, b'a', b'b'][..]);
+    }
+}

@@ -1,0 +1,87 @@
+//! The standard gRPC health service, for load balancers. It needs no token and reports only whether the node is ready,
+//! by the same check as `/readyz`.
+
+use std::time::Duration;
+
+use krita_net::http::{BodySender, IncomingBody, OutgoingBody, Response};
+use krita_node_api::readiness::Readiness;
+use krita_node_base::failure::Failure;
+use krita_proto::grpc_health::health_check_response::ServingStatus;
+use krita_proto::grpc_health::{HealthCheckRequest, HealthCheckResponse};
+use krita_runtime::{Runtime, TaskClass, timeout};
+
+use super::framing::{frame, only, unary, with_body};
+use super::status::Status;
+use super::{Call, KRITA_SERVICE};
+
+/// How often a watch looks whether the node stops, and every how many times at its state too.
+const WATCH_INTERVAL: Duration = Duration::from_millis(250);
+const STATE_EVERY: u32 = 4;
+
+/// Longest request, in bytes: the name of a service.
+const REQUEST_BYTES_MAX: usize = 4 * 1024;
+
+/// The services that have a state.
+const SERVICES: [&str; 2] = ["", KRITA_SERVICE];
+
+/// `Check`: the state now.
+pub(super) async fn check<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    let request = only::<R, HealthCheckRequest>(call, body, REQUEST_BYTES_MAX).await?;
+    if !SERVICES.contains(&request.service.as_str()) {
+        return Err(Status::not_found(format!("unknown service: use \"\" or {KRITA_SERVICE}")));
+    }
+    let status = state(call).await as i32;
+    Ok(unary(frame(&HealthCheckResponse { status })))
+}
+
+/// `Watch`: the state now and at each change, until the caller has enough or the node stops.
+pub(super) async fn watch<R: Runtime>(
+    call: Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    let request = only::<R, HealthCheckRequest>(&call, body, REQUEST_BYTES_MAX).await?;
+    let is_known = SERVICES.contains(&request.service.as_str());
+    let (sender, body) = OutgoingBody::channel();
+    let runtime = call.gateway.runtime().clone();
+    runtime.spawn(TaskClass::Foreground, "grpc-watch", tell_changes(call, is_known, sender));
+    Ok(with_body(body))
+}
+
+async fn tell_changes<R: Runtime>(call: Call<R>, is_known: bool, mut sender: BodySender) {
+    let gateway = &call.gateway;
+    let mut told = None;
+    for round in 0u32.. {
+        let is_stopping = gateway.is_stopping();
+        let state = match told {
+            Some(told) if !is_stopping && round % STATE_EVERY != 0 => told,
+            _ if is_known => state(&call).await,
+            _ => ServingStatus::ServiceUnknown,
+        };
+        if told.replace(state) != Some(state)
+            && sender.send(frame(&HealthCheckResponse { status: state as i32 })).await.is_err()
+        {
+            return;
+        }
+        if is_stopping {
+            return sender
+                .finish(Some(Status::from(Failure::not_ready("the node is shutting down")).trailers()));
+        }
+        if call.left().is_some_and(|left| left.is_zero()) {
+            return sender.finish(Some(Status::from(Failure::deadline()).trailers()));
+        }
+        let wait = call.left().map_or(WATCH_INTERVAL, |left| left.min(WATCH_INTERVAL));
+        if timeout(gateway.runtime(), wait, sender.reader_gone()).await.is_ok() {
+            return;
+        }
+    }
+}
+
+async fn state<R: Runtime>(call: &Call<R>) -> ServingStatus {
+    match call.gateway.management().readiness().await == Readiness::Ready {
+        true => ServingStatus::Serving,
+        false => ServingStatus::NotServing,
+    }
+}

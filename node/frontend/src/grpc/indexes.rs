@@ -1,0 +1,56 @@
+//! The methods of `krita.v1.Krita` that create and drop a secondary index. Each sends the command of `kritactl index`.
+
+use krita_net::http::{Done, IncomingBody, OutgoingBody, Response};
+use krita_node_api::access::Caller;
+use krita_node_base::failure::Failure;
+use krita_proto::frame::BODY_BYTES_MAX;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
+use krita_runtime::Runtime;
+
+use super::Call;
+use super::framing::{frame, only, unary};
+use super::status::Status;
+
+/// `CreateIndex`.
+pub(super) async fn create<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let v1::IndexCreate { name, prefix, field, timeout_ms } = only(call, body, BODY_BYTES_MAX).await?;
+    let index = v1::MetaIndex { id: 0, name, prefix, field: field.unwrap_or_default().names };
+    execute(call, &caller, Change::CreateIndex(index), timeout_ms).await
+}
+
+/// `DropIndex`.
+pub(super) async fn remove<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let v1::IndexDrop { name, timeout_ms } = only(call, body, BODY_BYTES_MAX).await?;
+    // The command names the prefix, by which it is authorized.
+    let request = v1::ListIndexes { name: name.clone(), timeout_ms };
+    let listed = call.gateway.execute_within(&caller, &request, call.left()).await?.indexes;
+    // An empty name lists all indexes.
+    let Some(v1::IndexInfo { prefix, .. }) = listed.into_iter().find(|index| index.name == name) else {
+        let message = format!("there is no index {name:?}, or this token may not read its prefix");
+        return Err(Failure::invalid(message).into());
+    };
+    let index = v1::MetaIndex { name, prefix, ..Default::default() };
+    execute(call, &caller, Change::DropIndex(index), timeout_ms).await
+}
+
+async fn execute<R: Runtime>(
+    call: &Call<R>,
+    caller: &Caller,
+    change: Change,
+    timeout_ms: u32,
+) -> Result<Response<OutgoingBody>, Status> {
+    let request = v1::ClusterChange { change: Some(change), timeout_ms };
+    call.gateway.execute_within(caller, &request, call.left()).await?;
+    let mut response = unary(frame(&v1::IndexChangeReply {}));
+    response.extensions_mut().insert(Done);
+    Ok(response)
+}

@@ -1,0 +1,171 @@
+//! The gRPC face of a node: `krita.v1.Krita`, health checking and reflection, over HTTP/2.
+//!
+//! The messages are those of the native protocol, so a request's bytes go to the node as they came and its answer's
+//! bytes leave as they are: `data`. A batch and a scan over all shards have messages of their own; `batching` and
+//! `scanning` stand behind them. `framing` knows gRPC's prefix and headers, `status` how a failure looks.
+//!
+//! Requests may be compressed by gzip, as some clients do without being asked; answers are not. What is deliberately
+//! absent: any logic of data.
+
+mod cursor;
+mod data;
+mod framing;
+mod health;
+mod indexes;
+mod reflection;
+mod snapshots;
+mod status;
+mod watch;
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_net::http::{
+    HeaderMap, HeaderValue, IncomingBody, Method, OutgoingBody, Request, Response, StatusCode, Uri, Version,
+    header,
+};
+use krita_node_api::access::{Caller, Origin};
+use krita_node_base::audit::AuditEvent;
+use krita_node_base::failure::Failure;
+use krita_proto::frame::FrameKind;
+use krita_runtime::{Instant, Runtime};
+
+use self::framing::Encoding;
+use self::status::Status;
+use crate::admission::too_many_connections;
+use crate::gateway::Gateway;
+use crate::http::origin;
+use crate::idempotency;
+
+/// The name of Krita's own service.
+const KRITA_SERVICE: &str = "krita.v1.Krita";
+
+/// How a gRPC request is told from any other.
+pub(crate) const CONTENT_TYPE: &str = "application/grpc";
+
+/// Longest time that is left for an answer to arrive before a deadline.
+const ON_THE_WAY: Duration = Duration::from_millis(50);
+
+/// What a call has beside its messages.
+struct Call<R: Runtime> {
+    gateway: Rc<Gateway<R>>,
+    headers: HeaderMap,
+    uri: Uri,
+    origin: Origin,
+    encoding: Encoding,
+    /// When the caller stops waiting.
+    deadline: Option<Instant>,
+}
+
+impl<R: Runtime> Call<R> {
+    /// Who calls.
+    async fn admit(&self) -> Result<Caller, Status> {
+        if self.origin.is_surplus {
+            return Err(too_many_connections().into());
+        }
+        let admitted = self.gateway.authenticate(&self.headers, self.origin).await;
+        let (anonymous, event) = (Caller::Anonymous.at(self.origin), || AuditEvent::new(self.uri.path(), ""));
+        let caller = self.gateway.auditor().record_if_denied(&anonymous, event, admitted)?.at(self.origin);
+        Ok(idempotency::attach_key(&self.gateway, caller, &self.headers)?)
+    }
+
+    /// How long the caller still waits, less the time for an answer to get there: otherwise its own library would end
+    /// the call, and nobody could say what became of a write.
+    fn left(&self) -> Option<Duration> {
+        let left = self.deadline?.since(self.gateway.runtime().now());
+        Some(left - (left / 10).min(ON_THE_WAY))
+    }
+}
+
+/// Whether a request is gRPC, by its content type.
+pub(crate) fn is_grpc(content_type: Option<&HeaderValue>) -> bool {
+    let Some(rest) = content_type.and_then(|value| value.as_bytes().strip_prefix(CONTENT_TYPE.as_bytes()))
+    else {
+        return false;
+    };
+    matches!(rest.first(), None | Some(b'+' | b';'))
+}
+
+/// Whether the method waits for a change.
+pub(crate) fn is_long_poll(path: &str) -> bool {
+    matches!(
+        path,
+        "/krita.v1.Krita/Wait"
+            | "/krita.v1.Krita/Acquire"
+            | "/krita.v1.Krita/Watch"
+            | "/grpc.health.v1.Health/Watch"
+    )
+}
+
+/// The answer to a call that failed.
+pub(crate) fn refused(failure: Failure) -> Response<OutgoingBody> {
+    Status::from(failure).trailers_only()
+}
+
+/// Answers one gRPC request.
+pub(crate) async fn serve<R: Runtime>(
+    gateway: Rc<Gateway<R>>,
+    request: Request<IncomingBody>,
+) -> Response<OutgoingBody> {
+    let (head, body) = request.into_parts();
+    // Whoever does not speak gRPC's HTTP cannot read its statuses either.
+    if head.version != Version::HTTP_2 {
+        return plain(StatusCode::HTTP_VERSION_NOT_SUPPORTED);
+    }
+    if head.method != Method::POST {
+        let mut response = plain(StatusCode::METHOD_NOT_ALLOWED);
+        response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("POST"));
+        return response;
+    }
+    let outcome = async {
+        framing::require_protobuf(&head.headers)?;
+        let encoding = Encoding::of(&head.headers)?;
+        let deadline = framing::timeout(&head.headers)?.map(|timeout| gateway.runtime().now() + timeout);
+        let call =
+            Call { gateway, headers: head.headers, uri: head.uri, origin: origin(&body), encoding, deadline };
+        answer(call, body).await
+    };
+    outcome.await.unwrap_or_else(|status: Status| status.trailers_only())
+}
+
+async fn answer<R: Runtime>(call: Call<R>, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+    match call.uri.path() {
+        "/krita.v1.Krita/Put" => data::native(&call, FrameKind::Put, body).await,
+        "/krita.v1.Krita/Get" => data::native(&call, FrameKind::Get, body).await,
+        "/krita.v1.Krita/Delete" => data::native(&call, FrameKind::Delete, body).await,
+        "/krita.v1.Krita/Add" => data::add(&call, body).await,
+        "/krita.v1.Krita/PutExpiring" => data::put_expiring(&call, body).await,
+        "/krita.v1.Krita/Touch" => data::touch(&call, body).await,
+        "/krita.v1.Krita/Acquire" => data::native(&call, FrameKind::Acquire, body).await,
+        "/krita.v1.Krita/Renew" => data::renew(&call, body).await,
+        "/krita.v1.Krita/Wait" => data::native(&call, FrameKind::Wait, body).await,
+        "/krita.v1.Krita/ListLocks" => data::native(&call, FrameKind::ListLocks, body).await,
+        "/krita.v1.Krita/Settle" => data::settle(&call, body).await,
+        "/krita.v1.Krita/Status" => data::native(&call, FrameKind::ClusterStatus, body).await,
+        "/krita.v1.Krita/NodeStatus" => data::node_status(&call, body).await,
+        "/krita.v1.Krita/Batch" => data::batch(&call, body).await,
+        "/krita.v1.Krita/Scan" => data::scan(call, body).await,
+        "/krita.v1.Krita/Query" => data::native(&call, FrameKind::Query, body).await,
+        "/krita.v1.Krita/DeleteRange" => data::native(&call, FrameKind::DeleteRange, body).await,
+        "/krita.v1.Krita/Patch" => data::patch(&call, body).await,
+        "/krita.v1.Krita/ListIndexes" => data::native(&call, FrameKind::ListIndexes, body).await,
+        "/krita.v1.Krita/CreateIndex" => Box::pin(indexes::create(&call, body)).await,
+        "/krita.v1.Krita/DropIndex" => Box::pin(indexes::remove(&call, body)).await,
+        "/krita.v1.Krita/OpenSnapshot" => Box::pin(snapshots::open(&call, body)).await,
+        "/krita.v1.Krita/GetSnapshot" => Box::pin(snapshots::get(&call, body)).await,
+        "/krita.v1.Krita/QuerySnapshot" => Box::pin(snapshots::query(&call, body)).await,
+        "/krita.v1.Krita/CloseSnapshot" => Box::pin(snapshots::close(&call, body)).await,
+        "/krita.v1.Krita/Watch" => watch::watch(call, body).await,
+        "/grpc.health.v1.Health/Check" => health::check(&call, body).await,
+        "/grpc.health.v1.Health/Watch" => health::watch(call, body).await,
+        "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
+        | "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo" => reflection::answer(call, body),
+        other => Err(Status::unimplemented(format!("unknown method {other:?}"))),
+    }
+}
+
+fn plain(status: StatusCode) -> Response<OutgoingBody> {
+    let mut response = Response::new(OutgoingBody::empty());
+    *response.status_mut() = status;
+    response
+}

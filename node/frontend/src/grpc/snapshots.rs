@@ -1,0 +1,63 @@
+//! The methods of `krita.v1.Krita` that open, read and close a snapshot.
+
+use krita_net::http::{IncomingBody, OutgoingBody, Response};
+use krita_node_base::failure::Failure;
+use krita_proto::frame::BODY_BYTES_MAX;
+use krita_proto::v1;
+use krita_runtime::Runtime;
+
+use super::Call;
+use super::framing::{frame, only, unary};
+use super::status::Status;
+use crate::snapshots;
+use crate::snapshots::Snapshot;
+
+/// `OpenSnapshot`.
+pub(super) async fn open<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let request = only::<R, v1::SnapshotOpen>(call, body, BODY_BYTES_MAX).await?;
+    Ok(unary(frame(&snapshots::open(&call.gateway, &caller, request, call.left()).await?)))
+}
+
+/// `GetSnapshot`.
+pub(super) async fn get<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let request = only::<R, v1::SnapshotGet>(call, body, BODY_BYTES_MAX).await?;
+    let snapshot = Snapshot::from_token(&call.gateway, &request.snapshot)?;
+    let deadline = call.gateway.deadline(request.timeout_ms, call.left());
+    let results = snapshot.get(&call.gateway, &caller, &request.keys, deadline).await?;
+    Ok(unary(frame(&v1::SnapshotGetReply { results })))
+}
+
+/// `QuerySnapshot`.
+pub(super) async fn query<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let request = only::<R, v1::SnapshotQuery>(call, body, BODY_BYTES_MAX).await?;
+    let query = request.query.unwrap_or_default();
+    if query.snapshot.is_some() {
+        return Err(Failure::invalid("query.snapshot must not be set: the token names the snapshot").into());
+    }
+    let query = Snapshot::from_token(&call.gateway, &request.snapshot)?.bind(query);
+    Ok(unary(frame(&call.gateway.execute_within(&caller, &query, call.left()).await?)))
+}
+
+/// `CloseSnapshot`.
+pub(super) async fn close<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let request = only::<R, v1::SnapshotClose>(call, body, BODY_BYTES_MAX).await?;
+    let snapshot = Snapshot::from_token(&call.gateway, &request.snapshot)?;
+    snapshot.close(&call.gateway, &caller, call.gateway.deadline(request.timeout_ms, call.left())).await;
+    Ok(unary(frame(&v1::SnapshotCloseReply {})))
+}

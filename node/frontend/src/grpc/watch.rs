@@ -1,0 +1,45 @@
+//! The method `Watch` of `krita.v1.Krita`: a stream of the native protocol's replies.
+
+use krita_net::http::{BodySender, IncomingBody, OutgoingBody, Response};
+use krita_node_base::failure::Failure;
+use krita_proto::v1;
+use krita_runtime::{Runtime, TaskClass, timeout};
+
+use super::Call;
+use super::framing::{self, framed, only};
+use super::status::Status;
+use crate::watching::{End, WatchStream};
+
+/// The longest bounds and the longest cursor fit.
+const REQUEST_BYTES_MAX: usize = 32 << 10;
+
+pub(super) async fn watch<R: Runtime>(
+    call: Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let request = only::<R, v1::Watch>(&call, body, REQUEST_BYTES_MAX).await?;
+    let open = WatchStream::open(call.gateway.clone(), caller, request, |reply, _| framed(&reply));
+    let stream = until_deadline(&call, open).await??;
+    let (sender, body) = OutgoingBody::channel();
+    call.gateway.runtime().clone().spawn(
+        TaskClass::Foreground,
+        "grpc-watch-keys",
+        forward(call, stream, sender),
+    );
+    Ok(framing::with_body(body))
+}
+
+async fn forward<R: Runtime>(call: Call<R>, stream: WatchStream<R>, mut sender: BodySender) {
+    match until_deadline(&call, stream.forward(&mut sender)).await {
+        Ok(End::ClientGone) => {}
+        Ok(End::Failed(failure)) | Err(failure) => sender.finish(Some(Status::from(failure).trailers())),
+    }
+}
+
+async fn until_deadline<R: Runtime, T>(call: &Call<R>, work: impl Future<Output = T>) -> Result<T, Failure> {
+    match call.left() {
+        Some(left) => timeout(call.gateway.runtime(), left, work).await.map_err(|_| Failure::deadline()),
+        None => Ok(work.await),
+    }
+}

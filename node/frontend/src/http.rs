@@ -1,0 +1,220 @@
+//! The HTTP front end of one core: serves HTTP connections, and passes each request to gRPC or REST by content type.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_net::http::{
+    Done, HeaderMap, HttpConnection, HttpEnd, HttpOptions, HttpServer, HttpService, IncomingBody, Method,
+    OutgoingBody, Request, Response, Uri, header,
+};
+use krita_node_api::access::Origin;
+use krita_node_base::failure::Failure;
+use krita_runtime::{Runtime, timeout};
+
+use crate::gateway::Gateway;
+use crate::rest::cors::Page;
+use crate::{grpc, rest};
+
+/// How long a core that shuts down waits for its last HTTP connections.
+const CLOSE_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// The memory of a core's HTTP/2 streams is at most this multiple of its memory budget.
+const STREAM_BUDGETS: usize = 4;
+
+/// The HTTP connections of one core.
+pub struct HttpFrontEnd<R: Runtime> {
+    runtime: R,
+    server: Rc<HttpServer<R, Service<R>>>,
+}
+
+impl<R: Runtime> HttpFrontEnd<R> {
+    pub(super) fn new(gateway: Gateway<R>) -> Self {
+        let (runtime, memory) = (gateway.runtime().clone(), gateway.memory().clone());
+        let options = options(memory.statistics().limit_bytes);
+        let server = HttpServer::new(runtime.clone(), Service(Rc::new(gateway)), options, memory);
+        Self { runtime, server }
+    }
+
+    /// Serves a connection until it ends.
+    pub(super) async fn serve(&self, connection: HttpConnection<R>) {
+        match self.server.serve(connection).await {
+            Ok(()) => {}
+            Err(end @ (HttpEnd::Protocol(_) | HttpEnd::Idle | HttpEnd::Closing)) => {
+                tracing::debug!(%end, "HTTP connection ended");
+            }
+            Err(end) => tracing::info!(%end, "HTTP connection ended"),
+        }
+    }
+
+    /// Starts a graceful shutdown: requests in progress complete, and no new ones start.
+    pub fn close(&self) {
+        self.server.close();
+    }
+
+    /// Completes when no connection is left, or after a time limit.
+    pub async fn closed(&self) {
+        // Connections close themselves in time; the limit is for tasks that do not get to run.
+        let _ = timeout(&self.runtime, CLOSE_WAIT_MAX, self.server.closed()).await;
+    }
+}
+
+/// The limits of a core with this memory budget. Clients without a token can open streams too, so on a small machine
+/// their memory must be small as well.
+fn options(budget_bytes: usize) -> HttpOptions {
+    let defaults = HttpOptions::default();
+    let stream_bytes_max = defaults.stream_bytes_max.min(budget_bytes.saturating_mul(STREAM_BUDGETS));
+    HttpOptions { stream_bytes_max, ..defaults }
+}
+
+/// The origin of an HTTP request.
+pub(super) fn origin(body: &IncomingBody) -> Origin {
+    let peer = body.peer();
+    Origin { address: peer.address, front_end: "http", is_surplus: peer.is_surplus }
+}
+
+struct Service<R: Runtime>(Rc<Gateway<R>>);
+
+impl<R: Runtime> HttpService for Service<R> {
+    fn call(&self, request: Request<IncomingBody>) -> impl Future<Output = Response<OutgoingBody>> + 'static {
+        let gateway = self.0.clone();
+        async move {
+            match grpc::is_grpc(request.headers().get(header::CONTENT_TYPE)) {
+                true => grpc::serve(gateway, request).await,
+                false => rest::serve(gateway, request).await,
+            }
+        }
+    }
+
+    fn is_long_poll(&self, method: &Method, path: &str) -> bool {
+        grpc::is_long_poll(path) || rest::is_long_poll(method, path)
+    }
+
+    fn too_many_streams(&self, uri: &Uri, headers: &HeaderMap) -> Response<OutgoingBody> {
+        let failure = Failure::overloaded(
+            "cannot accept the request: the core has too many open HTTP/2 streams; end some, or spread them over \
+             more nodes",
+        );
+        self.refuse(failure, headers, self.0.cors().page(uri, headers))
+    }
+
+    fn overloaded(&self, dropped: &Response<OutgoingBody>) -> Response<OutgoingBody> {
+        let reason = "cannot send the response: the node's memory for responses in flight is full";
+        let failure = match dropped.extensions().get::<Done>() {
+            Some(Done) => Failure::unknown_outcome(reason),
+            None => Failure::overloaded(reason),
+        };
+        self.refuse(failure, dropped.headers(), Page::of_response(dropped.headers()))
+    }
+}
+
+impl<R: Runtime> Service<R> {
+    /// An error response, in the protocol of the request or the response that has these headers.
+    fn refuse(&self, failure: Failure, headers: &HeaderMap, page: Page<'_>) -> Response<OutgoingBody> {
+        if grpc::is_grpc(headers.get(header::CONTENT_TYPE)) {
+            return grpc::refused(failure);
+        }
+        let mut response = rest::refused(failure);
+        self.0.cors().add_headers(page, response.headers_mut());
+        response
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_node_api::request::long_poll::LONG_POLL_LIMITS;
+    use krita_proto::frame::FrameKind;
+    use krita_proto::v1;
+
+    use super::*;
+    use crate::testing::{ADMIN_TOKEN, READER_TOKEN, run};
+
+    #[test]
+    fn long_polls_of_one_token_cannot_occupy_every_stream() {
+        let options = HttpOptions::default();
+        assert!(LONG_POLL_LIMITS.per_token + options.requests_max as usize <= options.streams_max as usize);
+    }
+
+    #[test]
+    fn stream_memory_follows_a_small_budget() {
+        assert_eq!([32 << 20, 1 << 30].map(|bytes| options(bytes).stream_bytes_max), [128 << 20, 384 << 20]);
+    }
+
+    #[test]
+    fn only_waits_acquires_and_watches_are_long_polls() {
+        run("", async |server| {
+            let service = Service(Rc::new(server.gateway()));
+            let is_long_poll = |request: &str| {
+                let (method, path) = request.split_once(' ').unwrap();
+                service.is_long_poll(&method.parse().unwrap(), path)
+            };
+            for method in ["Wait", "Acquire", "Watch"] {
+                assert!(is_long_poll(&format!("POST /krita.v1.Krita/{method}")), "{method}");
+            }
+            assert!(["GET /v1/wait/a", "GET /v1/watch", "POST /v1/leases/a"].into_iter().all(is_long_poll));
+            assert!(
+                !["POST /krita.v1.Krita/Renew", "PUT /v1/leases/a", "GET /v1/kv/a"]
+                    .into_iter()
+                    .any(is_long_poll)
+            );
+        });
+    }
+
+    #[test]
+    fn allowed_page_can_read_overload_errors() {
+        run("cors_origins: [https://shop.example]\n", async |server| {
+            let service = Service(Rc::new(server.gateway()));
+            let request = HeaderMap::from_iter([(header::ORIGIN, "https://shop.example".parse().unwrap())]);
+            let rejected = service.too_many_streams(&Uri::from_static("/v1/watch"), &request);
+            for response in [service.overloaded(&rejected), rejected] {
+                assert_eq!(response.status(), 429);
+                assert_eq!(response.headers()[header::ACCESS_CONTROL_ALLOW_ORIGIN], "https://shop.example");
+                assert_eq!(response.headers()[header::VARY], "Origin");
+            }
+        });
+    }
+
+    #[test]
+    fn rest_get_returns_the_value_from_the_backend() {
+        run("", async |server| {
+            let reply = v1::GetReply { value: "blue".into(), version: 7, found: true, ..Default::default() };
+            server.backend.respond(&reply);
+            let response = server.http("GET /v1/kv/shop/1", READER_TOKEN).await;
+            assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("blue"), "{response}");
+            assert_eq!(server.backend.executed(), [FrameKind::Get]);
+        });
+    }
+
+    #[test]
+    fn denied_rest_request_is_audited_and_not_executed() {
+        run("", async |server| {
+            let response = server.http("DELETE /v1/kv/shop/1", READER_TOKEN).await;
+            assert!(response.starts_with("HTTP/1.1 403"), "{response}");
+            assert_eq!(server.backend.executed(), []);
+            assert_eq!(server.records.take(), ["token:reader http delete PERMISSION_DENIED"]);
+        });
+    }
+
+    #[test]
+    fn browser_may_write_only_from_the_nodes_own_origin() {
+        run("", async |server| {
+            server.backend.respond(&v1::WriteReply::default());
+            for (origin, status) in [("https://node1:1", 403), ("null", 403), ("https://node1", 200)] {
+                let headers = format!("token: {ADMIN_TOKEN}\r\norigin: {origin}\r\n");
+                let response = server.http_with_headers("DELETE /v1/kv/shop/1", &headers).await;
+                assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{origin}: {response}");
+            }
+        });
+    }
+
+    #[test]
+    fn rest_request_is_retried_through_an_election() {
+        run("", async |server| {
+            server.backend.respond(&Failure::unavailable("no leader").to_wire());
+            server.backend.respond(&v1::WriteReply::default());
+            let response = server.http("DELETE /v1/kv/shop/1", ADMIN_TOKEN).await;
+            assert!(response.starts_with("HTTP/1.1 2"), "{response}");
+            assert_eq!(server.backend.executed(), [FrameKind::Delete; 2]);
+            assert_eq!(server.records.take(), ["admin http delete OK"]);
+        });
+    }
+}

@@ -1,0 +1,249 @@
+//! Serves the `Idempotency-Key` of REST and gRPC, on the core that receives the request: claims the key, and attaches
+//! its receipt to each write. `docs/internals/idempotency.md` describes the design.
+
+use std::mem::take;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_net::http::HeaderMap;
+use krita_node_api::access::{Caller, Idempotency};
+use krita_node_api::request::long_poll::{LongPoll, to_milliseconds};
+use krita_node_api::request::malformed;
+use krita_node_api::request::receipt::prepend;
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
+use krita_node_meta::Setting;
+use krita_proto::feature::Feature;
+use krita_proto::frame::FrameKind;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Kind;
+use krita_runtime::Runtime;
+use prost::Message;
+use ring::digest::{SHA256, digest};
+use twox_hash::XxHash3_64;
+
+use crate::deadline::Deadline;
+use crate::gateway::Gateway;
+
+#[cfg(test)]
+mod tests;
+
+/// The header, or the gRPC metadata.
+pub(super) const KEY_HEADER: &str = "idempotency-key";
+
+/// The longest idempotency key, in bytes.
+pub(super) const KEY_BYTES_MAX: usize = 255;
+
+/// A request that is ready for the executor.
+pub(super) struct Prepared {
+    pub(super) caller: Caller,
+    pub(super) body: Bytes,
+    pub(super) limit: Option<Duration>,
+}
+
+/// What a write has besides its operations.
+struct Summary {
+    /// Covers everything that a retry must repeat.
+    digest: u64,
+    request_id: Option<v1::RequestId>,
+    timeout_ms: u32,
+}
+
+/// The caller with the idempotency key in `headers`, if there is one.
+#[inline]
+pub(super) fn attach_key<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: Caller,
+    headers: &HeaderMap,
+) -> Result<Caller, Failure> {
+    if !headers.contains_key(KEY_HEADER) {
+        return Ok(caller);
+    }
+    let name = gateway.authorizer().name_of(&caller);
+    Ok(caller.with_idempotency(Idempotency::Key(id_of(&name, key_of(headers)?), TokenTag::of(&name))))
+}
+
+/// Claims the caller's key for a write, and attaches the receipt. A read is returned as it is.
+pub(super) async fn prepare<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    kind: FrameKind,
+    body: Bytes,
+    limit: Option<Duration>,
+) -> Result<Prepared, Failure> {
+    let unchanged = |body| Ok(Prepared { caller: caller.clone(), body, limit });
+    let (id, token) = match caller.idempotency() {
+        None => return unchanged(body),
+        Some(Idempotency::Claimed(receipt)) => return unchanged(prepend(receipt, &body)),
+        Some(Idempotency::Key(id, token)) => (*id, *token),
+    };
+    let Some(summary) = summarize(kind, &body)? else { return unchanged(body) };
+    let (began, deadline) = (gateway.runtime().now(), gateway.deadline(summary.timeout_ms, limit));
+    let receipt = receipt_for(gateway, id, token, &summary)?;
+    let (caller, body) = (caller.with_idempotency(Idempotency::Claimed(receipt)), prepend(&receipt, &body));
+    // An invalid or forbidden request must not use up its key, or the capacity for keys.
+    let claimed = match check(gateway, &caller, kind, &body) {
+        Ok(()) => claim(gateway, &receipt, deadline).await,
+        Err(failure) => Err(failure),
+    };
+    claimed.inspect_err(|failure| gateway.auditor().record_request(&caller, kind, &body, Some(failure)))?;
+    let limit = match LongPoll::has_kind(kind) {
+        // Its wait is not part of its timeout.
+        true => limit.map(|limit| limit.saturating_sub(gateway.runtime().now().since(began))),
+        false => Some(deadline.left(gateway.runtime())?),
+    };
+    Ok(Prepared { caller, body, limit })
+}
+
+/// Claims the caller's key for an authorized batch that is not atomic. Returns the caller for its parts.
+pub(super) async fn claim_batch<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    operations: &[v1::Operation],
+    request_id: Option<v1::RequestId>,
+    deadline: Deadline,
+) -> Result<Caller, Failure> {
+    let Some(Idempotency::Key(id, token)) = caller.idempotency().filter(|_| has_writes(operations)) else {
+        return Ok(caller.clone());
+    };
+    // Unlike any of its parts, this batch names no slice.
+    let digest =
+        digest_of(FrameKind::Batch, &v1::Batch { operations: operations.to_vec(), ..Default::default() });
+    let receipt = receipt_for(gateway, *id, *token, &Summary { digest, request_id, timeout_ms: 0 })?;
+    claim(gateway, &receipt, deadline).await?;
+    Ok(caller.with_idempotency(Idempotency::Claimed(receipt)))
+}
+
+/// The caller for the write to `key` of a claimed batch, where each write of a slice is sent alone. Receipts are
+/// stored, so the derivation must never change.
+pub(super) fn for_one_write(caller: &Caller, key: &[u8]) -> Caller {
+    let Some(Idempotency::Claimed(receipt)) = caller.idempotency() else {
+        unreachable!("a batch is claimed before its parts are sent")
+    };
+    let id = hash_to_id(&[&receipt.id.0[..], &receipt.digest.to_le_bytes(), key].concat());
+    caller.with_idempotency(Idempotency::Claimed(Receipt { id, ..*receipt }))
+}
+
+/// The error for a range delete with an idempotency key.
+pub(super) fn not_for_range_deletes() -> Failure {
+    Failure::invalid(
+        "a range delete cannot have an idempotency key, because it is not atomic: remove the key; a repeated range \
+         delete also deletes the keys that were written in between",
+    )
+}
+
+fn key_of(headers: &HeaderMap) -> Result<&str, Failure> {
+    let mut values = headers.get_all(KEY_HEADER).iter();
+    let key = values.next().and_then(|value| value.to_str().ok()).map_or("", str::trim);
+    // The IETF draft for this header puts the key in quotes.
+    let key = key.strip_prefix('"').and_then(|key| key.strip_suffix('"')).unwrap_or(key);
+    match (1..=KEY_BYTES_MAX).contains(&key.len()) && values.next().is_none() {
+        true => Ok(key),
+        false => Err(Failure::invalid(format!(
+            "Idempotency-Key must be given once, and be 1 to {KEY_BYTES_MAX} printable ASCII characters"
+        ))),
+    }
+}
+
+/// The hash is cryptographic, so that no client can choose a key that collides with another token's.
+fn id_of(token_name: &str, key: &str) -> ReceiptId {
+    hash_to_id(format!("{token_name}\n{key}").as_bytes())
+}
+
+fn hash_to_id(bytes: &[u8]) -> ReceiptId {
+    let hash = digest(&SHA256, bytes);
+    ReceiptId(*hash.as_ref().first_chunk().expect("SHA-256 is longer than an id"))
+}
+
+/// `None` unless the request is a write.
+fn summarize(kind: FrameKind, body: &Bytes) -> Result<Option<Summary>, Failure> {
+    let body = body.clone();
+    let (timeout_ms, request_id, digest) = match kind {
+        FrameKind::Put => {
+            let mut put = v1::Put { trace: false, ..v1::Put::decode(body).map_err(malformed)? };
+            (take(&mut put.timeout_ms), put.request_id.take(), digest_of(kind, &put))
+        }
+        FrameKind::Delete => {
+            let mut delete = v1::Delete { trace: false, ..v1::Delete::decode(body).map_err(malformed)? };
+            (take(&mut delete.timeout_ms), delete.request_id.take(), digest_of(kind, &delete))
+        }
+        FrameKind::Acquire => {
+            let mut acquire =
+                v1::Acquire { wait_ms: 0, ticket: 0, ..v1::Acquire::decode(body).map_err(malformed)? };
+            (take(&mut acquire.timeout_ms), acquire.request_id.take(), digest_of(kind, &acquire))
+        }
+        FrameKind::Batch => {
+            let mut batch = v1::Batch::decode(body).map_err(malformed)?;
+            if !has_writes(&batch.operations) {
+                return Ok(None);
+            }
+            (take(&mut batch.timeout_ms), batch.request_id.take(), digest_of(kind, &batch))
+        }
+        FrameKind::Transact => {
+            let mut transact =
+                v1::Transact { lock_owner: None, ..v1::Transact::decode(body).map_err(malformed)? };
+            if !has_writes(&transact.operations) {
+                return Ok(None);
+            }
+            (take(&mut transact.timeout_ms), transact.request_id.take(), digest_of(kind, &transact))
+        }
+        FrameKind::DeleteRange => return Err(not_for_range_deletes()),
+        _ => return Ok(None),
+    };
+    Ok(Some(Summary { digest, request_id, timeout_ms }))
+}
+
+fn has_writes(operations: &[v1::Operation]) -> bool {
+    let is_read = |kind: &Kind| matches!(kind, Kind::Get(_) | Kind::Check(_) | Kind::CheckRange(_));
+    !operations.iter().filter_map(|operation| operation.operation.as_ref()).all(is_read)
+}
+
+/// Digests are stored, so this function must never change.
+fn digest_of(kind: FrameKind, message: &impl Message) -> u64 {
+    XxHash3_64::oneshot_with_seed(kind as u64, &message.encode_to_vec())
+}
+
+fn receipt_for<R: Runtime>(
+    gateway: &Gateway<R>,
+    id: ReceiptId,
+    token: TokenTag,
+    summary: &Summary,
+) -> Result<Receipt, Failure> {
+    if summary.request_id.is_some_and(|id| id.session != 0) {
+        return Err(Failure::invalid(
+            "a write must not have both an idempotency key and a request id: remove one",
+        ));
+    }
+    if gateway.feature() < Feature::Sharding.version() {
+        return Err(Failure::needs_upgrade("idempotency keys"));
+    }
+    let token = if gateway.feature() < Feature::TokenTags.version() { TokenTag::NONE } else { token };
+    let retain_ms = gateway.setting(Setting::IdempotencyRetainMs).try_into().unwrap_or(u32::MAX);
+    Ok(Receipt { id, digest: summary.digest, retain_ms, token })
+}
+
+/// Validates and authorizes a write, as its execution will.
+fn check<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    kind: FrameKind,
+    body: &Bytes,
+) -> Result<(), Failure> {
+    if LongPoll::has_kind(kind) {
+        return gateway
+            .authorizer()
+            .authorize_access(caller, LongPoll::decode(kind, body, Duration::ZERO)?.access());
+    }
+    let decoded = gateway.backend().decode(kind, body, false, Duration::ZERO);
+    gateway.authorizer().authorize(caller, &mut decoded.expect("a write is a request to one shard")?)
+}
+
+async fn claim<R: Runtime>(
+    gateway: &Gateway<R>,
+    receipt: &Receipt,
+    deadline: Deadline,
+) -> Result<(), Failure> {
+    let left = deadline.left(gateway.runtime())?;
+    let batch = v1::Batch { timeout_ms: to_milliseconds(left), ..Default::default() };
+    gateway.execute_claim(prepend(receipt, &batch.encode_to_vec())).await
+}

@@ -1,0 +1,189 @@
+//! What the front ends send for an idempotency key, against the fake backend.
+
+use krita_net::http::{HeaderName, HeaderValue};
+use krita_node_api::access::testing::encode;
+use krita_node_api::rejection::refusal_of;
+use krita_node_machine::Outcome;
+use krita_proto::error::ErrorCode;
+
+use super::*;
+use crate::batching::batch;
+use crate::testing::{ADMIN_TOKEN, READER_TOKEN, TestServer, key_on, run};
+
+async fn status(server: &TestServer, request: &str, token: &str, more_headers: &str) -> u16 {
+    let headers = format!("token: {token}\r\nidempotency-key: k\r\ncontent-length: 0\r\n{more_headers}");
+    let response = server.http_with_headers(request, &headers).await;
+    response.split(' ').nth(1).unwrap().parse().unwrap()
+}
+
+fn put_on(slice: u32) -> v1::Operation {
+    v1::Operation {
+        operation: Some(Kind::Put(v1::OperationPut { key: key_on(slice), ..Default::default() })),
+    }
+}
+
+#[test]
+fn a_write_follows_its_claim_with_the_same_receipt() {
+    run("", async |server| {
+        server.load_newest_metadata();
+        for request in ["PUT /v1/kv/a", "PUT /v1/kv/a?timeout_ms=900", "PUT /v1/kv/b"] {
+            server.backend.respond(&v1::BatchReply::default());
+            server.backend.respond(&v1::WriteReply::default());
+            assert_eq!(status(&server, request, ADMIN_TOKEN, "").await, 200);
+        }
+        assert_eq!(server.backend.executed()[..2], [FrameKind::Batch, FrameKind::Put]);
+        let receipts: Vec<Receipt> = server.backend.receipts().into_iter().map(Option::unwrap).collect();
+        assert!(
+            receipts[..4].iter().all(|receipt| *receipt == receipts[0]),
+            "a retry may change its timeout"
+        );
+        assert!(receipts[4].id == receipts[0].id && receipts[4].digest != receipts[0].digest);
+        assert_eq!(receipts[0].token, TokenTag::of("admin"));
+        assert_eq!(server.records.take().len(), 3, "claims are not audited");
+    });
+}
+
+#[test]
+fn a_failed_claim_stops_the_write() {
+    run("", async |server| {
+        server.load_newest_metadata();
+        server.backend.respond(&refusal_of(&Outcome::KeyReused, 0).to_wire());
+        let headers = format!("token: {ADMIN_TOKEN}\r\nidempotency-key: k\r\n");
+        let response = server.http_with_headers("DELETE /v1/kv/a", &headers).await;
+        for part in ["HTTP/1.1 422", r#""name":"INVALID_ARGUMENT""#, r#""idempotency_key_reused":true"#] {
+            assert!(response.contains(part), "{response}");
+        }
+        assert_eq!(server.backend.executed(), [FrameKind::Batch]);
+    });
+}
+
+#[test]
+fn a_rejected_request_claims_nothing() {
+    run("", async |server| {
+        assert_eq!(status(&server, "PUT /v1/kv/a", ADMIN_TOKEN, "").await, 503, "before the upgrade");
+        server.load_newest_metadata();
+        assert_eq!(status(&server, "PUT /v1/kv/shop/a", READER_TOKEN, "").await, 403);
+        assert_eq!(status(&server, "POST /v1/leases/shop/a?ttl=9s", READER_TOKEN, "").await, 403);
+        let request_id = "krita-request-id: session=1, sequence=1\r\n";
+        assert_eq!(status(&server, "PUT /v1/kv/a", ADMIN_TOKEN, request_id).await, 400);
+        let caller = server.admin().with_idempotency(Idempotency::Key(id_of("admin", "k"), TokenTag(1)));
+        let delete = v1::DeleteRange { prefix: "a".into(), ..Default::default() };
+        let failure = server.gateway().execute(&caller, &delete).await.unwrap_err();
+        assert_eq!(failure.code, ErrorCode::InvalidArgument);
+        assert_eq!(server.backend.executed(), []);
+    });
+}
+
+#[test]
+fn the_parts_of_a_batch_share_one_claim() {
+    run("", async |server| {
+        server.load_newest_metadata();
+        (0..3).for_each(|_| server.backend.respond(&v1::BatchReply::default()));
+        let caller = server.admin().with_idempotency(Idempotency::Key(id_of("admin", "k"), TokenTag(1)));
+        let request = v1::KeyBatch { operations: vec![put_on(1), put_on(2)], ..Default::default() };
+        batch(&server.gateway(), &caller, request, None).await.unwrap();
+        let receipts = server.backend.receipts();
+        assert!(receipts[0].is_some() && receipts == [receipts[0]; 3], "{receipts:?}");
+    });
+}
+
+#[test]
+fn a_client_cannot_attach_a_receipt_itself() {
+    run("", async |server| {
+        let receipt = Receipt { id: id_of("token:other", "k"), digest: 1, retain_ms: 1, token: TokenTag(1) };
+        let put = encode(&v1::Put { key: "a".into(), ..Default::default() });
+        let acquire = encode(&v1::Acquire { key: "a".into(), ttl_ms: 1_000, ..Default::default() });
+        for (kind, body) in
+            [(FrameKind::Put, put), (FrameKind::Acquire, acquire), (FrameKind::Batch, Bytes::new())]
+        {
+            let result =
+                server.gateway().execute_encoded(&server.admin(), kind, prepend(&receipt, &body), None).await;
+            assert_eq!(result.unwrap_err().code, ErrorCode::InvalidArgument, "{kind}");
+        }
+    });
+}
+
+#[test]
+fn a_key_belongs_to_its_token_and_is_bounded() {
+    assert_ne!(id_of("token:a", "k"), id_of("token:b", "k"));
+    let parse = |values: &[&str]| {
+        let header =
+            |value: &&str| (HeaderName::from_static(KEY_HEADER), HeaderValue::from_str(value).unwrap());
+        key_of(&values.iter().map(header).collect::<HeaderMap>()).ok().map(str::to_owned)
+    };
+    assert_eq!([parse(&["k"]), parse(&["\"k\""])], [Some("k".to_owned()), Some("k".to_owned())]);
+    assert!(parse(&[&"k".repeat(KEY_BYTES_MAX)]).is_some());
+    assert_eq!(
+        [parse(&[""]), parse(&["k", "k"]), parse(&[&"k".repeat(KEY_BYTES_MAX + 1)])],
+        [None, None, None]
+    );
+}
+
+#[test]
+fn digests_do_not_depend_on_the_wait_or_the_lock_owner() {
+    let digest = |kind, body| summarize(kind, &body).unwrap().map(|summary| summary.digest);
+    let acquire =
+        |wait_ms| encode(&v1::Acquire { wait_ms, ticket: u64::from(wait_ms), ..Default::default() });
+    assert_eq!(digest(FrameKind::Acquire, acquire(1)), digest(FrameKind::Acquire, acquire(2)));
+    let transact =
+        |lock_owner| encode(&v1::Transact { operations: vec![put_on(1)], lock_owner, ..Default::default() });
+    let owner = Some(v1::LockOwner { began_ms: 1, id: 1 });
+    assert_eq!(digest(FrameKind::Transact, transact(None)), digest(FrameKind::Transact, transact(owner)));
+    assert_eq!(digest(FrameKind::Get, Bytes::new()), None);
+}
+
+/// Clusters store these values. If one changed, a retry across the upgrade would be applied twice, or rejected.
+#[test]
+fn stored_ids_and_digests_never_change() {
+    run("", async |server| {
+        server.load_newest_metadata();
+        let (key, value) = (Bytes::from("key"), Bytes::from("value"));
+        let put = v1::OperationPut { key: key.clone(), value: value.clone(), ..Default::default() };
+        let add = v1::OperationAdd { key: "sum".into(), delta: -5, ..Default::default() };
+        let operations =
+            [Kind::Put(put), Kind::Add(add)].map(|kind| v1::Operation { operation: Some(kind) }).to_vec();
+        let requests = [
+            (
+                FrameKind::Put,
+                encode(&v1::Put { key: key.clone(), value, timeout_ms: 7, ..Default::default() }),
+            ),
+            (FrameKind::Delete, encode(&v1::Delete { key: key.clone(), ..Default::default() })),
+            (FrameKind::Acquire, encode(&v1::Acquire { key, ttl_ms: 9_000, ..Default::default() })),
+            (
+                FrameKind::Batch,
+                encode(&v1::Batch { shard: 3, operations: operations.clone(), ..Default::default() }),
+            ),
+            (
+                FrameKind::Transact,
+                encode(&v1::Transact { operations: operations.clone(), ..Default::default() }),
+            ),
+        ];
+        let digests = requests.map(|(kind, body)| summarize(kind, &body).unwrap().unwrap().digest);
+        assert_eq!(
+            digests,
+            [
+                0x9da1_7d8b_c6bf_4557,
+                0x1379_46a9_d3fc_cf80,
+                0x74a8_9aa3_5799_4341,
+                0xa031_369b_975b_77bb,
+                0x7a2e_abc1_e3e3_0b8f
+            ]
+        );
+
+        let (gateway, id) = (server.gateway(), id_of("token:shop", "order-7"));
+        let caller = server.admin().with_idempotency(Idempotency::Key(id, TokenTag::of("token:shop")));
+        server.backend.respond(&v1::BatchReply::default());
+        let batch =
+            claim_batch(&gateway, &caller, &operations, None, gateway.deadline(0, None)).await.unwrap();
+        let [batch, write] =
+            [batch.clone(), for_one_write(&batch, b"key")].map(|caller| match caller.idempotency() {
+                Some(Idempotency::Claimed(receipt)) => *receipt,
+                other => panic!("{other:?}"),
+            });
+        assert_eq!(u128::from_be_bytes(batch.id.0), 0xa453_d0cb_3596_2712_939f_9e8f_cf87_6cb8);
+        assert_eq!(u128::from_be_bytes(write.id.0), 0x4a1a_a3df_47d9_98fb_8036_de78_4e8b_0272);
+        assert_eq!(batch.digest, 0x0431_ba7e_3434_161c);
+        assert_eq!(batch.claim_position(), 0x1227_9635_cbd0_53a4);
+        assert_eq!(batch.token, TokenTag(0x1810_a009));
+    });
+}

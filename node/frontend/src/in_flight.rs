@@ -1,0 +1,338 @@
+//! The requests and responses in flight on one native connection, and their memory. Owned by the connection's core.
+//!
+//! Three limits apply. The connection has its own bounds on open requests and unsent responses. Everything beyond a
+//! small allowance is also reserved in the core's [`MemoryBudget`]. When either is exhausted, the node stops reading
+//! from a client until some of its requests have completed; a client with one small request at a time never waits.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+
+use bytes::Bytes;
+use krita_net::memory::UNMETERED_BYTES;
+use krita_net::{FrameSender, Lane, MemoryBudget, Reservation, SendError};
+use krita_node_api::responder::ReplySink;
+use krita_node_base::budget::{Budget, Share};
+use krita_node_base::failure::Failure;
+use krita_proto::frame::{Flags, FrameKind};
+use krita_runtime::{Notify, Runtime, TaskClass};
+use prost::Message as _;
+
+/// Most open requests of one connection.
+const REQUESTS_MAX: u32 = 4096;
+
+/// Most bytes of one connection's responses that wait for space in its outgoing queue.
+const WAITING_BYTES_MAX: usize = 64 << 20;
+
+/// Most bytes that this core reads from disk for responses of one connection that are not in its outgoing queue yet.
+const UNQUEUED_BYTES_MAX: u64 = 16 << 20;
+
+/// Most bytes of one client's open requests, not counting those below [`REQUEST_BYTES`].
+const HELD_BYTES_MAX: usize = 64 << 20;
+
+/// What each open request is charged for its bookkeeping and a small body. Only larger bodies are tracked one by one,
+/// which keeps small requests free of an extra allocation.
+pub(super) const REQUEST_BYTES: usize = 2 << 10;
+
+/// The state of one connection.
+pub(super) struct InFlight {
+    sender: FrameSender,
+    memory: MemoryBudget,
+    /// Requests whose response has not been queued yet.
+    open: Cell<u32>,
+    answered: Notify,
+    /// Responses that found the outgoing queue full. A task moves them there while there are any.
+    waiting: RefCell<VecDeque<Response>>,
+    waiting_bytes: Cell<usize>,
+    is_moving: Cell<bool>,
+    /// See [`HELD_BYTES_MAX`].
+    held_bytes: Cell<usize>,
+    /// The part of `held_bytes` that has no reservation of its own.
+    unreserved_bytes: Cell<usize>,
+    /// Covers pipelined requests beyond the connection's allowance.
+    window: RefCell<Reservation>,
+    /// See [`UNQUEUED_BYTES_MAX`].
+    unqueued: Rc<Budget>,
+    /// What responses that are still being produced hold, by correlation id.
+    prepared: RefCell<BTreeMap<u64, Prepared>>,
+}
+
+#[derive(Default)]
+struct Prepared {
+    _share: Option<Share>,
+    reservation: Option<Reservation>,
+}
+
+struct Response {
+    correlation: u64,
+    kind: FrameKind,
+    body: Bytes,
+    prepared: Option<Prepared>,
+}
+
+impl InFlight {
+    pub(super) fn new(sender: FrameSender, memory: MemoryBudget) -> Rc<Self> {
+        Rc::new(Self {
+            sender,
+            window: RefCell::new(memory.empty(Lane::SmallRequests)),
+            memory,
+            open: Cell::new(0),
+            answered: Notify::new(),
+            waiting: RefCell::default(),
+            waiting_bytes: Cell::new(0),
+            is_moving: Cell::new(false),
+            held_bytes: Cell::new(0),
+            unreserved_bytes: Cell::new(0),
+            unqueued: Budget::new(UNQUEUED_BYTES_MAX),
+            prepared: RefCell::default(),
+        })
+    }
+
+    /// Counts a request until its response is queued.
+    pub(super) fn begin(&self) {
+        self.open.set(self.open.get() + 1);
+    }
+
+    /// Whether the connection has reached one of its own bounds.
+    pub(super) fn is_full(&self) -> bool {
+        self.open.get() >= REQUESTS_MAX
+            || self.held_bytes.get() >= HELD_BYTES_MAX
+            || !self.waiting.borrow().is_empty()
+    }
+
+    /// Waits until the next request of a client may be read, or the connection is closed.
+    pub(super) async fn ready_for_request(&self) {
+        while (self.is_full() || !self.grow_window()) && self.sender.is_open() {
+            self.answered.notified().await;
+        }
+        if self.sender.queued_bytes() > UNMETERED_BYTES {
+            match self.memory.has_capacity(Lane::SmallResponses, UNMETERED_BYTES) {
+                true => self.sender.writable().await,
+                false => self.sender.drained_below(UNMETERED_BYTES).await,
+            }
+        }
+    }
+
+    /// What the window must cover.
+    fn window_bytes(&self) -> usize {
+        (self.open.get() as usize * REQUEST_BYTES + self.unreserved_bytes.get())
+            .saturating_sub(UNMETERED_BYTES)
+    }
+
+    /// Reserves memory for the open requests. It can only fail while some are open, so a response will follow.
+    fn grow_window(&self) -> bool {
+        let (wanted, mut window) = (self.window_bytes(), self.window.borrow_mut());
+        wanted <= window.bytes() || window.try_resize(wanted.next_multiple_of(UNMETERED_BYTES))
+    }
+
+    fn shrink_window(&self) {
+        let mut window = self.window.borrow_mut();
+        if window.bytes() > 0 {
+            window.shrink_to(self.window_bytes().next_multiple_of(UNMETERED_BYTES));
+        }
+    }
+
+    /// Bytes of responses that the client has not read yet.
+    fn unsent_bytes(&self) -> usize {
+        self.sender.queued_bytes() + self.waiting_bytes.get()
+    }
+
+    /// Queues a response, or returns it if the outgoing queue is full.
+    fn queue(&self, response: Response) -> Option<Response> {
+        match self.sender.send_body(response.kind, Flags::NONE, response.correlation, &response.body) {
+            Ok(()) => match response.prepared.and_then(|prepared| prepared.reservation) {
+                Some(mut reservation) => {
+                    reservation.shrink_to(response.body.len());
+                    self.sender.hold(reservation);
+                }
+                None if self.sender.queued_bytes() > UNMETERED_BYTES => {
+                    let bytes = response.body.len();
+                    self.sender.hold(self.memory.charge(Lane::of_response(bytes), bytes));
+                }
+                None => {}
+            },
+            Err(SendError::Closed(_)) => {}
+            Err(SendError::Full) => return Some(response),
+            Err(SendError::Frame(error)) => {
+                tracing::error!(%error, "closing a connection: a response exceeds the maximum frame size");
+                self.sender.close("a response exceeds the maximum frame size");
+            }
+        }
+        self.open.set(self.open.get().saturating_sub(1));
+        self.shrink_window();
+        self.answered.notify();
+        None
+    }
+
+    /// Moves waiting responses into the outgoing queue as it drains. Ends soon if the connection does.
+    async fn move_waiting(self: Rc<Self>) {
+        loop {
+            self.sender.writable().await;
+            let Some(response) = self.waiting.borrow_mut().pop_front() else { break };
+            let bytes = response.body.len();
+            match self.queue(response) {
+                None => self.waiting_bytes.set(self.waiting_bytes.get() - bytes),
+                Some(response) => self.waiting.borrow_mut().push_front(response),
+            }
+        }
+        self.is_moving.set(false);
+        self.answered.notify();
+    }
+}
+
+/// Sends responses to the connection's outgoing queue. One round may produce more than the queue takes, even for a
+/// client that reads as fast as it can, so the excess waits.
+pub(super) struct ConnectionSink<R: Runtime> {
+    pub(super) runtime: R,
+    pub(super) in_flight: Rc<InFlight>,
+    /// The other side is a node. Its connection also carries Raft messages, so it is never closed for being slow.
+    pub(super) is_node: bool,
+}
+
+impl<R: Runtime> ReplySink for ConnectionSink<R> {
+    fn reply(&self, correlation: u64, kind: FrameKind, body: Bytes) {
+        let in_flight = &self.in_flight;
+        let prepared = in_flight.prepared.borrow_mut().remove(&correlation);
+        let Some(mut response) = in_flight.queue(Response { correlation, kind, body, prepared }) else {
+            return;
+        };
+        if in_flight.waiting_bytes.get() + response.body.len() > WAITING_BYTES_MAX {
+            if !self.is_node {
+                // A dropped response would leave the client waiting.
+                in_flight.sender.close("the client does not read its responses");
+                // A closed queue accepts anything, which completes the request.
+                in_flight.queue(response);
+                return;
+            }
+            if let Some(failure) = instead_of(kind) {
+                let body = failure.to_wire().encode_to_vec().into();
+                response = Response { correlation, kind: FrameKind::Error, body, prepared: None };
+            }
+        }
+        in_flight.waiting_bytes.set(in_flight.waiting_bytes.get() + response.body.len());
+        in_flight.waiting.borrow_mut().push_back(response);
+        if !in_flight.is_moving.replace(true) {
+            self.runtime.spawn(TaskClass::Foreground, "answers", in_flight.clone().move_waiting());
+        }
+    }
+
+    fn is_open(&self) -> bool {
+        self.in_flight.sender.is_open()
+    }
+
+    fn budgets(&self) -> Option<(&Rc<Budget>, &MemoryBudget)> {
+        Some((&self.in_flight.unqueued, &self.in_flight.memory))
+    }
+
+    fn hold(&self, ticket: u64, share: Share, reservation: Option<Reservation>) {
+        self.in_flight.prepared.borrow_mut().insert(ticket, Prepared { _share: Some(share), reservation });
+    }
+
+    fn admit(&self, ticket: u64, bytes: usize) -> bool {
+        let in_flight = &self.in_flight;
+        let is_unmetered = in_flight.unsent_bytes() + bytes <= UNMETERED_BYTES;
+        let mut prepared = in_flight.prepared.borrow_mut();
+        if is_unmetered && !prepared.contains_key(&ticket) {
+            return true;
+        }
+        let reservation = &mut prepared.entry(ticket).or_default().reservation;
+        match reservation {
+            Some(reservation) if bytes <= reservation.bytes() => reservation.shrink_to(bytes),
+            _ if is_unmetered => {}
+            _ => {
+                // The estimate was too low, or the response comes from another core or node.
+                let larger = in_flight.memory.try_reserve(Lane::of_response(bytes), bytes);
+                *reservation = larger;
+                return reservation.is_some();
+            }
+        }
+        true
+    }
+}
+
+/// Holds the memory of a request with a body of at least [`REQUEST_BYTES`] until it is answered.
+pub(super) struct LargeSink {
+    inner: Rc<dyn ReplySink>,
+    in_flight: Rc<InFlight>,
+    /// What it adds to the connection's `held_bytes` and `unreserved_bytes`.
+    held_bytes: usize,
+    unreserved_bytes: usize,
+    reservation: Cell<Option<Reservation>>,
+}
+
+impl LargeSink {
+    /// `held_bytes` count towards the connection's bound; `reservation` is the one made for the frame, if any.
+    pub(super) fn new(
+        inner: Rc<dyn ReplySink>,
+        in_flight: &Rc<InFlight>,
+        held_bytes: usize,
+        reservation: Option<Reservation>,
+    ) -> Rc<Self> {
+        let unreserved_bytes = if reservation.is_some() { 0 } else { held_bytes };
+        in_flight.held_bytes.set(in_flight.held_bytes.get() + held_bytes);
+        in_flight.unreserved_bytes.set(in_flight.unreserved_bytes.get() + unreserved_bytes);
+        let (in_flight, reservation) = (in_flight.clone(), Cell::new(reservation));
+        Rc::new(Self { inner, in_flight, held_bytes, unreserved_bytes, reservation })
+    }
+}
+
+impl ReplySink for LargeSink {
+    fn reply(&self, correlation: u64, kind: FrameKind, body: Bytes) {
+        let in_flight = &self.in_flight;
+        in_flight.held_bytes.set(in_flight.held_bytes.get() - self.held_bytes);
+        in_flight.unreserved_bytes.set(in_flight.unreserved_bytes.get() - self.unreserved_bytes);
+        self.reservation.take();
+        self.inner.reply(correlation, kind, body);
+    }
+
+    fn is_open(&self) -> bool {
+        self.inner.is_open()
+    }
+
+    fn budgets(&self) -> Option<(&Rc<Budget>, &MemoryBudget)> {
+        self.inner.budgets()
+    }
+
+    fn hold(&self, ticket: u64, share: Share, reservation: Option<Reservation>) {
+        self.inner.hold(ticket, share, reservation);
+    }
+
+    fn admit(&self, ticket: u64, bytes: usize) -> bool {
+        self.inner.admit(ticket, bytes)
+    }
+}
+
+/// Sends the response to a long poll, which does not count as open while it waits.
+pub(super) struct LongPollSink {
+    pub(super) inner: Rc<dyn ReplySink>,
+    pub(super) in_flight: Rc<InFlight>,
+}
+
+impl ReplySink for LongPollSink {
+    fn reply(&self, correlation: u64, kind: FrameKind, body: Bytes) {
+        self.in_flight.begin();
+        self.inner.reply(correlation, kind, body);
+    }
+
+    fn is_open(&self) -> bool {
+        self.inner.is_open()
+    }
+
+    fn admit(&self, ticket: u64, bytes: usize) -> bool {
+        self.inner.admit(ticket, bytes)
+    }
+}
+
+/// The error that another node gets instead of a possibly large response when too many already wait for it. Other
+/// responses are small, and the node has a bounded number of open requests.
+fn instead_of(kind: FrameKind) -> Option<Failure> {
+    let reason = "cannot send the response: the forwarding node has too many unread responses";
+    match kind {
+        FrameKind::GetReply | FrameKind::ScanReply | FrameKind::FetchValueReply => {
+            Some(Failure::overloaded(reason))
+        }
+        // It may have had writes.
+        FrameKind::BatchReply => Some(Failure::unknown_outcome(reason)),
+        _ => None,
+    }
+}

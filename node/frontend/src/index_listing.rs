@@ -1,0 +1,151 @@
+//! Serves `ListIndexes` for all front ends of one core: reads the definitions from shard 0, removes those that the
+//! client may not see, and adds the progress that each shard's leader reports.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use krita_node_api::access::{Authorizer, Caller};
+use krita_node_base::failure::Failure;
+use krita_proto::v1;
+use krita_runtime::Runtime;
+use prost::Message as _;
+
+use crate::Handles;
+use crate::backend::Backend;
+use crate::survey::Surveyor;
+
+/// The maximum number of listings in progress on one core.
+const LISTINGS_MAX: usize = 16;
+
+/// Lists the secondary indexes of the cluster.
+pub(super) struct IndexLister<R: Runtime> {
+    surveyor: Surveyor<R>,
+    authorizer: Rc<Authorizer>,
+}
+
+impl<R: Runtime> IndexLister<R> {
+    pub(super) fn new(handles: &Handles<'_, R>, backend: impl Backend + 'static) -> Self {
+        Self {
+            surveyor: Surveyor::new(handles, backend, LISTINGS_MAX),
+            authorizer: handles.authorizer.clone(),
+        }
+    }
+
+    /// Executes an encoded `ListIndexes`, for a client that waits no longer than `limit`. It sees every change of a
+    /// definition that was acknowledged before it.
+    pub(super) async fn list(
+        &self,
+        caller: &Caller,
+        body: &[u8],
+        limit: Option<Duration>,
+    ) -> Result<v1::ListIndexesReply, Failure> {
+        let request = v1::ListIndexes::decode(body)
+            .map_err(|error| Failure::invalid(format!("cannot decode the request: {error}")))?;
+        let is_visible = self.authorizer.index_visibility(caller)?;
+        let survey = self.surveyor.begin(request.timeout_ms, limit)?;
+        let read = |timeout_ms| v1::ClusterRead { without_shards: true, timeout_ms, ..Default::default() };
+        let mut indexes = survey.ask(Duration::MAX, read).await?.state.unwrap_or_default().indexes;
+        indexes.retain(|index| {
+            (request.name.is_empty() || index.name == request.name) && is_visible(&index.prefix)
+        });
+        indexes.sort_by(|first, second| first.name.cmp(&second.name));
+        // Below its feature version a cluster has no index, so older nodes are never asked for their progress.
+        if indexes.is_empty() {
+            return Ok(v1::ListIndexesReply::default());
+        }
+        let owners = survey.ring().shards().map(|(shard, _)| shard).collect();
+        let progress = survey.ask_shards(owners, |shard, timeout_ms| v1::IndexProgress { shard, timeout_ms });
+        let mut shards: Vec<_> = progress.collect().await;
+        shards.sort_unstable_by_key(|(shard, _)| *shard);
+        Ok(v1::ListIndexesReply {
+            indexes: indexes.into_iter().map(|index| summarize(index, &shards)).collect(),
+        })
+    }
+}
+
+/// Each shard has the same weight in the progress.
+fn summarize(index: v1::MetaIndex, shards: &[(u32, Option<v1::IndexProgressReply>)]) -> v1::IndexInfo {
+    let replies = shards.iter().filter_map(|(_, reply)| reply.as_ref());
+    let parts = replies.filter_map(|reply| reply.indexes.iter().find(|part| part.id == index.id));
+    let (shards_total, shards_ready) =
+        (shards.len() as u32, parts.clone().filter(|part| part.ready).count() as u32);
+    let progress: u32 = parts.clone().map(|part| part.progress_per_mille.min(1_000)).sum();
+    v1::IndexInfo {
+        ready: shards_ready == shards_total,
+        shards_total,
+        shards_ready,
+        unreachable_shards: shards
+            .iter()
+            .filter(|(_, reply)| reply.is_none())
+            .map(|(shard, _)| *shard)
+            .collect(),
+        keys_built: parts.fold(0, |keys, part| keys.saturating_add(part.keys_built)),
+        progress_per_mille: progress / shards_total.max(1),
+        name: index.name,
+        prefix: index.prefix,
+        field: Some(v1::JsonPath { names: index.field }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_proto::frame::FrameKind;
+
+    use super::*;
+    use crate::testing::{READER_TOKEN, run};
+
+    fn metadata() -> v1::ClusterReadReply {
+        let index = |id, name: &str, prefix: &'static str| v1::MetaIndex {
+            id,
+            name: name.into(),
+            prefix: prefix.into(),
+            field: vec!["f".into()],
+        };
+        let indexes =
+            vec![index(1, "orders", "shop/orders/"), index(2, "all", ""), index(3, "bank", "bank/")];
+        v1::ClusterReadReply {
+            state: Some(v1::MetaSnapshot { indexes, ..Default::default() }),
+            served_by: None,
+        }
+    }
+
+    #[test]
+    fn readable_indexes_are_listed_with_the_progress_of_the_shards_that_respond() {
+        run("", async |server| {
+            server.backend.respond(&metadata());
+            for (ready, progress_per_mille) in [(true, 1_000), (false, 600)] {
+                let indexes = vec![v1::ShardIndex { id: 1, ready, keys_built: 10, progress_per_mille }];
+                server.backend.respond(&v1::IndexProgressReply { indexes });
+            }
+            server.backend.respond(&v1::IndexProgressReply::default());
+            let reader = server.authorizer.authenticate(READER_TOKEN).unwrap();
+            let lister = IndexLister::new(&server.handles(), server.backend.clone());
+            let expected = v1::IndexInfo {
+                name: "orders".into(),
+                prefix: "shop/orders/".into(),
+                field: Some(v1::JsonPath { names: vec!["f".into()] }),
+                ready: false,
+                shards_total: 4,
+                shards_ready: 1,
+                unreachable_shards: vec![4],
+                keys_built: 20,
+                progress_per_mille: 400,
+            };
+            assert_eq!(lister.list(&reader, &[], None).await.unwrap().indexes, [expected]);
+        });
+    }
+
+    #[test]
+    fn an_unreadable_index_looks_like_an_unknown_one() {
+        run("", async |server| {
+            let reader = server.authorizer.authenticate(READER_TOKEN).unwrap();
+            for name in ["bank", "unknown"] {
+                server.backend.respond(&metadata());
+                let request = v1::ListIndexes { name: name.into(), timeout_ms: 0 };
+                assert_eq!(server.gateway().execute(&reader, &request).await.unwrap().indexes, []);
+            }
+            assert_eq!(server.backend.executed(), [FrameKind::ClusterRead; 2]);
+        });
+    }
+}

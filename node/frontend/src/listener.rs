@@ -1,0 +1,134 @@
+//! Accepts the connections of one core, moves each to the core that it asks for, and passes it to the front end of its
+//! protocol.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_net::{AcceptFailure, AcceptOptions, Accepted, TlsConfig, accept};
+use krita_node_api::access::Auditor;
+use krita_node_api::context::messages::CoreMessage;
+use krita_node_api::context::{CoreMesh, Lifecycle};
+use krita_node_api::metrics;
+use krita_node_api::metrics::CoreMetrics;
+use krita_node_base::addresses::Place;
+use krita_node_base::failure::Failure;
+use krita_proto::error::ErrorCode;
+use krita_runtime::{Listener as _, Runtime, Stream as _, TaskClass, timeout};
+
+use crate::Handles;
+use crate::admission::Admission;
+use crate::backend::{Backend, Management, PeerHandler};
+use crate::gateway::Gateway;
+use crate::http::HttpFrontEnd;
+use crate::native::NativeFrontEnd;
+use crate::survey::Listers;
+
+/// How long an HTTP connection beyond its address's limit stays open, so that the client can read the error.
+const SURPLUS_LIFETIME_MAX: Duration = Duration::from_secs(5);
+
+/// The pause after the operating system has failed to accept a connection.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The front ends of one core. Its tasks own it, so the backend does not have to.
+pub struct Listener<R: Runtime, B> {
+    runtime: R,
+    lifecycle: Rc<Lifecycle>,
+    mesh: Rc<CoreMesh<R>>,
+    tls: Option<TlsConfig>,
+    admission: Rc<Admission<R>>,
+    auditor: Rc<Auditor>,
+    metrics: Rc<CoreMetrics>,
+    native: NativeFrontEnd<R, B>,
+    http: Rc<HttpFrontEnd<R>>,
+}
+
+impl<R: Runtime, B: Backend + Management + PeerHandler + Clone + 'static> Listener<R, B> {
+    pub fn new(handles: &Handles<'_, R>, backend: B) -> Rc<Self> {
+        let admission = Rc::new(Admission::new(handles));
+        let listers = Rc::new(Listers::new(handles, backend.clone()));
+        let gateway = Gateway::new(handles, admission.clone(), listers.clone(), backend.clone());
+        Rc::new(Self {
+            runtime: handles.runtime.clone(),
+            lifecycle: handles.lifecycle.clone(),
+            mesh: handles.mesh.clone(),
+            tls: handles.tls.cloned(),
+            auditor: handles.auditor.clone(),
+            metrics: handles.metrics.clone(),
+            native: NativeFrontEnd::new(handles, admission.clone(), listers, backend),
+            http: Rc::new(HttpFrontEnd::new(gateway)),
+            admission,
+        })
+    }
+
+    /// The HTTP front end, which must be closed before the core ends.
+    pub fn http(&self) -> &Rc<HttpFrontEnd<R>> {
+        &self.http
+    }
+
+    /// Withholds `needed()` file descriptors from clients, until the core ends.
+    pub async fn reserve_descriptors(self: Rc<Self>, needed: impl Fn() -> u64) {
+        self.admission.reserve_descriptors(&self.lifecycle, needed).await;
+    }
+
+    /// Accepts connections until the core ends.
+    pub async fn accept_connections(self: Rc<Self>, socket: R::Listener) {
+        while !self.lifecycle.is_ending() {
+            match socket.accept().await {
+                Ok(stream) => self.spawn_connection(stream, Bytes::new()),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot accept a connection");
+                    self.runtime.sleep(ACCEPT_RETRY_INTERVAL).await;
+                }
+            }
+        }
+    }
+
+    /// Serves a connection in a task of its own. `received` holds the bytes that another core has read from it.
+    pub fn spawn_connection(self: &Rc<Self>, stream: R::Stream, received: Bytes) {
+        let Some(place) = self.admission.admit_connection(stream.peer_address()) else { return };
+        // The handshake of a connection from another core was counted there.
+        if received.is_empty() && !self.admission.admit_handshake(stream.peer_address()) {
+            return;
+        }
+        self.metrics.connections_open.update(|open| open + 1);
+        metrics::count(&self.metrics.connections_accepted);
+        let listener = self.clone();
+        self.runtime.spawn(TaskClass::Foreground, "connection", async move {
+            listener.serve(stream, received, place).await;
+            listener.metrics.connections_open.update(|open| open - 1);
+        });
+    }
+
+    async fn serve(&self, stream: R::Stream, received: Bytes, place: Place) {
+        let address = stream.peer_address();
+        let options = AcceptOptions::new(self.tls.clone(), self.runtime.core(), self.mesh.cores());
+        match accept(&self.runtime, stream, received, &options).await {
+            Ok(Accepted::Here(incoming)) => self.native.serve(*incoming, place).await,
+            Ok(Accepted::Http(mut connection)) => {
+                let Some(_place) = self.admission.admit_client(place, address) else { return };
+                match self.admission.admit_address(address) {
+                    Ok(_seat) => self.http.serve(*connection).await,
+                    Err(_) => {
+                        connection.is_surplus = true;
+                        // A client that reconnects may be within the limit. Writes that have begun continue.
+                        let _late =
+                            timeout(&self.runtime, SURPLUS_LIFETIME_MAX, self.http.serve(*connection)).await;
+                    }
+                }
+            }
+            Ok(Accepted::Elsewhere { core, stream, received }) => {
+                let handoff = self.runtime.detach(stream);
+                self.mesh.send(core, CoreMessage::Connection { handoff, prefix: received });
+            }
+            Err(error) if error.failure.is_health_probe() => tracing::debug!("{error}"),
+            Err(error) => {
+                if matches!(error.failure, AcceptFailure::NotANode) {
+                    let failure = Failure::new(ErrorCode::PermissionDenied, error.failure.to_string());
+                    self.auditor.record_denied_connection(error.peer, "connect as a node", "", &failure);
+                }
+                self.admission.report_failed_handshake(&error);
+            }
+        }
+    }
+}

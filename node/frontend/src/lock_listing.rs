@@ -1,0 +1,184 @@
+//! Serves `ListLocks` for all front ends of one core: collects the locks from every shard's leader, merges them oldest
+//! first, and removes the keys that the client may not read.
+
+use std::cmp::Reverse;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use krita_node_api::access::{Authorizer, Caller};
+use krita_node_api::operation::{KeyAccess, OperationKind};
+use krita_node_base::failure::Failure;
+use krita_proto::v1;
+use krita_runtime::Runtime;
+use prost::Message as _;
+
+use crate::Handles;
+use crate::backend::Backend;
+use crate::survey::Surveyor;
+
+/// The number of rows if the request has no limit.
+const ROWS_DEFAULT: u32 = 100;
+
+/// The maximum number of rows, of a response and from one shard.
+pub(super) const ROWS_MAX: u32 = 1_000;
+
+/// The maximum number of listings in progress on one core.
+const LISTINGS_MAX: usize = 4;
+
+/// Lists the locks of the whole cluster.
+pub(super) struct LockLister<R: Runtime> {
+    surveyor: Surveyor<R>,
+    authorizer: Rc<Authorizer>,
+}
+
+impl<R: Runtime> LockLister<R> {
+    pub(super) fn new(handles: &Handles<'_, R>, backend: impl Backend + 'static) -> Self {
+        Self {
+            surveyor: Surveyor::new(handles, backend, LISTINGS_MAX),
+            authorizer: handles.authorizer.clone(),
+        }
+    }
+
+    /// Executes an encoded `ListLocks` that has been authorized, for a client that waits no longer than `limit`. Shards
+    /// that do not respond are named in the response.
+    pub(super) async fn list(
+        &self,
+        caller: &Caller,
+        body: &[u8],
+        limit: Option<Duration>,
+    ) -> Result<v1::ListLocksReply, Failure> {
+        let request = v1::ListLocks::decode(body)
+            .map_err(|error| Failure::invalid(format!("cannot decode the request: {error}")))?;
+        let survey = self.surveyor.begin(request.timeout_ms, limit)?;
+        let shards = survey.all_shards();
+        if let Some(shard) = request.involving_shard.filter(|shard| !shards.contains(shard)) {
+            return Err(Failure::invalid(format!(
+                "there is no shard {shard}: `kritactl shard list` shows the shards"
+            )));
+        }
+        let mut listing = Listing::new(&request);
+        let rows = listing.rows_per_shard();
+        let mut results = survey.ask_shards(shards, |shard, timeout_ms| {
+            let step = Some(v1::transaction_step::Step::ListLocks(rows));
+            v1::TransactionStep { shard, step, timeout_ms, ..Default::default() }
+        });
+        while let Some((shard, reply)) = results.next().await {
+            listing.add(shard, reply.map(|reply| reply.locks));
+        }
+        let may_read = |key: &_| {
+            self.authorizer.authorize_access(caller, KeyAccess::key(OperationKind::Get, key)).is_ok()
+        };
+        let mut reply = listing.finish();
+        for lock in &mut reply.locks {
+            lock.key = lock.key.take().filter(may_read);
+        }
+        Ok(reply)
+    }
+}
+
+/// The oldest locks of the shards that have responded so far.
+struct Listing {
+    /// `reply.locks.len() <= limit <= ROWS_MAX`.
+    limit: u32,
+    involving_shard: Option<u32>,
+    reply: v1::ListLocksReply,
+}
+
+impl Listing {
+    fn new(request: &v1::ListLocks) -> Self {
+        let limit = if request.limit == 0 { ROWS_DEFAULT } else { request.limit.min(ROWS_MAX) };
+        Self { limit, involving_shard: request.involving_shard, reply: v1::ListLocksReply::default() }
+    }
+
+    /// How many rows to request from each shard. One more than the limit reveals a truncation. Shards do not filter.
+    fn rows_per_shard(&self) -> u32 {
+        if self.involving_shard.is_some() { ROWS_MAX } else { ROWS_MAX.min(self.limit + 1) }
+    }
+
+    /// Merges the rows of a shard. `None`: it did not respond.
+    fn add(&mut self, shard: u32, locks: Option<Vec<v1::LockInfo>>) {
+        let Some(mut locks) = locks else { return self.reply.unreachable_shards.push(shard) };
+        self.reply.truncated |= locks.len() >= self.rows_per_shard() as usize;
+        locks.retain(|lock| self.involving_shard.is_none_or(|shard| involves(lock, shard)));
+        let merged = &mut self.reply.locks;
+        merged.append(&mut locks);
+        merged.sort_by_key(|lock| (Reverse(lock.age_ms), lock.shard));
+        self.reply.truncated |= merged.len() > self.limit as usize;
+        merged.truncate(self.limit as usize);
+    }
+
+    fn finish(mut self) -> v1::ListLocksReply {
+        self.reply.unreachable_shards.sort_unstable();
+        self.reply
+    }
+}
+
+/// Whether the shard coordinates the row's transaction or participates in it. A read for update has no coordinator, and
+/// is not a transaction yet.
+fn involves(lock: &v1::LockInfo, shard: u32) -> bool {
+    lock.coordinator_shard == shard
+        || lock.participants.contains(&shard)
+        || (lock.shard == shard && lock.coordinator_shard != 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join_all;
+    use krita_proto::error::ErrorCode;
+
+    use super::*;
+    use crate::testing::{READER_TOKEN, run};
+
+    fn lock(shard: u32, coordinator_shard: u32, age_ms: u64) -> v1::LockInfo {
+        v1::LockInfo { shard, coordinator_shard, age_ms, ..Default::default() }
+    }
+
+    fn ages(reply: &v1::ListLocksReply) -> Vec<u64> {
+        reply.locks.iter().map(|lock| lock.age_ms).collect()
+    }
+
+    #[test]
+    fn oldest_locks_are_kept_up_to_the_limit() {
+        let mut listing = Listing::new(&v1::ListLocks { limit: 2, ..Default::default() });
+        listing.add(1, Some(vec![lock(1, 3, 30), lock(1, 3, 10)]));
+        assert!(!listing.reply.truncated);
+        listing.add(2, Some(vec![lock(2, 3, 20)]));
+        assert_eq!((ages(&listing.reply), listing.reply.truncated), (vec![30, 20], true));
+    }
+
+    #[test]
+    fn filter_selects_the_transactions_of_a_shard() {
+        let mut listing = Listing::new(&v1::ListLocks { involving_shard: Some(2), ..Default::default() });
+        let committed = v1::LockInfo { participants: vec![2], ..lock(1, 1, 40) };
+        listing.add(1, Some(vec![committed, lock(1, 2, 30), lock(1, 3, 25)]));
+        listing.add(2, Some(vec![lock(2, 3, 20), lock(2, 0, 10)]));
+        assert_eq!(ages(&listing.finish()), [40, 30, 20]);
+    }
+
+    #[test]
+    fn unreadable_keys_are_removed_and_silent_shards_are_named() {
+        run("", async |server| {
+            for key in ["shop/1", "bank/1"] {
+                let locks = vec![v1::LockInfo { key: Some(key.into()), ..Default::default() }];
+                server.backend.respond(&v1::TransactionStepReply { locks, ..Default::default() });
+            }
+            let reader = server.authorizer.authenticate(READER_TOKEN).unwrap();
+            let lister = LockLister::new(&server.handles(), server.backend.clone());
+            let reply = lister.list(&reader, &[], None).await.unwrap();
+            let keys: Vec<_> = reply.locks.into_iter().map(|lock| lock.key).collect();
+            assert_eq!((keys, reply.unreachable_shards), (vec![Some("shop/1".into()), None], vec![3, 4]));
+        });
+    }
+
+    #[test]
+    fn listings_in_progress_are_bounded() {
+        run("", async |server| {
+            let (lister, admin) =
+                (LockLister::new(&server.handles(), server.backend.clone()), server.admin());
+            let results = join_all((0..=LISTINGS_MAX).map(|_| lister.list(&admin, &[], None))).await;
+            let errors: Vec<_> = results.into_iter().filter_map(|result| Some(result.err()?.code)).collect();
+            assert_eq!(errors, [ErrorCode::Overloaded]);
+        });
+    }
+}

@@ -1,0 +1,267 @@
+//! Read for update over gRPC and REST: locks a batch's keys shard by shard in the order of the ring, or releases them.
+//! The shards' leaders hold the locks; this module has no state.
+
+use std::time::Duration;
+
+use futures_util::stream::{self, StreamExt as _};
+use krita_node_api::access::Caller;
+use krita_node_base::failure::Failure;
+use krita_proto::batch::Part;
+use krita_proto::ring::{HashRange, Ring, slice_of};
+use krita_proto::v1;
+use krita_runtime::Runtime;
+
+use crate::batching::{Outcomes, PARTS_AT_ONCE, divide, key_of};
+use crate::deadline::Deadline;
+use crate::executor::Scope;
+use crate::gateway::Gateway;
+
+/// Executes a validated batch of gets that has `lock`.
+///
+/// Locking stops at the first shard that fails. If locks were granted before, the response has their owner, and the
+/// error is the outcome of each get that remains.
+///
+/// # Errors
+/// The first shard failed, or no get remains to carry the error. Any locks that were granted expire with their lease.
+pub(super) async fn read_for_update<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    request: v1::KeyBatch,
+    mut lock: v1::LockRequest,
+    limit: Option<Duration>,
+) -> Result<v1::KeyBatchReply, Failure> {
+    let v1::KeyBatch { operations, timeout_ms, .. } = request;
+    let (deadline, get_count) = (gateway.deadline(timeout_ms, limit), operations.len());
+    let plan =
+        Plan { gets: &operations, has_ranges: !lock.ranges.is_empty(), slice_count: gateway.slice_count()? };
+    let mut outcomes = Outcomes::new(get_count);
+    // The next part is the last.
+    let mut parts: Vec<_> = plan.all(&*gateway.ring()?).into_iter().rev().collect();
+    let mut lock_owner = None;
+    while let Some((range, Part { positions, operations })) = parts.pop() {
+        let batch = v1::Batch { operations, timeout_ms, lock: Some(lock.clone()), ..plan.batch(range) };
+        let failure = match execute(gateway, caller, &batch, deadline).await {
+            Ok(reply) => {
+                // The first shard assigns the owner's priority, which the others must share.
+                lock_owner = reply.lock_owner.or(lock_owner);
+                lock.owner = lock_owner.or(lock.owner);
+                outcomes.insert_reply(batch.shard, &positions, reply);
+                continue;
+            }
+            Err(failure) => failure,
+        };
+        match gateway.ring_after(failure, deadline).await {
+            Ok(ring) => parts.extend(plan.parts(&ring, range, &positions).into_iter().rev()),
+            Err(failure) => {
+                let operation = position_in_request(failure.operation, &positions, get_count);
+                let failure = Failure { operation, ..failure };
+                let later = parts.into_iter().flat_map(|(_, part)| part.positions);
+                let remaining: Vec<usize> = positions.into_iter().chain(later).collect();
+                if lock_owner.is_none() || remaining.is_empty() {
+                    return Err(failure);
+                }
+                outcomes.insert_error(batch.shard, &remaining, &failure);
+                break;
+            }
+        }
+    }
+    Ok(v1::KeyBatchReply { lock_owner, ..plan.reply(outcomes) })
+}
+
+/// Releases the owner's locks on the shards of the batch's keys, or on all shards if it has ranges.
+///
+/// # Errors
+/// A shard failed and has no get to carry the error. The other shards were still contacted.
+pub(super) async fn release<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    request: v1::KeyBatch,
+    lock: v1::LockRequest,
+    limit: Option<Duration>,
+) -> Result<v1::KeyBatchReply, Failure> {
+    let v1::KeyBatch { operations, timeout_ms, .. } = request;
+    let deadline = gateway.deadline(timeout_ms, limit);
+    let mut outcomes = Outcomes::new(operations.len());
+    let release = v1::LockRequest { owner: lock.owner, release: true, ..Default::default() };
+    let plan =
+        Plan { gets: &operations, has_ranges: !lock.ranges.is_empty(), slice_count: gateway.slice_count()? };
+    let (mut parts, mut unreported) = (plan.all(&*gateway.ring()?), None);
+    while !parts.is_empty() {
+        let releases = std::mem::take(&mut parts).into_iter().map(async |(range, part)| {
+            let batch = v1::Batch { timeout_ms, lock: Some(release.clone()), ..plan.batch(range) };
+            let moved = match execute(gateway, caller, &batch, deadline).await {
+                Ok(_) => Ok(None),
+                Err(failure) => gateway.ring_after(failure, deadline).await.map(Some),
+            };
+            (batch.shard, range, part.positions, moved)
+        });
+        let mut results = stream::iter(releases).buffer_unordered(PARTS_AT_ONCE);
+        while let Some((slice, range, positions, moved)) = results.next().await {
+            match moved {
+                Ok(None) => {
+                    let results = vec![v1::OperationResult::default(); positions.len()];
+                    outcomes.insert_reply(
+                        slice,
+                        &positions,
+                        v1::BatchReply { results, ..Default::default() },
+                    );
+                }
+                Ok(Some(ring)) => parts.extend(plan.parts(&ring, range, &positions)),
+                Err(failure) if positions.is_empty() => unreported = Some(failure),
+                Err(failure) => outcomes.insert_error(slice, &positions, &failure),
+            }
+        }
+    }
+    unreported.map_or_else(|| Ok(plan.reply(outcomes)), Err)
+}
+
+async fn execute<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    batch: &v1::Batch,
+    deadline: Deadline,
+) -> Result<v1::BatchReply, Failure> {
+    gateway.execute_part(caller, batch, Some(deadline.left(gateway.runtime())?), Scope::Part).await
+}
+
+/// Divides a request into one part for each shard.
+struct Plan<'a> {
+    gets: &'a [v1::Operation],
+    /// A key range has keys on every shard, so every shard then has a part, which may have no gets.
+    has_ranges: bool,
+    slice_count: u32,
+}
+
+impl Plan<'_> {
+    fn all(&self, ring: &Ring) -> Vec<(HashRange, Part<v1::Operation>)> {
+        self.parts(ring, HashRange::ALL, &(0..self.gets.len()).collect::<Vec<_>>())
+    }
+
+    /// The parts of a hash range that has the gets at `positions`, in the order of the ring.
+    fn parts(
+        &self,
+        ring: &Ring,
+        range: HashRange,
+        positions: &[usize],
+    ) -> Vec<(HashRange, Part<v1::Operation>)> {
+        let mut parts = divide(ring, range, positions, self.gets);
+        parts.retain(|(_, part)| self.has_ranges || !part.positions.is_empty());
+        parts
+    }
+
+    /// An empty batch for a part.
+    fn batch(&self, range: HashRange) -> v1::Batch {
+        let shard = *range.slices(self.slice_count).start();
+        v1::Batch { shard, hash_range: Some(range.to_wire()), ..Default::default() }
+    }
+
+    /// The response, in which each outcome names the slice of its key.
+    fn reply(&self, outcomes: Outcomes) -> v1::KeyBatchReply {
+        let mut reply = outcomes.into_reply();
+        for (outcome, get) in reply.outcomes.iter_mut().zip(self.gets) {
+            outcome.shard = slice_of(key_of(get), self.slice_count);
+        }
+        reply
+    }
+}
+
+/// Translates a position in a shard's part into one in the request. In both, the ranges follow the gets.
+fn position_in_request(position: u32, gets_of_part: &[usize], get_count: usize) -> u32 {
+    let position = position as usize;
+    let range = || get_count + position - gets_of_part.len();
+    u32::try_from(gets_of_part.get(position).copied().unwrap_or_else(range)).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_proto::error::ErrorCode;
+    use krita_proto::v1::key_outcome::Outcome;
+    use krita_proto::v1::operation::Operation;
+
+    use super::*;
+    use crate::batching::batch;
+    use crate::testing::{TestServer, key_on, run};
+
+    const OWNER: v1::LockOwner = v1::LockOwner { began_ms: 5, id: 7 };
+
+    async fn send(
+        server: &TestServer,
+        shards: &[u32],
+        lock: v1::LockRequest,
+    ) -> Result<v1::KeyBatchReply, Failure> {
+        let get = |shard: &u32| v1::OperationGet { key: key_on(*shard), shared: false };
+        let operations =
+            shards.iter().map(|shard| v1::Operation { operation: Some(Operation::Get(get(shard))) });
+        let request =
+            v1::KeyBatch { operations: operations.collect(), lock: Some(lock), ..Default::default() };
+        batch(&server.gateway(), &server.admin(), request, None).await
+    }
+
+    fn grant(version: u64) -> v1::BatchReply {
+        let results = vec![v1::OperationResult { version, ..Default::default() }];
+        v1::BatchReply { results, lock_owner: Some(OWNER), ..Default::default() }
+    }
+
+    fn contended() -> v1::Error {
+        Failure { contended: true, ..Failure::deadline() }.to_wire()
+    }
+
+    /// Each get's version, or the position that its error names.
+    fn outcomes(reply: &v1::KeyBatchReply) -> Vec<Result<u64, u32>> {
+        let outcome = |outcome: &v1::KeyOutcome| match outcome.outcome.as_ref().unwrap() {
+            Outcome::Result(result) => Ok(result.version),
+            Outcome::Error(error) => Err(error.operation),
+        };
+        reply.outcomes.iter().map(outcome).collect()
+    }
+
+    #[test]
+    fn shards_are_locked_in_order_with_the_owner_from_the_first() {
+        run("", async |server| {
+            [10, 30].into_iter().for_each(|version| server.backend.respond(&grant(version)));
+            let reply = send(&server, &[3, 1], v1::LockRequest::default()).await.unwrap();
+            assert_eq!((outcomes(&reply), reply.lock_owner), (vec![Ok(30), Ok(10)], Some(OWNER)));
+            let sent = server.backend.messages::<v1::Batch>().into_iter();
+            let sent: Vec<_> = sent.map(|batch| (batch.shard, batch.lock.unwrap().owner)).collect();
+            assert_eq!(sent, [(1, None), (3, Some(OWNER))]);
+        });
+    }
+
+    #[test]
+    fn failure_on_a_later_shard_stops_locking_and_returns_the_owner() {
+        run("", async |server| {
+            server.backend.respond(&grant(10));
+            server.backend.respond(&contended());
+            let reply = send(&server, &[4, 1, 2], v1::LockRequest::default()).await.unwrap();
+            assert_eq!((outcomes(&reply), reply.lock_owner), (vec![Err(2), Ok(10), Err(2)], Some(OWNER)));
+            assert_eq!(server.backend.executed().len(), 2);
+        });
+    }
+
+    #[test]
+    fn contended_range_is_an_error_that_counts_after_the_gets() {
+        run("", async |server| {
+            server.backend.respond(&grant(10));
+            server.backend.respond(&contended());
+            let lock = v1::LockRequest { ranges: vec![v1::LockRange::default()], ..Default::default() };
+            let failure = send(&server, &[1], lock).await.unwrap_err();
+            assert_eq!(
+                (failure.code, failure.contended, failure.operation),
+                (ErrorCode::DeadlineExceeded, true, 1)
+            );
+        });
+    }
+
+    #[test]
+    fn release_with_a_range_reaches_every_shard_and_reads_nothing() {
+        run("", async |server| {
+            (0..4).for_each(|_| server.backend.respond(&v1::BatchReply::default()));
+            let ranges = vec![v1::LockRange::default()];
+            let lock = v1::LockRequest { owner: Some(OWNER), release: true, ranges, lease_ms: 0 };
+            assert_eq!(outcomes(&send(&server, &[2], lock).await.unwrap()), [Ok(0)]);
+            let sent = server.backend.messages::<v1::Batch>();
+            let sent: Vec<_> = sent.iter().map(|batch| (batch.shard, batch.operations.len())).collect();
+            assert_eq!(sent, [(1, 0), (2, 0), (3, 0), (4, 0)]);
+        });
+    }
+}

@@ -1,0 +1,320 @@
+//! The long polls of one core's clients (`Wait`, `Acquire` and `Watch`), whatever their front end.
+//!
+//! A long poll is idle for most of its life, so it does not count as a request in flight, and appears neither in the
+//! latency metrics nor among the slow requests. It has limits and metrics of its own instead. It is authorized when it
+//! arrives, every second while it waits, and again before its response is sent. It ends early when its client has gone
+//! or lost its permission, and when the node shuts down.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_channel::oneshot;
+use krita_node_api::access::{Auditor, Authorizer, Caller};
+use krita_node_api::context::{Lifecycle, RunningConfig};
+use krita_node_api::metrics::CoreMetrics;
+use krita_node_api::operation::OperationKind;
+use krita_node_api::request::long_poll::{LONG_POLL_LIMITS, LongPoll, reject};
+use krita_node_api::responder::{ReplySink, Responder};
+use krita_node_base::failure::Failure;
+use krita_node_base::quota::{Quota, QuotaSlot};
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::FrameKind;
+use krita_runtime::{Instant, Notify, Runtime, TaskClass};
+use prost::Message as _;
+
+use crate::backend::Backend;
+use crate::executor::decode_failure;
+
+/// How often the open polls are checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How soon a shutdown ends them.
+const SHUTDOWN_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long before the deadline of its transport a poll stops waiting, so that its response arrives in time.
+const TRANSPORT_MARGIN: Duration = Duration::from_millis(250);
+
+/// Admits and supervises the long polls of one core.
+pub struct LongPolls<R: Runtime> {
+    runtime: R,
+    lifecycle: Rc<Lifecycle>,
+    running: Rc<RunningConfig>,
+    authorizer: Rc<Authorizer>,
+    auditor: Rc<Auditor>,
+    metrics: Rc<CoreMetrics>,
+    quota: Quota,
+    /// The polls that have not been answered, by a number that only grows.
+    open: RefCell<BTreeMap<u64, Weak<OpenPoll<R>>>>,
+    last_number: Cell<u64>,
+    is_supervising: Cell<bool>,
+}
+
+/// A long poll as a front end has received it.
+pub(super) struct Received<'a> {
+    pub(super) caller: Caller,
+    pub(super) kind: FrameKind,
+    pub(super) body: &'a Bytes,
+    /// How long the client waits for the response, if its transport says so.
+    pub(super) limit: Option<Duration>,
+}
+
+impl<R: Runtime> LongPolls<R> {
+    pub fn new(
+        runtime: R,
+        lifecycle: Rc<Lifecycle>,
+        running: Rc<RunningConfig>,
+        authorizer: Rc<Authorizer>,
+        auditor: Rc<Auditor>,
+        metrics: Rc<CoreMetrics>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            runtime,
+            lifecycle,
+            running,
+            authorizer,
+            auditor,
+            metrics,
+            quota: Quota::new(LONG_POLL_LIMITS),
+            open: RefCell::default(),
+            last_number: Cell::new(0),
+            is_supervising: Cell::new(false),
+        })
+    }
+
+    /// Authorizes, executes and audits a long poll. Its response goes to `sink`, under `ticket`. Returns its number if
+    /// it was admitted.
+    pub(super) fn begin(
+        self: &Rc<Self>,
+        backend: &dyn Backend,
+        received: Received<'_>,
+        sink: Rc<dyn ReplySink>,
+        ticket: u64,
+    ) -> Option<u64> {
+        let operation = OperationKind::of_frame(received.kind).expect("a long poll is a client request");
+        self.metrics.long_polls.begin(operation);
+        let (poll, slot) = match self.admit(backend, &received) {
+            Ok(admitted) => admitted,
+            Err(failure) => {
+                self.metrics.long_polls.end(operation, Some(failure.code));
+                self.auditor.record_request(&received.caller, received.kind, received.body, Some(&failure));
+                Responder::new(sink, ticket, false).fail(&failure);
+                return None;
+            }
+        };
+        self.last_number.update(|number| number + 1);
+        let (tenant, deadline) = (received.caller.tenant(), self.runtime.now() + poll.duration_max());
+        let open = Rc::new(OpenPoll {
+            polls: self.clone(),
+            number: self.last_number.get(),
+            caller: received.caller,
+            poll: poll.clone(),
+            deadline,
+            sink,
+            ticket,
+            slot: RefCell::new(Some(slot)),
+            abandonment: Notify::new(),
+        });
+        let number = open.number;
+        self.open.borrow_mut().insert(number, Rc::downgrade(&open));
+        if !self.is_supervising.replace(true) {
+            self.runtime.spawn(TaskClass::Foreground, "long-polls", self.clone().supervise());
+        }
+        let responder = Responder::new(open, ticket, poll.changes_data()).until(deadline);
+        backend.execute_long_poll(poll, tenant, responder);
+        Some(number)
+    }
+
+    /// As [`Self::begin`], and awaits the response. Dropping the future abandons the poll.
+    pub(super) async fn execute(
+        self: &Rc<Self>,
+        backend: &dyn Backend,
+        received: Received<'_>,
+    ) -> Result<Bytes, Failure> {
+        let (sender, receiver) = oneshot::channel();
+        let number = self.begin(backend, received, Rc::new(TaskSink(RefCell::new(Some(sender)))), 0);
+        let mut awaited = Awaited { polls: self, number, receiver };
+        match (&mut awaited.receiver).await.expect("a responder responds even when it is dropped") {
+            (FrameKind::Error, body) => Err(decode_failure(&body)),
+            (_, body) => Ok(body),
+        }
+    }
+
+    fn admit(
+        &self,
+        backend: &dyn Backend,
+        received: &Received<'_>,
+    ) -> Result<(LongPoll, QuotaSlot), Failure> {
+        if backend.ring().is_none() {
+            return Err(backend.not_serving());
+        }
+        let mut poll = LongPoll::decode(received.kind, received.body, self.running.request_timeout())?;
+        if let Some(limit) = received.limit {
+            poll.limit_wait(limit.saturating_sub(TRANSPORT_MARGIN));
+        }
+        self.authorizer.authorize_receipt(&received.caller, received.body)?;
+        self.authorizer.authorize_access(&received.caller, poll.access())?;
+        if self.is_stopping() {
+            return Err(shutting_down());
+        }
+        let slot = self.quota.take(received.caller.tenant());
+        Ok((poll, slot.map_err(|exceeded| reject(&self.metrics, exceeded, "one core serves"))?))
+    }
+
+    /// Ends the polls that must not wait any longer, for as long as any is open.
+    async fn supervise(self: Rc<Self>) {
+        let mut check_at = self.runtime.now() + CHECK_INTERVAL;
+        while !self.open.borrow().is_empty() && !self.lifecycle.is_ending() {
+            self.runtime.sleep(SHUTDOWN_CHECK_INTERVAL).await;
+            let now = self.runtime.now();
+            if now >= check_at || self.is_stopping() {
+                check_at = now + CHECK_INTERVAL;
+                let open: Vec<_> = self.open.borrow().values().filter_map(Weak::upgrade).collect();
+                open.iter().for_each(|poll| poll.check());
+            }
+        }
+        self.is_supervising.set(false);
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.lifecycle.is_stopping() || self.lifecycle.is_ending()
+    }
+}
+
+fn shutting_down() -> Failure {
+    Failure::not_ready("this node is shutting down; retry on another node")
+}
+
+/// One admitted poll, between the backend's responder and the client.
+struct OpenPoll<R: Runtime> {
+    polls: Rc<LongPolls<R>>,
+    number: u64,
+    caller: Caller,
+    poll: LongPoll,
+    deadline: Instant,
+    sink: Rc<dyn ReplySink>,
+    ticket: u64,
+    /// `None` once the client has been answered.
+    slot: RefCell<Option<QuotaSlot>>,
+    abandonment: Notify,
+}
+
+impl<R: Runtime> OpenPoll<R> {
+    fn authorize(&self) -> Result<(), Failure> {
+        self.polls.authorizer.authorize_access(&self.caller, self.poll.access())
+    }
+
+    /// Fails if the poll must stop waiting.
+    fn may_wait(&self) -> Result<(), Failure> {
+        self.authorize()?;
+        if self.polls.is_stopping() {
+            return Err(shutting_down());
+        }
+        // The backend gets time to report why it is late.
+        if self.polls.runtime.now() >= self.deadline + CHECK_INTERVAL {
+            return Err(Failure::deadline());
+        }
+        match self.sink.is_open() {
+            true => Ok(()),
+            false => Err(Failure::unavailable("the client is no longer waiting for the response")),
+        }
+    }
+
+    fn check(&self) {
+        let Err(failure) = self.may_wait() else { return };
+        // Only the backend knows whether a write has been applied, so it responds itself.
+        if !self.poll.changes_data() {
+            self.fail(&failure);
+        }
+        self.abandonment.notify();
+    }
+
+    fn fail(&self, failure: &Failure) {
+        self.finish(FrameKind::Error, failure.to_wire().encode_to_vec().into(), Some(failure));
+    }
+
+    /// Answers the client, unless that has been done.
+    fn finish(&self, kind: FrameKind, body: Bytes, failure: Option<&Failure>) {
+        if self.slot.take().is_none() {
+            return;
+        }
+        let polls = &self.polls;
+        polls.open.borrow_mut().remove(&self.number);
+        polls.metrics.long_polls.end(self.poll.access().kind, failure.map(|failure| failure.code));
+        if failure.is_some() || self.poll.changes_data() {
+            let (kind, request) = self.poll.encode();
+            polls.auditor.record_request(&self.caller, kind, &request, failure);
+        }
+        self.sink.reply(self.ticket, kind, body);
+    }
+
+    fn is_answered(&self) -> bool {
+        self.slot.borrow().is_none()
+    }
+}
+
+impl<R: Runtime> ReplySink for OpenPoll<R> {
+    fn reply(&self, _ticket: u64, kind: FrameKind, body: Bytes) {
+        if let Err(denial) = self.authorize() {
+            return self.fail(&denial);
+        }
+        if kind != FrameKind::Error {
+            return self.finish(kind, body, None);
+        }
+        let failure = decode_failure(&body);
+        // The backend knows that the poll was abandoned, but not why.
+        let reason = self.may_wait().err().filter(|_| failure.code != ErrorCode::UnknownOutcome);
+        self.fail(&reason.unwrap_or(failure));
+    }
+
+    fn is_open(&self) -> bool {
+        !self.is_answered() && self.may_wait().is_ok()
+    }
+
+    fn abandonment(&self) -> Option<&Notify> {
+        Some(&self.abandonment)
+    }
+
+    fn admit(&self, _ticket: u64, bytes: usize) -> bool {
+        self.is_answered() || self.sink.admit(self.ticket, bytes)
+    }
+}
+
+/// Abandons a task's poll as soon as the task is cancelled, so that cancelled polls do not fill the quota until the
+/// next check.
+struct Awaited<'a, R: Runtime> {
+    polls: &'a LongPolls<R>,
+    number: Option<u64>,
+    receiver: oneshot::Receiver<(FrameKind, Bytes)>,
+}
+
+impl<R: Runtime> Drop for Awaited<'_, R> {
+    fn drop(&mut self) {
+        self.receiver.close();
+        let poll = self.number.and_then(|number| self.polls.open.borrow().get(&number)?.upgrade());
+        if let Some(poll) = poll {
+            poll.check();
+        }
+    }
+}
+
+/// Delivers a response to a task that may stop waiting for it.
+struct TaskSink(RefCell<Option<oneshot::Sender<(FrameKind, Bytes)>>>);
+
+impl ReplySink for TaskSink {
+    fn reply(&self, _ticket: u64, kind: FrameKind, body: Bytes) {
+        if let Some(sender) = self.0.take() {
+            // An error means that the task has stopped waiting.
+            let _ = sender.send((kind, body));
+        }
+    }
+
+    fn is_open(&self) -> bool {
+        self.0.borrow().as_ref().is_some_and(|sender| !sender.is_canceled())
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,201 @@
+//! Tests of the HTTP front ends while hash ranges move. The fake cluster has four slices.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use futures_util::future::join;
+use krita_node_base::failure::Failure;
+use krita_proto::error::ErrorCode;
+use krita_proto::ring::{HashRange, Ring};
+use krita_proto::routing::ring_position;
+use krita_proto::v1;
+use krita_proto::v1::key_outcome::Outcome;
+use krita_proto::v1::operation::Operation;
+
+use crate::batching::batch;
+use crate::scanning::{PageSize, ScanName, ScanRange, Scanner};
+use crate::settling::{atomic_id, session_shard, settle};
+use crate::testing::{SHARD_COUNT, TestServer, key_on, run};
+
+const ID: v1::RequestId = v1::RequestId {
+    session: 7,
+    sequence: 1,
+    lowest_unacknowledged: 1,
+    register_until_ms: 9,
+    coordinate_by_key: false,
+};
+
+fn one_shard() -> Option<Ring> {
+    Ring::new(SHARD_COUNT, vec![(0, 9)])
+}
+
+/// Shard 9 owns the positions before `position`, and shard 10 the others.
+fn split_at(position: u64) -> Option<Ring> {
+    Ring::new(SHARD_COUNT, vec![(0, 9), (position, 10)])
+}
+
+fn put(key: Bytes) -> v1::Operation {
+    v1::Operation { operation: Some(Operation::Put(v1::OperationPut { key, ..Default::default() })) }
+}
+
+fn written(count: usize) -> v1::BatchReply {
+    v1::BatchReply { results: vec![v1::OperationResult::default(); count], ..Default::default() }
+}
+
+/// Runs a request whose first attempt fails while the ring changes.
+async fn while_moving<T>(
+    server: &TestServer,
+    failure: Failure,
+    to: Option<Ring>,
+    request: impl Future<Output = T>,
+) -> T {
+    server.backend.respond_first(&failure.to_wire());
+    join(request, async { server.backend.set_ring(to) }).await.0
+}
+
+#[test]
+fn redirect_is_routed_again_until_the_deadline() {
+    run("", async |server| {
+        server.backend.set_ring(one_shard());
+        // For twice as long as a shard may have no leader.
+        (0..120).for_each(|_| server.backend.respond(&Failure::not_owner().to_wire()));
+        server.backend.respond(&v1::GetReply::default());
+        let (gateway, caller) = (server.gateway(), server.admin());
+        let get = v1::Get { key: key_on(4), timeout_ms: 5_000, ..Default::default() };
+        while_moving(&server, Failure::not_owner(), split_at(1), gateway.execute(&caller, &get))
+            .await
+            .unwrap();
+        let shards = server.backend.shards();
+        assert_eq!((shards.first(), shards.last()), (Some(&9), Some(&10)));
+    });
+}
+
+#[test]
+fn batch_keeps_one_part_per_slice_after_a_merge() {
+    run("", async |server| {
+        server.backend.set_ring(one_shard());
+        (0..2).for_each(|_| server.backend.respond(&written(1)));
+        let operations = vec![put(key_on(1)), put(key_on(2))];
+        let request = v1::KeyBatch { operations, request_id: Some(ID), ..Default::default() };
+        batch(&server.gateway(), &server.admin(), request, None).await.unwrap();
+        let sent =
+            server.backend.messages::<v1::Batch>().into_iter().map(|part| (part.shard, part.request_id));
+        assert_eq!(sent.collect::<Vec<_>>(), [(1, Some(ID)), (2, Some(ID))]);
+    });
+}
+
+/// Sends puts of two keys of one slice, which a shard boundary then divides. Returns whether each succeeded.
+async fn batch_in_divided_slice(server: &TestServer, request_id: Option<v1::RequestId>) -> Vec<bool> {
+    let slice = HashRange::of_slice(1, SHARD_COUNT);
+    let keys = (0..).map(|number: u32| Bytes::from(format!("shop/{number}")));
+    let keys: Vec<Bytes> = keys.filter(|key| slice.contains_key(key)).take(2).collect();
+    let ring = split_at(ring_position(&keys[0]).max(ring_position(&keys[1])));
+    (0..2).for_each(|_| server.backend.respond(&written(1)));
+    let request =
+        v1::KeyBatch { operations: keys.into_iter().map(put).collect(), request_id, ..Default::default() };
+    let (gateway, caller) = (server.gateway(), server.admin());
+    let reply =
+        while_moving(server, Failure::range_moved(slice), ring, batch(&gateway, &caller, request, None))
+            .await;
+    reply.unwrap().outcomes.iter().map(|it| matches!(it.outcome, Some(Outcome::Result(_)))).collect()
+}
+
+#[test]
+fn batch_without_an_id_is_divided_with_its_slice() {
+    run("", async |server| {
+        assert_eq!(batch_in_divided_slice(&server, None).await, [true, true]);
+        assert_eq!(server.backend.shards(), [1, 9, 10]);
+    });
+}
+
+#[test]
+fn request_id_is_never_used_for_two_parts_of_a_slice() {
+    run("", async |server| {
+        assert_eq!(batch_in_divided_slice(&server, Some(ID)).await, [false, false]);
+        assert_eq!(server.backend.shards(), [1]);
+    });
+}
+
+#[test]
+fn atomic_batch_is_settled_where_it_was_coordinated() {
+    run("", async |server| {
+        let slice = session_shard(&atomic_id(ID), SHARD_COUNT);
+        server.backend.set_ring(split_at(ring_position(&key_on(slice))));
+        server.backend.respond(&v1::TransactReply::default());
+        server.backend.respond(&v1::SettleReply { applied: true, ..Default::default() });
+        let (gateway, caller, request_id) = (server.gateway(), server.admin(), Some(ID));
+        let operations = vec![put(key_on(slice))];
+        let request = v1::KeyBatch { operations, request_id, atomic: true, ..Default::default() };
+        batch(&gateway, &caller, request, None).await.unwrap();
+        let request = v1::Settle { key: key_on(slice), request_id, ..Default::default() };
+        settle(&gateway, &caller, request, Some(true), None).await.unwrap();
+        assert_eq!(server.backend.shards(), [9, 9]);
+    });
+}
+
+#[test]
+fn settle_in_a_divided_slice_must_name_a_key() {
+    run("", async |server| {
+        server.backend.set_ring(split_at(100));
+        let request = v1::Settle { shard: 1, request_id: Some(ID), ..Default::default() };
+        let failure = settle(&server.gateway(), &server.admin(), request, None, None).await.unwrap_err();
+        assert_eq!(failure.code, ErrorCode::InvalidArgument);
+    });
+}
+
+#[test]
+fn range_lock_covers_the_ring_after_a_split() {
+    run("", async |server| {
+        server.backend.set_ring(one_shard());
+        (0..2).for_each(|_| server.backend.respond(&written(0)));
+        let lock = v1::LockRequest { ranges: vec![v1::LockRange::default()], ..Default::default() };
+        let request = v1::KeyBatch { lock: Some(lock), ..Default::default() };
+        let (gateway, caller, moved) =
+            (server.gateway(), server.admin(), Failure::range_moved(HashRange::ALL));
+        while_moving(&server, moved, split_at(100), batch(&gateway, &caller, request, None)).await.unwrap();
+        let sent = server.backend.messages::<v1::Batch>().into_iter().filter_map(|part| part.hash_range);
+        let sent: Vec<_> = sent.map(|range| (range.first, range.last)).collect();
+        assert_eq!(sent, [(0, u64::MAX), (0, 99), (100, u64::MAX)]);
+    });
+}
+
+fn scanner(server: &TestServer) -> Scanner<krita_runtime::sim::SimRuntime> {
+    let range = ScanRange {
+        start: Bytes::new(),
+        end: Bytes::new(),
+        keys_only: true,
+        timeout_ms: 200,
+        consistency: v1::Consistency::Linearizable,
+        scan: ScanName { id: 0, is_resumed: false, keeps: false },
+        limit: 10,
+    };
+    Scanner::new(&Rc::new(server.gateway()), server.admin(), range).unwrap()
+}
+
+const PAGE: PageSize = PageSize { items_max: 10, bytes_max: usize::MAX };
+
+#[test]
+fn scan_asks_each_shard_once_and_follows_a_split() {
+    run("", async |server| {
+        server.backend.set_ring(one_shard());
+        for key in ["b", "a"] {
+            let items = vec![v1::ScanItem { key: key.into(), ..Default::default() }];
+            server.backend.respond(&v1::ScanReply { items, applied_index: 1, ..Default::default() });
+        }
+        let (mut scanner, moved) = (scanner(&server), Failure::range_moved(HashRange::ALL));
+        let page = while_moving(&server, moved, split_at(1 << 63), scanner.next_page(PAGE)).await.unwrap();
+        assert_eq!(server.backend.shards(), [9, 9, 10]);
+        assert_eq!(page.items.iter().map(|item| &item.key[..]).collect::<Vec<_>>(), [b"a", b"b"]);
+        assert_eq!(page.versions.iter().map(|version| version.shard).collect::<Vec<_>>(), [1, 2, 3, 4]);
+    });
+}
+
+#[test]
+fn scan_fails_if_its_range_keeps_moving() {
+    run("", async |server| {
+        server.backend.set_ring(one_shard());
+        (0..20).for_each(|_| server.backend.respond(&Failure::range_moved(HashRange::ALL).to_wire()));
+        assert_eq!(scanner(&server).next_page(PAGE).await.unwrap_err().code, ErrorCode::Unavailable);
+        assert!(server.backend.shards().len() < 10);
+    });
+}

@@ -1,0 +1,674 @@
+//! The native front end of one core: accepts or rejects a connection's hello, then serves its frames. Clients and other
+//! nodes share the protocol. Requests go to the [`Backend`], and frames that only nodes send to the [`PeerHandler`].
+//!
+//! Every put and get passes through [`NativeFrontEnd::on_frame`], which allocates nothing for a small request.
+
+use std::cell::Cell;
+use std::net::SocketAddr;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use krita_net::{FrameReceiver, FrameSender, Incoming, MemoryBudget, ReceiveError, Received, Reservation};
+use krita_node_api::access::events::Described;
+use krita_node_api::access::{Auditor, Authorizer, Caller, Origin};
+use krita_node_api::context::messages::NodeRequest;
+use krita_node_api::context::old_clients::Registration;
+use krita_node_api::context::{Lifecycle, MetaView, RunningConfig};
+use krita_node_api::metrics::{CoreMetrics, FrontEnd, Limit};
+use krita_node_api::request::ShardRequest;
+use krita_node_api::request::long_poll::LongPoll;
+use krita_node_api::responder::{ReplySink, Responder};
+use krita_node_base::addresses::Place;
+use krita_node_base::budget::{Budget, Share};
+use krita_node_base::failure::Failure;
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::{Frame, FrameKind};
+use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
+use krita_proto::v1;
+use krita_runtime::{Runtime, TaskClass};
+
+use crate::admission::Admission;
+use crate::backend::{Backend, PeerHandler, unexpected_frame};
+use crate::executor::decode_failure;
+use crate::in_flight::{ConnectionSink, InFlight, LargeSink, LongPollSink, REQUEST_BYTES};
+use crate::long_polls::LongPolls;
+use crate::range_request::RangeRequest;
+use crate::slice_view::{Adaptation, AdaptingSink};
+use crate::survey::Listers;
+use crate::{Handles, long_polls, slice_view};
+
+/// How many frames of one connection are handled before its task yields.
+const FRAMES_PER_TURN: u32 = 64;
+
+/// Serves native connections. It is generic over the backend, so that a request costs no dynamic call.
+pub(super) struct NativeFrontEnd<R: Runtime, B> {
+    runtime: R,
+    lifecycle: Rc<Lifecycle>,
+    running: Rc<RunningConfig>,
+    meta: Rc<MetaView>,
+    admission: Rc<Admission<R>>,
+    authorizer: Rc<Authorizer>,
+    auditor: Rc<Auditor>,
+    metrics: Rc<CoreMetrics>,
+    memory: MemoryBudget,
+    listers: Rc<Listers<R>>,
+    long_polls: Rc<LongPolls<R>>,
+    backend: B,
+}
+
+/// The state of one accepted connection.
+struct Session {
+    sender: FrameSender,
+    in_flight: Rc<InFlight>,
+    /// The memory of the current frame, until its request takes it over.
+    reserved: Cell<Option<Reservation>>,
+    sink: Rc<dyn ReplySink>,
+    /// [`Caller::Node`] for a peer, which has authorized the requests that it forwards.
+    caller: Caller,
+    address: Option<SocketAddr>,
+    /// Set if the other end is a node.
+    peer: Option<Peer>,
+    /// Set if the other end is a client that knows only slices.
+    old_client: Option<Registration>,
+    /// What the reply to the current frame needs, until its responder takes it over.
+    adaptation: Cell<Option<Adaptation>>,
+}
+
+/// The node at the other end of a connection.
+struct Peer {
+    identity: v1::NodeIdentity,
+    /// Its number, once it has been found to be a member.
+    number: Cell<Option<u32>>,
+    /// It connected before this core served, so the hello reply lacked the cores of the shards.
+    is_early: bool,
+}
+
+impl Session {
+    fn front_end(&self) -> FrontEnd {
+        if self.peer.is_some() { FrontEnd::Peer } else { FrontEnd::Native }
+    }
+
+    fn audited_caller(&self) -> Caller {
+        self.caller.clone().at(Origin::native(self.address))
+    }
+
+    /// A responder for a frame that is rejected without being decoded.
+    fn plain_responder(&self, correlation: u64) -> Responder {
+        self.in_flight.begin();
+        Responder::new(self.sink.clone(), correlation, false)
+    }
+}
+
+impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
+    pub(super) fn new(
+        handles: &Handles<'_, R>,
+        admission: Rc<Admission<R>>,
+        listers: Rc<Listers<R>>,
+        backend: B,
+    ) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            lifecycle: handles.lifecycle.clone(),
+            running: handles.running.clone(),
+            meta: handles.meta.clone(),
+            admission,
+            authorizer: handles.authorizer.clone(),
+            auditor: handles.auditor.clone(),
+            metrics: handles.metrics.clone(),
+            memory: handles.memory.clone(),
+            listers,
+            long_polls: handles.long_polls.clone(),
+            backend,
+        }
+    }
+
+    /// Replies to the hello, and serves the connection until it ends.
+    pub(super) async fn serve(&self, incoming: Incoming<R>, place: Place) {
+        let Incoming { mut connection, hello, correlation } = incoming;
+        let (address, peer) = (connection.peer_address(), hello.node.as_ref());
+        // A client is counted before its token is checked: a delayed rejection must not use the capacity of nodes.
+        let place = match peer {
+            Some(peer) => {
+                self.backend.on_peer_hello(peer);
+                Some(place)
+            }
+            None => self.admission.admit_client(place, address),
+        };
+        let Some(place) = place else { return };
+        let caller = match self.authenticate(&hello, address).await {
+            Ok(caller) => caller,
+            Err(failure) => {
+                tracing::warn!(peer = ?address, client = hello.client, "refused: {}", failure.message);
+                self.auditor.record_denied_connection(address, "connect", &hello.client, &failure);
+                return connection.refuse(&failure.to_wire()).await;
+            }
+        };
+        let _seat = match peer.map_or_else(|| self.admission.admit_address(address), |_| Ok(None)) {
+            Ok(seat) => seat,
+            Err(failure) => return connection.refuse(&failure.to_wire()).await,
+        };
+        let is_old = peer.is_none() && hello.client_level < CLIENT_LEVEL_HASH_RANGES;
+        if is_old && let Err(failure) = self.meta.old_clients().admit() {
+            self.admission.report_old_client(&hello.client, address);
+            return connection.refuse(&failure.to_wire()).await;
+        }
+        let is_early = self.backend.ring().is_none();
+        // Nodes do not count against the connection limit.
+        let _place = peer.is_none().then_some(place);
+        if let (Some(peer), Some(remembered)) = (peer, &hello.remembered) {
+            self.backend.on_remembered_logs(peer, remembered);
+        }
+        if connection.accept(correlation, &self.backend.hello_reply(peer)).is_err() {
+            return;
+        }
+        let (receiver, sender) = connection.split();
+        let in_flight = InFlight::new(sender.clone(), self.memory.clone());
+        let is_node = peer.is_some();
+        let sink =
+            Rc::new(ConnectionSink { runtime: self.runtime.clone(), in_flight: in_flight.clone(), is_node });
+        let peer = peer.map(|peer| Peer { identity: peer.clone(), number: Cell::new(None), is_early });
+        let host = address.map(|address| address.ip());
+        let old_client =
+            is_old.then(|| self.meta.old_clients().register(&hello.client, host, sender.clone()));
+        let (reserved, adaptation) = (Cell::new(None), Cell::new(None));
+        let session =
+            Session { sender, in_flight, reserved, sink, caller, address, peer, old_client, adaptation };
+        self.serve_frames(receiver, session).await;
+    }
+
+    async fn authenticate(&self, hello: &v1::Hello, address: Option<SocketAddr>) -> Result<Caller, Failure> {
+        self.admission.check_cluster_name(hello.cluster_name.as_bytes())?;
+        match &hello.node {
+            // `net::accept` has verified a node's certificate.
+            Some(peer) => self.backend.validate_peer(peer).map(|()| Caller::Node),
+            None => self.admission.authenticate(&hello.token, address).await,
+        }
+    }
+
+    async fn serve_frames(&self, mut receiver: FrameReceiver<R>, session: Session) {
+        let mut frames = 0;
+        while !self.lifecycle.is_ending() {
+            match receiver.receive_within(&self.memory).await {
+                Ok(Received::Frame(frame, None)) => self.on_frame(&session, frame),
+                Ok(Received::Frame(frame, reservation)) => {
+                    session.reserved.set(reservation);
+                    self.on_frame(&session, frame);
+                    session.reserved.take();
+                }
+                Ok(Received::Rejected { kind, correlation }) => {
+                    self.reject_for_memory(&session, kind, correlation)
+                }
+                Err(ReceiveError::Frame(error)) => match error.recoverable() {
+                    Some(correlation) => {
+                        session.plain_responder(correlation).fail(&Failure::invalid(error.to_string()));
+                        continue;
+                    }
+                    None => {
+                        let peer = receiver.peer_address();
+                        tracing::warn!(?peer, %error, "connection closed");
+                        return;
+                    }
+                },
+                Err(error) => {
+                    if let ReceiveError::NotANode(kind) = error {
+                        let failure = Failure::new(ErrorCode::PermissionDenied, error.to_string());
+                        self.audit_denial(&session, kind, &Bytes::new(), &failure);
+                    }
+                    tracing::debug!(%error, "connection ended");
+                    return;
+                }
+            }
+            // A peer's frames are always read, because they include Raft messages.
+            if session.peer.is_none() {
+                session.in_flight.ready_for_request().await;
+                if !session.sender.is_open() {
+                    // The client cannot receive responses, so its buffered requests are dropped.
+                    return;
+                }
+            }
+            frames += 1;
+            if frames == FRAMES_PER_TURN {
+                frames = 0;
+                self.runtime.pause().await;
+            }
+        }
+    }
+
+    fn on_frame(&self, session: &Session, mut frame: Frame) {
+        if frame.kind == FrameKind::RaftBurst {
+            return self.on_raft_burst(session, frame);
+        }
+        if let (FrameKind::Gossip, Some(peer)) = (frame.kind, &session.peer) {
+            return self.backend.on_gossip(&peer.identity, frame);
+        }
+        if LongPoll::has_kind(frame.kind) && session.peer.is_none() {
+            return self.on_long_poll(session, &frame);
+        }
+        if session.old_client.is_some()
+            && slice_view::applies_to(frame.kind)
+            && let Err(failure) = self.adapt(session, &mut frame)
+        {
+            return self.responder(session, &frame, false).fail(&failure);
+        }
+        let decoded = self.backend.decode(
+            frame.kind,
+            &frame.body,
+            frame.flags.is_forwarded(),
+            self.running.request_timeout(),
+        );
+        let measured_responder = |changes_data| {
+            let responder = self.responder(session, &frame, changes_data);
+            responder.measured(self.metrics.begin(session.front_end(), frame.kind, &frame.body))
+        };
+        let is_peer = session.peer.is_some();
+        match decoded {
+            Some(Ok(request)) if !is_peer && request.is_between_nodes() => {
+                let failure = Failure::new(ErrorCode::PermissionDenied, "only nodes may send this request");
+                self.audit_denial(session, frame.kind, &frame.body, &failure);
+                self.responder(session, &frame, false).fail(&failure);
+            }
+            Some(Ok(request)) if is_peer && !(request.forwarded && self.member_number(session).is_some()) => {
+                measured_responder(false).fail(&not_forwarded_by_member(&request));
+            }
+            // A peer's connection has no backpressure, so the excess is rejected.
+            Some(Ok(_)) if is_peer && session.in_flight.is_full() => {
+                let failure =
+                    Failure::overloaded("the forwarding node has too many requests in progress; retry later");
+                measured_responder(false).fail(&failure);
+            }
+            Some(Ok(mut request)) => {
+                match session.peer {
+                    Some(_) => request.set_forwarded_tenant(),
+                    None => request.set_tenant(session.caller.tenant()),
+                }
+                let place = if request.is_traced { self.backend.trace_place() } else { None };
+                let responder = measured_responder(request.changes_data()).traced(place);
+                match self.authorizer.authorize(&session.caller, &mut request) {
+                    Ok(()) => self.backend.execute(request, responder),
+                    Err(failure) => {
+                        self.audit_denial(session, frame.kind, &frame.body, &failure);
+                        responder.fail(&failure);
+                    }
+                }
+            }
+            Some(Err(failure)) => measured_responder(false).fail(&failure),
+            None if !is_peer => self.on_unrouted_request(session, frame),
+            None => self.on_node_request(session, frame),
+        }
+    }
+
+    /// Translates an old client's admin request from slices to shards.
+    #[cold]
+    fn adapt(&self, session: &Session, frame: &mut Frame) -> Result<(), Failure> {
+        if let Some(state) = self.meta.state().as_ref() {
+            session.adaptation.set(slice_view::adapt_request(
+                state.map().ring(),
+                frame.kind,
+                &mut frame.body,
+            )?);
+        }
+        Ok(())
+    }
+
+    /// Handles a client's request that no single shard serves.
+    fn on_unrouted_request(&self, session: &Session, frame: Frame) {
+        let (kind, timeout_default) = (frame.kind, self.running.request_timeout());
+        let authorized =
+            RangeRequest::authorize(&self.authorizer, &session.caller, kind, &frame.body, timeout_default);
+        let Some(authorized) = authorized else { return self.on_node_request(session, frame) };
+        let measured = self.metrics.begin(FrontEnd::Native, kind, &frame.body);
+        let changes_data = authorized.as_ref().is_ok_and(RangeRequest::changes_data);
+        let responder = self.responder(session, &frame, changes_data).measured(measured);
+        match authorized {
+            Ok(request) => {
+                let timeout = request.timeout();
+                self.backend.execute_on_range(request, timeout, responder);
+            }
+            Err(failure) => {
+                self.audit_denial(session, kind, &frame.body, &failure);
+                responder.fail(&failure);
+            }
+        }
+    }
+
+    fn on_long_poll(&self, session: &Session, frame: &Frame) {
+        let (caller, kind, body) = (session.audited_caller(), frame.kind, &frame.body);
+        let sink =
+            Rc::new(LongPollSink { inner: session.sink.clone(), in_flight: session.in_flight.clone() });
+        let received = long_polls::Received { caller, kind, body, limit: None };
+        self.long_polls.begin(&self.backend, received, sink, frame.correlation);
+    }
+
+    /// Handles a request that concerns the node instead of a shard.
+    fn on_node_request(&self, session: &Session, frame: Frame) {
+        let responder = self.responder(session, &frame, false);
+        if let Err(failure) = self.authorizer.authorize_node_request(&session.caller, frame.kind) {
+            self.audit_denial(session, frame.kind, &frame.body, &failure);
+            return responder.fail(&failure);
+        }
+        let request = match (frame.kind, &session.peer) {
+            (FrameKind::ClusterStatus, _) => return self.backend.cluster_status(responder),
+            (FrameKind::NodeStatus, _) => frame.decode().map(|request| NodeRequest::NodeStatus {
+                request,
+                sees_keys: self.authorizer.sees_all_keys(&session.caller),
+            }),
+            (FrameKind::Scrub, _) => Ok(NodeRequest::Scrub),
+            (_, Some(peer)) => {
+                let number = self.member_number(session);
+                return self.backend.on_peer_request(&peer.identity, number, frame, responder);
+            }
+            (FrameKind::ListLocks, None) => {
+                let (listers, caller) = (self.listers.clone(), session.caller.clone());
+                return self.runtime.spawn(TaskClass::Foreground, "list-locks", async move {
+                    responder.result(listers.locks.list(&caller, &frame.body, None).await);
+                });
+            }
+            (FrameKind::ListIndexes, None) => {
+                let (listers, caller) = (self.listers.clone(), session.caller.clone());
+                return self.runtime.spawn(TaskClass::Foreground, "list-indexes", async move {
+                    responder.result(listers.indexes.list(&caller, &frame.body, None).await);
+                });
+            }
+            (FrameKind::NodeOrder, None) => frame.decode().map(|order| NodeRequest::Order(Box::new(order))),
+            (FrameKind::Form, None) => {
+                return responder.fail(&Failure::invalid("only nodes may form a cluster"));
+            }
+            (FrameKind::Join, None) => {
+                return responder.fail(&Failure::invalid("only nodes may join a cluster"));
+            }
+            (kind, None) => return responder.fail(&unexpected_frame(kind)),
+        };
+        match request {
+            Ok(request) => self.backend.execute_on_node(request, responder),
+            Err(error) => responder.fail(&Failure::invalid(error.to_string())),
+        }
+    }
+
+    fn on_raft_burst(&self, session: &Session, frame: Frame) {
+        let Some(node_number) = self.member_number(session) else { return };
+        if session.peer.as_ref().is_some_and(|peer| peer.is_early) {
+            return session.sender.close("this node has finished starting; reconnect to get its shard map");
+        }
+        self.backend.on_raft_burst(node_number, frame);
+    }
+
+    /// Rejects a request whose body was skipped because it did not fit into the memory budget.
+    fn reject_for_memory(&self, session: &Session, kind: FrameKind, correlation: u64) {
+        self.admission.report_limit(Limit::Memory, session.address);
+        let responder = session.plain_responder(correlation);
+        responder.measured(self.metrics.begin(session.front_end(), kind, &Bytes::new())).fail(
+            &Failure::overloaded(
+                "cannot accept the request: the node's memory for requests in flight is full; retry later",
+            ),
+        );
+    }
+
+    /// The responder of a frame. It holds the memory of a large request, and audits the response if that is required.
+    fn responder(&self, session: &Session, frame: &Frame, changes_data: bool) -> Responder {
+        let (bytes, is_client) = (frame.body.len(), session.peer.is_none());
+        let mut sink = session.sink.clone();
+        if !is_client && LongPoll::has_kind(frame.kind) {
+            // The leader limits these itself. They must not get the node's other forwarded requests rejected.
+            sink = Rc::new(LongPollSink { inner: sink, in_flight: session.in_flight.clone() });
+        } else {
+            session.in_flight.begin();
+        }
+        if let Some(adaptation) = session.adaptation.take() {
+            sink = Rc::new(AdaptingSink { inner: sink, meta: self.meta.clone(), adaptation });
+        }
+        if bytes >= REQUEST_BYTES {
+            // A node's large forwarded requests must not get its transaction steps rejected.
+            let held_bytes = if is_client { bytes } else { 0 };
+            sink = LargeSink::new(sink, &session.in_flight, held_bytes, session.reserved.take());
+        }
+        if is_client && self.auditor.records_all(frame.kind) {
+            // The request is described now, so that its values need not stay in memory.
+            let described = Cell::new(Some(self.auditor.describe(frame.kind, &frame.body)));
+            let (auditor, caller) = (self.auditor.clone(), session.audited_caller());
+            sink = Rc::new(AuditedSink { inner: sink, auditor, caller, described });
+        }
+        Responder::new(sink, frame.correlation, changes_data)
+    }
+
+    /// Audits a denied request, unless its [`AuditedSink`] does.
+    fn audit_denial(&self, session: &Session, kind: FrameKind, body: &Bytes, failure: &Failure) {
+        if !self.auditor.records_all(kind) {
+            self.auditor.record_request(&session.audited_caller(), kind, body, Some(failure));
+        }
+    }
+
+    /// The number of the node at the other end, if it is a member.
+    fn member_number(&self, session: &Session) -> Option<u32> {
+        let peer = session.peer.as_ref()?;
+        let number = self.backend.member_number(&peer.identity, peer.number.get())?;
+        peer.number.set(Some(number));
+        Some(number)
+    }
+}
+
+/// The error for a peer's request that no member has forwarded. A node that has just joined may not be known here yet,
+/// so its client may retry.
+fn not_forwarded_by_member(request: &ShardRequest) -> Failure {
+    match request.forwarded {
+        true => Failure::not_ready("the forwarding node is not known as a cluster member yet; retry"),
+        false => {
+            let reason = "a connection between nodes may only carry requests forwarded by a cluster member";
+            Failure::new(ErrorCode::PermissionDenied, reason)
+        }
+    }
+}
+
+/// Audits the response to one request, and passes it on.
+struct AuditedSink {
+    inner: Rc<dyn ReplySink>,
+    auditor: Rc<Auditor>,
+    caller: Caller,
+    described: Cell<Option<Described>>,
+}
+
+impl ReplySink for AuditedSink {
+    fn reply(&self, ticket: u64, kind: FrameKind, body: Bytes) {
+        if let Some(described) = self.described.take() {
+            let failure = (kind == FrameKind::Error).then(|| decode_failure(&body));
+            self.auditor.record(&self.caller, described, failure.as_ref());
+        }
+        self.inner.reply(ticket, kind, body);
+    }
+
+    fn is_open(&self) -> bool {
+        self.inner.is_open()
+    }
+
+    fn budgets(&self) -> Option<(&Rc<Budget>, &MemoryBudget)> {
+        self.inner.budgets()
+    }
+
+    fn hold(&self, ticket: u64, share: Share, reservation: Option<Reservation>) {
+        self.inner.hold(ticket, share, reservation);
+    }
+
+    fn admit(&self, ticket: u64, bytes: usize) -> bool {
+        self.inner.admit(ticket, bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use krita_net::{ConnectError, Connection};
+    use krita_node_meta::testing::{formed, resharding_state};
+    use krita_proto::frame::{Flags, FrameMessage};
+    use krita_runtime::sim::SimRuntime;
+
+    use super::*;
+    use crate::testing::{ADMIN_TOKEN, MEMBER, READER_TOKEN, run};
+
+    fn client(token: &str) -> v1::Hello {
+        v1::Hello { cluster_name: "test".to_owned(), token: token.to_owned(), ..Default::default() }
+    }
+
+    fn node(node_id: &str) -> v1::Hello {
+        v1::Hello {
+            node: Some(v1::NodeIdentity { node_id: node_id.to_owned(), ..Default::default() }),
+            ..client("")
+        }
+    }
+
+    fn put() -> v1::Put {
+        v1::Put { key: "shop/1".into(), ..Default::default() }
+    }
+
+    async fn request(
+        connection: &mut Connection<SimRuntime>,
+        flags: Flags,
+        message: &impl FrameMessage,
+    ) -> Result<FrameKind, ErrorCode> {
+        connection.sender().send(flags, 7, message).unwrap();
+        let frame = connection.receive().await.unwrap();
+        assert_eq!(frame.correlation, 7);
+        if frame.kind == FrameKind::Error { Err(decode_failure(&frame.body).code) } else { Ok(frame.kind) }
+    }
+
+    #[test]
+    fn authorized_request_is_executed_and_audited() {
+        run("", async |server| {
+            server.backend.respond(&v1::WriteReply::default());
+            let mut connection = server.connect(client(ADMIN_TOKEN)).await.unwrap();
+            assert_eq!(request(&mut connection, Flags::NONE, &put()).await, Ok(FrameKind::WriteReply));
+            assert_eq!(server.backend.executed(), [FrameKind::Put]);
+            assert_eq!(server.records.take(), ["admin native put OK"]);
+        });
+    }
+
+    #[test]
+    fn denied_request_is_audited_once_and_not_executed() {
+        run("", async |server| {
+            let mut connection = server.connect(client(READER_TOKEN)).await.unwrap();
+            assert_eq!(request(&mut connection, Flags::NONE, &put()).await, Err(ErrorCode::PermissionDenied));
+            assert_eq!(server.backend.executed(), []);
+            assert_eq!(server.records.take(), ["token:reader native put PERMISSION_DENIED"]);
+        });
+    }
+
+    #[test]
+    fn query_is_authorized_for_its_range_and_audited_only_if_denied() {
+        run("", async |server| {
+            server.backend.respond(&v1::QueryReply::default());
+            let mut connection = server.connect(client(READER_TOKEN)).await.unwrap();
+            for (prefix, expected) in [
+                ("shop/".into(), Ok(FrameKind::QueryReply)),
+                ("shop".into(), Err(ErrorCode::PermissionDenied)),
+                ("shop/".repeat(1_000), Err(ErrorCode::InvalidArgument)),
+            ] {
+                let query = v1::Query { prefix: prefix.into(), ..Default::default() };
+                assert_eq!(request(&mut connection, Flags::NONE, &query).await, expected);
+            }
+            assert_eq!(server.records.take(), ["token:reader native query PERMISSION_DENIED"]);
+        });
+    }
+
+    #[test]
+    fn range_delete_is_audited_once_whatever_its_outcome() {
+        run("", async |server| {
+            server.backend.respond(&v1::DeleteRangeReply::default());
+            let delete = v1::DeleteRange { prefix: "shop/".into(), ..Default::default() };
+            for (token, expected, record) in [
+                (ADMIN_TOKEN, Ok(FrameKind::DeleteRangeReply), "admin native delete range OK"),
+                (
+                    READER_TOKEN,
+                    Err(ErrorCode::PermissionDenied),
+                    "token:reader native delete range PERMISSION_DENIED",
+                ),
+            ] {
+                let mut connection = server.connect(client(token)).await.unwrap();
+                assert_eq!(request(&mut connection, Flags::NONE, &delete).await, expected);
+                assert_eq!(server.records.take(), [record]);
+            }
+        });
+    }
+
+    #[test]
+    fn hello_with_an_invalid_token_is_rejected_and_audited() {
+        run("", async |server| {
+            assert!(matches!(server.connect(client("wrong")).await, Err(ConnectError::Refused(_))));
+            assert_eq!(server.records.take(), ["unknown native connect UNAUTHENTICATED"]);
+        });
+    }
+
+    #[test]
+    fn hello_for_another_cluster_is_rejected() {
+        run("", async |server| {
+            let hello = v1::Hello { cluster_name: "other".to_owned(), ..node(MEMBER) };
+            let Err(ConnectError::Refused(error)) = server.connect(hello).await else {
+                panic!("not rejected")
+            };
+            assert_eq!(ErrorCode::from_number(error.code), ErrorCode::WrongCluster);
+        });
+    }
+
+    #[test]
+    fn old_client_is_closed_and_rejected_once_the_minimum_level_rises() {
+        run("", async |server| {
+            let hello =
+                |client_level| v1::Hello { client: "shop\n1".into(), client_level, ..client(ADMIN_TOKEN) };
+            let mut old = server.connect(hello(0)).await.unwrap();
+            let mut new = server.connect(hello(CLIENT_LEVEL_HASH_RANGES)).await.unwrap();
+            let meta = server.handles().meta;
+            assert_eq!((meta.old_clients().count(), &*meta.old_clients().list()[0].name), (1, "shop1"));
+
+            meta.set(Arc::new(resharding_state(formed(3, 4, 3))));
+            let last = old.receive().await.unwrap();
+            assert_eq!((last.correlation, decode_failure(&last.body).code), (0, ErrorCode::WrongCluster));
+            assert!(old.receive().await.is_err());
+            assert!(matches!(server.connect(hello(1)).await, Err(ConnectError::Refused(_))));
+
+            server.backend.respond(&v1::WriteReply::default());
+            assert_eq!(request(&mut new, Flags::NONE, &put()).await, Ok(FrameKind::WriteReply));
+            assert!(server.connect(node(MEMBER)).await.is_ok());
+        });
+    }
+
+    #[test]
+    fn request_is_not_ready_until_the_core_serves() {
+        run("", async |server| {
+            server.backend.set_ring(None);
+            let mut connection = server.connect(client(ADMIN_TOKEN)).await.unwrap();
+            assert_eq!(request(&mut connection, Flags::NONE, &put()).await, Err(ErrorCode::NotReady));
+        });
+    }
+
+    #[test]
+    fn peer_requests_must_be_forwarded_by_a_member() {
+        run("", async |server| {
+            server.backend.respond(&v1::WriteReply::default());
+            let mut member = server.connect(node(MEMBER)).await.unwrap();
+            let mut joining = server.connect(node("joining")).await.unwrap();
+            assert_eq!(request(&mut member, Flags::NONE, &put()).await, Err(ErrorCode::PermissionDenied));
+            assert_eq!(request(&mut joining, Flags::FORWARDED, &put()).await, Err(ErrorCode::NotReady));
+            assert_eq!(request(&mut member, Flags::FORWARDED, &put()).await, Ok(FrameKind::WriteReply));
+        });
+    }
+
+    #[test]
+    fn lock_listing_requires_the_monitor_permission() {
+        run("", async |server| {
+            let list = async |token| {
+                let mut connection = server.connect(client(token)).await.unwrap();
+                request(&mut connection, Flags::NONE, &v1::ListLocks::default()).await
+            };
+            assert_eq!(list(READER_TOKEN).await, Err(ErrorCode::PermissionDenied));
+            assert_eq!(list(ADMIN_TOKEN).await, Ok(FrameKind::ListLocksReply));
+        });
+    }
+
+    #[test]
+    fn frames_between_nodes_go_to_the_peer_handler() {
+        run("", async |server| {
+            server.backend.respond(&v1::IdentifyReply::default());
+            let mut peer = server.connect(node("joining")).await.unwrap();
+            let reply = request(&mut peer, Flags::NONE, &v1::Identify::default()).await;
+            assert_eq!(reply, Ok(FrameKind::IdentifyReply));
+        });
+    }
+}

@@ -1,0 +1,59 @@
+//! The requests for a key range across all shards. The core that receives one serves it, so it is never forwarded.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_node_api::access::{Authorizer, Caller};
+use krita_node_api::range::delete::RangeDelete;
+use krita_node_api::range::query::ClientQuery;
+use krita_node_base::failure::Failure;
+use krita_proto::frame::FrameKind;
+
+/// A request for one page, which its caller may make.
+#[derive(Clone)]
+pub enum RangeRequest {
+    Query(Rc<ClientQuery>),
+    Delete(Rc<RangeDelete>),
+}
+
+impl RangeRequest {
+    /// Decodes, validates and authorizes a request. `None`: requests of this kind are not for a range.
+    pub(super) fn authorize(
+        authorizer: &Authorizer,
+        caller: &Caller,
+        kind: FrameKind,
+        body: &Bytes,
+        timeout_default: Duration,
+    ) -> Option<Result<Self, Failure>> {
+        match kind {
+            FrameKind::Query => Some(
+                ClientQuery::authorize(authorizer, caller, body, timeout_default)
+                    .map(Rc::new)
+                    .map(Self::Query),
+            ),
+            FrameKind::DeleteRange => Some(
+                RangeDelete::authorize(authorizer, caller, body, timeout_default)
+                    .map(Rc::new)
+                    .map(Self::Delete),
+            ),
+            _ => None,
+        }
+    }
+
+    /// The time limit that the request names, or else the default.
+    pub(super) fn timeout(&self) -> Duration {
+        match self {
+            Self::Query(query) => query.timeout(),
+            Self::Delete(delete) => delete.timeout(),
+        }
+    }
+
+    /// Whether a lost response leaves the outcome unknown.
+    pub(super) fn changes_data(&self) -> bool {
+        match self {
+            Self::Query(_) => false,
+            Self::Delete(_) => true,
+        }
+    }
+}

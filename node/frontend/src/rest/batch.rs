@@ -1,0 +1,219 @@
+//! `/v1/batch`: several operations in one request, each with its own result. `batching` splits them by shard and
+//! executes them.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use krita_net::http::{Done, IncomingBody, OutgoingBody, Response, StatusCode};
+use krita_node_base::failure::Failure;
+use krita_proto::routing::KEY_BYTES_MAX;
+use krita_proto::v1::key_outcome::Outcome;
+use krita_proto::{counter, v1};
+use krita_runtime::Runtime;
+
+use super::bodies::batch::{BatchBody, BatchResults, OperationResult, Shard};
+use super::bodies::counter::sum_text;
+use super::bodies::kv::Version;
+use super::kv::{JSON_BODY_BYTES_MAX, parse_json, require_json};
+use super::refusal::Refusal;
+use super::{Call, answer, conditions, snapshots};
+use crate::batching;
+use crate::gateway::Gateway;
+
+/// `POST /v1/batch`.
+pub(crate) async fn batch<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    body: &mut Option<IncomingBody>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    // 415 takes precedence over errors in the other headers and the query.
+    require_json(call.headers)?;
+    let request = v1::KeyBatch {
+        request_id: conditions::request_id(call.headers)?,
+        timeout_ms: call.query.timeout_ms()?,
+        consistency: call.query.consistency()? as i32,
+        ..parse_json::<BatchBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire()?
+    };
+    let operations = Operations::validate(&request)?;
+    let reply = match snapshots::named(gateway, call)? {
+        Some(snapshot) => snapshots::batch(gateway, call, snapshot, request).await?,
+        None => {
+            let reply = batching::batch(gateway, &call.caller, request, None).await;
+            reply.map_err(|failure| operations.refusal(failure))?
+        }
+    };
+    let results = operations.results(&reply.outcomes);
+    let mut response = answer::json(status(results.complete), &results);
+    if operations.0.iter().any(|(kind, _)| *kind != ResultKind::Get) {
+        response.extensions_mut().insert(Done);
+    }
+    Ok(response)
+}
+
+/// 200 if every operation succeeded, otherwise 207.
+pub(super) fn status(is_complete: bool) -> StatusCode {
+    if is_complete { StatusCode::OK } else { StatusCode::MULTI_STATUS }
+}
+
+/// The kind and key of each operation of a request, which are needed to interpret the reply.
+pub(super) struct Operations(Vec<(ResultKind, Option<Bytes>)>);
+
+impl Operations {
+    /// Validates the keys before any shard executes its part, so that a malformed request changes nothing.
+    pub(super) fn validate(request: &v1::KeyBatch) -> Result<Self, Refusal> {
+        let mut keys = BTreeSet::new();
+        for (position, operation) in request.operations.iter().enumerate() {
+            let Some(key) = operation.key() else { continue };
+            if key.is_empty() || key.len() > KEY_BYTES_MAX {
+                let message = format!("a key must be 1 to {KEY_BYTES_MAX} bytes, not {}", key.len());
+                return Err(Refusal::invalid_at(position, message));
+            }
+            if !keys.insert(key) {
+                return Err(Refusal::invalid_at(position, "a batch must not contain the same key twice"));
+            }
+        }
+        let summary =
+            |operation: &v1::Operation| (ResultKind::of(operation, request.atomic), operation.key().cloned());
+        Ok(Self(request.operations.iter().map(summary).collect()))
+    }
+
+    /// The error for a failure of the request or of one shard's part.
+    pub(super) fn refusal(&self, failure: Failure) -> Refusal {
+        Refusal::naming_key(failure, |position| self.0.get(position)?.1.clone())
+    }
+
+    /// One result per operation.
+    pub(super) fn results<'a>(&self, outcomes: &'a [v1::KeyOutcome]) -> BatchResults<'a> {
+        let results = self.0.iter().zip(outcomes).map(|((kind, _), outcome)| self.result(*kind, outcome));
+        let results: Vec<_> = results.collect();
+        let complete = !results.iter().any(|result| matches!(result, OperationResult::Failed { .. }));
+        BatchResults { complete, results }
+    }
+
+    fn result<'a>(&self, kind: ResultKind, outcome: &'a v1::KeyOutcome) -> OperationResult<'a> {
+        let failure = match &outcome.outcome {
+            Some(Outcome::Result(result)) => return kind.success(outcome, result),
+            Some(Outcome::Error(error)) => Failure::from_wire(error.clone()),
+            // The shard returned fewer results than it received operations.
+            None => Failure::unknown_outcome("the shard returned no result for this operation"),
+        };
+        OperationResult::Failed { shard: Shard(outcome.shard), error: self.refusal(failure).detail() }
+    }
+}
+
+/// Which kind of result an operation has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ResultKind {
+    Put,
+    Add,
+    Touch,
+    Delete,
+    Get,
+    /// A write or a check in an atomic batch: the result says only that it was committed.
+    Committed,
+}
+
+impl ResultKind {
+    fn of(operation: &v1::Operation, is_atomic: bool) -> Self {
+        use v1::operation::Operation as Kind;
+        match operation.operation {
+            Some(Kind::Put(_) | Kind::PutExpiring(_) | Kind::Renew(_) | Kind::Patch(_)) if !is_atomic => {
+                Self::Put
+            }
+            Some(Kind::Add(_)) if !is_atomic => Self::Add,
+            Some(Kind::Touch(_)) if !is_atomic => Self::Touch,
+            Some(Kind::Delete(_)) if !is_atomic => Self::Delete,
+            Some(
+                Kind::Put(_)
+                | Kind::PutExpiring(_)
+                | Kind::Touch(_)
+                | Kind::Renew(_)
+                | Kind::Patch(_)
+                | Kind::Add(_)
+                | Kind::Delete(_)
+                | Kind::Check(_)
+                | Kind::CheckRange(_),
+            ) => Self::Committed,
+            Some(Kind::Get(_)) | None => Self::Get,
+        }
+    }
+
+    fn success<'a>(self, outcome: &v1::KeyOutcome, result: &'a v1::OperationResult) -> OperationResult<'a> {
+        let (shard, version) = (Shard(outcome.shard), Version(result.version));
+        match self {
+            Self::Put => OperationResult::Put { shard, version },
+            Self::Add => match counter::parse(&result.value) {
+                Some(sum) => OperationResult::Sum { shard, version, sum, sum_text: sum_text(sum) },
+                None => OperationResult::Put { shard, version },
+            },
+            Self::Touch => OperationResult::Touch { shard, existed: result.existed, version },
+            Self::Delete => OperationResult::Delete { shard, existed: result.existed },
+            Self::Get => OperationResult::of_get(shard, result, outcome.stale_at),
+            Self::Committed => OperationResult::Committed { shard: outcome.shard },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_proto::error::ErrorCode;
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::rest::bodies;
+
+    fn parse(text: &str) -> Result<Operations, Refusal> {
+        Operations::validate(&bodies::parse::<BatchBody>(text.as_bytes(), "")?.into_wire()?)
+    }
+
+    /// The response to two adds, to the keys `a` and `b`.
+    fn response(outcomes: [Option<Outcome>; 2]) -> Value {
+        let adds =
+            r#"{"operations": [{"add": {"key": "a", "delta": 1}}, {"add": {"key": "b", "delta": 1}}]}"#;
+        let outcomes = outcomes.map(|outcome| v1::KeyOutcome { shard: 1, outcome, stale_at: 0 });
+        json!(parse(adds).unwrap().results(&outcomes))
+    }
+
+    fn added(sum: &'static str) -> Option<Outcome> {
+        Some(Outcome::Result(v1::OperationResult {
+            existed: false,
+            version: 3,
+            value: sum.into(),
+            deadline: None,
+        }))
+    }
+
+    #[test]
+    fn invalid_operations_are_named_by_position() {
+        let message = |text: &str| parse(text).err().unwrap().failure.message;
+        assert!(message(r#"{"operations": []}"#).contains("1 to 10000"));
+        let twice = r#"{"operations": [{"get": {"key": "a"}}, {"delete": {"key_base64": "YQ=="}}]}"#;
+        assert!(message(twice).starts_with("operation 1: a batch must not contain the same key twice"));
+        let empty = r#"{"operations": [{"get": {"key": ""}}]}"#;
+        assert!(message(empty).starts_with("operation 0: a key must be 1"));
+        assert!(parse(r#"{"operations": [{"get": {"key": "a"}, "put": {}}]}"#).is_err());
+    }
+
+    #[test]
+    fn add_has_a_sum_only_if_the_shard_returned_it() {
+        let results = json!([{ "shard": 1, "version": 3, "sum": -7 }, { "shard": 1, "version": 3 }]);
+        assert_eq!(response([added("-7"), added("")]), json!({ "complete": true, "results": results }));
+    }
+
+    #[test]
+    fn all_results_of_a_failed_shard_name_the_key_that_caused_it() {
+        let failure = Failure { operation: 1, ..Failure::new(ErrorCode::OutOfBounds, "no") };
+        let response = response([(); 2].map(|()| Some(Outcome::Error(failure.to_wire()))));
+        assert_eq!(response["complete"], false);
+        assert_eq!(response["results"][0]["error"]["key"], "b");
+        assert_eq!(response["results"][1], response["results"][0]);
+    }
+
+    #[test]
+    fn missing_outcome_is_unknown() {
+        let response = response([added(""), None]);
+        assert_eq!(response["complete"], false);
+        assert_eq!(response["results"][1]["error"]["name"], "UNKNOWN_OUTCOME");
+    }
+}

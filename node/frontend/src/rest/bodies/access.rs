@@ -1,0 +1,257 @@
+//! The bodies of `/v1/roles`, `/v1/tokens` and `/v1/whoami`.
+
+use std::num::NonZeroU64;
+
+use bytes::Bytes;
+use krita_node_api::access::Principal;
+use krita_node_config::Config;
+use krita_node_meta::Rights;
+use krita_node_meta::access::{GRANTS_MAX, TOKEN_GRANTS_MAX, TOKEN_ROLES_MAX};
+use krita_proto::{admin, v1};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::encoding::Base64;
+use super::object::Object;
+use crate::rest::refusal::Refusal;
+
+/// Permissions on the keys that start with prefix, or on all keys if there is no prefix.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Grant {
+    prefix: Option<String>,
+    prefix_base64: Option<Base64<String>>,
+    #[schemars(length(min = 1))]
+    rights: Vec<Permission<String>>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[schemars(inline, extend("enum" = admin::RIGHTS.map(|(name, _)| name)))]
+struct Permission<T>(T);
+
+impl Grant {
+    fn into_wire(self) -> Result<v1::MetaGrant, Refusal> {
+        let key_prefix = match (self.prefix, self.prefix_base64) {
+            (Some(_), Some(_)) => {
+                return Err(Refusal::invalid("a grant cannot have both prefix and prefix_base64"));
+            }
+            (Some(text), None) => Bytes::from(text),
+            (None, Some(base64)) => {
+                base64.decode().map_err(|_| Refusal::invalid("prefix_base64 is not valid base64"))?
+            }
+            (None, None) => Bytes::new(),
+        };
+        if self.rights.is_empty() {
+            return Err(Refusal::invalid("a grant must list at least one permission in rights"));
+        }
+        let mut rights = 0;
+        for Permission(name) in &self.rights {
+            rights |= admin::right_named(name).ok_or_else(|| {
+                let known = admin::RIGHTS.map(|(name, _)| name).join(", ");
+                Refusal::invalid(format!("unknown permission {name:?}: expected one of {known}"))
+            })?;
+        }
+        Ok(v1::MetaGrant { key_prefix, rights })
+    }
+}
+
+fn grants_into_wire(grants: Vec<Object<Grant>>) -> Result<Vec<v1::MetaGrant>, Refusal> {
+    grants.into_iter().map(|Object(grant)| grant.into_wire()).collect()
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RoleBody {
+    #[schemars(length(min = 1, max = GRANTS_MAX))]
+    grants: Vec<Object<Grant>>,
+}
+
+impl RoleBody {
+    pub(crate) fn into_wire(self) -> Result<Vec<v1::MetaGrant>, Refusal> {
+        match self.grants.len() {
+            1..=GRANTS_MAX => grants_into_wire(self.grants),
+            _ => Err(Refusal::invalid(format!("a role must have 1 to {GRANTS_MAX} grants"))),
+        }
+    }
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct TokenBody {
+    #[serde(default)]
+    #[schemars(length(max = TOKEN_ROLES_MAX), inner(length(min = 1, max = 128)))]
+    roles: Vec<String>,
+    #[serde(default)]
+    #[schemars(length(max = TOKEN_GRANTS_MAX))]
+    grants: Vec<Object<Grant>>,
+    /// In milliseconds.
+    #[serde(default)]
+    #[schemars(range(max = u64::MAX))]
+    lifetime_ms: u64,
+}
+
+impl TokenBody {
+    pub(crate) fn into_wire(self, name: String) -> Result<v1::ClusterToken, Refusal> {
+        let Self { roles, grants, lifetime_ms } = self;
+        if roles.len() > TOKEN_ROLES_MAX || grants.len() > TOKEN_GRANTS_MAX {
+            return Err(Refusal::invalid(format!(
+                "a token must have at most {TOKEN_ROLES_MAX} roles and {TOKEN_GRANTS_MAX} direct grants"
+            )));
+        }
+        Ok(v1::ClusterToken {
+            name,
+            digest: Bytes::new(),
+            roles,
+            grants: grants_into_wire(grants)?,
+            lifetime_ms,
+        })
+    }
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RotationBody {
+    /// In milliseconds.
+    #[serde(default)]
+    #[schemars(range(max = u64::MAX))]
+    pub(crate) keep_ms: u64,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+struct Granted<'a> {
+    prefix: Option<&'a str>,
+    prefix_base64: Base64<&'a [u8]>,
+    #[schemars(length(min = 1))]
+    rights: Vec<Permission<&'static str>>,
+}
+
+impl<'a> Granted<'a> {
+    fn from_wire(grant: &'a v1::MetaGrant) -> Self {
+        Self::new(&grant.key_prefix, grant.rights)
+    }
+
+    fn new(prefix: &'a [u8], rights: u32) -> Self {
+        Self {
+            prefix: std::str::from_utf8(prefix).ok(),
+            prefix_base64: Base64(prefix),
+            rights: admin::rights_names(rights).into_iter().map(Permission).collect(),
+        }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct Roles<'a> {
+    roles: Vec<Role<'a>>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline, deny_unknown_fields)]
+struct Role<'a> {
+    #[schemars(length(min = 1, max = 128))]
+    role: &'a str,
+    grants: Vec<Granted<'a>>,
+}
+
+impl<'a> Roles<'a> {
+    pub(crate) fn from_wire(state: &'a v1::MetaSnapshot) -> Self {
+        let roles = state.roles.iter().map(|role| Role {
+            role: &role.name,
+            grants: role.grants.iter().map(Granted::from_wire).collect(),
+        });
+        Self { roles: roles.collect() }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct Tokens<'a> {
+    tokens: Vec<Token<'a>>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline, deny_unknown_fields)]
+struct Token<'a> {
+    #[schemars(length(min = 1, max = 128))]
+    token: &'a str,
+    #[schemars(length(max = TOKEN_ROLES_MAX), inner(length(min = 1, max = 128)))]
+    roles: &'a [String],
+    grants: Vec<Granted<'a>>,
+    created_ms: Option<NonZeroU64>,
+    expires_ms: Option<NonZeroU64>,
+    last_used_ms: Option<NonZeroU64>,
+}
+
+impl<'a> Tokens<'a> {
+    pub(crate) fn from_wire(state: &'a v1::MetaSnapshot) -> Self {
+        let tokens = state.tokens.iter().map(|token| Token {
+            token: &token.name,
+            roles: &token.roles,
+            grants: token.grants.iter().map(Granted::from_wire).collect(),
+            created_ms: NonZeroU64::new(token.created_ms),
+            expires_ms: NonZeroU64::new(token.expires_ms),
+            last_used_ms: NonZeroU64::new(token.last_used_ms),
+        });
+        Self { tokens: tokens.collect() }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct Identity<'a> {
+    /// admin: the configured admin token. anyone: the node requires no token. anonymous: the node requires a token, and
+    /// the request has none.
+    #[schemars(extend("enum" = ["admin", "anyone", "token", "anonymous"]))]
+    kind: &'static str,
+    /// The name of the token, if the kind is token.
+    name: Option<&'a str>,
+    expires_ms: Option<NonZeroU64>,
+    /// Including the grants of the token's roles, and the permissions that admin implies.
+    grants: Vec<Granted<'a>>,
+    may_monitor: bool,
+    /// The caller has the admin permission on all keys, so it may change the cluster.
+    may_administer: bool,
+    /// Null for an anonymous caller.
+    cluster_name: Option<&'a str>,
+    node_id: Option<&'a str>,
+}
+
+impl<'a> Identity<'a> {
+    pub(crate) fn new(principal: Option<&'a Principal>, node: &'a Config) -> Self {
+        let everything = || vec![(&[][..], Rights::ADMINISTER)];
+        let (kind, token, grants) = match principal {
+            None => ("anonymous", None, Vec::new()),
+            Some(Principal::Anyone) => ("anyone", None, everything()),
+            Some(Principal::Admin) => ("admin", None, everything()),
+            Some(Principal::Token(token)) => ("token", Some(token), token.permissions.by_prefix().collect()),
+        };
+        let may_everywhere =
+            |wanted| grants.iter().any(|(prefix, rights)| prefix.is_empty() && rights.include(wanted));
+        Self {
+            kind,
+            name: token.map(|token| &*token.token),
+            expires_ms: token.and_then(|token| NonZeroU64::new(token.until_ms)),
+            may_monitor: may_everywhere(Rights::MONITOR),
+            may_administer: may_everywhere(Rights::ADMINISTER),
+            grants: grants
+                .iter()
+                .map(|&(prefix, rights)| Granted::new(prefix, implied(prefix, rights)))
+                .collect(),
+            cluster_name: principal.map(|_| &*node.cluster_name),
+            node_id: principal.map(|_| &*node.node_id),
+        }
+    }
+}
+
+/// The bits of all permissions that a grant implies. The monitor permission exists only on all keys.
+fn implied(prefix: &[u8], rights: Rights) -> u32 {
+    let monitor = prefix.is_empty().then_some(Rights::MONITOR);
+    let all = [Rights::READ, Rights::WRITE, Rights::ADMINISTER].into_iter().chain(monitor);
+    all.filter(|right| rights.include(*right)).map(Rights::bits).sum()
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct Secret {
+    pub secret: String,
+}

@@ -1,0 +1,481 @@
+//! The bodies of `/v1/batch`: the operations, and one result for each.
+
+use std::fmt;
+
+use bytes::Bytes;
+use krita_proto::routing::BATCH_OPERATIONS_MAX;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Kind;
+use schemars::{JsonSchema, Schema};
+use serde::de::{self, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::value::RawValue;
+use serde_json::{Map, Value, json};
+
+use super::condition::{Conditions, Field, Nulls};
+use super::counter::BatchAdd;
+use super::encoding::{self, Base64, EncodedValue};
+use super::error::ErrorDetail;
+use super::expiry::{BatchTouch, Deadline, Ttl};
+use super::kv::Version;
+use super::locks::LockToken;
+use super::object::Object;
+use super::patch::BatchPatch;
+use super::rules;
+use super::scan::CheckedRange;
+use crate::rest::durations;
+use crate::rest::refusal::Refusal;
+
+#[derive(Deserialize, JsonSchema, Debug)]
+#[serde(deny_unknown_fields)]
+#[schemars(transform = rules::coordinator_key)]
+pub(crate) struct BatchBody {
+    /// Run the batch as one transaction across all shards: either every operation is applied or none is. Gets cannot be
+    /// mixed with other operations.
+    #[serde(default)]
+    atomic: bool,
+    #[schemars(length(min = 1, max = BATCH_OPERATIONS_MAX))]
+    operations: Vec<OperationBody>,
+    /// With atomic: the token of a read for update. The batch does not wait for the token's locks, and releases them
+    /// on the shards of its operations, whether or not it commits.
+    lock_token: Option<LockToken>,
+    /// With atomic: the key whose shard coordinates the transaction. Name the most contended key of the batch, and the
+    /// same key in every retry. Default: the node chooses, and prefers an add.
+    coordinator_key: Option<String>,
+    coordinator_key_base64: Option<Base64<String>>,
+}
+
+impl BatchBody {
+    pub(crate) fn into_wire(self) -> Result<v1::KeyBatch, Refusal> {
+        let count = self.operations.len();
+        if count == 0 || count > BATCH_OPERATIONS_MAX {
+            let message = format!("a batch must have 1 to {BATCH_OPERATIONS_MAX} operations, not {count}");
+            return Err(Refusal::invalid(message));
+        }
+        let nulls = if self.atomic { Nulls::Reject } else { Nulls::Ignore };
+        let mut operations = Vec::with_capacity(count);
+        for (position, operation) in self.operations.into_iter().enumerate() {
+            let operation = operation.into_wire(nulls);
+            operations
+                .push(operation.map_err(|refusal| Refusal::invalid_at(position, refusal.failure.message))?);
+        }
+        Ok(v1::KeyBatch {
+            operations,
+            atomic: self.atomic,
+            lock_owner: self.lock_token.map(LockToken::into_wire).transpose()?,
+            coordinator_key: encoding::decode_or_empty(
+                "coordinator_key",
+                self.coordinator_key,
+                self.coordinator_key_base64,
+            )?,
+            ..Default::default()
+        })
+    }
+}
+
+/// One operation, written as `{"put": {...}}` or as `{"op": "put", ...}`. A key must not appear twice in a batch. A
+/// check changes nothing: the atomic batch is applied only if its condition holds. In an atomic batch, a condition or
+/// a bound must not be null.
+#[derive(JsonSchema, Debug)]
+#[schemars(rename = "Operation", rename_all = "snake_case", transform = add_flat_forms)]
+enum OperationBody {
+    Put(BatchPut),
+    Delete(ConditionalKey),
+    Get(BatchGet),
+    Check(ConditionalKey),
+    // Inlined, so that its flat form can be derived from it.
+    #[schemars(schema_with = "CheckedRange::json_schema")]
+    CheckRange(CheckedRange),
+    Add(BatchAdd),
+    Touch(BatchTouch),
+    Patch(BatchPatch),
+}
+
+#[derive(Deserialize, JsonSchema, Debug)]
+#[serde(deny_unknown_fields)]
+#[schemars(inline, transform = rules::key, transform = rules::value)]
+#[schemars(transform = rules::condition, transform = rules::expiry)]
+struct BatchPut {
+    key: Option<String>,
+    key_base64: Option<Base64<String>>,
+    value: Option<String>,
+    value_base64: Option<Base64<String>>,
+    /// Expire the key after this time: seconds, or a duration such as 500ms or 1h30m.
+    ttl: Option<Ttl>,
+    /// Keep the key's deadline. Without this or ttl, a put removes the deadline.
+    keep_ttl: Option<bool>,
+    #[serde(default)]
+    if_absent: bool,
+    #[serde(default)]
+    #[schemars(range(max = u64::MAX))]
+    if_version: Field<u64>,
+    #[serde(default)]
+    if_value: Field<String>,
+    #[serde(default)]
+    if_value_base64: Field<Base64<String>>,
+}
+
+#[derive(Deserialize, JsonSchema, Debug)]
+#[serde(deny_unknown_fields)]
+#[schemars(inline, transform = rules::key, transform = rules::condition)]
+struct ConditionalKey {
+    key: Option<String>,
+    key_base64: Option<Base64<String>>,
+    #[serde(default)]
+    if_absent: bool,
+    #[serde(default)]
+    #[schemars(range(max = u64::MAX))]
+    if_version: Field<u64>,
+    #[serde(default)]
+    if_value: Field<String>,
+    #[serde(default)]
+    if_value_base64: Field<Base64<String>>,
+}
+
+#[derive(Deserialize, JsonSchema, Debug)]
+#[serde(deny_unknown_fields)]
+#[schemars(inline, transform = rules::key)]
+struct BatchGet {
+    key: Option<String>,
+    key_base64: Option<Base64<String>>,
+}
+
+impl OperationBody {
+    fn into_wire(self, nulls: Nulls) -> Result<v1::Operation, Refusal> {
+        let operation = match self {
+            Self::Put(put) => put.into_wire(nulls)?,
+            Self::Delete(delete) => {
+                let (key, condition) = delete.into_parts(nulls)?;
+                Kind::Delete(v1::OperationDelete { key, condition })
+            }
+            Self::Check(check) => {
+                let (key, condition) = check.into_parts(nulls)?;
+                Kind::Check(v1::OperationCheck { key, condition })
+            }
+            Self::Get(BatchGet { key, key_base64 }) => {
+                Kind::Get(v1::OperationGet { key: encoding::decode("key", key, key_base64)?, shared: false })
+            }
+            Self::CheckRange(range) => Kind::CheckRange(range.into_wire()?),
+            Self::Add(add) => Kind::Add(add.into_wire(nulls)?),
+            Self::Touch(touch) => Kind::Touch(touch.into_wire(nulls)?),
+            Self::Patch(patch) => Kind::Patch(patch.into_wire(nulls)?),
+        };
+        Ok(v1::Operation { operation: Some(operation) })
+    }
+
+    /// Deserializes the fields of the operation `name`. Returns `None`, without calling `fields`, for an unknown name.
+    fn deserialize_named<'de, F: Fields<'de>>(name: &str, fields: F) -> Option<Result<Self, F::Error>> {
+        Some(match name {
+            "put" => fields.parse().map(Self::Put),
+            "delete" => fields.parse().map(Self::Delete),
+            "get" => fields.parse().map(Self::Get),
+            "check" => fields.parse().map(Self::Check),
+            "check_range" => fields.parse().map(Self::CheckRange),
+            "add" => fields.parse().map(Self::Add),
+            "touch" => fields.parse().map(Self::Touch),
+            "patch" => fields.parse().map(Self::Patch),
+            _ => return None,
+        })
+    }
+}
+
+impl BatchPut {
+    fn into_wire(self, nulls: Nulls) -> Result<Kind, Refusal> {
+        let Self { if_absent, if_version, if_value, if_value_base64, .. } = self;
+        let key = encoding::decode("key", self.key, self.key_base64)?;
+        let value = encoding::decode("value", self.value, self.value_base64)?;
+        let condition = Conditions { if_absent, if_version, if_value, if_value_base64 }.into_wire(nulls)?;
+        Ok(match durations::expiry(self.ttl.map(Ttl::into_ms).transpose()?, self.keep_ttl)? {
+            None => Kind::Put(v1::OperationPut { key, value, condition }),
+            expiry => Kind::PutExpiring(v1::OperationPutExpiring { key, value, condition, expiry }),
+        })
+    }
+}
+
+impl ConditionalKey {
+    fn into_parts(self, nulls: Nulls) -> Result<(Bytes, Option<v1::Condition>), Refusal> {
+        let Self { key, key_base64, if_absent, if_version, if_value, if_value_base64 } = self;
+        let conditions = Conditions { if_absent, if_version, if_value, if_value_base64 };
+        Ok((encoding::decode("key", key, key_base64)?, conditions.into_wire(nulls)?))
+    }
+}
+
+/// The source of an operation's fields, in either of its two forms.
+trait Fields<'de> {
+    type Error;
+
+    fn parse<T: Deserialize<'de>>(self) -> Result<T, Self::Error>;
+}
+
+/// `{"put": {...}}`: the fields are the next value of the map.
+impl<'de, A: MapAccess<'de>> Fields<'de> for &mut A {
+    type Error = A::Error;
+
+    fn parse<T: Deserialize<'de>>(self) -> Result<T, A::Error> {
+        self.next_value().map(|Object(fields)| fields)
+    }
+}
+
+/// `{"op": "put", ...}`: the fields were buffered, because `op` can come last.
+impl<'de> Fields<'de> for Map<String, Value> {
+    type Error = serde_json::Error;
+
+    fn parse<T: Deserialize<'de>>(self) -> Result<T, serde_json::Error> {
+        T::deserialize(Value::Object(self))
+    }
+}
+
+// Not derived: an untagged enum of the two forms would report every mistake as "did not match any variant".
+impl<'de> Deserialize<'de> for OperationBody {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(OperationVisitor)
+    }
+}
+
+struct OperationVisitor;
+
+const NO_OPERATION: &str = "an operation must have one of the fields put, delete, add, touch, patch, get, check or \
+                            check_range, or an op field with one of these names";
+
+impl<'de> Visitor<'de> for OperationVisitor {
+    type Value = OperationBody;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an operation as a JSON object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<OperationBody, A::Error> {
+        let first: String = map.next_key()?.ok_or_else(|| de::Error::custom(NO_OPERATION))?;
+        let Some(operation) = OperationBody::deserialize_named(&first, &mut map).transpose()? else {
+            return visit_flat_form(first, map);
+        };
+        match map.next_key::<String>()? {
+            None => Ok(operation),
+            Some(second) => Err(de::Error::custom(format!(
+                "unexpected field `{second}` next to an operation: put each operation in its own object, with its \
+                 fields inside it"
+            ))),
+        }
+    }
+}
+
+/// Reads the rest of `{"op": "put", ...}`, whose `first` field name has been read.
+fn visit_flat_form<'de, A: MapAccess<'de>>(first: String, mut map: A) -> Result<OperationBody, A::Error> {
+    let (mut fields, mut next) = (Map::new(), Some(first));
+    // A `Value` would round the numbers of a patch, so its text is kept aside.
+    let mut patch_text: Option<Box<RawValue>> = None;
+    while let Some(field) = next {
+        if fields.contains_key(&field) {
+            return Err(de::Error::custom(format!("duplicate field `{field}`")));
+        }
+        if field == "json" {
+            patch_text = Some(map.next_value()?);
+            fields.insert(field, Value::Null);
+        } else {
+            fields.insert(field, map.next_value()?);
+        }
+        next = map.next_key()?;
+    }
+    let name = fields.remove("op");
+    let name = name.as_ref().and_then(Value::as_str);
+    let operation = name.and_then(|name| OperationBody::deserialize_named(name, fields));
+    let mut operation =
+        operation.ok_or_else(|| de::Error::custom(NO_OPERATION))?.map_err(de::Error::custom)?;
+    if let (OperationBody::Patch(patch), Some(text)) = (&mut operation, patch_text) {
+        patch.json = text;
+    }
+    Ok(operation)
+}
+
+/// Adds `{"op": NAME, ...}` to the schema for each `{NAME: {...}}` that was derived.
+fn add_flat_forms(schema: &mut Schema) {
+    let forms = schema.get_mut("oneOf").and_then(Value::as_array_mut).expect("an enum's schema is a oneOf");
+    let nested = forms.iter().filter_map(|form| form["properties"].as_object()).flatten();
+    let flat = nested.map(|(name, fields)| {
+        let mut flat = fields.clone();
+        flat["properties"]["op"] = json!({ "const": name });
+        let required = fields["required"].as_array().into_iter().flatten().cloned();
+        flat["required"] = std::iter::once(json!("op")).chain(required).collect();
+        flat
+    });
+    let flat: Vec<Value> = flat.collect();
+    forms.extend(flat);
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct BatchResults<'a> {
+    /// Whether every operation succeeded.
+    pub complete: bool,
+    /// One result per operation, in request order.
+    pub results: Vec<OperationResult<'a>>,
+}
+
+// A generated client takes the first variant whose required fields are present, so the most specific ones come first.
+#[derive(Serialize, JsonSchema)]
+#[serde(untagged)]
+#[schemars(rename = "Result", deny_unknown_fields)]
+pub(crate) enum OperationResult<'a> {
+    Failed {
+        shard: Shard,
+        error: ErrorDetail,
+    },
+    Found {
+        shard: Shard,
+        #[schemars(extend("const" = true))]
+        found: bool,
+        version: Version,
+        #[serde(flatten)]
+        value: EncodedValue<'a>,
+        /// Omitted if the key does not expire.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schemars(with = "Deadline")]
+        deadline: Option<Deadline>,
+        #[serde(flatten)]
+        stale: Option<Stale>,
+    },
+    NotFound {
+        shard: Shard,
+        #[schemars(extend("const" = false))]
+        found: bool,
+        version: Version,
+        #[serde(flatten)]
+        stale: Option<Stale>,
+    },
+    Sum {
+        shard: Shard,
+        version: Version,
+        /// The new value of the key, from an add with return_value.
+        sum: i64,
+        /// The sum as decimal text. Present only if its magnitude is 2^53 or more, where JavaScript rounds numbers.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schemars(with = "String")]
+        sum_text: Option<String>,
+    },
+    Touch {
+        shard: Shard,
+        existed: bool,
+        version: Version,
+    },
+    Delete {
+        shard: Shard,
+        existed: bool,
+    },
+    // Also an add that does not return its sum.
+    Put {
+        shard: Shard,
+        version: Version,
+    },
+    // A write or a check in an atomic batch.
+    Committed {
+        /// Slice of the key; 0 for a range check, which covers all slices.
+        shard: u32,
+    },
+}
+
+impl<'a> OperationResult<'a> {
+    /// The result of a get. `stale_at` is the log index of a read that no quorum confirmed, and otherwise 0.
+    pub(crate) fn of_get(shard: Shard, result: &'a v1::OperationResult, stale_at: u64) -> Self {
+        let version = Version(result.version);
+        let stale = (stale_at != 0).then_some(Stale { stale: true, applied_index: stale_at });
+        match result.existed {
+            true => {
+                let (value, deadline) =
+                    (EncodedValue::new(&result.value), result.deadline.map(Deadline::from_wire));
+                Self::Found { shard, found: true, version, value, deadline, stale }
+            }
+            false => Self::NotFound { shard, found: false, version, stale },
+        }
+    }
+}
+
+// The number of a key's slice. The API calls it a shard, which it is until shards split or merge.
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub(crate) struct Shard(#[schemars(range(min = 1))] pub(crate) u32);
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct Stale {
+    /// The read was not confirmed by a quorum and may be stale.
+    #[schemars(extend("const" = true))]
+    stale: bool,
+    /// Index of the last entry in the shard's log that the read reflects.
+    #[schemars(range(min = 1))]
+    applied_index: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rest::bodies::parse;
+
+    fn read(text: &str) -> Result<v1::KeyBatch, Refusal> {
+        BatchBody { atomic: true, ..parse(text.as_bytes(), "")? }.into_wire()
+    }
+
+    #[test]
+    fn add_has_both_forms() {
+        let add = v1::OperationAdd { key: "a".into(), delta: -5, at_least: Some(0), ..Default::default() };
+        let expected = v1::Operation { operation: Some(v1::operation::Operation::Add(add)) };
+        let body = r#"{"operations": [{"add": {"key": "a", "delta": -5, "at_least": 0}},
+                       {"op": "add", "key": "a", "delta": -5, "at_least": 0}]}"#;
+        assert_eq!(read(body).unwrap().operations, [expected.clone(), expected]);
+    }
+
+    #[test]
+    fn both_forms_of_a_patch_keep_its_numbers() {
+        let patch = v1::OperationPatch { key: "a".into(), patch: r#"{"n": 0.10}"#.into(), condition: None };
+        let expected = v1::Operation { operation: Some(Kind::Patch(patch)) };
+        let body = r#"{"operations": [{"patch": {"key": "a", "json": {"n": 0.10}}},
+                       {"json": {"n": 0.10}, "op": "patch", "key": "a"}]}"#;
+        assert_eq!(read(body).unwrap().operations, [expected.clone(), expected]);
+    }
+
+    #[test]
+    fn nested_and_flat_operations_are_equivalent() {
+        let nested = r#"{"operations": [{"put": {"key": "a", "value": "1", "if_version": 0}}, {"get": {"key": "b"}}]}"#;
+        let flat = r#"{"operations": [{"key": "a", "op": "put", "value": "1", "if_absent": true},
+                       {"op": "get", "key": "b"}]}"#;
+        assert_eq!(read(nested).unwrap(), read(flat).unwrap());
+    }
+
+    #[test]
+    fn malformed_operations_are_rejected() {
+        for wrong in [
+            r#"{"operations": [{}]}"#,
+            r#"{"operations": [{"op": "patch", "key": "a"}]}"#,
+            r#"{"operations": [{"op": "put", "key": "a", "value": "1", "json": 1}]}"#,
+            r#"{"operations": [{"add": {"key": "a", "delta": -1, "at_least": null}}]}"#,
+            r#"{"operations": [{"add": {"key": "a", "delta": 1, "if_version": 1}}]}"#,
+            r#"{"operations": [{"get": ["a", null]}]}"#,
+            r#"{"operations": [{"put": {"key": "a", "value": "1", "ttl": 0}}]}"#,
+            r#"{"operations": [{"put": {"key": "a", "value": "1", "ttl": true}}]}"#,
+            r#"{"operations": [{"put": {"key": "a", "value": "1", "ttl": 5, "keep_ttl": true}}]}"#,
+            r#"{"operations": [{"add": {"key": "a", "delta": 1, "ttl": -1}}]}"#,
+            r#"{"operations": [{"touch": {"key": "a"}}]}"#,
+            r#"{"operations": [{"touch": {"key": "a", "ttl": "1h", "persist": true}}]}"#,
+            r#"{"operations": [{"op": "put", "key": "a", "valeu": "1"}]}"#,
+            r#"{"operations": [{"op": "get", "key": "a", "if_version": 1}]}"#,
+            r#"{"operations": [{"op": "put", "key": "a", "value": "1", "if_version": null}]}"#,
+            r#"{"operations": [{"put": {"key": "a", "value": "1", "if_version": null}}]}"#,
+            r#"{"operations": [{"op": "put", "key": "a", "value": "1", "if_absent": true, "if_version": 1}]}"#,
+            r#"{"operations": [{"put": {"key": "a", "value": "1"}, "if_version": 1}]}"#,
+            r#"{"operations": [{"op": "put", "key": "a", "value": "1", "if_version": 7, "if_version": 0}]}"#,
+        ] {
+            assert!(read(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn every_operation_in_the_schema_is_deserialized() {
+        let schema = schemars::schema_for!(OperationBody);
+        let forms = schema.get("oneOf").and_then(Value::as_array).unwrap();
+        let names: Vec<&str> =
+            forms.iter().filter_map(|form| form["properties"]["op"]["const"].as_str()).collect();
+        assert_eq!(names.len() * 2, forms.len());
+        for name in names {
+            assert!(OperationBody::deserialize_named(name, Map::new()).is_some(), "{name}");
+            assert!(NO_OPERATION.contains(name), "{name}");
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! The condition fields of a write: `if_absent`, `if_version`, `if_value` and `if_value_base64`.
+//!
+//! Each request type declares these fields itself, because serde cannot combine `flatten` with `deny_unknown_fields`.
+
+use krita_proto::v1;
+use schemars::JsonSchema;
+use serde::{Deserialize, Deserializer};
+
+use super::encoding::{self, Base64};
+use crate::rest::refusal::Refusal;
+
+// A condition or a bound, which distinguishes null from omitted.
+#[derive(JsonSchema, Default, Debug)]
+#[schemars(inline, with = "Option<T>")]
+pub(super) enum Field<T> {
+    #[default]
+    Omitted,
+    Null,
+    Set(T),
+}
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Field<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Option::deserialize(deserializer).map(|value| value.map_or(Self::Null, Self::Set))
+    }
+}
+
+/// How a condition field that is null is treated.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Nulls {
+    /// Like an omitted field.
+    Ignore,
+    /// As an error. In an atomic batch, a program that has lost a version would otherwise overwrite blindly.
+    Reject,
+}
+
+impl<T> Field<T> {
+    pub(super) fn value(self, nulls: Nulls) -> Result<Option<T>, Refusal> {
+        match self {
+            Self::Set(value) => Ok(Some(value)),
+            Self::Null if nulls == Nulls::Reject => Err(Refusal::invalid(
+                "a condition in an atomic batch must not be null: omit the field for an unconditional operation",
+            )),
+            Self::Null | Self::Omitted => Ok(None),
+        }
+    }
+}
+
+/// The condition fields of one request.
+pub(super) struct Conditions {
+    pub(super) if_absent: bool,
+    pub(super) if_version: Field<u64>,
+    pub(super) if_value: Field<String>,
+    pub(super) if_value_base64: Field<Base64<String>>,
+}
+
+impl Conditions {
+    /// Returns the condition that is set, if any. More than one is an error.
+    pub(super) fn into_wire(self, nulls: Nulls) -> Result<Option<v1::Condition>, Refusal> {
+        use v1::condition::Condition as Kind;
+        let version = self.if_version.value(nulls)?;
+        let (value, value_base64) = (self.if_value.value(nulls)?, self.if_value_base64.value(nulls)?);
+        let has_value = value.is_some() || value_base64.is_some();
+        if self.if_absent && (has_value || version.is_some()) {
+            return Err(Refusal::invalid("if_absent cannot be combined with other conditions"));
+        }
+        let condition = match version.or(self.if_absent.then_some(0)) {
+            Some(_) if has_value => {
+                return Err(Refusal::invalid("if_version cannot be combined with if_value"));
+            }
+            Some(version) => Kind::IfVersion(version),
+            None if has_value => Kind::IfValue(encoding::decode("if_value", value, value_base64)?),
+            None => return Ok(None),
+        };
+        Ok(Some(v1::Condition { condition: Some(condition) }))
+    }
+}

@@ -1,0 +1,63 @@
+//! The body of every error response. `refusal` fills it in.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::encoding::EncodedKey;
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "Error", deny_unknown_fields)]
+pub(crate) struct ErrorBody {
+    pub error: ErrorDetail,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct ErrorDetail {
+    /// Stable error code; 0 = NOT_FOUND (the key does not exist).
+    pub code: u32,
+    /// Stable error name.
+    pub name: &'static str,
+    /// Human-readable description. The wording may change between releases.
+    pub message: String,
+    /// Suggested next step.
+    pub action: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u32", range(min = 1))]
+    pub retry_after_ms: Option<u32>,
+    /// CONDITION_FAILED: the key's current version; 0 = the key does not exist.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
+    pub current_version: Option<u64>,
+    /// Zero-based position of the operation whose condition, add or patch failed, or that was contended.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u32")]
+    pub operation: Option<u32>,
+    /// The request failed while it waited for a lock. Nothing was applied.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub contended: bool,
+    /// INVALID_ARGUMENT: the idempotency key was already used for a different request. Nothing was applied.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub idempotency_key_reused: bool,
+    // The key of a failed add or patch, or the contended key.
+    #[serde(flatten)]
+    pub key: Option<EncodedKey>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u32", range(min = 1))]
+    pub leader_node: Option<u32>,
+    /// NOT_FOUND: the read was not confirmed by a quorum.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stale: bool,
+    /// With stale: the log index that the read reflects.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
+    pub applied_index: Option<u64>,
+    /// UNKNOWN_OUTCOME: this attempt was not applied; an earlier one may have been.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64", range(min = 1))]
+    pub log_time_ms: Option<u64>,
+    /// The position of the mistake in the text form of a filter, in characters from 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u32", range(min = 1))]
+    pub(crate) column: Option<u32>,
+}

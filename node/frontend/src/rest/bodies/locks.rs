@@ -1,0 +1,290 @@
+//! The bodies of `/v1/locks`: read for update, release, and the list of locks.
+
+use krita_proto::routing::BATCH_OPERATIONS_MAX;
+use krita_proto::v1;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::batch::BatchResults;
+use super::encoding::{self, Base64, EncodedKey};
+use super::object::Object;
+use super::rules;
+use crate::rest::refusal::Refusal;
+
+/// An opaque string that identifies the holder of for-update locks.
+// The owner's `began_ms` and `id`, big-endian, in hexadecimal.
+#[derive(Serialize, Deserialize, JsonSchema, Debug)]
+#[serde(transparent)]
+#[schemars(inline)]
+pub(crate) struct LockToken(#[schemars(pattern("^[0-9a-f]{32}$"))] String);
+
+impl LockToken {
+    pub(crate) fn from_wire(owner: v1::LockOwner) -> Self {
+        Self(hex::encode([owner.began_ms.to_be_bytes(), owner.id.to_be_bytes()].as_flattened()))
+    }
+
+    pub(super) fn into_wire(self) -> Result<v1::LockOwner, Refusal> {
+        let mut parts = [[0; 8]; 2];
+        let decoded = hex::decode_to_slice(&self.0, parts.as_flattened_mut());
+        let [began_ms, id] = parts.map(u64::from_be_bytes);
+        match decoded.is_ok() && began_ms != 0 && id != 0 {
+            true => Ok(v1::LockOwner { began_ms, id }),
+            false => {
+                Err(Refusal::invalid("invalid lock token: pass it exactly as POST /v1/locks returned it"))
+            }
+        }
+    }
+}
+
+/// The keys and ranges to lock. There must be at least one.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct LockBody {
+    #[serde(default)]
+    #[schemars(length(max = BATCH_OPERATIONS_MAX))]
+    keys: Vec<Object<KeyToLock>>,
+    #[serde(default)]
+    ranges: Vec<Object<RangeToLock>>,
+    /// How long the locks last unless they are committed or released, in milliseconds. Default: 1,000. At most 6,000.
+    lease_ms: Option<u32>,
+    /// Add the locks to those that this token holds.
+    lock_token: Option<LockToken>,
+    /// Start a new attempt of the transaction that held this token, with the same priority. Cannot be combined with
+    /// lock_token.
+    previous_lock_token: Option<LockToken>,
+}
+
+/// A lock token, and the keys and ranges that it has locked.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ReleaseBody {
+    lock_token: LockToken,
+    #[serde(default)]
+    #[schemars(length(max = BATCH_OPERATIONS_MAX))]
+    keys: Vec<Object<KeyToLock>>,
+    #[serde(default)]
+    ranges: Vec<Object<RangeToLock>>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(transform = rules::key)]
+struct KeyToLock {
+    key: Option<String>,
+    key_base64: Option<Base64<String>>,
+    /// Take a shared lock, for a key that the transaction reads but does not write.
+    #[serde(default)]
+    shared: bool,
+}
+
+/// A range from start (inclusive) to end (exclusive), which gets a shared lock. An omitted bound is open.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(transform = rules::bounds)]
+struct RangeToLock {
+    start: Option<String>,
+    start_base64: Option<Base64<String>>,
+    end: Option<String>,
+    end_base64: Option<Base64<String>>,
+}
+
+impl LockBody {
+    pub(crate) fn into_wire(self) -> Result<v1::KeyBatch, Refusal> {
+        let owner = match (self.lock_token, self.previous_lock_token) {
+            (None, None) => v1::LockOwner::default(),
+            (Some(token), None) => token.into_wire()?,
+            // The node chooses a new id, so a late release of the previous attempt cannot free the new locks.
+            (None, Some(previous)) => v1::LockOwner { id: 0, ..previous.into_wire()? },
+            (Some(_), Some(_)) => {
+                return Err(Refusal::invalid("lock_token cannot be combined with previous_lock_token"));
+            }
+        };
+        let lease_ms = self.lease_ms.unwrap_or(0);
+        lock_batch(
+            self.keys,
+            self.ranges,
+            v1::LockRequest { owner: Some(owner), lease_ms, ..Default::default() },
+        )
+    }
+}
+
+impl ReleaseBody {
+    pub(crate) fn into_wire(self) -> Result<v1::KeyBatch, Refusal> {
+        let owner = Some(self.lock_token.into_wire()?);
+        lock_batch(self.keys, self.ranges, v1::LockRequest { owner, release: true, ..Default::default() })
+    }
+}
+
+fn lock_batch(
+    keys: Vec<Object<KeyToLock>>,
+    ranges: Vec<Object<RangeToLock>>,
+    mut lock: v1::LockRequest,
+) -> Result<v1::KeyBatch, Refusal> {
+    if keys.is_empty() && ranges.is_empty() {
+        return Err(Refusal::invalid("keys or ranges must not be empty"));
+    }
+    for Object(range) in ranges {
+        lock.ranges.push(v1::LockRange {
+            start: encoding::decode_or_empty("start", range.start, range.start_base64)?,
+            end: encoding::decode_or_empty("end", range.end, range.end_base64)?,
+        });
+    }
+    let mut operations = Vec::with_capacity(keys.len());
+    for Object(KeyToLock { key, key_base64, shared }) in keys {
+        let get = v1::OperationGet { key: encoding::decode("key", key, key_base64)?, shared };
+        operations.push(v1::Operation { operation: Some(v1::operation::Operation::Get(get)) });
+    }
+    Ok(v1::KeyBatch { operations, lock: Some(lock), ..Default::default() })
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct Locked<'a> {
+    #[serde(flatten)]
+    pub reads: BatchResults<'a>,
+    /// Pass this in the atomic batch that commits, or release it. Null if nothing was locked, as during an upgrade from
+    /// a release without locks.
+    pub(crate) lock_token: Option<LockToken>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct Released {
+    /// Whether every shard confirmed the release. Any other locks expire with their lease.
+    pub complete: bool,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct Locks<'a> {
+    /// Oldest first.
+    locks: Vec<Lock<'a>>,
+    /// The shards that did not respond; their locks are missing.
+    unreachable_shards: &'a [u32],
+    /// Whether locks were omitted because of the limit.
+    truncated: bool,
+}
+
+/// The locks of one transaction on one shard. The key is the first that the transaction writes there, or else reads; it
+/// is omitted if there is none or the token may not read it.
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+struct Lock<'a> {
+    shard: u32,
+    kind: LockKind,
+    #[schemars(pattern("^[0-9a-f]{16}$"))]
+    transaction: String,
+    /// Null for a read for update, which has no coordinator.
+    coordinator_shard: Option<u32>,
+    age_ms: u64,
+    #[serde(flatten)]
+    key: Option<EncodedKey>,
+    /// The number of locked keys.
+    keys: u32,
+    /// The number of requests that wait for these locks.
+    waiters: u32,
+    /// If the kind is committed: the transaction's participant shards.
+    participants: &'a [u32],
+}
+
+/// write, read, range: a prepared transaction. snapshot: a snapshot is being opened. for_update: a read for update.
+/// committed: no lock; the coordinator has committed, and not all participants have finished.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+#[schemars(inline)]
+enum LockKind {
+    Write,
+    Read,
+    Range,
+    Snapshot,
+    ForUpdate,
+    Committed,
+    Unknown,
+}
+
+impl<'a> Locks<'a> {
+    pub(crate) fn from_wire(reply: &'a v1::ListLocksReply) -> Self {
+        let locks = reply.locks.iter().map(Lock::from_wire).collect();
+        Self { locks, unreachable_shards: &reply.unreachable_shards, truncated: reply.truncated }
+    }
+}
+
+impl<'a> Lock<'a> {
+    fn from_wire(lock: &'a v1::LockInfo) -> Self {
+        Self {
+            shard: lock.shard,
+            kind: match lock.kind() {
+                v1::LockKind::Write => LockKind::Write,
+                v1::LockKind::Read => LockKind::Read,
+                v1::LockKind::Range => LockKind::Range,
+                v1::LockKind::Snapshot => LockKind::Snapshot,
+                v1::LockKind::ForUpdate => LockKind::ForUpdate,
+                v1::LockKind::Committed => LockKind::Committed,
+                v1::LockKind::Unspecified => LockKind::Unknown,
+            },
+            transaction: hex::encode(lock.transaction.to_be_bytes()),
+            coordinator_shard: (lock.coordinator_shard != 0).then_some(lock.coordinator_shard),
+            age_ms: lock.age_ms,
+            key: lock.key.as_deref().map(EncodedKey::new),
+            keys: lock.keys,
+            waiters: lock.waiters,
+            participants: &lock.participants,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::rest::bodies::parse;
+
+    const OWNER: v1::LockOwner = v1::LockOwner { began_ms: 0x1234, id: u64::MAX - 1 };
+
+    fn lock(body: &Value) -> Result<v1::KeyBatch, Refusal> {
+        parse::<LockBody>(body.to_string().as_bytes(), "")?.into_wire()
+    }
+
+    fn owner(field: &str) -> Option<v1::LockOwner> {
+        lock(&json!({ "keys": [{ "key": "a" }], field: LockToken::from_wire(OWNER) })).unwrap().lock?.owner
+    }
+
+    #[test]
+    fn lock_token_names_the_same_owner() {
+        assert_eq!(owner("lock_token"), Some(OWNER));
+    }
+
+    #[test]
+    fn previous_lock_token_keeps_only_the_priority() {
+        assert_eq!(owner("previous_lock_token"), Some(v1::LockOwner { id: 0, ..OWNER }));
+    }
+
+    #[test]
+    fn malformed_lock_requests_are_rejected() {
+        let (keys, token) = (json!([{ "key": "a" }]), LockToken::from_wire(OWNER));
+        for body in [
+            json!({}),
+            json!({ "keys": ["a"] }),
+            json!({ "keys": [["a", null, true]] }),
+            json!({ "ranges": [{ "prefix": "a" }] }),
+            json!({ "keys": keys, "lock_token": "12" }),
+            json!({ "keys": keys, "lock_token": "0".repeat(32) }),
+            json!({ "keys": keys, "lock_token": token, "previous_lock_token": token }),
+        ] {
+            assert!(lock(&body).is_err(), "{body}");
+        }
+    }
+
+    #[test]
+    fn hidden_key_and_missing_coordinator_are_not_shown() {
+        let kind = v1::LockKind::ForUpdate as i32;
+        let info =
+            v1::LockInfo { shard: 3, kind, transaction: 255, age_ms: 7, keys: 2, ..Default::default() };
+        let expected = json!({
+            "shard": 3, "kind": "for_update", "transaction": "00000000000000ff", "coordinator_shard": null,
+            "age_ms": 7, "keys": 2, "waiters": 0, "participants": [],
+        });
+        assert_eq!(json!(Lock::from_wire(&info)), expected);
+    }
+}

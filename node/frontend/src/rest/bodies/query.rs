@@ -1,0 +1,291 @@
+//! The bodies of `/v1/query`, `/v1/count` and `/v1/range`.
+
+use krita_proto::routing::SCAN_ITEMS_MAX;
+use krita_proto::v1;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use super::encoding::{self, Base64};
+use super::filter::{FieldBody, Where};
+use super::kv::Item;
+use super::rules;
+use crate::rest::refusal::Refusal;
+
+/// The deepest value, and the longest number, that a page embeds. Parsers limit both (RFC 8259, section 9), and would
+/// reject the whole page because of one value. These suit the parsers of Python and JavaScript. Lower limits would
+/// take `json` from programs that can read it.
+const EMBEDDED_DEPTH_MAX: usize = 500;
+const EMBEDDED_DIGITS_MAX: usize = 4_300;
+
+#[derive(Deserialize, JsonSchema, Debug)]
+#[serde(deny_unknown_fields)]
+#[schemars(transform = rules::prefix, transform = rules::bounds)]
+pub(crate) struct QueryBody {
+    /// Return only keys with this prefix.
+    prefix: Option<String>,
+    prefix_base64: Option<Base64<String>>,
+    /// First key of the range, inclusive.
+    start: Option<String>,
+    start_base64: Option<Base64<String>>,
+    /// End of the range, exclusive.
+    end: Option<String>,
+    end_base64: Option<Base64<String>>,
+    r#where: Option<Where>,
+    /// Return only these fields of each value.
+    #[schemars(length(min = 1))]
+    select: Option<Vec<FieldBody>>,
+    /// Order by this field instead of by key. It needs an index that is ready.
+    order_by: Option<FieldBody>,
+    /// Use descending order.
+    reverse: Option<bool>,
+    /// Maximum number of items in the page. Default: 1,000.
+    #[schemars(range(min = 1, max = SCAN_ITEMS_MAX))]
+    limit: Option<u32>,
+    /// The cursor of the previous page. The range, the filter and the order must stay the same.
+    cursor: Option<String>,
+    /// Return keys without their values.
+    keys_only: Option<bool>,
+    /// Return no items, only their number. It cannot be combined with select, limit or keys_only.
+    count: Option<bool>,
+    /// Examine every key of the range, even if an index could be used.
+    without_index: Option<bool>,
+    value_format: Option<ValueFormat>,
+}
+
+/// How items carry their values. json (default): a value that is JSON is the field json, and any other is value and
+/// value_base64. bytes: every value is value and value_base64, so that your JSON parser cannot round its numbers.
+#[derive(Deserialize, JsonSchema, Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[serde(rename_all = "snake_case")]
+#[schemars(inline)]
+pub(crate) enum ValueFormat {
+    #[default]
+    Json,
+    Bytes,
+}
+
+impl QueryBody {
+    /// Returns the request, and the format of its items' values: `None` if they have none.
+    pub(crate) fn into_wire(self) -> Result<(v1::Query, Option<ValueFormat>), Refusal> {
+        let output = self.output()?;
+        if self.limit.is_some_and(|limit| !(1..=SCAN_ITEMS_MAX).contains(&(limit as usize))) {
+            return Err(Refusal::invalid(format!("limit must be from 1 to {SCAN_ITEMS_MAX}")));
+        }
+        if self.select.as_ref().is_some_and(Vec::is_empty) {
+            return Err(Refusal::invalid(
+                "select must name at least one field; for no values, set keys_only",
+            ));
+        }
+        let path = |field: FieldBody| field.into_path().map(|path| path.to_wire());
+        let query = v1::Query {
+            prefix: encoding::decode_or_empty("prefix", self.prefix, self.prefix_base64)?,
+            start: encoding::decode_or_empty("start", self.start, self.start_base64)?,
+            end: encoding::decode_or_empty("end", self.end, self.end_base64)?,
+            filter: self.r#where.map(Where::into_filter).transpose()?.map(|filter| filter.to_wire()),
+            select: self.select.into_iter().flatten().map(path).collect::<Result<_, _>>()?,
+            order_by: self.order_by.map(path).transpose()?,
+            reverse: self.reverse.unwrap_or_default(),
+            output: output as i32,
+            items_max: self.limit.unwrap_or_default(),
+            cursor: self.cursor.unwrap_or_default(),
+            without_index: self.without_index.unwrap_or_default(),
+            ..Default::default()
+        };
+        Ok((query, (output == v1::QueryOutput::Values).then_some(self.value_format.unwrap_or_default())))
+    }
+
+    fn output(&self) -> Result<v1::QueryOutput, Refusal> {
+        let (is_count, keys_only) = (self.count == Some(true), self.keys_only == Some(true));
+        if is_count && (keys_only || self.select.is_some() || self.limit.is_some()) {
+            return Err(Refusal::invalid("count cannot be combined with select, limit or keys_only"));
+        }
+        if keys_only && self.select.is_some() {
+            return Err(Refusal::invalid("keys_only cannot be combined with select"));
+        }
+        Ok(match (is_count, keys_only) {
+            (true, _) => v1::QueryOutput::Count,
+            (false, true) => v1::QueryOutput::Keys,
+            (false, false) => v1::QueryOutput::Values,
+        })
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct QueryPage<'a> {
+    // Must be the first field; see `answer::page`.
+    items: Vec<QueryItem<'a>>,
+    /// Pass this as cursor to continue; null at the end. A page can be short or empty although it has a cursor.
+    cursor: Option<&'a str>,
+    /// The number of matching keys in this page.
+    count: u64,
+    explain: Explanation<'a>,
+    /// The read was not confirmed by a quorum and may be stale.
+    stale: bool,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+struct Explanation<'a> {
+    /// The index that was used; null if none.
+    index: Option<&'a str>,
+    /// The number of keys and index entries that the shards examined for this page.
+    examined: u64,
+    /// The number of shards that read the range key by key, without an index.
+    shards_scanned: u32,
+}
+
+impl<'a> QueryPage<'a> {
+    /// The page without its items.
+    pub(crate) fn envelope(reply: &'a v1::QueryReply) -> Self {
+        let v1::QueryReply { items: _, cursor, count, examined, index, shards_scanned, stale } = reply;
+        let explain =
+            Explanation { index: non_empty(index), examined: *examined, shards_scanned: *shards_scanned };
+        Self { items: Vec::new(), cursor: non_empty(cursor), count: *count, explain, stale: *stale }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct QueryItem<'a> {
+    #[serde(flatten)]
+    item: Item<'a>,
+    /// The value, if it is JSON, with its numbers as they are stored. A value with more than 500 levels of nesting, or
+    /// with a number of more than 4,300 digits, is returned as value and value_base64 instead.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Value")]
+    json: Option<&'a RawValue>,
+}
+
+impl<'a> QueryItem<'a> {
+    /// `format` is `None` in a query of keys only.
+    pub(crate) fn new(item: &'a v1::ScanItem, format: Option<ValueFormat>) -> Self {
+        let json: Option<&RawValue> = match format {
+            Some(ValueFormat::Json) if is_embeddable(&item.value) => serde_json::from_slice(&item.value).ok(),
+            Some(ValueFormat::Json | ValueFormat::Bytes) | None => None,
+        };
+        let value = (format.is_some() && json.is_none()).then_some(&item.value[..]);
+        Self { item: Item::new(&item.key, value, item.version).with_deadline(item.deadline), json }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct Count<'a> {
+    /// The number of keys that this request counted.
+    count: u64,
+    /// Null if the count is complete. Otherwise repeat the request with this cursor, and add the counts.
+    cursor: Option<&'a str>,
+    /// The read was not confirmed by a quorum and may be stale.
+    stale: bool,
+}
+
+impl<'a> Count<'a> {
+    pub(crate) fn from_wire(reply: &'a v1::QueryReply) -> Self {
+        Self { count: reply.count, cursor: non_empty(&reply.cursor), stale: reply.stale }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct RangeDeleted<'a> {
+    /// The number of keys that this request deleted.
+    deleted: u64,
+    /// Null if the whole range was deleted. Otherwise repeat the request with this cursor.
+    cursor: Option<&'a str>,
+}
+
+impl<'a> RangeDeleted<'a> {
+    pub(crate) fn from_wire(reply: &'a v1::DeleteRangeReply) -> Self {
+        Self { deleted: reply.deleted, cursor: non_empty(&reply.cursor) }
+    }
+}
+
+/// Whether a value, if it is JSON, is within the limits of common parsers.
+fn is_embeddable(value: &[u8]) -> bool {
+    let (mut depth, mut digits, mut is_in_string) = (0_usize, 0, false);
+    let mut bytes = value.iter();
+    while let Some(byte) = bytes.next() {
+        match (is_in_string, byte) {
+            (_, b'"') => is_in_string = !is_in_string,
+            (true, b'\\') => _ = bytes.next(),
+            (false, b'[' | b'{') => depth += 1,
+            (false, b']' | b'}') => depth = depth.saturating_sub(1),
+            (false, b'0'..=b'9') => digits += 1,
+            (false, b',') => digits = 0,
+            _ => {}
+        }
+        if depth > EMBEDDED_DEPTH_MAX || digits > EMBEDDED_DIGITS_MAX {
+            return false;
+        }
+    }
+    true
+}
+
+fn non_empty(text: &str) -> Option<&str> {
+    Some(text).filter(|text| !text.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rest::bodies::parse;
+
+    #[test]
+    fn contradictory_queries_are_rejected() {
+        for wrong in [
+            r#"{"count": true, "keys_only": true}"#,
+            r#"{"count": true, "limit": 5}"#,
+            r#"{"keys_only": true, "select": ["a"]}"#,
+            r#"{"select": []}"#,
+            r#"{"select": "a"}"#,
+            r#"{"limit": 0}"#,
+            r#"{"limit": 10001}"#,
+            r#"{"prefix": "a", "prefix_base64": "YQ=="}"#,
+            r#"{"filter": "a = 1"}"#,
+        ] {
+            assert!(parse(wrong.as_bytes(), "").and_then(QueryBody::into_wire).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn value_beyond_the_limits_of_parsers_is_returned_as_text() {
+        let is_embedded = |value: String| {
+            let item = v1::ScanItem { key: "k".into(), value: value.clone().into(), ..Default::default() };
+            let text = serde_json::to_string(&QueryItem::new(&item, Some(ValueFormat::Json))).unwrap();
+            let is_embedded = text.contains(r#""json":"#);
+            assert!(is_embedded || serde_json::from_str::<Value>(&text).unwrap()["value"] == value);
+            is_embedded
+        };
+        let nested = |depth| "[".repeat(depth) + &"]".repeat(depth);
+        assert_eq!([500, 501, 2_000].map(nested).map(is_embedded), [true, false, false]);
+        assert_eq!([4_300, 4_301].map(|digits| "7".repeat(digits)).map(is_embedded), [true, false]);
+        assert!(is_embedded(format!(r#""\"{}{}""#, nested(600), "7".repeat(5_000))));
+        assert!(is_embedded(format!("[{}1]", "[1234],".repeat(2_000))));
+    }
+
+    #[test]
+    fn only_a_json_value_is_embedded() {
+        let fields = |value: &'static str, format| {
+            let item =
+                v1::ScanItem { key: "k".into(), value: value.into(), version: 7, ..Default::default() };
+            let text = serde_json::to_string(&QueryItem::new(&item, format)).unwrap();
+            text.replace(r#""key":"k","key_base64":"aw==","#, "")
+        };
+        assert_eq!(
+            fields(" [1.10, 1e999]\n", Some(ValueFormat::Json)),
+            r#"{"version":7,"json":[1.10, 1e999]}"#
+        );
+        assert_eq!(fields("null", Some(ValueFormat::Json)), r#"{"version":7,"json":null}"#);
+        assert_eq!(
+            fields("1}", Some(ValueFormat::Json)),
+            r#"{"value":"1}","value_base64":"MX0=","version":7}"#
+        );
+        assert_eq!(
+            fields("1", Some(ValueFormat::Bytes)),
+            r#"{"value":"1","value_base64":"MQ==","version":7}"#
+        );
+        assert_eq!(fields("", None), r#"{"version":7}"#);
+    }
+}

@@ -1,0 +1,13 @@
+//! The body of `/v1/snapshots`.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct OpenedSnapshot {
+    /// An opaque token. Pass it as the snapshot parameter of reads, on any node. It grants no permissions.
+    pub snapshot: String,
+    /// The snapshot expires after this many milliseconds at the latest.
+    pub ttl_ms: u32,
+}

@@ -1,0 +1,254 @@
+//! What changes who is where, and the jobs that do it: as `kritactl` has it, for programs. Every node takes these; the
+//! leader of shard 0 carries them out.
+
+use std::num::{NonZeroU32, NonZeroU64};
+use std::rc::Rc;
+
+use hex::FromHex as _;
+use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
+use krita_node_base::audit::AuditEvent;
+use krita_node_base::failure::Failure;
+use krita_node_meta::planner::admission;
+use krita_node_meta::{Member, NodeNumber, Rights};
+use krita_proto::admin::{SettingRow, find_member};
+use krita_proto::error::ErrorCode;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
+use krita_runtime::Runtime;
+use serde::de::DeserializeOwned;
+
+use super::bodies::admin::{
+    Changed, Job, Jobs, MergeBody, MoveBody, Plan, SettingBody, SettingValue, Settings, SplitBody,
+    TransferLeaderBody,
+};
+use super::dry_run::{self, Action};
+use super::kv::parse_json;
+use super::refusal::Refusal;
+use super::{Call, answer, shard_numbers};
+use crate::gateway::Gateway;
+
+/// Longest body of a change, in bytes.
+const BODY_BYTES_MAX: usize = 64 << 10;
+
+/// `POST /v1/nodes/{node}/drain`, `/decommission` and `/call-back`.
+pub(crate) async fn member<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    action: fn(u32) -> Action,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let number = number_of(&state(gateway, call).await?, &call.named()?)?;
+    dry_run::execute(gateway, call, action(number)).await
+}
+
+/// `POST /v1/nodes/{node}/retire`.
+pub(crate) async fn retire<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let number = number_of(&state(gateway, call).await?, &call.named()?)?;
+    let accepts_loss = call.query.switch("accept_data_loss")?;
+    let known = gateway.management().cluster().map(|cluster| cluster.state.clone());
+    let loss = known.map(|state| state.loss_with(NodeNumber(number), Member::is_down)).unwrap_or_default();
+    if !loss.shards.is_empty() && !accepts_loss {
+        return Err(Refusal::invalid(format!(
+            "cannot retire the node: {} shards would permanently lose their quorum; bring back another of their nodes, \
+             or pass accept_data_loss=true",
+            loss.shards.len()
+        )));
+    }
+    dry_run::execute(gateway, call, Action::Retire(number)).await
+}
+
+/// `POST /v1/shards/{shard}/move`.
+pub(crate) async fn move_replica<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    body: &mut Option<IncomingBody>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let shard = call.number()?;
+    let MoveBody { from, to } = parse(call, body).await?;
+    let state = state(gateway, call).await?;
+    let number = |named: Option<String>| named.map_or(Ok(0), |named| number_of(&state, &named));
+    let (from_node, to_node) = (number(from)?, number(to)?);
+    shard_numbers::check(&*gateway.ring()?, call, shard)?;
+    dry_run::execute(gateway, call, Action::Move(v1::ClusterMove { shard, from_node, to_node })).await
+}
+
+/// `POST /v1/shards/{shard}/transfer-leader`.
+pub(crate) async fn transfer_leader<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    body: &mut Option<IncomingBody>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let shard = call.number()?;
+    let TransferLeaderBody { to } = parse(call, body).await?;
+    let node = number_of(&state(gateway, call).await?, &to)?;
+    shard_numbers::check(&*gateway.ring()?, call, shard)?;
+    dry_run::execute(gateway, call, Action::Lead(v1::ClusterLead { shard, node })).await
+}
+
+/// `POST /v1/shards/{shard}/split`.
+pub(crate) async fn split<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    body: &mut Option<IncomingBody>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let shard = call.number()?;
+    let SplitBody { at } = parse(call, body).await?;
+    let invalid = |_| Refusal::invalid("at must be a ring position of 16 hexadecimal digits");
+    let position = at.map(<[u8; 8]>::from_hex).transpose().map_err(invalid)?.map(u64::from_be_bytes);
+    dry_run::execute(gateway, call, Action::Split(v1::ClusterSplit { shard, position })).await
+}
+
+/// `POST /v1/shards/{shard}/merge`.
+pub(crate) async fn merge<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    body: &mut Option<IncomingBody>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let shard = call.number()?;
+    let MergeBody { into } = parse(call, body).await?;
+    let neighbour = into.map_or(0, NonZeroU32::get);
+    dry_run::execute(gateway, call, Action::Merge(v1::ClusterMerge { shard, neighbour })).await
+}
+
+/// `POST /v1/cluster/rebalance`.
+pub(crate) async fn rebalance<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let dry_run = call.query.switch("dry_run")?;
+    let reply = ask(gateway, call, Change::Rebalance(v1::ClusterRebalance { dry_run })).await?;
+    let body =
+        Plan { dry_run, steps: reply.steps, findings: reply.findings, job: NonZeroU64::new(reply.job) };
+    Ok(answer::json(StatusCode::OK, &body))
+}
+
+/// `GET /v1/cluster/settings`.
+pub(crate) async fn settings<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    if !call.query.switch("local")? {
+        return Ok(answer::json(StatusCode::OK, &Settings::from_wire(&state(gateway, call).await?)));
+    }
+    let allowed = gateway.authorizer().authorize_everywhere(&call.caller, Rights::MONITOR);
+    gateway.auditor().record_if_denied(&call.caller, || AuditEvent::new("cluster settings", ""), allowed)?;
+    let cluster = gateway.management().cluster().ok_or_else(|| gateway.backend().not_serving())?;
+    let mut response = answer::json(StatusCode::OK, &Settings::from_wire(&cluster.state.to_message()));
+    answer::mark_stale(response.headers_mut(), cluster.state.applied_index());
+    Ok(response)
+}
+
+/// `PUT /v1/cluster/settings/{setting}`.
+pub(crate) async fn set<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    body: &mut Option<IncomingBody>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let name = call.named()?;
+    let row = SettingRow::named(&name).ok_or_else(|| absent(format!("there is no setting {name:?}")))?;
+    let SettingBody { value } = parse(call, body).await?;
+    let value = match value {
+        SettingValue::Number(number) => number,
+        SettingValue::Text(text) => row.parse(&text).map_err(Refusal::invalid)?,
+    };
+    let warnings = match state(gateway, call).await {
+        // The change is denied too, and the audit log must name it.
+        Err(refusal) if refusal.failure.code == ErrorCode::PermissionDenied => Vec::new(),
+        state => row.warnings(value, &state?),
+    };
+    let action = Action::Setting(v1::ClusterSetting { setting: row.number, value });
+    Ok(answer::json(StatusCode::OK, &dry_run::outcome(gateway, call, action).await?.with_warnings(warnings)))
+}
+
+/// `GET /v1/jobs`.
+pub(crate) async fn jobs<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let state = state(gateway, call).await?;
+    let waiting = waiting_jobs(gateway);
+    let jobs = state.jobs.iter().map(|job| Job::from_wire(&state, &waiting, job)).collect();
+    Ok(answer::json(StatusCode::OK, &Jobs { jobs }))
+}
+
+/// `GET /v1/jobs/{job}`.
+pub(crate) async fn job<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let (number, state) = (u64::from(call.number()?), state(gateway, call).await?);
+    let job = state.jobs.iter().find(|job| job.job == number).ok_or_else(|| no_job(number))?;
+    Ok(answer::json(StatusCode::OK, &Job::from_wire(&state, &waiting_jobs(gateway), job)))
+}
+
+/// The transfers that wait for replicas, according to this node's copy of the shard map.
+fn waiting_jobs<R: Runtime>(gateway: &Gateway<R>) -> Vec<u64> {
+    let cluster = gateway.management().cluster();
+    cluster.map(|cluster| admission::jobs_without_voters(&cluster.state)).unwrap_or_default()
+}
+
+/// `DELETE /v1/jobs/{job}`.
+pub(crate) async fn cancel<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let number = u64::from(call.number()?);
+    if !state(gateway, call).await?.jobs.iter().any(|job| job.job == number) {
+        return Err(no_job(number));
+    }
+    dry_run::execute(gateway, call, Action::CancelJob(number)).await
+}
+
+pub(crate) async fn parse<T: DeserializeOwned>(
+    call: &Call<'_>,
+    body: &mut Option<IncomingBody>,
+) -> Result<T, Refusal> {
+    parse_json(call, body, BODY_BYTES_MAX).await
+}
+
+/// The cluster's own state, without its shards.
+pub(crate) async fn state<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+) -> Result<v1::MetaSnapshot, Refusal> {
+    let read = v1::ClusterRead { without_shards: true, ..Default::default() };
+    let reply = gateway.execute(&call.caller, &read).await?;
+    reply
+        .state
+        .ok_or_else(|| Failure::unavailable("the response from shard 0 has no cluster metadata").into())
+}
+
+pub(crate) async fn ask<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    change: Change,
+) -> Result<v1::ClusterChangeReply, Failure> {
+    gateway.execute(&call.caller, &v1::ClusterChange { change: Some(change), timeout_ms: 0 }).await
+}
+
+pub(crate) async fn carry_out<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    change: Change,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let reply = ask(gateway, call, change).await?;
+    let body = Changed::from_wire(&reply);
+    Ok(answer::json(StatusCode::OK, &body))
+}
+
+pub(crate) fn absent(message: String) -> Refusal {
+    Refusal::with_status(StatusCode::NOT_FOUND, message)
+}
+
+fn no_job(number: u64) -> Refusal {
+    absent(format!("there is no job {number}, or it finished too long ago to be listed"))
+}
+
+pub(crate) fn number_of(state: &v1::MetaSnapshot, named: &str) -> Result<u32, Refusal> {
+    let member = find_member(state, named).map(|member| member.node_number);
+    member.ok_or_else(|| {
+        absent(format!("there is no member named {named:?}; GET /v1/cluster lists all members"))
+    })
+}

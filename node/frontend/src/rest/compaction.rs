@@ -1,0 +1,156 @@
+//! `/v1/nodes/{node}/compact`: starts a manual compaction of a node and reports its progress. Any node accepts the
+//! request and forwards it to the node that the path names.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_channel::oneshot;
+use krita_net::RequestError;
+use krita_net::http::{OutgoingBody, Response, StatusCode};
+use krita_node_api::access::events::of_compaction;
+use krita_node_base::failure::Failure;
+use krita_node_meta::ShardNumber;
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::FrameKind;
+use krita_proto::v1;
+use krita_proto::v1::node_order::Order;
+use krita_runtime::{Runtime, TaskClass};
+
+use super::bodies::admin::Compaction;
+use super::changes::absent;
+use super::management_routes::{CHANGE_ERRORS, NODE, SHARD_MAX};
+use super::refusal::Refusal;
+use super::routes::{Access, Answer, Content, Endpoint, Kind, Location, Operation, Parameter};
+use super::shard_numbers::{self, CLIENT_LEVEL};
+use super::{Call, answer};
+use crate::gateway::Gateway;
+
+/// How long another node has to respond. It does not wait for the compaction.
+const PEER_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) const START: Operation = Operation {
+    endpoint: Endpoint::StartCompaction,
+    method: "POST",
+    id: "compactNode",
+    summary: "Start a compaction of a node",
+    description: "Frees the disk space of deleted and overwritten keys on a node, in the background. Returns \
+                  immediately; poll with GET. If a compaction is running, the shards are added to it. Requires the \
+                  admin permission on all keys.",
+    access: Access::Token,
+    parameters: &[
+        NODE,
+        Parameter {
+            name: "shard",
+            location: Location::Query,
+            is_required: false,
+            kind: Kind::Number { least: 0, most: SHARD_MAX },
+            description: "Compact only the node's replica of this shard.",
+        },
+        CLIENT_LEVEL,
+    ],
+    body: &[],
+    answers: &[Answer {
+        status: 200,
+        description: "The progress of the node's current or last compaction.",
+        content: &[Content::json::<Compaction<'_>>()],
+        has_etag: false,
+    }],
+    errors: CHANGE_ERRORS,
+};
+
+pub(super) const SHOW: Operation = Operation {
+    endpoint: Endpoint::GetCompaction,
+    method: "GET",
+    id: "getCompaction",
+    summary: "Show the progress of a node's compaction",
+    description: "Reports the current or last manual compaction since the node started, with the disk space before and \
+                  after. Requires the admin permission on all keys.",
+    parameters: &[NODE],
+    ..START
+};
+
+/// `POST /v1/nodes/{node}/compact`.
+pub(super) async fn start<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let shard = call.query.number("shard", 0, SHARD_MAX)?;
+    serve(gateway, call, v1::NodeCompact { start: true, shard }).await
+}
+
+/// `GET /v1/nodes/{node}/compact`.
+pub(super) async fn show<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    serve(gateway, call, v1::NodeCompact::default()).await
+}
+
+async fn serve<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    request: v1::NodeCompact,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let named = call.named()?;
+    let described = || of_compaction(&request, Some(&named));
+    gateway.auditor().record_if_denied(
+        &call.caller,
+        || described().event,
+        gateway.authorizer().authorize_node_request(&call.caller, FrameKind::NodeOrder),
+    )?;
+    let cluster = gateway.management().cluster();
+    let cluster = cluster.ok_or_else(|| gateway.backend().not_serving())?;
+    let by_name =
+        cluster.members().filter(|member| member.node_id == named).max_by_key(|member| member.number);
+    let member = by_name.or_else(|| cluster.members().find(|member| named.parse() == Ok(member.number)));
+    let member = member.ok_or_else(|| absent(format!("no node is named {named:?}; see /v1/cluster")))?;
+    let (node, is_local) = (member.node_id, member.number == cluster.node_number);
+    if let Some(shard) =
+        request.shard.filter(|shard| cluster.state.map().shard(ShardNumber(*shard)).is_none())
+    {
+        return Err(absent(format!("there is no shard {shard}; see /v1/shards")));
+    }
+    if let Some(shard) = request.shard {
+        shard_numbers::check(&*gateway.ring()?, call, shard)?;
+    }
+    // In a task of its own, so that the request is audited even if the client disconnects.
+    let (task, caller, name, described) = (gateway.clone(), call.caller.clone(), node.clone(), described());
+    let (sender, receiver) = oneshot::channel();
+    gateway.runtime().spawn(TaskClass::Foreground, "compact", async move {
+        let outcome = match is_local {
+            true => task.management().compact(request).await,
+            false => forward(&task, member.number, &name, request).await,
+        };
+        if task.auditor().records_all(FrameKind::NodeOrder) {
+            task.auditor().record(&caller, described, outcome.as_ref().err());
+        }
+        // An error means that the client has disconnected.
+        let _ = sender.send(outcome);
+    });
+    let status = receiver.await.map_err(|_| Failure::unavailable("the node is shutting down"))??;
+    if let Some(shard) = request.shard.filter(|_| status.shards_total == 0) {
+        return Err(absent(format!("{node} has no replica of shard {shard}; see /v1/shards")));
+    }
+    Ok(answer::json(StatusCode::OK, &Compaction::from_wire(&node, &status)))
+}
+
+async fn forward<R: Runtime>(
+    gateway: &Gateway<R>,
+    number: u32,
+    node: &str,
+    request: v1::NodeCompact,
+) -> Result<v1::CompactionStatus, Failure> {
+    let order = v1::NodeOrder { order: Some(Order::Compact(request)) };
+    let too_old = || {
+        Failure::invalid(format!("cannot compact {node}: its version has no manual compaction; upgrade it"))
+    };
+    match gateway.management().member_command(number, order, PEER_TIMEOUT).await {
+        Ok(reply) => reply.compaction.ok_or_else(too_old),
+        Err(RequestError::Refused(error)) => {
+            let failure = Failure::from_wire(*error);
+            // A node that knows the request never finds it invalid.
+            Err(if failure.code == ErrorCode::InvalidArgument { too_old() } else { failure })
+        }
+        Err(error) => Err(Failure::unavailable(format!("cannot reach {node}: {error}"))),
+    }
+}

@@ -1,0 +1,454 @@
+//! What the headers of a request ask for: conditions on versions, the form of the answer, the form of the body, and
+//! the request id that makes a retry apply once.
+
+use krita_net::http::{HeaderMap, StatusCode, header};
+use krita_node_api::request::condition::VERSION_NEVER;
+use krita_proto::v1;
+use krita_proto::v1::condition::Condition as Kind;
+
+use super::answer::JSON;
+use super::refusal::Refusal;
+
+/// The header that carries a request id; see [`request_id`].
+pub(crate) const REQUEST_ID_HEADER: &str = "krita-request-id";
+
+/// The condition of a write (RFC 9110, sections 13.1.1 and 13.1.2). Conditions on one version are `if_version`, which
+/// every feature version supports.
+pub(crate) fn write_condition(headers: &HeaderMap) -> Result<Option<v1::Condition>, Refusal> {
+    let ReadConditions { must_match, must_not_match } = ReadConditions::of(headers)?;
+    if must_match.is_none() && must_not_match.is_none() {
+        return Ok(None);
+    }
+    for name in ["if-match", "if-none-match"] {
+        // Most likely a variable that was not set. An empty If-None-Match would make the write unconditional.
+        let has_tag =
+            headers.get_all(name).iter().any(|line| line.as_bytes().iter().any(|byte| b"*\"".contains(byte)));
+        if headers.contains_key(name) && !has_tag {
+            return Err(Refusal::invalid(format!("the {name} header of a write must not be empty")));
+        }
+        // A valid tag that no key has. In If-None-Match, it would overwrite the key that it is meant to protect.
+        if headers.get_all(name).iter().any(|line| line == "\"*\"") {
+            return Err(Refusal::invalid(format!("the * in the {name} header must not be in quotes")));
+        }
+    }
+    let mut excluded = match must_not_match {
+        None => Vec::new(),
+        Some(Tags::Versions(versions)) => versions,
+        Some(Tags::Any) if must_match.is_none() => return Ok(condition(Kind::IfVersion(0))),
+        Some(Tags::Any) => return Ok(condition(Kind::IfVersion(VERSION_NEVER))),
+    };
+    Ok(match must_match {
+        None if excluded.is_empty() => None,
+        None => condition(Kind::IfVersionNotIn(v1::VersionList { versions: excluded })),
+        Some(Tags::Any) => {
+            excluded.insert(0, 0);
+            condition(Kind::IfVersionNotIn(v1::VersionList { versions: excluded }))
+        }
+        Some(Tags::Versions(mut versions)) => {
+            versions.retain(|version| excluded.binary_search(version).is_err());
+            condition(match versions[..] {
+                [] => Kind::IfVersion(VERSION_NEVER),
+                [version] => Kind::IfVersion(version),
+                _ => Kind::IfVersionIn(v1::VersionList { versions }),
+            })
+        }
+    })
+}
+
+fn condition(kind: Kind) -> Option<v1::Condition> {
+    Some(v1::Condition { condition: Some(kind) })
+}
+
+/// What a read's conditions say of the version that was found (0 = absent).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ReadVerdict {
+    /// Answer in full.
+    Answer,
+    /// 304: the caller has this version.
+    NotModified,
+    /// 412: the caller wants another version.
+    Failed,
+}
+
+/// The conditions of a read (RFC 9110, sections 13.1.1 and 13.1.2).
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub(crate) struct ReadConditions {
+    must_match: Option<Tags>,
+    must_not_match: Option<Tags>,
+}
+
+/// What a caller has. Tags that are no version here match nothing, and so are not kept.
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Tags {
+    Any,
+    /// Sorted and distinct, so that equal lists have the same digest under an idempotency key.
+    Versions(Vec<u64>),
+}
+
+/// How tags are compared (RFC 9110, section 8.8.3.2).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Comparison {
+    /// A weak tag matches nothing.
+    Strong,
+    /// A weak tag is as good as any: proxies that compress answers make tags weak.
+    Weak,
+}
+
+impl Tags {
+    /// The tags of all lines of a header; `None` if it has none.
+    fn of(headers: &HeaderMap, name: &str, comparison: Comparison) -> Result<Option<Self>, Refusal> {
+        if !headers.contains_key(name) {
+            return Ok(None);
+        }
+        let lines: Vec<&[u8]> = headers.get_all(name).iter().map(|line| line.as_bytes()).collect();
+        if lines.iter().all(|line| line.trim_ascii() == b"*") {
+            return Ok(Some(Self::Any));
+        }
+        let mut versions = Vec::new();
+        for line in lines {
+            read_tags(line, comparison, &mut versions).ok_or_else(|| {
+                Refusal::invalid(format!("the {name} header must be * or a list of quoted entity tags"))
+            })?;
+        }
+        versions.sort_unstable();
+        versions.dedup();
+        Ok(Some(Self::Versions(versions)))
+    }
+
+    fn match_version(&self, version: u64) -> bool {
+        match self {
+            Self::Any => version != 0,
+            Self::Versions(versions) => version != 0 && versions.contains(&version),
+        }
+    }
+}
+
+/// Adds the versions that a list of tags names; `None` if it is no such list. A tag may have commas in it, and a place
+/// of the list may be empty.
+fn read_tags(mut rest: &[u8], comparison: Comparison, versions: &mut Vec<u64>) -> Option<()> {
+    loop {
+        rest = rest.trim_ascii_start();
+        if let Some(behind) = rest.strip_prefix(b",") {
+            rest = behind;
+            continue;
+        }
+        if rest.is_empty() {
+            return Some(());
+        }
+        let weak = rest.strip_prefix(b"W/");
+        let quoted = weak.unwrap_or(rest).strip_prefix(b"\"")?;
+        let end = quoted.iter().position(|byte| *byte == b'"')?;
+        rest = quoted[end + 1..].trim_ascii_start();
+        if !(rest.is_empty() || rest.starts_with(b",")) {
+            return None;
+        }
+        // Tags are compared letter by letter, and a version has no zero in front.
+        let text = std::str::from_utf8(&quoted[..end]).ok().filter(|text| !text.starts_with('0'));
+        if weak.is_none() || comparison == Comparison::Weak {
+            versions.extend(text.and_then(number));
+        }
+    }
+}
+
+impl ReadConditions {
+    /// The conditions that the headers state.
+    pub(crate) fn of(headers: &HeaderMap) -> Result<Self, Refusal> {
+        Ok(Self {
+            must_match: Tags::of(headers, "if-match", Comparison::Strong)?,
+            must_not_match: Tags::of(headers, "if-none-match", Comparison::Weak)?,
+        })
+    }
+
+    /// In the order of RFC 9110, section 13.2.2.
+    pub(crate) fn judge(&self, version: u64) -> ReadVerdict {
+        if self.must_match.as_ref().is_some_and(|tags| !tags.match_version(version)) {
+            return ReadVerdict::Failed;
+        }
+        if self.must_not_match.as_ref().is_some_and(|tags| tags.match_version(version)) {
+            return ReadVerdict::NotModified;
+        }
+        ReadVerdict::Answer
+    }
+}
+
+/// A header that may be given once, as text.
+fn single<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>, Refusal> {
+    let mut values = headers.get_all(name).iter();
+    let Some(value) = values.next() else { return Ok(None) };
+    if values.next().is_some() {
+        return Err(Refusal::invalid(format!("the {name} header must not be repeated")));
+    }
+    let text =
+        value.to_str().map_err(|_| Refusal::invalid(format!("the {name} header must be ASCII text")))?;
+    Ok(Some(text.trim()))
+}
+
+/// The request id of a write, so that a retry applies once: the native protocol's, field by field,
+/// `session=1f00aa…, sequence=1, lowest_unacknowledged=1, register_until_ms=1700000000000`, the session in hexadecimal
+/// digits. The last two may be left out: they are 1 and 0 then.
+pub(crate) fn request_id(headers: &HeaderMap) -> Result<Option<v1::RequestId>, Refusal> {
+    let Some(text) = single(headers, REQUEST_ID_HEADER)? else { return Ok(None) };
+    let mut id = v1::RequestId { lowest_unacknowledged: 1, ..Default::default() };
+    let mut given: Vec<&str> = Vec::new();
+    for field in text.split(',') {
+        let (name, value) = field.trim().split_once('=').unwrap_or((field.trim(), ""));
+        if given.contains(&name) {
+            return Err(Refusal::invalid(format!("Krita-Request-Id has the field {name} twice")));
+        }
+        given.push(name);
+        let number = match name {
+            "session" => hexadecimal(value).map(|session| id.session = session),
+            "sequence" => number(value).map(|sequence| id.sequence = sequence),
+            "lowest_unacknowledged" => number(value).map(|lowest| id.lowest_unacknowledged = lowest),
+            "register_until_ms" => number(value).map(|until| id.register_until_ms = until),
+            "coordinate_by_key" => {
+                let invalid = |_| {
+                    Refusal::invalid(format!("Krita-Request-Id: {name} must be true or false, not {value:?}"))
+                };
+                id.coordinate_by_key = value.parse().map_err(invalid)?;
+                continue;
+            }
+            _ => return Err(Refusal::invalid(format!("Krita-Request-Id has an unknown field {name:?}"))),
+        };
+        if number.is_none() {
+            return Err(Refusal::invalid(format!(
+                "Krita-Request-Id: {name} must be a number, not {value:?}"
+            )));
+        }
+    }
+    if id.session == 0 || id.sequence == 0 || id.lowest_unacknowledged == 0 {
+        return Err(Refusal::invalid(
+            "Krita-Request-Id must have a session and a sequence, and only register_until_ms may be 0",
+        ));
+    }
+    Ok(Some(id))
+}
+
+/// A decimal number: digits alone.
+fn number(text: &str) -> Option<u64> {
+    let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    digits.then(|| text.parse().ok()).flatten()
+}
+
+/// One to sixteen hexadecimal digits.
+fn hexadecimal(text: &str) -> Option<u64> {
+    let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    digits.then(|| u64::from_str_radix(text, 16).ok()).flatten()
+}
+
+/// Which of the forms on offer the caller takes best (RFC 9110, section 12.5.1); the first where it does not care.
+pub(crate) fn negotiate(headers: &HeaderMap, offered: &[&'static str]) -> Result<&'static str, Refusal> {
+    let lines = headers.get_all(header::ACCEPT).iter();
+    let accepted: Vec<&str> =
+        lines.filter_map(|line| line.to_str().ok()).flat_map(|line| line.split(',')).collect();
+    let default = offered.first().copied().unwrap_or(JSON);
+    if accepted.iter().all(|range| range.trim().is_empty()) {
+        return Ok(default);
+    }
+    let mut best: Option<(u32, &'static str)> = None;
+    for form in offered {
+        let quality = quality(&accepted, form);
+        if quality > best.map_or(0, |(quality, _)| quality) {
+            best = Some((quality, form));
+        }
+    }
+    best.map(|(_, form)| form).ok_or_else(|| {
+        let message = format!("the Accept header must allow {}", offered.join(" or "));
+        Refusal::with_status(StatusCode::NOT_ACCEPTABLE, message)
+    })
+}
+
+/// How much a caller likes a form, in thousandths: what the most specific of its ranges says.
+fn quality(accepted: &[&str], form: &str) -> u32 {
+    let kind = form.split('/').next().unwrap_or_default();
+    let mut found = (0, 0);
+    for range in accepted {
+        let mut parts = range.split(';').map(str::trim);
+        let name = parts.next().unwrap_or_default();
+        let specificity = match name.split_once('/') {
+            _ if name.eq_ignore_ascii_case(form) => 3,
+            Some((range_kind, "*")) if range_kind.eq_ignore_ascii_case(kind) => 2,
+            Some(("*", "*")) => 1,
+            Some(_) | None => continue,
+        };
+        let weight = parts.find_map(|part| part.strip_prefix("q=").or_else(|| part.strip_prefix("Q=")));
+        let thousandths = match weight.map(str::parse::<f32>) {
+            None => 1000,
+            // The cast saturates, and makes 0 of what is no number.
+            Some(Ok(weight)) => (weight.clamp(0.0, 1.0) * 1000.0) as u32,
+            Some(Err(_)) => 0,
+        };
+        if specificity > found.0 {
+            found = (specificity, thousandths);
+        }
+    }
+    found.1
+}
+
+/// Whether the body is JSON, by its content type's essence.
+pub(crate) fn is_json(headers: &HeaderMap) -> bool {
+    has_type(headers, JSON)
+}
+
+/// Whether the body has this media type, with any parameters.
+pub(crate) fn has_type(headers: &HeaderMap, media_type: &str) -> bool {
+    let text = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    text.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case(media_type)
+}
+
+/// Values are stored and given back as they are, without a word of how they were coded: only those that are not coded
+/// at all are taken.
+pub(crate) fn require_no_coding(headers: &HeaderMap) -> Result<(), Refusal> {
+    let lines = headers.get_all(header::CONTENT_ENCODING).iter();
+    let mut codings =
+        lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b',')).map(<[u8]>::trim_ascii);
+    match codings.all(|coding| coding.is_empty() || coding.eq_ignore_ascii_case(b"identity")) {
+        true => Ok(()),
+        false => Err(Refusal::coding()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_net::http::{HeaderName, HeaderValue};
+
+    use super::*;
+    use crate::rest::answer::BYTES;
+
+    fn headers(pairs: &[(&str, &str)]) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        for (name, value) in pairs {
+            let (name, value) = (name.parse::<HeaderName>().unwrap(), value.parse::<HeaderValue>().unwrap());
+            headers.append(name, value);
+        }
+        headers
+    }
+
+    #[test]
+    fn write_conditions_follow_rfc_9110() {
+        const MATCH: &str = "if-match";
+        const NONE_MATCH: &str = "if-none-match";
+        let list = |versions: &[u64]| v1::VersionList { versions: versions.to_vec() };
+        let never = Some(Kind::IfVersion(VERSION_NEVER));
+        for (pairs, expected) in [
+            (&[][..], None),
+            (&[(MATCH, "\"12\"")], Some(Kind::IfVersion(12))),
+            (&[(MATCH, "\"12\", W/\"7\", \"other\", \"12\"")], Some(Kind::IfVersion(12))),
+            (&[(MATCH, "\"12\""), (MATCH, "\"7\"")], Some(Kind::IfVersionIn(list(&[7, 12])))),
+            (&[(MATCH, "*")], Some(Kind::IfVersionNotIn(list(&[0])))),
+            (&[(MATCH, "*"), (MATCH, "*")], Some(Kind::IfVersionNotIn(list(&[0])))),
+            (&[(MATCH, "W/\"12\"")], never.clone()),
+            (&[(MATCH, "\"0\", \"+1\", \"18446744073709551616\"")], never.clone()),
+            (&[(NONE_MATCH, "*")], Some(Kind::IfVersion(0))),
+            (&[(NONE_MATCH, "W/\"12\", \"7\"")], Some(Kind::IfVersionNotIn(list(&[7, 12])))),
+            (&[(NONE_MATCH, "\"other\"")], None),
+            (&[(MATCH, "*"), (NONE_MATCH, "\"7\"")], Some(Kind::IfVersionNotIn(list(&[0, 7])))),
+            (&[(MATCH, "\"7\", \"12\""), (NONE_MATCH, "W/\"7\"")], Some(Kind::IfVersion(12))),
+            (&[(MATCH, "\"1\""), (NONE_MATCH, "*")], never.clone()),
+            (&[(MATCH, "*"), (NONE_MATCH, "*")], never),
+        ] {
+            assert_eq!(write_condition(&headers(pairs)).unwrap(), expected.and_then(condition), "{pairs:?}");
+        }
+        for bad in
+            [(MATCH, "12"), (MATCH, ""), (NONE_MATCH, " , "), (MATCH, "*, \"1\""), (NONE_MATCH, "\"*\"")]
+        {
+            assert!(write_condition(&headers(&[bad])).is_err(), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn reads_are_judged_by_what_was_found() {
+        let judge =
+            |pairs: &[(&str, &str)], version| ReadConditions::of(&headers(pairs)).unwrap().judge(version);
+        assert_eq!(judge(&[], 0), ReadVerdict::Answer);
+        assert_eq!(judge(&[("if-none-match", "\"7\", \"8\"")], 8), ReadVerdict::NotModified);
+        assert_eq!(judge(&[("if-none-match", "\"7\"")], 8), ReadVerdict::Answer);
+        assert_eq!(judge(&[("if-none-match", "*")], 0), ReadVerdict::Answer);
+        assert_eq!(judge(&[("if-match", "\"7\"")], 8), ReadVerdict::Failed);
+        assert_eq!(judge(&[("if-match", "*")], 0), ReadVerdict::Failed);
+        assert_eq!(judge(&[("if-match", "*"), ("if-none-match", "\"8\"")], 8), ReadVerdict::NotModified);
+    }
+
+    #[test]
+    fn reads_take_the_tags_of_others() {
+        let judge = |pairs: &[(&str, &str)]| {
+            ReadConditions::of(&headers(pairs)).map(|conditions| conditions.judge(12)).ok()
+        };
+        let none_match = |text| judge(&[("if-none-match", text)]);
+        for (text, verdict) in [
+            ("W/\"12\"", ReadVerdict::NotModified),
+            ("\"a,b\" ,, W/\"12\",", ReadVerdict::NotModified),
+            ("\"12-gzip\"", ReadVerdict::Answer),
+            ("\"012\"", ReadVerdict::Answer),
+            ("\"\", \"99999999999999999999\"", ReadVerdict::Answer),
+            ("", ReadVerdict::Answer),
+        ] {
+            assert_eq!(none_match(text), Some(verdict), "{text}");
+        }
+        assert_eq!(judge(&[("if-none-match", "\"1\""), ("if-none-match", "\"12\"")]), none_match("W/\"12\""));
+        assert_eq!(judge(&[("if-match", "\"a\", \"12\"")]), Some(ReadVerdict::Answer));
+        for other in ["W/\"12\"", "\"12-gzip\"", ""] {
+            assert_eq!(judge(&[("if-match", other)]), Some(ReadVerdict::Failed), "{other}");
+        }
+        for bad in ["12", "\"12", "w/\"12\"", "\"1\" \"12\"", "*, \"12\"", "12\""] {
+            assert_eq!(none_match(bad), None, "{bad}");
+        }
+    }
+
+    #[test]
+    fn bodies_come_uncoded() {
+        let status = |pairs: &[(&str, &str)]| {
+            require_no_coding(&headers(pairs)).map_err(|refusal| refusal.response().status().as_u16())
+        };
+        for plain in [&[][..], &[("content-encoding", "Identity")], &[("content-encoding", "")]] {
+            assert_eq!(status(plain), Ok(()), "{plain:?}");
+        }
+        for coded in ["gzip", "identity, br", "aws-chunked"] {
+            assert_eq!(status(&[("content-encoding", coded)]), Err(415), "{coded}");
+        }
+        assert_eq!(status(&[("content-encoding", "identity"), ("content-encoding", "gzip")]), Err(415));
+    }
+
+    #[test]
+    fn request_ids_are_whole_or_refused() {
+        let id = |text: &str| request_id(&headers(&[(REQUEST_ID_HEADER, text)]));
+        let expected = v1::RequestId {
+            session: 0x1f,
+            sequence: 2,
+            lowest_unacknowledged: 1,
+            register_until_ms: 9,
+            ..Default::default()
+        };
+        assert_eq!(id("session=1F, sequence=2,register_until_ms=9").unwrap(), Some(expected));
+        assert_eq!(request_id(&headers(&[])).unwrap(), None);
+        for bad in [
+            "",
+            "session=1",
+            "sequence=1",
+            "session=0, sequence=1",
+            "session=1, sequence=0",
+            "session=1, sequence=1, session=2",
+            "session=1, sequence=1, lowest_unacknowledged=0",
+            "session=x, sequence=1",
+            "session=12345678901234567, sequence=1",
+            "session=1, sequence=1, colour=blue",
+        ] {
+            assert!(id(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn the_best_form_is_chosen() {
+        let choose = |accept: &str| negotiate(&headers(&[("accept", accept)]), &[BYTES, JSON]).ok();
+        assert_eq!(negotiate(&headers(&[]), &[BYTES, JSON]).ok(), Some(BYTES));
+        assert_eq!(choose("*/*"), Some(BYTES));
+        assert_eq!(choose("application/json"), Some(JSON));
+        assert_eq!(choose("application/json;q=0.5, */*;q=0.9"), Some(BYTES));
+        assert_eq!(choose("application/octet-stream;q=0, */*"), Some(JSON));
+        assert_eq!(choose("Application/*"), Some(BYTES));
+        assert_eq!(choose("text/html"), None);
+        assert_eq!(choose("application/json;q=x"), None);
+        assert!(is_json(&headers(&[("content-type", "Application/JSON; charset=utf-8")])));
+        assert!(!is_json(&headers(&[("content-type", "application/jsonl")])));
+    }
+}

@@ -1,0 +1,142 @@
+//! The rows of the route table for contended keys: counters and locks.
+
+use super::bodies::counter::{AddBody, Added};
+use super::bodies::locks::{LockBody, Locked, Locks, ReleaseBody, Released};
+use super::expiry_routes::TTL;
+use super::management_routes::SHARD_MAX;
+use super::routes::{
+    Access, Answer, Content, Endpoint, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH_PUT, KEY, KEY_ENCODING, Kind,
+    Location, Operation, Parameter, READ_ERRORS, REQUEST_ID, Route, TIMEOUT,
+};
+use crate::lock_listing::ROWS_MAX;
+
+const ADD_ERRORS: &[u16] = &[400, 401, 403, 408, 409, 412, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
+const LOCK_ERRORS: &[u16] = &[400, 401, 403, 408, 413, 415, 421, 429, 431, 500, 503, 504];
+
+pub(super) const ROUTES: &[Route] = &[
+    Route { path: "/v1/add/{key}", allow: "POST", operations: &[ADD] },
+    Route { path: "/v1/locks", allow: "GET, HEAD, POST", operations: &[LIST_LOCKS, LOCK] },
+    Route { path: "/v1/locks/release", allow: "POST", operations: &[RELEASE] },
+];
+
+const ADD: Operation = Operation {
+    endpoint: Endpoint::Add,
+    method: "POST",
+    id: "addToKey",
+    summary: "Add to a counter",
+    description: "Atomically adds to a signed 64-bit integer that is stored as decimal text. A missing key counts as \
+                  0. Without a Krita-Request-Id, a retry may add twice.",
+    access: Access::Token,
+    parameters: &[
+        Parameter {
+            description: "The key: 1 to 4,096 bytes, percent-encoded. It is everything after /v1/add/, including \
+                          slashes.",
+            ..KEY
+        },
+        KEY_ENCODING,
+        TIMEOUT,
+        IF_MATCH,
+        IF_NONE_MATCH_PUT,
+        IDEMPOTENCY_KEY,
+        REQUEST_ID,
+        Parameter {
+            description: "The TTL of the key if this add creates it: seconds, or a duration such as 500ms or 1h30m. An \
+                          existing key keeps its deadline.",
+            ..TTL
+        },
+    ],
+    body: &[Content::json::<AddBody>()],
+    answers: &[Answer {
+        status: 200,
+        description: "The add was applied.",
+        content: &[Content::json::<Added>()],
+        has_etag: true,
+    }],
+    errors: ADD_ERRORS,
+};
+
+const LOCK: Operation = Operation {
+    endpoint: Endpoint::Lock,
+    method: "POST",
+    id: "readForUpdate",
+    summary: "Read keys for update",
+    description: "Waits for locks on the keys and ranges, then returns the keys' values and a lock token. Other writes \
+                  wait until the token is committed or released, or its lease expires. The locks are advisory: the \
+                  commit must still check the versions. Requires the read and write permissions.",
+    access: Access::Token,
+    parameters: &[TIMEOUT],
+    body: &[Content::json::<LockBody>()],
+    answers: &[
+        Answer {
+            status: 200,
+            description: "Every key was read.",
+            content: &[Content::json::<Locked<'_>>()],
+            has_etag: false,
+        },
+        Answer {
+            status: 207,
+            description: "Some keys were not read: check each result.",
+            content: &[Content::json::<Locked<'_>>()],
+            has_etag: false,
+        },
+    ],
+    errors: LOCK_ERRORS,
+};
+
+const RELEASE: Operation = Operation {
+    endpoint: Endpoint::ReleaseLocks,
+    id: "releaseLocks",
+    summary: "Release locks without committing",
+    description: "Releases all of the lock token's locks on the shards of the given keys, or on all shards if there is \
+                  a range. Also succeeds if the locks have already ended.",
+    body: &[Content::json::<ReleaseBody>()],
+    answers: &[
+        Answer {
+            status: 200,
+            description: "The locks were released.",
+            content: &[Content::json::<Released>()],
+            has_etag: false,
+        },
+        Answer {
+            status: 207,
+            description: "Some shards did not respond; their locks expire with the lease.",
+            content: &[Content::json::<Released>()],
+            has_etag: false,
+        },
+    ],
+    ..LOCK
+};
+
+const LIST_LOCKS: Operation = Operation {
+    endpoint: Endpoint::ListLocks,
+    method: "GET",
+    id: "listLocks",
+    summary: "List locks",
+    description: "Returns the locks of all shards, oldest first, with one item per transaction and shard.",
+    access: Access::Token,
+    parameters: &[
+        Parameter {
+            name: "limit",
+            location: Location::Query,
+            is_required: false,
+            kind: Kind::Number { least: 1, most: ROWS_MAX },
+            description: "Maximum number of items. Default: 100.",
+        },
+        Parameter {
+            name: "involving_shard",
+            location: Location::Query,
+            is_required: false,
+            kind: Kind::Number { least: 1, most: SHARD_MAX },
+            description: "List only transactions that have this shard as their coordinator or as a participant.",
+        },
+        TIMEOUT,
+    ],
+    body: &[],
+    answers: &[Answer {
+        status: 200,
+        description: "The locks.",
+        content: &[Content::json::<Locks<'_>>()],
+        has_etag: false,
+    }],
+    errors: READ_ERRORS,
+};

@@ -1,0 +1,133 @@
+//! The routes of `/v1/json/{key}`, which store and return a JSON document as it is, and of the merge patch. They name
+//! the same keys as `/v1/kv/{key}`, where `application/json` means an envelope around the value.
+
+use bytes::Bytes;
+use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
+use krita_node_base::failure::Failure;
+use krita_proto::error::ErrorCode;
+use krita_proto::routing::PATCH_BYTES_MAX;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Write;
+use krita_runtime::Runtime;
+use schemars::SchemaGenerator;
+use serde_json::Value;
+
+use super::answer::{self, JSON};
+use super::kv::{self, Form, JSON_BODY_BYTES_MAX, PutOptions};
+use super::refusal::Refusal;
+use super::routes::{
+    Answer, Content, DELETE_KEY, Endpoint, GET_KEY, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH_PUT, KEY,
+    KEY_ENCODING, NOT_MODIFIED, Operation, PUT_KEY, REQUEST_ID, Route, TIMEOUT,
+};
+use super::{Call, conditions};
+use crate::gateway::Gateway;
+
+/// The media type of RFC 7396.
+const MERGE_PATCH: &str = "application/merge-patch+json";
+
+pub(super) const ROUTES: &[Route] = &[Route {
+    path: "/v1/json/{key}",
+    allow: "GET, HEAD, PUT, PATCH, DELETE",
+    operations: &[
+        GET,
+        PUT,
+        Operation { id: "patchJson", ..PATCH },
+        Operation { id: "deleteJson", ..DELETE_KEY },
+    ],
+}];
+
+const DOCUMENT: Content = Content::json::<Value>();
+
+const GET: Operation = Operation {
+    endpoint: Endpoint::GetDocument,
+    id: "getJson",
+    summary: "Read a JSON value",
+    description: "Returns the stored bytes as application/json, or NOT_JSON if they are something else (values up to \
+                  8 MiB).",
+    answers: &[
+        Answer { status: 200, description: "The value.", content: &[DOCUMENT], has_etag: true },
+        NOT_MODIFIED,
+    ],
+    errors: &[400, 401, 403, 404, 406, 409, 410, 412, 421, 429, 431, 500, 503, 504],
+    ..GET_KEY
+};
+
+const PUT: Operation = Operation {
+    endpoint: Endpoint::PutDocument,
+    id: "putJson",
+    summary: "Write a JSON value",
+    description: "Stores the request body byte for byte, if it is JSON of up to 8 MiB.",
+    body: &[DOCUMENT],
+    ..PUT_KEY
+};
+
+pub(super) const PATCH: Operation = Operation {
+    endpoint: Endpoint::PatchKey,
+    method: "PATCH",
+    id: "patchKey",
+    summary: "Change fields of a JSON value",
+    description: "Applies a JSON merge patch (RFC 7396) atomically: objects are merged, and null removes a member. \
+                  Other members and the key's deadline stay as they are. A missing key is created. Requires read and \
+                  write permission.",
+    parameters: &[KEY, KEY_ENCODING, TIMEOUT, IF_MATCH, IF_NONE_MATCH_PUT, IDEMPOTENCY_KEY, REQUEST_ID],
+    body: &[
+        Content { media_type: MERGE_PATCH, schema: Some(SchemaGenerator::subschema_for::<Value>) },
+        DOCUMENT,
+    ],
+    errors: &[400, 401, 403, 408, 409, 412, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520],
+    ..PUT_KEY
+};
+
+/// `GET /v1/json/{key}`.
+pub(super) async fn get<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    conditions::negotiate(call.headers, &[JSON])?;
+    kv::read(gateway, call, Form::Document).await
+}
+
+/// The response that has a stored value as a JSON document.
+pub(super) fn response(value: Bytes) -> Result<Response<OutgoingBody>, Refusal> {
+    if value.len() > JSON_BODY_BYTES_MAX {
+        let message = format!("a value of {} bytes is too large for JSON: read it from /v1/kv", value.len());
+        return Err(Refusal::with_status(StatusCode::NOT_ACCEPTABLE, message));
+    }
+    if !krita_json::is_json(&value) {
+        return Err(Failure::new(ErrorCode::NotJson, "the value is not JSON: read it from /v1/kv").into());
+    }
+    Ok(answer::bytes(StatusCode::OK, JSON, value))
+}
+
+/// `PUT /v1/json/{key}`.
+pub(super) async fn put<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+    body: &mut Option<IncomingBody>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    kv::require_json(call.headers)?;
+    let options = PutOptions::of(call)?;
+    let value = kv::collect(body, JSON_BODY_BYTES_MAX).await?;
+    krita_json::validate_json(&value).map_err(|error| Refusal::invalid(error.to_string()))?;
+    options.put(gateway, call, value).await
+}
+
+/// `PATCH /v1/kv/{key}` and `/v1/json/{key}`.
+pub(super) async fn patch<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+    body: &mut Option<IncomingBody>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    // A JSON Patch (RFC 6902) has a type of its own. Taken for a merge patch, it would replace the document.
+    if !conditions::has_type(call.headers, MERGE_PATCH) && !conditions::is_json(call.headers) {
+        let message = format!("the body must be a JSON merge patch, with Content-Type: {MERGE_PATCH}");
+        return Err(Refusal::with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
+    }
+    let request_id = conditions::request_id(call.headers)?;
+    let patch = v1::OperationPatch {
+        key: call.key()?,
+        condition: conditions::write_condition(call.headers)?,
+        patch: kv::collect(body, PATCH_BYTES_MAX).await?,
+    };
+    Ok(kv::written(kv::execute_operation(gateway, call, Write::Patch(patch), request_id).await?.version))
+}

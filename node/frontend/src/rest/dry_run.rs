@@ -1,0 +1,240 @@
+//! Executes the admin commands that support `?dry_run=true`.
+//!
+//! In a dry run, the leader of shard 0 validates the command against its state and changes nothing. This node then
+//! describes the steps, from its own copy of the metadata.
+
+use std::rc::Rc;
+
+use krita_net::http::{OutgoingBody, Response, StatusCode};
+use krita_node_meta::change::real_change;
+use krita_node_meta::resharding::Resharding;
+use krita_node_meta::{JobKind, JobNumber, MemberState, MetaState, NodeNumber, Setting, resharding};
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
+pub(super) use krita_proto::v1::cluster_trial::Change as Action;
+use krita_runtime::Runtime;
+
+use super::bodies::admin::Changed;
+use super::changes::ask;
+use super::refusal::Refusal;
+use super::routes::{Kind, Location, Parameter};
+use super::{Call, answer};
+use crate::gateway::Gateway;
+
+pub(super) const DRY_RUN: Parameter = Parameter {
+    name: "dry_run",
+    location: Location::Query,
+    is_required: false,
+    kind: Kind::Switch,
+    description: "Change nothing: return the steps that would be taken, or the error that would be returned.",
+};
+
+/// Executes an action, or only tries it if the request says so.
+pub(super) async fn execute<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    action: Action,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    Ok(answer::json(StatusCode::OK, &outcome(gateway, call, action).await?))
+}
+
+/// Like [`execute`], but returns the body of the response.
+pub(super) async fn outcome<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    action: Action,
+) -> Result<Changed, Refusal> {
+    if !call.query.switch(DRY_RUN.name)? {
+        return Ok(Changed::from_wire(&ask(gateway, call, real_change(action)).await?));
+    }
+    ask(gateway, call, Change::Trial(v1::ClusterTrial { change: Some(action.clone()) })).await?;
+    let cluster = gateway.management().cluster().ok_or_else(|| gateway.backend().not_serving())?;
+    Ok(Changed::dry_run(steps(&cluster.state, action)))
+}
+
+/// What a valid action would do, as sentences. Empty if there is nothing to do.
+fn steps(state: &MetaState, action: Action) -> Vec<String> {
+    match action {
+        Action::Drain(node) => member_steps(state, NodeNumber(node), MemberState::Draining),
+        Action::Decommission(node) => member_steps(state, NodeNumber(node), MemberState::Decommissioning),
+        Action::Retire(node) => member_steps(state, NodeNumber(node), MemberState::Retired),
+        Action::CallBack(node) => member_steps(state, NodeNumber(node), MemberState::Active),
+        Action::Setting(v1::ClusterSetting { setting, value }) => {
+            let current = Setting::from_number(setting).map(|it| (it.name(), state.settings().get(it)));
+            let changed = current.filter(|(_, current)| *current != value);
+            Vec::from_iter(changed.map(|(name, current)| format!("Change {name} from {current} to {value}.")))
+        }
+        Action::CreateIndex(index) => vec![format!("Build the index {} on every shard.", index.name)],
+        Action::DropIndex(index) => vec![format!("Drop the index {}, and delete its entries.", index.name)],
+        Action::Split(split) => resharding_steps(state, split.into()),
+        Action::Merge(merge) => resharding_steps(state, merge.into()),
+        Action::CancelJob(number) => cancel_steps(state, JobNumber(number)),
+        Action::Move(v1::ClusterMove { shard, from_node, to_node }) => {
+            let named = |number| (number != 0).then(|| name(state, NodeNumber(number)));
+            let add = named(to_node).map(|to| format!("Copy shard {shard} to {to}."));
+            let remove =
+                named(from_node).map(|from| format!("Remove the replica of shard {shard} from {from}."));
+            add.into_iter().chain(remove).collect()
+        }
+        Action::Lead(v1::ClusterLead { shard, node }) => {
+            vec![format!("Make {} the preferred leader of shard {shard}.", name(state, NodeNumber(node)))]
+        }
+    }
+}
+
+fn resharding_steps(state: &MetaState, request: Resharding) -> Vec<String> {
+    request.plan(state).map(|start| resharding::steps(state, &start)).unwrap_or_default()
+}
+
+fn member_steps(state: &MetaState, node: NodeNumber, target: MemberState) -> Vec<String> {
+    if state.member(node).is_none_or(|member| member.state == target) {
+        return Vec::new();
+    }
+    let (name, (all, meta)) = (name(state, node), state.map().held_by(node));
+    let replicas = match all - meta {
+        1 => "1 replica".to_owned(),
+        count => format!("{count} replicas"),
+    };
+    let others = state.members().filter(|it| it.number != node && it.state == MemberState::Active).count();
+    let has_capacity = others as u64 >= state.settings().replicas_min();
+    let transfer = format!("Transfer the leaderships of {name} to other nodes.");
+    let relocate = match has_capacity {
+        true => format!("Move its {replicas} to other nodes."),
+        false => format!("Leave its {replicas} in place until there are enough other nodes to take them."),
+    };
+    match target {
+        MemberState::Draining => vec![transfer, relocate, format!("Keep {name} as a member.")],
+        MemberState::Decommissioning => {
+            let remove = format!("Remove {name} from the cluster; its data directory cannot be used again.");
+            vec![transfer, relocate, remove]
+        }
+        MemberState::Retired => vec![
+            format!("Reject {name} permanently; its data directory cannot be used again."),
+            format!("Rebuild its {replicas} on other nodes, if there are enough."),
+        ],
+        MemberState::Joining | MemberState::Active => {
+            vec![format!("Let {name} take replicas and leaderships again.")]
+        }
+    }
+}
+
+fn cancel_steps(state: &MetaState, number: JobNumber) -> Vec<String> {
+    match state.job(number).map(|job| job.kind) {
+        Some(JobKind::Drain(node) | JobKind::Decommission(node)) => {
+            let stop = format!("Stop job {}; replicas that have moved are not moved back by it.", number.0);
+            [stop].into_iter().chain(member_steps(state, node, MemberState::Active)).collect()
+        }
+        Some(JobKind::Change(change)) => {
+            vec![format!("Roll back the move of shard {}, or complete it if it is too late.", change.shard.0)]
+        }
+        Some(JobKind::Transfer(transfer)) => {
+            vec![format!("Roll back the {transfer}, or complete it if it is too late.")]
+        }
+        // This node has not applied the job's start yet.
+        None => vec![format!("Stop job {}.", number.0)],
+    }
+}
+
+fn name(state: &MetaState, node: NodeNumber) -> String {
+    state.member(node).map_or_else(|| format!("node {}", node.0), |member| member.node.node_id.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_node_meta::testing::formed;
+
+    use super::*;
+    use crate::rest::routes::{Operation, routes};
+    use crate::testing::{ADMIN_TOKEN, run};
+
+    #[test]
+    fn dry_run_sends_only_a_trial() {
+        run("", async |server| {
+            server.form_cluster(3);
+            let state = Some(formed(3, 2, 3).to_message());
+            server.backend.respond(&v1::ClusterReadReply { state, served_by: None });
+            server.backend.respond(&v1::ClusterChangeReply::default());
+            let response = server.http("POST /v1/nodes/2/drain?dry_run=true", ADMIN_TOKEN).await;
+            assert!(
+                response.contains(r#"{"changed":false,"job":null,"dry_run":true,"steps":["Transfer"#),
+                "{response}"
+            );
+            let trial = Change::Trial(v1::ClusterTrial { change: Some(Action::Drain(2)) });
+            let sent: Vec<_> =
+                server.backend.messages::<v1::ClusterChange>().into_iter().map(|it| it.change).collect();
+            assert_eq!(sent, [Some(trial)]);
+        });
+    }
+
+    #[test]
+    fn split_takes_a_hexadecimal_position() {
+        run("", async |server| {
+            server.form_cluster(3);
+            let post = async |body: &str| {
+                let length = body.len();
+                let headers = format!(
+                    "token: {ADMIN_TOKEN}\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n"
+                );
+                server.http_with_body("POST /v1/shards/1/split?dry_run=true", &headers, body).await
+            };
+            assert!(post(r#"{"at": "40"}"#).await.starts_with("HTTP/1.1 400"));
+            server.backend.respond(&v1::ClusterChangeReply::default());
+            assert!(post(r#"{"at": "4000000000000000"}"#).await.starts_with("HTTP/1.1 200"));
+            let split = Action::Split(v1::ClusterSplit { shard: 1, position: Some(1 << 62) });
+            let sent = server.backend.messages::<v1::ClusterChange>().remove(0).change;
+            assert_eq!(sent, Some(Change::Trial(v1::ClusterTrial { change: Some(split) })));
+        });
+    }
+
+    #[test]
+    fn setting_takes_a_unit_and_returns_warnings() {
+        run("", async |server| {
+            server.form_cluster(3);
+            let put = async |target: &str, body: &str| {
+                let state = Some(formed(3, 2, 3).to_message());
+                server.backend.respond(&v1::ClusterReadReply { state, served_by: None });
+                server.backend.respond(&v1::ClusterChangeReply::default());
+                let length = body.len();
+                let headers = format!(
+                    "token: {ADMIN_TOKEN}\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n"
+                );
+                server.http_with_body(&format!("PUT /v1/cluster/settings/{target}"), &headers, body).await
+            };
+            for target in ["replication_factor", "replication_factor?dry_run=true"] {
+                let response = put(target, r#"{"value": 1}"#).await;
+                assert!(
+                    response.contains(r#""warnings":["lowering replication_factor from 3 to 1"#),
+                    "{response}"
+                );
+            }
+            let response = put("shard_bytes_max?dry_run=true", r#"{"value": "16MiB"}"#).await;
+            assert!(response.contains("to 16777216.") && !response.contains("warnings"), "{response}");
+            assert!(put("shard_bytes_max", r#"{"value": "5m"}"#).await.starts_with("HTTP/1.1 400"));
+        });
+    }
+
+    /// Rows inherit from each other, and a handler that ignored the parameter would make the change.
+    #[test]
+    fn only_operations_that_support_a_dry_run_accept_the_parameter() {
+        let operations = routes().flat_map(|route| route.operations);
+        let accepts = |operation: &&Operation| operation.parameters.iter().any(|it| it.name == DRY_RUN.name);
+        let ids: Vec<&str> = operations.filter(accepts).map(|operation| operation.id).collect();
+        let expected = "rebalance putSetting drainNode decommissionNode callNodeBack retireNode moveReplica \
+                        transferLeader splitShard mergeShard cancelJob createIndex dropIndex";
+        assert_eq!(ids.join(" "), expected);
+    }
+
+    #[test]
+    fn drain_says_whether_the_replicas_can_move() {
+        assert_eq!(steps(&formed(4, 8, 3), Action::Drain(2))[1], "Move its 6 replicas to other nodes.");
+        assert!(steps(&formed(3, 8, 3), Action::Drain(2))[1].starts_with("Leave its 8 replicas in place"));
+    }
+
+    #[test]
+    fn action_without_an_effect_has_no_steps() {
+        let state = formed(3, 8, 3);
+        let set = |value| Action::Setting(v1::ClusterSetting { setting: Setting::MovesMax.number(), value });
+        assert_eq!(steps(&state, set(8)), ["Change moves_max from 64 to 8."]);
+        assert!(steps(&state, set(64)).is_empty() && steps(&state, Action::CallBack(2)).is_empty());
+    }
+}

@@ -1,0 +1,112 @@
+//! The routes of `/v1/feeds`, which do what `kritactl feed` does.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
+use krita_runtime::Runtime;
+
+use super::bodies::feeds::{FeedBody, Feeds};
+use super::changes::{absent, carry_out, parse, state};
+use super::management_routes::{CHANGED, CLUSTER, DRAIN};
+use super::refusal::Refusal;
+use super::routes::{
+    Answer, Content, Endpoint, KEY_ENCODING, KEY_TEXT_MAX, Kind, Location, Operation, Parameter, Route,
+};
+use super::{Call, answer};
+use crate::gateway::Gateway;
+
+pub(super) const ROUTES: &[Route] =
+    &[Route { path: "/v1/feeds", allow: "GET, HEAD, PUT, DELETE", operations: &[LIST, PUT, DELETE] }];
+
+const PREFIX: Parameter = Parameter {
+    name: "prefix",
+    location: Location::Query,
+    is_required: true,
+    kind: Kind::Text { least: 0, most: KEY_TEXT_MAX },
+    description: "The feed's key prefix. An empty prefix means all keys.",
+};
+
+const LIST: Operation = Operation {
+    endpoint: Endpoint::GetFeeds,
+    id: "getFeeds",
+    summary: "List feeds",
+    description: "Returns the feeds that the caller is allowed to manage.",
+    answers: &[Answer {
+        status: 200,
+        description: "The feeds, sorted by prefix.",
+        content: &[Content::json::<Feeds<'_>>()],
+        has_etag: false,
+    }],
+    ..CLUSTER
+};
+
+const PUT: Operation = Operation {
+    endpoint: Endpoint::PutFeed,
+    method: "PUT",
+    id: "putFeed",
+    summary: "Create a feed, or change its retention",
+    description: "Changes to keys with the prefix are recorded whether or not they are watched. Requires admin \
+                  permission on the prefix.",
+    parameters: &[PREFIX, KEY_ENCODING],
+    body: &[Content::json::<FeedBody>()],
+    answers: CHANGED,
+    ..DRAIN
+};
+
+const DELETE: Operation = Operation {
+    endpoint: Endpoint::DeleteFeed,
+    method: "DELETE",
+    id: "deleteFeed",
+    summary: "Delete a feed",
+    description: "Its history then has the default retention, and is recorded only while it is watched.",
+    body: &[],
+    ..PUT
+};
+
+/// `GET /v1/feeds`.
+pub(super) async fn list<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    Ok(answer::json(StatusCode::OK, &Feeds::from_wire(&state(gateway, call).await?.feeds)))
+}
+
+/// `PUT /v1/feeds`.
+pub(super) async fn put<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    body: &mut Option<IncomingBody>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let prefix = prefix(call)?;
+    let FeedBody { retain_ms } = parse(call, body).await?;
+    let change = if exists(gateway, call, &prefix).await? { Change::UpdateFeed } else { Change::CreateFeed };
+    carry_out(gateway, call, change(v1::MetaFeed { prefix, retain_ms })).await
+}
+
+/// `DELETE /v1/feeds`.
+pub(super) async fn delete<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let prefix = prefix(call)?;
+    if !exists(gateway, call, &prefix).await? {
+        return Err(absent("there is no feed with this prefix, or this token may not manage it".to_owned()));
+    }
+    carry_out(gateway, call, Change::DeleteFeed(prefix)).await
+}
+
+fn prefix(call: &Call<'_>) -> Result<Bytes, Refusal> {
+    let missing = || Refusal::invalid("the parameter prefix is required; pass prefix= for all keys");
+    call.query.key(PREFIX.name)?.ok_or_else(missing)
+}
+
+async fn exists<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    prefix: &Bytes,
+) -> Result<bool, Refusal> {
+    Ok(state(gateway, call).await?.feeds.iter().any(|feed| feed.prefix == prefix))
+}

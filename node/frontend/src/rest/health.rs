@@ -1,0 +1,173 @@
+//! The HTTP health probes: liveness of the process, readiness of this node, and health of all members. Probes need no
+//! token, so they show only node names and states; addresses and problems require the monitor permission.
+
+use std::rc::Rc;
+
+use futures_util::future::join;
+use krita_net::http::{OutgoingBody, Response, StatusCode};
+use krita_node_api::readiness::Readiness;
+use krita_runtime::Runtime;
+
+use super::bodies::cluster::{Gossip, Member};
+use super::bodies::health::{Check, Health, Process, ShardCounts};
+use super::management::{MemberState, member_states, own_state};
+use super::refusal::Refusal;
+use super::{Call, answer};
+use crate::gateway::Gateway;
+
+/// `GET /livez`: this core answers, that is all.
+pub(crate) fn live<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let mut body = Health { healthy: true, ..Health::default() };
+    if call.query.switch("verbose")? {
+        let uptime = gateway.runtime().now().since(gateway.node().started_at());
+        body.process = Some(Process {
+            version: gateway.node().input().build.version,
+            uptime_ms: uptime.as_millis() as u64,
+        });
+    }
+    Ok(respond(&body))
+}
+
+/// `GET /readyz`: whether to send requests to this node.
+pub(crate) async fn ready<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let verbose = call.query.switch("verbose")?;
+    let (readiness, own) = join(gateway.management().readiness(), own_state(gateway)).await;
+    let mut body = readiness_body(readiness, &own);
+    if verbose {
+        body.checks = checks(&own);
+        body.problems = call.may_monitor.then(|| own.problems());
+    }
+    Ok(respond(&body))
+}
+
+/// `GET /healthcheck`: the same as `/readyz`, with the node's name and problems.
+pub(crate) async fn node<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let verbose = call.query.switch("verbose")?;
+    let (readiness, own) = join(gateway.management().readiness(), own_state(gateway)).await;
+    let mut body = readiness_body(readiness, &own);
+    body.node_id = Some(&own.node_id);
+    if verbose {
+        body.checks = checks(&own);
+    }
+    body.problems = call.may_monitor.then(|| own.problems());
+    Ok(respond(&body))
+}
+
+fn readiness_body(readiness: Readiness, own: &MemberState) -> Health<'_> {
+    let healthy = readiness == Readiness::Ready;
+    let reason = (!healthy).then(|| readiness.to_string());
+    Health { healthy, state: Some(public_state(own)), reason, ..Health::default() }
+}
+
+/// `GET /healthz`, `GET /cluster/healthcheck`: every member's state.
+pub(crate) async fn cluster<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let verbose = call.query.switch("verbose")?;
+    let states = member_states(gateway).await;
+    let is_formed = gateway.management().cluster().is_some();
+    let healthy = is_formed && states.iter().all(is_healthy);
+    let members = states.iter().map(|member| {
+        let body = if call.may_monitor { member.detailed() } else { public_member(member) };
+        Member { healthy: Some(is_healthy(member)), ..body }
+    });
+    let reachable = || states.iter().filter_map(|member| member.status.as_ref().ok());
+    let shards = verbose.then(|| ShardCounts {
+        led: reachable().map(|status| status.shards_led).sum(),
+        under_replicated: reachable().map(|status| status.shards_under_replicated).sum(),
+    });
+    Ok(respond(&Health { healthy, members: members.collect(), shards, ..Health::default() }))
+}
+
+/// Whether a member serves and reports no problem, such as a full disk or an expired certificate. `kritactl status`
+/// applies the same rule.
+fn is_healthy(member: &MemberState) -> bool {
+    member.is_well() && member.status.as_ref().is_ok_and(|status| status.problems.is_empty())
+}
+
+fn public_member(member: &MemberState) -> Member<'_> {
+    Member {
+        node_id: &member.node_id,
+        reachable: member.status.is_ok(),
+        state: public_state(member),
+        healthy: None,
+        details: None,
+        gossip: member.sighting.as_ref().map(Gossip::public),
+    }
+}
+
+fn respond(body: &Health<'_>) -> Response<OutgoingBody> {
+    answer::json(if body.healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, body)
+}
+
+/// A state without what only forming nodes add to it (names and addresses of those whom they wait for).
+fn public_state(member: &MemberState) -> &str {
+    let state = member.state();
+    let end = state.find(':').unwrap_or(state.len());
+    &state[..end]
+}
+
+/// The individual checks of a verbose response.
+fn checks(own: &MemberState) -> Vec<Check> {
+    let check = |name, ok, detail: &str| Check { name, ok, detail: detail.to_owned() };
+    let Ok(status) = &own.status else {
+        return vec![check("node", false, "the node's cores did not respond")];
+    };
+    let is_formed = status.node.as_ref().is_some_and(|node| node.node_number != 0);
+    let connected = status.peers.iter().filter(|peer| peer.connected).count();
+    let members = status.peers.len() + 1;
+    let storage = status.storage.unwrap_or_default();
+    let (with_leader, total, suspect) =
+        (status.shards_with_leader, status.shards_total, storage.shards_suspect);
+    vec![
+        check("formed", is_formed, if is_formed { "formed" } else { "not formed yet" }),
+        check(
+            "quorum",
+            is_formed && (connected + 1) * 2 > members,
+            &format!("{} of {members} members", connected + 1),
+        ),
+        check(
+            "leaders",
+            is_formed && with_leader == total,
+            &format!("{with_leader} of {total} shards have a leader"),
+        ),
+        check("disk", !storage.full, if storage.full { "full" } else { "not full" }),
+        check("data", suspect == 0, &format!("{suspect} replicas are waiting for repair")),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_proto::{condition, v1};
+
+    use super::*;
+
+    fn member(state: &str, problems: &[&str]) -> MemberState {
+        let problems = problems.iter().map(|problem| (*problem).to_owned()).collect();
+        MemberState {
+            node_number: 1,
+            node_id: "node1".to_owned(),
+            address: String::new(),
+            status: Ok(v1::NodeStatusReply { state: state.to_owned(), problems, ..Default::default() }),
+            sighting: None,
+        }
+    }
+
+    #[test]
+    fn a_member_with_any_problem_is_unhealthy() {
+        assert!(is_healthy(&member(condition::SERVING, &[])));
+        assert!(!is_healthy(&member(condition::SERVING, &["the disk is full"])));
+        assert!(!is_healthy(&member(condition::SERVING, &["the certificate has expired"])));
+        assert!(!is_healthy(&member(condition::ELECTING, &[])));
+    }
+}

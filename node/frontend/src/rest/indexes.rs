@@ -1,0 +1,134 @@
+//! The routes of `/v1/indexes`, which do what `kritactl index` does.
+
+use std::rc::Rc;
+
+use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
+use krita_proto::v1;
+use krita_runtime::Runtime;
+
+use super::bodies::indexes::{Index, IndexBody, Indexes};
+use super::changes::{absent, parse};
+use super::dry_run::{self, Action, DRY_RUN};
+use super::management_routes::{CLUSTER, DRAIN, FIND_ERRORS};
+use super::refusal::Refusal;
+use super::routes::{Answer, Content, Endpoint, Kind, Location, Operation, Parameter, Route, TIMEOUT};
+use super::{Call, answer};
+use crate::gateway::Gateway;
+
+pub(super) const ROUTES: &[Route] = &[
+    Route { path: "/v1/indexes", allow: "GET, HEAD, POST", operations: &[LIST, CREATE] },
+    Route { path: "/v1/indexes/{index}", allow: "GET, HEAD, DELETE", operations: &[SHOW, DROP] },
+];
+
+const NAME: Parameter = Parameter {
+    name: "index",
+    location: Location::Path,
+    is_required: true,
+    kind: Kind::Text { least: 1, most: 128 },
+    description: "The index's name.",
+};
+
+const LIST: Operation = Operation {
+    endpoint: Endpoint::GetIndexes,
+    id: "getIndexes",
+    summary: "List secondary indexes",
+    description: "Returns the indexes whose prefixes the caller may read, with the progress of their builds.",
+    parameters: &[TIMEOUT],
+    answers: &[Answer {
+        status: 200,
+        description: "The indexes, sorted by name.",
+        content: &[Content::json::<Indexes<'_>>()],
+        has_etag: false,
+    }],
+    ..CLUSTER
+};
+
+const SHOW: Operation = Operation {
+    endpoint: Endpoint::GetIndex,
+    id: "getIndex",
+    summary: "Show a secondary index",
+    description: "Returns the index with the progress of its build. Requires read permission on its prefix.",
+    parameters: &[NAME, TIMEOUT],
+    answers: &[Answer {
+        status: 200,
+        description: "The index.",
+        content: &[Content::json::<Index<'_>>()],
+        has_etag: false,
+    }],
+    errors: FIND_ERRORS,
+    ..CLUSTER
+};
+
+const CREATE: Operation = Operation {
+    endpoint: Endpoint::CreateIndex,
+    id: "createIndex",
+    summary: "Create a secondary index",
+    description: "Declares an index on one field of the JSON values under a prefix, which the shards then build in the \
+                  background. Requires admin permission on the prefix.",
+    parameters: &[DRY_RUN],
+    body: &[Content::json::<IndexBody>()],
+    ..DRAIN
+};
+
+const DROP: Operation = Operation {
+    endpoint: Endpoint::DropIndex,
+    method: "DELETE",
+    id: "dropIndex",
+    summary: "Drop a secondary index",
+    description: "The data is not affected. Requires admin permission on the index's prefix.",
+    parameters: &[NAME, DRY_RUN],
+    ..DRAIN
+};
+
+/// `GET /v1/indexes`.
+pub(super) async fn list<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let indexes = read(gateway, call, String::new()).await?;
+    Ok(answer::json(StatusCode::OK, &Indexes { indexes: indexes.iter().map(Index::from_wire).collect() }))
+}
+
+/// `GET /v1/indexes/{index}`.
+pub(super) async fn show<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    Ok(answer::json(StatusCode::OK, &Index::from_wire(&find(gateway, call).await?)))
+}
+
+/// `POST /v1/indexes`.
+pub(super) async fn create<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    body: &mut Option<IncomingBody>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let index = parse::<IndexBody>(call, body).await?.into_wire()?;
+    dry_run::execute(gateway, call, Action::CreateIndex(index)).await
+}
+
+/// `DELETE /v1/indexes/{index}`.
+pub(super) async fn remove<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let v1::IndexInfo { name, prefix, .. } = find(gateway, call).await?;
+    dry_run::execute(gateway, call, Action::DropIndex(v1::MetaIndex { name, prefix, ..Default::default() }))
+        .await
+}
+
+/// The index that the path names.
+async fn find<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>) -> Result<v1::IndexInfo, Refusal> {
+    let name = call.named()?;
+    let index = read(gateway, call, name.clone()).await?.pop();
+    index.ok_or_else(|| absent(format!("there is no index {name:?}, or this token may not read its prefix")))
+}
+
+async fn read<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+    name: String,
+) -> Result<Vec<v1::IndexInfo>, Refusal> {
+    let request = v1::ListIndexes { name, timeout_ms: call.query.timeout_ms()? };
+    Ok(gateway.execute(&call.caller, &request).await?.indexes)
+}

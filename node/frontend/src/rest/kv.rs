@@ -1,0 +1,351 @@
+//! Requests for a single key: get, wait, put, touch, delete, add and settle. Each becomes the message that a native
+//! client sends.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use krita_net::http::{
+    BodyError, Done, HeaderMap, HeaderValue, IncomingBody, OutgoingBody, Response, StatusCode, header,
+};
+use krita_node_base::failure::Failure;
+use krita_node_machine::versions::VERSION_MAX;
+use krita_proto::error::ErrorCode;
+use krita_proto::routing::VALUE_BYTES_MAX;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation;
+use krita_runtime::Runtime;
+use serde::de::DeserializeOwned;
+
+use super::answer::{self, BYTES, JSON};
+use super::bodies::counter::{AddBody, Added, sum_text};
+use super::bodies::kv::{Deleted, Item, PutBody, Settled, Version, Written};
+use super::conditions::{self, ReadConditions, ReadVerdict};
+use super::refusal::Refusal;
+use super::{Call, bodies, documents, durations, snapshots};
+use crate::gateway::Gateway;
+use crate::{batching, settling};
+
+/// Most bytes of a body in JSON: parsing one keeps the core from everything else.
+pub(crate) const JSON_BODY_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+/// Longest value that is shown in JSON, for the same reason.
+const JSON_VALUE_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// How long a wait lasts by default: less than the idle timeout of most proxies.
+const WAIT_MS_DEFAULT: u32 = 30_000;
+
+/// The form in which a read returns a value.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Form {
+    Bytes,
+    /// A JSON object with the key, the version and the value.
+    Envelope,
+    /// The value itself, which must be JSON.
+    Document,
+}
+
+impl Form {
+    fn negotiate(headers: &HeaderMap) -> Result<Self, Refusal> {
+        Ok(if conditions::negotiate(headers, &[BYTES, JSON])? == JSON { Self::Envelope } else { Self::Bytes })
+    }
+}
+
+/// `GET` and `HEAD /v1/kv/{key}`.
+pub(crate) async fn get<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    read(gateway, call, Form::negotiate(call.headers)?).await
+}
+
+/// Reads the key of the path.
+pub(super) async fn read<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+    form: Form,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let consistency = call.query.consistency()? as i32;
+    let conditions = ReadConditions::of(call.headers)?;
+    let key = call.key()?;
+    let request =
+        v1::Get { key: key.clone(), timeout_ms: call.query.timeout_ms()?, consistency, trace: false };
+    let reply = match snapshots::named(gateway, call)? {
+        None => gateway.execute(&call.caller, &request).await?,
+        // Boxed, so that other reads do not carry this large future.
+        Some(snapshot) => Box::pin(snapshots::get(gateway, call, snapshot, request)).await?,
+    };
+    // A key may be present at no version below 1.
+    let found_version = if reply.found { reply.version } else { 0 };
+    read_response(&key, reply, conditions.judge(found_version), form)
+}
+
+/// `GET /v1/wait/{key}`.
+pub(crate) async fn wait<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let form = Form::negotiate(call.headers)?;
+    let request = v1::Wait {
+        key: call.key()?,
+        version: call.query.number("after_version", 0, VERSION_MAX)?.unwrap_or(0),
+        wait_ms: call.query.wait_ms()?.unwrap_or(WAIT_MS_DEFAULT),
+        timeout_ms: call.query.timeout_ms()?,
+    };
+    let reply = gateway.execute(&call.caller, &request).await?;
+    let verdict =
+        if reply.version == request.version { ReadVerdict::NotModified } else { ReadVerdict::Answer };
+    read_response(&request.key, reply, verdict, form)
+}
+
+/// The response to a read.
+fn read_response(
+    key: &[u8],
+    reply: v1::GetReply,
+    verdict: ReadVerdict,
+    form: Form,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let v1::GetReply { found, value, version, stale, applied_index, deadline, .. } = reply;
+    let mut response = match verdict {
+        ReadVerdict::Failed => {
+            let failure =
+                Failure::new(ErrorCode::ConditionFailed, "the key does not have the expected version");
+            return Err(Failure { current_version: if found { version } else { 0 }, ..failure }.into());
+        }
+        _ if !found => return Err(Refusal::absent_key(stale.then_some(applied_index))),
+        ReadVerdict::NotModified => answer::with_body(StatusCode::NOT_MODIFIED, BYTES, OutgoingBody::empty()),
+        ReadVerdict::Answer if form == Form::Envelope && value.len() > JSON_VALUE_BYTES_MAX => {
+            let message = format!(
+                "a value of {} bytes is too large for JSON: request it with Accept: {BYTES}",
+                value.len()
+            );
+            return Err(Refusal::with_status(StatusCode::NOT_ACCEPTABLE, message));
+        }
+        ReadVerdict::Answer => match form {
+            Form::Bytes => answer::bytes(StatusCode::OK, BYTES, value),
+            Form::Envelope => {
+                answer::json(StatusCode::OK, &Item::new(key, Some(&value), version).with_deadline(deadline))
+            }
+            Form::Document => documents::response(value)?,
+        },
+    };
+    let headers = response.headers_mut();
+    if stale {
+        answer::mark_stale(headers, applied_index);
+    }
+    if let Some(deadline) = deadline {
+        headers.insert("krita-expires-at-ms", HeaderValue::from(deadline.at_ms));
+        headers.insert("krita-expires-in-ms", HeaderValue::from(deadline.remaining_ms));
+    }
+    headers.insert(header::ETAG, answer::etag(version));
+    headers.insert(header::VARY, HeaderValue::from_static("accept"));
+    Ok(response)
+}
+
+/// `POST /v1/settle`.
+pub(crate) async fn settle<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let key = call.query.key("key")?.ok_or_else(|| {
+        Refusal::invalid("the key query parameter is required: pass the key that was written")
+    })?;
+    let request_id = conditions::request_id(call.headers)?;
+    let request_id = Some(request_id.ok_or_else(|| {
+        Refusal::invalid("the Krita-Request-Id header is required: pass the id of the write")
+    })?);
+    let atomic = call.query.text("atomic")?.is_some().then(|| call.query.switch("atomic")).transpose()?;
+    let request = v1::Settle {
+        shard: 0,
+        key,
+        request_id,
+        age_ms: 0,
+        timeout_ms: call.query.timeout_ms()?,
+        position: None,
+    };
+    let settled = settling::settle(gateway, &call.caller, request, atomic, None).await?;
+    // The keys of an atomic batch may have several.
+    let version = (settled.version > 0).then_some(settled.version);
+    Ok(answer::json(StatusCode::OK, &Settled { applied: settled.applied, version }))
+}
+
+/// `PUT /v1/kv/{key}`.
+pub(crate) async fn put<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    body: &mut Option<IncomingBody>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let mut options = PutOptions::of(call)?;
+    if !conditions::is_json(call.headers) {
+        return options.put(gateway, call, collect(body, VALUE_BYTES_MAX).await?).await;
+    }
+    let advice = "; to store a JSON document as the value, put it to /v1/json/{key}, or send it with Content-Type: \
+                  application/octet-stream";
+    let parsed: PutBody = bodies::parse(&collect(body, JSON_BODY_BYTES_MAX).await?, advice)?;
+    let (value, condition) = parsed.into_parts()?;
+    if options.condition.is_some() && condition.is_some() {
+        return Err(Refusal::invalid("the condition must be in either the headers or the body, not both"));
+    }
+    options.condition = options.condition.or(condition);
+    options.put(gateway, call, value).await
+}
+
+/// What the target and the headers of a put contain. They are checked before the body is read.
+pub(super) struct PutOptions {
+    key: Bytes,
+    condition: Option<v1::Condition>,
+    request_id: Option<v1::RequestId>,
+    timeout_ms: u32,
+    expiry: Option<v1::Expiry>,
+}
+
+impl PutOptions {
+    pub(super) fn of(call: &Call<'_>) -> Result<Self, Refusal> {
+        if call.headers.contains_key(header::CONTENT_RANGE) {
+            // Taken for the whole value, the rest of an upload that goes on would replace it (RFC 9110, 14.5).
+            return Err(Refusal::invalid(
+                "Content-Range is not supported: send the complete value in one request",
+            ));
+        }
+        Ok(Self {
+            condition: conditions::write_condition(call.headers)?,
+            request_id: conditions::request_id(call.headers)?,
+            timeout_ms: call.query.timeout_ms()?,
+            expiry: durations::expiry(call.query.ttl_ms()?, Some(call.query.switch("keep_ttl")?))?,
+            key: call.key()?,
+        })
+    }
+
+    /// Stores the value.
+    pub(super) async fn put<R: Runtime>(
+        self,
+        gateway: &Gateway<R>,
+        call: &Call<'_>,
+        value: Bytes,
+    ) -> Result<Response<OutgoingBody>, Refusal> {
+        let Self { key, condition, request_id, timeout_ms, expiry } = self;
+        if expiry.is_some() {
+            let put = Operation::PutExpiring(v1::OperationPutExpiring { key, value, condition, expiry });
+            return Ok(written(execute_operation(gateway, call, put, request_id).await?.version));
+        }
+        let request = v1::Put { key, value, condition, request_id, timeout_ms, trace: false };
+        let reply = gateway.execute(&call.caller, &request).await;
+        Ok(written(reply.map_err(|failure| call.key_refusal(failure))?.version))
+    }
+}
+
+/// `POST /v1/touch/{key}`.
+pub(crate) async fn touch<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let touch = durations::check_touch(v1::OperationTouch {
+        key: call.key()?,
+        ttl_ms: call.query.ttl_ms()?,
+        persist: call.query.switch("persist")?,
+        condition: conditions::write_condition(call.headers)?,
+    })?;
+    let request_id = conditions::request_id(call.headers)?;
+    let reply = execute_operation(gateway, call, Operation::Touch(touch), request_id).await?;
+    if reply.existed { Ok(written(reply.version)) } else { Err(Refusal::absent_key(None)) }
+}
+
+/// Executes one operation on the key of the path.
+pub(super) async fn execute_operation<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+    operation: Operation,
+    request_id: Option<v1::RequestId>,
+) -> Result<v1::WriteReply, Refusal> {
+    let timeout_ms = call.query.timeout_ms()?;
+    let reply = batching::write(gateway, &call.caller, operation, request_id, timeout_ms, None).await;
+    reply.map_err(|failure| call.key_refusal(failure))
+}
+
+/// The response to a write that has left its key at this version.
+pub(super) fn written(version: u64) -> Response<OutgoingBody> {
+    let mut response = answer::json(StatusCode::OK, &Written { version: Version(version) });
+    response.headers_mut().insert(header::ETAG, answer::etag(version));
+    response
+}
+
+/// `DELETE /v1/kv/{key}`.
+pub(crate) async fn delete<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let request = v1::Delete {
+        key: call.key()?,
+        condition: conditions::write_condition(call.headers)?,
+        request_id: conditions::request_id(call.headers)?,
+        timeout_ms: call.query.timeout_ms()?,
+        trace: false,
+    };
+    let reply = gateway.execute(&call.caller, &request).await.map_err(|failure| call.key_refusal(failure))?;
+    Ok(answer::json(StatusCode::OK, &Deleted { existed: reply.existed, version: Version(reply.version) }))
+}
+
+/// `POST /v1/add/{key}`.
+pub(crate) async fn add<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    body: &mut Option<IncomingBody>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let request_id = conditions::request_id(call.headers)?;
+    let timeout_ms = call.query.timeout_ms()?;
+    let key = call.key()?;
+    let ttl_ms = call.query.ttl_ms()?;
+    let condition = conditions::write_condition(call.headers)?;
+    let add = parse_json::<AddBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire(key)?;
+    let add = v1::OperationAdd { ttl_ms, condition, ..add };
+    let reply = batching::add(gateway, &call.caller, add, request_id, timeout_ms, None).await;
+    let (sum, version) = reply.map_err(|failure| call.key_refusal(failure))?;
+    let mut response = answer::json(
+        StatusCode::OK,
+        &Added { sum, sum_text: sum.and_then(sum_text), version: Version(version) },
+    );
+    response.headers_mut().insert(header::ETAG, answer::etag(version));
+    response.extensions_mut().insert(Done);
+    Ok(response)
+}
+
+/// Reads and parses a body that must be JSON.
+pub(crate) async fn parse_json<T: DeserializeOwned>(
+    call: &Call<'_>,
+    body: &mut Option<IncomingBody>,
+    bytes_max: usize,
+) -> Result<T, Refusal> {
+    require_json(call.headers)?;
+    bodies::parse(&collect(body, bytes_max).await?, "")
+}
+
+/// The whole body, or the status that says why not.
+pub(crate) async fn collect(body: &mut Option<IncomingBody>, bytes_max: usize) -> Result<Bytes, Refusal> {
+    let announced = body.as_ref().and_then(IncomingBody::announced_length);
+    if announced.is_some_and(|length| length > bytes_max as u64) {
+        // It stays where it is, for the connection to get rid of it.
+        let message = format!("the body must be at most {bytes_max} bytes");
+        return Err(Refusal::with_status(StatusCode::PAYLOAD_TOO_LARGE, message));
+    }
+    let body =
+        body.take().ok_or_else(|| Failure::new(ErrorCode::Internal, "the body has already been read"))?;
+    body.collect(bytes_max).await.map_err(|error| match &error {
+        BodyError::TooLarge(_) => Refusal::with_status(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            format!("{error}: too large for this request"),
+        ),
+        BodyError::Timeout => Refusal::with_status(StatusCode::REQUEST_TIMEOUT, error.to_string()),
+        BodyError::Overloaded => Failure::overloaded(error.to_string()).into(),
+        BodyError::Broken(_) | BodyError::Reset => Refusal::invalid(error.to_string()),
+    })
+}
+
+/// Whether the body is what a media type's schema describes; 415 where only JSON is taken.
+pub(crate) fn require_json(headers: &HeaderMap) -> Result<(), Refusal> {
+    match conditions::is_json(headers) {
+        true => Ok(()),
+        false => {
+            let message = format!("the body must be JSON, with Content-Type: {JSON}");
+            Err(Refusal::with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, message))
+        }
+    }
+}

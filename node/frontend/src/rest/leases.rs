@@ -1,0 +1,73 @@
+//! `/v1/leases/{key}`: acquires, renews and releases a lease. Its version is the fencing number and the entity tag.
+
+use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode, header};
+use krita_node_api::request::condition::VERSION_NEVER;
+use krita_node_machine::versions::VERSION_MAX;
+use krita_proto::expiry::LEASE_VALUE_BYTES_MAX;
+use krita_proto::v1;
+use krita_proto::v1::condition::Condition;
+use krita_proto::v1::operation::Operation;
+use krita_runtime::Runtime;
+
+use super::bodies::expiry::{LeaseBusy, LeaseGranted};
+use super::bodies::kv::Version;
+use super::refusal::Refusal;
+use super::{Call, answer, conditions, kv};
+use crate::gateway::Gateway;
+
+/// `POST /v1/leases/{key}`.
+pub(crate) async fn acquire<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+    body: &mut Option<IncomingBody>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let request = v1::Acquire {
+        key: call.key()?,
+        ttl_ms: call.query.lease_ttl_ms()?,
+        wait_ms: call.query.wait_ms()?.unwrap_or(0),
+        ticket: call.query.number("ticket", 0, VERSION_MAX)?.unwrap_or(0),
+        request_id: conditions::request_id(call.headers)?,
+        timeout_ms: call.query.timeout_ms()?,
+        value: kv::collect(body, LEASE_VALUE_BYTES_MAX).await?,
+    };
+    let reply = gateway.execute(&call.caller, &request).await.map_err(|failure| call.key_refusal(failure))?;
+    let v1::AcquireReply { acquired, version, ticket, .. } = reply;
+    if !acquired {
+        // Not a success, so that a script that checks only the status does not proceed.
+        return Ok(answer::json(StatusCode::CONFLICT, &LeaseBusy { acquired, ticket }));
+    }
+    let mut response = answer::json(StatusCode::OK, &LeaseGranted { acquired, version: Version(version) });
+    response.headers_mut().insert(header::ETAG, answer::etag(version));
+    Ok(response)
+}
+
+/// `PUT /v1/leases/{key}`.
+pub(crate) async fn renew<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let renew =
+        v1::OperationRenew { key: call.key()?, version: fence(call)?, ttl_ms: call.query.lease_ttl_ms()? };
+    let reply = kv::execute_operation(gateway, call, Operation::Renew(renew), None).await?;
+    Ok(kv::written(reply.version))
+}
+
+/// `DELETE /v1/leases/{key}`: a delete that must be conditional.
+pub(crate) async fn release<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    fence(call)?;
+    kv::delete(gateway, call).await
+}
+
+/// The fencing number in `If-Match`.
+fn fence(call: &Call<'_>) -> Result<u64, Refusal> {
+    match conditions::write_condition(call.headers)?.and_then(|condition| condition.condition) {
+        Some(Condition::IfVersion(version)) if version != VERSION_NEVER => Ok(version),
+        // Any other condition could renew or release another holder's lease.
+        Some(_) | None => Err(Refusal::invalid(
+            "the If-Match header is required: pass the lease's version, and nothing else, in double quotes",
+        )),
+    }
+}

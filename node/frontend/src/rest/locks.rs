@@ -1,0 +1,70 @@
+//! `/v1/locks`: reads keys for update, releases their locks, and lists the locks of the cluster.
+//!
+//! The front end holds no state. The lock token carries the owner, so each request may go to any node.
+
+use std::rc::Rc;
+
+use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
+use krita_proto::v1;
+use krita_proto::v1::key_outcome::Outcome;
+use krita_runtime::Runtime;
+
+use super::batch::{self, Operations};
+use super::bodies::locks::{LockBody, LockToken, Locked, Locks, ReleaseBody, Released};
+use super::kv::{JSON_BODY_BYTES_MAX, parse_json};
+use super::management_routes::SHARD_MAX;
+use super::refusal::Refusal;
+use super::{Call, answer};
+use crate::batching;
+use crate::gateway::Gateway;
+use crate::lock_listing::ROWS_MAX;
+
+/// `POST /v1/locks`.
+pub(super) async fn lock<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    body: &mut Option<IncomingBody>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let timeout_ms = call.query.timeout_ms()?;
+    let request = v1::KeyBatch {
+        timeout_ms,
+        ..parse_json::<LockBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire()?
+    };
+    let operations = Operations::validate(&request)?;
+    let reply = batching::batch(gateway, &call.caller, request, None).await;
+    let reply = reply.map_err(|failure| operations.refusal(failure))?;
+    let reads = operations.results(&reply.outcomes);
+    let lock_token = reply.lock_owner.map(LockToken::from_wire);
+    Ok(answer::json(batch::status(reads.complete), &Locked { reads, lock_token }))
+}
+
+/// `POST /v1/locks/release`.
+pub(super) async fn release<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    body: &mut Option<IncomingBody>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let timeout_ms = call.query.timeout_ms()?;
+    let request = v1::KeyBatch {
+        timeout_ms,
+        ..parse_json::<ReleaseBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire()?
+    };
+    Operations::validate(&request)?;
+    let reply = batching::batch(gateway, &call.caller, request, None).await?;
+    let complete = !reply.outcomes.iter().any(|outcome| matches!(outcome.outcome, Some(Outcome::Error(_))));
+    Ok(answer::json(batch::status(complete), &Released { complete }))
+}
+
+/// `GET /v1/locks`.
+pub(super) async fn list<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let request = v1::ListLocks {
+        limit: call.query.number("limit", 1, ROWS_MAX)?.unwrap_or(0),
+        timeout_ms: call.query.timeout_ms()?,
+        involving_shard: call.query.number("involving_shard", 1, SHARD_MAX)?,
+    };
+    let reply = gateway.execute(&call.caller, &request).await?;
+    Ok(answer::json(StatusCode::OK, &Locks::from_wire(&reply)))
+}

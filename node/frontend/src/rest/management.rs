@@ -1,0 +1,151 @@
+//! The cluster as this node knows it, and the state of every node: read-only.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use futures_util::future::join_all;
+use krita_net::http::{OutgoingBody, Response, StatusCode};
+use krita_proto::{condition, v1};
+use krita_runtime::{Runtime, timeout};
+
+use super::answer;
+use super::bodies::cluster::{Cluster, Gossip, Member, MemberDetails, MemberStatus, Nodes, Shards};
+use super::refusal::Refusal;
+use crate::gateway::Gateway;
+use crate::monitoring::{MEMBER_TIMEOUT, member_status, own_status};
+
+/// What a member says of itself, or why nothing was heard of it.
+pub(crate) struct MemberState {
+    pub node_number: u32,
+    pub node_id: String,
+    pub address: String,
+    pub status: Result<v1::NodeStatusReply, String>,
+    /// What gossip has told this node of it.
+    pub(crate) sighting: Option<v1::NodeSighting>,
+}
+
+impl MemberState {
+    /// Whether it serves.
+    pub(crate) fn is_well(&self) -> bool {
+        self.status.as_ref().is_ok_and(|status| status.state == condition::SERVING)
+    }
+
+    /// Its state in a word or two.
+    pub(crate) fn state(&self) -> &str {
+        self.status.as_ref().map_or("unreachable", |status| &status.state)
+    }
+
+    /// The problems that the member reports, or why it is unreachable.
+    pub(crate) fn problems(&self) -> &[String] {
+        self.status.as_ref().map_or_else(std::slice::from_ref, |status| &status.problems)
+    }
+
+    /// All fields of the member, for callers with the monitor permission.
+    pub(crate) fn detailed(&self) -> Member<'_> {
+        Member {
+            node_id: &self.node_id,
+            reachable: self.status.is_ok(),
+            state: self.state(),
+            healthy: None,
+            details: Some(MemberDetails {
+                node_number: self.node_number,
+                address: &self.address,
+                problems: self.problems(),
+                status: self.status.as_ref().ok().map(MemberStatus::from_wire),
+            }),
+            gossip: self.sighting.as_ref().map(Gossip::detailed),
+        }
+    }
+}
+
+/// `GET /v1/cluster`.
+pub(crate) async fn cluster<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Result<Response<OutgoingBody>, Refusal> {
+    let status = gateway.execute_as_node(&v1::ClusterStatus {}).await?;
+    Ok(answer::json(StatusCode::OK, &Cluster::from_wire(&status, gateway.slice_count()?)))
+}
+
+/// `GET /v1/shards`.
+pub(crate) async fn shards<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Result<Response<OutgoingBody>, Refusal> {
+    let mut status = gateway.execute_as_node(&v1::ClusterStatus {}).await?;
+    ask_for_leaders(gateway, &mut status).await;
+    Ok(answer::json(StatusCode::OK, &Shards::from_wire(&status)))
+}
+
+/// A node knows who leads the shards that it has replicas of. For the others, this asks those that have; takes
+/// [`MEMBER_TIMEOUT`] at most.
+async fn ask_for_leaders<R: Runtime>(gateway: &Rc<Gateway<R>>, status: &mut v1::ClusterStatusReply) {
+    let unknown = status.places().filter(|place| place.leader_node == 0);
+    let holders: BTreeSet<u32> = unknown.flat_map(|place| place.nodes.iter().copied()).collect();
+    let others: Vec<u32> = match gateway.management().cluster() {
+        None => return,
+        Some(cluster) => cluster.others().map(|member| member.number).collect(),
+    };
+    let asking = others.into_iter().filter(|node| holders.contains(node)).map(|node| async move {
+        let answer = gateway.management().member_cluster_status(node, MEMBER_TIMEOUT);
+        let answer = timeout(gateway.runtime(), MEMBER_TIMEOUT, answer).await.ok()?.ok()?;
+        Some((node, answer))
+    });
+    let answers = join_all(asking).await;
+    let mut told: BTreeMap<u32, &v1::ShardPlace> = BTreeMap::new();
+    for (node, place) in
+        answers.iter().flatten().flat_map(|(node, answer)| answer.places().map(move |it| (*node, it)))
+    {
+        // Who leads knows best.
+        if place.leader_node == node || (place.leader_node != 0 && !told.contains_key(&place.shard)) {
+            told.insert(place.shard, place);
+        }
+    }
+    for place in status.places_mut().filter(|place| place.leader_node == 0) {
+        if let Some(told) = told.get(&place.shard) {
+            place.leader_node = told.leader_node;
+            place.leader_core_plus_one = told.leader_core_plus_one;
+        }
+    }
+}
+
+/// `GET /v1/nodes`.
+pub(crate) async fn nodes<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Result<Response<OutgoingBody>, Refusal> {
+    let members = member_states(gateway).await;
+    let nodes = members.iter().map(MemberState::detailed).collect();
+    Ok(answer::json(StatusCode::OK, &Nodes { nodes }))
+}
+
+/// Asks every member, this node first, how it is; takes [`MEMBER_TIMEOUT`] at most. A node that knows of no cluster yet
+/// answers for itself alone.
+pub(crate) async fn member_states<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Vec<MemberState> {
+    let others: Vec<(u32, String, String)> = match gateway.management().cluster() {
+        None => Vec::new(),
+        Some(cluster) => cluster
+            .others()
+            .map(|member| (member.number, member.node_id.clone(), member.address.clone()))
+            .collect(),
+    };
+    let asking = others.into_iter().map(|(node_number, node_id, address)| async move {
+        let status = member_status(gateway, node_number, v1::NodeStatus::default(), MEMBER_TIMEOUT).await;
+        MemberState { node_number, node_id, address, status, sighting: None }
+    });
+    let (own, mut members) = futures_util::future::join(own_state(gateway), join_all(asking)).await;
+    members.push(own);
+    let sightings = gateway.management().sightings();
+    for sighting in sightings.into_iter().filter(|sighting| sighting.node_number != 0) {
+        if let Some(member) = members.iter_mut().find(|member| member.node_number == sighting.node_number) {
+            member.sighting = Some(sighting);
+        }
+    }
+    members.sort_by_key(|member| member.node_number);
+    members
+}
+
+/// This node's own state.
+pub(crate) async fn own_state<R: Runtime>(gateway: &Rc<Gateway<R>>) -> MemberState {
+    let status = own_status(gateway, v1::NodeStatus::default(), MEMBER_TIMEOUT).await;
+    let identity = status.as_ref().ok().and_then(|status| status.node.clone());
+    let identity = identity.unwrap_or_else(|| gateway.node().bare_identity());
+    MemberState {
+        node_number: identity.node_number,
+        node_id: identity.node_id,
+        address: identity.advertised_address,
+        status,
+        sighting: None,
+    }
+}

@@ -1,0 +1,324 @@
+//! The rows of the table of routes that are about the cluster: who is in it, where shards are, and what changes that.
+
+use krita_node_meta::MAP_SHARDS_MAX;
+use krita_proto::admin::SETTINGS;
+
+use super::bodies::admin::{
+    Changed, Job, Jobs, MergeBody, MoveBody, Plan, SettingBody, Settings, SplitBody, TransferLeaderBody,
+};
+use super::bodies::cluster::{Cluster, Nodes, Shards};
+use super::compaction;
+use super::dry_run::DRY_RUN;
+use super::routes::{
+    Access, Answer, Content, Endpoint, Kind, Location, Operation, Parameter, READ_ERRORS, Route,
+};
+use super::shard_numbers::CLIENT_LEVEL;
+
+/// Statuses of what changes the cluster; 404 where the path names what is not there.
+pub(super) const CHANGE_ERRORS: &[u16] =
+    &[400, 401, 403, 404, 408, 412, 413, 415, 421, 429, 431, 500, 503, 504, 520];
+pub(super) const FIND_ERRORS: &[u16] = &[400, 401, 403, 404, 421, 429, 431, 500, 503, 504];
+
+/// The highest shard number that a parameter accepts.
+pub(super) const SHARD_MAX: u32 = MAP_SHARDS_MAX as u32 - 1;
+
+pub(super) const ROUTES: &[Route] = &[
+    Route { path: "/v1/cluster", allow: "GET, HEAD", operations: &[CLUSTER] },
+    Route { path: "/v1/cluster/rebalance", allow: "POST", operations: &[REBALANCE] },
+    Route { path: "/v1/cluster/settings", allow: "GET, HEAD", operations: &[GET_SETTINGS] },
+    Route { path: "/v1/cluster/settings/{setting}", allow: "PUT", operations: &[PUT_SETTING] },
+    Route { path: "/v1/nodes", allow: "GET, HEAD", operations: &[NODES] },
+    Route { path: "/v1/nodes/{node}/drain", allow: "POST", operations: &[DRAIN] },
+    Route { path: "/v1/nodes/{node}/decommission", allow: "POST", operations: &[DECOMMISSION] },
+    Route { path: "/v1/nodes/{node}/call-back", allow: "POST", operations: &[CALL_BACK] },
+    Route { path: "/v1/nodes/{node}/retire", allow: "POST", operations: &[RETIRE] },
+    Route {
+        path: "/v1/nodes/{node}/compact",
+        allow: "GET, HEAD, POST",
+        operations: &[compaction::SHOW, compaction::START],
+    },
+    Route { path: "/v1/shards", allow: "GET, HEAD", operations: &[SHARDS] },
+    Route { path: "/v1/shards/{shard}/move", allow: "POST", operations: &[MOVE] },
+    Route { path: "/v1/shards/{shard}/transfer-leader", allow: "POST", operations: &[TRANSFER_LEADER] },
+    Route { path: "/v1/shards/{shard}/split", allow: "POST", operations: &[SPLIT] },
+    Route { path: "/v1/shards/{shard}/merge", allow: "POST", operations: &[MERGE] },
+    Route { path: "/v1/jobs", allow: "GET, HEAD", operations: &[JOBS] },
+    Route { path: "/v1/jobs/{job}", allow: "GET, HEAD, DELETE", operations: &[GET_JOB, CANCEL_JOB] },
+];
+
+pub(super) const NODE: Parameter = Parameter {
+    name: "node",
+    location: Location::Path,
+    is_required: true,
+    kind: Kind::Text { least: 1, most: 128 },
+    description: "The node's node_id or node number.",
+};
+const SHARD: Parameter = Parameter {
+    name: "shard",
+    location: Location::Path,
+    is_required: true,
+    kind: Kind::Number { least: 0, most: SHARD_MAX },
+    description: "Shard number.",
+};
+const JOB: Parameter = Parameter {
+    name: "job",
+    location: Location::Path,
+    is_required: true,
+    kind: Kind::Number { least: 1, most: u32::MAX },
+    description: "Job number.",
+};
+
+/// What was asked for is so, or a job that makes it so has begun.
+pub(super) const CHANGED: &[Answer] = &[Answer {
+    status: 200,
+    description: "The change was made, or a job was started to make it. changed is false if there was nothing to \
+                  change.",
+    content: &[Content::json::<Changed>()],
+    has_etag: false,
+}];
+
+pub(super) const CLUSTER: Operation = Operation {
+    endpoint: Endpoint::Cluster,
+    method: "GET",
+    id: "cluster",
+    summary: "Show the cluster and its members",
+    description: "Returns this node's view of the cluster.",
+    access: Access::Token,
+    parameters: &[],
+    body: &[],
+    answers: &[Answer {
+        status: 200,
+        description: "The cluster.",
+        content: &[Content::json::<Cluster<'_>>()],
+        has_etag: false,
+    }],
+    errors: READ_ERRORS,
+};
+
+const NODES: Operation = Operation {
+    endpoint: Endpoint::Nodes,
+    id: "nodes",
+    summary: "Show the status of every node",
+    description: "Queries every member. A member that does not respond within 1.5 s is shown as unreachable.",
+    answers: &[Answer {
+        status: 200,
+        description: "The status of every member.",
+        content: &[Content::json::<Nodes<'_>>()],
+        has_etag: false,
+    }],
+    access: Access::Monitor,
+    ..CLUSTER
+};
+
+const SHARDS: Operation = Operation {
+    endpoint: Endpoint::Shards,
+    id: "shards",
+    summary: "List shards and their placement",
+    description: "Returns the nodes that hold each shard's replicas, and its leader if this node knows it. Shard \
+                  numbers can have gaps. /v1/cluster/shards adds hash ranges, size and load.",
+    answers: &[Answer {
+        status: 200,
+        description: "All shards.",
+        content: &[Content::json::<Shards<'_>>()],
+        has_etag: false,
+    }],
+    ..CLUSTER
+};
+
+pub(super) const DRAIN: Operation = Operation {
+    endpoint: Endpoint::Drain,
+    method: "POST",
+    id: "drainNode",
+    summary: "Drain a node",
+    description: "Transfers the node's leaderships immediately, then moves its replicas to other nodes. The node stays \
+                  a member.",
+    access: Access::Token,
+    parameters: &[NODE, DRY_RUN],
+    body: &[],
+    answers: CHANGED,
+    errors: CHANGE_ERRORS,
+};
+
+const DECOMMISSION: Operation = Operation {
+    endpoint: Endpoint::Decommission,
+    id: "decommissionNode",
+    summary: "Decommission a node",
+    description: "Drains the node, then removes it from the cluster. Its data directory cannot be used again.",
+    ..DRAIN
+};
+
+const CALL_BACK: Operation = Operation {
+    endpoint: Endpoint::CallBack,
+    id: "callNodeBack",
+    summary: "Recommission a node",
+    description: "Cancels a drain or a decommission so that the node takes replicas again. The node must still be a \
+                  member.",
+    ..DRAIN
+};
+
+const RETIRE: Operation = Operation {
+    endpoint: Endpoint::Retire,
+    id: "retireNode",
+    summary: "Retire a node whose data is permanently lost",
+    description: "The node must be down. The cluster rejects it from then on and rebuilds its replicas on other nodes. \
+                  Fails if a shard would lose its quorum.",
+    parameters: &[
+        NODE,
+        DRY_RUN,
+        Parameter {
+            name: "accept_data_loss",
+            location: Location::Query,
+            is_required: false,
+            kind: Kind::Switch,
+            description: "Retire the node even if a shard loses its quorum.",
+        },
+    ],
+    ..DRAIN
+};
+
+const MOVE: Operation = Operation {
+    endpoint: Endpoint::MoveReplica,
+    id: "moveReplica",
+    summary: "Move a replica of a shard",
+    description: "Moves a replica from one node to another. With only `to`, adds a replica; with only `from`, removes \
+                  one.",
+    parameters: &[SHARD, CLIENT_LEVEL, DRY_RUN],
+    body: &[Content::json::<MoveBody>()],
+    ..DRAIN
+};
+
+const TRANSFER_LEADER: Operation = Operation {
+    endpoint: Endpoint::TransferLeader,
+    id: "transferLeader",
+    summary: "Transfer leadership of a shard",
+    description: "Makes the replica on the given node the leader. It stays the preferred leader while it is healthy.",
+    body: &[Content::json::<TransferLeaderBody>()],
+    ..MOVE
+};
+
+const SPLIT: Operation = Operation {
+    endpoint: Endpoint::SplitShard,
+    id: "splitShard",
+    summary: "Split a shard",
+    description: "Starts a job that moves the upper part of the shard's hash range to a new shard.",
+    parameters: &[SHARD, DRY_RUN],
+    body: &[Content::json::<SplitBody>()],
+    ..DRAIN
+};
+
+const MERGE: Operation = Operation {
+    endpoint: Endpoint::MergeShard,
+    id: "mergeShard",
+    summary: "Merge a shard into an adjacent one",
+    description: "Starts a job that moves the shard's hash range to an adjacent shard. The emptied shard is removed.",
+    body: &[Content::json::<MergeBody>()],
+    ..SPLIT
+};
+
+const REBALANCE: Operation = Operation {
+    endpoint: Endpoint::Rebalance,
+    id: "rebalance",
+    summary: "Rebalance replicas and leaders",
+    description: "Plans replica moves and leadership transfers and starts them, even if the balance setting is off.",
+    parameters: &[DRY_RUN],
+    answers: &[Answer {
+        status: 200,
+        description: "The plan.",
+        content: &[Content::json::<Plan>()],
+        has_etag: false,
+    }],
+    ..DRAIN
+};
+
+const GET_SETTINGS: Operation = Operation {
+    endpoint: Endpoint::GetSettings,
+    id: "getSettings",
+    summary: "List cluster settings",
+    description: "Returns the value, default, minimum (least), maximum (most) and description of each setting.",
+    parameters: &[Parameter {
+        name: "local",
+        location: Location::Query,
+        is_required: false,
+        kind: Kind::Switch,
+        description: "Read this node's copy, which needs no quorum but may be stale. Requires the monitor permission.",
+    }],
+    answers: &[Answer {
+        status: 200,
+        description: "All settings.",
+        content: &[Content::json::<Settings>()],
+        has_etag: false,
+    }],
+    ..CLUSTER
+};
+
+const SETTING_NAMES: [&str; SETTINGS.len()] = {
+    let mut names = [""; SETTINGS.len()];
+    let mut position = 0;
+    while position < names.len() {
+        names[position] = SETTINGS[position].name;
+        position += 1;
+    }
+    names
+};
+
+const PUT_SETTING: Operation = Operation {
+    endpoint: Endpoint::PutSetting,
+    method: "PUT",
+    id: "putSetting",
+    summary: "Change a cluster setting",
+    description: "Takes effect immediately on every node. The response has warnings if the change deletes data, \
+                  lowers fault tolerance or rejects clients; a dry run returns them first.",
+    parameters: &[
+        Parameter {
+            name: "setting",
+            location: Location::Path,
+            is_required: true,
+            kind: Kind::OneOf(&SETTING_NAMES),
+            description: "Name of the setting.",
+        },
+        DRY_RUN,
+    ],
+    body: &[Content::json::<SettingBody>()],
+    ..DRAIN
+};
+
+const JOBS: Operation = Operation {
+    endpoint: Endpoint::Jobs,
+    id: "jobs",
+    summary: "List jobs",
+    description: "Returns the running jobs (replica moves, splits, merges, drains and decommissions) and the most \
+                  recently finished ones.",
+    answers: &[Answer {
+        status: 200,
+        description: "The jobs.",
+        content: &[Content::json::<Jobs<'_>>()],
+        has_etag: false,
+    }],
+    ..CLUSTER
+};
+
+const GET_JOB: Operation = Operation {
+    endpoint: Endpoint::GetJob,
+    id: "getJob",
+    summary: "Show a job",
+    description: "Returns the job's kind, state and progress.",
+    parameters: &[JOB],
+    answers: &[Answer {
+        status: 200,
+        description: "The job.",
+        content: &[Content::json::<Job<'_>>()],
+        has_etag: false,
+    }],
+    errors: FIND_ERRORS,
+    ..CLUSTER
+};
+
+const CANCEL_JOB: Operation = Operation {
+    endpoint: Endpoint::CancelJob,
+    method: "DELETE",
+    id: "cancelJob",
+    summary: "Cancel a job",
+    description: "The change is rolled back, or completed if it is too late to roll it back.",
+    parameters: &[JOB, DRY_RUN],
+    ..DRAIN
+};

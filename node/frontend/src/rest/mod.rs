@@ -1,0 +1,372 @@
+//! The REST face of a node: `/v1/...` and the health pages, over the same request path as the native protocol.
+//!
+//! A request is matched against the table in `routes`, let in, its query checked against the same table, and then
+//! turned into the message that a native client would send (`Gateway::execute`): limits, routing, conditions and
+//! exactly-once are decided where they are for everyone. What this face adds is form:
+//!
+//! - `query`, `durations`, `conditions`: what stands in the target and in the headers. `bodies`: the JSON types.
+//! - `unused`: rejects requests that would be partly ignored.
+//! - `kv`, `documents`, `batch`, `scan`, `ranges`, `snapshots`, `indexes`, `watch`, `locks`: data.
+//! - `access`: roles and tokens. `cors`: which web pages may call.
+//! - `management`, `changes`, `dry_run`, `health`, `metrics`, `monitoring`: the cluster.
+//! - `console`: the files of the admin console, which are not in the table.
+//! - `answer`, `refusal`: what goes out. `openapi`: the table as a document.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_net::http::{
+    HeaderMap, HeaderValue, IncomingBody, Method, OutgoingBody, Request, Response, StatusCode, Uri, Version,
+    header,
+};
+use krita_node_api::access::{Caller, Origin};
+use krita_node_base::audit::AuditEvent;
+use krita_node_base::failure::Failure;
+use krita_node_meta::Rights;
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::BODY_BYTES_MAX;
+use krita_proto::v1::cluster_change::Change;
+use krita_runtime::{Runtime, TaskClass, timeout};
+
+use self::dry_run::Action;
+use self::query::{Plus, Query, percent_decode};
+use self::refusal::Refusal;
+use self::routes::{Access, Endpoint, Matched, Operation};
+use crate::admission::too_many_connections;
+use crate::gateway::{Gateway, TOKEN_HEADER};
+use crate::http::origin;
+use crate::idempotency;
+
+mod access;
+mod access_routes;
+mod answer;
+mod batch;
+mod bodies;
+mod changes;
+mod compaction;
+mod conditions;
+pub(super) mod console;
+mod contention_routes;
+pub(super) mod cors;
+mod documents;
+mod dry_run;
+mod durations;
+mod expiry_routes;
+mod feeds;
+mod health;
+mod indexes;
+mod kv;
+mod leases;
+mod locks;
+mod management;
+mod management_routes;
+mod metrics;
+mod monitoring;
+mod monitoring_routes;
+mod openapi;
+mod query;
+#[cfg(test)]
+mod query_tests;
+mod range_routes;
+mod ranges;
+mod refusal;
+mod routes;
+mod scan;
+mod shard_numbers;
+mod snapshots;
+mod unused;
+mod watch;
+mod watch_routes;
+
+/// A request that has been let in, and whose query is well formed.
+pub(crate) struct Call<'a> {
+    pub(crate) headers: &'a HeaderMap,
+    pub query: Query,
+    /// What the path has for the part in braces of its route.
+    path_text: &'a str,
+    pub caller: Caller,
+    /// The caller may see how the cluster is, beyond what everybody is told.
+    pub(crate) may_monitor: bool,
+}
+
+impl Call<'_> {
+    /// The key of the path.
+    pub(crate) fn key(&self) -> Result<Bytes, Refusal> {
+        let bytes = percent_decode(self.path_text, Plus::IsItself)?;
+        self.query.key_encoding()?.decode(bytes, "the key")
+    }
+
+    /// The response to a failed write of the key in the path.
+    pub(crate) fn key_refusal(&self, failure: Failure) -> Refusal {
+        Refusal::naming_key(failure, |_| self.key().ok())
+    }
+
+    /// The name in the path.
+    pub(crate) fn named(&self) -> Result<String, Refusal> {
+        let bytes = percent_decode(self.path_text, Plus::IsItself)?;
+        String::from_utf8(bytes).map_err(|_| Refusal::invalid("the name in the path must be UTF-8"))
+    }
+
+    /// The number in the path.
+    pub(crate) fn number(&self) -> Result<u32, Refusal> {
+        let named = self.named()?;
+        let is_number = !named.is_empty() && named.bytes().all(|byte| byte.is_ascii_digit());
+        let number = is_number.then(|| named.parse().ok()).flatten();
+        number.ok_or_else(|| Refusal::invalid(format!("expected a number in the path, not {named:?}")))
+    }
+}
+
+/// A body of at most this length that nobody wants is read to its end all the same, and thrown away piece by piece:
+/// otherwise the connection would close while its sender still writes, and the answer be lost with it.
+const DRAINED_BYTES_MAX: u64 = BODY_BYTES_MAX as u64;
+
+/// How long the same is done over HTTP/2, where it costs no memory and holds up no other request.
+const DRAINED_WITHIN: Duration = Duration::from_secs(5);
+
+/// The same for those who have shown no good token.
+const DRAINED_UNAUTHENTICATED_BYTES_MAX: u64 = 64 * 1024;
+
+/// Answers one request that is not gRPC.
+pub(crate) async fn serve<R: Runtime>(
+    gateway: Rc<Gateway<R>>,
+    request: Request<IncomingBody>,
+) -> Response<OutgoingBody> {
+    let (head, body) = request.into_parts();
+    let origin = origin(&body);
+    let mut body = Some(body);
+    let page = gateway.cors().page(&head.uri, &head.headers);
+    let asked = Asked { method: &head.method, uri: &head.uri, headers: &head.headers, origin, page };
+    let mut response = match answer_request(&gateway, asked, &mut body).await {
+        Ok(response) => response,
+        Err(refusal) => watch::reconnect_later(asked, &refusal).unwrap_or_else(|| refusal.response()),
+    };
+    gateway.cors().add_headers(page, response.headers_mut());
+    if head.method == Method::HEAD {
+        // HTTP/2 would send it.
+        *response.body_mut() = OutgoingBody::empty();
+    }
+    let is_read = match body {
+        Some(body) if head.version == Version::HTTP_2 => {
+            drain_beside(&gateway, body);
+            true
+        }
+        Some(body) => {
+            let is_unauthenticated = response.status() == StatusCode::UNAUTHORIZED;
+            let bytes_max =
+                if is_unauthenticated { DRAINED_UNAUTHENTICATED_BYTES_MAX } else { DRAINED_BYTES_MAX };
+            drain(body, &head.headers, bytes_max).await
+        }
+        None => !matches!(response.status(), StatusCode::PAYLOAD_TOO_LARGE | StatusCode::REQUEST_TIMEOUT),
+    };
+    if !is_read && head.version < Version::HTTP_2 {
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+    response
+}
+
+/// Reads what is left of a body of bearable length, unless its sender waits to be told to go on; whether nothing is
+/// left.
+async fn drain(mut body: IncomingBody, headers: &HeaderMap, bytes_max: u64) -> bool {
+    if body.is_end() {
+        return true;
+    }
+    let is_bearable = body.announced_length().is_some_and(|length| length <= bytes_max);
+    if !is_bearable || headers.contains_key(header::EXPECT) {
+        return false;
+    }
+    loop {
+        match body.chunk().await {
+            Ok(Some(_)) => {}
+            Ok(None) => return true,
+            Err(_) => return false,
+        }
+    }
+}
+
+/// Reads what nobody wants while the answer goes out already, and throws it away. Over HTTP/2 a body that is let go of
+/// is a stream that is reset, and whoever still sends would be told of that instead of the answer.
+fn drain_beside<R: Runtime>(gateway: &Rc<Gateway<R>>, body: IncomingBody) {
+    if body.is_end() {
+        return;
+    }
+    let runtime = gateway.runtime().clone();
+    gateway.runtime().spawn(TaskClass::Background, "rest-drain", async move {
+        // Nothing of it is file I/O. Whoever has not noticed the answer by then is cut off.
+        let _ = timeout(&runtime, DRAINED_WITHIN, body.discard()).await;
+    });
+}
+
+/// Whether the route waits for a change.
+pub(crate) fn is_long_poll(method: &Method, path: &str) -> bool {
+    path == "/v1/watch"
+        || path.starts_with("/v1/wait/")
+        || (path.starts_with("/v1/leases/") && method == Method::POST)
+}
+
+/// The answer to a request that is not looked at any closer.
+pub(crate) fn refused(failure: Failure) -> Response<OutgoingBody> {
+    Refusal::from(failure).response()
+}
+
+/// The head of a request.
+#[derive(Clone, Copy)]
+struct Asked<'a> {
+    method: &'a Method,
+    uri: &'a Uri,
+    headers: &'a HeaderMap,
+    origin: Origin,
+    page: cors::Page<'a>,
+}
+
+impl Asked<'_> {
+    /// For the audit log. The query stays out: somebody may have put a token there.
+    fn event(&self) -> AuditEvent {
+        AuditEvent::new(format!("{} {}", self.method, self.uri.path()), "")
+    }
+}
+
+async fn answer_request<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    asked: Asked<'_>,
+    body: &mut Option<IncomingBody>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let Asked { method, uri, headers, origin, page } = asked;
+    if let Err(failure) = gateway.check_host(uri, headers, origin) {
+        let anonymous = Caller::Anonymous.at(origin);
+        return gateway
+            .auditor()
+            .record_if_denied(&anonymous, || asked.event(), Err(failure))
+            .map_err(Refusal::origin);
+    }
+    if let Some(path) = console::file_path(uri.path()) {
+        return match origin.is_surplus {
+            true => Err(too_many_connections().into()),
+            false => gateway.console().serve(method, path, headers),
+        };
+    }
+    let anonymous = Caller::Anonymous.at(origin);
+    if cors::is_preflight(method, headers) {
+        gateway
+            .auditor()
+            .record_if_denied(&anonymous, || asked.event(), page.authorize(method))
+            .map_err(Refusal::origin)?;
+        return Ok(cors::preflight_response(headers));
+    }
+    let Matched { operation, path_text } = routes::find(uri.path(), method.as_str())?;
+    // Whoever asks whether the node is well may do so all the same.
+    if origin.is_surplus && operation.access != Access::Open {
+        return Err(too_many_connections().into());
+    }
+    gateway
+        .auditor()
+        .record_if_denied(&anonymous, || asked.event(), page.authorize(method))
+        .map_err(Refusal::origin)?;
+    let admitted = admit(gateway, operation, headers, origin).await;
+    let caller = gateway.auditor().record_if_denied(&anonymous, || asked.event(), admitted)?.at(origin);
+    let monitors = gateway.authorizer().authorize_everywhere(&caller, Rights::MONITOR);
+    let may_monitor = monitors.is_ok();
+    if operation.access == Access::Monitor {
+        gateway.auditor().record_if_denied(&caller, || asked.event(), monitors)?;
+    }
+    if !operation.body.is_empty() {
+        conditions::require_no_coding(headers)?;
+    }
+    let query = Query::parse(uri.query(), operation)?;
+    unused::reject_headers(headers, operation)?;
+    unused::reject_body(body, operation).await?;
+    let caller = match operation.has_header(routes::IDEMPOTENCY_KEY.name) {
+        true => idempotency::attach_key(gateway, caller, headers)?,
+        false => caller,
+    };
+    let call = Call { headers, query, path_text, caller, may_monitor };
+    match operation.endpoint {
+        Endpoint::GetKey => kv::get(gateway, &call).await,
+        Endpoint::PutKey => kv::put(gateway, &call, body).await,
+        Endpoint::DeleteKey => kv::delete(gateway, &call).await,
+        Endpoint::PatchKey => documents::patch(gateway, &call, body).await,
+        Endpoint::GetDocument => documents::get(gateway, &call).await,
+        Endpoint::PutDocument => documents::put(gateway, &call, body).await,
+        Endpoint::Query => ranges::query(gateway, &call, body).await,
+        Endpoint::Count => ranges::count(gateway, &call).await,
+        Endpoint::DeleteRange => ranges::delete(gateway, &call).await,
+        Endpoint::Scan => scan::scan(gateway, &call).await,
+        Endpoint::OpenSnapshot => snapshots::open(gateway, &call).await,
+        Endpoint::CloseSnapshot => snapshots::close(gateway, &call).await,
+        Endpoint::Watch => watch::watch(gateway, &call).await,
+        Endpoint::Batch => batch::batch(gateway, &call, body).await,
+        Endpoint::Settle => kv::settle(gateway, &call).await,
+        Endpoint::Add => kv::add(gateway, &call, body).await,
+        Endpoint::Lock => locks::lock(gateway, &call, body).await,
+        Endpoint::ReleaseLocks => locks::release(gateway, &call, body).await,
+        Endpoint::ListLocks => locks::list(gateway, &call).await,
+        Endpoint::Touch => kv::touch(gateway, &call).await,
+        Endpoint::AcquireLease => leases::acquire(gateway, &call, body).await,
+        Endpoint::RenewLease => leases::renew(gateway, &call).await,
+        Endpoint::ReleaseLease => leases::release(gateway, &call).await,
+        Endpoint::WaitForKey => kv::wait(gateway, &call).await,
+        Endpoint::Cluster => management::cluster(gateway).await,
+        Endpoint::Nodes => management::nodes(gateway).await,
+        Endpoint::Shards => management::shards(gateway).await,
+        Endpoint::Drain => changes::member(gateway, &call, Action::Drain).await,
+        Endpoint::Decommission => changes::member(gateway, &call, Action::Decommission).await,
+        Endpoint::CallBack => changes::member(gateway, &call, Action::CallBack).await,
+        Endpoint::Retire => changes::retire(gateway, &call).await,
+        Endpoint::StartCompaction => compaction::start(gateway, &call).await,
+        Endpoint::GetCompaction => compaction::show(gateway, &call).await,
+        Endpoint::MoveReplica => changes::move_replica(gateway, &call, body).await,
+        Endpoint::SplitShard => changes::split(gateway, &call, body).await,
+        Endpoint::MergeShard => changes::merge(gateway, &call, body).await,
+        Endpoint::TransferLeader => changes::transfer_leader(gateway, &call, body).await,
+        Endpoint::Rebalance => changes::rebalance(gateway, &call).await,
+        Endpoint::GetSettings => changes::settings(gateway, &call).await,
+        Endpoint::PutSetting => changes::set(gateway, &call, body).await,
+        Endpoint::Jobs => changes::jobs(gateway, &call).await,
+        Endpoint::GetJob => changes::job(gateway, &call).await,
+        Endpoint::CancelJob => changes::cancel(gateway, &call).await,
+        Endpoint::Monitoring(report) => Box::pin(monitoring::serve(gateway, &call, report)).await,
+        Endpoint::WhoAmI => Ok(access::who_am_i(gateway, &call)),
+        Endpoint::GetRoles => access::roles(gateway, &call).await,
+        Endpoint::CreateRole => access::create_role(gateway, &call, body).await,
+        Endpoint::GrantToRole => access::change_role(gateway, &call, body, Change::Grant).await,
+        Endpoint::RevokeFromRole => access::change_role(gateway, &call, body, Change::Revoke).await,
+        Endpoint::DeleteRole => access::delete_role(gateway, &call).await,
+        Endpoint::GetTokens => access::tokens(gateway, &call).await,
+        Endpoint::CreateToken => access::create_token(gateway, &call, body).await,
+        Endpoint::RotateToken => access::rotate_token(gateway, &call, body).await,
+        Endpoint::RevokeToken => access::revoke_token(gateway, &call).await,
+        Endpoint::GetFeeds => feeds::list(gateway, &call).await,
+        Endpoint::PutFeed => feeds::put(gateway, &call, body).await,
+        Endpoint::DeleteFeed => feeds::delete(gateway, &call).await,
+        Endpoint::GetIndexes => indexes::list(gateway, &call).await,
+        Endpoint::GetIndex => indexes::show(gateway, &call).await,
+        Endpoint::CreateIndex => indexes::create(gateway, &call, body).await,
+        Endpoint::DropIndex => indexes::remove(gateway, &call).await,
+        Endpoint::OpenApi => Ok(openapi::answer()),
+        Endpoint::Metrics => metrics::metrics(gateway, &call).await,
+        Endpoint::Live => health::live(gateway, &call),
+        Endpoint::Ready => health::ready(gateway, &call).await,
+        Endpoint::NodeHealth => health::node(gateway, &call).await,
+        Endpoint::ClusterHealth => health::cluster(gateway, &call).await,
+    }
+}
+
+/// Lets the caller in. Whoever shows a token wants it looked at: a bad one is an error everywhere, and no sign of ill
+/// health.
+async fn admit<R: Runtime>(
+    gateway: &Gateway<R>,
+    operation: &Operation,
+    headers: &HeaderMap,
+    origin: Origin,
+) -> Result<Caller, Failure> {
+    let failure = match gateway.authenticate(headers, origin).await {
+        Ok(caller) => return Ok(caller),
+        Err(failure) => failure,
+    };
+    let shows_token = headers.contains_key(header::AUTHORIZATION) || headers.contains_key(TOKEN_HEADER);
+    let is_unauthenticated = failure.code == ErrorCode::Unauthenticated && !shows_token;
+    match operation.access == Access::Open && is_unauthenticated {
+        true => Ok(Caller::Anonymous),
+        false => Err(failure),
+    }
+}

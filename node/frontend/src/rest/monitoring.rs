@@ -1,0 +1,191 @@
+//! The handlers of the reports that combine all members. `server::monitoring` collects their data.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use krita_net::http::{OutgoingBody, Response, StatusCode};
+use krita_node_api::operation::{KeyAccess, OperationKind};
+use krita_node_api::topology::cluster::Cluster;
+use krita_node_machine::versions::VERSION_MAX;
+use krita_proto::v1;
+use krita_runtime::Runtime;
+
+use super::bodies::monitoring::{Activity, RecentMetrics, ShardReports};
+use super::bodies::overview::ClusterOverview;
+use super::changes::number_of;
+use super::monitoring_routes::Report;
+use super::refusal::Refusal;
+use super::{Call, answer};
+use crate::gateway::Gateway;
+use crate::monitoring::{overview, survey};
+
+/// Responds to a caller that has the monitor permission.
+pub(super) async fn serve<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    report: Report,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let cluster = || gateway.management().cluster().ok_or_else(|| gateway.backend().not_serving());
+    match report {
+        Report::Overview => {
+            let (overview, name) = (overview(gateway).await, &gateway.node().config().cluster_name);
+            Ok(answer::json(StatusCode::OK, &ClusterOverview::new(name, &overview)))
+        }
+        Report::Metrics => metrics(gateway, call, &*cluster()?).await,
+        Report::Shards => {
+            let cluster = cluster()?;
+            let survey = survey(gateway, cluster.members(), with_shards()).await;
+            Ok(answer::json(StatusCode::OK, &ShardReports::new(&cluster, survey)))
+        }
+        Report::Activity => Ok(activity(gateway, call, &*cluster()?).await),
+    }
+}
+
+async fn metrics<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+    cluster: &Cluster,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let since_ms = call.query.number("since_ms", 0, VERSION_MAX)?.unwrap_or(0);
+    let only =
+        call.query.text("node")?.map(|named| number_of(&cluster.state.to_summary(), named)).transpose()?;
+    let members = cluster.members().filter(|member| only.is_none_or(|number| number == member.number));
+    // Read before the members are, so that they all have every point that is returned.
+    let time_ms = gateway.management().log_time_ms();
+    let request = v1::NodeStatus { metrics_since_ms: since_ms.max(1), ..Default::default() };
+    Ok(answer::json(StatusCode::OK, &RecentMetrics::new(survey(gateway, members, request).await, time_ms)))
+}
+
+async fn activity<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+    cluster: &Cluster,
+) -> Response<OutgoingBody> {
+    let survey = survey(gateway, cluster.members(), with_shards()).await;
+    let authorizer = gateway.authorizer();
+    // A truncated key is a prefix of the real one, so permission to read it implies permission to read that.
+    let may_read = |key: &Bytes| {
+        authorizer.authorize_access(&call.caller, KeyAccess::key(OperationKind::Get, key)).is_ok()
+    };
+    let activity = Activity::new(&survey, cluster.ring(), may_read);
+    answer::json(StatusCode::OK, &activity)
+}
+
+/// The request for a status with shards, slow requests and hot keys.
+fn with_shards() -> v1::NodeStatus {
+    v1::NodeStatus { shards: true, ..Default::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::testing::{ADMIN_TOKEN, LOG_TIME_MS, MONITOR_TOKEN, READER_TOKEN, TestServer, run};
+
+    async fn get(server: &TestServer, path: &str, token: &str) -> Value {
+        let response = server.http(&format!("GET {path}"), token).await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
+    }
+
+    #[test]
+    fn reports_require_the_monitor_permission() {
+        run("", async |server| {
+            for report in ["overview", "metrics", "shards", "activity"] {
+                let response = server.http(&format!("GET /v1/cluster/{report}"), READER_TOKEN).await;
+                assert!(response.starts_with("HTTP/1.1 403"), "{report}: {response}");
+            }
+        });
+    }
+
+    #[test]
+    fn local_settings_need_the_monitor_permission_but_no_quorum() {
+        run("", async |server| {
+            server.form_cluster(3);
+            let path = "/v1/cluster/settings?local=true";
+            assert_eq!(get(&server, path, MONITOR_TOKEN).await["settings"][0]["value"], 3);
+            assert!(server.http(&format!("GET {path}"), READER_TOKEN).await.starts_with("HTTP/1.1 403"));
+            assert_eq!(server.backend.executed(), []);
+        });
+    }
+
+    #[test]
+    fn overview_describes_a_node_that_is_still_forming() {
+        run("", async |server| {
+            server
+                .backend
+                .respond(&v1::NodeStatusReply { state: "forming".to_owned(), ..Default::default() });
+            let overview = get(&server, "/v1/cluster/overview", ADMIN_TOKEN).await;
+            assert_eq!(overview["health"]["summary"], "node1 is not serving yet: forming.");
+            assert_eq!(overview["metadata"], json!({ "current": false, "age_ms": null }));
+        });
+    }
+
+    #[test]
+    fn activity_omits_keys_that_the_caller_may_not_read() {
+        run("", async |server| {
+            server.form_cluster(1);
+            let status = v1::NodeStatusReply {
+                slow_requests: vec![v1::SlowRequest { key: "secret".into(), ..Default::default() }],
+                hot_keys: vec![v1::HotKey { key: "secret".into(), per_second: 5 }],
+                ..Default::default()
+            };
+            for (token, shown) in [(ADMIN_TOKEN, 2), (MONITOR_TOKEN, 0)] {
+                server.backend.respond(&status);
+                let activity = get(&server, "/v1/cluster/activity", token).await;
+                assert_eq!(activity["slow_requests"].as_array().unwrap().len(), 1);
+                assert_eq!(activity.to_string().matches("key_base64").count(), shown, "{activity}");
+                assert_eq!(activity["keys_hidden"], shown == 0);
+            }
+        });
+    }
+
+    #[test]
+    fn metrics_name_missing_members_and_omit_the_interval_being_collected() {
+        run("", async |server| {
+            server.form_cluster(2);
+            let interval = |at_ms| v1::MetricsInterval { at_ms, reads: 12, ..Default::default() };
+            let metrics = [LOG_TIME_MS - 5_000, LOG_TIME_MS].map(interval).to_vec();
+            server.backend.respond(&v1::NodeStatusReply { metrics, ..Default::default() });
+            let body = get(&server, "/v1/cluster/metrics", MONITOR_TOKEN).await;
+            assert_eq!((&body["missing_nodes"], &body["at_ms"]), (&json!(["node2"]), &json!([995_000])));
+            assert_eq!((&body["reads_per_second"], &body["read_p99_us"]), (&json!([2.4]), &json!([null])));
+        });
+    }
+
+    #[test]
+    fn shard_without_a_leader_has_the_size_of_a_follower() {
+        run("", async |server| {
+            server.form_cluster(1);
+            let follower = v1::ShardStatus { shard: 1, data_bytes: 9, ..Default::default() };
+            let leader = v1::ShardStatus { shard: 2, leader_node: 1, copies_wanted: 1, ..Default::default() };
+            server
+                .backend
+                .respond(&v1::NodeStatusReply { shards: vec![follower, leader], ..Default::default() });
+            let shards = &get(&server, "/v1/cluster/shards", MONITOR_TOKEN).await["shards"];
+            assert_eq!((&shards[0]["leader_node"], &shards[0]["bytes"]), (&json!(null), &json!(9)));
+            assert_eq!((&shards[1]["leader_node"], &shards[1]["copies_wanted"]), (&json!(1), &json!(1)));
+        });
+    }
+
+    #[test]
+    fn whoami_shows_effective_permissions() {
+        run("", async |server| {
+            let reader = get(&server, "/v1/whoami", READER_TOKEN).await;
+            assert_eq!((&reader["name"], &reader["may_monitor"]), (&json!("reader"), &json!(false)));
+            assert_eq!(
+                reader["grants"],
+                json!([{ "prefix": "shop/", "prefix_base64": "c2hvcC8=", "rights": ["read"] }])
+            );
+            let admin = get(&server, "/v1/whoami", ADMIN_TOKEN).await;
+            assert_eq!(admin["grants"][0]["rights"], json!(["read", "write", "admin", "monitor"]));
+            let anonymous = server.http_without_token("GET /v1/whoami").await;
+            assert!(
+                anonymous.contains(r#""kind":"anonymous""#) && !anonymous.contains("node1"),
+                "{anonymous}"
+            );
+            assert!(server.http("GET /v1/whoami", "wrong").await.starts_with("HTTP/1.1 401"));
+        });
+    }
+}

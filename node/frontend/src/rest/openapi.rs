@@ -1,0 +1,352 @@
+//! Generates the OpenAPI 3.1 document: paths from the route table, and schemas from the types in `bodies`.
+
+use krita_net::http::{OutgoingBody, Response, StatusCode};
+use krita_node_machine::versions::VERSION_MAX;
+use schemars::generate::SchemaSettings;
+use schemars::transform::RecursiveTransform;
+use schemars::{JsonSchema, Schema, SchemaGenerator};
+use serde::{Serialize, Serializer};
+use serde_json::{Map, Value, json};
+
+use super::answer::{self, BYTES};
+use super::bodies::error::ErrorBody;
+use super::routes::{Access, Answer, Content, IDEMPOTENCY_KEY, Kind, Location, Operation, Parameter, routes};
+
+#[derive(JsonSchema)]
+#[schemars(rename = "Anything")]
+pub(crate) struct Document(#[schemars(with = "Map<String, Value>")] Value);
+
+impl Serialize for Document {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        BytesFirst(&self.0).serialize(serializer)
+    }
+}
+
+/// Lists raw bytes as the first media type. Generated clients send no `Accept` header, and expect the first type.
+struct BytesFirst<'a>(&'a Value);
+
+impl Serialize for BytesFirst<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Value::Object(object) = self.0 else { return self.0.serialize(serializer) };
+        let (bytes, others): (Vec<_>, Vec<_>) = object.iter().partition(|(name, _)| name.as_str() == BYTES);
+        serializer.collect_map(bytes.into_iter().chain(others).map(|(name, value)| (name, BytesFirst(value))))
+    }
+}
+
+/// `GET /v1/openapi.json`.
+pub(crate) fn answer() -> Response<OutgoingBody> {
+    answer::json(StatusCode::OK, &Document(document()))
+}
+
+/// Collects the schemas of the bodies. Requests and responses need separate generators: an `Option` field may be
+/// omitted from a request, but is always present in a response.
+struct Schemas {
+    requests: SchemaGenerator,
+    responses: SchemaGenerator,
+}
+
+impl Schemas {
+    fn new() -> Self {
+        let settings = SchemaSettings::draft2020_12()
+            .with(|settings| settings.definitions_path = "/components/schemas".into())
+            .with_transform(RecursiveTransform(use_openapi_integer_format))
+            .with_transform(RecursiveTransform(unwrap_description))
+            .with_transform(RecursiveTransform(remove_default));
+        Self {
+            requests: settings.clone().for_deserialize().into_generator(),
+            responses: settings.for_serialize().into_generator(),
+        }
+    }
+
+    fn into_components(mut self) -> Map<String, Value> {
+        let mut schemas = self.requests.take_definitions(true);
+        for (name, schema) in self.responses.take_definitions(true) {
+            let known = schemas.entry(&name).or_insert_with(|| schema.clone());
+            assert_eq!(*known, schema, "{name} must have the same schema in requests and responses");
+        }
+        name_operations(&mut schemas);
+        schemas
+    }
+}
+
+/// Gives the forms of a batch operation names of their own, such as `PutOperation` for `{"op": "put", ...}` and
+/// `PutFields` for the object in `{"put": {...}}`. Code generators fail on objects that are nested in a union.
+fn name_operations(schemas: &mut Map<String, Value>) {
+    let mut named = Vec::new();
+    for form in schemas["Operation"]["oneOf"].as_array_mut().expect("an enum's schema is a oneOf") {
+        let (name, schema) = match form.pointer("/properties/op/const").and_then(Value::as_str) {
+            Some(operation) => (format!("{}Operation", camel_case(operation)), form),
+            None => {
+                let fields = form["properties"].as_object_mut().and_then(|fields| fields.iter_mut().next());
+                let (operation, fields) = fields.expect("a nested form has one field");
+                (format!("{}Fields", camel_case(operation)), fields)
+            }
+        };
+        let reference = json!({ "$ref": format!("#/components/schemas/{name}") });
+        named.push((name, std::mem::replace(schema, reference)));
+    }
+    for (name, schema) in named {
+        let known = schemas.insert(name, schema);
+        assert!(known.is_none(), "the name of an operation's schema is taken");
+    }
+}
+
+fn camel_case(name: &str) -> String {
+    name.split('_').map(|word| word[..1].to_ascii_uppercase() + &word[1..]).collect()
+}
+
+/// schemars names Rust's integer types, but code generators know only `int32` and `int64`.
+fn use_openapi_integer_format(schema: &mut Schema) {
+    if schema.as_object().is_some_and(is_integer) {
+        let format = integer_format(schema.get("maximum").and_then(Value::as_u64).unwrap_or(u64::MAX));
+        schema.insert("format".to_owned(), json!(format));
+    }
+}
+
+fn is_integer(schema: &Map<String, Value>) -> bool {
+    match schema.get("type") {
+        Some(Value::Array(types)) => types.iter().any(|name| name == "integer"),
+        other => other.is_some_and(|name| name == "integer"),
+    }
+}
+
+fn integer_format(maximum: u64) -> &'static str {
+    if i32::try_from(maximum).is_ok() { "int32" } else { "int64" }
+}
+
+/// Removes the line breaks of a doc comment.
+fn unwrap_description(schema: &mut Schema) {
+    if let Some(Value::String(description)) = schema.get_mut("description") {
+        *description = description.replace('\n', " ");
+    }
+}
+
+/// Some code generators make a field with a `default` mandatory in the client's types.
+fn remove_default(schema: &mut Schema) {
+    schema.remove("default");
+}
+
+fn document() -> Value {
+    let mut schemas = Schemas::new();
+    let mut paths = Map::new();
+    for route in routes() {
+        let mut item = Map::new();
+        for operation in route.operations {
+            item.insert(operation.method.to_ascii_lowercase(), operation_object(operation, &mut schemas));
+        }
+        paths.insert(route.path.to_owned(), Value::Object(item));
+    }
+    json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": "Krita",
+            "version": env!("CARGO_PKG_VERSION"),
+            "description": "REST API of Krita, a distributed key-value database with transactions.",
+            "license": { "name": "MIT", "identifier": "MIT" },
+        },
+        "servers": [{ "url": "/" }],
+        "paths": paths,
+        "components": {
+            "securitySchemes": { "token": { "type": "http", "scheme": "bearer" } },
+            "schemas": schemas.into_components(),
+        },
+    })
+}
+
+fn operation_object(operation: &Operation, schemas: &mut Schemas) -> Value {
+    let mut object = Map::new();
+    object.insert("operationId".to_owned(), json!(operation.id));
+    object.insert("summary".to_owned(), json!(operation.summary));
+    object.insert("description".to_owned(), json!(operation.description));
+    let security = match operation.access {
+        Access::Token | Access::Monitor => json!([{ "token": [] }]),
+        Access::Open => json!([{}, { "token": [] }]),
+    };
+    object.insert("security".to_owned(), security);
+    if !operation.parameters.is_empty() {
+        let parameters: Vec<Value> = operation.parameters.iter().map(parameter_object).collect();
+        object.insert("parameters".to_owned(), json!(parameters));
+    }
+    if !operation.body.is_empty() {
+        object.insert(
+            "requestBody".to_owned(),
+            json!({ "required": true, "content": content(operation.body, &mut schemas.requests) }),
+        );
+    }
+    let mut responses = Map::new();
+    for answer in operation.answers {
+        responses.insert(answer.status.to_string(), answer_object(answer, &mut schemas.responses));
+    }
+    let reused_key = operation.has_header(IDEMPOTENCY_KEY.name).then_some(&422);
+    for status in operation.errors.iter().chain(reused_key) {
+        let is_head = operation.method == "HEAD";
+        responses
+            .entry(status.to_string())
+            .or_insert_with(|| error_object(*status, is_head, &mut schemas.responses));
+    }
+    object.insert("responses".to_owned(), Value::Object(responses));
+    Value::Object(object)
+}
+
+fn parameter_object(parameter: &Parameter) -> Value {
+    let location = match parameter.location {
+        Location::Path => "path",
+        Location::Query => "query",
+        Location::Header => "header",
+    };
+    let schema = match parameter.kind {
+        Kind::Text { least, most } => json!({ "type": "string", "minLength": least, "maxLength": most }),
+        Kind::Pattern(pattern, least) => json!({ "type": "string", "pattern": pattern, "minLength": least }),
+        Kind::Number { least, most } => {
+            json!({ "type": "integer", "format": integer_format(most.into()), "minimum": least, "maximum": most })
+        }
+        Kind::LargeNumber => {
+            json!({ "type": "integer", "format": "int64", "minimum": 0, "maximum": VERSION_MAX })
+        }
+        Kind::Switch => json!({ "type": "boolean" }),
+        Kind::Flag => json!({ "type": "string", "enum": ["", "true", "false"] }),
+        Kind::OneOf(words) => json!({ "type": "string", "enum": words }),
+    };
+    json!({
+        "name": parameter.name,
+        "in": location,
+        "required": parameter.is_required,
+        "description": parameter.description,
+        "schema": schema,
+    })
+}
+
+fn content(content: &[Content], generator: &mut SchemaGenerator) -> Value {
+    let media_types = content.iter().map(|Content { media_type, schema }| {
+        // Code generators need a schema for raw bytes, and `{}` instead of `true` for any JSON value.
+        let schema = match schema {
+            Some(schema) => Value::Object(schema(generator).ensure_object().clone()),
+            None if *media_type == BYTES => json!({ "type": "string", "format": "binary" }),
+            None => return ((*media_type).to_owned(), json!({})),
+        };
+        ((*media_type).to_owned(), json!({ "schema": schema }))
+    });
+    Value::Object(media_types.collect())
+}
+
+fn answer_object(answer: &Answer, generator: &mut SchemaGenerator) -> Value {
+    let mut object = Map::from_iter([("description".to_owned(), json!(answer.description))]);
+    if !answer.content.is_empty() {
+        object.insert("content".to_owned(), content(answer.content, generator));
+    }
+    if answer.has_etag {
+        let etag = json!({
+            "description": "The key's version, in double quotes.",
+            "schema": { "type": "string", "pattern": "^\"[1-9][0-9]*\"$" },
+        });
+        object.insert("headers".to_owned(), json!({ "ETag": etag }));
+    }
+    Value::Object(object)
+}
+
+fn error_object(status: u16, is_head: bool, generator: &mut SchemaGenerator) -> Value {
+    let description = match status {
+        400 => "The request is malformed or exceeds a limit.",
+        401 => "The token is missing or invalid.",
+        403 => "The token lacks the required permission.",
+        404 => "The key or other resource in the path does not exist.",
+        406 => "The response is not available in a media type that the Accept header allows.",
+        408 => "The request body did not arrive in time.",
+        409 => {
+            "An add is out of bounds or overflows, or the value is not an integer or not JSON. Nothing was applied."
+        }
+        410 => "The snapshot has ended, or the changes after the starting point of a watch are not stored.",
+        412 => "The condition failed; current_version is the key's current version. Nothing was applied.",
+        413 => "The request body is too large.",
+        415 => "The request body has an unsupported Content-Type or Content-Encoding.",
+        421 => "The request names a different cluster.",
+        422 => "The idempotency key was already used for a different request. Nothing was applied.",
+        429 => "The node is overloaded: retry after the time in Retry-After. Nothing was applied.",
+        431 => "The URL and headers are too large. The response has no body.",
+        503 => "The shard has no quorum or no leader, or the node is not ready. Nothing was applied.",
+        504 => "The deadline passed before the request was executed. Nothing was applied.",
+        507 => "The disk is full, or sessions or idempotency keys are at their limit. Nothing was applied.",
+        520 => {
+            "The outcome is unknown: the write may have been applied, or may still be. Resolve it with POST /v1/settle."
+        }
+        _ => "Internal error or data corruption on the node.",
+    };
+    let mut object = Map::from_iter([("description".to_owned(), json!(description))]);
+    // HTTP itself answers 431, before anything knows of REST.
+    if !is_head && status != 431 {
+        object.insert("content".to_owned(), content(&[Content::json::<ErrorBody>()], generator));
+    }
+    Value::Object(object)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Every reference of a document, as pointers into it.
+    fn references(value: &Value, found: &mut Vec<String>) {
+        match value {
+            Value::Object(object) => {
+                for (name, value) in object {
+                    match (name.as_str(), value) {
+                        ("$ref", Value::String(target)) => found.push(target.clone()),
+                        _ => references(value, found),
+                    }
+                }
+            }
+            Value::Array(values) => values.iter().for_each(|value| references(value, found)),
+            Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
+        }
+    }
+
+    #[test]
+    fn every_reference_resolves_and_every_schema_is_used() {
+        let document = document();
+        let mut found = Vec::new();
+        references(&document, &mut found);
+        for target in &found {
+            let pointer = target.strip_prefix('#').expect("references stay within the document");
+            assert!(document.pointer(pointer).is_some(), "{target}");
+        }
+        for name in document["components"]["schemas"].as_object().unwrap().keys() {
+            let target = format!("#/components/schemas/{name}");
+            assert!(found.contains(&target), "{name} is used nowhere");
+        }
+    }
+
+    /// Checks every integer below `value`, and returns how many there are.
+    fn check_integers(value: &Value) -> usize {
+        match value {
+            Value::Object(schema) if is_integer(schema) => {
+                let fits_32_bits =
+                    value["maximum"].as_f64().is_some_and(|maximum| maximum <= f64::from(i32::MAX));
+                assert_eq!(value["format"], if fits_32_bits { "int32" } else { "int64" }, "{value}");
+                1
+            }
+            Value::Object(object) => object.values().map(check_integers).sum(),
+            Value::Array(values) => values.iter().map(check_integers).sum(),
+            Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => 0,
+        }
+    }
+
+    #[test]
+    fn every_integer_has_a_format_that_holds_its_values() {
+        let document = document();
+        assert!(check_integers(&document) > 200);
+        assert_eq!(document["components"]["schemas"]["Item"]["properties"]["version"]["format"], "int64");
+    }
+
+    #[test]
+    fn the_document_has_every_route_and_each_id_once() {
+        let document = document();
+        let mut ids = Vec::new();
+        for route in routes() {
+            for operation in route.operations {
+                let object = &document["paths"][route.path][operation.method.to_ascii_lowercase()];
+                assert_eq!(object["operationId"], operation.id);
+                assert!(!ids.contains(&operation.id), "{} comes twice", operation.id);
+                ids.push(operation.id);
+            }
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! Queries, counts and range deletes. Each is the request that a native client sends. A count or a delete is repeated
+//! here while time is left, so that most callers need one request.
+
+use bytes::Bytes;
+use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
+use krita_node_base::failure::Failure;
+use krita_proto::frame::RequestMessage;
+use krita_proto::v1;
+use krita_runtime::Runtime;
+
+use super::bodies::query::{Count, QueryBody, QueryItem, QueryPage, RangeDeleted};
+use super::kv::parse_json;
+use super::refusal::Refusal;
+use super::{Call, answer, snapshots};
+use crate::executor::Scope;
+use crate::gateway::Gateway;
+
+/// The longest filter fits, in either form.
+const QUERY_BYTES_MAX: usize = 1 << 20;
+
+/// `POST /v1/query`.
+pub(super) async fn query<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+    body: &mut Option<IncomingBody>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let (query, format) = parse_json::<QueryBody>(call, body, QUERY_BYTES_MAX).await?.into_wire()?;
+    let query = v1::Query {
+        consistency: call.query.consistency()? as i32,
+        timeout_ms: call.query.timeout_ms()?,
+        ..query
+    };
+    let query = snapshots::bind(gateway, call, query)?;
+    let reply = match query.output() {
+        v1::QueryOutput::Count => execute_steps(gateway, call, query).await?,
+        v1::QueryOutput::Values | v1::QueryOutput::Keys => gateway.execute(&call.caller, &query).await?,
+    };
+    let items = reply.items.iter().map(|item| QueryItem::new(item, format));
+    Ok(answer::page(gateway.runtime(), &QueryPage::envelope(&reply), items).await)
+}
+
+/// `GET /v1/count`.
+pub(super) async fn count<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let (start, end) = call.query.range()?;
+    let query = v1::Query {
+        start,
+        end,
+        output: v1::QueryOutput::Count as i32,
+        cursor: call.query.text("cursor")?.unwrap_or_default().to_owned(),
+        consistency: call.query.consistency()? as i32,
+        timeout_ms: call.query.timeout_ms()?,
+        ..Default::default()
+    };
+    let query = snapshots::bind(gateway, call, query)?;
+    Ok(answer::json(StatusCode::OK, &Count::from_wire(&execute_steps(gateway, call, query).await?)))
+}
+
+/// `DELETE /v1/range`.
+pub(super) async fn delete<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let ((start, end), all) = (call.query.range()?, call.query.switch("all")?);
+    if all != (start.is_empty() && end.is_empty()) {
+        return Err(Refusal::invalid("pass either a prefix, start or end that is not empty, or all=true"));
+    }
+    let request = v1::DeleteRange {
+        start,
+        end,
+        all,
+        cursor: call.query.text("cursor")?.unwrap_or_default().to_owned(),
+        timeout_ms: call.query.timeout_ms()?,
+        ..Default::default()
+    };
+    let reply = execute_steps(gateway, call, request).await?;
+    Ok(answer::json(StatusCode::OK, &RangeDeleted::from_wire(&reply)))
+}
+
+/// A request that covers its range in steps.
+trait Stepwise: RequestMessage {
+    /// Where the range starts.
+    fn start(&self) -> &Bytes;
+
+    /// Moves the request past the steps that `total` sums up. Returns whether the range has more.
+    fn advance(&mut self, total: &Self::Reply) -> bool;
+
+    /// The sum of two consecutive replies.
+    fn add(total: Self::Reply, next: Self::Reply) -> Self::Reply;
+}
+
+impl Stepwise for v1::Query {
+    fn start(&self) -> &Bytes {
+        (&self.start).max(&self.prefix)
+    }
+
+    fn advance(&mut self, total: &v1::QueryReply) -> bool {
+        self.cursor.clone_from(&total.cursor);
+        !self.cursor.is_empty()
+    }
+
+    fn add(total: v1::QueryReply, next: v1::QueryReply) -> v1::QueryReply {
+        v1::QueryReply {
+            count: total.count + next.count,
+            examined: total.examined + next.examined,
+            index: if next.index.is_empty() { total.index } else { next.index },
+            shards_scanned: total.shards_scanned.max(next.shards_scanned),
+            stale: total.stale || next.stale,
+            ..next
+        }
+    }
+}
+
+impl Stepwise for v1::DeleteRange {
+    fn start(&self) -> &Bytes {
+        (&self.start).max(&self.prefix)
+    }
+
+    fn advance(&mut self, total: &v1::DeleteRangeReply) -> bool {
+        self.cursor.clone_from(&total.cursor);
+        !self.cursor.is_empty()
+    }
+
+    fn add(total: v1::DeleteRangeReply, next: v1::DeleteRangeReply) -> v1::DeleteRangeReply {
+        v1::DeleteRangeReply { deleted: total.deleted + next.deleted, ..next }
+    }
+}
+
+/// Executes steps until the range ends or half of the timeout has passed, and returns their sum.
+///
+/// # Errors
+/// Only the first step's. A later error would lose the progress; if it persists, the caller's next request reports it.
+async fn execute_steps<R: Runtime, M: Stepwise>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+    mut request: M,
+) -> Result<M::Reply, Refusal> {
+    let (deadline, clock) = (gateway.deadline(call.query.timeout_ms()?, None), gateway.runtime());
+    let half = deadline.left(clock)? / 2;
+    let meter = gateway.meter(M::KIND, [request.start()]);
+    let mut total =
+        meter.observe(gateway.execute_part(&call.caller, &request, None, Scope::MainPart).await)?;
+    while request.advance(&total) {
+        let Some(left) = deadline.left(clock).ok().filter(|left| *left > half) else { break };
+        let next: Result<M::Reply, Failure> =
+            gateway.execute_part(&call.caller, &request, Some(left), Scope::Part).await;
+        let Ok(next) = next else { break };
+        total = M::add(total, next);
+    }
+    Ok(total)
+}

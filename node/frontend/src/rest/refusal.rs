@@ -1,0 +1,253 @@
+//! How a request over REST fails: one shape of JSON, whose code and name are those of the error table, with the
+//! HTTP status of the table's row or a more specific one.
+
+use std::fmt;
+
+use bytes::Bytes;
+use krita_net::http::{HeaderValue, OutgoingBody, Response, StatusCode, header};
+use krita_node_base::failure::Failure;
+use krita_proto::counter::AddError;
+use krita_proto::error::ErrorCode;
+
+use super::answer;
+use super::bodies::encoding::EncodedKey;
+use super::bodies::error::{ErrorBody, ErrorDetail};
+
+/// What stands in place of the table's name where a read finds no key: nothing went wrong, so the table has no row
+/// for it, and the code is 0.
+pub(crate) const NOT_FOUND: &str = "NOT_FOUND";
+
+/// A request's bad end, with what HTTP adds to it.
+#[derive(Clone, Debug)]
+pub(crate) struct Refusal {
+    /// Boxed to keep every `Result` with this error small.
+    pub failure: Box<Failure>,
+    /// Where HTTP has a status that says more than the one of the table's row.
+    status: Option<StatusCode>,
+    /// What is taken instead: of 405 the methods (`Allow`), of 415 the codings (`Accept-Encoding`).
+    instead: Option<&'static str>,
+    /// What the caller should do, where the advice of the table's row would mislead.
+    action: Option<&'static str>,
+    is_absent_key: bool,
+    /// No quorum confirmed it: as of which entry of its shard it is. 0: it is confirmed.
+    stale_at: u64,
+    /// The key of a failed add or patch, or the contended key.
+    key: Option<Bytes>,
+    /// Where the text of a filter is malformed.
+    column: Option<u32>,
+}
+
+impl From<Failure> for Refusal {
+    fn from(failure: Failure) -> Self {
+        let is_reused = failure.idempotency_key_reused;
+        Self {
+            failure: Box::new(failure),
+            status: is_reused.then_some(StatusCode::UNPROCESSABLE_ENTITY),
+            instead: None,
+            action: is_reused.then_some("use a new idempotency key for each request"),
+            is_absent_key: false,
+            stale_at: 0,
+            key: None,
+            column: None,
+        }
+    }
+}
+
+impl Refusal {
+    /// Adds the key to the error of a failed add, patch or lock wait. `key_at` returns the key at a batch position.
+    pub(crate) fn naming_key(failure: Failure, key_at: impl FnOnce(usize) -> Option<Bytes>) -> Self {
+        let key = concerns_key(&failure).then(|| key_at(failure.operation as usize)).flatten();
+        Self { key, ..failure.into() }
+    }
+
+    /// 400: the request breaks a rule.
+    pub(crate) fn invalid(message: impl Into<String>) -> Self {
+        Failure::invalid(message).into()
+    }
+
+    /// 400: the operation at `position` of a batch is invalid.
+    pub(crate) fn invalid_at(position: usize, message: impl fmt::Display) -> Self {
+        Self::invalid(format!("operation {position}: {message}"))
+    }
+
+    /// Adds the position of the mistake in a filter's text.
+    pub(crate) fn at_column(self, column: Option<usize>) -> Self {
+        Self { column: column.and_then(|column| column.try_into().ok()), ..self }
+    }
+
+    /// The request breaks a rule for which HTTP has a status of its own.
+    pub(crate) fn with_status(status: StatusCode, message: impl Into<String>) -> Self {
+        Self { status: Some(status), ..Self::invalid(message) }
+    }
+
+    /// 405: the path knows other methods.
+    pub(crate) fn method(allow: &'static str) -> Self {
+        let message = format!("method not allowed: this path supports {allow}");
+        Self { instead: Some(allow), ..Self::with_status(StatusCode::METHOD_NOT_ALLOWED, message) }
+    }
+
+    /// 415: the body is compressed, or coded in another way.
+    pub(crate) fn coding() -> Self {
+        let message = "Content-Encoding is not supported: send the body uncompressed";
+        Self { instead: Some("identity"), ..Self::with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, message) }
+    }
+
+    /// 403: the web page that sent the request may not call the API, whatever its token.
+    pub(crate) fn origin(failure: Failure) -> Self {
+        Self { action: Some("add the page's origin to the setting cors_origins"), ..failure.into() }
+    }
+
+    /// 404: the key has no value; `stale_at`: as of this entry of its shard, which no quorum confirmed.
+    pub(crate) fn absent_key(stale_at: Option<u64>) -> Self {
+        let message = match stale_at {
+            None => "the key does not exist".to_owned(),
+            Some(index) => {
+                format!("the key did not exist at log index {index}; this read was not confirmed by a quorum")
+            }
+        };
+        Self {
+            is_absent_key: true,
+            stale_at: stale_at.unwrap_or(0),
+            ..Self::with_status(StatusCode::NOT_FOUND, message)
+        }
+    }
+
+    /// The status that the caller sees.
+    pub(crate) fn status(&self) -> StatusCode {
+        let of_row = || StatusCode::from_u16(self.failure.code.row().http);
+        self.status.unwrap_or_else(|| of_row().unwrap_or(StatusCode::INTERNAL_SERVER_ERROR))
+    }
+
+    /// The `error` field of a response body, a batch result or the last line of a stream.
+    pub(crate) fn detail(&self) -> ErrorDetail {
+        let failure = &self.failure;
+        let row = failure.code.row();
+        let (code, name, action) = match self.is_absent_key {
+            true => (0, NOT_FOUND, "check the key, or create it with a put"),
+            false => (failure.code as u32, row.name, self.action.unwrap_or(row.advice)),
+        };
+        let is_condition = failure.code == ErrorCode::ConditionFailed;
+        let has_log_time = failure.code == ErrorCode::UnknownOutcome && failure.log_time_ms > 0;
+        ErrorDetail {
+            code,
+            name,
+            message: failure.message.clone(),
+            action,
+            retry_after_ms: (failure.retry_after_ms > 0).then_some(failure.retry_after_ms),
+            current_version: is_condition.then_some(failure.current_version),
+            operation: (is_condition || concerns_key(failure)).then_some(failure.operation),
+            contended: failure.contended,
+            idempotency_key_reused: failure.idempotency_key_reused,
+            key: self.key.as_deref().map(EncodedKey::new),
+            leader_node: failure.hint.map(|hint| hint.node_number),
+            stale: self.stale_at > 0,
+            applied_index: (self.stale_at > 0).then_some(self.stale_at),
+            log_time_ms: has_log_time.then_some(failure.log_time_ms),
+            column: self.column,
+        }
+    }
+
+    /// The answer.
+    pub(crate) fn response(&self) -> Response<OutgoingBody> {
+        let status = self.status();
+        let mut response = answer::json(status, &ErrorBody { error: self.detail() });
+        let headers = response.headers_mut();
+        if self.stale_at > 0 {
+            answer::mark_stale(headers, self.stale_at);
+        }
+        if self.failure.retry_after_ms > 0 {
+            // The header knows whole seconds only.
+            let seconds = self.failure.retry_after_ms.div_ceil(1000);
+            headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds));
+        }
+        if let Some(instead) = self.instead {
+            let is_method = status == StatusCode::METHOD_NOT_ALLOWED;
+            let name = if is_method { header::ALLOW } else { header::ACCEPT_ENCODING };
+            headers.insert(name, HeaderValue::from_static(instead));
+        }
+        if status == StatusCode::UNAUTHORIZED {
+            headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"krita\""));
+        }
+        if self.failure.code == ErrorCode::ConditionFailed && self.failure.current_version > 0 {
+            headers.insert(header::ETAG, answer::etag(self.failure.current_version));
+        }
+        response
+    }
+}
+
+/// Whether the failure is a failed add, patch or lock wait, whose `operation` identifies the key.
+fn concerns_key(failure: &Failure) -> bool {
+    failure.contended || failure.code == ErrorCode::NotJson || AddError::from_code(failure.code).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use krita_proto::error::ERRORS;
+
+    #[test]
+    fn every_row_of_the_table_is_an_answer_with_its_status() {
+        for row in &ERRORS {
+            let refusal = Refusal::from(Failure::new(row.code, "why"));
+            assert_eq!(refusal.response().status().as_u16(), row.http, "{}", row.name);
+            let error = refusal.detail();
+            assert_eq!(error.code, row.code as u32);
+            assert_eq!(error.name, row.name);
+            assert_eq!(error.action, row.advice);
+        }
+    }
+
+    #[test]
+    fn what_to_do_stands_in_headers_too() {
+        let overloaded = Refusal::from(Failure::overloaded("busy")).response();
+        assert_eq!(overloaded.headers()[header::RETRY_AFTER], "1");
+        let method = Refusal::method("GET, HEAD").response();
+        assert_eq!(
+            (method.status().as_u16(), &method.headers()[header::ALLOW]),
+            (405, &"GET, HEAD".parse().unwrap())
+        );
+        assert_eq!(Refusal::coding().response().headers()[header::ACCEPT_ENCODING], "identity");
+        let failure = Failure { current_version: 7, ..Failure::new(ErrorCode::ConditionFailed, "no") };
+        assert_eq!(Refusal::from(failure).response().headers()[header::ETAG], "\"7\"");
+        assert_eq!(Refusal::absent_key(None).detail().name, NOT_FOUND);
+        let stale = Refusal::absent_key(Some(7));
+        assert!(stale.detail().stale);
+        assert_eq!(stale.response().headers()["krita-stale"], "true");
+    }
+
+    fn detail_with_key(failure: Failure) -> serde_json::Value {
+        let refusal =
+            Refusal::naming_key(Failure { operation: 2, ..failure }, |at| Some(format!("k{at}").into()));
+        serde_json::json!(refusal.detail())
+    }
+
+    #[test]
+    fn failed_adds_name_their_operation_and_key() {
+        for code in [ErrorCode::OutOfBounds, ErrorCode::IntegerOverflow, ErrorCode::NotAnInteger] {
+            let error = detail_with_key(Failure::new(code, "no"));
+            assert!(
+                error["operation"] == 2 && error["key"] == "k2" && error["key_base64"] == "azI=",
+                "{error}"
+            );
+        }
+    }
+
+    #[test]
+    fn lock_waits_name_the_contended_key() {
+        let error = detail_with_key(Failure { contended: true, ..Failure::deadline() });
+        assert!(error["contended"] == true && error["operation"] == 2 && error["key"] == "k2", "{error}");
+    }
+
+    #[test]
+    fn other_errors_name_no_key() {
+        let error = detail_with_key(Failure::deadline());
+        let fields: Vec<&String> = error.as_object().unwrap().keys().collect();
+        assert_eq!(fields, ["action", "code", "message", "name"]);
+    }
+
+    #[test]
+    fn an_unknown_outcome_has_a_status_that_nothing_else_has() {
+        let unknown = ErrorCode::UnknownOutcome.row().http;
+        assert_eq!(ERRORS.iter().filter(|row| row.http == unknown).count(), 1);
+    }
+}

@@ -1,0 +1,671 @@
+//! Every path, method, parameter and answer of REST, in one table: requests are dispatched by it, queries are checked
+//! against it, and the OpenAPI document is made from it, so that none of them can say something else.
+
+use krita_proto::routing::{KEY_BYTES_MAX, TIMEOUT_MS_MAX};
+use schemars::{JsonSchema, Schema, SchemaGenerator};
+
+use super::answer::{BYTES, JSON};
+use super::bodies::batch::{BatchBody, BatchResults};
+use super::bodies::health::Health;
+use super::bodies::kv::{Deleted, Item, PutBody, Settled, Written};
+use super::expiry_routes::{self, KEEP_TTL, TTL};
+use super::openapi::Document;
+use super::refusal::Refusal;
+use super::snapshots::{self, SNAPSHOT};
+use super::{
+    access_routes, contention_routes, documents, feeds, indexes, management_routes, monitoring_routes,
+    range_routes, watch_routes,
+};
+use crate::idempotency;
+
+/// What a request is for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Endpoint {
+    GetKey,
+    PutKey,
+    DeleteKey,
+    PatchKey,
+    GetDocument,
+    PutDocument,
+    Scan,
+    Query,
+    Count,
+    DeleteRange,
+    OpenSnapshot,
+    CloseSnapshot,
+    Watch,
+    Batch,
+    Settle,
+    Add,
+    Lock,
+    ReleaseLocks,
+    ListLocks,
+    Touch,
+    AcquireLease,
+    RenewLease,
+    ReleaseLease,
+    WaitForKey,
+    Cluster,
+    Nodes,
+    Shards,
+    Drain,
+    Decommission,
+    CallBack,
+    Retire,
+    StartCompaction,
+    GetCompaction,
+    MoveReplica,
+    TransferLeader,
+    SplitShard,
+    MergeShard,
+    Rebalance,
+    GetSettings,
+    PutSetting,
+    Jobs,
+    GetJob,
+    CancelJob,
+    Monitoring(monitoring_routes::Report),
+    WhoAmI,
+    GetRoles,
+    CreateRole,
+    GrantToRole,
+    RevokeFromRole,
+    DeleteRole,
+    GetTokens,
+    CreateToken,
+    RotateToken,
+    RevokeToken,
+    GetFeeds,
+    PutFeed,
+    DeleteFeed,
+    GetIndexes,
+    GetIndex,
+    CreateIndex,
+    DropIndex,
+    OpenApi,
+    Metrics,
+    Live,
+    Ready,
+    NodeHealth,
+    ClusterHealth,
+}
+
+/// Who may.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Access {
+    /// Who holds a token; what it may do is judged by what is asked.
+    Token,
+    /// Who may see how the cluster is.
+    Monitor,
+    /// Everyone. A token that is given must be a good one all the same, and shows more.
+    Open,
+}
+
+/// Where a parameter stands.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Location {
+    Path,
+    Query,
+    Header,
+}
+
+/// What a parameter may be.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Kind {
+    /// Text (or percent-encoded bytes) of a length.
+    Text { least: usize, most: usize },
+    /// Text that a regular expression describes, and its shortest.
+    Pattern(&'static str, usize),
+    /// A whole number.
+    Number { least: u32, most: u32 },
+    /// A whole number from 0 to 2^53 - 1, the largest that JSON holds exactly.
+    LargeNumber,
+    /// `true` or `false`.
+    Switch,
+    /// The same; given by itself it is on.
+    Flag,
+    /// One of these words.
+    OneOf(&'static [&'static str]),
+}
+
+/// One parameter of an operation.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Parameter {
+    pub name: &'static str,
+    pub(crate) location: Location,
+    pub(crate) is_required: bool,
+    pub kind: Kind,
+    pub description: &'static str,
+}
+
+/// One media type of a request or response body.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Content {
+    pub(crate) media_type: &'static str,
+    /// Registers the body's schema and returns a reference to it. `None` for raw bytes.
+    pub(crate) schema: Option<fn(&mut SchemaGenerator) -> Schema>,
+}
+
+impl Content {
+    /// A JSON body of type `T`.
+    pub(crate) const fn json<T: JsonSchema>() -> Self {
+        Self { media_type: JSON, schema: Some(SchemaGenerator::subschema_for::<T>) }
+    }
+
+    pub(crate) const fn raw(media_type: &'static str) -> Self {
+        Self { media_type, schema: None }
+    }
+}
+
+/// An answer that is no error.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Answer {
+    pub status: u16,
+    pub description: &'static str,
+    /// The media types in which the body is available.
+    pub content: &'static [Content],
+    /// It carries the version as an entity tag.
+    pub(crate) has_etag: bool,
+}
+
+/// One method of one path.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Operation {
+    pub(crate) endpoint: Endpoint,
+    pub(crate) method: &'static str,
+    pub id: &'static str,
+    pub(crate) summary: &'static str,
+    pub description: &'static str,
+    pub access: Access,
+    pub(crate) parameters: &'static [Parameter],
+    /// The media types that the request body may have; empty if there is no body.
+    pub body: &'static [Content],
+    pub(crate) answers: &'static [Answer],
+    /// Statuses that come with the error shape.
+    pub(crate) errors: &'static [u16],
+}
+
+/// One path.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Route {
+    pub path: &'static str,
+    /// Its methods, for 405. A path that is read can be asked for its head alone.
+    pub(crate) allow: &'static str,
+    pub operations: &'static [Operation],
+}
+
+/// Most characters of a key in a target, or of a bound, which has a byte more: base64url has four for three bytes.
+pub(super) const KEY_TEXT_MAX: usize = (KEY_BYTES_MAX + 1).div_ceil(3) * 4;
+
+pub(super) const KEY: Parameter = Parameter {
+    name: "key",
+    location: Location::Path,
+    is_required: true,
+    kind: Kind::Text { least: 1, most: KEY_TEXT_MAX },
+    description: "The key: 1 to 4,096 bytes, percent-encoded. It is the rest of the path, including slashes.",
+};
+pub(super) const KEY_ENCODING: Parameter = Parameter {
+    name: "key_encoding",
+    location: Location::Query,
+    is_required: false,
+    kind: Kind::OneOf(&["plain", "base64url"]),
+    description: "Encoding of keys in the URL: plain (the key's bytes, percent-encoded) or base64url (RFC 4648, \
+                  section 5, padding optional), which proxies and libraries do not alter.",
+};
+pub(super) const CONSISTENCY: Parameter = Parameter {
+    name: "consistency",
+    location: Location::Query,
+    is_required: false,
+    kind: Kind::OneOf(&["linearizable", "available", "any"]),
+    description: "Read consistency. linearizable (default): sees every acknowledged write. available: linearizable, \
+                  but falls back to any if no leader confirms the read in time. any: reads one replica and may be \
+                  stale. An unconfirmed read is marked with the krita-stale and krita-applied-index headers, or with \
+                  stale and applied_index in the body.",
+};
+pub(super) const TIMEOUT: Parameter = Parameter {
+    name: "timeout_ms",
+    location: Location::Query,
+    is_required: false,
+    kind: Kind::Number { least: 1, most: TIMEOUT_MS_MAX },
+    description: "Request timeout in milliseconds. Default: the node's request_timeout_ms.",
+};
+pub(super) const IF_MATCH: Parameter = Parameter {
+    name: "If-Match",
+    location: Location::Header,
+    is_required: false,
+    kind: Kind::Pattern(ENTITY_TAGS, 1),
+    description: "Write only if the key has one of these versions, as returned in ETag, or with *, if it exists. \
+                  Otherwise the response is 412, with the current version.",
+};
+pub(super) const IF_NONE_MATCH_PUT: Parameter = Parameter {
+    name: "If-None-Match",
+    description: "Write only if the key has none of these versions, or with *, if it does not exist. Otherwise the \
+                  response is 412.",
+    ..IF_MATCH
+};
+const IF_MATCH_GET: Parameter = Parameter {
+    kind: Kind::Pattern(ENTITY_TAGS, 0),
+    description: "* or a list of entity tags, as returned in ETag. The response is 412 unless the key has one of these \
+                  versions.",
+    ..IF_MATCH
+};
+const IF_NONE_MATCH_GET: Parameter = Parameter {
+    kind: Kind::Pattern(ENTITY_TAGS, 0),
+    description: "* or a list of entity tags. The response is 304, without a body, if the key has one of these \
+                  versions.",
+    ..IF_NONE_MATCH_PUT
+};
+/// A star, or a list whose places may be empty; its tags may be weak, and anybody's.
+const ENTITY_TAGS: &str = r#"^(\*|((W/)?"[^"]*" *)?(, *((W/)?"[^"]*" *)?)*)$"#;
+pub(super) const IDEMPOTENCY_KEY: Parameter = Parameter {
+    name: "Idempotency-Key",
+    location: Location::Header,
+    is_required: false,
+    kind: Kind::Text { least: 1, most: idempotency::KEY_BYTES_MAX },
+    description: "A unique string, such as a UUID. The request is applied once, and every retry with the same key gets \
+                  the first response, on any node, for 24 hours by default.",
+};
+pub(super) const REQUEST_ID: Parameter = Parameter {
+    name: "Krita-Request-Id",
+    location: Location::Header,
+    is_required: false,
+    kind: Kind::Pattern(
+        "^session=[0-9A-Fa-f]{1,16}, ?sequence=[1-9][0-9]{0,19}(, ?lowest_unacknowledged=[1-9][0-9]{0,19})?\
+         (, ?register_until_ms=[0-9]{1,20})?(, ?coordinate_by_key=(true|false))?$",
+        20,
+    ),
+    description: "Request id that makes a retried write apply only once: session=<hexadecimal>, sequence=<n>, \
+                  lowest_unacknowledged=<n>, register_until_ms=<log time>, coordinate_by_key=true. \
+                  See docs/develop/rest.md.",
+};
+const VERBOSE: Parameter = Parameter {
+    name: "verbose",
+    location: Location::Query,
+    is_required: false,
+    kind: Kind::Flag,
+    description: "Include the individual checks in the response.",
+};
+
+/// Statuses that any operation with a token can end with.
+pub(super) const READ_ERRORS: &[u16] = &[400, 401, 403, 421, 429, 431, 500, 503, 504];
+const KEY_ERRORS: &[u16] = &[400, 401, 403, 404, 406, 410, 412, 421, 429, 431, 500, 503, 504];
+const WRITE_ERRORS: &[u16] = &[400, 401, 403, 408, 412, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
+const BATCH_ERRORS: &[u16] =
+    &[400, 401, 403, 408, 409, 410, 412, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
+const SETTLE_ERRORS: &[u16] = &[400, 401, 403, 421, 429, 431, 500, 503, 504, 507, 520];
+
+/// The whole of REST.
+pub(crate) fn routes() -> impl Iterator<Item = &'static Route> {
+    ROUTES
+        .iter()
+        .chain(range_routes::ROUTES)
+        .chain(snapshots::ROUTES)
+        .chain(documents::ROUTES)
+        .chain(contention_routes::ROUTES)
+        .chain(watch_routes::ROUTES)
+        .chain(management_routes::ROUTES)
+        .chain(monitoring_routes::ROUTES)
+        .chain(access_routes::ROUTES)
+        .chain(expiry_routes::ROUTES)
+        .chain(feeds::ROUTES)
+        .chain(indexes::ROUTES)
+}
+
+const ROUTES: &[Route] = &[
+    Route {
+        path: "/v1/kv/{key}",
+        allow: "GET, HEAD, PUT, PATCH, DELETE",
+        operations: &[GET_KEY, HEAD_KEY, PUT_KEY, documents::PATCH, DELETE_KEY],
+    },
+    Route { path: "/v1/batch", allow: "POST", operations: &[BATCH] },
+    Route { path: "/v1/settle", allow: "POST", operations: &[SETTLE] },
+    Route { path: "/v1/openapi.json", allow: "GET, HEAD", operations: &[OPEN_API] },
+    Route { path: "/metrics", allow: "GET, HEAD", operations: &[METRICS] },
+    Route { path: "/livez", allow: "GET, HEAD", operations: &[LIVE] },
+    Route { path: "/readyz", allow: "GET, HEAD", operations: &[READY] },
+    Route { path: "/healthz", allow: "GET, HEAD", operations: &[HEALTHZ] },
+    Route { path: "/healthcheck", allow: "GET, HEAD", operations: &[NODE_HEALTH] },
+    Route { path: "/cluster/healthcheck", allow: "GET, HEAD", operations: &[CLUSTER_HEALTH] },
+];
+
+pub(super) const NOT_MODIFIED: Answer = Answer {
+    status: 304,
+    description: "Not modified: the key's version matches If-None-Match.",
+    content: &[],
+    has_etag: true,
+};
+
+pub(super) const GET_KEY: Operation = Operation {
+    endpoint: Endpoint::GetKey,
+    method: "GET",
+    id: "getKey",
+    summary: "Read a key",
+    description: "Returns the value as raw bytes or, with Accept: application/json, as JSON with its key and version \
+                  (values up to 4 MiB). If the key expires, the headers Krita-Expires-At-Ms and \
+                  Krita-Expires-In-Ms have its deadline.",
+    access: Access::Token,
+    parameters: &[KEY, KEY_ENCODING, CONSISTENCY, TIMEOUT, IF_MATCH_GET, IF_NONE_MATCH_GET, SNAPSHOT],
+    body: &[],
+    answers: &[
+        Answer {
+            status: 200,
+            description: "The value.",
+            content: &[Content::raw(BYTES), Content::json::<Item<'_>>()],
+            has_etag: true,
+        },
+        NOT_MODIFIED,
+    ],
+    errors: KEY_ERRORS,
+};
+
+const HEAD_KEY: Operation = Operation {
+    method: "HEAD",
+    id: "headKey",
+    summary: "Check whether a key exists",
+    description: "Same as GET, without the value.",
+    answers: &[
+        Answer { status: 200, description: "The key exists.", content: &[], has_etag: true },
+        NOT_MODIFIED,
+    ],
+    ..GET_KEY
+};
+
+pub(super) const PUT_KEY: Operation = Operation {
+    endpoint: Endpoint::PutKey,
+    method: "PUT",
+    id: "putKey",
+    summary: "Write a key",
+    description: "Stores the request body as the value. With Content-Type: application/json, the body must be an \
+                  object whose value or value_base64 field is stored. The write is durable on a majority of the \
+                  shard's replicas before the response is sent.",
+    access: Access::Token,
+    parameters: &[
+        KEY,
+        KEY_ENCODING,
+        TIMEOUT,
+        IF_MATCH,
+        IF_NONE_MATCH_PUT,
+        IDEMPOTENCY_KEY,
+        REQUEST_ID,
+        TTL,
+        KEEP_TTL,
+    ],
+    body: &[Content::raw(BYTES), Content::json::<PutBody>()],
+    answers: &[Answer {
+        status: 200,
+        description: "The key was written; the response has its new version.",
+        content: &[Content::json::<Written>()],
+        has_etag: true,
+    }],
+    errors: WRITE_ERRORS,
+};
+
+pub(super) const DELETE_KEY: Operation = Operation {
+    endpoint: Endpoint::DeleteKey,
+    method: "DELETE",
+    id: "deleteKey",
+    summary: "Delete a key",
+    description: "Also succeeds if the key does not exist; existed reports whether it did.",
+    parameters: &[KEY, KEY_ENCODING, TIMEOUT, IF_MATCH, IF_NONE_MATCH_PUT, IDEMPOTENCY_KEY, REQUEST_ID],
+    body: &[],
+    answers: &[Answer {
+        status: 200,
+        description: "The key no longer exists.",
+        content: &[Content::json::<Deleted>()],
+        has_etag: false,
+    }],
+    ..PUT_KEY
+};
+
+const BATCH: Operation = Operation {
+    endpoint: Endpoint::Batch,
+    method: "POST",
+    id: "batch",
+    summary: "Run a batch or a transaction",
+    description: "Runs several operations and returns one result for each. With atomic: true, the batch is a \
+                  transaction across all shards. Otherwise it is not atomic: some operations can fail while \
+                  others are applied.",
+    access: Access::Token,
+    parameters: &[CONSISTENCY, SNAPSHOT, TIMEOUT, IDEMPOTENCY_KEY, REQUEST_ID],
+    body: &[Content::json::<BatchBody>()],
+    answers: &[
+        Answer {
+            status: 200,
+            description: "Every operation succeeded.",
+            content: &[Content::json::<BatchResults<'_>>()],
+            has_etag: false,
+        },
+        Answer {
+            status: 207,
+            description: "Some operations failed or have an unknown outcome: check each result.",
+            content: &[Content::json::<BatchResults<'_>>()],
+            has_etag: false,
+        },
+    ],
+    errors: BATCH_ERRORS,
+};
+
+const SETTLE: Operation = Operation {
+    endpoint: Endpoint::Settle,
+    method: "POST",
+    id: "settle",
+    summary: "Resolve a write with an unknown outcome",
+    description: "Reports whether the write with this Krita-Request-Id was applied. If it was not, it never will be.",
+    access: Access::Token,
+    parameters: &[
+        Parameter {
+            name: "key",
+            location: Location::Query,
+            is_required: true,
+            kind: Kind::Text { least: 1, most: KEY_TEXT_MAX },
+            description: "The key that was written. For an atomic batch, any of its keys.",
+        },
+        Parameter {
+            name: "atomic",
+            location: Location::Query,
+            is_required: false,
+            kind: Kind::Flag,
+            description: "Whether the write was an atomic batch. If omitted, the outcome may remain unknown.",
+        },
+        KEY_ENCODING,
+        TIMEOUT,
+        Parameter { is_required: true, description: "The request id of the write.", ..REQUEST_ID },
+    ],
+    body: &[],
+    answers: &[Answer {
+        status: 200,
+        description: "The final outcome of the write.",
+        content: &[Content::json::<Settled>()],
+        has_etag: false,
+    }],
+    errors: SETTLE_ERRORS,
+};
+
+const OPEN_API: Operation = Operation {
+    endpoint: Endpoint::OpenApi,
+    method: "GET",
+    id: "openApi",
+    summary: "Get this OpenAPI document",
+    description: "Returns the description of the REST API in OpenAPI 3.1 format.",
+    access: Access::Open,
+    parameters: &[],
+    body: &[],
+    answers: &[Answer {
+        status: 200,
+        description: "The document.",
+        content: &[Content::json::<Document>()],
+        has_etag: false,
+    }],
+    errors: OPEN_ERRORS,
+};
+
+const METRICS: Operation = Operation {
+    endpoint: Endpoint::Metrics,
+    id: "metrics",
+    summary: "Get this node's metrics",
+    description: "Returns metrics in the Prometheus text format, version 0.0.4. In Prometheus, set the token as \
+                  authorization credentials. The response covers all cores; a core that does not respond is omitted.",
+    access: Access::Monitor,
+    parameters: &[Parameter {
+        name: "detail",
+        location: Location::Query,
+        is_required: false,
+        kind: Kind::OneOf(&["shards"]),
+        description: "Also return metrics for each shard on this node.",
+    }],
+    answers: &[Answer {
+        status: 200,
+        description: "The metrics.",
+        content: &[Content::raw("text/plain")],
+        has_etag: false,
+    }],
+    errors: READ_ERRORS,
+    ..OPEN_API
+};
+
+const OPEN_ERRORS: &[u16] = &[400, 401, 421, 429, 431];
+
+const LIVE: Operation = Operation {
+    endpoint: Endpoint::Live,
+    method: "GET",
+    id: "live",
+    summary: "Check liveness",
+    description: "Checks only this process and needs no quorum. Use it as a liveness probe.",
+    access: Access::Open,
+    parameters: &[VERBOSE],
+    body: &[],
+    answers: &[Answer {
+        status: 200,
+        description: "The process is alive.",
+        content: &[Content::json::<Health<'_>>()],
+        has_etag: false,
+    }],
+    errors: OPEN_ERRORS,
+};
+
+/// What tells whether something is well.
+const HEALTH_ANSWERS: &[Answer] = &[
+    Answer {
+        status: 200,
+        description: "Healthy.",
+        content: &[Content::json::<Health<'_>>()],
+        has_etag: false,
+    },
+    Answer {
+        status: 503,
+        description: "Unhealthy.",
+        content: &[Content::json::<Health<'_>>()],
+        has_etag: false,
+    },
+];
+
+const READY: Operation = Operation {
+    endpoint: Endpoint::Ready,
+    id: "ready",
+    summary: "Check readiness",
+    description: "For load balancers. A node is ready once it has replayed its logs, accepts transactions and can \
+                  serve most keys.",
+    answers: HEALTH_ANSWERS,
+    ..LIVE
+};
+
+const NODE_HEALTH: Operation = Operation {
+    endpoint: Endpoint::NodeHealth,
+    id: "healthcheck",
+    summary: "Check this node's health",
+    description: "Checks whether this node is serving, and returns its state.",
+    ..READY
+};
+
+const HEALTHZ: Operation = Operation {
+    endpoint: Endpoint::ClusterHealth,
+    id: "healthz",
+    summary: "Check the health of every member",
+    description: "Queries every member and responds within 2 s. A member that does not respond is shown as \
+                  unreachable. With verbose, also returns the number of under-replicated shards.",
+    parameters: &[VERBOSE],
+    ..READY
+};
+
+const CLUSTER_HEALTH: Operation = Operation { id: "clusterHealthcheck", ..HEALTHZ };
+
+/// A request's operation, and the text in its path for what the route's path has in braces.
+#[derive(Debug)]
+pub(crate) struct Matched<'a> {
+    pub operation: &'static Operation,
+    pub(crate) path_text: &'a str,
+}
+
+/// What a path has for the part in braces of a route's path, if it is that route's. A key takes all that follows,
+/// with its slashes; anything else is one segment.
+fn path_text<'a>(route: &Route, path: &'a str) -> Option<&'a str> {
+    let Some((front, rest)) = route.path.split_once('{') else { return (path == route.path).then_some("") };
+    let (name, back) = rest.split_once('}')?;
+    let text = path.strip_prefix(front)?.strip_suffix(back)?;
+    (name == "key" || !(text.is_empty() || text.contains('/'))).then_some(text)
+}
+
+/// Finds the operation for a path and a method.
+pub(crate) fn find<'a>(path: &'a str, method: &str) -> Result<Matched<'a>, Refusal> {
+    let mut matches = routes().filter_map(|route| Some((route, path_text(route, path)?)));
+    let Some((route, path_text)) = matches.next() else {
+        let status = krita_net::http::StatusCode::NOT_FOUND;
+        return Err(Refusal::with_status(status, "unknown path; /v1/openapi.json lists all endpoints"));
+    };
+    let of_method = |wanted: &str| route.operations.iter().find(|operation| operation.method == wanted);
+    // The server sends the head alone.
+    let operation = of_method(method).or_else(|| of_method("GET").filter(|_| method == "HEAD"));
+    operation.map(|operation| Matched { operation, path_text }).ok_or_else(|| Refusal::method(route.allow))
+}
+
+/// The first operation with an endpoint.
+#[cfg(test)]
+pub(crate) fn operation_of(endpoint: Endpoint) -> &'static Operation {
+    let mut operations = routes().flat_map(|route| route.operations);
+    operations.find(|operation| operation.endpoint == endpoint).expect("every endpoint has a route")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_and_methods_find_their_operation() {
+        let found =
+            |path, method| find(path, method).map(|matched| (matched.operation.id, matched.path_text));
+        assert_eq!(found("/v1/kv/a%2Fb/c", "PUT").unwrap(), ("putKey", "a%2Fb/c"));
+        assert_eq!(found("/v1/kv/", "GET").unwrap(), ("getKey", ""));
+        assert_eq!(found("/v1/kv/k", "HEAD").unwrap(), ("headKey", "k"));
+        assert_eq!(found("/v1/scan", "HEAD").unwrap(), ("scan", ""));
+        assert_eq!(found("/v1/nodes/node%203/drain", "POST").unwrap(), ("drainNode", "node%203"));
+        assert_eq!(found("/v1/jobs/7", "DELETE").unwrap(), ("cancelJob", "7"));
+        for (path, method, status, allow) in [
+            ("/", "GET", 404, None),
+            ("/v1/kv", "GET", 404, None),
+            ("/v1/scan/", "GET", 404, None),
+            ("/V1/scan", "GET", 404, None),
+            ("/v1/nodes//drain", "POST", 404, None),
+            ("/v1/nodes/a/b/drain", "POST", 404, None),
+            ("/v1/jobs/", "GET", 404, None),
+            ("/v1/scan", "POST", 405, Some("GET, HEAD")),
+            ("/v1/kv/k", "POST", 405, Some("GET, HEAD, PUT, PATCH, DELETE")),
+            ("/v1/batch", "get", 405, Some("POST")),
+        ] {
+            let response = find(path, method).unwrap_err().response();
+            assert_eq!(response.status().as_u16(), status, "{method} {path}");
+            let header = response.headers().get("allow").map(|value| value.to_str().unwrap());
+            assert_eq!(header, allow, "{method} {path}");
+        }
+    }
+
+    #[test]
+    fn allow_names_the_methods_of_the_table() {
+        for route in routes() {
+            let mut methods: Vec<&str> = route.operations.iter().map(|operation| operation.method).collect();
+            if methods.contains(&"GET") && !methods.contains(&"HEAD") {
+                methods.insert(1, "HEAD");
+            }
+            assert_eq!(route.allow, methods.join(", "), "{}", route.path);
+        }
+    }
+}

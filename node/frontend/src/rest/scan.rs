@@ -1,0 +1,332 @@
+//! Keys in order over all shards: a page as JSON with the cursor of the next, or a stream of JSON lines.
+//!
+//! A cursor holds where the next page begins, the scan's name and a mark of the range that it belongs to: any node
+//! takes it, at any time. What the shards hold under the name, so that all pages see each of them as of one log
+//! entry, is bounded in time; without it the scan goes on as of later entries, and the page says so. A reverse
+//! scan pins nothing, and neither does the scan of a snapshot.
+
+use std::rc::Rc;
+
+use base64::Engine as _;
+use bytes::Bytes;
+use krita_net::http::{BodySender, OutgoingBody, ReaderGone, Response, StatusCode};
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::step::KeyRange;
+use krita_proto::keys::successor;
+use krita_proto::routing::{KEY_BYTES_MAX, SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX};
+use krita_proto::v1;
+use krita_runtime::{Runtime, TaskClass};
+
+use super::answer::{JSON, NDJSON, PIECE_BYTES, write_line};
+use super::bodies::kv::Item;
+use super::bodies::scan::{CheckedRange, EndLine, ShardVersion, StreamEnd};
+use super::query::{BASE64_URL, Query};
+use super::refusal::Refusal;
+use super::{Call, answer, bodies, conditions, snapshots};
+use crate::gateway::Gateway;
+use crate::scanning::{Page, PageSize, QueryScanner, ScanName, ScanRange, Scanner};
+
+/// Keys and values of one page, in bytes, after which it ends early; a single item may exceed it.
+const PAGE_BYTES_MAX: usize = 1024 * 1024;
+
+/// First byte of a cursor.
+const CURSOR_VERSION: u8 = 2;
+
+/// A cursor as text: its version, a mark of 4 bytes, a name of 8 and a key, in base64url. The version is the first
+/// letter and half of the second.
+pub(crate) const CURSOR_PATTERN: &str = "^A[g-v][A-Za-z0-9_-]+$";
+pub(crate) const CURSOR_TEXT_MIN: usize = ((1 + 4 + 8 + 1) * 8_usize).div_ceil(6);
+const _: () = assert!(CURSOR_VERSION == 2, "the pattern begins with the version");
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Direction {
+    Forward,
+    Reverse,
+}
+
+/// What is scanned.
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Range {
+    start: Bytes,
+    /// Exclusive; empty = to the last key.
+    end: Bytes,
+    direction: Direction,
+    /// Binds a cursor to the query that it came from.
+    mark: [u8; 4],
+    /// The scan that a cursor names.
+    resumed: Option<u64>,
+}
+
+impl Range {
+    fn of(query: &Query) -> Result<Self, Refusal> {
+        let (start, end) = query.range()?;
+        let mut mark = crc32fast::Hasher::new();
+        for name in ["prefix", "start", "end"] {
+            let key = query.key(name)?;
+            let length = key.as_ref().map_or(u32::MAX, |key| u32::try_from(key.len()).unwrap_or(u32::MAX));
+            mark.update(&length.to_le_bytes());
+            mark.update(key.as_deref().unwrap_or_default());
+        }
+        let direction = if query.switch("reverse")? { Direction::Reverse } else { Direction::Forward };
+        if direction == Direction::Reverse {
+            mark.update(b"reverse");
+        }
+        let range = Self { start, end, direction, mark: mark.finalize().to_le_bytes(), resumed: None };
+        match query.text("cursor")? {
+            None => Ok(range),
+            Some(cursor) => range.continue_at(cursor),
+        }
+    }
+
+    /// The cursor of the page that begins behind `last`.
+    fn cursor_behind(&self, scan_id: u64, last: &[u8]) -> String {
+        let mut bytes = vec![CURSOR_VERSION];
+        bytes.extend_from_slice(&self.mark);
+        bytes.extend_from_slice(&scan_id.to_le_bytes());
+        bytes.extend_from_slice(last);
+        BASE64_URL.encode(bytes)
+    }
+
+    fn continue_at(self, cursor: &str) -> Result<Self, Refusal> {
+        let invalid = || Refusal::invalid("invalid cursor: pass a cursor exactly as a scan returned it");
+        let bytes = BASE64_URL.decode(cursor).map_err(|_| invalid())?;
+        let rest = bytes.strip_prefix(&[CURSOR_VERSION]).ok_or_else(invalid)?;
+        let (mark, rest) = rest.split_first_chunk::<4>().ok_or_else(invalid)?;
+        let (scan_id, last) = rest.split_first_chunk::<8>().ok_or_else(invalid)?;
+        if last.is_empty() || last.len() > KEY_BYTES_MAX {
+            return Err(invalid());
+        }
+        if *mark != self.mark {
+            return Err(Refusal::invalid(
+                "the cursor belongs to a different range: keep the prefix, start, end and reverse of its scan",
+            ));
+        }
+        let resumed = Some(u64::from_le_bytes(*scan_id));
+        Ok(match self.direction {
+            Direction::Forward => Self { start: successor(last), resumed, ..self },
+            Direction::Reverse => Self { end: Bytes::copy_from_slice(last), resumed, ..self },
+        })
+    }
+}
+
+/// What a scan asks for.
+struct Listing {
+    range: Range,
+    scan: ScanName,
+    keys_only: bool,
+    limit: Option<usize>,
+}
+
+/// Where the pages come from.
+enum Source<R: Runtime> {
+    Shards(Box<Scanner<R>>),
+    Queries(Box<QueryScanner<R>>),
+}
+
+impl<R: Runtime> Source<R> {
+    async fn next_page(&mut self, size: PageSize) -> Result<Page, Failure> {
+        match self {
+            Self::Shards(scanner) => scanner.next_page(size).await,
+            Self::Queries(scanner) => scanner.next_page(size).await,
+        }
+    }
+
+    /// Whether a reverse scan may be stale. A forward scan reports that for each shard, in its versions.
+    fn is_stale(&self) -> bool {
+        matches!(self, Self::Queries(scanner) if scanner.is_stale())
+    }
+}
+
+/// `GET /v1/scan`.
+pub(crate) async fn scan<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let consistency = call.query.consistency()?;
+    let form = conditions::negotiate(call.headers, &[JSON, NDJSON])?;
+    let limit = call.query.number("limit", 1, SCAN_ITEMS_MAX as u32)?;
+    let (mut range, snapshot) = (Range::of(&call.query)?, snapshots::named(gateway, call)?);
+    if let Some(snapshot) = &snapshot {
+        // The page's `check_range` must cover only what was read.
+        let narrowed = snapshot.narrow(&KeyRange { start: range.start.clone(), end: range.end.clone() });
+        (range.start, range.end) = (narrowed.start, narrowed.end);
+    }
+    let wanted = Listing {
+        scan: ScanName {
+            id: range.resumed.unwrap_or_else(|| gateway.runtime().random_u64()),
+            is_resumed: range.resumed.is_some(),
+            // Each page in JSON is a request of its own, and the caller asks for the next when it likes.
+            keeps: form == JSON,
+        },
+        range,
+        keys_only: call.query.switch("keys_only")?,
+        limit: limit.map(|limit| limit as usize),
+    };
+    let scan = ScanRange {
+        start: wanted.range.start.clone(),
+        end: wanted.range.end.clone(),
+        keys_only: wanted.keys_only,
+        timeout_ms: call.query.timeout_ms()?,
+        consistency,
+        scan: wanted.scan,
+        limit: if form == JSON { wanted.page_size(0).items_max } else { wanted.limit.unwrap_or(0) },
+    };
+    let caller = call.caller.clone();
+    let reverse = wanted.range.direction == Direction::Reverse;
+    let by_queries = |query: v1::Query| {
+        Source::Queries(Box::new(QueryScanner::new(gateway, caller.clone(), v1::Query { reverse, ..query })))
+    };
+    let mut source = match snapshot {
+        Some(snapshot) => by_queries(snapshot.bind(scan.into_query())),
+        None if reverse => by_queries(scan.into_query()),
+        None => Source::Shards(Box::new(Scanner::new(gateway, caller.clone(), scan)?)),
+    };
+    // The first page before the answer begins: what refuses the whole scan shall be its status.
+    let first = source.next_page(wanted.page_size(0)).await?;
+    if form == JSON {
+        let response = page(gateway.runtime(), &wanted, &source, &first).await;
+        if let (Source::Shards(scanner), false) = (source, first.more) {
+            scanner.release();
+        }
+        return Ok(response);
+    }
+    let (sender, body) = OutgoingBody::channel();
+    let streaming = stream(gateway.clone(), source, wanted, first, sender);
+    gateway.runtime().spawn(TaskClass::Foreground, "rest-scan", streaming);
+    Ok(answer::with_body(StatusCode::OK, NDJSON, body))
+}
+
+impl Listing {
+    /// The next page, once `sent` items have been sent.
+    fn page_size(&self, sent: usize) -> PageSize {
+        let left = self.limit.map_or(SCAN_ITEMS_DEFAULT, |limit| limit.saturating_sub(sent));
+        PageSize { items_max: left, bytes_max: PAGE_BYTES_MAX }
+    }
+}
+
+fn item_body(item: &v1::ScanItem, keys_only: bool) -> Item<'_> {
+    Item::new(&item.key, (!keys_only).then_some(&item.value[..]), item.version).with_deadline(item.deadline)
+}
+
+/// The page as JSON.
+async fn page<R: Runtime>(
+    runtime: &R,
+    wanted: &Listing,
+    source: &Source<R>,
+    page: &Page,
+) -> Response<OutgoingBody> {
+    let Listing { range, scan, keys_only, .. } = wanted;
+    let last = page.items.last().filter(|_| page.more);
+    let check_range =
+        (range.direction == Direction::Forward).then(|| page.check_range(&range.start, &range.end));
+    let envelope = bodies::scan::Page {
+        items: Vec::new(),
+        cursor: last.map(|last| range.cursor_behind(scan.id, &last.key)),
+        versions: page.versions.iter().map(ShardVersion::from_wire).collect(),
+        check_range: check_range.as_ref().map(CheckedRange::from_wire),
+        stale: source.is_stale(),
+    };
+    answer::page(runtime, &envelope, page.items.iter().map(|item| item_body(item, *keys_only))).await
+}
+
+/// Sends the items of all pages as lines, and then a line that says how the scan ended: a stream without one was cut.
+async fn stream<R: Runtime>(
+    gateway: Rc<Gateway<R>>,
+    mut source: Source<R>,
+    wanted: Listing,
+    first: Page,
+    mut sender: BodySender,
+) {
+    let mut page = first;
+    let mut sent: usize = 0;
+    let mut last = None;
+    let mut versions = Vec::new();
+    let (cursor, error) = loop {
+        if send_items(&page, wanted.keys_only, &mut sender).await.is_err() {
+            return;
+        }
+        sent += page.items.len();
+        versions.extend(page.versions.iter().map(ShardVersion::from_wire));
+        last = page.items.pop().map(|item| item.key).or(last);
+        let cursor = last.as_ref().map(|last| wanted.range.cursor_behind(wanted.scan.id, last));
+        if !page.more {
+            break (None, None);
+        }
+        if wanted.limit.is_some_and(|limit| sent >= limit) {
+            break (cursor, None);
+        }
+        gateway.runtime().pause().await;
+        page = match source.next_page(wanted.page_size(sent)).await {
+            Ok(page) => page,
+            Err(failure) => break (cursor, Some(Refusal::from(failure).detail())),
+        };
+    };
+    let mut line = Vec::new();
+    let end = StreamEnd { items: sent, cursor, versions, stale: source.is_stale(), error };
+    write_line(&mut line, &EndLine { end });
+    if sender.send(Bytes::from(line)).await.is_ok() {
+        sender.finish(None);
+    }
+}
+
+async fn send_items(page: &Page, keys_only: bool, sender: &mut BodySender) -> Result<(), ReaderGone> {
+    let mut piece = Vec::new();
+    for item in &page.items {
+        write_line(&mut piece, &item_body(item, keys_only));
+        if piece.len() >= PIECE_BYTES {
+            sender.send(Bytes::from(std::mem::take(&mut piece))).await?;
+        }
+    }
+    sender.send(Bytes::from(piece)).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::rest::routes::{Endpoint, operation_of};
+
+    fn range(query: &str) -> Result<Range, Refusal> {
+        Range::of(&Query::parse(Some(query), operation_of(Endpoint::Scan)).unwrap())
+    }
+
+    #[test]
+    fn a_prefix_is_a_range() {
+        let bounds = |query: &str| range(query).map(|range| (range.start, range.end)).unwrap();
+        assert_eq!(bounds("prefix=ab"), (Bytes::from("ab"), Bytes::from("ac")));
+        assert_eq!(bounds("prefix=a%FF%FF"), (Bytes::from_static(b"a\xff\xff"), Bytes::from("b")));
+        assert_eq!(bounds("prefix=%FF"), (Bytes::from_static(b"\xff"), Bytes::new()));
+        assert_eq!(bounds("prefix="), (Bytes::new(), Bytes::new()));
+        assert_eq!(bounds("start=a&end=b"), (Bytes::from("a"), Bytes::from("b")));
+        assert_eq!(bounds("prefix=ab&start=a&end=abc"), (Bytes::from("ab"), Bytes::from("abc")));
+        assert_eq!(bounds("prefix=ab&start=abc&end=b"), (Bytes::from("abc"), Bytes::from("ac")));
+        assert!(range(&format!("start={}", "a".repeat(KEY_BYTES_MAX + 2))).is_err());
+    }
+
+    #[test]
+    fn every_cursor_is_what_the_document_says() {
+        let whole = range("").unwrap();
+        let cursor =
+            |mark, last: &[u8]| Range { mark: [mark; 4], ..whole.clone() }.cursor_behind(u64::MAX, last);
+        let second: BTreeSet<char> =
+            (0..=u8::MAX).filter_map(|mark| cursor(mark, b"a").chars().nth(1)).collect();
+        let (first, last) = (second.first().unwrap(), second.last().unwrap());
+        assert_eq!(CURSOR_PATTERN, format!("^A[{first}-{last}][A-Za-z0-9_-]+$"));
+        assert_eq!(cursor(0, b"a").len(), CURSOR_TEXT_MIN);
+        assert!(cursor(u8::MAX, &[u8::MAX; KEY_BYTES_MAX]).starts_with('A'));
+    }
+
+    #[test]
+    fn a_cursor_continues_its_own_range_alone() {
+        let cursor = range("prefix=ab").unwrap().cursor_behind(7, b"abc");
+        let resumed = range(&format!("prefix=ab&cursor={cursor}")).unwrap();
+        assert_eq!((&resumed.start[..], resumed.resumed), (&b"abc\0"[..], Some(7)));
+        let elsewhere = range(&format!("prefix=ac&cursor={cursor}")).unwrap_err();
+        assert!(elsewhere.failure.message.contains("different range"));
+        assert!(range(&format!("start=ab&cursor={cursor}")).is_err());
+        for bad in ["", "A", "AQ", "AQAAAAA", "%FF", "!", "AgAAAABh"] {
+            assert!(range(&format!("prefix=ab&cursor={bad}")).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! The routes of `/v1/snapshots`, and the `snapshot` parameter of the routes that read.
+
+use bytes::Bytes;
+use krita_net::http::{OutgoingBody, Response, StatusCode};
+use krita_proto::ring::slice_of;
+use krita_proto::v1;
+use krita_runtime::Runtime;
+
+use super::bodies::snapshots::OpenedSnapshot;
+use super::range_routes::{END, PREFIX, START};
+use super::refusal::Refusal;
+use super::routes::{
+    Access, Answer, Content, Endpoint, KEY_ENCODING, Kind, Operation, Parameter, READ_ERRORS, Route, TIMEOUT,
+};
+use super::watch_routes::query;
+use super::{Call, answer};
+use crate::gateway::Gateway;
+use crate::snapshots;
+use crate::snapshots::{Snapshot, TOKEN_CHARS_MAX};
+
+pub(super) const ROUTES: &[Route] =
+    &[Route { path: "/v1/snapshots", allow: "POST, DELETE", operations: &[OPEN, CLOSE] }];
+
+pub(super) const SNAPSHOT: Parameter = query(
+    "snapshot",
+    Kind::Text { least: 1, most: TOKEN_CHARS_MAX },
+    "Read from the snapshot with this token, from POST /v1/snapshots. A range is narrowed to the snapshot's, and a \
+     batch may contain only gets.",
+);
+
+const OPEN: Operation = Operation {
+    endpoint: Endpoint::OpenSnapshot,
+    method: "POST",
+    id: "openSnapshot",
+    summary: "Open a snapshot",
+    description: "Opens a consistent snapshot of a range on all shards, which blocks writes for a few milliseconds. \
+                  Requires read permission on the whole range.",
+    access: Access::Token,
+    parameters: &[PREFIX, START, END, KEY_ENCODING, TIMEOUT],
+    body: &[],
+    answers: &[Answer {
+        status: 200,
+        description: "The snapshot is open.",
+        content: &[Content::json::<OpenedSnapshot>()],
+        has_etag: false,
+    }],
+    errors: READ_ERRORS,
+};
+
+const CLOSE: Operation = Operation {
+    endpoint: Endpoint::CloseSnapshot,
+    method: "DELETE",
+    id: "closeSnapshot",
+    summary: "Close a snapshot",
+    description: "Frees the data that the nodes retain for the snapshot. Also succeeds if it has already ended.",
+    parameters: &[Parameter { is_required: true, description: "The snapshot's token.", ..SNAPSHOT }, TIMEOUT],
+    answers: &[Answer { status: 204, description: "The snapshot is closed.", content: &[], has_etag: false }],
+    ..OPEN
+};
+
+/// `POST /v1/snapshots`.
+pub(super) async fn open<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let (start, end) = call.query.range()?;
+    let request = v1::SnapshotOpen { start, end, prefix: Bytes::new(), timeout_ms: call.query.timeout_ms()? };
+    let v1::SnapshotOpenReply { snapshot, ttl_ms } =
+        snapshots::open(gateway, &call.caller, request, None).await?;
+    Ok(answer::json(StatusCode::OK, &OpenedSnapshot { snapshot, ttl_ms }))
+}
+
+/// `DELETE /v1/snapshots`.
+pub(super) async fn close<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let snapshot = named(gateway, call)?
+        .ok_or_else(|| Refusal::invalid("the snapshot query parameter is required: pass the token"))?;
+    snapshot.close(gateway, &call.caller, gateway.deadline(call.query.timeout_ms()?, None)).await;
+    Ok(answer::no_content())
+}
+
+/// The snapshot that the request names, if any.
+pub(super) fn named<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>) -> Result<Option<Snapshot>, Refusal> {
+    Ok(call.query.text(SNAPSHOT.name)?.map(|token| Snapshot::from_token(gateway, token)).transpose()?)
+}
+
+/// Makes a query read the snapshot that the request names, if any.
+pub(super) fn bind<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+    query: v1::Query,
+) -> Result<v1::Query, Refusal> {
+    Ok(match named(gateway, call)? {
+        Some(snapshot) => snapshot.bind(query),
+        None => query,
+    })
+}
+
+/// Serves a get from a snapshot.
+pub(super) async fn get<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+    snapshot: Snapshot,
+    request: v1::Get,
+) -> Result<v1::GetReply, Refusal> {
+    let deadline = gateway.deadline(request.timeout_ms, None);
+    let mut results = snapshot.get(gateway, &call.caller, &[request.key], deadline).await?;
+    let v1::OperationResult { version, existed, value, deadline } =
+        results.pop().expect("one result per key");
+    Ok(v1::GetReply { found: existed, value, version, deadline, ..Default::default() })
+}
+
+/// Serves a batch of gets from a snapshot.
+pub(super) async fn batch<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+    snapshot: Snapshot,
+    request: v1::KeyBatch,
+) -> Result<v1::KeyBatchReply, Refusal> {
+    if request.lock_owner.is_some() {
+        return Err(Refusal::invalid("lock_token cannot be combined with snapshot"));
+    }
+    let mut keys = Vec::new();
+    for (position, operation) in request.operations.into_iter().enumerate() {
+        let Some(v1::operation::Operation::Get(get)) = operation.operation else {
+            return Err(Refusal::invalid_at(position, "a batch on a snapshot must contain only gets"));
+        };
+        keys.push(get.key);
+    }
+    let (slice_count, deadline) = (gateway.slice_count()?, gateway.deadline(request.timeout_ms, None));
+    let results = snapshot.get(gateway, &call.caller, &keys, deadline).await?;
+    let outcomes = keys.iter().zip(results).map(|(key, result)| v1::KeyOutcome {
+        shard: slice_of(key, slice_count),
+        outcome: Some(v1::key_outcome::Outcome::Result(result)),
+        stale_at: 0,
+    });
+    Ok(v1::KeyBatchReply { outcomes: outcomes.collect(), lock_owner: None })
+}

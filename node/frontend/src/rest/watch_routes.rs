@@ -1,0 +1,82 @@
+//! The row of the route table for watches.
+
+use krita_node_api::request::long_poll::WATCH_CURSOR_TEXT_MAX;
+use krita_proto::routing::WAIT_MS_MAX;
+use schemars::SchemaGenerator;
+
+use super::answer::EVENT_STREAM;
+use super::bodies::watch::WatchEvent;
+use super::routes::{
+    Access, Answer, Content, Endpoint, KEY_ENCODING, KEY_TEXT_MAX, Kind, Location, Operation, Parameter,
+    Route, TIMEOUT,
+};
+use super::watch::LAST_EVENT_ID;
+use crate::watching::PROGRESS_MS_MIN;
+
+pub(super) const PATH: &str = "/v1/watch";
+
+pub(super) const ROUTES: &[Route] = &[Route { path: PATH, allow: "GET, HEAD", operations: &[WATCH] }];
+
+const BOUND: Kind = Kind::Text { least: 0, most: KEY_TEXT_MAX };
+const CURSOR: Kind = Kind::Text { least: 1, most: WATCH_CURSOR_TEXT_MAX };
+
+const WATCH: Operation = Operation {
+    endpoint: Endpoint::Watch,
+    method: "GET",
+    id: "watch",
+    summary: "Watch keys for changes",
+    description: "Streams the changes to a prefix, a range or one key in version order, as server-sent events named \
+                  change, ready, progress, paused and error. Each event's id is a cursor that resumes the watch on any \
+                  node. By default, the watch starts now. Requires the read permission on the whole range. If the \
+                  request has Last-Event-ID or accepts only text/event-stream, a retryable error has status 200 and \
+                  is sent as an error event, so that an EventSource reconnects.",
+    access: Access::Token,
+    parameters: &[
+        query("prefix", BOUND, "Watch only keys with this prefix."),
+        query("start", BOUND, "First key of the range, inclusive."),
+        query("end", BOUND, "End of the range, exclusive."),
+        query("key", Kind::Text { least: 1, most: KEY_TEXT_MAX }, "Watch only this key."),
+        query("initial", Kind::Switch, "Start with the current state. The ready event marks its end."),
+        query("cursor", CURSOR, "Start after the event with this id. The keys to watch must be the same."),
+        query(
+            "after_version",
+            Kind::LargeNumber,
+            "Start with the first change whose version is greater than this.",
+        ),
+        query("since_ms", Kind::LargeNumber, "Start with the changes of the last so many milliseconds."),
+        query(
+            "progress_ms",
+            Kind::Number { least: PROGRESS_MS_MIN, most: WAIT_MS_MAX },
+            "Interval of progress events while nothing changes, in milliseconds. Default: 10,000.",
+        ),
+        KEY_ENCODING,
+        Parameter {
+            description: "Timeout for each read of changes, in milliseconds. Default: the node's request_timeout_ms.",
+            ..TIMEOUT
+        },
+        Parameter {
+            location: Location::Header,
+            ..query(
+                LAST_EVENT_ID,
+                CURSOR,
+                "The same as cursor. It overrides the starting point in the query.",
+            )
+        },
+    ],
+    body: &[],
+    answers: &[Answer {
+        status: 200,
+        description: "An endless stream of events. The schema describes the data of one event.",
+        content: &[Content {
+            media_type: EVENT_STREAM,
+            schema: Some(SchemaGenerator::subschema_for::<WatchEvent<'_>>),
+        }],
+        has_etag: false,
+    }],
+    errors: &[400, 401, 403, 406, 410, 421, 429, 431, 500, 503, 504],
+};
+
+/// An optional query parameter.
+pub(super) const fn query(name: &'static str, kind: Kind, description: &'static str) -> Parameter {
+    Parameter { name, location: Location::Query, is_required: false, kind, description }
+}

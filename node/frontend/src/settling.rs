@@ -1,0 +1,212 @@
+//! Settles a write that came over HTTP: a single-key write or an atomic batch. The client names any one of its keys,
+//! and need not know which shard coordinated it.
+//!
+//! Only the coordinator records the outcome of an atomic batch. It is in the slice of the session, unless the request
+//! id has `coordinate_by_key`. The id does not reveal that key, so "not applied" is then certain only after every slice
+//! has said so.
+
+use std::time::Duration;
+
+use futures_util::stream::{self, StreamExt as _};
+use krita_node_api::access::Caller;
+use krita_node_api::request::check_key;
+use krita_node_base::failure::Failure;
+use krita_proto::error::ErrorCode;
+use krita_proto::ring::{HashRange, slice_of};
+use krita_proto::v1;
+use krita_runtime::Runtime;
+
+use crate::batching::PARTS_AT_ONCE;
+use crate::deadline::Deadline;
+use crate::gateway::Gateway;
+
+/// Distinguishes the sessions of atomic batches from those of other writes.
+const ATOMIC: u64 = 0x6b72_6974_615f_7478;
+
+/// The id by which shards know an atomic batch. An ordinary batch has one id in many slices, each of which records only
+/// its own part, and such a part must not be mistaken for a transaction.
+pub(super) fn atomic_id(id: v1::RequestId) -> v1::RequestId {
+    let session = id.session ^ ATOMIC;
+    v1::RequestId { session: if session == 0 { ATOMIC } else { session }, ..id }
+}
+
+/// The default coordinator of an atomic batch with this id. It depends only on the session.
+pub(super) fn session_shard(id: &v1::RequestId, slice_count: u32) -> u32 {
+    slice_of(&id.session.to_be_bytes(), slice_count)
+}
+
+/// Returns whether a write was applied; if not, it never will be. The request names a shard or a key of the write.
+/// `atomic` is whether the write was an atomic batch, if the client says so.
+pub(super) async fn settle<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    request: v1::Settle,
+    atomic: Option<bool>,
+    limit: Option<Duration>,
+) -> Result<v1::SettleReply, Failure> {
+    let slice_count = gateway.slice_count()?;
+    let id = request.request_id.unwrap_or_default();
+    if request.shard != 0 || id.session == 0 || atomic == Some(false) {
+        return gateway.execute_within(caller, &request, limit).await.map_err(|failure| {
+            match failure.code == ErrorCode::RangeMoved {
+                true => Failure::invalid(
+                    "cannot settle by the slice alone: it is divided between shards; set key to the first key that \
+                     the request wrote in this slice",
+                ),
+                false => failure,
+            }
+        });
+    }
+    check_key(&request.key)?;
+    let deadline = gateway.deadline(request.timeout_ms, limit);
+    let of_batch = v1::Settle { request_id: Some(atomic_id(id)), ..request.clone() };
+    if atomic == Some(true) {
+        return settle_atomic(gateway, caller, &of_batch, slice_count, deadline).await;
+    }
+    let single = gateway.execute_within(caller, &request, limit).await;
+    if is_conclusive(&single) {
+        return single;
+    }
+    match settle_atomic(gateway, caller, &of_batch, slice_count, deadline).await {
+        Ok(batch) if batch.applied => Ok(batch),
+        Ok(_) => single,
+        Err(failure) if is_unknown(&failure) && single.is_ok() => Err(Failure::unknown_outcome(
+            "cannot determine the outcome: a single-key write with this id was not applied and never will be, but an \
+             atomic batch may have been applied and its record expired. Pass atomic=false or atomic=true",
+        )),
+        Err(failure) => Err(failure),
+    }
+}
+
+/// Settles an atomic batch on the likely coordinators first, and on all other shards only if neither applied it.
+async fn settle_atomic<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    request: &v1::Settle,
+    slice_count: u32,
+    deadline: Deadline,
+) -> Result<v1::SettleReply, Failure> {
+    let settle_on = async |caller: &Caller, shard: u32| {
+        let left = deadline.left(gateway.runtime())?;
+        // An atomic batch is coordinated at the start of its slice, wherever in that slice the key is.
+        let position = Some(HashRange::of_slice(shard, slice_count).first());
+        gateway.execute_within(caller, &v1::Settle { shard, position, ..request.clone() }, Some(left)).await
+    };
+    let id = request.request_id.unwrap_or_default();
+    let of_session = session_shard(&id, slice_count);
+    let mut outcome = settle_on(caller, of_session).await;
+    if is_conclusive(&outcome) || !id.coordinate_by_key {
+        return outcome;
+    }
+    let of_key = slice_of(&request.key, slice_count);
+    let (likely, others): (Vec<u32>, Vec<u32>) =
+        (1..=slice_count).filter(|shard| *shard != of_session).partition(|shard| *shard == of_key);
+    for shards in [likely, others] {
+        // The first request has authorized and audited the client.
+        let settles = shards.into_iter().map(|shard| settle_on(&Caller::Node, shard));
+        let mut results = stream::iter(settles).buffer_unordered(PARTS_AT_ONCE);
+        while let Some(result) = results.next().await {
+            match result {
+                Ok(reply) if reply.applied => return Ok(reply),
+                Ok(_) => {}
+                // A shard that failed may yet know the outcome, so its error outranks an unknown outcome.
+                Err(failure) if outcome.is_ok() || !is_unknown(&failure) => outcome = Err(failure),
+                Err(_) => {}
+            }
+        }
+    }
+    outcome
+}
+
+/// Whether one shard's response ends the search: the write was applied, or the request has failed.
+fn is_conclusive(result: &Result<v1::SettleReply, Failure>) -> bool {
+    result.as_ref().map_or_else(|failure| !is_unknown(failure), |reply| reply.applied)
+}
+
+fn is_unknown(failure: &Failure) -> bool {
+    failure.code == ErrorCode::UnknownOutcome
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{SHARD_COUNT, TestServer, key_on, run};
+
+    const ID: v1::RequestId = v1::RequestId {
+        session: 7,
+        sequence: 1,
+        lowest_unacknowledged: 1,
+        register_until_ms: 9,
+        coordinate_by_key: true,
+    };
+
+    /// Settles an atomic batch. The shards respond in turn: whether they applied it, or with an error.
+    async fn settle_with(
+        server: &TestServer,
+        responses: &[Result<bool, ErrorCode>],
+    ) -> Result<bool, ErrorCode> {
+        for response in responses {
+            match *response {
+                Ok(applied) => server.backend.respond(&v1::SettleReply { applied, ..Default::default() }),
+                Err(code) => server.backend.respond(&Failure::new(code, "").to_wire()),
+            }
+        }
+        let key = key_on(session_shard(&atomic_id(ID), SHARD_COUNT) % SHARD_COUNT + 1);
+        let request = v1::Settle { key, request_id: Some(ID), ..Default::default() };
+        let result = settle(&server.gateway(), &server.admin(), request, Some(true), None).await;
+        assert_eq!(server.backend.executed().len(), responses.len());
+        result.map(|reply| reply.applied).map_err(|failure| failure.code)
+    }
+
+    #[test]
+    fn an_atomic_batch_has_an_id_of_its_own() {
+        assert_eq!(atomic_id(ID).sequence, 1);
+        assert_ne!(atomic_id(ID).session, ID.session);
+        assert_ne!(atomic_id(v1::RequestId { session: ATOMIC, ..ID }).session, 0);
+    }
+
+    #[test]
+    fn only_the_shard_of_the_session_is_asked_by_default() {
+        run("", async |server| {
+            server.backend.respond(&v1::SettleReply::default());
+            let request_id = Some(v1::RequestId { coordinate_by_key: false, ..ID });
+            let request = v1::Settle { key: key_on(1), request_id, ..Default::default() };
+            let reply = settle(&server.gateway(), &server.admin(), request, Some(true), None).await;
+            assert_eq!((reply.unwrap().applied, server.backend.executed().len()), (false, 1));
+        });
+    }
+
+    #[test]
+    fn search_ends_at_the_shard_of_the_key() {
+        run("", async |server| {
+            assert_eq!(settle_with(&server, &[Ok(false), Ok(true)]).await, Ok(true));
+            let second = server.backend.messages::<v1::Settle>().remove(1);
+            assert_eq!(second.shard, slice_of(&second.key, SHARD_COUNT));
+        });
+    }
+
+    #[test]
+    fn batch_is_found_on_any_shard() {
+        run("", async |server| {
+            let responses = [Err(ErrorCode::UnknownOutcome), Ok(false), Err(ErrorCode::Overloaded), Ok(true)];
+            assert_eq!(settle_with(&server, &responses).await, Ok(true));
+        });
+    }
+
+    #[test]
+    fn not_applied_takes_every_shard_and_is_audited_once() {
+        run("", async |server| {
+            assert_eq!(settle_with(&server, &[Ok(false); 4]).await, Ok(false));
+            assert_eq!(server.records.take(), ["admin native settle OK"]);
+        });
+    }
+
+    #[test]
+    fn one_failed_shard_prevents_not_applied() {
+        run("", async |server| {
+            let responses =
+                [Ok(false), Err(ErrorCode::Overloaded), Err(ErrorCode::UnknownOutcome), Ok(false)];
+            assert_eq!(settle_with(&server, &responses).await, Err(ErrorCode::Overloaded));
+        });
+    }
+}

@@ -1,0 +1,276 @@
+//! Presents the cluster to admin clients of level 1, for which a shard is a slice. Any core's front ends use it.
+//!
+//! Such a client joins the rows of `ClusterStatus`, which are slices, with the shard numbers in other messages. So each
+//! slice appears as a shard that has the replicas of its owner. A command for a data shard is refused unless the ring
+//! is plain, because the number that the operator saw may be that of another shard.
+//!
+//! No slice is divided while these clients are connected; see `context::old_clients`.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use krita_node_api::context::MetaView;
+use krita_node_api::responder::ReplySink;
+use krita_node_base::failure::Failure;
+use krita_node_meta::change::real_change;
+use krita_node_meta::{META_SHARD, ShardMap};
+use krita_proto::frame::FrameKind;
+use krita_proto::ring::{HashRange, Ring};
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
+use krita_proto::v1::node_order::Order;
+use prost::Message;
+
+/// How the reply to a request must be changed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Adaptation {
+    NodeStatus,
+    ClusterRead,
+    /// The request named this slice, and went to its owner.
+    Verify {
+        slice: u32,
+    },
+}
+
+/// Adapts the reply to one request, and passes it on.
+pub(super) struct AdaptingSink {
+    pub(super) inner: Rc<dyn ReplySink>,
+    pub(super) meta: Rc<MetaView>,
+    pub(super) adaptation: Adaptation,
+}
+
+/// Whether a request or its reply has shard numbers.
+#[inline]
+pub(super) fn applies_to(kind: FrameKind) -> bool {
+    use FrameKind::{ClusterChange, ClusterRead, NodeOrder, NodeStatus, ShardOrder, Verify, VerifyIndex};
+    matches!(kind, NodeStatus | ClusterRead | Verify | VerifyIndex | ShardOrder | ClusterChange | NodeOrder)
+}
+
+/// Rewrites a request, and returns what its reply needs. A malformed request is left to its decoder.
+///
+/// # Errors
+/// The request would act on a data shard, or names a slice that does not exist.
+pub(super) fn adapt_request(
+    ring: &Ring,
+    kind: FrameKind,
+    body: &mut Bytes,
+) -> Result<Option<Adaptation>, Failure> {
+    match kind {
+        // The ring may change before these are answered.
+        FrameKind::NodeStatus => Ok(Some(Adaptation::NodeStatus)),
+        FrameKind::ClusterRead => Ok(Some(Adaptation::ClusterRead)),
+        _ if ring.is_plain() => Ok(None),
+        FrameKind::Verify => adapt_verify(ring, body),
+        _ if named_shard(kind, body.clone()).is_some_and(|shard| shard != META_SHARD.0) => {
+            Err(Failure::invalid(
+                "cannot act on a shard for this client: the shards have been split or merged, and the numbers that it \
+             shows are those of slices; upgrade kritactl or the client library",
+            ))
+        }
+        _ => Ok(None),
+    }
+}
+
+/// Replaces the row of each replica by one row for each slice that its shard owns.
+///
+/// A shard without a hash range has no row, but a range that is being handed over depends on it. So every data shard's
+/// leader reports that it needs the voters of those shards, and `may-stop` errs on the safe side.
+pub(super) fn adapt_node_status(map: &ShardMap, status: &mut v1::NodeStatusReply) {
+    let empty = map.shards().filter(|(number, shard)| *number != META_SHARD && shard.arc_start.is_none());
+    let needed: Vec<u32> = empty.flat_map(|(_, shard)| shard.voters()).map(|voter| voter.node().0).collect();
+    status.shards = rows_by_slice(map.ring(), &needed, std::mem::take(&mut status.shards));
+}
+
+impl ReplySink for AdaptingSink {
+    fn reply(&self, ticket: u64, kind: FrameKind, body: Bytes) {
+        let body = match (self.adaptation, kind) {
+            (Adaptation::Verify { slice }, FrameKind::Error) => rewrite(body, |error: &mut v1::Error| {
+                error.hint.iter_mut().for_each(|hint| hint.shard = slice);
+            }),
+            (Adaptation::NodeStatus | Adaptation::ClusterRead, FrameKind::Error) => body,
+            (Adaptation::Verify { slice }, _) => {
+                rewrite(body, |reply: &mut v1::VerifyReply| reply.shard = slice)
+            }
+            (Adaptation::NodeStatus, _) => match self.meta.state().as_ref() {
+                Some(state) => rewrite(body, |status| adapt_node_status(state.map(), status)),
+                None => body,
+            },
+            (Adaptation::ClusterRead, _) => rewrite(body, |reply: &mut v1::ClusterReadReply| {
+                reply.state.iter_mut().for_each(adapt_metadata)
+            }),
+        };
+        self.inner.reply(ticket, kind, body);
+    }
+
+    fn is_open(&self) -> bool {
+        self.inner.is_open()
+    }
+}
+
+fn adapt_verify(ring: &Ring, body: &mut Bytes) -> Result<Option<Adaptation>, Failure> {
+    let verify = v1::Verify::decode(body.clone()).ok().filter(|verify| verify.shard != META_SHARD.0);
+    let Some(verify) = verify else { return Ok(None) };
+    let (slice, count) = (verify.shard, ring.slice_count());
+    if slice > count {
+        return Err(Failure::invalid(format!("there is no shard {slice}: shards are numbered 1 to {count}")));
+    }
+    let shard = ring.shard_at(HashRange::of_slice(slice, count).first());
+    *body = v1::Verify { shard, ..verify }.encode_to_vec().into();
+    Ok(Some(Adaptation::Verify { slice }))
+}
+
+/// The shard on which a request acts.
+fn named_shard(kind: FrameKind, body: Bytes) -> Option<u32> {
+    match kind {
+        FrameKind::VerifyIndex => Some(v1::VerifyIndex::decode(body).ok()?.shard),
+        FrameKind::ShardOrder => Some(v1::ShardOrder::decode(body).ok()?.shard),
+        FrameKind::NodeOrder => {
+            let Order::Compact(compact) = v1::NodeOrder::decode(body).ok()?.order? else { return None };
+            compact.shard
+        }
+        FrameKind::ClusterChange => changed_shard(v1::ClusterChange::decode(body).ok()?.change?),
+        _ => None,
+    }
+}
+
+fn changed_shard(change: Change) -> Option<u32> {
+    match change {
+        Change::Move(v1::ClusterMove { shard, .. })
+        | Change::Lead(v1::ClusterLead { shard, .. })
+        | Change::Split(v1::ClusterSplit { shard, .. })
+        | Change::Merge(v1::ClusterMerge { shard, .. }) => Some(shard),
+        Change::Trial(trial) => changed_shard(real_change(trial.change?)),
+        _ => None,
+    }
+}
+
+/// `needed` are the nodes that every data shard's leader needs in addition.
+fn rows_by_slice(ring: &Ring, needed: &[u32], replicas: Vec<v1::ShardStatus>) -> Vec<v1::ShardStatus> {
+    let mut rows = Vec::new();
+    for mut replica in replicas {
+        if replica.shard == META_SHARD.0 {
+            rows.push(replica);
+            continue;
+        }
+        let Some(range) = ring.range_of(replica.shard) else { continue };
+        let is_leader = replica.copies_wanted > 0;
+        if is_leader && !needed.is_empty() {
+            replica.needed_nodes.extend(needed);
+            replica.needed_nodes.sort_unstable();
+            replica.needed_nodes.dedup();
+        }
+        let slices = range.slices(ring.slice_count());
+        replica.keys /= slices.clone().count() as u64;
+        rows.extend(slices.map(|shard| v1::ShardStatus { shard, ..replica.clone() }));
+    }
+    rows.sort_by_key(|row| row.shard);
+    rows
+}
+
+/// Indexes the shards by slice. The ring is that of the metadata itself, which may be newer than this node's.
+fn adapt_metadata(state: &mut v1::MetaSnapshot) {
+    let data_shards = (0..).zip(&state.shards).skip(1);
+    let owners = data_shards.filter(|(_, shard)| !shard.owns_nothing && !shard.replica_ids.is_empty());
+    let starts = owners.map(|(number, shard)| (shard.arc_start, number)).collect();
+    let count =
+        if state.slice_count == 0 { state.shards.len().saturating_sub(1) as u32 } else { state.slice_count };
+    // There is no ring if the shards were not requested.
+    let Some(ring) = Ring::new(count, starts) else { return };
+    let of_slice = |slice| {
+        let arc_start = HashRange::of_slice(slice, count).first();
+        v1::MetaShard { arc_start, ..state.shards[ring.shard_at(arc_start) as usize].clone() }
+    };
+    let slices: Vec<v1::MetaShard> = (1..=count).map(of_slice).collect();
+    state.shards.truncate(1);
+    state.shards.extend(slices);
+}
+
+/// Changes an encoded reply. One that cannot be decoded is passed on, for the client to reject.
+fn rewrite<M: Message + Default>(body: Bytes, change: impl FnOnce(&mut M)) -> Bytes {
+    let Ok(mut message) = M::decode(body.clone()) else { return body };
+    change(&mut message);
+    message.encode_to_vec().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_node_api::access::testing::encode;
+    use krita_node_meta::testing::{formed, resharding_state, split_at};
+    use krita_proto::frame::FrameMessage;
+
+    use super::*;
+
+    /// Shard 7 owns the slices 1 to 3, and shard 2 owns slice 4.
+    fn ring() -> Ring {
+        Ring::new(4, vec![(0, 7), (3 << 62, 2)]).unwrap()
+    }
+
+    fn is_refused<M: FrameMessage>(ring: &Ring, request: &M) -> bool {
+        assert!(applies_to(M::KIND));
+        adapt_request(ring, M::KIND, &mut encode(request)).is_err()
+    }
+
+    fn leader(shard: u32, needed_nodes: &[u32]) -> v1::ShardStatus {
+        let needed_nodes = needed_nodes.to_vec();
+        v1::ShardStatus { shard, term: shard.into(), copies_wanted: 3, needed_nodes, ..Default::default() }
+    }
+
+    #[test]
+    fn command_for_a_data_shard_is_refused_unless_the_ring_is_plain() {
+        let change = |change| v1::ClusterChange { change: Some(change), timeout_ms: 0 };
+        for (ring, shard, expected) in [(ring(), 2, true), (ring(), 0, false), (Ring::plain(4), 2, false)] {
+            let lead = v1::ClusterLead { shard, node: 1 };
+            let trial = v1::ClusterTrial { change: Some(v1::cluster_trial::Change::Lead(lead)) };
+            let compact = Order::Compact(v1::NodeCompact { start: true, shard: Some(shard) });
+            let refused = [
+                is_refused(&ring, &change(Change::Move(v1::ClusterMove { shard, from_node: 1, to_node: 2 }))),
+                is_refused(&ring, &change(Change::Lead(lead))),
+                is_refused(&ring, &change(Change::Trial(trial))),
+                is_refused(&ring, &v1::ShardOrder { shard, ..Default::default() }),
+                is_refused(&ring, &v1::NodeOrder { order: Some(compact) }),
+            ];
+            assert_eq!(refused, [expected; 5], "shard {shard}");
+            assert!(!is_refused(&ring, &change(Change::Drain(2))));
+        }
+    }
+
+    #[test]
+    fn verify_goes_to_the_owner_of_the_slice() {
+        let mut body = encode(&v1::Verify { shard: 2, timeout_ms: 9 });
+        let adaptation = adapt_request(&ring(), FrameKind::Verify, &mut body).unwrap();
+        assert_eq!(adaptation, Some(Adaptation::Verify { slice: 2 }));
+        assert_eq!(v1::Verify::decode(body), Ok(v1::Verify { shard: 7, timeout_ms: 9 }));
+        assert!(is_refused(&ring(), &v1::Verify { shard: 7, timeout_ms: 0 }));
+    }
+
+    #[test]
+    fn each_slice_has_the_row_of_its_owner() {
+        let rows = rows_by_slice(&ring(), &[], [0, 2, 3, 7].map(|shard| leader(shard, &[])).to_vec());
+        let rows: Vec<_> = rows.iter().map(|row| (row.shard, row.term)).collect();
+        assert_eq!(rows, [(0, 0), (1, 7), (2, 7), (3, 7), (4, 2)]);
+    }
+
+    #[test]
+    fn leaders_need_the_voters_of_shards_without_a_range() {
+        let mut state = resharding_state(formed(3, 2, 3));
+        split_at(&mut state, 1, 1 << 62, 3).unwrap();
+        let shards = vec![leader(0, &[]), leader(1, &[1]), leader(3, &[3])];
+        let mut status = v1::NodeStatusReply { shards, ..Default::default() };
+        adapt_node_status(state.map(), &mut status);
+        let needed: Vec<_> = status.shards.into_iter().map(|row| (row.shard, row.needed_nodes)).collect();
+        assert_eq!(needed, [(0, vec![]), (1, vec![1, 3])]);
+    }
+
+    #[test]
+    fn metadata_has_an_entry_for_each_slice() {
+        let shard = |id, arc_start| v1::MetaShard { replica_ids: vec![id], arc_start, ..Default::default() };
+        let empty = v1::MetaShard { owns_nothing: true, ..shard(4, 0) };
+        let shards = vec![shard(0, 0), v1::MetaShard::default(), shard(2, 3 << 62), shard(3, 0), empty];
+        let mut state = v1::MetaSnapshot { shards, slice_count: 4, ..Default::default() };
+        adapt_metadata(&mut state);
+        assert_eq!(
+            state.shards.iter().map(|shard| shard.replica_ids[0]).collect::<Vec<_>>(),
+            [0, 3, 3, 3, 2]
+        );
+    }
+}

@@ -1,0 +1,223 @@
+//! Snapshots for gRPC and REST. A client names a snapshot by a [`token`], which every node can decode.
+//!
+//! The node sends the requests that a native client would send, as the caller. Permissions, limits and expiry are
+//! therefore those of a native snapshot. Each request names the view that it reads, so a split does not affect it.
+
+#[cfg(test)]
+mod tests;
+mod token;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::FrameKind;
+use krita_proto::keys::successor;
+use krita_proto::ring::{HashRange, slice_at};
+use krita_proto::routing::{BATCH_OPERATIONS_MAX, KEY_BYTES_MAX, TIMEOUT_MS_MAX, VALUE_BYTES_MAX};
+use krita_proto::v1;
+use krita_runtime::Runtime;
+
+pub(crate) use self::token::TOKEN_CHARS_MAX;
+use krita_node_api::access::Caller;
+use krita_node_api::range::query::key_range;
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::step::KeyRange;
+use krita_node_meta::identity::ClusterId;
+
+use crate::deadline::Deadline;
+use crate::executor::Scope;
+use crate::gateway::Gateway;
+
+/// The most shard requests that one get or close has in flight.
+const REQUESTS_AT_ONCE: usize = 16;
+
+/// A decoded token. The snapshot may have ended.
+pub(crate) struct Snapshot {
+    scan_id: u64,
+    range: KeyRange,
+    slice_count: u32,
+    /// They cover the ring exactly, in its order.
+    views: Vec<View>,
+}
+
+/// What one shard has pinned.
+#[derive(Clone, Copy)]
+struct View {
+    shard: u32,
+    hash_range: HashRange,
+    applied_index: u64,
+    held_by: u32,
+}
+
+/// Opens a snapshot, and returns its token. `limit` is the time limit of the transport.
+pub(crate) async fn open<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    request: v1::SnapshotOpen,
+    limit: Option<Duration>,
+) -> Result<v1::SnapshotOpenReply, Failure> {
+    let range = key_range(&request.start, &request.end, &request.prefix)?;
+    let (cluster, slice_count) = (cluster_id(gateway)?, gateway.slice_count()?);
+    let moment = v1::Moment {
+        // Any shard can coordinate.
+        shard: slice_at(gateway.runtime().random_u64(), slice_count),
+        start: range.start.clone(),
+        end: range.end.clone(),
+        timeout_ms: request.timeout_ms,
+    };
+    let reply = gateway.execute_within(caller, &moment, limit).await?;
+    let snapshot = token::encode(cluster, range, &reply, slice_count);
+    Ok(v1::SnapshotOpenReply { snapshot, ttl_ms: reply.life_ms })
+}
+
+impl Snapshot {
+    /// Decodes a token.
+    ///
+    /// # Errors
+    /// The token is malformed or belongs to another cluster, or the node does not serve yet.
+    pub(crate) fn from_token<R: Runtime>(gateway: &Gateway<R>, text: &str) -> Result<Self, Failure> {
+        token::decode(text, cluster_id(gateway)?, gateway.slice_count()?)
+    }
+
+    /// Reads keys, and returns one result for each. The first error fails the call.
+    pub(crate) async fn get<R: Runtime>(
+        &self,
+        gateway: &Gateway<R>,
+        caller: &Caller,
+        keys: &[Bytes],
+        deadline: Deadline,
+    ) -> Result<Vec<v1::OperationResult>, Failure> {
+        let meter = gateway.meter(if keys.len() == 1 { FrameKind::Get } else { FrameKind::Batch }, keys);
+        meter.observe(self.read_all(gateway, caller, keys, deadline).await)
+    }
+
+    async fn read_all<R: Runtime>(
+        &self,
+        gateway: &Gateway<R>,
+        caller: &Caller,
+        keys: &[Bytes],
+        deadline: Deadline,
+    ) -> Result<Vec<v1::OperationResult>, Failure> {
+        self.check_keys(keys)?;
+        let reads = keys.iter().map(|key| self.read(gateway, caller, key, deadline));
+        let mut reads = stream::iter(reads).buffered(REQUESTS_AT_ONCE);
+        let (mut results, mut value_bytes) = (Vec::new(), 0);
+        while let Some(result) = reads.next().await.transpose()? {
+            value_bytes += result.value.len();
+            if value_bytes > VALUE_BYTES_MAX {
+                return Err(Failure::invalid(format!(
+                    "the values of one response must be at most {VALUE_BYTES_MAX} bytes: read fewer keys"
+                )));
+            }
+            results.push(result);
+        }
+        Ok(results)
+    }
+
+    /// The part of `range` that the snapshot covers. It may be empty.
+    pub(crate) fn narrow(&self, range: &KeyRange) -> KeyRange {
+        self.range.intersection(range).unwrap_or_else(|| {
+            let at = (&self.range.start).max(&range.start);
+            KeyRange { start: at.clone(), end: at.clone() }
+        })
+    }
+
+    /// Makes a query read this snapshot, and narrows its range to the snapshot's.
+    pub(crate) fn bind(&self, query: v1::Query) -> v1::Query {
+        let KeyRange { start, end } =
+            self.narrow(&KeyRange { start: query.start.clone(), end: query.end.clone() });
+        let parts = self.views.iter().map(|view| v1::SnapshotPart {
+            hash_range: Some(view.hash_range.to_wire()),
+            shard_number: view.shard,
+            applied_index: view.applied_index,
+            held_by: view.held_by,
+        });
+        let snapshot =
+            v1::MomentReply { scan_id: self.scan_id, parts: parts.collect(), ..Default::default() };
+        // Only the node that holds a view can serve it, so there is no other replica to fall back to.
+        let consistency = v1::Consistency::Linearizable as i32;
+        v1::Query { start, end, consistency, snapshot: Some(snapshot), ..query }
+    }
+
+    /// Releases the views. A view that cannot be reached expires by itself.
+    pub(crate) async fn close<R: Runtime>(&self, gateway: &Gateway<R>, caller: &Caller, deadline: Deadline) {
+        let meter = gateway.meter(FrameKind::Moment, []);
+        let releases = self.views.iter().map(|view| async move {
+            let request = v1::Scan { release: true, ..self.request(view, view.hash_range) };
+            gateway.execute_part(caller, &request, Some(deadline.left(gateway.runtime())?), Scope::Part).await
+        });
+        let mut releases = stream::iter(releases).buffer_unordered(REQUESTS_AT_ONCE);
+        while releases.next().await.is_some() {}
+        meter.set_error(None);
+    }
+
+    fn check_keys(&self, keys: &[Bytes]) -> Result<(), Failure> {
+        if !(1..=BATCH_OPERATIONS_MAX).contains(&keys.len()) {
+            return Err(Failure::invalid(format!("a read must have 1 to {BATCH_OPERATIONS_MAX} keys")));
+        }
+        if let Some(key) = keys.iter().find(|key| !(1..=KEY_BYTES_MAX).contains(&key.len())) {
+            return Err(Failure::invalid(format!(
+                "a key must be 1 to {KEY_BYTES_MAX} bytes, not {}",
+                key.len()
+            )));
+        }
+        match keys.iter().all(|key| self.range.contains(key)) {
+            true => Ok(()),
+            false => Err(Failure::invalid("a key is outside the snapshot's range: open a wider snapshot")),
+        }
+    }
+
+    async fn read<R: Runtime>(
+        &self,
+        gateway: &Gateway<R>,
+        caller: &Caller,
+        key: &Bytes,
+        deadline: Deadline,
+    ) -> Result<v1::OperationResult, Failure> {
+        let position = HashRange::of_key(key);
+        let view = &self.views[self.views.partition_point(|view| view.hash_range.last() < position.first())];
+        let request = v1::Scan {
+            start: key.clone(),
+            end: successor(key),
+            items_max: 1,
+            keep: true,
+            ..self.request(view, position)
+        };
+        let mut page = gateway
+            .execute_part(caller, &request, Some(deadline.left(gateway.runtime())?), Scope::Part)
+            .await?;
+        if !page.held {
+            return Err(Failure::new(
+                ErrorCode::SnapshotEnded,
+                "the snapshot has expired on one of the shards",
+            ));
+        }
+        Ok(page.items.pop().map_or_else(v1::OperationResult::default, |item| v1::OperationResult {
+            version: item.version,
+            existed: true,
+            value: item.value,
+            deadline: item.deadline,
+        }))
+    }
+
+    /// A request for a part of a view. Its caller's deadline limits it.
+    fn request(&self, view: &View, part: HashRange) -> v1::Scan {
+        v1::Scan {
+            shard: slice_at(part.first(), self.slice_count),
+            hash_range: Some(part.to_wire()),
+            scan_id: self.scan_id,
+            applied_index: view.applied_index,
+            held_by: view.held_by,
+            of_moment: true,
+            timeout_ms: TIMEOUT_MS_MAX,
+            ..v1::Scan::default()
+        }
+    }
+}
+
+fn cluster_id<R: Runtime>(gateway: &Gateway<R>) -> Result<ClusterId, Failure> {
+    let cluster = gateway.management().cluster().ok_or_else(|| gateway.backend().not_serving())?;
+    Ok(cluster.record.cluster_id)
+}

@@ -1,0 +1,184 @@
+//! The token of a snapshot: all that a node needs to read it, so that no node stores anything for an HTTP client.
+//!
+//! The token is base64url of a version byte, a CRC-32 and a protobuf message. It is not signed, because it grants
+//! nothing: each read is authorized by the caller's own permissions.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::step::KeyRange;
+use krita_node_meta::identity::ClusterId;
+use krita_proto::ring::Ring;
+use krita_proto::v1;
+use prost::Message as _;
+
+use super::{Snapshot, View};
+
+const VERSION: u8 = 1;
+
+/// The longest token that is decoded, in characters.
+pub(crate) const TOKEN_CHARS_MAX: usize = 256 * 1024;
+
+/// The lists have one entry per view, in the order of the ring. They are packed, because a token is part of URLs.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Fields {
+    #[prost(bytes = "bytes", tag = "1")]
+    cluster_id: Bytes,
+    #[prost(fixed64, tag = "2")]
+    scan_id: u64,
+    #[prost(bytes = "bytes", tag = "3")]
+    start: Bytes,
+    #[prost(bytes = "bytes", tag = "4")]
+    end: Bytes,
+    #[prost(fixed64, repeated, tag = "5")]
+    first_positions: Vec<u64>,
+    #[prost(uint32, repeated, tag = "6")]
+    shards: Vec<u32>,
+    #[prost(uint64, repeated, tag = "7")]
+    applied_indexes: Vec<u64>,
+    #[prost(uint32, repeated, tag = "8")]
+    holders: Vec<u32>,
+}
+
+/// The token of the snapshot of `range` that `reply` describes.
+pub(super) fn encode(
+    cluster: ClusterId,
+    range: KeyRange,
+    reply: &v1::MomentReply,
+    slice_count: u32,
+) -> String {
+    let mut fields = Fields {
+        cluster_id: Bytes::copy_from_slice(&cluster.0),
+        scan_id: reply.scan_id,
+        start: range.start,
+        end: range.end,
+        ..Fields::default()
+    };
+    if reply.parts.is_empty() {
+        (fields.shards, fields.first_positions) =
+            Ring::plain(slice_count).shards().map(|(shard, range)| (shard, range.first())).unzip();
+        fields.applied_indexes.clone_from(&reply.applied_index);
+        fields.holders.clone_from(&reply.held_by);
+    }
+    for part in &reply.parts {
+        fields.first_positions.extend(part.hash_range.as_ref().map(|range| range.first));
+        fields.shards.push(part.shard_number);
+        fields.applied_indexes.push(part.applied_index);
+        fields.holders.push(part.held_by);
+    }
+    seal(&fields)
+}
+
+fn seal(fields: &Fields) -> String {
+    let message = fields.encode_to_vec();
+    let checksum = crc32fast::hash(&message).to_le_bytes();
+    URL_SAFE_NO_PAD.encode([&[VERSION][..], &checksum[..], &message[..]].concat())
+}
+
+/// The snapshot that a token names.
+///
+/// # Errors
+/// The token is malformed, or was issued by another cluster.
+pub(super) fn decode(token: &str, cluster: ClusterId, slice_count: u32) -> Result<Snapshot, Failure> {
+    let malformed = || {
+        Failure::invalid(
+            "invalid snapshot token: pass it exactly as it was returned when the snapshot was opened",
+        )
+    };
+    let fields = unseal(token).ok_or_else(malformed)?;
+    if fields.cluster_id[..] != cluster.0[..] {
+        return Err(Failure::invalid(
+            "the snapshot token belongs to another cluster: open a snapshot on this one",
+        ));
+    }
+    let views = views(&fields, slice_count).ok_or_else(malformed)?;
+    let range = KeyRange { start: fields.start, end: fields.end };
+    Ok(Snapshot { scan_id: fields.scan_id, range, slice_count, views })
+}
+
+fn unseal(token: &str) -> Option<Fields> {
+    let token = Some(token).filter(|token| token.len() <= TOKEN_CHARS_MAX)?;
+    let bytes = URL_SAFE_NO_PAD.decode(token).ok()?;
+    let (checksum, message) = bytes.strip_prefix(&[VERSION])?.split_first_chunk::<4>()?;
+    (crc32fast::hash(message).to_le_bytes() == *checksum).then(|| Fields::decode(message).ok())?
+}
+
+/// `None` unless the views cover the ring exactly, in its order.
+fn views(fields: &Fields, slice_count: u32) -> Option<Vec<View>> {
+    let Fields { first_positions, shards, applied_indexes, holders, .. } = fields;
+    let lengths = [shards.len(), applied_indexes.len(), holders.len()];
+    if lengths != [first_positions.len(); 3] || !first_positions.is_sorted() {
+        return None;
+    }
+    let ring = Ring::new(slice_count, first_positions.iter().copied().zip(shards.iter().copied()).collect())?;
+    let views = ring.shards().zip(applied_indexes.iter().zip(holders));
+    let views = views.map(|((shard, hash_range), (&applied_index, &held_by))| View {
+        shard,
+        hash_range,
+        applied_index,
+        held_by,
+    });
+    Some(views.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CLUSTER: ClusterId = ClusterId([7; 16]);
+
+    fn token(slice_count: u32) -> String {
+        let count = slice_count as usize;
+        let reply = v1::MomentReply {
+            scan_id: 9,
+            applied_index: vec![1 << 52; count],
+            held_by: vec![3; count],
+            ..Default::default()
+        };
+        encode(CLUSTER, KeyRange { start: "a".into(), end: "b".into() }, &reply, slice_count)
+    }
+
+    #[test]
+    fn token_round_trips() {
+        let snapshot = decode(&token(2), CLUSTER, 2).unwrap();
+        assert_eq!((snapshot.scan_id, &snapshot.range.end[..]), (9, &b"b"[..]));
+        let views = snapshot.views.iter().map(|view| (view.shard, view.hash_range));
+        assert!(views.eq(Ring::plain(2).shards()));
+    }
+
+    #[test]
+    fn token_of_1024_shards_fits_in_a_url() {
+        assert!(token(1024).len() < 26 * 1024);
+    }
+
+    #[test]
+    fn truncated_or_changed_token_is_rejected() {
+        let token = token(2);
+        for position in 0..token.len() {
+            let other = if token.as_bytes()[position] == b'A' { "B" } else { "A" };
+            let changed = [&token[..position], other, &token[position + 1..]].concat();
+            assert!(decode(&changed, CLUSTER, 2).is_err(), "{position}");
+            assert!(decode(&token[..position], CLUSTER, 2).is_err(), "{position}");
+        }
+    }
+
+    #[test]
+    fn token_of_another_cluster_is_rejected() {
+        let failure = decode(&token(2), ClusterId([8; 16]), 2).err().unwrap();
+        assert!(failure.message.contains("another cluster"), "{}", failure.message);
+    }
+
+    #[test]
+    fn views_must_cover_the_ring() {
+        let valid = unseal(&token(2)).unwrap();
+        for fields in [
+            Fields { first_positions: vec![1, 9], ..valid.clone() },
+            Fields { first_positions: vec![9, 0], ..valid.clone() },
+            Fields { holders: vec![1], ..valid.clone() },
+            Fields { cluster_id: valid.cluster_id.clone(), ..Fields::default() },
+        ] {
+            assert!(decode(&seal(&fields), CLUSTER, 2).is_err(), "{fields:?}");
+        }
+    }
+}

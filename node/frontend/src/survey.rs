@@ -1,0 +1,130 @@
+//! Sends one request to every shard's leader, for the listings that any core serves. A shard that does not respond in
+//! time is reported as such, and does not fail the listing.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::{self, Stream, StreamExt as _};
+use krita_node_api::access::Caller;
+use krita_node_api::context::MetaView;
+use krita_node_base::failure::Failure;
+use krita_proto::frame::RequestMessage;
+use krita_proto::ring::Ring;
+use krita_runtime::{Runtime, timeout};
+
+use crate::Handles;
+use crate::backend::Backend;
+use crate::deadline::Deadline;
+use crate::executor::{Executor, Scope, decode_reply};
+use crate::index_listing::IndexLister;
+use crate::lock_listing::LockLister;
+
+const SHARDS_AT_ONCE: usize = 128;
+
+/// How long one shard may take, so that unavailable shards do not use up the time of the others.
+const SHARD_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// The listings of one core, which all of its front ends share.
+pub(super) struct Listers<R: Runtime> {
+    pub(super) locks: LockLister<R>,
+    pub(super) indexes: IndexLister<R>,
+}
+
+impl<R: Runtime> Listers<R> {
+    pub(super) fn new(handles: &Handles<'_, R>, backend: impl Backend + Clone + 'static) -> Self {
+        Self { locks: LockLister::new(handles, backend.clone()), indexes: IndexLister::new(handles, backend) }
+    }
+}
+
+/// Starts the surveys of one kind of listing, and limits their number.
+pub(super) struct Surveyor<R: Runtime> {
+    runtime: R,
+    executor: Rc<Executor<R>>,
+    backend: Box<dyn Backend>,
+    meta: Rc<MetaView>,
+    /// Each survey in progress holds a clone.
+    in_progress: Rc<()>,
+    in_progress_max: usize,
+}
+
+/// One listing in progress. Its requests have the node's own permissions.
+pub(super) struct Survey<'a, R: Runtime> {
+    surveyor: &'a Surveyor<R>,
+    ring: Arc<Ring>,
+    deadline: Deadline,
+    _in_progress: Rc<()>,
+}
+
+impl<R: Runtime> Surveyor<R> {
+    pub(super) fn new(
+        handles: &Handles<'_, R>,
+        backend: impl Backend + 'static,
+        in_progress_max: usize,
+    ) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            executor: handles.executor.clone(),
+            backend: Box::new(backend),
+            meta: handles.meta.clone(),
+            in_progress: Rc::new(()),
+            in_progress_max,
+        }
+    }
+
+    /// Starts a survey for a request with this timeout, whose client waits no longer than `limit`.
+    pub(super) fn begin(&self, timeout_ms: u32, limit: Option<Duration>) -> Result<Survey<'_, R>, Failure> {
+        let ring = self.backend.ring().ok_or_else(|| self.backend.not_serving())?;
+        if Rc::strong_count(&self.in_progress) > self.in_progress_max {
+            return Err(Failure::overloaded(
+                "cannot start the listing: too many are in progress; retry later",
+            ));
+        }
+        // A quarter of the time is left for the response to reach the client.
+        let timeout = Deadline::of(&self.runtime, timeout_ms, self.executor.default_timeout(), limit);
+        let deadline = Deadline::within(&self.runtime, timeout.left(&self.runtime)? * 3 / 4);
+        Ok(Survey { surveyor: self, ring, deadline, _in_progress: self.in_progress.clone() })
+    }
+}
+
+impl<R: Runtime> Survey<'_, R> {
+    /// Which shard owned which hash range when the survey began.
+    pub(super) fn ring(&self) -> &Ring {
+        &self.ring
+    }
+
+    /// The data shards, including those that own nothing: a merged shard may still coordinate transactions.
+    pub(super) fn all_shards(&self) -> BTreeSet<u32> {
+        let state = self.surveyor.meta.state();
+        let in_map = state.iter().flat_map(|state| state.map().data_shard_numbers()).map(|shard| shard.0);
+        self.ring.shards().map(|(shard, _)| shard).chain(in_map).collect()
+    }
+
+    /// Sends one request, which `request` builds from its timeout in milliseconds. It may take up to `limit`.
+    pub(super) async fn ask<M: RequestMessage>(
+        &self,
+        limit: Duration,
+        request: impl FnOnce(u32) -> M,
+    ) -> Result<M::Reply, Failure> {
+        let Surveyor { runtime, executor, backend, .. } = self.surveyor;
+        let left = self.deadline.left(runtime)?.min(limit);
+        let body = request(u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1)).encode_to_vec().into();
+        let response =
+            executor.execute_with_retries(&**backend, &Caller::Node, M::KIND, body, None, Scope::Part);
+        decode_reply(timeout(runtime, left, response).await.map_err(|_| Failure::deadline())??)
+    }
+
+    /// Yields each of the shards with its reply, in any order; `None` if it failed.
+    /// `request` gets the shard and the timeout.
+    pub(super) fn ask_shards<M: RequestMessage>(
+        &self,
+        shards: BTreeSet<u32>,
+        request: impl Fn(u32, u32) -> M + Copy,
+    ) -> impl Stream<Item = (u32, Option<M::Reply>)> {
+        let ask = move |shard| async move {
+            (shard, self.ask(SHARD_TIMEOUT, |timeout_ms| request(shard, timeout_ms)).await.ok())
+        };
+        stream::iter(shards).map(ask).buffer_unordered(SHARDS_AT_ONCE)
+    }
+}

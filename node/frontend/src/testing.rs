@@ -1,0 +1,437 @@
+//! Runs the front ends on the simulated runtime against a fake backend, for unit tests.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
+use futures_util::{AsyncReadExt as _, AsyncWriteExt as _, FutureExt as _};
+use krita_net::{
+    ConnectError, ConnectOptions, Connection, ConnectionOptions, MemoryBudget, RequestError, connect,
+};
+use krita_node_api::access::testing::{Records, audit_log, encode, state_with_tokens};
+use krita_node_api::access::{Auditor, Authorizer, Caller, Origin};
+use krita_node_api::context::messages::NodeRequest;
+use krita_node_api::context::testing::{TestContext, run_with_config};
+use krita_node_api::metrics::{CoreMetrics, Place};
+use krita_node_api::readiness::Readiness;
+use krita_node_api::request::ShardRequest;
+use krita_node_api::request::long_poll::LongPoll;
+use krita_node_api::request::receipt::receipt_of;
+use krita_node_api::responder::Responder;
+use krita_node_api::topology::cluster::Cluster;
+use krita_node_base::auth::TokenDigest;
+use krita_node_base::failure::Failure;
+use krita_node_base::tenant::Tenant;
+use krita_node_machine::command::receipt::Receipt;
+use krita_node_meta::Rights;
+use krita_proto::frame::{Frame, FrameKind, FrameMessage, PROTOCOL_VERSION};
+use krita_proto::ring::{Ring, slice_of};
+use krita_proto::v1;
+use krita_runtime::sim::SimRuntime;
+use krita_runtime::{Clock as _, Network as _, Spawn as _, TaskClass, WallTime};
+
+use crate::Handles;
+use crate::admission::Admission;
+use crate::backend::{Backend, Management, MemberReply, PeerHandler};
+use crate::executor::Executor;
+use crate::gateway::Gateway;
+use crate::listener::Listener;
+use crate::long_polls::LongPolls;
+use crate::range_request::RangeRequest;
+use crate::survey::Listers;
+
+pub(super) const ADMIN_TOKEN: &str = "admin";
+
+/// May read the keys that begin with `shop/`.
+pub(super) const READER_TOKEN: &str = "reader";
+
+/// May see the cluster's status, but no keys.
+pub(super) const MONITOR_TOKEN: &str = "monitor";
+
+/// The only node that the fake backend accepts as a member.
+pub(super) const MEMBER: &str = "member";
+
+pub(super) const SHARD_COUNT: u32 = 4;
+
+pub(super) const LOG_TIME_MS: u64 = 1_000_000;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The handles of front ends that audit every write.
+pub(super) struct TestServer {
+    pub(super) backend: Rc<FakeBackend>,
+    pub(super) records: Records,
+    pub(super) authorizer: Rc<Authorizer>,
+    pub(super) executor: Rc<Executor<SimRuntime>>,
+    pub(super) metrics: Rc<CoreMetrics>,
+    context: TestContext,
+    long_polls: Rc<LongPolls<SimRuntime>>,
+    auditor: Rc<Auditor>,
+    memory: MemoryBudget,
+    address: String,
+}
+
+/// Runs a test against listening front ends. `settings` holds additional lines of the configuration file.
+pub(super) fn run(settings: &str, test: impl AsyncFnOnce(TestServer) + 'static) {
+    let settings = format!("audit_file: /audit.log\naudit_writes: true\n{settings}");
+    run_with_config(&settings, async move |context| {
+        let runtime = context.runtime.clone();
+        let authorizer = Rc::new(Authorizer::new(Some(TokenDigest::of(ADMIN_TOKEN)), || 0));
+        authorizer.follow(&state_with_tokens(&[
+            (READER_TOKEN, "shop/", Rights::READ),
+            (MONITOR_TOKEN, "", Rights::MONITOR),
+        ]));
+        let ((log, records), config) = (audit_log(), context.node.config());
+        let auditor =
+            Rc::new(Auditor::new(log, &config.audit, authorizer.clone(), context.meta.clone(), || {
+                WallTime(0)
+            }));
+        let clock = runtime.clone();
+        let (metrics, memory) =
+            (CoreMetrics::new(move || clock.now()), MemoryBudget::new(config.in_flight_bytes(1)));
+        let executor = Executor::new(
+            runtime.clone(),
+            context.running.clone(),
+            authorizer.clone(),
+            auditor.clone(),
+            metrics.clone(),
+            memory.clone(),
+        );
+        let long_polls = LongPolls::new(
+            runtime.clone(),
+            context.lifecycle.clone(),
+            context.running.clone(),
+            authorizer.clone(),
+            auditor.clone(),
+            metrics.clone(),
+        );
+        let socket = runtime.listen(config.bind_address).await.unwrap();
+        let server = TestServer {
+            backend: Rc::new(FakeBackend {
+                ring: RefCell::new(Some(Arc::new(Ring::plain(SHARD_COUNT)))),
+                ..FakeBackend::default()
+            }),
+            executor: Rc::new(executor),
+            address: config.bind_address.to_string(),
+            records,
+            long_polls,
+            authorizer,
+            metrics,
+            context,
+            auditor,
+            memory,
+        };
+        let listener = Listener::new(&server.handles(), server.backend.clone());
+        runtime.spawn(TaskClass::Foreground, "accept", listener.accept_connections(socket));
+        test(server).await;
+    });
+}
+
+/// A key in this slice.
+pub(super) fn key_on(shard: u32) -> Bytes {
+    let mut keys = (0..1000).map(|number| Bytes::from(format!("shop/{number}")));
+    keys.find(|key| slice_of(key, SHARD_COUNT) == shard).unwrap()
+}
+
+impl TestServer {
+    pub(super) fn runtime(&self) -> &SimRuntime {
+        &self.context.runtime
+    }
+
+    pub(super) fn handles(&self) -> Handles<'_, SimRuntime> {
+        let TestContext { runtime, node, lifecycle, running, meta, mesh, .. } = &self.context;
+        let Self { authorizer, auditor, executor, long_polls, metrics, memory, .. } = self;
+        Handles {
+            runtime,
+            node,
+            lifecycle,
+            running,
+            meta,
+            mesh,
+            authorizer,
+            auditor,
+            executor,
+            long_polls,
+            metrics,
+            memory,
+            tls: None,
+        }
+    }
+
+    pub(super) fn gateway(&self) -> Gateway<SimRuntime> {
+        let handles = self.handles();
+        let listers = Rc::new(Listers::new(&handles, self.backend.clone()));
+        Gateway::new(&handles, Rc::new(Admission::new(&handles)), listers, self.backend.clone())
+    }
+
+    /// Makes this node 1 of a cluster with two data shards. The other nodes do not run.
+    pub(super) fn form_cluster(&self, nodes: u8) {
+        self.backend.cluster.replace(Some(self.context.cluster(nodes)));
+    }
+
+    /// Gives the core the metadata of a cluster at the newest feature version.
+    pub(super) fn load_newest_metadata(&self) {
+        self.context.meta.set(state_with_tokens(&[]));
+    }
+
+    /// A client with the admin token.
+    pub(super) fn admin(&self) -> Caller {
+        Caller::Admin(TokenDigest::of(ADMIN_TOKEN)).at(Origin::native(None))
+    }
+
+    /// Opens a native connection.
+    pub(super) async fn connect(&self, hello: v1::Hello) -> Result<Connection<SimRuntime>, ConnectError> {
+        let options = ConnectOptions {
+            address: self.address.clone(),
+            core: None,
+            tls: None,
+            timeout: CONNECT_TIMEOUT,
+            connection: ConnectionOptions::default(),
+        };
+        Ok(connect(self.runtime(), &options, hello).await?.0)
+    }
+
+    /// Sends an HTTP/1.1 request without a body, such as `GET /livez`, and returns the whole response.
+    pub(super) async fn http(&self, request: &str, token: &str) -> String {
+        self.http_with_headers(request, &format!("token: {token}\r\n")).await
+    }
+
+    /// The same without a token.
+    pub(super) async fn http_without_token(&self, request: &str) -> String {
+        self.http_with_headers(request, "").await
+    }
+
+    /// The same with these header lines, each of which ends with CRLF.
+    pub(super) async fn http_with_headers(&self, request: &str, headers: &str) -> String {
+        self.http_with_body(request, headers, "").await
+    }
+
+    /// The same with a body, whose length must be among the headers.
+    pub(super) async fn http_with_body(&self, request: &str, headers: &str, body: &str) -> String {
+        let mut stream = self.runtime().connect(&self.address, CONNECT_TIMEOUT).await.unwrap();
+        let text = format!("{request} HTTP/1.1\r\nhost: node1\r\n{headers}connection: close\r\n\r\n{body}");
+        stream.write_all(text.as_bytes()).await.unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        response
+    }
+}
+
+/// Records requests, and replies with scripted responses. Without one, it never replies.
+#[derive(Default)]
+pub(super) struct FakeBackend {
+    ring: RefCell<Option<Arc<Ring>>>,
+    cluster: RefCell<Option<Arc<Cluster>>>,
+    responses: RefCell<VecDeque<(FrameKind, Bytes)>>,
+    requests: RefCell<Vec<ShardRequest>>,
+    long_polls: RefCell<Vec<(FrameKind, Bytes)>>,
+    queries: RefCell<Vec<v1::Query>>,
+    pending: RefCell<Vec<Responder>>,
+}
+
+impl FakeBackend {
+    /// Queues the response to a later request.
+    pub(super) fn respond<M: FrameMessage>(&self, message: &M) {
+        self.responses.borrow_mut().push_back((M::KIND, encode(message)));
+    }
+
+    /// Queues the response to the next request.
+    pub(super) fn respond_first<M: FrameMessage>(&self, message: &M) {
+        self.responses.borrow_mut().push_front((M::KIND, encode(message)));
+    }
+
+    /// The shards to which the requests so far were routed.
+    pub(super) fn shards(&self) -> Vec<u32> {
+        self.requests.borrow().iter().map(|request| request.shard).collect()
+    }
+
+    /// The kinds of the shard requests so far.
+    pub(super) fn executed(&self) -> Vec<FrameKind> {
+        self.requests.borrow().iter().map(|request| request.kind).collect()
+    }
+
+    /// The receipts of the shard requests so far.
+    pub(super) fn receipts(&self) -> Vec<Option<Receipt>> {
+        self.requests.borrow().iter().map(|request| receipt_of(&request.body)).collect()
+    }
+
+    /// The shard requests of one kind so far.
+    pub(super) fn messages<M: FrameMessage>(&self) -> Vec<M> {
+        let requests = self.requests.borrow();
+        let of_kind = requests.iter().filter(|request| request.kind == M::KIND);
+        of_kind.map(|request| M::decode(request.body.clone()).unwrap()).collect()
+    }
+
+    /// The long polls of one kind so far.
+    pub(super) fn long_polls<M: FrameMessage>(&self) -> Vec<M> {
+        let polls = self.long_polls.borrow();
+        let of_kind = polls.iter().filter(|(kind, _)| *kind == M::KIND);
+        of_kind.map(|(_, body)| M::decode(body.clone()).unwrap()).collect()
+    }
+
+    /// The queries so far. Here and in a scripted reply, a cursor is the key that it follows.
+    pub(super) fn queries(&self) -> Vec<v1::Query> {
+        self.queries.borrow().clone()
+    }
+
+    /// Takes the responders of the requests that had no scripted response.
+    pub(super) fn take_parked(&self) -> Vec<Responder> {
+        self.pending.take()
+    }
+
+    pub(super) fn set_ring(&self, ring: Option<Ring>) {
+        self.ring.replace(ring.map(Arc::new));
+    }
+
+    fn reply(&self, responder: Responder) {
+        match self.responses.borrow_mut().pop_front() {
+            Some((kind, body)) => responder.body(kind, body),
+            None => self.pending.borrow_mut().push(responder),
+        }
+    }
+}
+
+impl Backend for Rc<FakeBackend> {
+    fn ring(&self) -> Option<Arc<Ring>> {
+        self.ring.borrow().clone()
+    }
+
+    fn decode(
+        &self,
+        kind: FrameKind,
+        body: &Bytes,
+        forwarded: bool,
+        timeout_default: Duration,
+    ) -> Option<Result<ShardRequest, Failure>> {
+        match self.ring() {
+            Some(ring) => ShardRequest::decode(kind, body, forwarded, &ring, timeout_default),
+            None => ShardRequest::has_kind(kind).then(|| Err(self.not_serving())),
+        }
+    }
+
+    fn not_serving(&self) -> Failure {
+        Failure::not_ready("starting")
+    }
+
+    fn execute(&self, request: ShardRequest, responder: Responder) {
+        self.requests.borrow_mut().push(request);
+        self.reply(responder);
+    }
+
+    fn execute_long_poll(&self, poll: LongPoll, _: Tenant, responder: Responder) {
+        self.long_polls.borrow_mut().push(poll.encode());
+        self.reply(responder);
+    }
+
+    fn execute_on_range(&self, request: RangeRequest, _: Duration, responder: Responder) {
+        if let RangeRequest::Query(query) = request {
+            self.queries.borrow_mut().push(query.to_scripted());
+            if let Some((FrameKind::QueryReply, body)) = self.responses.borrow_mut().front_mut() {
+                let reply = <v1::QueryReply as prost::Message>::decode(body.clone()).unwrap();
+                *body = encode(&v1::QueryReply { cursor: query.cursor_of_scripted(reply.cursor), ..reply });
+            }
+        }
+        self.reply(responder);
+    }
+
+    fn execute_on_node(&self, _: NodeRequest, responder: Responder) {
+        self.reply(responder);
+    }
+
+    fn cluster_status(&self, responder: Responder) {
+        self.reply(responder);
+    }
+
+    fn trace_place(&self) -> Option<Place> {
+        None
+    }
+
+    fn release_scan(&self, _: u64) {}
+
+    fn reads_fall_back(&self) -> bool {
+        false
+    }
+}
+
+impl Management for Rc<FakeBackend> {
+    fn cluster(&self) -> Option<Arc<Cluster>> {
+        self.cluster.borrow().clone()
+    }
+
+    fn log_time_ms(&self) -> u64 {
+        LOG_TIME_MS
+    }
+
+    fn sightings(&self) -> Vec<v1::NodeSighting> {
+        Vec::new()
+    }
+
+    fn readiness(&self) -> LocalBoxFuture<'_, Readiness> {
+        async { Readiness::Ready }.boxed_local()
+    }
+
+    fn metrics_text(&self, _: bool) -> LocalBoxFuture<'_, String> {
+        async { String::new() }.boxed_local()
+    }
+
+    fn compact(&self, _: v1::NodeCompact) -> LocalBoxFuture<'_, Result<v1::CompactionStatus, Failure>> {
+        async { Err(self.not_serving()) }.boxed_local()
+    }
+
+    fn member_cluster_status(&self, node_number: u32, _: Duration) -> MemberReply<'_, v1::ClusterStatus> {
+        unreachable_member(node_number)
+    }
+
+    fn member_status(
+        &self,
+        node_number: u32,
+        _: v1::NodeStatus,
+        _: Duration,
+    ) -> MemberReply<'_, v1::NodeStatus> {
+        unreachable_member(node_number)
+    }
+
+    fn member_command(
+        &self,
+        node_number: u32,
+        _: v1::NodeOrder,
+        _: Duration,
+    ) -> MemberReply<'_, v1::NodeOrder> {
+        unreachable_member(node_number)
+    }
+}
+
+fn unreachable_member<T>(node_number: u32) -> LocalBoxFuture<'static, Result<T, RequestError>> {
+    async move { Err(RequestError::NotSent(format!("node {node_number} is not a cluster member"))) }
+        .boxed_local()
+}
+
+impl PeerHandler for Rc<FakeBackend> {
+    fn on_peer_hello(&self, _: &v1::NodeIdentity) {}
+
+    fn validate_peer(&self, _: &v1::NodeIdentity) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    fn on_remembered_logs(&self, _: &v1::NodeIdentity, _: &v1::RememberedLogs) {}
+
+    fn hello_reply(&self, _: Option<&v1::NodeIdentity>) -> v1::HelloReply {
+        v1::HelloReply { protocol_version: PROTOCOL_VERSION, ..Default::default() }
+    }
+
+    fn member_number(&self, peer: &v1::NodeIdentity, _: Option<u32>) -> Option<u32> {
+        (peer.node_id == MEMBER).then_some(2)
+    }
+
+    fn on_raft_burst(&self, _: u32, _: Frame) {}
+
+    fn on_gossip(&self, _: &v1::NodeIdentity, _: Frame) {}
+
+    fn on_peer_request(&self, _: &v1::NodeIdentity, _: Option<u32>, _: Frame, responder: Responder) {
+        self.reply(responder);
+    }
+}

@@ -1,0 +1,232 @@
+//! Turns the `Watch` long poll into a stream, for gRPC and REST. Each poll is authorized and limited like a native one.
+//!
+//! The next poll starts once the client has taken the previous reply, so a slow client holds at most one reply.
+
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{Either, select};
+use krita_net::connection::FRAME_BYTES_PER_SECOND_MIN;
+use krita_net::http::{BodySender, ReaderGone};
+use krita_node_api::access::Caller;
+use krita_node_base::failure::Failure;
+use krita_proto::frame::FrameKind;
+use krita_proto::v1;
+use krita_runtime::Runtime;
+use prost::Message as _;
+
+use crate::gateway::Gateway;
+use crate::watch_memory::{SMALL_CHUNK_BYTES, changes_per_small_chunk};
+
+/// The interval of progress reports if the request has none, and the shortest one.
+const PROGRESS_MS_DEFAULT: u32 = 10_000;
+pub(super) const PROGRESS_MS_MIN: u32 = 100;
+
+/// How often a stream tries again to reserve memory for a single change.
+const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// While another watch waits for memory, a client must read a large chunk within this time, plus one second for each
+/// [`FRAME_BYTES_PER_SECOND_MIN`].
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+const PAUSE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Converts an encoded `WatchReply` into a chunk of the response body.
+pub(super) type Render = fn(Bytes, Stage) -> Bytes;
+
+/// Where a reply is in its stream.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Stage {
+    /// More of the initial state follows.
+    Initial,
+    /// The reply ends the initial state, or is the first reply of a stream without one.
+    Ready,
+    Following,
+}
+
+/// A watch whose first reply has not been sent yet.
+pub(super) struct WatchStream<R: Runtime> {
+    poller: Poller<R>,
+    first: Bytes,
+}
+
+/// Why a stream has ended.
+pub(super) enum End {
+    ClientGone,
+    Failed(Failure),
+}
+
+struct Poller<R: Runtime> {
+    gateway: Rc<Gateway<R>>,
+    caller: Caller,
+    /// The next request.
+    request: v1::Watch,
+    /// That of the previous reply.
+    stage: Stage,
+    render: Render,
+    /// Replaces a larger `changes_max` of the request while memory is scarce.
+    reduced_changes_max: Option<u32>,
+}
+
+/// The fields of a `WatchReply` that can be read without decoding its changes.
+#[derive(prost::Message)]
+struct Progress {
+    /// Only their number.
+    #[prost(message, repeated, tag = "1")]
+    changes: Vec<()>,
+    #[prost(string, tag = "2")]
+    cursor: String,
+    #[prost(uint64, tag = "3")]
+    resolved_version: u64,
+}
+
+impl<R: Runtime> WatchStream<R> {
+    /// Executes the first poll without waiting for changes, so that its error can be the status of the response. The
+    /// request's `wait_ms` is the interval of progress reports.
+    pub(super) async fn open(
+        gateway: Rc<Gateway<R>>,
+        caller: Caller,
+        request: v1::Watch,
+        render: Render,
+    ) -> Result<Self, Failure> {
+        let progress_ms = match request.wait_ms {
+            0 => PROGRESS_MS_DEFAULT,
+            wait_ms => wait_ms.max(PROGRESS_MS_MIN),
+        };
+        let request = v1::Watch { wait_ms: 0, ..request };
+        let mut poller =
+            Poller { gateway, caller, request, stage: Stage::Initial, render, reduced_changes_max: None };
+        let first = poller.next().await?;
+        poller.request.wait_ms = progress_ms;
+        Ok(Self { poller, first })
+    }
+
+    /// Sends replies until the client disconnects or a poll fails.
+    pub(super) async fn forward(self, sender: &mut BodySender) -> End {
+        let Self { mut poller, first: mut chunk } = self;
+        sender.allow_pauses();
+        while send(&poller.gateway, sender, chunk).await.is_ok() {
+            chunk = match select(pin!(poller.next()), pin!(sender.reader_gone())).await {
+                Either::Left((Ok(chunk), _)) => chunk,
+                Either::Left((Err(failure), _)) => return End::Failed(failure),
+                Either::Right(_) => break,
+            };
+        }
+        End::ClientGone
+    }
+}
+
+/// Sends a chunk. Aborts the stream if its client does not read, and holds memory that another watch needs.
+async fn send<R: Runtime>(
+    gateway: &Gateway<R>,
+    sender: &mut BodySender,
+    chunk: Bytes,
+) -> Result<(), ReaderGone> {
+    if chunk.len() <= SMALL_CHUNK_BYTES {
+        return sender.send(chunk).await;
+    }
+    let (runtime, seconds) = (gateway.runtime(), (chunk.len() / FRAME_BYTES_PER_SECOND_MIN) as u64);
+    let eviction = async {
+        runtime.sleep(PAUSE_MAX + Duration::from_secs(seconds)).await;
+        while !gateway.watch_memory().is_short(runtime.now()) {
+            runtime.sleep(PAUSE_CHECK_INTERVAL).await;
+        }
+    };
+    if let Either::Left((sent, _)) = select(pin!(sender.send(chunk)), pin!(eviction)).await {
+        return sent;
+    }
+    sender.abort();
+    Err(ReaderGone)
+}
+
+impl<R: Runtime> Poller<R> {
+    async fn next(&mut self) -> Result<Bytes, Failure> {
+        loop {
+            let changes_max = match (self.reduced_changes_max, self.request.changes_max) {
+                (None, requested) => requested,
+                (Some(reduced), 0) => reduced,
+                (Some(reduced), requested) => reduced.min(requested),
+            };
+            let request = v1::Watch { changes_max, ..self.request.clone() }.encode_to_vec().into();
+            let reply = self.gateway.execute_encoded(&self.caller, FrameKind::Watch, request, None).await?;
+            if let Some(chunk) = self.accept(reply) {
+                return Ok(chunk);
+            }
+            if changes_max == 1 {
+                self.gateway.runtime().sleep(MEMORY_RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Renders a reply, and advances past it. `None`: there is no memory for it, so it must be read again.
+    fn accept(&mut self, reply: Bytes) -> Option<Bytes> {
+        let progress = Progress::decode(&reply[..]).expect("this core has encoded the reply");
+        let stage = match self.stage {
+            Stage::Initial if progress.resolved_version == 0 => Stage::Initial,
+            Stage::Initial => Stage::Ready,
+            Stage::Ready | Stage::Following => Stage::Following,
+        };
+        let (chunk, changes) = ((self.render)(reply, stage), progress.changes.len());
+        let (memory, reduced) = (self.gateway.watch_memory(), changes_per_small_chunk(changes, chunk.len()));
+        let chunk = memory.reserve(chunk, changes, self.gateway.runtime().now());
+        let is_scarce = chunk.is_none() || (self.reduced_changes_max.is_some() && !memory.has_capacity());
+        self.reduced_changes_max = is_scarce.then_some(reduced);
+        let chunk = chunk?;
+        self.stage = stage;
+        self.request.from = Some(v1::watch::From::Cursor(progress.cursor));
+        Some(chunk)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_net::Lane;
+    use krita_net::http::OutgoingBody;
+    use krita_runtime::{Clock as _, timeout};
+
+    use super::*;
+    use crate::testing::run;
+
+    /// A reply with this many changes of 1,000 bytes.
+    fn reply(changes: usize) -> v1::WatchReply {
+        let change = v1::Change { key: vec![b'k'; 1_000].into(), ..Default::default() };
+        v1::WatchReply { changes: vec![change; changes], resolved_version: 1, ..Default::default() }
+    }
+
+    #[test]
+    fn watch_continues_in_small_replies_while_others_hold_the_memory() {
+        run("", async |server| {
+            let gateway = Rc::new(server.gateway());
+            let held =
+                gateway.memory().charge(Lane::SmallResponses, gateway.memory().statistics().limit_bytes / 2);
+            [100, 6, 6, 6, 100].into_iter().for_each(|changes| server.backend.respond(&reply(changes)));
+            let stream = WatchStream::open(gateway, server.admin(), v1::Watch::default(), |reply, _| reply);
+            let mut poller = stream.await.unwrap().poller;
+            poller.next().await.unwrap();
+            drop(held);
+            poller.next().await.unwrap();
+            poller.next().await.unwrap();
+            let polls = server.backend.long_polls::<v1::Watch>();
+            assert_eq!(Vec::from_iter(polls.iter().map(|poll| poll.changes_max)), [0, 6, 6, 6, 0]);
+        });
+    }
+
+    #[test]
+    fn paused_watch_is_ended_only_when_another_needs_its_memory() {
+        run("", async |server| {
+            let (gateway, runtime) = (server.gateway(), server.runtime());
+            let (memory, chunk) = (gateway.watch_memory(), Bytes::from(vec![0; 64 << 10]));
+            let (mut sender, _unread) = OutgoingBody::channel();
+            let reserved = memory.reserve(chunk.clone(), 1, runtime.now()).unwrap();
+            let mut sending = pin!(send(&gateway, &mut sender, reserved));
+            assert!(timeout(runtime, 60 * PAUSE_MAX, &mut sending).await.is_err());
+
+            let held =
+                gateway.memory().charge(Lane::SmallResponses, gateway.memory().statistics().limit_bytes);
+            assert!(memory.reserve(chunk, 1, runtime.now()).is_none());
+            assert_eq!(sending.await, Err(ReaderGone));
+            assert_eq!(gateway.memory().used_bytes(Lane::SmallResponses), held.bytes());
+        });
+    }
+}

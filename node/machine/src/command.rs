@@ -1,0 +1,608 @@
+//! The replicated command: the bytes that a shard's Raft log carries, and that the storage index points into.
+//!
+//! The leader of a shard turns a client's write into a [`WriteCommand`], with every `if_value` already resolved
+//! to an `if_version`, and proposes its encoding. Every replica decodes the same bytes and applies them with
+//! [`crate::Machine`]. "The log is the store": a value is never copied out of the entry that carried
+//! it, so a decoded put says where in the payload its value lies.
+//!
+//! All integers are little-endian.
+//!
+//! ```text
+//! offset  size  field
+//!      0     1  format version: 1, or 2 since feature version 3: in a full table idle sessions make room; or 3 since
+//!               feature version 7: beside its outcome its digest is remembered; or 4 since feature version 8, of
+//!               steps alone; or 5 since feature version 10: like 3 for writes and 4 for steps, and it starts the
+//!               shard's version clock; or 6 since feature version 15: like 5, with a scope; or 7,
+//!               also since 15: like 6, with a receipt
+//!      1     1  kind: 1 = write; 2 = step of a transaction, since feature version 5; others are reserved
+//!      2     8  log time of the leader, milliseconds since 1970
+//!     10     8  request id: session; 0 = the write is not deduplicated
+//!     18     8  request id: sequence
+//!     26     8  request id: lowest unacknowledged sequence
+//!     34     8  request id: register until, log time in milliseconds
+//!     42     2  number of operations, 1 to 10,000; a step may have none
+//!     44     -  operations, one behind the other
+//!      -     -  of a step: what it is (see `step`); from format 4 on then 4 bytes, the digest of the whole request
+//!      -    16  from format 6 on: the scope, as its first and last position
+//!      -    32  in format 7: the receipt (see `receipt`)
+//!
+//! operation:
+//!      0     1  kind: 1 = put, 2 = delete, 3 = check: nothing but the condition (in steps alone);
+//!               since feature version 11: 4 = add; since feature version 12: 5 = put with an expiry, 6 = touch,
+//!               7 = renew, 8 = add with a TTL
+//!      1     1  condition: 0 = none, 1 = the key has the version; since feature version 16: 2 = it has not
+//!      2     8  the version (0 = the key is absent); without a condition zero
+//!     10     2  key length, 1 to 4,096
+//!     12     -  key
+//!  then, for a put, with or without an expiry:
+//!      0     4  value length, 0 to 16 MiB
+//!      4     4  checksum of (key, value)   \ the region that the
+//!      8     -  value                      / storage index points to
+//!  for an add, with or without a TTL, all signed:
+//!      0     8  delta
+//!      8     8  lowest allowed sum
+//!     16     8  highest allowed sum
+//!  last, for kinds 5 to 8:
+//!      0     1  expiry: 0 = none (touch only), 1 = TTL, 2 = log time, 3 = keep the deadline, 4 = TTL of a lease
+//!      1     8  its milliseconds; 0 for none and keep
+//! ```
+//!
+//! A command holds no key twice, so the order of its operations has no meaning. An unknown format version, kind
+//! or condition in a committed entry comes from a newer version of Krita: the replica must stop rather than
+//! diverge (see [`CommandError::from_newer_version`]).
+
+use bytes::{BufMut, Bytes, BytesMut};
+use krita_proto::feature::Feature;
+use krita_proto::ring::HashRange;
+use krita_proto::routing::{
+    BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, ring_position, value_checksum,
+};
+
+pub mod digest;
+pub mod history;
+pub mod index;
+mod operation;
+pub mod patch;
+mod reader;
+pub mod receipt;
+mod regions;
+pub mod step;
+mod sweep;
+pub mod transfer;
+
+pub use operation::{Action, Condition, Expiry, Operation, PutValue};
+pub(super) use operation::{decode_add_error, encode_add_error};
+pub(super) use reader::Reader;
+use receipt::{RECEIPT_BYTES, Receipt, allows_receipt, take_receipt};
+pub use regions::{is_sound_put, log_time_of, regions_of, stores_values};
+use step::Step;
+pub use sweep::{DueKey, SWEEP_KEYS_MAX, Sweep};
+use transfer::{RANGE_BYTES, put_range, take_range};
+
+/// The format of every command until the cluster is at [`Feature::SessionEviction`].
+pub const FORMAT_VERSION: u8 = 1;
+
+/// The format from then on: the same bytes, but where the shard's table of sessions is full, idle ones make room.
+const FORMAT_MAKES_ROOM: u8 = 2;
+
+/// The same bytes again, but a [`digest`] of the write is remembered with its outcome.
+const FORMAT_HAS_DIGEST: u8 = 3;
+
+/// Steps of transactions alone: behind the step stand four bytes, a [`digest`] of the client's whole request.
+const FORMAT_STEP_HAS_DIGEST: u8 = 4;
+
+/// The bytes of the two previous formats, but the command's version comes from the shard's clock.
+const FORMAT_CLOCKED: u8 = 5;
+
+/// The same, followed by a scope.
+const FORMAT_SCOPED: u8 = 6;
+
+/// The same, followed by a receipt.
+const FORMAT_RECEIPT: u8 = 7;
+
+/// Most operations in one command.
+pub const OPERATIONS_MAX: usize = BATCH_OPERATIONS_MAX;
+
+const KIND_WRITE: u8 = 1;
+const KIND_STEP: u8 = 2;
+const OPERATION_PUT: u8 = 1;
+const OPERATION_DELETE: u8 = 2;
+const OPERATION_CHECK: u8 = 3;
+const OPERATION_ADD: u8 = 4;
+const OPERATION_PUT_EXPIRING: u8 = 5;
+const OPERATION_TOUCH: u8 = 6;
+const OPERATION_RENEW: u8 = 7;
+const OPERATION_ADD_EXPIRING: u8 = 8;
+const CONDITION_NONE: u8 = 0;
+const CONDITION_IF_VERSION: u8 = 1;
+const CONDITION_IF_NOT_VERSION: u8 = 2;
+
+const HEADER_BYTES: usize = 1 + 1 + 8 + 4 * 8 + 2;
+const OPERATION_HEADER_BYTES: usize = 1 + 1 + 8 + 2;
+const VALUE_LENGTH_BYTES: usize = 4;
+const CHECKSUM_BYTES: usize = 4;
+const ADDITION_BYTES: usize = 3 * 8;
+const EXPIRY_BYTES: usize = 1 + 8;
+const DIGEST_BYTES: usize = 4;
+
+const _: () = {
+    assert!(HEADER_BYTES == 44 && OPERATION_HEADER_BYTES == 12, "the byte table above");
+    assert!(KEY_BYTES_MAX <= u16::MAX as usize);
+    assert!(OPERATIONS_MAX <= u16::MAX as usize);
+    assert!(ENTRY_BYTES_MAX <= u32::MAX as usize, "offsets within a payload are u32");
+    assert!(
+        HEADER_BYTES
+            + OPERATION_HEADER_BYTES
+            + KEY_BYTES_MAX
+            + VALUE_LENGTH_BYTES
+            + CHECKSUM_BYTES
+            + VALUE_BYTES_MAX
+            + EXPIRY_BYTES
+            <= ENTRY_BYTES_MAX,
+        "the longest key fits beside the longest value"
+    );
+};
+
+/// Makes a retried write apply once; see `RequestId` in `data.proto`.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct RequestId {
+    /// Random, chosen by the client, one per shard and client; 0 = the write is not deduplicated.
+    pub session: u64,
+    /// Strictly increasing per session, from 1.
+    pub sequence: u64,
+    /// All sequences below this one have been answered; their results are forgotten.
+    pub lowest_unacknowledged: u64,
+    /// An unknown session is registered only up to this log time, in milliseconds; 0 = never.
+    pub register_until_ms: u64,
+}
+
+/// Why bytes are no command, or operations cannot become one.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum CommandError {
+    /// A newer version of Krita wrote this.
+    #[error("command format {0} is not supported; this version supports formats up to {FORMAT_RECEIPT}")]
+    UnknownFormat(u8),
+    /// A newer version of Krita wrote this.
+    #[error("command kind {0} is unknown to this version")]
+    UnknownKind(u8),
+    /// A newer version of Krita wrote this.
+    #[error("operation {operation} has kind {kind}, which is unknown to this version")]
+    UnknownOperation {
+        /// Which operation, from 0.
+        operation: usize,
+        /// The number found.
+        kind: u8,
+    },
+    /// A newer version of Krita wrote this.
+    #[error("operation {operation} has condition {condition}, which is unknown to this version")]
+    UnknownCondition {
+        /// Which operation, from 0.
+        operation: usize,
+        /// The number found.
+        condition: u8,
+    },
+    /// A newer version of Krita wrote this.
+    #[error("transaction step {0} is unknown to this version")]
+    UnknownStep(u8),
+    /// A newer version of Krita wrote this.
+    #[error("add error {0} is unknown to this version")]
+    UnknownAddError(u8),
+    /// More shards, transactions or ranges than one step may name.
+    #[error("a transaction step has too many shards, transactions or ranges: {0}")]
+    StepCount(usize),
+    /// A step carries a version that no shard can have issued.
+    #[error("version {0} in a transaction step is out of range")]
+    StepVersion(u64),
+    /// An expiry is unknown, out of range, or not allowed for its operation.
+    #[error("operation {0} has an invalid expiry")]
+    InvalidExpiry(usize),
+    /// A sweep exceeds a limit, names an unknown queue, or has unsorted keys.
+    #[error("the list of expired keys is invalid")]
+    InvalidSweep,
+    /// An index step exceeds a limit, or has an invalid definition.
+    #[error("the index step is invalid")]
+    InvalidIndexStep,
+    /// A patch step has positions that are out of range or unsorted, or an unknown reason.
+    #[error("the description of a batch's patches is invalid")]
+    InvalidPatchStep,
+    /// A transfer step exceeds a limit, or does not match its command's operations.
+    #[error("the transfer step is invalid")]
+    InvalidTransferStep,
+    /// A step has a receipt that it cannot have, or its list of records is too long or unsorted.
+    #[error("the receipt or the list of idempotency records is invalid")]
+    InvalidReceipt,
+    /// A hash range ends before it starts.
+    #[error("a hash range is invalid")]
+    InvalidHashRange,
+    /// The bytes end within a field.
+    #[error("the command is truncated in its {0}")]
+    Truncated(&'static str),
+    /// Bytes follow the last operation.
+    #[error("{0} unexpected bytes after the command's last operation")]
+    TrailingBytes(usize),
+    /// A field that must be zero is not.
+    #[error("operation {0} has a version without a condition")]
+    StrayVersion(usize),
+    /// No operation, or too many.
+    #[error("a command must have 1 to {OPERATIONS_MAX} operations, not {0}")]
+    OperationCount(usize),
+    /// An empty or an oversize key.
+    #[error("operation {operation} has a key of {length} bytes; a key must be 1 to {KEY_BYTES_MAX} bytes")]
+    KeyLength {
+        /// Which operation, from 0.
+        operation: usize,
+        /// The key's length in bytes.
+        length: usize,
+    },
+    /// An oversize value.
+    #[error(
+        "operation {operation} has a value of {length} bytes; a value must be at most {VALUE_BYTES_MAX} bytes"
+    )]
+    ValueLength {
+        /// Which operation, from 0.
+        operation: usize,
+        /// The value's length in bytes.
+        length: usize,
+    },
+    /// The whole command is too large for one entry.
+    #[error("the write is {0} bytes; a write must be at most {ENTRY_BYTES_MAX} bytes")]
+    EntryLength(usize),
+    /// The same key twice.
+    #[error("operation {operation} has the same key as an earlier operation in this write")]
+    KeyTwice {
+        /// The later of the two operations, from 0.
+        operation: usize,
+    },
+    /// A value is not what entered the cluster.
+    #[error("operation {operation} has a value that does not match its checksum")]
+    Checksum {
+        /// Which operation, from 0.
+        operation: usize,
+    },
+}
+
+impl CommandError {
+    /// Whether the bytes seem to come from a newer version of Krita rather than from damage. In a committed
+    /// entry either stops the replica; the text for people differs.
+    pub fn from_newer_version(&self) -> bool {
+        match self {
+            Self::UnknownFormat(_)
+            | Self::UnknownKind(_)
+            | Self::UnknownStep(_)
+            | Self::UnknownAddError(_)
+            | Self::UnknownOperation { .. }
+            | Self::UnknownCondition { .. } => true,
+            Self::StepCount(_)
+            | Self::StepVersion(_)
+            | Self::InvalidExpiry(_)
+            | Self::InvalidSweep
+            | Self::InvalidIndexStep
+            | Self::InvalidPatchStep
+            | Self::InvalidTransferStep
+            | Self::InvalidReceipt
+            | Self::InvalidHashRange
+            | Self::Truncated(_)
+            | Self::TrailingBytes(_)
+            | Self::StrayVersion(_)
+            | Self::OperationCount(_)
+            | Self::KeyLength { .. }
+            | Self::ValueLength { .. }
+            | Self::EntryLength(_)
+            | Self::KeyTwice { .. }
+            | Self::Checksum { .. } => false,
+        }
+    }
+}
+
+/// One write as the log carries it: valid within all limits, with no key twice.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct WriteCommand {
+    /// From [`FORMAT_VERSION`] to [`FORMAT_RECEIPT`]. The last two say whether there are a scope and a receipt.
+    format: u8,
+    log_time_ms: u64,
+    request: RequestId,
+    operations: Vec<Operation>,
+    /// Boxed, since nearly every command is a mere write.
+    step: Option<Box<Step>>,
+    /// Of a step: the digest of the client's whole request; 0 = not told.
+    request_digest: u32,
+    scope: Option<HashRange>,
+    receipt: Option<Box<Receipt>>,
+}
+
+impl WriteCommand {
+    /// Builds a command and computes where each value will lie in its encoding.
+    ///
+    /// # Errors
+    /// A limit that the operations break; nothing that a retry could mend.
+    pub fn new(
+        log_time_ms: u64,
+        request: RequestId,
+        operations: Vec<Operation>,
+    ) -> Result<Self, CommandError> {
+        Self::build(log_time_ms, request, operations, None)
+    }
+
+    /// Builds a step of a transaction.
+    ///
+    /// # Errors
+    /// As for [`WriteCommand::new`].
+    pub fn of_step(
+        log_time_ms: u64,
+        request: RequestId,
+        operations: Vec<Operation>,
+        step: Step,
+    ) -> Result<Self, CommandError> {
+        let command = Self::build(log_time_ms, request, operations, Some(Box::new(step)))?;
+        Ok(Self { format: FORMAT_MAKES_ROOM, ..command })
+    }
+
+    /// The same step, which tells the digest of the client's whole request.
+    #[must_use]
+    pub fn with_request_digest(self, request_digest: u32) -> Self {
+        assert!(self.step.is_some(), "a write's digest is made of itself");
+        Self { format: self.format.max(FORMAT_STEP_HAS_DIGEST), request_digest, ..self }
+    }
+
+    /// The same command, which a shard applies only if it owns all of `scope`. Requires feature version 15.
+    #[must_use]
+    pub fn with_scope(self, scope: HashRange) -> Self {
+        Self { format: self.format.max(FORMAT_SCOPED), scope: Some(scope), ..self }
+    }
+
+    /// The hash range that the shard must own in addition to the keys.
+    pub fn scope(&self) -> Option<HashRange> {
+        self.scope
+    }
+
+    /// The position whose slice has the command's session: the first of its scope, or else that of its first key.
+    pub fn anchor(&self) -> Option<u64> {
+        self.scope.map(HashRange::first).or_else(|| Some(ring_position(&self.operations.first()?.key)))
+    }
+
+    /// The command, if one entry holds it with all that was added since it was built. Whoever proposes a step asks; an
+    /// entry that is there is decoded whatever its length.
+    ///
+    /// # Errors
+    /// [`CommandError::EntryLength`].
+    pub fn for_one_entry(self) -> Result<Self, CommandError> {
+        match self.encoded_bytes() {
+            length if length > ENTRY_BYTES_MAX => Err(CommandError::EntryLength(length)),
+            _ => Ok(self),
+        }
+    }
+
+    fn build(
+        log_time_ms: u64,
+        request: RequestId,
+        mut operations: Vec<Operation>,
+        step: Option<Box<Step>>,
+    ) -> Result<Self, CommandError> {
+        check_limits(&operations, step.as_deref())?;
+        let mut position = HEADER_BYTES;
+        for operation in &mut operations {
+            let region = position + OPERATION_HEADER_BYTES + operation.key.len() + VALUE_LENGTH_BYTES;
+            position += operation.encoded_bytes();
+            if let Action::Put(put) | Action::PutExpiring(put, _) = &mut operation.action {
+                put.payload_offset = region as u32; // Within ENTRY_BYTES_MAX, as checked.
+            }
+        }
+        Ok(Self {
+            format: FORMAT_VERSION,
+            log_time_ms,
+            request,
+            operations,
+            step,
+            request_digest: 0,
+            scope: None,
+            receipt: None,
+        })
+    }
+
+    /// The same command for a cluster at this feature version.
+    #[must_use]
+    pub fn at_feature(self, version: u32) -> Self {
+        let format = match version {
+            _ if self.scope.is_some() => self.format,
+            _ if version >= Feature::ClockVersions.version() => FORMAT_CLOCKED,
+            _ if self.step.is_some() => self.format,
+            _ if version >= Feature::WriteDigests.version() => FORMAT_HAS_DIGEST,
+            _ if version >= Feature::SessionEviction.version() => FORMAT_MAKES_ROOM,
+            _ => FORMAT_VERSION,
+        };
+        Self { format, ..self }
+    }
+
+    /// Whether the command starts the shard's version clock, if that has not started yet.
+    pub fn starts_clock(&self) -> bool {
+        self.format >= FORMAT_CLOCKED || self.step().is_some_and(|step| step.version() != 0)
+    }
+
+    fn has_request_digest(&self) -> bool {
+        self.step.is_some() && self.format >= FORMAT_STEP_HAS_DIGEST
+    }
+
+    /// Whether idle sessions make room for this command's, where the table is full.
+    pub fn makes_room(&self) -> bool {
+        self.format >= FORMAT_MAKES_ROOM
+    }
+
+    /// The leader's log time, in milliseconds since 1970.
+    pub fn log_time_ms(&self) -> u64 {
+        self.log_time_ms
+    }
+
+    /// Who asks, and for the how-manieth time.
+    pub fn request(&self) -> RequestId {
+        self.request
+    }
+
+    /// The operations; no key occurs twice.
+    pub fn operations(&self) -> &[Operation] {
+        &self.operations
+    }
+
+    /// What it does for a transaction; `None`: it is a write.
+    pub fn step(&self) -> Option<&Step> {
+        self.step.as_deref()
+    }
+
+    /// The keys that a sweep checks; empty for any other command.
+    pub fn due_keys(&self) -> &[DueKey] {
+        if let Some(Step::Expire(sweep)) = self.step() { &sweep.keys } else { &[] }
+    }
+
+    /// Bytes that [`WriteCommand::encode`] makes.
+    pub fn encoded_bytes(&self) -> usize {
+        HEADER_BYTES
+            + self.operations.iter().map(Operation::encoded_bytes).sum::<usize>()
+            + self.step.as_ref().map_or(0, |step| step.encoded_bytes())
+            + if self.has_request_digest() { DIGEST_BYTES } else { 0 }
+            + self.scope.map_or(0, |_| RANGE_BYTES)
+            + self.receipt.as_ref().map_or(0, |_| RECEIPT_BYTES)
+    }
+
+    /// The command's bytes, in one allocation of exactly their length.
+    pub fn encode(&self) -> Bytes {
+        let length = self.encoded_bytes();
+        let mut out = BytesMut::with_capacity(length);
+        out.put_u8(self.format);
+        out.put_u8(if self.step.is_some() { KIND_STEP } else { KIND_WRITE });
+        out.put_u64_le(self.log_time_ms);
+        out.put_u64_le(self.request.session);
+        out.put_u64_le(self.request.sequence);
+        out.put_u64_le(self.request.lowest_unacknowledged);
+        out.put_u64_le(self.request.register_until_ms);
+        out.put_u16_le(self.operations.len() as u16);
+        for operation in &self.operations {
+            operation.encode(&mut out);
+        }
+        if let Some(step) = &self.step {
+            step.encode(&mut out);
+        }
+        if self.has_request_digest() {
+            out.put_u32_le(self.request_digest);
+        }
+        if let Some(scope) = self.scope {
+            put_range(&mut out, scope);
+            self.receipt.iter().for_each(|receipt| receipt.encode(&mut out));
+        }
+        assert_eq!(out.len(), length, "the sizes were computed first");
+        out.freeze()
+    }
+
+    /// Reads a command. Keys and values are slices of `payload`; nothing is copied. Checks every limit, but not
+    /// the values' checksums: see [`WriteCommand::verify_values`].
+    ///
+    /// # Errors
+    /// Bytes that this version cannot apply; in a committed entry each of them stops the replica.
+    pub fn decode(payload: &Bytes) -> Result<Self, CommandError> {
+        let mut reader = Reader::new(payload);
+        let format = reader.u8("format version")?;
+        let kind = reader.u8("kind")?;
+        let newest = if kind == KIND_STEP { FORMAT_STEP_HAS_DIGEST } else { FORMAT_HAS_DIGEST };
+        if !(FORMAT_VERSION..=newest).contains(&format) && !matches!(format, FORMAT_CLOCKED..=FORMAT_RECEIPT)
+        {
+            return Err(CommandError::UnknownFormat(format));
+        }
+        if kind != KIND_WRITE && kind != KIND_STEP {
+            return Err(CommandError::UnknownKind(kind));
+        }
+        let log_time_ms = reader.u64("log time")?;
+        let request = RequestId {
+            session: reader.u64("session")?,
+            sequence: reader.u64("sequence")?,
+            lowest_unacknowledged: reader.u64("lowest unacknowledged sequence")?,
+            register_until_ms: reader.u64("registration limit")?,
+        };
+        let count = usize::from(reader.u16("number of operations")?);
+        // An operation takes at least its header: a made-up count reserves no more than the bytes allow.
+        let capacity = count.min(payload.len() / OPERATION_HEADER_BYTES);
+        let mut operations = Vec::with_capacity(capacity);
+        for operation in 0..count {
+            operations.push(Operation::decode(&mut reader, operation)?);
+        }
+        let step = if kind == KIND_STEP { Some(Box::new(Step::decode(&mut reader)?)) } else { None };
+        let has_digest = step.is_some() && format >= FORMAT_STEP_HAS_DIGEST;
+        let request_digest = if has_digest { reader.u32("digest of the request")? } else { 0 };
+        let scope = if format >= FORMAT_SCOPED { Some(take_range(&mut reader)?) } else { None };
+        let receipt = match format == FORMAT_RECEIPT {
+            true if allows_receipt(step.as_deref()) => Some(Box::new(take_receipt(&mut reader)?)),
+            true => return Err(CommandError::InvalidReceipt),
+            false => None,
+        };
+        let rest = payload.len() - reader.position();
+        if rest != 0 {
+            return Err(CommandError::TrailingBytes(rest));
+        }
+        check_limits(&operations, step.as_deref())?;
+        Ok(Self { format, log_time_ms, request, operations, step, request_digest, scope, receipt })
+    }
+
+    /// Checks every value against the checksum that was made where it entered the cluster. A replica calls this
+    /// on what a peer sent before it writes it.
+    ///
+    /// # Errors
+    /// [`CommandError::Checksum`] for the first value that differs.
+    pub fn verify_values(&self) -> Result<(), CommandError> {
+        for (operation, entry) in self.operations.iter().enumerate() {
+            if entry.action.value().is_some_and(|put| value_checksum(&entry.key, &put.value) != put.checksum)
+            {
+                return Err(CommandError::Checksum { operation });
+            }
+        }
+        Ok(())
+    }
+}
+
+fn check_limits(operations: &[Operation], step: Option<&Step>) -> Result<(), CommandError> {
+    if operations.is_empty() && step.is_none() || operations.len() > OPERATIONS_MAX {
+        return Err(CommandError::OperationCount(operations.len()));
+    }
+    step.map_or(Ok(()), |step| step.check(operations))?;
+    let mut length_sum = HEADER_BYTES + step.map_or(0, Step::encoded_bytes);
+    for (operation, entry) in operations.iter().enumerate() {
+        let length = entry.key.len();
+        if length == 0 || length > KEY_BYTES_MAX {
+            return Err(CommandError::KeyLength { operation, length });
+        }
+        match &entry.action {
+            Action::Put(put) | Action::PutExpiring(put, _) if put.value.len() > VALUE_BYTES_MAX => {
+                return Err(CommandError::ValueLength { operation, length: put.value.len() });
+            }
+            Action::Check if step.is_none() => {
+                return Err(CommandError::UnknownOperation { operation, kind: OPERATION_CHECK });
+            }
+            Action::Get => unreachable!("a get is answered from the index and never logged"),
+            Action::Patch(_) => unreachable!("a patch is resolved to a put before it is logged"),
+            Action::Put(_)
+            | Action::PutExpiring(..)
+            | Action::Delete
+            | Action::Check
+            | Action::Add { .. }
+            | Action::Touch { .. }
+            | Action::Renew { .. } => {}
+        }
+        length_sum += entry.encoded_bytes();
+    }
+    if length_sum > ENTRY_BYTES_MAX {
+        return Err(CommandError::EntryLength(length_sum));
+    }
+    check_distinct(operations)
+}
+
+/// Sorts positions rather than operations: the order that the client gave is the order of the answers.
+fn check_distinct(operations: &[Operation]) -> Result<(), CommandError> {
+    if operations.len() <= 1 {
+        return Ok(());
+    }
+    let mut order: Vec<usize> = (0..operations.len()).collect();
+    order.sort_by(|a, b| operations[*a].key.cmp(&operations[*b].key));
+    match order.windows(2).find(|pair| operations[pair[0]].key == operations[pair[1]].key) {
+        Some(pair) => Err(CommandError::KeyTwice { operation: pair[1] }),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,165 @@
+//! The log entries that maintain a shard's secondary indexes. They are encoded as steps, since feature version 14;
+//! `machine::indexes` applies them.
+//!
+//! ```text
+//! size  field, little-endian; a string follows its length (2 bytes)
+//!    1  step: 40 = add, 41 = build, 42 = drop, 43 = forget, 44 = remove, 45 = cleaned
+//!    8  for remove and cleaned: a log index; for the others: the index's id
+//!  then, for add:
+//!    -  the prefix, a string
+//!    2  number of names in the field's path; then each as a string
+//!  for build:
+//!    -  the position from which the batch continues, a string
+//!    -  the position after it, a string; empty = the build is complete
+//!    4  number of keys examined
+//!  last, for build and remove:
+//!    2  number of entries; then each as a string
+//! ```
+
+use std::ops::RangeInclusive;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use krita_engine::SPACE_KEY_BYTES_MAX;
+
+use super::{CommandError, Reader};
+use crate::indexes::{Definition, IndexId, POSITION_BYTES_MAX, entry_prefix, put_string, take_string};
+
+/// The most entries in one step.
+pub const STEP_ENTRIES_MAX: usize = 1024;
+
+/// The step numbers of [`IndexStep`].
+pub(super) const STEPS: RangeInclusive<u8> = ADD..=CLEANED;
+
+const ADD: u8 = 40;
+const BUILD: u8 = 41;
+const DROP: u8 = 42;
+const FORGET: u8 = 43;
+const REMOVE: u8 = 44;
+const CLEANED: u8 = 45;
+
+/// A command that concerns the indexes, and changes no key. Each is safe to apply late or twice.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum IndexStep {
+    /// Makes writes maintain an index, and starts its build.
+    Add(Definition),
+    /// Inserts the entries of the next keys.
+    Build(BuildBatch),
+    /// Ends an index.
+    Drop(IndexId),
+    /// Records that a dropped index has no entries left.
+    Forget(IndexId),
+    /// Removes stale entries, except those that a put may have inserted again.
+    Remove {
+        /// The log index of the view in which the entries were stale.
+        checked: u64,
+        /// The entries.
+        entries: Vec<Bytes>,
+    },
+    /// Records that the writes up to this log index have left no stale entries.
+    Cleaned(u64),
+}
+
+/// One step of a build, read from a view that already had the index.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct BuildBatch {
+    /// The index.
+    pub id: IndexId,
+    /// The batch is ignored unless the build is at this position.
+    pub from: Bytes,
+    /// The position after the batch; empty = the build is complete.
+    pub next: Bytes,
+    /// The number of keys between the two.
+    pub keys: u32,
+    /// Their entries.
+    pub entries: Vec<Bytes>,
+}
+
+impl IndexStep {
+    pub(super) fn check(&self) -> Result<(), CommandError> {
+        let fit = |entries: &[Bytes]| {
+            entries.len() <= STEP_ENTRIES_MAX
+                && entries.iter().all(|entry| entry.len() <= SPACE_KEY_BYTES_MAX)
+        };
+        let is_valid = match self {
+            Self::Add(definition) => definition.is_valid(),
+            Self::Build(BuildBatch { id, from, next, entries, .. }) => {
+                from.len().max(next.len()) <= POSITION_BYTES_MAX
+                    && fit(entries)
+                    && entries.iter().all(|entry| entry.starts_with(&entry_prefix(*id)))
+            }
+            Self::Remove { entries, .. } => fit(entries),
+            Self::Drop(_) | Self::Forget(_) | Self::Cleaned(_) => true,
+        };
+        if is_valid { Ok(()) } else { Err(CommandError::InvalidIndexStep) }
+    }
+
+    /// The length of the encoding after the step number.
+    pub(super) fn fields_bytes(&self) -> usize {
+        let list_bytes = |entries: &[Bytes]| 2 + entries.iter().map(|entry| 2 + entry.len()).sum::<usize>();
+        match self {
+            Self::Add(definition) => definition.encoded_bytes(),
+            Self::Build(BuildBatch { from, next, entries, .. }) => {
+                8 + 2 + from.len() + 2 + next.len() + 4 + list_bytes(entries)
+            }
+            Self::Remove { entries, .. } => 8 + list_bytes(entries),
+            Self::Drop(_) | Self::Forget(_) | Self::Cleaned(_) => 8,
+        }
+    }
+
+    /// All lengths fit their fields, as [`Self::check`] ensures.
+    pub(super) fn encode(&self, out: &mut BytesMut) {
+        match self {
+            Self::Add(definition) => {
+                out.put_u8(ADD);
+                definition.encode(out);
+            }
+            Self::Build(BuildBatch { id, from, next, keys, entries }) => {
+                put_head(out, BUILD, id.0);
+                put_string(out, from);
+                put_string(out, next);
+                out.put_u32_le(*keys);
+                put_entries(out, entries);
+            }
+            Self::Drop(id) => put_head(out, DROP, id.0),
+            Self::Forget(id) => put_head(out, FORGET, id.0),
+            Self::Remove { checked, entries } => {
+                put_head(out, REMOVE, *checked);
+                put_entries(out, entries);
+            }
+            Self::Cleaned(through) => put_head(out, CLEANED, *through),
+        }
+    }
+
+    /// Reads the fields that follow the step number.
+    pub(super) fn decode(step: u8, reader: &mut Reader<'_>) -> Result<Self, CommandError> {
+        Ok(match step {
+            ADD => Self::Add(Definition::decode(reader)?),
+            BUILD => Self::Build(BuildBatch {
+                id: IndexId(reader.u64("index id")?),
+                from: take_string(reader, "position")?,
+                next: take_string(reader, "next position")?,
+                keys: reader.u32("number of keys")?,
+                entries: take_entries(reader)?,
+            }),
+            DROP => Self::Drop(IndexId(reader.u64("index id")?)),
+            FORGET => Self::Forget(IndexId(reader.u64("index id")?)),
+            REMOVE => Self::Remove { checked: reader.u64("log index")?, entries: take_entries(reader)? },
+            CLEANED => Self::Cleaned(reader.u64("log index")?),
+            step => return Err(CommandError::UnknownStep(step)),
+        })
+    }
+}
+
+fn put_head(out: &mut BytesMut, step: u8, number: u64) {
+    out.put_u8(step);
+    out.put_u64_le(number);
+}
+
+fn put_entries(out: &mut BytesMut, entries: &[Bytes]) {
+    out.put_u16_le(entries.len() as u16);
+    entries.iter().for_each(|entry| put_string(out, entry));
+}
+
+fn take_entries(reader: &mut Reader<'_>) -> Result<Vec<Bytes>, CommandError> {
+    (0..reader.u16("number of entries")?).map(|_| take_string(reader, "index entry")).collect()
+}

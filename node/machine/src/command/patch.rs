@@ -1,0 +1,112 @@
+//! The steps that carry a batch with merge patches, once the leader has resolved them. Since feature version 14.
+//!
+//! ```text
+//! offset  size  field, little-endian
+//!  60, apply patches:
+//!      1     2  number of patches; then 2 for each: its position among the command's operations, ascending
+//!  61, reject a patch:
+//!      1     2  the position of the patch among the batch's writes
+//!      3     1  why: 1 = the value is not JSON, 2 = it is too large, 3 = the client's condition does not hold
+//! ```
+
+use std::ops::RangeInclusive;
+
+use bytes::{BufMut, BytesMut};
+
+use super::{CommandError, OPERATIONS_MAX, Reader};
+
+const APPLY: u8 = 60;
+const REJECT: u8 = 61;
+
+/// The kinds of these steps.
+pub(super) const STEPS: RangeInclusive<u8> = APPLY..=REJECT;
+
+/// What the leader concluded from the versions that it read. `machine::patches` applies it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum PatchStep {
+    /// The operations are the batch's writes. Those at these positions, in ascending order, put the result of a patch,
+    /// on condition that the key still has the version that was read.
+    Apply(Vec<u16>),
+    /// The batch fails. The only operation checks that the key still has the version that was read.
+    Reject {
+        /// The position of the patch among the batch's writes.
+        operation: u16,
+        /// Why it fails.
+        reason: Rejection,
+    },
+}
+
+/// Why the leader rejects a patch.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Rejection {
+    /// The client's condition does not hold.
+    Condition,
+    /// The patch cannot be applied to the value.
+    Value(PatchError),
+}
+
+/// Why a valid patch cannot be applied to a value. The discriminant is its encoding in a step and in a session.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PatchError {
+    /// The value is not JSON.
+    NotJson = 1,
+    /// The value or the result exceeds the limit for patches, or the batch's results exceed an entry.
+    TooLarge = 2,
+}
+
+const REASON_CONDITION: u8 = 3;
+
+impl PatchError {
+    pub fn decode(byte: u8) -> Option<Self> {
+        [Self::NotJson, Self::TooLarge].into_iter().find(|error| *error as u8 == byte)
+    }
+}
+
+impl PatchStep {
+    pub(super) fn check(&self) -> Result<(), CommandError> {
+        let is_valid = match self {
+            Self::Apply(patches) => patches.len() <= OPERATIONS_MAX && patches.is_sorted_by(|a, b| a < b),
+            Self::Reject { operation, .. } => usize::from(*operation) < OPERATIONS_MAX,
+        };
+        if is_valid { Ok(()) } else { Err(CommandError::InvalidPatchStep) }
+    }
+
+    pub(super) fn fields_bytes(&self) -> usize {
+        match self {
+            Self::Apply(patches) => 2 + 2 * patches.len(),
+            Self::Reject { .. } => 2 + 1,
+        }
+    }
+
+    pub(super) fn encode(&self, out: &mut BytesMut) {
+        match self {
+            Self::Apply(patches) => {
+                out.put_u8(APPLY);
+                out.put_u16_le(patches.len() as u16);
+                patches.iter().for_each(|position| out.put_u16_le(*position));
+            }
+            Self::Reject { operation, reason } => {
+                out.put_u8(REJECT);
+                out.put_u16_le(*operation);
+                out.put_u8(match reason {
+                    Rejection::Condition => REASON_CONDITION,
+                    Rejection::Value(error) => *error as u8,
+                });
+            }
+        }
+    }
+
+    /// `kind` is one of [`STEPS`].
+    pub(super) fn decode(kind: u8, reader: &mut Reader<'_>) -> Result<Self, CommandError> {
+        if kind == APPLY {
+            let positions = (0..reader.u16("number of patches")?).map(|_| reader.u16("position of a patch"));
+            return Ok(Self::Apply(positions.collect::<Result<_, _>>()?));
+        }
+        let operation = reader.u16("position of a patch")?;
+        let reason = match reader.u8("reason")? {
+            REASON_CONDITION => Rejection::Condition,
+            byte => Rejection::Value(PatchError::decode(byte).ok_or(CommandError::InvalidPatchStep)?),
+        };
+        Ok(Self::Reject { operation, reason })
+    }
+}

@@ -1,0 +1,81 @@
+//! Reads the fields of commands and of encoded transactions. It adds two things to [`ByteReader`]: an error names the
+//! truncated field, and keys and values share the payload's memory.
+
+use bytes::Bytes;
+use krita_runtime::ByteReader;
+
+use super::CommandError;
+
+/// Takes fields off the front of a payload, each with the name that an error gives it.
+pub struct Reader<'a> {
+    payload: &'a Bytes,
+    bytes: ByteReader<'a>,
+}
+
+impl<'a> Reader<'a> {
+    #[inline]
+    pub fn new(payload: &'a Bytes) -> Self {
+        Self { payload, bytes: ByteReader::new(payload) }
+    }
+
+    /// How many bytes have been read.
+    #[inline]
+    pub(super) fn position(&self) -> usize {
+        self.payload.len() - self.bytes.rest().len()
+    }
+
+    #[inline]
+    pub fn is_at_end(&self) -> bool {
+        self.bytes.is_empty()
+    }
+
+    #[inline]
+    pub fn slice(&mut self, length: usize, field: &'static str) -> Result<Bytes, CommandError> {
+        let start = self.position();
+        self.bytes.take(length).ok_or(CommandError::Truncated(field))?;
+        Ok(self.payload.slice(start..start + length))
+    }
+
+    #[inline]
+    pub(crate) fn u8(&mut self, field: &'static str) -> Result<u8, CommandError> {
+        self.bytes.u8().ok_or(CommandError::Truncated(field))
+    }
+
+    #[inline]
+    pub(crate) fn u16(&mut self, field: &'static str) -> Result<u16, CommandError> {
+        self.bytes.u16().ok_or(CommandError::Truncated(field))
+    }
+
+    #[inline]
+    pub(crate) fn u32(&mut self, field: &'static str) -> Result<u32, CommandError> {
+        self.bytes.u32().ok_or(CommandError::Truncated(field))
+    }
+
+    #[inline]
+    pub(crate) fn u64(&mut self, field: &'static str) -> Result<u64, CommandError> {
+        self.bytes.u64().ok_or(CommandError::Truncated(field))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_names_the_truncated_field() {
+        let payload = Bytes::from_static(b"abc");
+        let mut reader = Reader::new(&payload);
+        assert_eq!(reader.u32("length"), Err(CommandError::Truncated("length")));
+        assert_eq!(reader.slice(usize::MAX, "key"), Err(CommandError::Truncated("key")));
+    }
+
+    #[test]
+    fn slice_shares_the_memory_of_the_payload() {
+        let payload = Bytes::from_static(b"\x02abc");
+        let mut reader = Reader::new(&payload);
+        let length = reader.u8("length").unwrap();
+        let key = reader.slice(length.into(), "key").unwrap();
+        assert_eq!(key.as_ptr_range(), payload[1..3].as_ptr_range());
+        assert_eq!((reader.position(), reader.is_at_end()), (3, false));
+    }
+}

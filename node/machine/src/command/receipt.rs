@@ -1,0 +1,203 @@
+//! What a command carries for an idempotency key: a receipt, or a step that claims a key or deletes old records.
+//! [`crate::receipts`] says what they do.
+//!
+//! ```text
+//! size  a receipt, little-endian
+//!   16  id
+//!    8  digest of the whole request
+//!    4  retention in milliseconds
+//!    4  the token's tag; 0 before feature version 16
+//!
+//! size  a step
+//!    1  90 = claim, 91 = sweep
+//!    8  claim: the number of records from which the shard rejects a token's new key
+//!    -  sweep: number of records (2), then the key of each (24), rising
+//! ```
+
+use std::ops::RangeInclusive;
+
+use bytes::{BufMut, BytesMut};
+use krita_proto::ring::HashRange;
+use krita_runtime::ByteReader;
+use twox_hash::XxHash3_64;
+
+use super::step::Step;
+use super::transfer::TransferAction;
+use super::{CommandError, FORMAT_RECEIPT, Reader, WriteCommand};
+use crate::receipts::{RECORD_KEY_BYTES, Record, RecordKey};
+
+/// The length of an encoded [`Receipt`].
+pub const RECEIPT_BYTES: usize = ID_BYTES + 8 + 4 + 4;
+
+/// The most records that one sweep deletes.
+pub const SWEEP_RECORDS_MAX: usize = 1024;
+
+pub const ID_BYTES: usize = 16;
+
+pub(super) const STEPS: RangeInclusive<u8> = CLAIM..=SWEEP;
+
+const CLAIM: u8 = 90;
+const SWEEP: u8 = 91;
+
+/// A hash of an idempotency key and the name of its token.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ReceiptId(pub [u8; ID_BYTES]);
+
+/// A hash of a token's name, by which records are counted.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub struct TokenTag(pub u32);
+
+/// Makes a command apply once, however often it is proposed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Receipt {
+    /// Identifies the idempotency key.
+    pub id: ReceiptId,
+    /// A hash of the client's whole request.
+    pub digest: u64,
+    /// How long the outcome is stored, in milliseconds of log time.
+    pub retain_ms: u32,
+    /// The token whose capacity the record uses.
+    pub token: TokenTag,
+}
+
+/// Maintains the idempotency records.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ReceiptStep {
+    /// Changes no key, so that only the command's receipt is stored.
+    Claim {
+        /// The shard rejects a new claim if the receipt's token has this many records.
+        records_max: u64,
+    },
+    /// Deletes those of these records that are obsolete. The keys rise.
+    Sweep(Vec<RecordKey>),
+}
+
+impl TokenTag {
+    /// The tag of every receipt before [`Feature::TokenTags`].
+    pub const NONE: Self = Self(0);
+
+    /// The tag for a caller's name, as in the audit log. Tags are stored, so this function must never change.
+    pub fn of(name: &str) -> Self {
+        Self((XxHash3_64::oneshot(name.as_bytes()) as u32).max(1))
+    }
+}
+
+impl Receipt {
+    /// The ring position of the key's claim.
+    pub fn claim_position(&self) -> u64 {
+        u128::from_le_bytes(self.id.0) as u64
+    }
+
+    /// Appends [`RECEIPT_BYTES`] bytes.
+    pub fn encode(&self, out: &mut BytesMut) {
+        out.put_slice(&self.id.0);
+        out.put_u64_le(self.digest);
+        out.put_u32_le(self.retain_ms);
+        out.put_u32_le(self.token.0);
+    }
+
+    /// Reads a receipt from the front of `bytes`; `None` if they are too short.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut reader = ByteReader::new(bytes);
+        Some(Self {
+            id: ReceiptId(reader.array()?),
+            digest: reader.u64()?,
+            retain_ms: reader.u32()?,
+            token: TokenTag(reader.u32()?),
+        })
+    }
+}
+
+impl WriteCommand {
+    /// The same command with a receipt, which the owner of `anchor` stores. Requires feature version 15.
+    #[must_use]
+    pub fn with_receipt(self, receipt: Receipt, anchor: u64) -> Self {
+        let (scope, receipt) = (Some(HashRange::at(anchor)), Some(Box::new(receipt)));
+        Self { format: FORMAT_RECEIPT, scope, receipt, ..self }
+    }
+
+    /// The command's receipt, and the key of its record.
+    #[inline]
+    pub fn receipt(&self) -> Option<(&Receipt, RecordKey)> {
+        let receipt = self.receipt.as_deref()?;
+        Some((receipt, RecordKey::new(self.scope?.first(), receipt.id)))
+    }
+
+    /// The idempotency records that applying the command reads, by rising key. It changes no others.
+    #[inline]
+    pub fn record_keys(&self) -> Vec<RecordKey> {
+        if let Some((_, key)) = self.receipt() {
+            return vec![key];
+        }
+        if let Some(Step::Receipt(ReceiptStep::Sweep(keys))) = self.step() {
+            return keys.clone();
+        }
+        if let Some(TransferAction::Import(import)) = self.transfer().map(|step| &step.action) {
+            return import.records.iter().map(Record::key).collect();
+        }
+        Vec::new()
+    }
+}
+
+impl ReceiptStep {
+    pub(super) fn check(&self) -> Result<(), CommandError> {
+        match self {
+            Self::Sweep(keys) if keys.len() > SWEEP_RECORDS_MAX || !keys.is_sorted_by(|a, b| a < b) => {
+                Err(CommandError::InvalidReceipt)
+            }
+            Self::Sweep(_) | Self::Claim { .. } => Ok(()),
+        }
+    }
+
+    /// The bytes after the step's kind.
+    pub(super) fn fields_bytes(&self) -> usize {
+        match self {
+            Self::Claim { .. } => 8,
+            Self::Sweep(keys) => 2 + keys.len() * RECORD_KEY_BYTES,
+        }
+    }
+
+    pub(super) fn encode(&self, out: &mut BytesMut) {
+        match self {
+            Self::Claim { records_max } => {
+                out.put_u8(CLAIM);
+                out.put_u64_le(*records_max);
+            }
+            Self::Sweep(keys) => {
+                out.put_u8(SWEEP);
+                out.put_u16_le(keys.len() as u16);
+                keys.iter().for_each(|key| out.put_slice(key.as_bytes()));
+            }
+        }
+    }
+
+    pub(super) fn decode(kind: u8, reader: &mut Reader<'_>) -> Result<Self, CommandError> {
+        if kind == CLAIM {
+            return Ok(Self::Claim { records_max: reader.u64("limit of records")? });
+        }
+        let keys = (0..reader.u16("number of records")?).map(|_| take_record_key(reader));
+        keys.collect::<Result<_, _>>().map(Self::Sweep)
+    }
+}
+
+/// Whether a command with this step may have a receipt: it must end a client's request.
+pub(super) fn allows_receipt(step: Option<&Step>) -> bool {
+    matches!(
+        step,
+        None | Some(
+            Step::Patch(_)
+                | Step::Decide { .. }
+                | Step::Refuse { .. }
+                | Step::RefuseAdd { .. }
+                | Step::Receipt(ReceiptStep::Claim { .. })
+        )
+    )
+}
+
+pub(super) fn take_receipt(reader: &mut Reader<'_>) -> Result<Receipt, CommandError> {
+    Receipt::decode(&reader.slice(RECEIPT_BYTES, "receipt")?).ok_or(CommandError::InvalidReceipt)
+}
+
+pub(super) fn take_record_key(reader: &mut Reader<'_>) -> Result<RecordKey, CommandError> {
+    RecordKey::of_item(&reader.slice(RECORD_KEY_BYTES, "record's key")?).ok_or(CommandError::InvalidReceipt)
+}

@@ -1,0 +1,474 @@
+//! Steps of transactions over several shards, as commands carry them behind their operations; `machine::transactions`
+//! says what they do.
+//!
+//! ```text
+//! offset  size  field, little-endian
+//!      0     1  step: 1 = prepare, 2 = commit, 3 = give up, 4 = decide, 5 = refuse, 6 = settle, 7 = forget,
+//!               8 = freeze, 9 = prepare with ranges; since feature version 10: 10 = commit at a version,
+//!               11 = decide above a version, 12 = advance the clock; since feature version 11:
+//!               13 = refuse an add; since feature version 12: 20 = expire (see `sweep`); 30 to 35: see `history`;
+//!               40 to 45: see `index`; 60 and 61: see `patch`; since feature version 15: 70 to 80: see `transfer`;
+//!               90 and 91: see `receipt`; since feature version 16: 21 = checkpoint leases; 82: see `transfer`
+//!  10, 11 and 12:
+//!      1     8  the version, not 0; then 10 continues like commit and 11 like decide, eight bytes further on
+//!  prepare, commit, give up, decide, settle, freeze, prepare with ranges:
+//!      1    28  the transaction
+//!  then, for decide:
+//!     29     2  number of other shards; then 4 for each: its number
+//!  for prepare with ranges:
+//!     29     2  number of ranges; then for each
+//!            2  length of its first key, inclusive; then the key
+//!            2  length of its end, exclusive; 0 = to the last key; then the end
+//!  refuse:
+//!      1     2  the operation whose condition failed; see `FailedOperation`
+//!      3     8  its key's version
+//!  refuse an add:
+//!      1     2  the add; see `FailedOperation`
+//!      3     1  its error code
+//!  checkpoint leases:
+//!      1     8  the number of earlier checkpoints
+//!      9     4  the milliseconds that have passed since the last of them
+//!  forget:
+//!      1     2  number of transactions, then 28 for each
+//!
+//! a transaction:
+//!      0     8  deadline: the last log time at which it can be prepared or decided, in milliseconds
+//!      8     8  number: random
+//!     16     4  the coordinator shard; since feature version 11, bit 31 marks a read-only transaction
+//!     20     8  when the client's request began, in milliseconds since 1970
+//! ```
+
+use bytes::{BufMut, Bytes, BytesMut};
+use krita_proto::counter::AddError;
+use krita_proto::routing::TRANSACTION_RANGES_MAX;
+
+use super::history::{self, HistoryStep};
+use super::index::{self, IndexStep};
+use super::patch::{self, PatchStep};
+use super::receipt::{self, ReceiptStep};
+use super::transfer::{self, TransferStep};
+use super::{CommandError, Operation, Reader, Sweep, decode_add_error, encode_add_error};
+use crate::FailedOperation;
+use crate::versions::VERSION_MAX;
+
+/// Most shards of one transaction, and most transactions that are forgotten at once.
+pub const SHARDS_MAX: usize = 1024;
+
+const PREPARE: u8 = 1;
+const COMMIT: u8 = 2;
+const GIVE_UP: u8 = 3;
+const DECIDE: u8 = 4;
+const REFUSE: u8 = 5;
+const SETTLE: u8 = 6;
+const FORGET: u8 = 7;
+const FREEZE: u8 = 8;
+const PREPARE_RANGES: u8 = 9;
+const COMMIT_AT: u8 = 10;
+const DECIDE_ABOVE: u8 = 11;
+const ADVANCE_CLOCK: u8 = 12;
+const REFUSE_ADD: u8 = 13;
+const EXPIRE: u8 = 20;
+const CHECKPOINT_LEASES: u8 = 21;
+
+const VERSION_BYTES: usize = 8;
+
+/// The bit that marks a read-only transaction in its encoded coordinator shard.
+const READ_ONLY: u32 = 1 << 31;
+
+/// Bytes of a transaction's id.
+pub(crate) const TRANSACTION_BYTES: usize = 28;
+
+/// Names one attempt to carry out a transaction. The order is that of their deadlines.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
+pub struct TransactionId {
+    /// The last log time, in milliseconds, at which a shard prepares or decides it.
+    pub deadline_ms: u64,
+    /// Random.
+    pub number: u64,
+    /// The shard that decides it.
+    pub coordinator: u32,
+    /// When the client's request began: of two that want the same key, the older one goes on.
+    pub began_ms: u64,
+    /// It writes nothing on any shard, so its locks may expire without a decision.
+    pub read_only: bool,
+}
+
+impl TransactionId {
+    pub fn encode(&self, out: &mut BytesMut) {
+        out.put_u64_le(self.deadline_ms);
+        out.put_u64_le(self.number);
+        out.put_u32_le(self.coordinator | if self.read_only { READ_ONLY } else { 0 });
+        out.put_u64_le(self.began_ms);
+    }
+
+    pub fn decode(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
+        let deadline_ms = reader.u64("transaction's deadline")?;
+        let number = reader.u64("transaction's number")?;
+        let coordinator = reader.u32("transaction's coordinator shard")?;
+        let began_ms = reader.u64("transaction's start time")?;
+        let read_only = coordinator & READ_ONLY != 0;
+        Ok(Self { deadline_ms, number, coordinator: coordinator & !READ_ONLY, began_ms, read_only })
+    }
+}
+
+/// Keys that lie side by side in order.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct KeyRange {
+    /// Inclusive.
+    pub start: Bytes,
+    /// Exclusive; empty = to the last key.
+    pub end: Bytes,
+}
+
+impl KeyRange {
+    /// Whether the key is one of them.
+    pub fn contains(&self, key: &[u8]) -> bool {
+        self.start <= *key && (self.end.is_empty() || *key < self.end[..])
+    }
+
+    /// Whether it has no key.
+    pub fn is_empty(&self) -> bool {
+        !self.end.is_empty() && self.start >= self.end
+    }
+
+    /// The keys that are in both ranges, if there are any.
+    pub fn intersection(&self, other: &Self) -> Option<Self> {
+        let end = [&self.end, &other.end].into_iter().filter(|end| !end.is_empty()).min();
+        let common =
+            Self { start: (&self.start).max(&other.start).clone(), end: end.cloned().unwrap_or_default() };
+        (!common.is_empty()).then_some(common)
+    }
+
+    pub(super) fn encoded_bytes(&self) -> usize {
+        2 + self.start.len() + 2 + self.end.len()
+    }
+
+    pub fn encode(&self, out: &mut BytesMut) {
+        for bound in [&self.start, &self.end] {
+            out.put_u16_le(bound.len() as u16); // At most a byte longer than a key, as requests are checked.
+            out.put_slice(bound);
+        }
+    }
+
+    /// With bytes of its own: a range that is kept keeps no frame in memory.
+    pub fn decode(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
+        let mut bound = || {
+            let length = usize::from(reader.u16("length of a range's bound")?);
+            Ok(Bytes::copy_from_slice(&reader.slice(length, "bound of a range")?))
+        };
+        Ok(Self { start: bound()?, end: bound()? })
+    }
+}
+
+/// The coordinator's decision about a transaction.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Decision {
+    /// Every participant applies what it has prepared.
+    Commit {
+        /// The version of all its writes; 0 = each participant assigns its own next version.
+        version: u64,
+    },
+    /// No participant applies anything.
+    Abort,
+}
+
+impl Decision {
+    /// Whether the transaction commits.
+    pub fn commits(self) -> bool {
+        self != Self::Abort
+    }
+
+    /// The commit version; 0 if there is none.
+    pub fn version(self) -> u64 {
+        match self {
+            Self::Commit { version } => version,
+            Self::Abort => 0,
+        }
+    }
+}
+
+/// What a command does for a transaction.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Step {
+    /// Checks the conditions, and keeps the keys for the transaction.
+    Prepare(TransactionId),
+    /// Applies what was prepared, or gives it up; frees the keys.
+    Finish {
+        /// Which.
+        transaction: TransactionId,
+        /// What the coordinator decided.
+        decision: Decision,
+    },
+    /// Commits the transaction if the conditions of the operations hold, which are applied at once.
+    Decide {
+        /// Which.
+        transaction: TransactionId,
+        /// The other shards, which have prepared it.
+        others: Vec<u32>,
+        /// The highest version of their prepares, which the commit version must exceed; 0 = it is not known, and
+        /// the transaction gets no commit version.
+        above: u64,
+    },
+    /// Ends the client's request: a condition did not hold on another shard.
+    Refuse {
+        /// Which operation of the request.
+        operation: FailedOperation,
+        /// Its key's version; 0 = absent.
+        current_version: u64,
+    },
+    /// Ends the client's request: an add failed on another shard.
+    RefuseAdd {
+        /// Which operation of the request.
+        operation: FailedOperation,
+        /// Why it failed.
+        error: AddError,
+    },
+    /// Asks how the transaction was decided. If it was not, it never will be.
+    Settle(TransactionId),
+    /// All shards have finished these.
+    Forget(Vec<TransactionId>),
+    /// Keeps all keys of the shard from writers, until the transaction is finished.
+    Freeze(TransactionId),
+    /// Like [`Step::Prepare`], and keeps ranges from writers: keys that are there, and those that are not.
+    PrepareRanges {
+        /// Which.
+        transaction: TransactionId,
+        /// What it has scanned.
+        ranges: Vec<KeyRange>,
+    },
+    /// Maintains the change history. Belongs to no transaction.
+    History(HistoryStep),
+    /// Starts a restore: makes every later version of the shard greater than this one, and ends its recordings. Belongs
+    /// to no transaction.
+    AdvanceClock(u64),
+    /// Deletes expired keys. Belongs to no transaction.
+    Expire(Sweep),
+    /// Advances the shard's [lease clock](crate::lease_clock). Belongs to no transaction.
+    CheckpointLeases {
+        /// The number of checkpoints that the leader had applied.
+        after: u64,
+        /// Monotonic time that has certainly passed since the last of them was proposed.
+        elapsed_ms: u32,
+    },
+    /// Maintains the secondary indexes. Belongs to no transaction.
+    Index(IndexStep),
+    /// Completes a batch with merge patches. Belongs to no transaction.
+    Patch(PatchStep),
+    /// Moves a hash range between shards. Belongs to no transaction.
+    Transfer(TransferStep),
+    /// Claims an idempotency key, or deletes idempotency records. Belongs to no transaction.
+    Receipt(ReceiptStep),
+}
+
+impl Step {
+    /// The version to which the step advances the shard's clock; 0 = none.
+    pub fn version(&self) -> u64 {
+        match self {
+            Self::Finish { decision, .. } => decision.version(),
+            Self::Decide { above: version, .. } | Self::AdvanceClock(version) => *version,
+            Self::Prepare(_)
+            | Self::Refuse { .. }
+            | Self::RefuseAdd { .. }
+            | Self::Settle(_)
+            | Self::Forget(_)
+            | Self::History(_)
+            | Self::Index(_)
+            | Self::Freeze(_)
+            | Self::Expire(_)
+            | Self::CheckpointLeases { .. }
+            | Self::Patch(_)
+            | Self::Transfer(_)
+            | Self::Receipt(_)
+            | Self::PrepareRanges { .. } => 0,
+        }
+    }
+
+    /// Refuses what would not decode: no replica could apply it.
+    pub(super) fn check(&self, operations: &[Operation]) -> Result<(), CommandError> {
+        match self {
+            Self::Expire(sweep) => sweep.check(),
+            Self::Patch(step) => step.check(),
+            Self::Receipt(step) => step.check(),
+            Self::Transfer(step) => step.check(operations),
+            Self::AdvanceClock(0) => Err(CommandError::StepVersion(0)),
+            _ if self.version() > VERSION_MAX => Err(CommandError::StepVersion(self.version())),
+            Self::History(step) => step.check(),
+            Self::Index(step) => step.check(),
+            Self::Decide { others, .. } if others.len() > SHARDS_MAX => {
+                Err(CommandError::StepCount(others.len()))
+            }
+            Self::Forget(transactions) if transactions.len() > SHARDS_MAX => {
+                Err(CommandError::StepCount(transactions.len()))
+            }
+            Self::PrepareRanges { ranges, .. } if ranges.len() > TRANSACTION_RANGES_MAX => {
+                Err(CommandError::StepCount(ranges.len()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn encoded_bytes(&self) -> usize {
+        let version_bytes = if self.version() == 0 { 0 } else { VERSION_BYTES };
+        let fields_bytes = match self {
+            Self::AdvanceClock(_) => 0,
+            Self::Patch(step) => step.fields_bytes(),
+            Self::Receipt(step) => step.fields_bytes(),
+            Self::Transfer(step) => step.fields_bytes(),
+            Self::Expire(sweep) => sweep.encoded_bytes(),
+            Self::CheckpointLeases { .. } => 8 + 4,
+            Self::Prepare(_) | Self::Finish { .. } | Self::Settle(_) | Self::Freeze(_) => TRANSACTION_BYTES,
+            Self::Decide { others, .. } => TRANSACTION_BYTES + 2 + 4 * others.len(),
+            Self::Refuse { .. } => 2 + 8,
+            Self::RefuseAdd { .. } => 2 + 1,
+            Self::History(step) => step.fields_bytes(),
+            Self::Index(step) => step.fields_bytes(),
+            Self::Forget(transactions) => 2 + TRANSACTION_BYTES * transactions.len(),
+            Self::PrepareRanges { ranges, .. } => {
+                TRANSACTION_BYTES + 2 + ranges.iter().map(KeyRange::encoded_bytes).sum::<usize>()
+            }
+        };
+        1 + version_bytes + fields_bytes
+    }
+
+    pub(super) fn encode(&self, out: &mut BytesMut) {
+        match self {
+            Self::Prepare(transaction) => {
+                out.put_u8(PREPARE);
+                transaction.encode(out);
+            }
+            Self::Expire(sweep) => {
+                out.put_u8(EXPIRE);
+                sweep.encode(out);
+            }
+            Self::CheckpointLeases { after, elapsed_ms } => {
+                out.put_u8(CHECKPOINT_LEASES);
+                out.put_u64_le(*after);
+                out.put_u32_le(*elapsed_ms);
+            }
+            Self::Patch(step) => step.encode(out),
+            Self::Receipt(step) => step.encode(out),
+            Self::Transfer(step) => step.encode(out),
+            Self::AdvanceClock(version) => put_versioned(out, ADVANCE_CLOCK, *version),
+            Self::Finish { transaction, decision } => {
+                match decision {
+                    Decision::Abort => out.put_u8(GIVE_UP),
+                    Decision::Commit { version: 0 } => out.put_u8(COMMIT),
+                    Decision::Commit { version } => put_versioned(out, COMMIT_AT, *version),
+                }
+                transaction.encode(out);
+            }
+            Self::Decide { transaction, others, above } => {
+                match above {
+                    0 => out.put_u8(DECIDE),
+                    above => put_versioned(out, DECIDE_ABOVE, *above),
+                }
+                transaction.encode(out);
+                out.put_u16_le(others.len() as u16);
+                others.iter().for_each(|shard| out.put_u32_le(*shard));
+            }
+            Self::Refuse { operation, current_version } => {
+                out.put_u8(REFUSE);
+                out.put_u16_le(operation.encode());
+                out.put_u64_le(*current_version);
+            }
+            Self::RefuseAdd { operation, error } => {
+                out.put_u8(REFUSE_ADD);
+                out.put_u16_le(operation.encode());
+                out.put_u8(encode_add_error(*error));
+            }
+            Self::History(step) => step.encode(out),
+            Self::Index(step) => step.encode(out),
+            Self::Settle(transaction) => {
+                out.put_u8(SETTLE);
+                transaction.encode(out);
+            }
+            Self::Forget(transactions) => {
+                out.put_u8(FORGET);
+                out.put_u16_le(transactions.len() as u16);
+                transactions.iter().for_each(|transaction| transaction.encode(out));
+            }
+            Self::Freeze(transaction) => {
+                out.put_u8(FREEZE);
+                transaction.encode(out);
+            }
+            Self::PrepareRanges { transaction, ranges } => {
+                out.put_u8(PREPARE_RANGES);
+                transaction.encode(out);
+                out.put_u16_le(ranges.len() as u16);
+                ranges.iter().for_each(|range| range.encode(out));
+            }
+        }
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
+        let step = reader.u8("step")?;
+        let version = match step {
+            COMMIT_AT | DECIDE_ABOVE | ADVANCE_CLOCK => match reader.u64("version")? {
+                0 => return Err(CommandError::StepVersion(0)),
+                version => version,
+            },
+            _ => 0,
+        };
+        Ok(match step {
+            ADVANCE_CLOCK => Self::AdvanceClock(version),
+            EXPIRE => Self::Expire(Sweep::decode(reader)?),
+            CHECKPOINT_LEASES => Self::CheckpointLeases {
+                after: reader.u64("number of checkpoints")?,
+                elapsed_ms: reader.u32("elapsed time")?,
+            },
+            _ if patch::STEPS.contains(&step) => Self::Patch(PatchStep::decode(step, reader)?),
+            _ if transfer::STEPS.contains(&step) => Self::Transfer(TransferStep::decode(step, reader)?),
+            _ if receipt::STEPS.contains(&step) => Self::Receipt(ReceiptStep::decode(step, reader)?),
+            PREPARE => Self::Prepare(TransactionId::decode(reader)?),
+            COMMIT | COMMIT_AT | GIVE_UP => {
+                let decision = if step == GIVE_UP { Decision::Abort } else { Decision::Commit { version } };
+                Self::Finish { transaction: TransactionId::decode(reader)?, decision }
+            }
+            DECIDE | DECIDE_ABOVE => {
+                let transaction = TransactionId::decode(reader)?;
+                let count = count(reader, "number of shards")?;
+                let others = (0..count).map(|_| reader.u32("shard")).collect::<Result<_, _>>()?;
+                Self::Decide { transaction, others, above: version }
+            }
+            REFUSE => Self::Refuse {
+                operation: FailedOperation::decode(reader.u16("operation")?),
+                current_version: reader.u64("key's version")?,
+            },
+            REFUSE_ADD => {
+                let (operation, code) =
+                    (FailedOperation::decode(reader.u16("operation")?), reader.u8("error code")?);
+                let error = decode_add_error(code).ok_or(CommandError::UnknownAddError(code))?;
+                Self::RefuseAdd { operation, error }
+            }
+            _ if history::STEPS.contains(&step) => Self::History(HistoryStep::decode(step, reader)?),
+            _ if index::STEPS.contains(&step) => Self::Index(IndexStep::decode(step, reader)?),
+            SETTLE => Self::Settle(TransactionId::decode(reader)?),
+            FORGET => {
+                let count = count(reader, "number of transactions")?;
+                let transactions = (0..count).map(|_| TransactionId::decode(reader));
+                Self::Forget(transactions.collect::<Result<_, _>>()?)
+            }
+            FREEZE => Self::Freeze(TransactionId::decode(reader)?),
+            PREPARE_RANGES => {
+                let transaction = TransactionId::decode(reader)?;
+                let count = usize::from(reader.u16("number of ranges")?);
+                if count > TRANSACTION_RANGES_MAX {
+                    return Err(CommandError::StepCount(count));
+                }
+                let ranges = (0..count).map(|_| KeyRange::decode(reader)).collect::<Result<_, _>>()?;
+                Self::PrepareRanges { transaction, ranges }
+            }
+            step => return Err(CommandError::UnknownStep(step)),
+        })
+    }
+}
+
+fn put_versioned(out: &mut BytesMut, step: u8, version: u64) {
+    out.put_u8(step);
+    out.put_u64_le(version);
+}
+
+fn count(reader: &mut Reader<'_>, field: &'static str) -> Result<usize, CommandError> {
+    let count = usize::from(reader.u16(field)?);
+    if count > SHARDS_MAX { Err(CommandError::StepCount(count)) } else { Ok(count) }
+}

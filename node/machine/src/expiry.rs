@@ -1,0 +1,158 @@
+//! Deadlines in a shard's state machine. `docs/internals/expiry.md` has the design and the safety argument.
+//!
+//! A deadline is a log time, stored in the key's slot. A key with a TTL is absent once the applied log time reaches
+//! its deadline. A lease exists until a sweep deletes it, because log time can jump forward.
+//!
+//! Each key with a deadline also has an item in a [`Queue`], from which the leader builds [`Sweep`]s. A blind put
+//! leaves the key's earlier item behind, so an item proves nothing, and a sweep checks the slot.
+//!
+//! A sweep deletes only keys that the shard owns. It postpones those of a range that is moving, and drops the items of
+//! leftovers.
+//!
+//! Invariant: an item is inserted above the current log time, and a sweep removes only items at or below a log time
+//! that was already applied when the leader read them. A sweep therefore never removes an item that it has not seen.
+
+use bytes::{BufMut, Bytes};
+use krita_engine::{Change, Deadline, Space};
+
+use crate::command::{DueKey, Expiry, Sweep};
+use crate::spaces::{DEADLINES, LEASES};
+use crate::{Applied, Cause, Changes, KeyVersions, Machine, OperationOutcome, Outcome};
+
+/// How long a sweep postpones a key that the shard stores for a transfer, but does not own.
+const MOVING_RETRY_MS: u32 = 1_000;
+
+/// A key space that lists keys by deadline. An item's key is a log time (u64, big-endian) followed by the key.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub enum Queue {
+    /// Keys with a TTL.
+    #[default]
+    Ttls = 0,
+    /// Leases. They have their own queue so that a backlog of other keys does not delay them.
+    Leases = 1,
+}
+
+impl Queue {
+    /// Indexed by discriminant.
+    pub const ALL: [Self; 2] = [Self::Ttls, Self::Leases];
+
+    /// The queue of a key with this deadline; `None` if it has none.
+    pub fn of(deadline: Deadline) -> Option<Self> {
+        (!deadline.is_none()).then_some(if deadline.is_lease() { Self::Leases } else { Self::Ttls })
+    }
+
+    /// Where its items are stored.
+    pub fn space(self) -> Space {
+        match self {
+            Self::Ttls => DEADLINES,
+            Self::Leases => LEASES,
+        }
+    }
+
+    /// Whether a key with this deadline belongs to the queue, and is due at this log time.
+    pub fn is_due(self, deadline: Deadline, log_time_ms: u64) -> bool {
+        Self::of(deadline) == Some(self) && deadline.at_ms <= log_time_ms
+    }
+
+    /// How long a sweep postpones a key that a transaction has locked.
+    fn locked_retry_ms(self) -> u32 {
+        match self {
+            Self::Ttls => 1_000,
+            Self::Leases => 50,
+        }
+    }
+
+    fn insert(self, at_ms: u64, key: &[u8], now_ms: u64) -> Change {
+        let key = queue_item(at_ms.max(now_ms.saturating_add(1)), key);
+        Change::Insert { space: self.space(), key, value: Bytes::new() }
+    }
+}
+
+/// The item of a key that is due at this log time.
+pub fn queue_item(at_ms: u64, key: &[u8]) -> Bytes {
+    let mut item = Vec::with_capacity(size_of::<u64>() + key.len());
+    item.put_u64(at_ms);
+    item.put_slice(key);
+    item.into()
+}
+
+/// The log time and the key of an item; `None` if it is too short.
+pub fn parse_queue_item(item: &Bytes) -> Option<(u64, Bytes)> {
+    Some((u64::from_be_bytes(*item.first_chunk()?), item.slice(size_of::<u64>()..)))
+}
+
+/// Whether a key with this deadline is absent at this log time, although it is still stored.
+#[inline]
+pub fn has_expired(deadline: Deadline, log_time_ms: u64) -> bool {
+    Queue::Ttls.is_due(deadline, log_time_ms)
+}
+
+/// The deadline that a write applied at `now_ms` gives a key which has the deadline `before`.
+pub(super) fn deadline_after(expiry: Expiry, before: Deadline, now_ms: u64) -> Deadline {
+    match expiry {
+        Expiry::After { ttl_ms } => Deadline { at_ms: now_ms.saturating_add(ttl_ms), lease_ms: 0 },
+        Expiry::At { at_ms } => Deadline { at_ms, lease_ms: 0 },
+        // The write changes the version, so it ends a lease.
+        Expiry::Keep => Deadline { at_ms: before.at_ms, lease_ms: 0 },
+        Expiry::Lease { ttl_ms } => {
+            Deadline { at_ms: now_ms.saturating_add(ttl_ms.into()), lease_ms: ttl_ms }
+        }
+    }
+}
+
+/// Moves a key's queue item. `before` is [`Deadline::NONE`] for a blind write.
+pub(super) fn requeue(changes: &mut Changes, key: &[u8], before: Deadline, after: Deadline, now_ms: u64) {
+    if before == after {
+        return;
+    }
+    if let Some(queue) = Queue::of(before) {
+        changes.push(Change::Remove { space: queue.space(), key: queue_item(before.at_ms, key) });
+    }
+    changes.extend(Queue::of(after).map(|queue| queue.insert(after.at_ms, key, now_ms)));
+}
+
+impl Machine {
+    /// Deletes the keys that are still due, postpones those that must stay for now, and trims the queue. A result's
+    /// `existed` says whether that key was deleted.
+    pub(super) fn sweep(&mut self, sweep: &Sweep, keys: &impl KeyVersions) -> Applied {
+        let (queue, now_ms, version) = (sweep.queue, self.log_time_ms, self.version());
+        let locks = self.transactions.locks();
+        if let Some(freezer) = locks.freezers().next() {
+            return Outcome::Locked(freezer).alone();
+        }
+        let moving = self.ownership.stage().moving_range();
+        let mut changes = Changes::with_capacity(sweep.keys.len() + 1);
+        let mut results = Vec::with_capacity(sweep.keys.len());
+        for DueKey { key, remaining_ms } in &sweep.keys {
+            let is_owned = self.ownership.owns_key(key);
+            let is_moving = !is_owned && moving.is_some_and(|range| range.contains_key(key));
+            let is_due = keys.version(key).is_some()
+                && queue.is_due(keys.deadline(key), sweep.checked_ms)
+                && (is_owned || is_moving);
+            let is_locked = is_due && self.is_sweep_blocked(key, keys.deadline(key));
+            let delay_ms = (*remaining_ms)
+                .max(if is_locked { queue.locked_retry_ms() } else { 0 })
+                .max(if is_moving { MOVING_RETRY_MS } else { 0 });
+            let existed = is_due && delay_ms == 0;
+            if existed {
+                changes.push(Change::Delete { key: key.clone() });
+            } else if is_due {
+                changes.push(queue.insert(now_ms.saturating_add(delay_ms.into()), key, now_ms));
+            }
+            results.push(OperationOutcome { version: if existed { version } else { 0 }, existed, sum: None });
+        }
+        if !sweep.below.is_empty() {
+            changes.push(Change::Trim { space: queue.space(), below: sweep.below.clone() });
+        }
+        changes.iter().for_each(|change| self.record_change(version, change));
+        Applied { outcome: Outcome::Applied(results), changes, version, cause: Cause::Expiry }
+    }
+
+    /// Whether a lock holder may depend on the stored key. A reader that locked a key after its TTL ended finds it
+    /// absent, whether it is stored or not.
+    fn is_sweep_blocked(&self, key: &[u8], deadline: Deadline) -> bool {
+        let oldest = self.transactions.oldest_lock(key);
+        oldest.is_some_and(|lock| deadline.is_lease() || lock.precedes(deadline))
+            || self.transactions.locks().writer(key).is_some()
+    }
+}

@@ -1,0 +1,102 @@
+//! Which operation made a write fail, and the two bytes that store this in commands, sessions and idempotency records.
+//!
+//! | Value | Meaning |
+//! |---|---|
+//! | 0 to 9,999 | [`FailedOperation::Index`] |
+//! | 10,000 to 29,999 | [`FailedOperation::Rank`] |
+//! | `0x8000` plus 0 to 9,999 | [`FailedOperation::InRequest`] |
+//! | `0xfffe` | [`FailedOperation::Divided`] |
+//! | `0xffff` | [`FailedOperation::Settled`] |
+
+use crate::command::OPERATIONS_MAX;
+use crate::ranks::RANKS;
+
+/// The operation whose condition or add failed, or the reason why a write was rejected without one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FailedOperation {
+    /// An index into the command's operations. For a transaction, these are the operations in the anchor's slice.
+    Index(u16),
+    /// A rank around the transaction's anchor; see [`ranks`](crate::ranks).
+    Rank(u16),
+    /// A position in the client's request.
+    InRequest(u16),
+    /// No operation failed: the batch's slice is divided between shards, so its writes are applied one by one and never
+    /// together. Only an idempotency record stores this.
+    Divided,
+    /// No operation failed: the write was settled as not applied before it arrived.
+    Settled,
+}
+
+const IN_REQUEST: u16 = 0x8000;
+const DIVIDED: u16 = u16::MAX - 1;
+const SETTLED: u16 = u16::MAX;
+
+const _: () = {
+    assert!(OPERATIONS_MAX <= RANKS.start && RANKS.end <= IN_REQUEST as usize);
+    assert!(IN_REQUEST as usize + OPERATIONS_MAX <= DIVIDED as usize);
+};
+
+impl FailedOperation {
+    /// The stored form.
+    #[inline]
+    pub const fn encode(self) -> u16 {
+        match self {
+            Self::Index(number) | Self::Rank(number) => number,
+            Self::InRequest(position) => position | IN_REQUEST,
+            Self::Divided => DIVIDED,
+            Self::Settled => SETTLED,
+        }
+    }
+
+    /// Reads the stored form. A value outside the table becomes an index or a position that no request has.
+    pub fn decode(stored: u16) -> Self {
+        match stored {
+            SETTLED => Self::Settled,
+            DIVIDED => Self::Divided,
+            IN_REQUEST.. => Self::InRequest(stored & !IN_REQUEST),
+            _ if RANKS.contains(&usize::from(stored)) => Self::Rank(stored),
+            _ => Self::Index(stored),
+        }
+    }
+
+    /// The index, rank or position. For the other variants, it is beyond the end of every request.
+    pub fn number(self) -> usize {
+        usize::from(self.encode() & !IN_REQUEST)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BytesMut;
+
+    use super::*;
+    use crate::Outcome;
+    use crate::sessions::{decode_outcome, encode_outcome};
+
+    #[test]
+    fn stored_bytes_do_not_change() {
+        for (operation, [low, high]) in [
+            (FailedOperation::Index(0), [0x00, 0x00]),
+            (FailedOperation::Index(9_999), [0x0f, 0x27]),
+            (FailedOperation::Rank(10_000), [0x10, 0x27]),
+            (FailedOperation::Rank(29_999), [0x2f, 0x75]),
+            (FailedOperation::InRequest(0), [0x00, 0x80]),
+            (FailedOperation::InRequest(9_999), [0x0f, 0xa7]),
+            (FailedOperation::Divided, [0xfe, 0xff]),
+            (FailedOperation::Settled, [0xff, 0xff]),
+        ] {
+            let outcome = Outcome::ConditionFailed { operation, current_version: 7 };
+            let mut stored = BytesMut::new();
+            encode_outcome(0, &outcome, &mut stored);
+            assert_eq!(stored[..], [2, low, high, 7, 0, 0, 0, 0, 0, 0, 0], "{operation:?}");
+            assert_eq!(decode_outcome(&stored), Some(outcome));
+        }
+    }
+
+    #[test]
+    fn every_stored_value_survives_decoding() {
+        for stored in 0..=u16::MAX {
+            assert_eq!(FailedOperation::decode(stored).encode(), stored);
+        }
+    }
+}

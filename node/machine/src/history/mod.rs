@@ -1,0 +1,263 @@
+//! The change history of one shard, as replicated state. `docs/internals/watch.md` describes the design.
+//!
+//! While a key is in a **recording**, every command that changes it also inserts a record into the shard's history key
+//! space, atomically with the change. The history is complete for a range above the start of its recording and above
+//! the **floor**, up to which records have been dropped. The **ceiling** bounds the versions that a leader may promise
+//! to readers; see `replica::history`. When a hash range moves, its history moves with it; see `transfer`,
+//! `periods` and `flatten`.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use krita_engine::Change;
+use krita_proto::ring::HashRange;
+use smallvec::SmallVec;
+
+use crate::command::history::HistoryStep;
+use crate::command::step::{KeyRange, Step};
+use crate::command::{CommandError, Reader, WriteCommand};
+use crate::spaces::HISTORY;
+use crate::versions::version_at;
+use crate::{Applied, Cause, KeyVersions, Machine, MachineError, Outcome};
+
+mod buckets;
+mod flatten;
+mod periods;
+mod record;
+mod recordings;
+#[cfg(test)]
+mod tests;
+mod transfer;
+
+pub use buckets::{Buckets, Retention};
+use periods::Periods;
+use record::Event;
+pub use record::{
+    Assembler, COPIED_VALUE_BYTES_MAX, HistoryRecord, Position, STORED_RECORD_BYTES_MAX, records_in,
+};
+pub use recordings::{Coverage, RECORDING_TTL_MS, Recordings};
+pub use transfer::{HANDOVER_BYTES_MAX, Handover};
+
+/// The most bytes of the encoded state.
+pub(super) const HISTORY_BYTES_MAX: usize =
+    4 * 8 + recordings::ENCODED_BYTES_MAX + buckets::ENCODED_BYTES_MAX + periods::ENCODED_BYTES_MAX;
+
+/// A forced recovery advances the clock by this much. A cursor from before it may hold a version that only the lost
+/// replicas knew, and the next recording must start above that even if versions are ahead of time.
+const RECOVERY_SKIP_MS: u64 = 60_000;
+
+/// What a shard knows about its history, apart from the records.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct History {
+    recordings: Recordings,
+    buckets: Buckets,
+    periods: Periods,
+    floor: u64,
+    ceiling: u64,
+    latest: u64,
+    changes_total: u64,
+}
+
+impl History {
+    /// The ranges that are being recorded.
+    pub fn recordings(&self) -> &Recordings {
+        &self.recordings
+    }
+
+    /// The age and the size of the records.
+    pub fn buckets(&self) -> &Buckets {
+        &self.buckets
+    }
+
+    /// The highest version whose records have been dropped.
+    pub fn floor(&self) -> u64 {
+        self.floor
+    }
+
+    /// The version after which the history has every change to these keys in a part of the shard's hash range. `None`
+    /// if some of the keys are not being recorded.
+    pub fn complete_after(&self, keys: &KeyRange, part: HashRange) -> Option<u64> {
+        let since = self.recordings.coverage(keys)?.since.max(self.floor);
+        Some(self.periods.extend_back(keys, part, since, self.floor))
+    }
+
+    /// The first entry of the next term advances the clock to this version.
+    pub fn ceiling(&self) -> u64 {
+        self.ceiling
+    }
+
+    /// The version of the last command during a recording, except for [`HistoryStep`]s. Readers follow it, and their
+    /// own entries must not give them more to follow.
+    pub fn latest(&self) -> u64 {
+        self.latest
+    }
+
+    /// How many changes have ever been recorded.
+    pub fn changes_total(&self) -> u64 {
+        self.changes_total
+    }
+
+    /// The machine's section: floor, ceiling, latest version and number of changes (u64 each, little-endian), then the
+    /// recordings, the buckets, and the periods if there are any. `None` if the shard has never been watched.
+    pub(super) fn encode(&self) -> Option<Bytes> {
+        if *self == Self::default() {
+            return None;
+        }
+        let mut out = BytesMut::new();
+        for field in [self.floor, self.ceiling, self.latest, self.changes_total] {
+            out.put_u64_le(field);
+        }
+        self.recordings.encode(&mut out);
+        self.buckets.encode(&mut out);
+        if !self.periods.is_empty() {
+            self.periods.encode(&mut out);
+        }
+        Some(out.freeze())
+    }
+
+    /// Reads what [`Self::encode`] returned.
+    pub(super) fn decode(section: Option<&Bytes>) -> Result<Self, MachineError> {
+        let Some(section) = section else { return Ok(Self::default()) };
+        let mut reader = Reader::new(section);
+        let is_valid = |history: &Self| {
+            history.recordings.is_valid() && history.buckets.is_valid() && *history != Self::default()
+        };
+        let history = Self::read(&mut reader).ok().and_then(|history| match reader.is_at_end() {
+            true => Some(history),
+            false => {
+                Some(Self { periods: Periods::decode(&mut reader).filter(|it| !it.is_empty())?, ..history })
+            }
+        });
+        let history = history.filter(|history| reader.is_at_end() && is_valid(history));
+        history.ok_or(MachineError("its history section is corrupt"))
+    }
+
+    fn stop_ended_before(&mut self, time_ms: u64) {
+        self.recordings.stop_idle(time_ms);
+        if self.recordings.is_empty() {
+            self.periods = Periods::default();
+        }
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
+        Ok(Self {
+            floor: reader.u64("floor")?,
+            ceiling: reader.u64("ceiling")?,
+            latest: reader.u64("latest version")?,
+            changes_total: reader.u64("number of changes")?,
+            recordings: Recordings::decode(reader)?,
+            buckets: Buckets::decode(reader)?,
+            periods: Periods::default(),
+        })
+    }
+}
+
+impl Machine {
+    /// The state of the shard's change history.
+    pub fn history(&self) -> &History {
+        &self.history
+    }
+
+    /// Must be called before the first entry of each term is applied. Keeps the promises of earlier leaders.
+    pub fn start_term(&mut self) {
+        self.clock.advance_to(self.history.ceiling);
+    }
+
+    /// Must be called after [`Self::start_term`] if the term began with a forced recovery, which may have lost changes.
+    pub fn start_after_recovery(&mut self) {
+        if self.history != History::default() {
+            self.clock.advance_to(self.version() + version_at(RECOVERY_SKIP_MS));
+            self.end_recordings();
+        }
+    }
+
+    /// Makes every existing cursor fail.
+    pub(super) fn end_recordings(&mut self) {
+        self.history.recordings = Recordings::default();
+        self.history.periods = Periods::default();
+    }
+
+    pub(super) fn apply_history_step(&mut self, step: &HistoryStep) -> Applied {
+        let (version, now_ms) = (self.version(), self.log_time_ms);
+        let (history, mut applied) = (&mut self.history, Outcome::Finished.alone());
+        match *step {
+            HistoryStep::Record(ref ranges) => {
+                ranges.iter().for_each(|range| history.recordings.record(range, version, now_ms));
+            }
+            HistoryStep::StopIdle => history.stop_ended_before(now_ms),
+            HistoryStep::StopEndedBefore(time_ms) => history.stop_ended_before(time_ms.min(now_ms)),
+            HistoryStep::Reserve(ceiling) => history.ceiling = history.ceiling.max(ceiling),
+            HistoryStep::Advance(promised) => self.clock.advance_to(promised),
+            HistoryStep::Trim(through) => {
+                history.floor = history.floor.max(through.min(history.buckets.newest()));
+                history.buckets.trim(history.floor);
+                history.periods.trim(history.floor);
+                let below = Bytes::copy_from_slice(&Position::after(history.floor).key());
+                applied.changes.push(Change::Trim { space: HISTORY, below });
+            }
+        }
+        applied
+    }
+
+    /// Appends the history's inserts to the changes of a command that has just been applied.
+    #[inline(never)]
+    pub(super) fn add_to_history(
+        &mut self,
+        command: &WriteCommand,
+        keys: &impl KeyVersions,
+        applied: &mut Applied,
+    ) {
+        if matches!(command.step(), Some(Step::History(_))) {
+            return;
+        }
+        self.history.latest = self.version();
+        let recorded = applied.changes.iter().filter_map(|change| self.event_of(change, applied.cause, keys));
+        let mut events: SmallVec<[(Bytes, Event); 1]> = recorded.collect();
+        if events.is_empty() {
+            return;
+        }
+        events.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
+        let transaction = match command.step() {
+            Some(Step::Decide { transaction, .. } | Step::Finish { transaction, .. }) => transaction.number,
+            // It is the same on all replicas, and differs between commands and between shards.
+            _ => self.state_hash,
+        };
+        let mut bytes = 0;
+        for (ordinal, (key, event)) in (0..).zip(&events) {
+            let position = Position {
+                version: applied.version,
+                transaction: transaction.max(1),
+                imported: None,
+                ordinal,
+            };
+            let (inserts, size) = record::inserts(position, key, event);
+            applied.changes.extend(inserts);
+            bytes += size;
+        }
+        self.history.buckets.add(applied.version, bytes, self.log_time_ms);
+        self.history.periods.on_recorded(applied.version);
+        self.history.changes_total += events.len() as u64;
+        // The size is left out: a replica records a touch without its value if its own copy is corrupt.
+        self.mix(self.history.changes_total, 30 << 32, &[]);
+    }
+
+    /// What the history records for a change, if anything.
+    fn event_of(&self, change: &Change, cause: Cause, keys: &impl KeyVersions) -> Option<(Bytes, Event)> {
+        let recorded = |key: &Bytes| self.history.recordings.contains(key).then(|| key.clone());
+        match change {
+            Change::Put { key, value, deadline, .. } | Change::Computed { key, value, deadline, .. } => {
+                let key = recorded(key)?;
+                let value = (value.len() <= COPIED_VALUE_BYTES_MAX).then(|| value.clone());
+                Some((key, Event::Put { value, deadline: *deadline }))
+            }
+            Change::Touch { key, deadline } => {
+                Some((recorded(key)?, Event::Put { value: keys.touched_value(key), deadline: *deadline }))
+            }
+            Change::Delete { key } => match cause {
+                Cause::Write => Some((recorded(key)?, Event::Delete)),
+                Cause::Expiry => Some((recorded(key)?, Event::Expire)),
+            },
+            Change::Renew { .. } | Change::Insert { .. } | Change::Remove { .. } | Change::Trim { .. } => {
+                None
+            }
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! What a shard's history covers from before its last take-over. Part of the replicated state.
+//!
+//! Before a take-over, the two parts of the shard's hash range had different recordings and floors. The shard's own
+//! recordings therefore start again at the take-over version, and a **period** keeps what was true of each part until
+//! then. A reader's position is valid if a chain of periods leads from it to the recordings without a gap.
+//!
+//! Each period is true on its own. Dropping one can only turn a read into HISTORY_GONE.
+
+use bytes::{BufMut, BytesMut};
+use krita_proto::ring::HashRange;
+
+use super::Recordings;
+use crate::command::step::KeyRange;
+use crate::command::{CommandError, Reader};
+
+/// Beyond either limit, the oldest periods are dropped. The results of `flatten` stay below both.
+const PERIODS_MAX: usize = 128;
+pub(super) const ENCODED_BYTES_MAX: usize = 256 << 10;
+
+const _: () =
+    assert!(3 * super::recordings::ENCODED_BYTES_MAX < ENCODED_BYTES_MAX, "both sides of a merge fit");
+
+/// The encoded size of a period without its recordings.
+pub(super) const PERIOD_HEADER_BYTES: usize = 5 * 8;
+
+/// The end of the period that lasts until the next take-over.
+pub(super) const OPEN: u64 = u64::MAX;
+
+/// Sorted by `until`.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub(super) struct Periods(Vec<Period>);
+
+/// The history of a hash range up to a take-over.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Period {
+    pub(super) hash_range: HashRange,
+    pub(super) recordings: Recordings,
+    /// Changes up to this version had been dropped.
+    pub(super) floor: u64,
+    /// No change of the period has a greater version, so a higher floor of the shard drops nothing more of it.
+    pub(super) newest: u64,
+    /// The version of the take-over.
+    pub(super) until: u64,
+}
+
+impl Period {
+    fn floor_under(&self, shard_floor: u64) -> u64 {
+        self.floor.max(shard_floor.min(self.newest))
+    }
+
+    fn encode(&self, out: &mut BytesMut) {
+        for field in [self.hash_range.first(), self.hash_range.last(), self.floor, self.newest, self.until] {
+            out.put_u64_le(field);
+        }
+        self.recordings.encode(out);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Option<Self>, CommandError> {
+        let hash_range = HashRange::new(reader.u64("first position")?, reader.u64("last position")?);
+        let (floor, newest, until) =
+            (reader.u64("floor")?, reader.u64("newest version")?, reader.u64("end")?);
+        let recordings = Recordings::decode(reader)?;
+        let hash_range = hash_range.filter(|_| recordings.is_valid());
+        Ok(hash_range.map(|hash_range| Self { hash_range, recordings, floor, newest, until }))
+    }
+}
+
+impl Periods {
+    /// Keeps the newest periods that have recordings.
+    pub(super) fn new(periods: impl IntoIterator<Item = Period>) -> Self {
+        let mut periods: Vec<_> =
+            periods.into_iter().filter(|period| !period.recordings.is_empty()).collect();
+        periods.sort_by_key(|period| period.until);
+        let mut encoded = BytesMut::new();
+        let fitting = periods.iter().rev().take(PERIODS_MAX).take_while(|period| {
+            period.encode(&mut encoded);
+            size_of::<u16>() + encoded.len() <= ENCODED_BYTES_MAX
+        });
+        let dropped = periods.len() - fitting.count();
+        Self(periods.split_off(dropped))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Period> {
+        self.0.iter()
+    }
+
+    /// Given that the history of these keys in this part is complete after `since`, returns the lowest such version.
+    pub(super) fn extend_back(&self, keys: &KeyRange, part: HashRange, since: u64, shard_floor: u64) -> u64 {
+        // The result is the same between two boundaries, so it suffices to check the first position after each.
+        let boundaries = self
+            .0
+            .iter()
+            .flat_map(|Period { hash_range, .. }| [hash_range.first(), hash_range.last().saturating_add(1)]);
+        let at = |position| {
+            let periods = self.0.iter().rev().filter(|period| period.hash_range.contains(position));
+            periods.fold(since, |since, period| match period.recordings.coverage(keys) {
+                Some(coverage) if since <= period.until => {
+                    since.min(coverage.since.max(period.floor_under(shard_floor)))
+                }
+                Some(_) | None => since,
+            })
+        };
+        boundaries.filter(|position| part.contains(*position)).map(at).fold(at(part.first()), u64::max)
+    }
+
+    /// The periods of a hash range, for a shard that has another floor.
+    pub(super) fn within(&self, range: HashRange, shard_floor: u64) -> impl Iterator<Item = Period> {
+        self.0.iter().filter_map(move |period| {
+            let hash_range = period.hash_range.intersection(range)?;
+            Some(Period { hash_range, floor: period.floor_under(shard_floor), ..period.clone() })
+        })
+    }
+
+    /// A transaction that was prepared before a take-over can finish after it, with a version within a period.
+    pub(super) fn on_recorded(&mut self, version: u64) {
+        for period in self.0.iter_mut().rev().take_while(|period| version <= period.until) {
+            period.newest = period.newest.max(version);
+        }
+    }
+
+    /// Drops the periods that no chain can reach any more.
+    pub(super) fn trim(&mut self, shard_floor: u64) {
+        self.0.retain(|period| period.until >= shard_floor);
+    }
+
+    /// Appends their number (u16), and for each its first and last position, floor, newest version and end (u64 each)
+    /// and its recordings.
+    pub(super) fn encode(&self, out: &mut BytesMut) {
+        out.put_u16_le(self.0.len() as u16);
+        self.0.iter().for_each(|period| period.encode(out));
+    }
+
+    /// Reads what [`Self::encode`] wrote; `None` if it is not valid.
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Option<Self> {
+        let count = reader.u16("number of periods").ok()?;
+        let periods: Vec<_> = (0..count).map(|_| Period::decode(reader).ok()?).collect::<Option<_>>()?;
+        Some(Self::new(periods.clone())).filter(|valid| valid.0 == periods)
+    }
+}

@@ -1,0 +1,138 @@
+//! What the state machine records, and what it keeps across checkpoints.
+
+use krita_proto::counter::Addition;
+use krita_proto::feature::Feature;
+
+use super::*;
+use crate::KeyVersions;
+use crate::command::step::KeyRange;
+use crate::command::{Action, Condition, Operation, RequestId};
+
+const NOW_MS: u64 = 1_800_000_000_000;
+
+/// An empty index.
+struct NoKeys;
+
+impl KeyVersions for NoKeys {
+    fn version(&self, _: &[u8]) -> Option<u64> {
+        None
+    }
+
+    fn counter(&self, _: &[u8]) -> Option<i64> {
+        None
+    }
+}
+
+/// Applies the encoding of a command, restarts the machine, and returns what was recorded.
+fn apply(machine: &mut Machine, command: Result<WriteCommand, CommandError>) -> Vec<krita_proto::v1::Change> {
+    let command = command.unwrap().at_feature(Feature::ClockVersions.version());
+    assert_eq!(WriteCommand::decode(&command.encode()).as_ref(), Ok(&command));
+    let applied = machine.apply(machine.applied_index() + 1, &command, &NoKeys);
+    assert_eq!(Machine::decode(&machine.encode()).as_ref(), Ok(&*machine));
+    let mut assembler = Assembler::default();
+    let recorded = applied.changes.into_iter().filter_map(|change| match change {
+        Change::Insert { space: HISTORY, key, value } => assembler.push(&key, value).unwrap(),
+        _ => None,
+    });
+    recorded.map(|(change, _)| change).collect()
+}
+
+fn step(machine: &mut Machine, step: HistoryStep) {
+    apply(machine, WriteCommand::of_step(NOW_MS, RequestId::default(), Vec::new(), Step::History(step)));
+}
+
+fn recording() -> Machine {
+    let mut machine = Machine::new();
+    step(&mut machine, HistoryStep::Record(vec![KeyRange::default()]));
+    machine
+}
+
+fn put(key: &'static str, condition: Condition) -> Operation {
+    Operation::put(key.into(), "v".into(), condition)
+}
+
+#[test]
+fn an_add_is_recorded_as_a_put_of_its_sum() {
+    let addition = Addition { delta: 5, at_least: i64::MIN, at_most: i64::MAX };
+    let add = Operation {
+        action: Action::Add { addition, return_value: false, ttl_ms: None },
+        ..put("k", Condition::None)
+    };
+    let changes = apply(&mut recording(), WriteCommand::new(NOW_MS, RequestId::default(), vec![add]));
+    assert_eq!(changes.iter().map(|change| &change.value[..]).collect::<Vec<_>>(), [b"5"]);
+}
+
+#[test]
+fn a_write_without_effect_is_not_recorded() {
+    let mut machine = recording();
+    let request =
+        RequestId { session: 7, sequence: 1, lowest_unacknowledged: 1, register_until_ms: NOW_MS + 1 };
+    let mut write =
+        |request, operation| apply(&mut machine, WriteCommand::new(NOW_MS, request, vec![operation])).len();
+    assert_eq!(write(request, put("k", Condition::None)), 1);
+    assert_eq!(write(request, put("k", Condition::None)), 0, "a retry");
+    assert_eq!(write(RequestId::default(), put("k", Condition::IfVersion(3))), 0);
+    assert_eq!(write(RequestId::default(), Operation::delete("absent".into(), Condition::None)), 0);
+}
+
+#[test]
+fn writes_of_two_shards_at_one_version_are_separate_transactions() {
+    let write = |key| {
+        apply(
+            &mut recording(),
+            WriteCommand::new(NOW_MS, RequestId::default(), vec![put(key, Condition::None)]),
+        )
+        .remove(0)
+    };
+    let (first, second) = (write("a"), write("b"));
+    assert!(first.version == second.version && first.transaction != second.transaction);
+}
+
+#[test]
+fn every_step_survives_a_restart() {
+    let mut machine = recording();
+    let ceiling = version_at(NOW_MS + 4_000);
+    [
+        HistoryStep::Reserve(ceiling),
+        HistoryStep::Advance(ceiling - 9),
+        HistoryStep::StopIdle,
+        HistoryStep::Trim(ceiling),
+    ]
+    .into_iter()
+    .for_each(|each| step(&mut machine, each));
+    assert_eq!((machine.version(), machine.history().floor()), (ceiling - 7, 0), "nothing was dropped");
+    machine.start_term();
+    assert_eq!(machine.version(), ceiling);
+}
+
+#[test]
+fn a_recording_stops_only_if_it_ended_before_the_time_in_the_step() {
+    let mut machine = recording();
+    let until_ms = machine.history.recordings.coverage(&KeyRange::default()).unwrap().until_ms;
+    for (time_ms, left) in [(until_ms, 1), (until_ms + 1, 0)] {
+        let step = Step::History(HistoryStep::StopEndedBefore(time_ms));
+        apply(&mut machine, WriteCommand::of_step(2 * NOW_MS, RequestId::default(), Vec::new(), step));
+        assert_eq!(machine.history.recordings.len(), left);
+    }
+}
+
+#[test]
+fn a_handover_keeps_its_released_encoding_until_the_feature_version_rises() {
+    let encoded = |feature| {
+        let mut handover = Machine::new().history_handover(HashRange::ALL);
+        handover.set_feature(feature);
+        assert_eq!(Handover::decode(&handover.encode()).as_ref(), Some(&handover));
+        handover.encode()
+    };
+    assert_eq!(encoded(15), [0; 10][..]);
+    assert_eq!(encoded(Feature::FlatPeriods.version()), [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1][..]);
+    assert_eq!(Handover::decode(&Bytes::from_static(&[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2])), None);
+}
+
+#[test]
+fn a_shard_that_was_never_watched_is_not_affected_by_terms() {
+    let mut machine = Machine::new();
+    machine.start_term();
+    machine.start_after_recovery();
+    assert_eq!((machine.history.encode(), machine), (None, Machine::new()));
+}

@@ -1,0 +1,126 @@
+//! How the history moves with a hash range: the target imports the range's records, and at the take-over the source
+//! tells it what they cover. `docs/internals/watch.md` describes the design.
+//!
+//! Records of a range that a shard does not own stay until retention drops them. Readers filter them out.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use krita_proto::feature::Feature;
+use krita_proto::ring::HashRange;
+
+use super::flatten::flatten;
+use super::periods::{self, OPEN, Period, Periods};
+use super::{History, HistoryRecord};
+use crate::command::Reader;
+use crate::versions::VERSION_MAX;
+use crate::{Changes, Machine};
+
+/// The most bytes of an encoded [`Handover`].
+pub const HANDOVER_BYTES_MAX: usize = size_of::<u64>() + periods::ENCODED_BYTES_MAX + 1;
+
+/// The last byte of a [`Handover`] that flattens.
+const FLATTENS: u8 = 1;
+
+/// What the source of a transfer knows about the history of the range.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Handover {
+    ceiling: u64,
+    periods: Periods,
+    /// See [`Feature::FlatPeriods`].
+    flattens: bool,
+}
+
+impl Handover {
+    /// Selects the newest form that all replicas can apply at this feature version.
+    pub fn set_feature(&mut self, feature: u32) {
+        self.flattens = feature >= Feature::FlatPeriods.version();
+    }
+
+    /// The ceiling (u64, little-endian), then the periods, and then the byte 1 if the target must flatten them.
+    pub fn encode(&self) -> Bytes {
+        let mut out = BytesMut::new();
+        out.put_u64_le(self.ceiling);
+        self.periods.encode(&mut out);
+        if self.flattens {
+            out.put_u8(FLATTENS);
+        }
+        out.freeze()
+    }
+
+    /// Reads what [`Self::encode`] returned; `None` if it is not valid.
+    pub fn decode(encoded: &Bytes) -> Option<Self> {
+        // A copy, so that the recordings do not keep a whole log entry in memory.
+        let encoded = Bytes::copy_from_slice(encoded);
+        let mut reader = Reader::new(&encoded);
+        let ceiling = reader.u64("ceiling").ok().filter(|ceiling| *ceiling <= VERSION_MAX)?;
+        let periods = Periods::decode(&mut reader)?;
+        let flattens = !reader.is_at_end();
+        let is_known = !flattens || reader.u8("form").ok()? == FLATTENS;
+        (is_known && reader.is_at_end()).then_some(Self { ceiling, periods, flattens })
+    }
+}
+
+impl History {
+    /// All that is known about a hash range, for a shard that has another floor. The last period is the open one.
+    fn periods_of(&self, range: HashRange) -> Periods {
+        Periods::new(self.periods.within(range, self.floor).chain([self.open_period(range)]))
+    }
+
+    /// The periods after a take-over at this version.
+    fn periods_with(&self, handover: &Handover, owned_before: Option<HashRange>, version: u64) -> Periods {
+        if handover.flattens {
+            let own = owned_before.map(|range| self.periods_of(range));
+            return flatten(own.iter().chain([&handover.periods]), version);
+        }
+        let own = owned_before.map(|range| self.open_period(range));
+        let periods = self.periods.iter().chain(handover.periods.iter()).cloned().chain(own);
+        Periods::new(periods.map(|period| Period { until: period.until.min(version), ..period }))
+    }
+
+    /// What the recordings and the floor say about a hash range that the shard has owned since its last take-over.
+    fn open_period(&self, hash_range: HashRange) -> Period {
+        let recordings = self.recordings.clone();
+        // The floor may be higher only because imported records were dropped.
+        Period {
+            hash_range,
+            recordings,
+            floor: self.floor.min(self.latest),
+            newest: self.latest,
+            until: OPEN,
+        }
+    }
+}
+
+impl Machine {
+    /// Stores a record of the range that this shard is about to take over. Importing it again changes no result.
+    pub fn import_history(&mut self, record: &HistoryRecord, changes: &mut Changes) {
+        // The storage engine ignores keys below the floor, and the periods account for them.
+        if record.version() > self.history.floor {
+            let (inserts, bytes) = record.inserts();
+            changes.extend(inserts);
+            self.history.buckets.add_imported(record.version(), bytes, self.log_time_ms);
+        }
+    }
+
+    /// What the target needs to know about a sealed range. This replica's floor must be at least that of every view
+    /// from which records were exported.
+    pub fn history_handover(&self, range: HashRange) -> Handover {
+        Handover { ceiling: self.history.ceiling, periods: self.history.periods_of(range), flattens: false }
+    }
+
+    /// Continues the source's recordings and keeps its promises. The clock must have reached the source's.
+    pub fn take_over_history(&mut self, handover: &Handover, owned_before: Option<HashRange>) {
+        self.clock.advance_to(handover.ceiling);
+        let (version, history) = (self.version(), &mut self.history);
+        history.periods = history.periods_with(handover, owned_before, version);
+        history.recordings.restart(version);
+        for period in handover.periods.iter().filter(|period| period.until == OPEN) {
+            period
+                .recordings
+                .ranges()
+                .for_each(|range| history.recordings.record(range, version, self.log_time_ms));
+        }
+        if !history.recordings.is_empty() {
+            history.latest = version;
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! What an index is, and how its entries are encoded. An entry is a key of the [`INDEXES`] space with an empty value:
+//!
+//! ```text
+//! size  field
+//!    8  the index's id, big-endian
+//!    -  the term, which is self-delimiting; see `krita_json::term_of`
+//!    -  the data key
+//! ```
+//!
+//! The entries of one index are therefore adjacent, and sorted by term and then by key.
+//!
+//! [`INDEXES`]: crate::spaces::INDEXES
+
+use bytes::{BufMut, Bytes, BytesMut};
+use krita_engine::SPACE_KEY_BYTES_MAX;
+use krita_json::{PATH_BYTES_MAX, PATH_DEPTH_MAX, Path, TERM_BYTES_MAX, Term, term_of};
+use krita_proto::keys::prefix_end;
+use krita_proto::routing::KEY_BYTES_MAX;
+
+use crate::command::step::KeyRange;
+use crate::command::{CommandError, Reader};
+
+/// The longest prefix of an index, in bytes.
+pub const PREFIX_BYTES_MAX: usize = 1024;
+
+/// The length of [`entry_prefix`].
+pub const ID_BYTES: usize = size_of::<u64>();
+
+pub(super) const DEFINITION_BYTES_MAX: usize =
+    ID_BYTES + 2 + PREFIX_BYTES_MAX + 2 + 2 * PATH_DEPTH_MAX + PATH_BYTES_MAX;
+
+const _: () = assert!(ID_BYTES + TERM_BYTES_MAX + KEY_BYTES_MAX <= SPACE_KEY_BYTES_MAX);
+
+/// Identifies an index in the cluster. Ids increase, and are never reused. 0 is no index.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub struct IndexId(pub u64);
+
+impl IndexId {
+    /// The highest valid id. The one above it bounds its entries.
+    pub const MAX: Self = Self(u64::MAX - 1);
+
+    /// The next higher id.
+    #[must_use]
+    pub fn next(self) -> Self {
+        Self(self.0.saturating_add(1))
+    }
+
+    /// The keys of the index space that belong to this index.
+    pub fn entries(self) -> KeyRange {
+        let bound = |id| Bytes::copy_from_slice(&entry_prefix(id));
+        KeyRange { start: bound(self), end: bound(self.next()) }
+    }
+}
+
+/// Which keys an index covers, and which field of their values it lists.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Definition {
+    /// Its id.
+    pub id: IndexId,
+    /// It covers the keys with this prefix.
+    pub prefix: Bytes,
+    /// The indexed field.
+    pub field: Path,
+}
+
+impl Definition {
+    /// Whether the key has the index's prefix.
+    #[inline]
+    pub fn covers(&self, key: &[u8]) -> bool {
+        key.starts_with(&self.prefix)
+    }
+
+    /// The data keys that it covers.
+    pub fn keys(&self) -> KeyRange {
+        KeyRange { start: self.prefix.clone(), end: prefix_end(&self.prefix) }
+    }
+
+    /// The entry that a key with this value must have; `None` if the key is not covered, or the value has no term.
+    pub fn entry_of(&self, key: &[u8], value: &[u8]) -> Option<Bytes> {
+        let term = self.covers(key).then(|| term_of(value, &self.field))??;
+        Some(entry_key(self.id, term.as_bytes(), key))
+    }
+
+    pub(crate) fn is_valid(&self) -> bool {
+        (IndexId(1)..=IndexId::MAX).contains(&self.id) && self.prefix.len() <= PREFIX_BYTES_MAX
+    }
+
+    pub(crate) fn encoded_bytes(&self) -> usize {
+        let names_bytes: usize = self.field.names().iter().map(|name| 2 + name.len()).sum();
+        ID_BYTES + 2 + self.prefix.len() + 2 + names_bytes
+    }
+
+    /// Appends the id (u64), the prefix, the number of names (u16) and the names. Each string follows its length (u16).
+    pub fn encode(&self, out: &mut BytesMut) {
+        out.put_u64_le(self.id.0);
+        put_string(out, &self.prefix);
+        out.put_u16_le(self.field.names().len() as u16);
+        self.field.names().iter().for_each(|name| put_string(out, name.as_bytes()));
+    }
+
+    /// The result pins no frame in memory. The caller checks [`Self::is_valid`].
+    pub fn decode(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
+        let id = IndexId(reader.u64("index id")?);
+        let prefix = Bytes::copy_from_slice(&take_string(reader, "index prefix")?);
+        let names = (0..reader.u16("number of field names")?).map(|_| {
+            String::from_utf8(take_string(reader, "field name")?.to_vec())
+                .map_err(|_| CommandError::InvalidIndexStep)
+        });
+        let field = Path::new(names.collect::<Result<Vec<_>, _>>()?);
+        Ok(Self { id, prefix, field: field.map_err(|_| CommandError::InvalidIndexStep)? })
+    }
+}
+
+/// What every entry of an index starts with.
+pub fn entry_prefix(id: IndexId) -> [u8; ID_BYTES] {
+    id.0.to_be_bytes()
+}
+
+/// The entry of a key whose value has this term.
+pub fn entry_key(id: IndexId, term: &[u8], key: &[u8]) -> Bytes {
+    [&entry_prefix(id), term, key].concat().into()
+}
+
+/// The index, the term and the data key of an entry; `None` if it is malformed.
+pub fn split(entry: &[u8]) -> Option<(IndexId, &[u8], &[u8])> {
+    let (id, rest) = entry.split_first_chunk()?;
+    let (term, key) = Term::split(rest)?;
+    (1..=KEY_BYTES_MAX).contains(&key.len()).then_some((IndexId(u64::from_be_bytes(*id)), term, key))
+}
+
+/// Appends bytes after their length (u16), which the caller has checked.
+pub(crate) fn put_string(out: &mut BytesMut, bytes: &[u8]) {
+    out.put_u16_le(bytes.len() as u16);
+    out.put_slice(bytes);
+}
+
+/// Reads what [`put_string`] wrote.
+pub(crate) fn take_string(reader: &mut Reader<'_>, field: &'static str) -> Result<Bytes, CommandError> {
+    let length = usize::from(reader.u16(field)?);
+    reader.slice(length, field)
+}

@@ -1,0 +1,316 @@
+//! The secondary indexes of one shard, as replicated state. `docs/internals/queries.md` describes the design.
+//!
+//! Every command that stores a value also inserts an **entry** for each index that covers the key, atomically with the
+//! change. It does not remove the entry of the previous value, so puts stay blind.
+//!
+//! Invariant: in a ready index, every stored key whose value has a term has the entry for that term. While the index is
+//! being built, this holds for the keys before the build's position, and for those written since it was added. There
+//! may be other, **stale** entries, so a reader must check each entry against the key's value.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use krita_engine::Change;
+use krita_proto::routing::KEY_BYTES_MAX;
+
+use crate::command::index::{BuildBatch, IndexStep};
+use crate::command::{CommandError, Reader};
+use crate::spaces::INDEXES;
+use crate::{Applied, Changes, Machine, MachineError, OperationOutcome, Outcome};
+
+mod entry;
+mod last_inserts;
+#[cfg(test)]
+mod tests;
+
+pub use entry::{Definition, ID_BYTES, IndexId, PREFIX_BYTES_MAX, entry_key, entry_prefix, split};
+pub(super) use entry::{put_string, take_string};
+use last_inserts::{EntryHash, LastInserts};
+
+/// The most indexes in a cluster.
+pub const INDEXES_MAX: usize = 64;
+
+/// The most indexes of a shard, including dropped ones that still have entries.
+const TRACKED_MAX: usize = 2 * INDEXES_MAX;
+
+/// The longest position of a build: just above the longest key.
+pub(super) const POSITION_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
+
+/// The most bytes of the encoded state.
+pub(super) const INDEXES_BYTES_MAX: usize = 3 * 8
+    + (2 + INDEXES_MAX * (entry::DEFINITION_BYTES_MAX + 2 * 8 + 2 + POSITION_BYTES_MAX))
+    + (2 + TRACKED_MAX * ID_BYTES)
+    + (2 + last_inserts::ENCODED_BYTES);
+
+/// What a shard knows about its indexes, apart from the entries.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Indexes {
+    /// Sorted by id; at most [`INDEXES_MAX`].
+    live: Vec<ShardIndex>,
+    /// The dropped indexes that may still have entries. With `live`, at most [`TRACKED_MAX`].
+    dropped: Vec<IndexId>,
+    /// The highest id that was ever added.
+    last_id: IndexId,
+    last_write: u64,
+    cleaned_through: u64,
+    last_inserts: LastInserts,
+}
+
+/// One index on one shard.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ShardIndex {
+    /// What it indexes.
+    pub definition: Definition,
+    /// The number of keys that its build has examined.
+    pub keys_built: u64,
+    /// How far it is built.
+    pub phase: Phase,
+}
+
+impl ShardIndex {
+    /// Whether it is not complete yet.
+    pub fn is_building(&self) -> bool {
+        matches!(self.phase, Phase::Building { .. })
+    }
+}
+
+/// How far an index is built.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Phase {
+    /// Writes maintain it, but queries cannot use it yet.
+    Building {
+        /// The keys from this one on have yet to be examined.
+        next: Bytes,
+    },
+    /// It is complete.
+    Ready {
+        /// The log index of the entry that completed it; not 0.
+        since: u64,
+    },
+}
+
+impl Indexes {
+    /// The indexes that writes maintain, sorted by id.
+    pub fn live(&self) -> &[ShardIndex] {
+        &self.live
+    }
+
+    /// The index with this id, unless it has been dropped.
+    pub fn get(&self, id: IndexId) -> Option<&ShardIndex> {
+        self.live.iter().find(|index| index.definition.id == id)
+    }
+
+    /// Whether the index is complete in a view of the shard at this log index, and has not been dropped since.
+    pub fn is_ready_at(&self, id: IndexId, log_index: u64) -> bool {
+        self.get(id).is_some_and(|index| matches!(index.phase, Phase::Ready { since } if since <= log_index))
+    }
+
+    /// The dropped indexes whose entries have yet to be removed.
+    pub fn dropped(&self) -> &[IndexId] {
+        &self.dropped
+    }
+
+    /// Whether [`IndexStep::Add`] would add an index with this id. An id is added at most once.
+    pub fn can_add(&self, id: IndexId) -> bool {
+        id > self.last_id
+            && self.live.len() < INDEXES_MAX
+            && self.live.len() + self.dropped.len() < TRACKED_MAX
+    }
+
+    /// The log index of the last command that put or deleted a covered key, and so may have made an entry stale.
+    pub fn last_write(&self) -> u64 {
+        self.last_write
+    }
+
+    /// The writes up to this log index have left no stale entries. Only performance depends on it.
+    pub fn cleaned_through(&self) -> u64 {
+        self.cleaned_through
+    }
+
+    /// Whether some index covers the key.
+    #[inline]
+    pub fn cover(&self, key: &[u8]) -> bool {
+        self.live.iter().any(|index| index.definition.covers(key))
+    }
+
+    /// The machine's section; `docs/internals/disk_format.md` has its layout. `None` if it never had an index.
+    pub(super) fn encode(&self) -> Option<Bytes> {
+        if self.last_id == IndexId(0) {
+            return None;
+        }
+        let mut out = BytesMut::new();
+        for field in [self.last_id.0, self.last_write, self.cleaned_through] {
+            out.put_u64_le(field);
+        }
+        out.put_u16_le(self.live.len() as u16);
+        for ShardIndex { definition, keys_built, phase } in &self.live {
+            definition.encode(&mut out);
+            out.put_u64_le(*keys_built);
+            match phase {
+                Phase::Ready { since } => out.put_u64_le(*since),
+                Phase::Building { next } => {
+                    out.put_u64_le(0);
+                    put_string(&mut out, next);
+                }
+            }
+        }
+        out.put_u16_le(self.dropped.len() as u16);
+        self.dropped.iter().for_each(|id| out.put_u64_le(id.0));
+        self.last_inserts.encode(&mut out);
+        Some(out.freeze())
+    }
+
+    /// Reads what [`Self::encode`] returned.
+    pub(super) fn decode(section: Option<&Bytes>) -> Result<Self, MachineError> {
+        let Some(section) = section else { return Ok(Self::default()) };
+        let mut reader = Reader::new(section);
+        let indexes = Self::read(&mut reader).ok().filter(|indexes| reader.is_at_end() && indexes.is_valid());
+        indexes.ok_or(MachineError("its index section is corrupt"))
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
+        let last_id = IndexId(reader.u64("last id")?);
+        let (last_write, cleaned_through) = (reader.u64("last write")?, reader.u64("last cleaned write")?);
+        let live = (0..reader.u16("number of indexes")?).map(|_| {
+            let (definition, keys_built) = (Definition::decode(reader)?, reader.u64("keys built")?);
+            let phase = match reader.u64("log index of readiness")? {
+                0 => Phase::Building { next: Bytes::copy_from_slice(&take_string(reader, "position")?) },
+                since => Phase::Ready { since },
+            };
+            Ok(ShardIndex { definition, keys_built, phase })
+        });
+        let live = live.collect::<Result<_, CommandError>>()?;
+        let dropped = (0..reader.u16("number of dropped indexes")?).map(|_| reader.u64("id").map(IndexId));
+        let dropped = dropped.collect::<Result<_, _>>()?;
+        let last_inserts = LastInserts::decode(reader)?;
+        Ok(Self { live, dropped, last_id, last_write, cleaned_through, last_inserts })
+    }
+
+    fn is_valid(&self) -> bool {
+        let is_valid = |ShardIndex { definition, phase, .. }: &ShardIndex| {
+            let is_too_long = matches!(phase, Phase::Building { next } if next.len() > POSITION_BYTES_MAX);
+            definition.is_valid() && definition.id <= self.last_id && !is_too_long
+        };
+        (IndexId(1)..=IndexId::MAX).contains(&self.last_id)
+            && self.live.len() <= INDEXES_MAX
+            && self.live.len() + self.dropped.len() <= TRACKED_MAX
+            && self.live.iter().all(is_valid)
+            && self.live.is_sorted_by(|first, second| first.definition.id < second.definition.id)
+            && self.dropped.iter().all(|id| *id <= self.last_id && self.get(*id).is_none())
+    }
+
+    fn add(&mut self, definition: &Definition) {
+        if self.can_add(definition.id) {
+            self.last_id = definition.id;
+            let phase = Phase::Building { next: definition.prefix.clone() };
+            self.live.push(ShardIndex { definition: definition.clone(), keys_built: 0, phase });
+        }
+    }
+
+    /// The inserts are blind: a write since the leader read a key has inserted its own entry.
+    fn build(&mut self, batch: &BuildBatch, log_index: u64, changes: &mut Changes) {
+        let continues = |index: &&mut ShardIndex| {
+            index.definition.id == batch.id
+                && matches!(&index.phase, Phase::Building { next } if *next == batch.from)
+        };
+        let Some(index) = self.live.iter_mut().find(continues) else { return };
+        index.keys_built = index.keys_built.saturating_add(batch.keys.into());
+        index.phase = match batch.next.is_empty() {
+            true => Phase::Ready { since: log_index },
+            false => Phase::Building { next: Bytes::copy_from_slice(&batch.next) },
+        };
+        changes.extend(batch.entries.iter().cloned().map(insert));
+    }
+
+    /// The entries below the oldest live index are trimmed at once. The leader removes any others in batches.
+    fn drop_index(&mut self, id: IndexId, changes: &mut Changes) {
+        let Some(position) = self.live.iter().position(|index| index.definition.id == id) else { return };
+        self.live.remove(position);
+        self.dropped.push(id);
+        let oldest = self.live.first().map_or(self.last_id.next(), |index| index.definition.id);
+        self.dropped.retain(|dropped| *dropped > oldest);
+        changes.push(Change::Trim { space: INDEXES, below: oldest.entries().start });
+        if self.live.is_empty() {
+            self.last_inserts = LastInserts::default();
+        }
+    }
+
+    /// Removes the entries that were stale at log index `checked`, unless a put may have inserted them again since. A
+    /// result's `existed` says whether that entry was removed.
+    fn remove(&self, checked: u64, entries: &[Bytes], changes: &mut Changes) -> Vec<OperationOutcome> {
+        let results = entries.iter().map(|entry| {
+            let is_live = split(entry).is_some_and(|(id, _, _)| self.get(id).is_some());
+            let is_kept = is_live && self.last_inserts.may_be_after(EntryHash::of(entry), checked);
+            changes.extend((!is_kept).then(|| Change::Remove { space: INDEXES, key: entry.clone() }));
+            OperationOutcome { version: 0, existed: !is_kept, sum: None }
+        });
+        results.collect()
+    }
+}
+
+impl Machine {
+    /// The state of the shard's secondary indexes.
+    pub fn indexes(&self) -> &Indexes {
+        &self.indexes
+    }
+
+    pub(super) fn apply_index_step(&mut self, step: &IndexStep) -> Applied {
+        let (log_index, indexes) = (self.applied_index, &mut self.indexes);
+        let mut applied = Outcome::Finished.alone();
+        match step {
+            IndexStep::Add(definition) => indexes.add(definition),
+            IndexStep::Build(batch) => indexes.build(batch, log_index, &mut applied.changes),
+            IndexStep::Drop(id) => indexes.drop_index(*id, &mut applied.changes),
+            IndexStep::Forget(id) => indexes.dropped.retain(|dropped| dropped != id),
+            IndexStep::Remove { checked, entries } => {
+                applied.outcome = Outcome::Applied(indexes.remove(*checked, entries, &mut applied.changes));
+            }
+            IndexStep::Cleaned(through) => {
+                indexes.cleaned_through = indexes.cleaned_through.max(indexes.last_write.min(*through));
+            }
+        }
+        self.mix(applied.changes.len() as u64, 40 << 32, &[]);
+        applied
+    }
+
+    /// Appends the index entries to the changes of a command that has just been applied.
+    #[inline(never)]
+    pub(super) fn add_to_indexes(&mut self, changes: &mut Changes) {
+        let Indexes { live, last_write, last_inserts, .. } = &mut self.indexes;
+        let mut digest = 0_u64;
+        for position in 0..changes.len() {
+            for ShardIndex { definition, .. } in live.iter() {
+                let Some((key, value)) = written(&changes[position]) else { break };
+                if !definition.covers(key) {
+                    continue;
+                }
+                *last_write = self.applied_index;
+                let Some(entry) = value.and_then(|value| definition.entry_of(key, value)) else { continue };
+                let hash = EntryHash::of(&entry);
+                last_inserts.record(hash, self.applied_index);
+                digest = digest.wrapping_add(hash.0);
+                changes.push(insert(entry));
+            }
+        }
+        if digest != 0 {
+            // Replicas that computed different terms would diverge visibly.
+            self.mix(digest, 41 << 32, &[]);
+        }
+    }
+}
+
+/// The key whose value a change replaces, with the new value; `None` for the value if the key is deleted.
+#[inline]
+pub fn written(change: &Change) -> Option<(&Bytes, Option<&Bytes>)> {
+    match change {
+        Change::Put { key, value, .. } | Change::Computed { key, value, .. } => Some((key, Some(value))),
+        Change::Delete { key } => Some((key, None)),
+        Change::Touch { .. }
+        | Change::Renew { .. }
+        | Change::Insert { .. }
+        | Change::Remove { .. }
+        | Change::Trim { .. } => None,
+    }
+}
+
+fn insert(entry: Bytes) -> Change {
+    Change::Insert { space: INDEXES, key: entry, value: Bytes::new() }
+}

@@ -1,0 +1,273 @@
+//! Which entries the state machine writes and removes. The machine restarts from its encoding after every command.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use krita_json::Path;
+
+use super::*;
+use crate::KeyVersions;
+use crate::command::step::{Decision, Step, TransactionId};
+use crate::command::{Action, Condition, Expiry, Operation, PutValue, RequestId, WriteCommand};
+
+const NOW_MS: u64 = 1_800_000_000_000;
+const TRANSACTION: TransactionId = TransactionId {
+    deadline_ms: NOW_MS + 5_000,
+    number: 7,
+    coordinator: 2,
+    began_ms: NOW_MS,
+    read_only: false,
+};
+
+/// A machine with a model of its store.
+#[derive(Default)]
+struct Shard {
+    machine: Machine,
+    versions: Versions,
+    entries: BTreeSet<Bytes>,
+}
+
+#[derive(Default)]
+struct Versions(BTreeMap<Bytes, u64>);
+
+impl KeyVersions for Versions {
+    fn version(&self, key: &[u8]) -> Option<u64> {
+        self.0.get(key).copied()
+    }
+
+    fn counter(&self, _: &[u8]) -> Option<i64> {
+        None
+    }
+}
+
+impl Shard {
+    fn with_indexes(ids: &[u64]) -> Self {
+        let mut shard = Self::default();
+        ids.iter().for_each(|id| drop(shard.index_step(IndexStep::Add(definition(*id)))));
+        shard
+    }
+
+    fn apply(&mut self, command: Result<WriteCommand, CommandError>) -> Outcome {
+        let command = command.unwrap().at_feature(14);
+        assert_eq!(WriteCommand::decode(&command.encode()).as_ref(), Ok(&command));
+        let applied = self.machine.apply(self.log_index() + 1, &command, &self.versions);
+        let restarted = Machine::decode(&self.machine.encode()).unwrap();
+        assert_eq!(restarted, std::mem::replace(&mut self.machine, restarted.clone()));
+        for change in applied.changes {
+            match change {
+                Change::Put { key, .. } => drop(self.versions.0.insert(key, applied.version)),
+                Change::Insert { space: INDEXES, key, .. } => drop(self.entries.insert(key)),
+                Change::Remove { space: INDEXES, key } => drop(self.entries.remove(&key)),
+                Change::Trim { space: INDEXES, below } => self.entries.retain(|entry| *entry >= below),
+                _ => {}
+            }
+        }
+        applied.outcome
+    }
+
+    fn write(&mut self, operations: Vec<Operation>) -> Outcome {
+        self.apply(WriteCommand::new(NOW_MS, RequestId::default(), operations))
+    }
+
+    fn step(&mut self, operations: Vec<Operation>, step: Step) -> Outcome {
+        self.apply(WriteCommand::of_step(NOW_MS, RequestId::default(), operations, step))
+    }
+
+    fn index_step(&mut self, step: IndexStep) -> Outcome {
+        self.step(Vec::new(), Step::Index(step))
+    }
+
+    fn build(&mut self, id: u64, from: &'static str, next: &'static str, entries: Vec<Bytes>) {
+        let (from, next, keys) = (from.into(), next.into(), entries.len() as u32);
+        self.index_step(IndexStep::Build(BuildBatch { id: IndexId(id), from, next, keys, entries }));
+    }
+
+    fn log_index(&self) -> u64 {
+        self.machine.applied_index()
+    }
+
+    fn entries(&self) -> Vec<Bytes> {
+        self.entries.iter().cloned().collect()
+    }
+}
+
+fn definition(id: u64) -> Definition {
+    Definition { id: IndexId(id), prefix: "a/".into(), field: Path::new(["f"]).unwrap() }
+}
+
+fn document(field: u32) -> Bytes {
+    format!(r#"{{"f":{field}}}"#).into()
+}
+
+fn put(key: &'static str, field: u32) -> Operation {
+    Operation::put(key.into(), document(field), Condition::None)
+}
+
+fn entry(id: u64, key: &str, field: u32) -> Bytes {
+    definition(id).entry_of(key.as_bytes(), &document(field)).unwrap()
+}
+
+#[test]
+fn the_entry_format_is_pinned() {
+    let entry = definition(0x0102).entry_of(b"a/1", br#"{"f":"x"}"#).unwrap();
+    assert_eq!(entry[..], *b"\0\0\0\0\0\0\x01\x02\x07y\0a/1");
+    assert_eq!(split(&entry), Some((IndexId(0x0102), &b"\x07y\0"[..], &b"a/1"[..])));
+    assert!((0..=ID_BYTES + 3).all(|length| split(&entry[..length]).is_none()));
+}
+
+#[test]
+fn only_applied_puts_of_covered_keys_with_a_term_get_entries() {
+    let mut shard = Shard::with_indexes(&[1, 2]);
+    let raw =
+        |key: &'static str, value: &'static str| Operation::put(key.into(), value.into(), Condition::None);
+    let expiring = Action::PutExpiring(PutValue::new(b"a/2", document(6)), Expiry::After { ttl_ms: 9 });
+    let expiring = Operation { action: expiring, ..put("a/2", 6) };
+    shard.write(vec![put("a/1", 5), expiring, put("b/1", 5), raw("a/3", "{"), raw("a/4", r#"{"f":[1]}"#)]);
+    shard.write(vec![put("a/5", 5), Operation { condition: Condition::IfVersion(1), ..put("a/6", 5) }]);
+    let expected = [entry(1, "a/1", 5), entry(1, "a/2", 6), entry(2, "a/1", 5), entry(2, "a/2", 6)];
+    assert_eq!(shard.entries(), expected);
+}
+
+#[test]
+fn a_write_elsewhere_gives_the_cleaner_no_work() {
+    let mut shard = Shard::with_indexes(&[1]);
+    shard.write(vec![put("b/1", 5)]);
+    assert_eq!(shard.machine.indexes().last_write(), 0);
+}
+
+/// The builder cannot see a prepared write, and has finished before the commit.
+#[test]
+fn a_write_prepared_before_the_index_existed_is_indexed_at_its_commit() {
+    let mut shard = Shard::default();
+    let value = format!(r#"{{"padding":"{}","f":5}}"#, "x".repeat(1 << 20));
+    shard.step(vec![Operation::put("a/1".into(), value.into(), Condition::None)], Step::Prepare(TRANSACTION));
+    shard.index_step(IndexStep::Add(definition(1)));
+    shard.build(1, "a/", "", Vec::new());
+    assert!(shard.entries.is_empty());
+    let writes = shard.machine.transactions().prepared_writes(&TRANSACTION).unwrap();
+    let decision = Decision::Commit { version: 0 };
+    shard.step(writes, Step::Finish { transaction: TRANSACTION, decision });
+    assert_eq!(shard.entries(), [entry(1, "a/1", 5)]);
+}
+
+#[test]
+fn a_put_that_overtakes_the_builder_keeps_its_entry() {
+    let mut shard = Shard::default();
+    shard.write(vec![put("a/1", 5), put("a/2", 5)]);
+    shard.index_step(IndexStep::Add(definition(1)));
+    let read_by_builder = vec![entry(1, "a/1", 5), entry(1, "a/2", 5)];
+    shard.write(vec![put("a/1", 5), put("a/2", 6)]);
+    shard.build(1, "a/", "", read_by_builder);
+    assert!(shard.entries.contains(&entry(1, "a/1", 5)) && shard.entries.contains(&entry(1, "a/2", 6)));
+}
+
+#[test]
+fn a_batch_counts_only_at_the_position_from_which_it_was_read() {
+    let mut shard = Shard::with_indexes(&[1]);
+    shard.build(1, "a/5", "", Vec::new());
+    for _ in 0..2 {
+        shard.build(1, "a/", "a/5", vec![entry(1, "a/1", 5)]);
+    }
+    let index = shard.machine.indexes().get(IndexId(1)).unwrap();
+    assert_eq!((index.keys_built, &index.phase), (1, &Phase::Building { next: "a/5".into() }));
+}
+
+#[test]
+fn an_index_is_not_ready_in_a_view_from_before_its_last_batch() {
+    let mut shard = Shard::with_indexes(&[1]);
+    shard.build(1, "a/", "", Vec::new());
+    let (indexes, now) = (shard.machine.indexes(), shard.log_index());
+    assert!(indexes.is_ready_at(IndexId(1), now) && !indexes.is_ready_at(IndexId(1), now - 1));
+}
+
+#[test]
+fn a_removal_keeps_an_entry_that_was_put_again_since_the_check() {
+    let mut shard = Shard::with_indexes(&[1]);
+    shard.write(vec![put("a/1", 5), put("a/2", 5)]);
+    shard.write(vec![put("a/1", 6), put("a/2", 6)]);
+    let checked = shard.log_index();
+    // The second key is rewritten too, as a hot key always is, but with another term.
+    shard.write(vec![put("a/1", 5), put("a/2", 7)]);
+    let entries = vec![entry(1, "a/1", 5), entry(1, "a/2", 5)];
+    let Outcome::Applied(results) = shard.index_step(IndexStep::Remove { checked, entries }) else {
+        panic!()
+    };
+    assert_eq!(results.iter().map(|result| result.existed).collect::<Vec<_>>(), [false, true]);
+    assert!(shard.entries.contains(&entry(1, "a/1", 5)) && !shard.entries.contains(&entry(1, "a/2", 5)));
+}
+
+#[test]
+fn a_dropped_index_is_never_added_or_built_again() {
+    let mut shard = Shard::with_indexes(&[1]);
+    shard.index_step(IndexStep::Drop(IndexId(1)));
+    shard.index_step(IndexStep::Add(definition(1)));
+    shard.build(1, "a/", "", vec![entry(1, "a/1", 5)]);
+    shard.write(vec![put("a/2", 5)]);
+    assert!(shard.machine.indexes().live().is_empty() && shard.entries.is_empty());
+}
+
+#[test]
+fn a_drop_trims_only_below_the_oldest_live_index() {
+    let mut shard = Shard::with_indexes(&[1, 2, 3]);
+    shard.write(vec![put("a/1", 5)]);
+    shard.index_step(IndexStep::Drop(IndexId(2)));
+    assert_eq!((shard.entries.len(), shard.machine.indexes().dropped()), (3, &[IndexId(2)][..]));
+    shard.index_step(IndexStep::Drop(IndexId(1)));
+    assert_eq!((shard.entries(), shard.machine.indexes().dropped()), (vec![entry(3, "a/1", 5)], &[][..]));
+}
+
+#[test]
+fn the_state_hash_covers_the_entries() {
+    let hash = |id| {
+        let mut shard = Shard::with_indexes(&[id]);
+        shard.write(vec![put("a/1", 5)]);
+        shard.machine.state_hash()
+    };
+    assert_ne!(hash(1), hash(2));
+}
+
+#[test]
+fn a_shard_without_indexes_keeps_its_old_format() {
+    let mut shard = Shard::default();
+    shard.write(vec![put("a/1", 5)]);
+    assert_eq!(shard.machine.encode()[0], 3);
+}
+
+#[test]
+fn the_largest_state_fits_its_bound() {
+    let field = Path::new(vec!["n".repeat(64); 16]).unwrap();
+    let largest = |id| ShardIndex {
+        definition: Definition {
+            id: IndexId(id),
+            prefix: vec![1; PREFIX_BYTES_MAX].into(),
+            field: field.clone(),
+        },
+        keys_built: 0,
+        phase: Phase::Building { next: vec![1; POSITION_BYTES_MAX].into() },
+    };
+    let mut indexes = Indexes {
+        live: (1..=INDEXES_MAX as u64).map(largest).collect(),
+        dropped: (101..).take(TRACKED_MAX - INDEXES_MAX).map(IndexId).collect(),
+        last_id: IndexId(999),
+        ..Indexes::default()
+    };
+    indexes.last_inserts.record(EntryHash(1), 1);
+    let section = indexes.encode().unwrap();
+    assert!(section.len() <= INDEXES_BYTES_MAX && !indexes.can_add(IndexId(1_000)));
+    assert_eq!(Indexes::decode(Some(&section)), Ok(indexes));
+}
+
+#[test]
+fn invalid_steps_are_rejected() {
+    let batch =
+        |entries| BuildBatch { id: IndexId(1), from: "a/".into(), next: Bytes::new(), keys: 1, entries };
+    let steps = [
+        IndexStep::Add(definition(0)),
+        IndexStep::Add(definition(u64::MAX)),
+        IndexStep::Build(batch(vec![entry(2, "a/1", 5)])),
+        IndexStep::Remove { checked: 1, entries: vec![vec![0; 5_000].into()] },
+    ];
+    for step in steps {
+        let command = WriteCommand::of_step(NOW_MS, RequestId::default(), Vec::new(), Step::Index(step));
+        assert_eq!(command, Err(CommandError::InvalidIndexStep));
+    }
+}

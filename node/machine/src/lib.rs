@@ -1,0 +1,500 @@
+//! The replicated state machine of one shard: what committed commands do, and how they end.
+//!
+//! Every replica of a shard applies the same entries in the same order and must come to the same state, so nothing
+//! here knows a clock, a disk or a random number. Time is the log time that entries carry. Keys and values live in
+//! the storage engine; the machine asks for versions and counters ([`KeyVersions`]) and returns the [`Change`]s for
+//! the engine's index. What it keeps itself is small: sessions (see [`crate::sessions`]), log time,
+//! the clock for [`versions`], and a rolling hash by which replicas compare themselves. That is its part of a
+//! checkpoint and of a snapshot.
+//!
+//! A transaction over several shards takes several commands; see [`crate::transactions`]. For keys that
+//! expire, see [`expiry`]. For splits and merges, see [`ownership`]. For idempotency keys, see [`receipts`].
+//!
+//! One command is atomic: all conditions are checked against the state before it, then all of its operations apply
+//! or none. No key occurs twice in a command, so operations cannot see one another.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use krita_engine::{Change, Deadline};
+use krita_proto::counter::AddError;
+use krita_runtime::ByteReader;
+use smallvec::SmallVec;
+use twox_hash::XxHash3_64;
+
+use crate::command::patch::PatchError;
+use crate::command::step::{Decision, Step, TransactionId};
+use crate::command::{Operation, WriteCommand};
+use crate::evaluate::Evaluation;
+use crate::history::{HISTORY_BYTES_MAX, History};
+use crate::indexes::{INDEXES_BYTES_MAX, Indexes};
+use crate::lease_clock::{LEASE_CLOCK_BYTES_MAX, LeaseClock};
+use crate::ownership::{OWNERSHIP_BYTES_MAX, Ownership, Stage, journal};
+use crate::receipts::{Ledger, Record, RecordKey};
+use crate::sections::{SECTIONS_OVERHEAD_BYTES_MAX, Sections};
+use crate::sessions::{Admission, SESSIONS_BYTES_MAX, Sessions, take, take_u64};
+use crate::transactions::{CommitVersions, TRANSACTIONS_BYTES_MAX, Transactions};
+use crate::versions::VersionClock;
+
+pub mod command;
+mod evaluate;
+pub mod expiry;
+mod failed_operation;
+pub mod history;
+pub mod indexes;
+pub mod lease_clock;
+pub mod ownership;
+mod patches;
+pub mod ranks;
+pub mod receipts;
+mod sections;
+pub mod sessions;
+pub mod spaces;
+mod steps;
+pub mod transactions;
+pub mod versions;
+
+pub use evaluate::needs_version;
+pub use failed_operation::FailedOperation;
+
+const FORMAT_VERSION: u8 = 1;
+
+/// The format of a machine that knows of transactions, which stand at its end.
+const FORMAT_WITH_TRANSACTIONS: u8 = 2;
+
+/// The format of a machine whose version clock has started. It always includes the transactions.
+const FORMAT_WITH_CLOCK: u8 = 3;
+
+/// Format 3 with [`sections`], and with a clock that may not have started.
+const FORMAT_WITH_SECTIONS: u8 = 4;
+
+const HEADER_BYTES: usize = 1 + 3 * 8;
+const CLOCK_BYTES: usize = 8;
+
+/// Most bytes that an encoded machine takes. Snapshots and checkpoints carry it in parts.
+pub const MACHINE_BYTES_MAX: usize = HEADER_BYTES
+    + CLOCK_BYTES
+    + SECTIONS_OVERHEAD_BYTES_MAX
+    + LEASE_CLOCK_BYTES_MAX
+    + HISTORY_BYTES_MAX
+    + INDEXES_BYTES_MAX
+    + OWNERSHIP_BYTES_MAX
+    + receipts::SECTION_BYTES_MAX
+    + SESSIONS_BYTES_MAX
+    + TRANSACTIONS_BYTES_MAX;
+
+/// What the machine reads from the storage index, in the order of a command's operations, and only for operations
+/// for which [`needs_version`] is true. All others are blind writes. A sweep reads each of its keys.
+pub trait KeyVersions {
+    /// The key's version, `None` if it is absent.
+    fn version(&self, key: &[u8]) -> Option<u64>;
+
+    /// The deadline of the existing key whose version was just read. The default is for indexes that store none.
+    fn deadline(&self, _key: &[u8]) -> Deadline {
+        Deadline::NONE
+    }
+
+    /// The value of a recorded key that the command touches, in any order; `None` if the history gets no copy.
+    fn touched_value(&self, _key: &[u8]) -> Option<Bytes> {
+        None
+    }
+
+    /// One of [`WriteCommand::record_keys`], in any order; `None` if it is absent. The default is for indexes that
+    /// store none.
+    fn record(&self, _key: RecordKey) -> Option<Record> {
+        None
+    }
+
+    /// The value of an existing key to which the command adds; `None` if it is not a counter. A value that cannot be
+    /// read is not `None`: the caller must not apply the command then, or the replicas would diverge.
+    fn counter(&self, key: &[u8]) -> Option<i64>;
+}
+
+/// What one command does to the index.
+pub type Changes = SmallVec<[Change; 1]>;
+
+/// The state of one shard that is not keys and values.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Machine {
+    /// The index of the last command applied; it only rises.
+    applied_index: u64,
+    /// The highest log time of all commands applied: no later session's last use is above it.
+    log_time_ms: u64,
+    state_hash: u64,
+    clock: VersionClock,
+    sessions: Sessions,
+    transactions: Transactions,
+    history: History,
+    indexes: Indexes,
+    ownership: Ownership,
+    /// Whether any key of the shard has ever had a deadline.
+    has_deadlines: bool,
+    /// Counts the records in [`spaces::RECEIPTS`].
+    ledger: Ledger,
+    lease_clock: LeaseClock,
+}
+
+/// What applying a command did.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Applied {
+    /// The answer for the client.
+    pub outcome: Outcome,
+    /// What the index must take up; empty unless something was applied.
+    pub changes: Changes,
+    /// The version of `changes`, except for those of [`WriteCommand::imported_versions`], which come first.
+    pub version: u64,
+    /// Why the keys changed.
+    pub cause: Cause,
+}
+
+/// Why a command changed keys.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Cause {
+    /// A client wrote them.
+    Write,
+    /// The sweeper deleted them, because they had expired.
+    Expiry,
+}
+
+/// How a write ended.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Outcome {
+    /// Applied, now or when this request came first.
+    Applied(Vec<OperationOutcome>),
+    /// A condition did not hold; nothing was applied.
+    ConditionFailed {
+        /// Which operation.
+        operation: FailedOperation,
+        /// Its key's version; 0 = absent.
+        current_version: u64,
+    },
+    /// An add failed; nothing was applied.
+    AddFailed {
+        /// Which operation.
+        operation: FailedOperation,
+        /// Why.
+        error: AddError,
+    },
+    /// A patch cannot be applied to its key's value; nothing was applied.
+    PatchFailed {
+        /// Which operation, from 0.
+        operation: u16,
+        /// Why.
+        error: PatchError,
+    },
+    /// A patched key changed after the leader had read it. Nothing was applied, and nothing is remembered.
+    LostRace,
+    /// The session is unknown or its result forgotten: this copy was not applied, an earlier one may have been.
+    SessionUnknown,
+    /// No room for another session or result; this copy was not applied.
+    SessionsFull,
+    /// Too far above the session's lowest unacknowledged sequence; this copy was not applied.
+    SequenceOutOfWindow,
+    /// The request id was that of a write that asked for something else. Nothing was applied now.
+    OtherRequest,
+    /// The idempotency key is that of a different request. Nothing was applied now.
+    KeyReused,
+    /// A key is kept for this transaction. Nothing was applied, and nothing is remembered: the command may come again.
+    Locked(TransactionId),
+    /// The keys are locked for the transaction.
+    Prepared {
+        /// The shard's version at this point. The transaction must commit above it.
+        version: u64,
+    },
+    /// The transaction is over here.
+    Finished,
+    /// Whether the transaction commits; if not, it never will.
+    Settled(Decision),
+    /// It is too late for this transaction, or it was settled; nothing was applied.
+    Over,
+    /// The shard takes part in too much at a time; nothing was applied.
+    NoRoom,
+    /// The shard does not own a key or the scope of the command. Nothing was applied, and nothing is remembered.
+    NotOwner,
+}
+
+impl Outcome {
+    /// An outcome that changes no key.
+    fn alone(self) -> Applied {
+        Applied { outcome: self, changes: SmallVec::new(), version: 0, cause: Cause::Write }
+    }
+}
+
+/// How one operation ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct OperationOutcome {
+    /// The version of this write; 0 if it gave the key no new version.
+    pub version: u64,
+    /// Of a delete, a touch or a renewal: the key was there before. Of a put always false: nobody looked.
+    pub existed: bool,
+    /// Of an add: the key's new value.
+    pub sum: Option<i64>,
+}
+
+impl Machine {
+    /// The machine of an empty shard.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Applies the command of the entry at `index`; `versions` is the index's state before it. The caller takes
+    /// the changes up before it applies the next command.
+    ///
+    /// # Panics
+    /// If `index` does not rise, or a key is newer than the entry: entries were applied out of order.
+    pub fn apply(&mut self, index: u64, command: &WriteCommand, versions: &impl KeyVersions) -> Applied {
+        assert!(index > self.applied_index, "entry {index} after {}", self.applied_index);
+        self.applied_index = index;
+        self.log_time_ms = self.log_time_ms.max(command.log_time_ms());
+        self.transactions.expire(self.log_time_ms);
+        self.mix(index, 0, &[]);
+        if self.clock.has_started() || command.starts_clock() {
+            self.clock.advance_to(command.step().map_or(0, Step::version));
+            self.clock.tick(index, self.log_time_ms);
+        }
+        if !self.ownership.is_plain()
+            && let Some(outcome) = self.check_ownership(command)
+        {
+            return outcome.alone();
+        }
+        if let Some(outcome) = self.recorded_outcome(command, versions) {
+            return outcome.alone();
+        }
+
+        let mut applied = match command.step() {
+            None => self.write(command, versions),
+            Some(step) => self.apply_step(index, step, command, versions),
+        };
+        if !self.history.recordings().is_empty() && command.transfer().is_none() {
+            self.add_to_history(command, versions, &mut applied);
+        }
+        if !self.indexes.live().is_empty() {
+            self.add_to_indexes(&mut applied.changes);
+        }
+        self.record_outcome(command, versions, &mut applied);
+        if let Stage::Offered(outgoing) = self.ownership.stage() {
+            journal::append(&mut applied.changes, index, outgoing.range);
+        }
+        applied
+    }
+
+    /// A write by itself, or a transaction's part on the shard that decides it.
+    fn write(&mut self, command: &WriteCommand, versions: &impl KeyVersions) -> Applied {
+        if let Some(holder) = self.transactions.locks().conflict(command.operations()) {
+            return Outcome::Locked(holder).alone();
+        }
+        self.write_unlocked(command, self.log_time_ms, versions)
+    }
+
+    /// The same where no other transaction keeps a key of it.
+    fn write_unlocked(
+        &mut self,
+        command: &WriteCommand,
+        judged_ms: u64,
+        versions: &impl KeyVersions,
+    ) -> Applied {
+        let (asked, operations) = (self.asked(command), command.operations());
+        match self.sessions.admit(asked, self.log_time_ms, command.makes_room()) {
+            Admission::Apply => {}
+            Admission::Answer(outcome) => return outcome.alone(),
+        }
+        let mut applied = self.change(self.version(), judged_ms, operations, versions);
+        ranks::rank_failure(command, &mut applied.outcome);
+        if !matches!(applied.outcome, Outcome::Locked(_)) {
+            self.sessions.remember(asked, applied.version, &applied.outcome);
+        }
+        applied
+    }
+
+    /// Checks the conditions, and makes the changes at `version` if all hold. Expiry is judged at `judged_ms`.
+    fn change(
+        &mut self,
+        version: u64,
+        judged_ms: u64,
+        operations: &[Operation],
+        versions: &impl KeyVersions,
+    ) -> Applied {
+        let mut changes = Changes::with_capacity(operations.len());
+        match self.evaluation(version, judged_ms).run(operations, versions, &mut changes) {
+            Ok(results) => {
+                changes.iter().for_each(|change| self.record_change(version, change));
+                Applied { outcome: Outcome::Applied(results), changes, version, cause: Cause::Write }
+            }
+            Err(outcome) => outcome.alone(),
+        }
+    }
+
+    fn evaluation(&self, version: u64, judged_ms: u64) -> Evaluation<'_> {
+        let (command_version, now_ms) = (self.version(), self.log_time_ms);
+        Evaluation { command_version, version, now_ms, judged_ms, transactions: &self.transactions }
+    }
+
+    /// Whether any key of the shard has ever had a deadline.
+    pub fn has_deadlines(&self) -> bool {
+        self.has_deadlines
+    }
+
+    /// Rolling hash over the index of every command applied and over every change (key, version, the value's
+    /// checksum or that it was deleted, the deadline): equal on equal replicas at the same index.
+    pub fn state_hash(&self) -> u64 {
+        self.state_hash
+    }
+
+    /// The highest log time of all commands applied, in milliseconds since 1970. A leader stamps its commands
+    /// with at least this.
+    pub fn log_time_ms(&self) -> u64 {
+        self.log_time_ms
+    }
+
+    /// The version of the last command applied. No key has a higher one.
+    pub fn version(&self) -> u64 {
+        self.clock.last().max(self.applied_index)
+    }
+
+    /// The index of the last command applied; 0 before the first.
+    pub fn applied_index(&self) -> u64 {
+        self.applied_index
+    }
+
+    /// The shard's sessions.
+    pub fn sessions(&self) -> &Sessions {
+        &self.sessions
+    }
+
+    /// The transactions that the shard takes part in.
+    pub fn transactions(&self) -> &Transactions {
+        &self.transactions
+    }
+
+    /// The machine's part of a checkpoint or snapshot, at most [`MACHINE_BYTES_MAX`] bytes: format version (u8: 1, or 2
+    /// with transactions, 3 with the version clock, 4 with sections), applied index, log time, state hash and, from
+    /// format 3 on, the clock (u64 each, little-endian), then in format 4 the sections, then the sessions, then from
+    /// format 2 on the transactions. The caller adds the checksum.
+    pub fn encode(&self) -> Bytes {
+        let sections = Sections {
+            expiry: self.has_deadlines.then(|| self.lease_clock.encode()),
+            history: self.history.encode(),
+            indexes: self.indexes.encode(),
+            ownership: self.ownership.encode(),
+            receipts: self.ledger.encode(),
+        };
+        let (format, clock_bytes, transactions) =
+            match (self.clock.has_started(), self.transactions.is_empty()) {
+                _ if !sections.is_empty() => {
+                    (FORMAT_WITH_SECTIONS, CLOCK_BYTES, Some(CommitVersions::Included))
+                }
+                (true, _) => (FORMAT_WITH_CLOCK, CLOCK_BYTES, Some(CommitVersions::Included)),
+                (false, false) => (FORMAT_WITH_TRANSACTIONS, 0, Some(CommitVersions::Omitted)),
+                (false, true) => (FORMAT_VERSION, 0, None),
+            };
+        let transactions_bytes = transactions.map_or(0, |versions| self.transactions.encoded_bytes(versions));
+        let length = HEADER_BYTES
+            + clock_bytes
+            + sections.encoded_bytes()
+            + self.sessions.encoded_bytes()
+            + transactions_bytes;
+        let mut out = BytesMut::with_capacity(length);
+        out.put_u8(format);
+        out.put_u64_le(self.applied_index);
+        out.put_u64_le(self.log_time_ms);
+        out.put_u64_le(self.state_hash);
+        if format >= FORMAT_WITH_CLOCK {
+            out.put_u64_le(self.clock.last());
+        }
+        sections.encode(&mut out);
+        self.sessions.encode(&mut out);
+        if let Some(versions) = transactions {
+            self.transactions.encode(&mut out, versions);
+        }
+        assert_eq!(out.len(), length, "the sizes were computed first");
+        out.freeze()
+    }
+
+    /// Reads what [`Machine::encode`] wrote.
+    ///
+    /// # Errors
+    /// Anything else.
+    pub fn decode(bytes: &[u8]) -> Result<Self, MachineError> {
+        let mut reader = ByteReader::new(bytes);
+        let format = reader.u8().ok_or(TRUNCATED)?;
+        if !(FORMAT_VERSION..=FORMAT_WITH_SECTIONS).contains(&format) {
+            return Err(MachineError("its format is unknown to this version"));
+        }
+        let applied_index = reader.u64().ok_or(TRUNCATED)?;
+        let log_time_ms = reader.u64().ok_or(TRUNCATED)?;
+        let state_hash = reader.u64().ok_or(TRUNCATED)?;
+        let clock = match format {
+            FORMAT_WITH_CLOCK => match reader.u64().ok_or(TRUNCATED)? {
+                0 => return Err(MachineError("its version clock has not started")),
+                last => VersionClock::at(last),
+            },
+            FORMAT_WITH_SECTIONS => VersionClock::at(reader.u64().ok_or(TRUNCATED)?),
+            _ => VersionClock::default(),
+        };
+        let sections =
+            if format == FORMAT_WITH_SECTIONS { Sections::decode(&mut reader)? } else { Sections::default() };
+        let sessions = Sessions::decode(&mut reader, log_time_ms)?;
+        let transactions = match (format, reader.rest()) {
+            (FORMAT_WITH_CLOCK | FORMAT_WITH_SECTIONS, rest) => {
+                Transactions::decode(rest, CommitVersions::Included)?
+            }
+            (FORMAT_WITH_TRANSACTIONS, rest) => Transactions::decode(rest, CommitVersions::Omitted)?,
+            (_, []) => Transactions::default(),
+            (_, _) => return Err(MachineError("unexpected trailing bytes")),
+        };
+        let history = History::decode(sections.history.as_ref())?;
+        let has_deadlines = sections.expiry.is_some();
+        Ok(Self {
+            applied_index,
+            log_time_ms,
+            state_hash,
+            clock,
+            sessions,
+            transactions,
+            history,
+            indexes: Indexes::decode(sections.indexes.as_ref())?,
+            ownership: Ownership::decode(sections.ownership.as_ref())?,
+            has_deadlines,
+            ledger: Ledger::decode(sections.receipts.as_ref())?,
+            lease_clock: LeaseClock::decode(sections.expiry.as_deref().unwrap_or_default())?,
+        })
+    }
+
+    /// Adds a change of a key to the state hash. The other key spaces follow from those changes.
+    fn record_change(&mut self, version: u64, change: &Change) {
+        let (what, key, deadline) = match change {
+            Change::Put { key, checksum, deadline, .. }
+            | Change::Computed { key, checksum, deadline, .. } => {
+                (1 << 32 | u64::from(*checksum), key, *deadline)
+            }
+            Change::Delete { key } => (2 << 32, key, Deadline::NONE),
+            Change::Touch { key, deadline } => (5 << 32, key, *deadline),
+            Change::Renew { key, deadline } => (6 << 32, key, *deadline),
+            Change::Insert { .. } | Change::Remove { .. } | Change::Trim { .. } => return,
+        };
+        self.mix(version, what, key);
+        if !deadline.is_none() {
+            self.has_deadlines = true;
+            self.mix(deadline.at_ms, 7 << 32 | u64::from(deadline.lease_ms), &[]);
+        }
+    }
+
+    fn mix(&mut self, number: u64, what: u64, key: &[u8]) {
+        let mut fixed = [0u8; 16];
+        fixed[..8].copy_from_slice(&number.to_le_bytes());
+        fixed[8..].copy_from_slice(&what.to_le_bytes());
+        self.state_hash = XxHash3_64::oneshot_with_seed(self.state_hash, &fixed);
+        if !key.is_empty() {
+            self.state_hash = XxHash3_64::oneshot_with_seed(self.state_hash, key);
+        }
+    }
+}
+
+/// Bytes that are no machine.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("state machine: {0}")]
+pub struct MachineError(pub &'static str);
+
+/// The encoded state ends within a field.
+const TRUNCATED: MachineError = MachineError("the data is truncated");
+
+#[cfg(test)]
+mod tests;

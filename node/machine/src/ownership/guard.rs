@@ -1,0 +1,88 @@
+//! Rejects the commands for hash ranges that the shard does not own, and finds the sessions of the others.
+
+use krita_proto::ring::HashRange;
+
+use crate::command::step::Step;
+use crate::command::{RequestId, WriteCommand};
+use crate::ownership::Ownership;
+use crate::sessions::{Asked, UNSLICED};
+use crate::{Machine, Outcome};
+
+impl Machine {
+    /// The machine of an empty shard that is not plain.
+    pub fn owning(slice_count: u32, range: Option<HashRange>) -> Self {
+        Self { ownership: Ownership::new(slice_count, range), ..Self::default() }
+    }
+
+    /// What the shard owns.
+    #[inline]
+    pub fn ownership(&self) -> &Ownership {
+        &self.ownership
+    }
+
+    /// The outcome that a request had when it was applied, if the shard owns its [anchor](WriteCommand::anchor) and
+    /// still remembers it. `digest` is that of the current request; 0 = unknown.
+    pub fn remembered(&self, anchor: u64, request: RequestId, digest: u32) -> Option<Outcome> {
+        self.sessions.remembered(self.slice_of_owned(anchor)?, request, digest)
+    }
+
+    /// Whether the shard owns the anchor, and knows this session in the anchor's slice.
+    pub fn knows_session(&self, anchor: u64, session: u64) -> bool {
+        self.slice_of_owned(anchor).is_some_and(|slice| self.sessions.knows(slice, session))
+    }
+
+    /// The slice whose sessions deduplicate a command that has passed [`Self::check_ownership`].
+    #[inline]
+    pub(crate) fn session_slice(&self, command: &WriteCommand) -> u32 {
+        if self.ownership.is_plain() {
+            return UNSLICED;
+        }
+        self.ownership.session_slice(command.anchor().expect("a command without an anchor is rejected"))
+    }
+
+    #[inline]
+    pub fn asked(&self, command: &WriteCommand) -> Asked {
+        Asked::of(command, self.session_slice(command))
+    }
+
+    /// The outcome of a command that must not be applied here; `None` if it may be.
+    #[inline(never)]
+    pub(crate) fn check_ownership(&self, command: &WriteCommand) -> Option<Outcome> {
+        let owns_scope = command.scope().is_none_or(|scope| self.ownership.owns(scope));
+        let owns_all = || {
+            owns_scope && command.operations().iter().all(|operation| self.ownership.owns_key(&operation.key))
+        };
+        let is_allowed = match command.step() {
+            None
+            | Some(Step::Patch(_) | Step::Decide { .. } | Step::Refuse { .. } | Step::RefuseAdd { .. }) => {
+                let has_anchor = command.scope().is_some() || !command.operations().is_empty();
+                if has_anchor && owns_all() {
+                    return None;
+                }
+                // Some of its keys may have left since an earlier copy was applied.
+                let remembered = |anchor| self.remembered(anchor, command.request(), command.digest());
+                return Some(command.anchor().and_then(remembered).unwrap_or(Outcome::NotOwner));
+            }
+            Some(Step::Prepare(transaction)) => self.transactions.is_prepared(transaction) || owns_all(),
+            // Without a scope, the sender could not tell which part of the ring it has locked.
+            Some(Step::Freeze(transaction) | Step::PrepareRanges { transaction, .. }) => {
+                self.transactions.is_prepared(transaction) || (command.scope().is_some() && owns_all())
+            }
+            Some(
+                Step::History(_)
+                | Step::AdvanceClock(_)
+                | Step::Index(_)
+                | Step::Expire(_)
+                | Step::CheckpointLeases { .. }
+                | Step::Receipt(_),
+            ) => owns_scope,
+            // A range does not leave while it is locked, and decisions stay with their coordinator.
+            Some(Step::Finish { .. } | Step::Settle(_) | Step::Forget(_) | Step::Transfer(_)) => true,
+        };
+        (!is_allowed).then_some(Outcome::NotOwner)
+    }
+
+    fn slice_of_owned(&self, anchor: u64) -> Option<u32> {
+        self.ownership.owns(HashRange::at(anchor)).then(|| self.ownership.session_slice(anchor))
+    }
+}

@@ -1,0 +1,113 @@
+//! The journal of a transfer's source: a list of what has changed in the offered range, in log order. It holds no
+//! values. The source's leader reads the current state of whatever it names, so repeating a part is harmless.
+//!
+//! ```text
+//! offset  size  an item's key, big-endian; its value is empty, because it could not hold the longest key
+//!      0     8  log index of the change
+//!      8     4  ordinal within the entry
+//!     12     1  the space that changed: data, history or idempotency records
+//!     13     -  the key in that space
+//! ```
+
+use bytes::{BufMut, Bytes};
+use krita_engine::{Change, Space};
+use krita_proto::ring::HashRange;
+
+use crate::Changes;
+use crate::history::records_in;
+use crate::receipts::RecordKey;
+use crate::spaces::{HISTORY, JOURNAL, RECEIPTS};
+
+const POSITION_BYTES: usize = 8 + 4;
+
+/// A place in the journal. The default is before every item.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub struct JournalPosition {
+    /// The index of the source's log entry.
+    pub index: u64,
+    /// The item's rank among those of the entry.
+    pub ordinal: u32,
+}
+
+/// What an item of the journal names.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Journaled {
+    /// A key of the range that was put, deleted, touched or renewed.
+    Key(Bytes),
+    /// The first key of a history record about a key of the range.
+    HistoryRecord(Bytes),
+    /// An idempotency record that was stored in the range.
+    IdempotencyRecord(RecordKey),
+}
+
+impl JournalPosition {
+    /// The lowest key of the journal at or after this position.
+    pub fn key(self) -> [u8; POSITION_BYTES] {
+        let mut key = [0; POSITION_BYTES];
+        key[..8].copy_from_slice(&self.index.to_be_bytes());
+        key[8..].copy_from_slice(&self.ordinal.to_be_bytes());
+        key
+    }
+
+    /// The position directly after this one.
+    #[must_use]
+    pub fn next(self) -> Self {
+        Self { ordinal: self.ordinal.saturating_add(1), ..self }
+    }
+}
+
+/// Reads the key of an item; `None` if it is malformed.
+pub fn parse_item(item: &Bytes) -> Option<(JournalPosition, Journaled)> {
+    let (index, rest) = item.split_first_chunk()?;
+    let (ordinal, rest) = rest.split_first_chunk()?;
+    let position =
+        JournalPosition { index: u64::from_be_bytes(*index), ordinal: u32::from_be_bytes(*ordinal) };
+    let space = Space(*rest.first()?);
+    let key = item.slice(POSITION_BYTES + 1..);
+    match space {
+        Space::DATA => Some((position, Journaled::Key(key))),
+        HISTORY => Some((position, Journaled::HistoryRecord(key))),
+        RECEIPTS => Some((position, Journaled::IdempotencyRecord(RecordKey::of_item(&key)?))),
+        _ => None,
+    }
+}
+
+/// Appends the items for the changes of the entry at `index`.
+#[inline(never)]
+pub(crate) fn append(changes: &mut Changes, index: u64, range: HashRange) {
+    let keys = changes.iter().filter_map(changed_key).filter(|key| range.contains_key(key));
+    let mut named: Vec<(Space, Bytes)> = keys.map(|key| (Space::DATA, key.clone())).collect();
+    if !named.is_empty() {
+        named.extend(records_in(range, changes).into_iter().map(|key| (HISTORY, key)));
+    }
+    // An entry stores at most one idempotency record.
+    let record = changes.iter().find_map(stored_record).filter(|key| range.contains(key.position()));
+    named.extend(record.map(|key| (RECEIPTS, Bytes::copy_from_slice(key.as_bytes()))));
+    changes.extend((0..).zip(named).map(|(ordinal, (space, key))| {
+        let mut item = Vec::with_capacity(POSITION_BYTES + 1 + key.len());
+        item.put_slice(&JournalPosition { index, ordinal }.key());
+        item.put_u8(space.0);
+        item.put_slice(&key);
+        Change::Insert { space: JOURNAL, key: item.into(), value: Bytes::new() }
+    }));
+}
+
+/// Drops the items below a position.
+pub(super) fn trim(below: JournalPosition) -> Change {
+    Change::Trim { space: JOURNAL, below: Bytes::copy_from_slice(&below.key()) }
+}
+
+fn stored_record(change: &Change) -> Option<RecordKey> {
+    if let Change::Insert { space: RECEIPTS, key, .. } = change { RecordKey::of_item(key) } else { None }
+}
+
+fn changed_key(change: &Change) -> Option<&Bytes> {
+    match change {
+        Change::Put { key, .. }
+        | Change::Computed { key, .. }
+        | Change::Delete { key }
+        | Change::Touch { key, .. }
+        | Change::Renew { key, .. } => Some(key),
+        Change::Insert { .. } | Change::Remove { .. } | Change::Trim { .. } => None,
+    }
+}

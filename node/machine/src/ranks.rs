@@ -1,0 +1,83 @@
+//! Identifies the failed operation of a transaction in a way that survives the transfer of its session.
+//!
+//! The deciding entry has only the operations on the coordinator's shard. An index among those would mean another
+//! operation to the next owner of the session, whose hash range is different. A **rank** instead counts the operations
+//! between the anchor and the key, in the order of the ring. A shard's range is contiguous and contains the anchor, so
+//! the rank is the same in any shard's part as in the whole transaction.
+
+use bytes::Bytes;
+use krita_proto::routing::ring_position;
+
+use crate::command::step::Step;
+use crate::command::{OPERATIONS_MAX, WriteCommand};
+use crate::{FailedOperation, Outcome};
+
+/// The rank of the first key at or after the anchor. The keys before it have lower ranks.
+const RANK_OF_ANCHOR: usize = 2 * OPERATIONS_MAX;
+
+/// All ranks. They are higher than any index, so the stored form of a [`FailedOperation`] needs no tag.
+pub const RANKS: std::ops::Range<usize> = OPERATIONS_MAX..3 * OPERATIONS_MAX;
+
+/// The outcome of a batch that may have run as a transaction, with a failure that names an index among `keys`.
+pub fn with_index<'a>(anchor: u64, keys: impl Iterator<Item = &'a Bytes>, outcome: &Outcome) -> Outcome {
+    let mut outcome = outcome.clone();
+    if let Outcome::ConditionFailed { operation, .. } | Outcome::AddFailed { operation, .. } = &mut outcome {
+        *operation = match *operation {
+            FailedOperation::Rank(rank) => FailedOperation::Index(
+                index_of(anchor, keys, usize::from(rank)).map_or(0, |index| index as u16),
+            ),
+            FailedOperation::InRequest(position) if usize::from(position) < OPERATIONS_MAX => {
+                FailedOperation::Index(position)
+            }
+            unchanged => unchanged,
+        };
+    }
+    outcome
+}
+
+/// The index of the key with this rank.
+pub fn index_of<'a>(anchor: u64, keys: impl Iterator<Item = &'a Bytes>, rank: usize) -> Option<usize> {
+    ranked(anchor, keys).find_map(|(found, index)| (found == rank).then_some(index))
+}
+
+/// Replaces the index in the failure of a scoped decision by the rank.
+#[inline]
+pub(super) fn rank_failure(command: &WriteCommand, outcome: &mut Outcome) {
+    if let Outcome::ConditionFailed { operation, .. } | Outcome::AddFailed { operation, .. } = outcome
+        && let (Some(Step::Decide { .. }), Some(scope)) = (command.step(), command.scope())
+    {
+        let keys = command.operations().iter().map(|operation| &operation.key);
+        let failed = ranked(scope.first(), keys).find(|(_, index)| *index == operation.number());
+        *operation = FailedOperation::Rank(failed.expect("an operation of the command has failed").0 as u16);
+    }
+}
+
+/// The rank and the index of each key. There must be at most [`OPERATIONS_MAX`].
+fn ranked<'a>(anchor: u64, keys: impl Iterator<Item = &'a Bytes>) -> impl Iterator<Item = (usize, usize)> {
+    let mut sorted: Vec<_> = keys.enumerate().map(|(index, key)| (ring_position(key), key, index)).collect();
+    sorted.sort_unstable();
+    let before_anchor = sorted.partition_point(|(position, ..)| *position < anchor);
+    (RANK_OF_ANCHOR - before_anchor..).zip(sorted.into_iter().map(|(.., index)| index))
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_proto::ring::HashRange;
+
+    use super::*;
+
+    #[test]
+    fn a_rank_in_any_part_finds_the_same_key_in_the_whole() {
+        let keys: Vec<Bytes> = (0..40).map(|number| format!("key {number}").into()).collect();
+        let anchor = 1 << 63;
+        for (first, last) in [(0, u64::MAX), (anchor, 3 << 62), (1 << 62, anchor), (1 << 61, 5 << 61)] {
+            let range = HashRange::new(first, last).unwrap();
+            let part: Vec<&Bytes> = keys.iter().filter(|key| range.contains_key(key)).collect();
+            assert!(!part.is_empty());
+            for (rank, index) in ranked(anchor, part.iter().copied()) {
+                assert!(RANKS.contains(&rank));
+                assert_eq!(&keys[index_of(anchor, keys.iter(), rank).unwrap()], part[index]);
+            }
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! Idempotency records: what makes a write with an idempotency key apply once. `docs/internals/idempotency.md`
+//! describes the design.
+//!
+//! A command can carry a [`Receipt`](crate::command::receipt::Receipt). If the shard has a live record for it
+//! at the command's anchor, the command returns the recorded outcome and changes nothing. Otherwise it is applied, and
+//! the same log entry stores its outcome, unless a retry could end differently. All copies of a request have the same
+//! anchor, only the anchor's owner applies them, and records move with their hash range. So at most one copy is applied
+//! until the record expires.
+//!
+//! The records are in a secondary key space. The machine only counts them in its [`Ledger`], and reads those that
+//! [`WriteCommand::record_keys`] names.
+
+use krita_proto::ring::HashRange;
+
+use crate::command::receipt::{ReceiptStep, TokenTag};
+use crate::command::transfer::{TransferAction, TransferStep};
+use crate::command::{Action, Expiry, Operation, WriteCommand};
+use crate::{Applied, Changes, KeyVersions, Machine, Outcome};
+
+mod ledger;
+mod record;
+#[cfg(test)]
+mod tests;
+
+pub(super) use ledger::SECTION_BYTES_MAX;
+pub use ledger::{Ledger, Usage};
+pub use record::{
+    RECORD_KEY_BYTES, RECORD_PAGE_BYTES_MAX, RECORD_PAGE_ITEMS_MAX, Record, RecordKey, RecordPage,
+};
+
+impl Machine {
+    /// The counts of the shard's idempotency records.
+    pub fn ledger(&self) -> &Ledger {
+        &self.ledger
+    }
+
+    /// Whether a record may be deleted at a log time: it has expired, or its hash range has left for another shard.
+    pub fn is_obsolete(&self, record: &Record, now_ms: u64) -> bool {
+        let position = record.key().position();
+        let is_moving = self.ownership.stage().moving_range().is_some_and(|range| range.contains(position));
+        record.has_expired(now_ms) || !(is_moving || self.ownership.owns(HashRange::at(position)))
+    }
+
+    /// The outcome of an earlier command with the same receipt.
+    #[inline]
+    pub(super) fn recorded_outcome(
+        &self,
+        command: &WriteCommand,
+        stored: &impl KeyVersions,
+    ) -> Option<Outcome> {
+        let (receipt, key) = command.receipt()?;
+        stored.record(key)?.outcome_for(receipt, self.log_time_ms)
+    }
+
+    /// Records the outcome of a command with a receipt, if it is final.
+    #[inline]
+    pub(super) fn record_outcome(
+        &mut self,
+        command: &WriteCommand,
+        stored: &impl KeyVersions,
+        applied: &mut Applied,
+    ) {
+        if let Some((receipt, key)) = command.receipt()
+            && is_final(command, &applied.outcome)
+        {
+            let record = Record::new(key, receipt, self.log_time_ms, applied.version, &applied.outcome);
+            self.store_record(&record, stored, &mut applied.changes);
+        }
+    }
+
+    pub(super) fn apply_receipt_step(
+        &mut self,
+        step: &ReceiptStep,
+        command: &WriteCommand,
+        stored: &impl KeyVersions,
+    ) -> Applied {
+        let token = command.receipt().map_or(TokenTag::NONE, |(receipt, _)| receipt.token);
+        match step {
+            ReceiptStep::Claim { records_max } if self.ledger.records_of(token) >= *records_max => {
+                Outcome::NoRoom.alone()
+            }
+            ReceiptStep::Claim { .. } => Outcome::Applied(Vec::new()).alone(),
+            ReceiptStep::Sweep(keys) => {
+                let mut applied = Outcome::Finished.alone();
+                // The key may have been used again since the leader read its record.
+                for record in keys.iter().filter_map(|key| stored.record(*key)) {
+                    if self.is_obsolete(&record, self.log_time_ms) {
+                        self.ledger.remove(&record);
+                        self.mix(0, 9 << 32, record.key().as_bytes());
+                        applied.changes.extend(record.removals(0));
+                    }
+                }
+                self.ledger.set_swept_to(keys.last().copied().unwrap_or_default());
+                applied
+            }
+        }
+    }
+
+    /// Stores the records of a transfer step that was just applied.
+    pub(super) fn import_records(
+        &mut self,
+        step: &TransferStep,
+        stored: &impl KeyVersions,
+        applied: &mut Applied,
+    ) {
+        if let (TransferAction::Import(import), Outcome::Finished) = (&step.action, &applied.outcome) {
+            import.records.iter().for_each(|record| self.store_record(record, stored, &mut applied.changes));
+        }
+    }
+
+    fn store_record(&mut self, record: &Record, stored: &impl KeyVersions, changes: &mut Changes) {
+        self.ledger.add(record);
+        if let Some(replaced) = stored.record(record.key()) {
+            self.ledger.remove(&replaced);
+            changes.extend(replaced.removals(record.chunks()));
+        }
+        self.mix(record.key().position(), 8 << 32, record.value());
+        changes.extend(record.inserts());
+    }
+}
+
+/// Whether every retry must get this outcome. A request for a busy lease waits and tries again.
+fn is_final(command: &WriteCommand, outcome: &Outcome) -> bool {
+    let is_grant = || {
+        matches!(
+            command.operations(),
+            [Operation { action: Action::PutExpiring(_, Expiry::Lease { .. }), .. }]
+        )
+    };
+    match outcome {
+        Outcome::Applied(_) | Outcome::AddFailed { .. } | Outcome::PatchFailed { .. } => true,
+        Outcome::ConditionFailed { .. } => !is_grant(),
+        Outcome::LostRace
+        | Outcome::SessionUnknown
+        | Outcome::SessionsFull
+        | Outcome::SequenceOutOfWindow
+        | Outcome::OtherRequest
+        | Outcome::KeyReused
+        | Outcome::Locked(_)
+        | Outcome::Prepared { .. }
+        | Outcome::Finished
+        | Outcome::Settled(_)
+        | Outcome::Over
+        | Outcome::NoRoom
+        | Outcome::NotOwner => false,
+    }
+}

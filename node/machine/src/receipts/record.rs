@@ -1,0 +1,232 @@
+//! An idempotency record, and its items in the space [`RECEIPTS`]. A record that exceeds the size of an item is stored
+//! in consecutive chunks.
+//!
+//! ```text
+//! size  an item's key
+//!    8  ring position, big-endian
+//!   16  the receipt's id
+//!    1  number of the chunk, from 0
+//!
+//! size  the chunks together, little-endian
+//!    8  log time at which the record expires; the top bit is set if a tag follows the digest
+//!    8  digest of the request
+//!    4  optional, from feature version 16: the token's tag
+//!    -  the outcome, encoded as in a session
+//! ```
+
+use bytes::{BufMut, Bytes, BytesMut};
+use krita_engine::{BESIDE_BYTES_MAX, Change};
+
+use crate::Outcome;
+use crate::command::receipt::{ID_BYTES, Receipt, ReceiptId, TokenTag};
+use crate::sessions::{OUTCOME_BYTES_MAX, decode_outcome, encode_outcome};
+use crate::spaces::RECEIPTS;
+
+/// The length of a [`RecordKey`].
+pub const RECORD_KEY_BYTES: usize = 8 + ID_BYTES;
+
+/// The limits of the scan for a [`RecordPage`].
+pub const RECORD_PAGE_ITEMS_MAX: usize = 512;
+/// See [`RECORD_PAGE_ITEMS_MAX`].
+pub const RECORD_PAGE_BYTES_MAX: usize = 128 << 10;
+
+const HEADER_BYTES: usize = 8 + 8;
+const TAG_BYTES: usize = 4;
+const HAS_TAG: u64 = 1 << 63;
+
+/// What a run adds to an item's value: its key, without the prefix that it shares, a header, and filter bits.
+const ITEM_OVERHEAD_BYTES: usize = 32;
+
+const RECORD_BYTES_MAX: usize = HEADER_BYTES + TAG_BYTES + OUTCOME_BYTES_MAX;
+const CHUNKS_MAX: usize = RECORD_BYTES_MAX.div_ceil(BESIDE_BYTES_MAX);
+
+const _: () = {
+    assert!(CHUNKS_MAX < u8::MAX as usize && CHUNKS_MAX < RECORD_PAGE_ITEMS_MAX);
+    assert!(
+        RECORD_BYTES_MAX + CHUNKS_MAX * (RECORD_KEY_BYTES + 1) < RECORD_PAGE_BYTES_MAX,
+        "a full page has at least one complete record"
+    );
+};
+
+/// Addresses a record. Keys are in the order of the ring, and the default is the lowest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub struct RecordKey([u8; RECORD_KEY_BYTES]);
+
+/// The stored outcome of a command with a receipt.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Record {
+    key: RecordKey,
+    value: Bytes,
+}
+
+/// The complete records in the result of a scan.
+#[derive(Debug)]
+pub struct RecordPage {
+    /// By rising key.
+    pub records: Vec<Record>,
+    /// Where the next page starts; `None` if the scan has reached its end.
+    pub next: Option<RecordKey>,
+}
+
+impl RecordKey {
+    /// The lowest key at a ring position.
+    pub fn first_at(position: u64) -> Self {
+        Self::new(position, ReceiptId([0; ID_BYTES]))
+    }
+
+    /// The key of a receipt at a ring position.
+    pub fn new(position: u64, id: ReceiptId) -> Self {
+        let mut key = [0; RECORD_KEY_BYTES];
+        key[..8].copy_from_slice(&position.to_be_bytes());
+        key[8..].copy_from_slice(&id.0);
+        Self(key)
+    }
+
+    /// The record to which an item belongs; `None` if the item's key is too short.
+    pub fn of_item(item: &[u8]) -> Option<Self> {
+        item.first_chunk().copied().map(Self)
+    }
+
+    /// The position whose owner stores the record.
+    pub fn position(self) -> u64 {
+        u64::from_be_bytes(*self.0.first_chunk().expect("a key starts with its position"))
+    }
+
+    /// The start of a scan for the record's items.
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    /// The end of that scan.
+    pub fn end(self) -> Bytes {
+        self.item(usize::from(u8::MAX))
+    }
+
+    /// The key of the record's first item.
+    pub fn first_item(self) -> [u8; RECORD_KEY_BYTES + 1] {
+        let mut item = [0; RECORD_KEY_BYTES + 1];
+        item[..RECORD_KEY_BYTES].copy_from_slice(&self.0);
+        item
+    }
+
+    fn item(self, chunk: usize) -> Bytes {
+        [&self.0[..], &[chunk as u8]].concat().into()
+    }
+}
+
+impl Record {
+    /// `outcome` must be final, and `version` is that of its changes.
+    pub(super) fn new(
+        key: RecordKey,
+        receipt: &Receipt,
+        now_ms: u64,
+        version: u64,
+        outcome: &Outcome,
+    ) -> Self {
+        let mut value = BytesMut::new();
+        let expires_ms = now_ms.saturating_add(receipt.retain_ms.into()).min(HAS_TAG - 1);
+        let has_tag = receipt.token != TokenTag::NONE;
+        value.put_u64_le(if has_tag { expires_ms | HAS_TAG } else { expires_ms });
+        value.put_u64_le(receipt.digest);
+        if has_tag {
+            value.put_u32_le(receipt.token.0);
+        }
+        encode_outcome(version, outcome, &mut value);
+        Self { key, value: value.freeze() }
+    }
+
+    /// Reads a record that a peer has sent; `None` if it is malformed.
+    pub fn decode(key: RecordKey, value: Bytes) -> Option<Self> {
+        Some(Self { key, value }).filter(|record| record.outcome().is_some())
+    }
+
+    /// The record whose first item has this value; `None` if more chunks may follow.
+    pub fn of_first_chunk(key: RecordKey, value: Bytes) -> Option<Self> {
+        (value.len() < BESIDE_BYTES_MAX).then_some(Self { key, value })
+    }
+
+    /// Its address.
+    pub fn key(&self) -> RecordKey {
+        self.key
+    }
+
+    /// Its chunks together.
+    pub fn value(&self) -> &Bytes {
+        &self.value
+    }
+
+    /// The response to a request with this receipt at a log time; `None` if the record has expired.
+    pub fn outcome_for(&self, receipt: &Receipt, now_ms: u64) -> Option<Outcome> {
+        if self.has_expired(now_ms) {
+            return None;
+        }
+        Some(match self.outcome() {
+            Some(outcome) if self.field(8) == Some(receipt.digest) => outcome,
+            Some(_) => Outcome::KeyReused,
+            // The request must not be applied again, even if its outcome is unreadable.
+            None => Outcome::SessionUnknown,
+        })
+    }
+
+    pub(super) fn has_expired(&self, now_ms: u64) -> bool {
+        self.field(0).is_some_and(|field| field & !HAS_TAG <= now_ms)
+    }
+
+    pub(super) fn token(&self) -> TokenTag {
+        let tag = self.value.get(HEADER_BYTES..self.outcome_offset()).and_then(<[u8]>::first_chunk);
+        tag.map_or(TokenTag::NONE, |tag| TokenTag(u32::from_le_bytes(*tag)))
+    }
+
+    /// Its approximate size on disk. Replicated state depends on this.
+    pub(super) fn stored_bytes(&self) -> u64 {
+        (self.value.len() + self.chunks() * ITEM_OVERHEAD_BYTES) as u64
+    }
+
+    pub(super) fn chunks(&self) -> usize {
+        self.value.len().div_ceil(BESIDE_BYTES_MAX)
+    }
+
+    pub(super) fn inserts(&self) -> impl Iterator<Item = Change> {
+        self.value.chunks(BESIDE_BYTES_MAX).enumerate().map(|(number, chunk)| Change::Insert {
+            space: RECEIPTS,
+            key: self.key.item(number),
+            value: self.value.slice_ref(chunk),
+        })
+    }
+
+    /// Removes the chunks from this one on.
+    pub(super) fn removals(&self, first: usize) -> impl Iterator<Item = Change> {
+        (first..self.chunks()).map(|number| Change::Remove { space: RECEIPTS, key: self.key.item(number) })
+    }
+
+    fn field(&self, offset: usize) -> Option<u64> {
+        Some(u64::from_le_bytes(*self.value.get(offset..)?.first_chunk()?))
+    }
+
+    fn outcome_offset(&self) -> usize {
+        let has_tag = self.field(0).is_some_and(|field| field & HAS_TAG != 0);
+        if has_tag { HEADER_BYTES + TAG_BYTES } else { HEADER_BYTES }
+    }
+
+    fn outcome(&self) -> Option<Outcome> {
+        decode_outcome(self.value.get(self.outcome_offset()..)?)
+    }
+}
+
+impl RecordPage {
+    /// `items` is the result of a scan with the limits of a page, from the start of a record.
+    pub fn of(items: &[(Bytes, Bytes)]) -> Self {
+        let same_record =
+            |a: &(Bytes, Bytes), b: &(Bytes, Bytes)| RecordKey::of_item(&a.0) == RecordKey::of_item(&b.0);
+        let records = items.chunk_by(same_record).filter_map(|chunks| {
+            let value: Vec<u8> = chunks.iter().flat_map(|(_, chunk)| chunk.iter().copied()).collect();
+            Some(Record { key: RecordKey::of_item(&chunks[0].0)?, value: value.into() })
+        });
+        let mut records: Vec<Record> = records.collect();
+        let bytes: usize = items.iter().map(|(key, value)| key.len() + value.len()).sum();
+        // The last record of a full page may lack chunks.
+        let is_full = items.len() >= RECORD_PAGE_ITEMS_MAX || bytes >= RECORD_PAGE_BYTES_MAX;
+        let next = records.pop_if(|_| is_full).map(|record| record.key);
+        Self { records, next }
+    }
+}

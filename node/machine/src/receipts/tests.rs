@@ -1,0 +1,271 @@
+//! Receipts on a state machine with a model of its storage. `transfer/tests` covers records that move.
+
+use std::collections::BTreeMap;
+
+use bytes::{Bytes, BytesMut};
+use krita_engine::{Change, Deadline};
+use krita_proto::counter::{self, Addition};
+use krita_proto::feature::Feature;
+
+use super::*;
+use crate::FailedOperation;
+use crate::command::receipt::{Receipt, ReceiptId};
+use crate::command::step::{Step, TransactionId};
+use crate::command::transfer::{Outgoing, TransferId};
+use crate::command::{CommandError, Condition, PutValue, RequestId};
+use crate::spaces::RECEIPTS;
+
+const START_MS: u64 = 1_800_000_000_000;
+const RETAIN_MS: u64 = 1_000;
+const ANCHOR: u64 = 77;
+
+#[derive(Default)]
+struct Stored {
+    keys: BTreeMap<Bytes, (u64, Bytes)>,
+    items: BTreeMap<Bytes, Bytes>,
+}
+
+#[derive(Default)]
+struct Shard {
+    machine: Machine,
+    stored: Stored,
+    elapsed_ms: u64,
+}
+
+impl KeyVersions for Stored {
+    fn version(&self, key: &[u8]) -> Option<u64> {
+        self.keys.get(key).map(|(version, _)| *version)
+    }
+
+    fn deadline(&self, _key: &[u8]) -> Deadline {
+        Deadline::NONE
+    }
+
+    fn counter(&self, key: &[u8]) -> Option<i64> {
+        counter::parse(&self.keys[key].1)
+    }
+
+    fn record(&self, key: RecordKey) -> Option<Record> {
+        let items = self.items.iter().filter(|(item, _)| item.starts_with(key.as_bytes()));
+        RecordPage::of(&items.map(|(key, value)| (key.clone(), value.clone())).collect::<Vec<_>>())
+            .records
+            .pop()
+    }
+}
+
+impl Shard {
+    /// Applies a command as a follower would, and restarts from a checkpoint.
+    fn apply(&mut self, command: WriteCommand) -> Outcome {
+        let decoded = WriteCommand::decode(&command.encode()).unwrap();
+        assert_eq!(decoded, command);
+        let applied = self.machine.apply(self.machine.applied_index() + 1, &decoded, &self.stored);
+        for change in applied.changes {
+            if let Change::Put { key, value, .. } | Change::Computed { key, value, .. } = change {
+                self.stored.keys.insert(key, (applied.version, value));
+            } else if let Change::Insert { space: RECEIPTS, key, value } = change {
+                self.stored.items.insert(key, value);
+            } else if let Change::Remove { space: RECEIPTS, key } = change {
+                self.stored.items.remove(&key);
+            }
+        }
+        self.machine = Machine::decode(&self.machine.encode()).unwrap();
+        let first_chunks = self.stored.items.keys().filter(|item| item.ends_with(&[0])).count();
+        assert_eq!(self.machine.ledger().records(), first_chunks as u64);
+        applied.outcome
+    }
+
+    fn write(&mut self, receipt: Receipt, operations: Vec<Operation>) -> Outcome {
+        let command =
+            WriteCommand::new(START_MS + self.elapsed_ms, RequestId::default(), operations).unwrap();
+        self.apply(command.with_receipt(receipt, ANCHOR))
+    }
+
+    fn command(&self, operations: Vec<Operation>, step: Step) -> WriteCommand {
+        let command =
+            WriteCommand::of_step(START_MS + self.elapsed_ms, RequestId::default(), operations, step);
+        command.unwrap().at_feature(Feature::ClockVersions.version())
+    }
+
+    fn step(&mut self, receipt: Receipt, operations: Vec<Operation>, step: Step) -> Outcome {
+        self.apply(self.command(operations, step).with_receipt(receipt, ANCHOR))
+    }
+
+    fn sweep(&mut self, receipt: Receipt) {
+        let sweep = ReceiptStep::Sweep(vec![RecordKey::new(ANCHOR, receipt.id)]);
+        assert_eq!(self.apply(self.command(Vec::new(), Step::Receipt(sweep))), Outcome::Finished);
+    }
+
+    fn transfer(&mut self, action: TransferAction) {
+        let step = TransferStep { id: TransferId(1), shard: 1, slice_count: 1, action };
+        assert_eq!(self.apply(self.command(Vec::new(), Step::Transfer(step))), Outcome::Finished);
+    }
+}
+
+fn receipt(id: u8, digest: u64) -> Receipt {
+    Receipt { id: ReceiptId([id; 16]), digest, retain_ms: RETAIN_MS as u32, token: TokenTag(1) }
+}
+
+fn add(key: impl Into<Bytes>, delta: i64) -> Vec<Operation> {
+    let action =
+        Action::Add { addition: Addition::new(delta, Some(0), None), return_value: false, ttl_ms: None };
+    vec![Operation { key: key.into(), condition: Condition::None, action }]
+}
+
+fn transaction(number: u64) -> TransactionId {
+    TransactionId { deadline_ms: START_MS + 5_000, number, coordinator: 1, ..Default::default() }
+}
+
+fn is_applied(outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::Applied(_))
+}
+
+#[test]
+fn a_retry_gets_the_first_outcome_until_its_record_expires() {
+    let mut shard = Shard::default();
+    let first = shard.write(receipt(1, 1), add("a", 1));
+    shard.elapsed_ms = RETAIN_MS - 1;
+    assert_eq!(shard.write(receipt(1, 1), add("a", 1)), first);
+    assert_eq!(shard.write(receipt(1, 2), add("a", 9)), Outcome::KeyReused);
+    assert_eq!(shard.stored.counter(b"a"), Some(1));
+    shard.elapsed_ms = RETAIN_MS;
+    assert!(is_applied(&shard.write(receipt(1, 2), add("a", 9))));
+    assert_eq!(shard.stored.counter(b"a"), Some(10));
+}
+
+#[test]
+fn a_rejection_stands_when_the_write_would_succeed_later() {
+    let mut shard = Shard::default();
+    let rejected = shard.write(receipt(1, 1), add("a", -1));
+    assert!(matches!(rejected, Outcome::AddFailed { .. }));
+    shard.write(receipt(2, 1), add("a", 5));
+    assert_eq!(shard.write(receipt(1, 1), add("a", -1)), rejected);
+}
+
+#[test]
+fn a_lock_conflict_and_a_busy_lease_are_not_recorded() {
+    let mut shard = Shard::default();
+    shard.write(receipt(9, 1), add("lease", 1));
+    shard.apply(shard.command(add("a", 1), Step::Prepare(transaction(1))));
+    assert_eq!(shard.write(receipt(1, 1), add("a", 1)), Outcome::Locked(transaction(1)));
+    let action = Action::PutExpiring(PutValue::new(b"lease", Bytes::new()), Expiry::Lease { ttl_ms: 1_000 });
+    let grant = Operation { key: "lease".into(), condition: Condition::IfVersion(0), action };
+    assert!(matches!(shard.write(receipt(2, 1), vec![grant]), Outcome::ConditionFailed { .. }));
+    assert_eq!(shard.machine.ledger().records(), 1);
+}
+
+#[test]
+fn a_second_attempt_of_a_transaction_neither_commits_nor_fails() {
+    let mut shard = Shard::default();
+    let decide = |number| Step::Decide { transaction: transaction(number), others: vec![2], above: 0 };
+    let first = shard.step(receipt(1, 1), add("a", 1), decide(1));
+    assert_eq!(shard.step(receipt(1, 1), add("a", 1), decide(2)), first);
+    let commits = |number| shard.machine.transactions().commit_of(&transaction(number)).is_some();
+    assert_eq!([commits(1), commits(2)], [true, false]);
+    assert_eq!(
+        shard.step(
+            receipt(1, 1),
+            Vec::new(),
+            Step::Refuse { operation: FailedOperation::Index(1), current_version: 3 }
+        ),
+        first
+    );
+}
+
+#[test]
+fn a_full_shard_rejects_only_new_claims() {
+    let mut shard = Shard::default();
+    let mut claim =
+        |receipt| shard.step(receipt, Vec::new(), Step::Receipt(ReceiptStep::Claim { records_max: 1 }));
+    assert!(is_applied(&claim(receipt(1, 1))));
+    assert_eq!([claim(receipt(2, 1)), claim(receipt(1, 2))], [Outcome::NoRoom, Outcome::KeyReused]);
+    assert!(is_applied(&claim(receipt(1, 1))));
+    assert!(is_applied(&shard.write(receipt(3, 1), add("a", 1))), "a claimed key's write needs no capacity");
+}
+
+#[test]
+fn a_token_at_its_limit_leaves_the_others_their_capacity() {
+    let mut shard = Shard::default();
+    let claim = |shard: &mut Shard, id, token| {
+        let receipt = Receipt { token, ..receipt(id, 1) };
+        is_applied(&shard.step(receipt, Vec::new(), Step::Receipt(ReceiptStep::Claim { records_max: 2 })))
+    };
+    assert_eq!([1, 2, 3].map(|id| claim(&mut shard, id, TokenTag(1))), [true, true, false]);
+    assert_eq!([4, 5, 6].map(|id| claim(&mut shard, id, TokenTag(2))), [true, true, false]);
+    assert!(!claim(&mut shard, 7, TokenTag::NONE), "before the upgrade, all records count");
+    shard.elapsed_ms = RETAIN_MS;
+    shard.sweep(receipt(1, 1));
+    assert_eq!(shard.machine.ledger().swept_to(), RecordKey::new(ANCHOR, receipt(1, 1).id));
+    assert_eq!([claim(&mut shard, 3, TokenTag(1)), claim(&mut shard, 6, TokenTag(2))], [true, false]);
+}
+
+#[test]
+fn receipts_and_records_without_a_tag_have_their_released_encoding() {
+    let receipt =
+        Receipt { id: ReceiptId([1; 16]), digest: 2, retain_ms: 2_592_000_000, token: TokenTag::NONE };
+    let mut encoded = BytesMut::new();
+    receipt.encode(&mut encoded);
+    assert_eq!(encoded[16..], [2, 2_592_000_000].map(u64::to_le_bytes).concat());
+    let outcome = Outcome::Applied(Vec::new());
+    let record = |token| Record::new(RecordKey::default(), &Receipt { token, ..receipt }, 5, 9, &outcome);
+    let header = [2_592_000_005, 2].map(u64::to_le_bytes).concat();
+    assert_eq!(record(TokenTag::NONE).value()[..], [&header[..], b"\x01\x09\0\0\0\0\0\0\0\0\0"].concat());
+    for token in [TokenTag::NONE, TokenTag(7)] {
+        let found = [2_592_000_004, 2_592_000_005].map(|now_ms| record(token).outcome_for(&receipt, now_ms));
+        assert_eq!((record(token).token(), found), (token, [Some(outcome.clone()), None]));
+    }
+}
+
+#[test]
+fn a_sweep_spares_a_record_that_was_stored_again() {
+    let mut shard = Shard::default();
+    shard.write(receipt(1, 1), add("a", 1));
+    shard.elapsed_ms = RETAIN_MS;
+    shard.write(receipt(1, 1), add("a", 1));
+    shard.sweep(receipt(1, 1));
+    assert_eq!(shard.machine.ledger().records(), 1);
+    shard.elapsed_ms = 2 * RETAIN_MS;
+    shard.sweep(receipt(1, 1));
+    assert!(shard.stored.items.is_empty());
+}
+
+#[test]
+fn a_moving_record_is_swept_only_after_the_release() {
+    let mut shard = Shard::default();
+    shard.write(receipt(1, 1), add("a", 1));
+    shard.transfer(TransferAction::Offer(Outgoing { range: HashRange::new(0, ANCHOR).unwrap(), target: 2 }));
+    shard.transfer(TransferAction::Seal);
+    shard.sweep(receipt(1, 1));
+    assert_eq!(shard.machine.ledger().records(), 1);
+    assert_eq!(shard.write(receipt(2, 1), add("a", 1)), Outcome::NotOwner);
+    shard.transfer(TransferAction::Release);
+    shard.sweep(receipt(1, 1));
+    assert_eq!(shard.machine.ledger().records(), 0);
+}
+
+#[test]
+fn a_large_outcome_is_stored_in_chunks_and_replaced_completely() {
+    let mut shard = Shard::default();
+    let adds = || (0..1_000).flat_map(|number| add(format!("k{number}"), number)).collect();
+    let first = shard.write(receipt(1, 1), adds());
+    assert_eq!((shard.write(receipt(1, 1), adds()), shard.stored.items.len()), (first, 3));
+    shard.elapsed_ms = RETAIN_MS;
+    let small = shard.write(receipt(1, 2), add("a", 1));
+    assert_eq!((shard.write(receipt(1, 2), add("a", 1)), shard.stored.items.len()), (small, 1));
+}
+
+#[test]
+fn a_full_page_leaves_its_last_record_to_the_next() {
+    let key = |position: usize| RecordKey::first_at(position as u64);
+    let item = |position| (Bytes::from([key(position).as_bytes(), &[0]].concat()), Bytes::new());
+    let items: Vec<_> = (0..RECORD_PAGE_ITEMS_MAX).map(item).collect();
+    let (page, last) = (RecordPage::of(&items), RECORD_PAGE_ITEMS_MAX - 1);
+    assert_eq!((page.records.len(), page.next), (last, Some(key(last))));
+    assert_eq!(RecordPage::of(&items[1..]).next, None);
+}
+
+#[test]
+fn a_step_that_ends_no_request_cannot_have_a_receipt() {
+    let command = Shard::default().command(Vec::new(), Step::Prepare(transaction(1)));
+    let encoded = command.with_receipt(receipt(1, 1), ANCHOR).encode();
+    assert_eq!(WriteCommand::decode(&encoded), Err(CommandError::InvalidReceipt));
+}

@@ -1,0 +1,332 @@
+//! Sessions: what makes a retried write apply once. Part of each shard's replicated state machine.
+//!
+//! A client names each write by (session, sequence). The shard remembers the outcome of every write of a
+//! session from the session's *watermark* upwards; the watermark is the highest `lowest_unacknowledged` that
+//! the client has sent. A copy of a remembered write gets the remembered outcome; a copy from below the
+//! watermark gets "unknown" and is never applied; anything else is new.
+//!
+//! # Why no write is applied twice
+//!
+//! Take two copies of one write in the log, and let the earlier one have been applied. Between the two the
+//! session either stayed known or was forgotten.
+//!
+//! - It stayed known: the outcome is remembered unless the watermark has passed the sequence. Either way the
+//!   later copy is not applied.
+//! - It was forgotten, which happens only once log time is past its last use by more than [`SESSION_TTL_MS`].
+//!   A session carries one `register_until_ms` for life, and when it was registered, at log time R, that was
+//!   at most R + [`REGISTER_WINDOW_MAX_MS`]. The last use is not before R, log time never falls, and
+//!   `SESSION_TTL_MS > REGISTER_WINDOW_MAX_MS`; so log time is past `register_until_ms` for good, and the
+//!   later copy finds an unknown session that may not be registered: not applied.
+//!
+//! A refusal ([`Outcome::SessionUnknown`], [`Outcome::SessionsFull`], [`Outcome::SequenceOutOfWindow`]) speaks
+//! of the copy that got it, and is not remembered: a client that has sent several copies knows that a write was not
+//! applied only if every copy was refused for want of room.
+//!
+//! # Slices and transfers
+//!
+//! A shard has one table for each slice, and a command uses the table of its anchor's slice. All copies of a write have
+//! the same anchor, and only the anchor's owner admits them. The proof therefore needs one property to survive a
+//! transfer: *an open session remembers every outcome, from its watermark on, whose anchor the shard owns*.
+//!
+//! The source exports its tables after the seal, when no such outcome can be added. Each chunk raises the target's log
+//! time to the source's, so a session that the source has forgotten cannot register on the target either. The target
+//! has no table for a slice that is new to it, and takes the source's. If it owns another part of the slice:
+//!
+//! - A session that both shards know gets the outcomes of both, the later use and the higher watermark. A watermark is
+//!   the client's promise about the whole session, wherever it was received.
+//! - A session that only one shard knows may have been forgotten by the other, with outcomes. It is **closed**: it
+//!   answers what it remembers, and "unknown" to everything else. Its client opens another session.
+//!
+//! # Two writes under one id
+//!
+//! Beside an outcome stands a digest of what the write asked for. A copy that asks for something else is none: its
+//! client has used an id twice, and hears so instead of the other write's success. Steps of transactions and commands
+//! of earlier formats have no digest, and nothing is said of them.
+//!
+//! # Bounds
+//!
+//! Each table bounds its sessions and the bytes of its outcomes, and the shard bounds the bytes of all tables. An
+//! import ignores these limits, up to [`SESSIONS_BYTES_MAX`]. Where they leave no room for a command, sessions that
+//! were idle for longer than [`IDLE_MS`] are evicted, though they have not expired. The proof above holds for them too:
+//! `IDLE_MS > REGISTER_WINDOW_MAX_MS`. Their clients get "unknown" and open another session. A session in use is never
+//! evicted.
+//!
+//! Commands of the first format do not ask for that: replicas that ran an older version would not follow.
+
+use std::ops::RangeInclusive;
+
+use bytes::{BufMut, BytesMut};
+use krita_runtime::ByteReader;
+
+use crate::command::{RequestId, WriteCommand};
+use crate::sessions::remembered::Remembered;
+use crate::sessions::table::{SESSION_BYTES, Table};
+use crate::{MachineError, Outcome, TRUNCATED};
+
+mod remembered;
+mod table;
+#[cfg(test)]
+mod tests;
+mod transfer;
+
+pub(super) use remembered::{LARGEST_BYTES as OUTCOME_BYTES_MAX, decode_outcome, encode_outcome};
+pub use transfer::{NoRoomForSessions, SESSION_CHUNK_BYTES_MAX, SessionChunk, SessionCursor};
+
+/// Stands for the slice on a shard that does not know what it owns. Such a shard has only this table.
+pub const UNSLICED: u32 = 0;
+
+/// A session may be registered only up to this long after the log time that its client was told.
+pub const REGISTER_WINDOW_MAX_MS: u64 = 30_000;
+
+/// A session that was not used for longer than this, in log time, is forgotten.
+pub const SESSION_TTL_MS: u64 = 600_000;
+
+/// A session that was not used for longer than this, in log time, makes room for others in a full table.
+pub const IDLE_MS: u64 = 60_000;
+
+/// How far above its watermark a session's sequences may reach.
+pub const SEQUENCE_WINDOW: u64 = 1024;
+
+/// Most sessions of one slice.
+pub const SESSIONS_MAX: usize = 16_384;
+
+/// Most bytes that the remembered outcomes of one slice take in their encoding.
+pub const RESULT_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// A shard admits no write that would take the encoding of all its tables above this. It is enough for 64 slices with
+/// [`SESSIONS_MAX`] sessions and one outstanding put each.
+pub const ADMITTED_BYTES_MAX: usize = 64 << 20;
+
+/// Most bytes that the encoding of all sessions takes. Only imports exceed [`ADMITTED_BYTES_MAX`].
+pub const SESSIONS_BYTES_MAX: usize = 2 * ADMITTED_BYTES_MAX + 2 * SESSION_CHUNK_BYTES_MAX;
+
+/// Forgetting is paid in small pieces, so that one command after a long silence does not pay for all. Two or more,
+/// so that the table shrinks faster than it grows.
+const EXPIRED_PER_COMMAND: usize = 16;
+
+/// Starts the encoding of tables by slice. A single table starts with its number of sessions, which is far lower.
+const BY_SLICE: u32 = u32::MAX;
+const BY_SLICE_HEADER_BYTES: usize = 4 + 8 + 4;
+
+/// A table's slice and its number of sessions.
+const TABLE_HEADER_BYTES: usize = 4 + 4;
+
+const _: () = {
+    assert!(IDLE_MS > REGISTER_WINDOW_MAX_MS, "the proof above stands on this");
+    assert!(SESSION_TTL_MS > IDLE_MS);
+    assert!(EXPIRED_PER_COMMAND >= 2);
+    assert!(
+        SESSIONS_MAX * SESSION_BYTES + RESULT_BYTES_MAX < ADMITTED_BYTES_MAX / 2,
+        "one table never meets it"
+    );
+};
+
+/// The sessions of one shard. Deterministic: equal commands in equal order make equal tables.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Sessions {
+    /// Sorted by slice, and none is empty. [`UNSLICED`] occurs only alone.
+    tables: Vec<(u32, Table)>,
+    /// The sum of [`Table::bytes`].
+    table_bytes: usize,
+    /// The log time at which sessions or a hash range last arrived from another shard; 0 = never.
+    transferred_ms: u64,
+}
+
+/// A command, as far as sessions are concerned.
+#[derive(Clone, Copy, Debug)]
+pub struct Asked {
+    request: RequestId,
+    slice: u32,
+    /// The most bytes that its outcome takes.
+    result_bytes: usize,
+    /// See [`WriteCommand::digest`].
+    digest: u32,
+}
+
+impl Asked {
+    /// `slice` is that of the command's anchor, or [`UNSLICED`].
+    pub fn of(command: &WriteCommand, slice: u32) -> Self {
+        let digest = command.digest();
+        let result_bytes = Remembered::bytes_max(digest, command.operations());
+        Self { request: command.request(), slice, result_bytes, digest }
+    }
+}
+
+/// What to do with a command.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Admission {
+    /// It is new: apply it, then [`Sessions::remember`] the outcome.
+    Apply,
+    /// Answer this, and apply nothing.
+    Answer(Outcome),
+}
+
+impl Sessions {
+    /// How many sessions the shard remembers, in all slices.
+    pub fn len(&self) -> usize {
+        self.tables.iter().map(|(_, table)| table.len()).sum()
+    }
+
+    /// Whether the shard remembers this session in this slice.
+    pub fn knows(&self, slice: u32, session: u64) -> bool {
+        self.table(slice).is_some_and(|table| table.knows(session))
+    }
+
+    /// Whether the shard remembers no session.
+    pub fn is_empty(&self) -> bool {
+        self.tables.is_empty()
+    }
+
+    /// The log time at which sessions or a hash range last arrived from another shard; 0 = never.
+    pub fn transferred_ms(&self) -> u64 {
+        self.transferred_ms
+    }
+
+    /// Records that the shard has taken over a hash range at this log time.
+    pub fn record_transfer(&mut self, now_ms: u64) {
+        self.transferred_ms = now_ms;
+    }
+
+    /// Makes the [`UNSLICED`] table that of `slice`, when the shard learns what it owns.
+    pub fn assign_to(&mut self, slice: u32) {
+        if let [(only @ UNSLICED, _)] = &mut self.tables[..] {
+            *only = slice;
+        }
+    }
+
+    /// Drops the tables of all slices but those of which the shard still owns a part.
+    pub fn retain(&mut self, owned: Option<RangeInclusive<u32>>) {
+        self.tables.retain(|(slice, _)| owned.as_ref().is_some_and(|owned| owned.contains(slice)));
+        self.table_bytes = self.tables.iter().map(|(_, table)| table.bytes()).sum();
+    }
+
+    /// Decides about a command at log time `now_ms`, registering its session if that is due. `makes_room`: idle
+    /// sessions go if there is no room for it.
+    pub fn admit(&mut self, asked: Asked, now_ms: u64, makes_room: bool) -> Admission {
+        if !self.is_unsliced() {
+            self.clean_up(asked, now_ms);
+        }
+        let room = ADMITTED_BYTES_MAX.saturating_sub(self.encoded_bytes() + TABLE_HEADER_BYTES);
+        self.update(asked.slice, |table| {
+            let bytes_max = table.bytes() + room;
+            table.admit(asked, now_ms, makes_room, bytes_max)
+        })
+    }
+
+    /// The outcome that a request had when it was applied, if that is still remembered. Changes nothing.
+    pub fn remembered(&self, slice: u32, request: RequestId, digest: u32) -> Option<Outcome> {
+        self.table(slice)?.remembered(request, digest)
+    }
+
+    /// Remembers the outcome of a command that [`Sessions::admit`] let through. `version` is that of its changes.
+    pub(crate) fn remember(&mut self, asked: Asked, version: u64, outcome: &Outcome) {
+        if asked.request.session != 0 {
+            let remembered = Remembered::new(asked.digest, version, outcome);
+            self.update(asked.slice, |table| table.remember(asked.request, remembered));
+        }
+    }
+
+    /// Bytes that [`Sessions::encode`] appends.
+    pub(crate) fn encoded_bytes(&self) -> usize {
+        match self.is_unsliced() {
+            true => 4 + self.table_bytes,
+            false => BY_SLICE_HEADER_BYTES + self.tables.len() * TABLE_HEADER_BYTES + self.table_bytes,
+        }
+    }
+
+    /// Appends the [`UNSLICED`] table alone, as [`Table::encode`] describes; or `0xffffffff`, the time of the last
+    /// transfer (u64), the number of tables (u32), and each table after its slice (u32), by rising slice.
+    pub fn encode(&self, out: &mut BytesMut) {
+        if self.is_unsliced() {
+            return self.table(UNSLICED).unwrap_or(&Table::default()).encode(out);
+        }
+        out.put_u32_le(BY_SLICE);
+        out.put_u64_le(self.transferred_ms);
+        out.put_u32_le(self.tables.len() as u32);
+        for (slice, table) in &self.tables {
+            out.put_u32_le(*slice);
+            table.encode(out);
+        }
+    }
+
+    /// Reads what [`Sessions::encode`] wrote, from the front of `reader`.
+    pub fn decode(reader: &mut ByteReader<'_>, now_ms: u64) -> Result<Self, MachineError> {
+        let mut sessions = Self::default();
+        let Some(rest) = reader.rest().strip_prefix(&BY_SLICE.to_le_bytes()) else {
+            let decoded = Table::decode(reader, now_ms)?;
+            if !decoded.needs_no_import() {
+                return Err(MachineError("too many sessions or stored session results"));
+            }
+            sessions.update(UNSLICED, |table| *table = decoded);
+            return Ok(sessions);
+        };
+        *reader = ByteReader::new(rest);
+        sessions.transferred_ms = reader.u64().ok_or(TRUNCATED)?;
+        for _ in 0..reader.u32().ok_or(TRUNCATED)? {
+            let (slice, decoded) = (reader.u32().ok_or(TRUNCATED)?, Table::decode(reader, now_ms)?);
+            if decoded.is_empty() || slice <= sessions.tables.last().map_or(UNSLICED, |(last, _)| *last) {
+                return Err(MachineError("session tables are empty or not in order"));
+            }
+            sessions.update(slice, |table| *table = decoded);
+        }
+        if sessions.is_unsliced() || sessions.transferred_ms > now_ms {
+            return Err(MachineError("the header of the session tables is invalid"));
+        }
+        match sessions.encoded_bytes() <= SESSIONS_BYTES_MAX {
+            true => Ok(sessions),
+            false => Err(MachineError("too many sessions or stored session results")),
+        }
+    }
+
+    fn is_unsliced(&self) -> bool {
+        self.transferred_ms == 0 && self.tables.last().is_none_or(|(slice, _)| *slice == UNSLICED)
+    }
+
+    fn position(&self, slice: u32) -> Result<usize, usize> {
+        self.tables.binary_search_by_key(&slice, |(slice, _)| *slice)
+    }
+
+    fn table(&self, slice: u32) -> Option<&Table> {
+        self.position(slice).ok().map(|position| &self.tables[position].1)
+    }
+
+    /// Changes a slice's table, which exists only while it has sessions.
+    fn update<T>(&mut self, slice: u32, change: impl FnOnce(&mut Table) -> T) -> T {
+        let position = self.position(slice).unwrap_or_else(|position| {
+            self.tables.insert(position, (slice, Table::default()));
+            position
+        });
+        self.update_at(position, change)
+    }
+
+    fn update_at<T>(&mut self, position: usize, change: impl FnOnce(&mut Table) -> T) -> T {
+        let table = &mut self.tables[position].1;
+        self.table_bytes -= table.bytes();
+        let result = change(table);
+        self.table_bytes += table.bytes();
+        if table.is_empty() {
+            self.tables.remove(position);
+        }
+        result
+    }
+
+    /// Forgets sessions of any slice, since an idle slice gets no commands that would do it.
+    fn clean_up(&mut self, asked: Asked, now_ms: u64) {
+        if self.tables.len() > 1 {
+            // The choice must be the same on every replica, also after a restart.
+            let turn = now_ms.wrapping_add(asked.request.sequence) % self.tables.len() as u64;
+            self.update_at(turn as usize, |table| table.expire(0, now_ms));
+        }
+        let needed = TABLE_HEADER_BYTES + SESSION_BYTES + asked.result_bytes;
+        for _ in 0..EXPIRED_PER_COMMAND {
+            if self.encoded_bytes() + needed <= ADMITTED_BYTES_MAX || !self.forget_idle(now_ms) {
+                break;
+            }
+        }
+    }
+
+    /// Forgets an idle session of any slice. Returns false if there is none.
+    fn forget_idle(&mut self, now_ms: u64) -> bool {
+        (0..self.tables.len()).any(|position| self.update_at(position, |table| table.forget_idle(now_ms)))
+    }
+}

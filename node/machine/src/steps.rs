@@ -1,0 +1,203 @@
+//! Applies the log entries of two-phase commit to a shard's state machine. [`super::transactions`] explains the
+//! protocol.
+
+use std::borrow::Cow;
+
+use krita_engine::Change;
+
+use crate::command::step::{Decision, Step, TransactionId};
+use crate::command::{Action, Expiry, Operation, PutValue, WriteCommand};
+use crate::sessions::Admission;
+use crate::transactions::LockTime;
+use crate::{Applied, Changes, KeyVersions, Machine, Outcome};
+
+impl Machine {
+    pub(super) fn apply_step(
+        &mut self,
+        index: u64,
+        step: &Step,
+        command: &WriteCommand,
+        versions: &impl KeyVersions,
+    ) -> Applied {
+        let (now_ms, operations) = (self.log_time_ms, command.operations());
+        match step {
+            Step::Prepare(transaction) | Step::Freeze(transaction) => {
+                self.prepare(index, *transaction, step, operations, versions).alone()
+            }
+            Step::PrepareRanges { transaction, ranges } => {
+                // The transaction's own writes may be inside its ranges.
+                match self.transactions.locks().range_conflict(ranges) {
+                    Some(holder) if holder != *transaction => Outcome::Locked(holder).alone(),
+                    _ => self.prepare(index, *transaction, step, operations, versions).alone(),
+                }
+            }
+            Step::Finish { transaction, decision } => {
+                let judged_ms = self.judged_at(transaction);
+                let was_prepared = self.transactions.finish(*transaction, now_ms);
+                self.mix_step(index, transaction, decision.commits());
+                let version = match decision {
+                    Decision::Commit { version: 0 } if was_prepared => self.version(),
+                    Decision::Commit { version } if was_prepared => *version,
+                    Decision::Commit { .. } | Decision::Abort => return Outcome::Finished.alone(),
+                };
+                Applied {
+                    outcome: Outcome::Finished,
+                    ..self.change(version, judged_ms, operations, versions)
+                }
+            }
+            Step::Decide { transaction, others, .. } => {
+                self.decide(index, *transaction, others, command, versions)
+            }
+            Step::AdvanceClock(_) => {
+                self.end_recordings();
+                Outcome::Finished.alone()
+            }
+            Step::History(step) => self.apply_history_step(step),
+            Step::Index(step) => self.apply_index_step(step),
+            Step::Transfer(step) => {
+                let mut applied = self.apply_transfer_step(step, operations);
+                self.import_records(step, versions, &mut applied);
+                applied
+            }
+            Step::Receipt(step) => self.apply_receipt_step(step, command, versions),
+            Step::Expire(sweep) => self.sweep(sweep, versions),
+            &Step::CheckpointLeases { after, elapsed_ms } => self.checkpoint_leases(after, elapsed_ms),
+            Step::Patch(step) => self.apply_patch_step(step, command, versions),
+            &Step::Refuse { operation, current_version } => {
+                self.refuse(command, Outcome::ConditionFailed { operation, current_version }).alone()
+            }
+            &Step::RefuseAdd { operation, error } => {
+                self.refuse(command, Outcome::AddFailed { operation, error }).alone()
+            }
+            Step::Settle(transaction) => {
+                if let Some(commit) = self.transactions.commit_of(transaction) {
+                    return Outcome::Settled(commit).alone();
+                }
+                if now_ms <= transaction.deadline_ms && !self.transactions.can_end_another() {
+                    return Outcome::NoRoom.alone();
+                }
+                self.transactions.end(*transaction, now_ms);
+                self.mix_step(index, transaction, false);
+                Outcome::Settled(Decision::Abort).alone()
+            }
+            Step::Forget(transactions) => {
+                transactions.iter().for_each(|transaction| self.transactions.forget(transaction));
+                Outcome::Finished.alone()
+            }
+        }
+    }
+
+    /// The log time at which a transaction's writes find their keys. A key does not expire while it is locked.
+    fn judged_at(&self, transaction: &TransactionId) -> u64 {
+        self.transactions.lock_time(transaction).map_or(self.log_time_ms, |lock| lock.at_ms)
+    }
+
+    /// Records the failure in the session, unless the request already has an outcome.
+    fn refuse(&mut self, command: &WriteCommand, failure: Outcome) -> Outcome {
+        let asked = self.asked(command);
+        match self.sessions.admit(asked, self.log_time_ms, command.makes_room()) {
+            Admission::Apply => {
+                self.sessions.remember(asked, 0, &failure);
+                failure
+            }
+            Admission::Answer(outcome) => outcome,
+        }
+    }
+
+    fn decide(
+        &mut self,
+        index: u64,
+        transaction: TransactionId,
+        others: &[u32],
+        command: &WriteCommand,
+        versions: &impl KeyVersions,
+    ) -> Applied {
+        if self.transactions.has_ended(&transaction, self.log_time_ms) {
+            return Outcome::Over.alone();
+        }
+        if !self.transactions.can_decide(others) {
+            return Outcome::NoRoom.alone();
+        }
+        let remembered = self.sessions.remembered(self.session_slice(command), command.request(), 0);
+        if let (None, Some(commit)) = (&remembered, self.transactions.commit_of(&transaction)) {
+            // No leader proposes a decision twice, but a duplicate must not be applied either.
+            return Outcome::Settled(commit).alone();
+        }
+        // A transaction with ranges has prepared here too, so the locks on its keys are its own.
+        let holds_locks = self.transactions.locks().holds_ranges(&transaction);
+        let applied = match holds_locks {
+            true => self.write_unlocked(command, self.judged_at(&transaction), versions),
+            false => self.write(command, versions),
+        };
+        if remembered.is_none() && matches!(applied.outcome, Outcome::Applied(_)) {
+            if holds_locks {
+                self.transactions.finish(transaction, self.log_time_ms);
+            }
+            // Only a version that is known to be above every prepare may be imposed on the participants.
+            let is_above_prepares = command.step().is_some_and(|step| step.version() != 0);
+            self.transactions.decide(
+                transaction,
+                others,
+                if is_above_prepares { applied.version } else { 0 },
+            );
+            self.mix_step(index, &transaction, true);
+        }
+        applied
+    }
+
+    fn prepare(
+        &mut self,
+        index: u64,
+        transaction: TransactionId,
+        step: &Step,
+        operations: &[Operation],
+        versions: &impl KeyVersions,
+    ) -> Outcome {
+        let version = self.version();
+        if self.transactions.is_prepared(&transaction) {
+            return Outcome::Prepared { version };
+        }
+        if self.transactions.has_ended(&transaction, self.log_time_ms) {
+            return Outcome::Over;
+        }
+        if let Some(holder) = self.transactions.locks().conflict(operations) {
+            return Outcome::Locked(holder);
+        }
+        let mut changes = Changes::new();
+        if let Err(refused) =
+            self.evaluation(version, self.log_time_ms).run(operations, versions, &mut changes)
+        {
+            return refused;
+        }
+        // Replicas of older releases record no time, and all replicas must encode the same state.
+        let lock =
+            LockTime { at_ms: if self.has_deadlines { self.log_time_ms } else { 0 }, holder: transaction };
+        if !self.transactions.prepare(lock, step, &adds_as_puts(operations, &changes)) {
+            return Outcome::NoRoom;
+        }
+        self.mix_step(index, &transaction, true);
+        Outcome::Prepared { version }
+    }
+
+    fn mix_step(&mut self, index: u64, transaction: &TransactionId, commits: bool) {
+        self.mix(index, if commits { 3 << 32 } else { 4 << 32 }, &transaction.number.to_le_bytes());
+    }
+}
+
+/// Replaces each add with a put of its sum. The lock keeps the sum valid, and the commit then cannot fail.
+fn adds_as_puts<'a>(operations: &'a [Operation], changes: &[Change]) -> Cow<'a, [Operation]> {
+    let adds = (0..operations.len()).filter(|position| operations[*position].action.is_add());
+    let sums = changes.iter().filter_map(|change| {
+        let Change::Computed { key, value, deadline, .. } = change else { return None };
+        let value = PutValue::new(key, value.clone());
+        Some(match deadline.at_ms {
+            0 => Action::Put(value),
+            at_ms => Action::PutExpiring(value, Expiry::At { at_ms }),
+        })
+    });
+    let mut operations = Cow::Borrowed(operations);
+    for (position, put) in adds.zip(sums) {
+        operations.to_mut()[position].action = put;
+    }
+    operations
+}

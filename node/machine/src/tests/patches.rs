@@ -1,0 +1,51 @@
+//! Resolved patches, as a follower applies them and as a checkpoint stores their outcomes.
+
+use super::*;
+use crate::command::CommandError;
+use crate::command::patch::{PatchStep, Rejection};
+
+fn step(operations: Vec<Operation>, step: PatchStep) -> Result<WriteCommand, CommandError> {
+    WriteCommand::of_step(NOW, request(7, 1), operations, Step::Patch(step))
+}
+
+fn result(read_version: u64) -> WriteCommand {
+    let put = Operation::put("k".into(), "{}".into(), Condition::IfVersion(read_version));
+    step(vec![put], PatchStep::Apply(vec![0])).unwrap()
+}
+
+fn rejection(read_version: u64, reason: Rejection) -> WriteCommand {
+    step(vec![Operation::check("k".into(), read_version)], PatchStep::Reject { operation: 3, reason })
+        .unwrap()
+}
+
+#[test]
+fn a_lost_race_is_not_remembered() {
+    let mut shard = Shard::default();
+    shard.replicate(put(NOW, RequestId::default(), "k"));
+    assert_eq!(shard.replicate(result(0)), Outcome::LostRace);
+    assert_eq!(shard.replicate(rejection(0, Rejection::Condition)), Outcome::LostRace);
+    assert_eq!(shard.replicate(result(1)), applied(4, false));
+    assert_eq!(shard.replicate(result(1)), applied(4, false), "a copy does not lose against the first");
+}
+
+#[test]
+fn a_rejection_is_remembered_with_and_without_a_digest() {
+    let failed = |error| (Rejection::Value(error), Outcome::PatchFailed { operation: 3, error });
+    let condition = (
+        Rejection::Condition,
+        Outcome::ConditionFailed { operation: FailedOperation::Index(3), current_version: 1 },
+    );
+    for (reason, outcome) in [failed(PatchError::NotJson), failed(PatchError::TooLarge), condition] {
+        for digest in [0, 5] {
+            let mut shard = Shard::default();
+            shard.replicate(put(NOW, RequestId::default(), "k"));
+            assert_eq!(shard.replicate(rejection(1, reason).with_request_digest(digest)), outcome);
+            assert_eq!(shard.replicate(result(1).with_request_digest(digest)), outcome);
+        }
+    }
+}
+
+#[test]
+fn positions_must_ascend() {
+    assert_eq!(step(Vec::new(), PatchStep::Apply(vec![1, 1])), Err(CommandError::InvalidPatchStep));
+}

@@ -1,0 +1,400 @@
+//! Transactions over two shards, step by step. Each machine is restarted after every step.
+
+use std::collections::BTreeMap;
+
+use krita_engine::Change;
+
+use super::*;
+use crate::command::Condition;
+use crate::command::step::KeyRange;
+use crate::{FailedOperation, KeyVersions, Machine, Outcome};
+
+const NOW: u64 = 1_800_000_000_000;
+
+const HOME: u32 = 1;
+const OTHER: u32 = 2;
+
+#[derive(Default)]
+struct Index(BTreeMap<Bytes, u64>);
+
+impl KeyVersions for Index {
+    fn version(&self, key: &[u8]) -> Option<u64> {
+        self.0.get(key).copied()
+    }
+
+    fn counter(&self, _: &[u8]) -> Option<i64> {
+        None
+    }
+}
+
+#[derive(Default)]
+struct Shard {
+    machine: Machine,
+    index: Index,
+}
+
+impl Shard {
+    fn apply(&mut self, command: &WriteCommand) -> Outcome {
+        let decoded = WriteCommand::decode(&command.encode()).expect("what was encoded decodes");
+        assert_eq!(&decoded, command);
+        let at = self.machine.applied_index() + 1;
+        let applied = self.machine.apply(at, &decoded, &self.index);
+        for change in applied.changes {
+            match change {
+                Change::Put { key, .. } | Change::Computed { key, .. } => drop(self.index.0.insert(key, at)),
+                Change::Delete { key } => drop(self.index.0.remove(&key)),
+                Change::Touch { .. }
+                | Change::Renew { .. }
+                | Change::Insert { .. }
+                | Change::Remove { .. }
+                | Change::Trim { .. } => {}
+            }
+        }
+        let bytes = self.machine.encode();
+        let restarted = Machine::decode(&bytes).expect("what was encoded decodes");
+        assert_eq!((&restarted, restarted.encode()), (&self.machine, bytes));
+        self.machine = restarted;
+        applied.outcome
+    }
+
+    fn step_at(&mut self, now_ms: u64, operations: Vec<Operation>, step: Step) -> Outcome {
+        let command = WriteCommand::of_step(now_ms, RequestId::default(), operations, step);
+        self.apply(&command.expect("within the limits"))
+    }
+
+    fn step(&mut self, operations: Vec<Operation>, step: Step) -> Outcome {
+        self.step_at(NOW, operations, step)
+    }
+
+    fn put(&mut self, key: &'static str) -> Outcome {
+        let put = put(key, Condition::None);
+        self.apply(&WriteCommand::new(NOW, RequestId::default(), vec![put]).expect("within the limits"))
+    }
+
+    fn finish(&mut self, transaction: TransactionId, commits: bool) -> Outcome {
+        let prepared = self.machine.transactions().prepared_writes(&transaction).unwrap_or_default();
+        let decision = if commits { Decision::Commit { version: 0 } } else { Decision::Abort };
+        self.step(prepared, Step::Finish { transaction, decision })
+    }
+
+    fn version(&self, key: &'static str) -> u64 {
+        self.index.version(key.as_bytes()).unwrap_or(0)
+    }
+}
+
+fn is_prepared(outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::Prepared { .. })
+}
+
+fn transaction(number: u64) -> TransactionId {
+    TransactionId {
+        deadline_ms: NOW + ATTEMPT_TTL_MS,
+        number,
+        coordinator: HOME,
+        began_ms: NOW,
+        read_only: false,
+    }
+}
+
+fn put(key: &'static str, condition: Condition) -> Operation {
+    Operation::put(key.into(), "value".into(), condition)
+}
+
+fn decide(transaction: TransactionId) -> Step {
+    Step::Decide { transaction, others: vec![OTHER], above: 0 }
+}
+
+fn is_applied(outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::Applied(_))
+}
+
+#[test]
+fn what_is_decided_happens_on_both_shards_and_keys_wait_for_it() {
+    let (mut home, mut other) = (Shard::default(), Shard::default());
+    other.put("b");
+    let moved = transaction(7);
+    let prepared = vec![put("b", Condition::IfVersion(1)), Operation::check("read".into(), 0)];
+    assert!(is_prepared(&other.step(prepared.clone(), Step::Prepare(moved))));
+    assert!(is_prepared(&other.step(prepared, Step::Prepare(moved))), "a copy changes nothing");
+    let kept = other.machine.transactions().locks();
+    assert_eq!((kept.writer(b"b"), kept.writer(b"read")), (Some(moved), None));
+    assert_eq!((kept.writer_within(b"a", b"b"), kept.writer_within(b"a", b"")), (None, Some(moved)));
+    // Nobody changes what it writes or has read. Others may read that too.
+    assert_eq!(other.put("b"), Outcome::Locked(moved));
+    assert_eq!(other.put("read"), Outcome::Locked(moved));
+    let reader = transaction(8);
+    let reads = |key: &'static str| vec![Operation::check(key.into(), 0)];
+    assert!(is_prepared(&other.step(reads("read"), Step::Prepare(reader))));
+    assert_eq!(other.step(reads("b"), Step::Prepare(transaction(9))), Outcome::Locked(moved));
+
+    assert!(is_applied(&home.step(vec![put("a", Condition::IfVersion(0))], decide(moved))));
+    assert_eq!((home.version("a"), other.version("b")), (1, 1));
+    assert_eq!(home.step(vec![], Step::Settle(moved)), Outcome::Settled(Decision::Commit { version: 0 }));
+    assert_eq!(other.finish(moved, true), Outcome::Finished);
+    let at = other.machine.applied_index();
+    assert_eq!(other.version("b"), at);
+    assert_eq!(other.finish(moved, true), Outcome::Finished, "a copy changes nothing");
+    assert_eq!(other.version("b"), at);
+    assert!(is_applied(&other.put("b")));
+    assert_eq!(other.put("read"), Outcome::Locked(reader), "one of two readers has ended");
+    other.finish(reader, false);
+    assert!(is_applied(&other.put("read")));
+    assert!(home.machine.transactions().is_decided(&moved));
+    home.step(vec![], Step::Forget(vec![moved]));
+    assert!(home.machine.transactions().is_empty());
+}
+
+#[test]
+fn what_was_settled_is_not_decided_any_more() {
+    let mut home = Shard::default();
+    let late = transaction(7);
+    assert_eq!(home.step(vec![], Step::Settle(late)), Outcome::Settled(Decision::Abort));
+    assert_eq!(home.step(vec![put("a", Condition::None)], decide(late)), Outcome::Over);
+    // Nor after the deadline, when nothing is noted any more.
+    let after = late.deadline_ms + 1;
+    assert_eq!(home.step_at(after, vec![put("a", Condition::None)], decide(late)), Outcome::Over);
+    assert_eq!(home.version("a"), 0);
+    assert!(home.machine.transactions().is_empty());
+}
+
+#[test]
+fn what_is_over_is_not_prepared_again() {
+    let mut other = Shard::default();
+    let (given_up, late) = (transaction(7), transaction(8));
+    // It was given up before it came to be prepared.
+    assert_eq!(other.finish(given_up, false), Outcome::Finished);
+    assert_eq!(other.step(vec![put("b", Condition::None)], Step::Prepare(given_up)), Outcome::Over);
+    let after = late.deadline_ms + 1;
+    assert_eq!(other.step_at(after, vec![put("b", Condition::None)], Step::Prepare(late)), Outcome::Over);
+    assert!(is_applied(&other.put("b")));
+}
+
+#[test]
+fn a_condition_that_fails_keeps_nothing() {
+    let mut other = Shard::default();
+    let failed = other.step(vec![put("b", Condition::IfVersion(3))], Step::Prepare(transaction(7)));
+    assert_eq!(failed, Outcome::ConditionFailed { operation: FailedOperation::Index(0), current_version: 0 });
+    assert!(is_applied(&other.put("b")));
+}
+
+#[test]
+fn a_request_has_one_outcome_however_often_it_is_tried() {
+    let mut home = Shard::default();
+    let request = |sequence| RequestId {
+        session: 5,
+        sequence,
+        lowest_unacknowledged: 1,
+        register_until_ms: NOW + 20_000,
+    };
+    let mut tried = |sequence, operations, step| {
+        home.apply(
+            &WriteCommand::of_step(NOW, request(sequence), operations, step).expect("within the limits"),
+        )
+    };
+    let first = tried(1, vec![put("a", Condition::IfVersion(0))], decide(transaction(7)));
+    assert!(is_applied(&first));
+    let again = tried(1, vec![put("a", Condition::IfVersion(0))], decide(transaction(8)));
+    assert_eq!(again, first);
+    let refusal = Step::Refuse { operation: FailedOperation::Index(3), current_version: 9 };
+    assert_eq!(tried(1, vec![], refusal.clone()), first, "it was applied before");
+    let refused = Outcome::ConditionFailed { operation: FailedOperation::Index(3), current_version: 9 };
+    assert_eq!(tried(2, vec![], refusal), refused);
+    assert_eq!(tried(2, vec![put("b", Condition::None)], decide(transaction(9))), refused);
+    let known = home.machine.transactions();
+    let decided = [7, 8, 9].map(|number| known.is_decided(&transaction(number)));
+    assert_eq!((decided, home.version("b")), ([true, false, false], 0));
+}
+
+#[test]
+fn another_transaction_under_a_used_id_is_told_so_and_changes_nothing() {
+    let mut home = Shard::default();
+    let request = RequestId { session: 5, sequence: 1, lowest_unacknowledged: 1, register_until_ms: NOW };
+    let mut tried = |digest, number| {
+        let operations = vec![put("a", Condition::None)];
+        let decision = WriteCommand::of_step(NOW, request, operations, decide(transaction(number)));
+        home.apply(&decision.expect("within the limits").with_request_digest(digest))
+    };
+    let first = tried(17, 7);
+    assert!(is_applied(&first));
+    // Its part on this shard may be the same, and that on the other one not.
+    assert_eq!(tried(18, 8), Outcome::OtherRequest);
+    assert_eq!(tried(17, 9), first);
+    assert_eq!(home.version("a"), 1);
+    assert!(!home.machine.transactions().is_decided(&transaction(8)));
+}
+
+#[test]
+fn a_decision_for_too_many_shards_is_no_command() {
+    let decide = |count: usize| {
+        let step =
+            Step::Decide { transaction: transaction(7), others: (1..).take(count).collect(), above: 0 };
+        WriteCommand::of_step(NOW, RequestId::default(), vec![], step)
+    };
+    let largest = decide(SHARDS_MAX).expect("within the limits");
+    assert_eq!(WriteCommand::decode(&largest.encode()), Ok(largest));
+    assert!(decide(SHARDS_MAX + 1).is_err(), "no replica could apply it");
+}
+
+#[test]
+fn a_shard_keeps_a_bounded_amount() {
+    let mut other = Shard::default();
+    let large = |number: u64| {
+        let key = Bytes::from(number.to_string());
+        vec![Operation::put(key, vec![0u8; 1 << 20].into(), Condition::None)]
+    };
+    let mut outcomes = (1..=5).map(|number| other.step(large(number), Step::Prepare(transaction(number))));
+    assert!(outcomes.by_ref().take(3).all(|outcome| is_prepared(&outcome)));
+    assert_eq!(outcomes.next(), Some(Outcome::NoRoom));
+    drop(outcomes);
+    other.finish(transaction(1), false);
+    assert!(is_prepared(&other.step(large(9), Step::Prepare(transaction(9)))));
+}
+
+#[test]
+fn a_frozen_shard_takes_no_writes_but_what_was_prepared_before() {
+    let mut shard = Shard::default();
+    let (earlier, frozen, later) = (transaction(7), transaction(8), transaction(9));
+    assert!(is_prepared(&shard.step(vec![put("a", Condition::None)], Step::Prepare(earlier))));
+    assert!(is_prepared(&shard.step(vec![], Step::Freeze(frozen))));
+    assert!(shard.machine.transactions().locks().is_frozen_by(&frozen));
+    assert_eq!(shard.put("b"), Outcome::Locked(frozen));
+    assert_eq!(shard.step(vec![put("b", Condition::None)], Step::Prepare(later)), Outcome::Locked(frozen));
+    assert_eq!(shard.step(vec![put("b", Condition::None)], decide(later)), Outcome::Locked(frozen));
+    // Reading it disturbs nobody, and neither does another who freezes it.
+    let reads = vec![Operation::check("b".into(), 0)];
+    assert!(is_prepared(&shard.step(reads, Step::Prepare(later))));
+    assert!(is_prepared(&shard.step(vec![], Step::Freeze(transaction(10)))));
+    assert_eq!(shard.finish(earlier, true), Outcome::Finished);
+    assert!(shard.version("a") > 0, "what was decided happens");
+    let moment = Step::Decide { transaction: frozen, others: vec![], above: 0 };
+    assert!(is_applied(&shard.step(vec![], moment)));
+    for ended in [frozen, transaction(10), later] {
+        assert_eq!(shard.finish(ended, false), Outcome::Finished);
+    }
+    assert!(is_applied(&shard.put("b")));
+    assert!(!shard.machine.transactions().locks().has_key_locks());
+}
+
+fn scanned(transaction: TransactionId, start: &'static str, end: &'static str) -> Step {
+    let ranges = vec![KeyRange { start: start.into(), end: end.into() }];
+    Step::PrepareRanges { transaction, ranges }
+}
+
+#[test]
+fn nobody_else_writes_where_a_transaction_has_scanned() {
+    let mut shard = Shard::default();
+    let (scanner, reader, writer) = (transaction(7), transaction(8), transaction(9));
+    let own = vec![put("c", Condition::None), Operation::check("d".into(), 0)];
+    assert!(is_prepared(&shard.step(own.clone(), scanned(scanner, "b", "e"))));
+    assert!(is_prepared(&shard.step(own, scanned(scanner, "b", "e"))), "a copy changes nothing");
+    // Whether the key was there or not.
+    assert_eq!(shard.put("b"), Outcome::Locked(scanner));
+    assert_eq!(shard.step(vec![put("bb", Condition::None)], Step::Prepare(writer)), Outcome::Locked(scanner));
+    assert_eq!(shard.step(vec![put("dd", Condition::None)], decide(writer)), Outcome::Locked(scanner));
+    assert!(is_applied(&shard.put("a")) && is_applied(&shard.put("e")), "they lie outside");
+    // Others may look where nothing will be written.
+    assert!(is_prepared(&shard.step(vec![], scanned(reader, "d", ""))));
+    assert_eq!(shard.step(vec![], scanned(writer, "a", "d")), Outcome::Locked(scanner));
+    assert_eq!(shard.finish(scanner, true), Outcome::Finished);
+    assert!(shard.version("c") > 0);
+    assert_eq!(shard.put("z"), Outcome::Locked(reader), "to the last key");
+    assert!(is_applied(&shard.put("b")));
+    shard.finish(reader, false);
+    assert!(is_applied(&shard.put("z")));
+}
+
+#[test]
+fn a_decision_frees_what_the_home_has_scanned() {
+    let mut home = Shard::default();
+    let (scanner, frozen) = (transaction(7), transaction(8));
+    let own = vec![put("b", Condition::IfVersion(0))];
+    assert!(is_prepared(&home.step(own, scanned(scanner, "", ""))));
+    assert_eq!(home.put("a"), Outcome::Locked(scanner));
+    // It was prepared before, so it may end.
+    assert!(is_prepared(&home.step(vec![], Step::Freeze(frozen))));
+    assert!(is_applied(&home.step(vec![put("b", Condition::None)], decide(scanner))));
+    assert!(home.version("b") > 0 && !home.machine.transactions().locks().holds_ranges(&scanner));
+    assert_eq!(home.step(vec![], scanned(scanner, "", "")), Outcome::Over, "a late copy keeps nothing");
+    home.finish(frozen, false);
+    assert!(is_applied(&home.put("a")));
+}
+
+#[test]
+fn a_decision_is_remembered_that_changes_nothing_here() {
+    let mut home = Shard::default();
+    let request = RequestId { session: 5, sequence: 1, lowest_unacknowledged: 1, register_until_ms: NOW };
+    let mut tried = |number| {
+        let scanner = transaction(number);
+        assert!(is_prepared(&home.step(vec![], scanned(scanner, "", ""))));
+        let command = WriteCommand::of_step(NOW, request, vec![], decide(scanner));
+        let outcome = home.apply(&command.expect("within the limits"));
+        (outcome, home.machine.transactions().is_decided(&scanner))
+    };
+    assert_eq!(tried(7), (Outcome::Applied(vec![]), true));
+    assert_eq!(tried(8), (Outcome::Applied(vec![]), false), "it was applied before");
+}
+
+#[test]
+fn a_shard_keeps_a_bounded_number_of_ranges() {
+    let mut shard = Shard::default();
+    let ranges = vec![KeyRange { start: "a".into(), end: "b".into() }; TRANSACTION_RANGES_MAX];
+    let mut prepare = |number| {
+        let (transaction, ranges) = (transaction(number), ranges.clone());
+        shard.step(vec![], Step::PrepareRanges { transaction, ranges })
+    };
+    let fitting = (RANGES_MAX / TRANSACTION_RANGES_MAX) as u64;
+    assert!((0..fitting).all(|number| is_prepared(&prepare(number))));
+    assert_eq!(prepare(fitting), Outcome::NoRoom);
+}
+
+#[test]
+fn what_is_given_up_again_and_again_has_bounds() {
+    let mut transactions = Transactions::default();
+    for number in 0..ENDED_MAX as u64 + 10 {
+        let transaction = TransactionId {
+            deadline_ms: NOW + 1,
+            number,
+            coordinator: HOME,
+            began_ms: NOW,
+            read_only: false,
+        };
+        assert!(!transactions.finish(transaction, NOW));
+    }
+    let mut bytes = BytesMut::new();
+    transactions.encode(&mut bytes, CommitVersions::Omitted);
+    assert_eq!(
+        Transactions::decode(&bytes, CommitVersions::Omitted).expect("a checkpoint comes back"),
+        transactions
+    );
+}
+
+#[test]
+fn transactions_of_shards_far_ahead_leave_room_for_others() {
+    let far = |number| TransactionId { deadline_ms: NOW + 3_600_000, ..transaction(number) };
+    let mut transactions = Transactions::default();
+    let mut number = 0;
+    while transactions.admits(&far(number), NOW) {
+        transactions.finish(far(number), NOW);
+        number += 1;
+    }
+    assert_eq!(number as usize, ENDED_MAX / 2);
+    assert!(transactions.admits(&transaction(number), NOW), "it is soon forgotten");
+    assert!(transactions.admits(&far(number), NOW + 3_600_000), "the log has caught up");
+}
+
+/// The leader waits for locks before it proposes, but a new leader does not know all of them yet.
+#[test]
+fn decision_is_rejected_while_another_transaction_holds_its_key() {
+    let mut shard = Shard::default();
+    assert!(is_prepared(&shard.step(vec![put("a", Condition::None)], Step::Prepare(transaction(7)))));
+    let outcome = shard.step(vec![put("a", Condition::None)], decide(transaction(8)));
+    assert_eq!((outcome, shard.version("a")), (Outcome::Locked(transaction(7)), 0));
+}
+
+#[test]
+fn read_only_mark_survives_a_restart() {
+    let mut shard = Shard::default();
+    let reader = TransactionId { read_only: true, ..transaction(7) };
+    assert!(is_prepared(&shard.step(vec![Operation::check("a".into(), 0)], Step::Prepare(reader))));
+    assert_eq!(shard.machine.transactions().prepared().collect::<Vec<_>>(), [reader]);
+}

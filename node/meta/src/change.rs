@@ -1,0 +1,356 @@
+//! Changes that an admin or a node asks for, and the commands that make them.
+
+use krita_node_base::failure::Failure;
+use krita_node_machine::versions::CLOCK_MAX;
+use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change as Wire;
+use krita_proto::v1::cluster_trial::Change as Trial;
+use krita_raft::ReplicaId;
+
+use crate::access::TokenTerms;
+use crate::change_access::AccessChange;
+use crate::feeds::{Feed, FeedChange};
+use crate::indexes::IndexChange;
+use crate::resharding::Resharding;
+use crate::wire::{join_from_wire, node_from_wire, terms_from_wire};
+use crate::{
+    Command, Enters, JobNumber, Join, META_SHARD, MemberState, MetaState, NodeDescription, NodeNumber,
+    Reason, Setting, Shard, ShardNumber, StartChange, Version,
+};
+
+/// A checked change.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum MetaChange {
+    /// Sets a setting.
+    Setting(Setting, u64),
+    /// Moves, adds or removes a replica.
+    Move {
+        /// Which shard.
+        shard: ShardNumber,
+        /// Who gives one up.
+        from: Option<NodeNumber>,
+        /// Who takes one.
+        to: Option<NodeNumber>,
+    },
+    /// Drains, decommissions, calls back or retires a member.
+    Member(NodeNumber, MemberState),
+    /// A dry run: fails as the change would, and changes nothing.
+    Trial(Box<Self>),
+    /// Cancels a job.
+    Cancel(JobNumber),
+    /// Has the replica on the node lead.
+    Lead(ShardNumber, NodeNumber),
+    /// Plans, and begins what is planned unless this says not to.
+    Rebalance {
+        /// Only tell.
+        dry_run: bool,
+    },
+    /// A member is as it says now.
+    Describe(NodeDescription),
+    /// A node wants to be a member.
+    Join(Join),
+    /// Who may do what is another.
+    Access(AccessChange),
+    /// Creates a token as a backup has it.
+    RestoreToken(String, TokenTerms),
+    /// Makes every later version of a key greater than this. It changes the data shards, not shard 0.
+    AdvanceVersions(u64),
+    /// A backup has completed.
+    RecordBackup,
+    /// Creates, changes or deletes a feed.
+    Feed(FeedChange),
+    /// Creates or drops a secondary index.
+    Index(IndexChange),
+    /// Splits or merges a shard.
+    Reshard(Resharding),
+}
+
+impl MetaChange {
+    /// Checks what came over the wire.
+    pub fn from_wire(wire: v1::ClusterChange) -> Result<Self, Failure> {
+        let node = |number: u32| (number != 0).then_some(NodeNumber(number));
+        let unknown = |_| Failure::invalid("the node description is not supported by this version");
+        // Released clients compare this message: do not reword it.
+        match wire.change.ok_or_else(|| Failure::invalid("the change is empty or not known to this node"))? {
+            Wire::Setting(set) => {
+                let setting = Setting::from_number(set.setting)
+                    .ok_or_else(|| Failure::invalid(format!("there is no setting {}", set.setting)))?;
+                Ok(Self::Setting(setting, set.value))
+            }
+            Wire::Move(of) => {
+                let (from, to) = (node(of.from_node), node(of.to_node));
+                if from == to {
+                    return Err(Failure::invalid(
+                        "a move must name a source node, a target node, or two different nodes",
+                    ));
+                }
+                Ok(Self::Move { shard: ShardNumber(of.shard), from, to })
+            }
+            Wire::Drain(number) => Ok(Self::Member(NodeNumber(number), MemberState::Draining)),
+            Wire::Decommission(number) => Ok(Self::Member(NodeNumber(number), MemberState::Decommissioning)),
+            Wire::CallBack(number) => Ok(Self::Member(NodeNumber(number), MemberState::Active)),
+            Wire::Retire(number) => Ok(Self::Member(NodeNumber(number), MemberState::Retired)),
+            Wire::Trial(trial) => {
+                let trial = trial.change.ok_or_else(|| Failure::invalid("the dry run names no change"))?;
+                let change = v1::ClusterChange { change: Some(real_change(trial)), timeout_ms: 0 };
+                Ok(Self::Trial(Box::new(Self::from_wire(change)?)))
+            }
+            Wire::CancelJob(number) => Ok(Self::Cancel(JobNumber(number))),
+            Wire::Lead(lead) => Ok(Self::Lead(ShardNumber(lead.shard), NodeNumber(lead.node))),
+            Wire::Rebalance(rebalance) => Ok(Self::Rebalance { dry_run: rebalance.dry_run }),
+            Wire::Describe(node) => node_from_wire(Some(node)).map(Self::Describe).map_err(unknown),
+            Wire::Join(join) => join_from_wire(join).map(Self::Join).map_err(unknown),
+            Wire::CreateRole(role) => AccessChange::create_role(role).map(Self::Access),
+            Wire::Grant(role) => AccessChange::grant(role).map(Self::Access),
+            Wire::Revoke(role) => AccessChange::revoke(role).map(Self::Access),
+            Wire::DeleteRole(name) => Ok(Self::Access(AccessChange::DeleteRole(name))),
+            Wire::CreateToken(token) => AccessChange::create_token(token).map(Self::Access),
+            Wire::RotateToken(rotation) => AccessChange::rotate(rotation).map(Self::Access),
+            Wire::RevokeToken(name) => Ok(Self::Access(AccessChange::RevokeToken(name))),
+            Wire::TokenUsed(name) => Ok(Self::Access(AccessChange::Used(name))),
+            Wire::RestoreToken(token) => {
+                let name = token.name.clone();
+                let invalid = |error| Failure::invalid(format!("cannot restore token {name:?}: {error}"));
+                let terms = terms_from_wire(token).map_err(invalid)?;
+                Ok(Self::RestoreToken(name, terms))
+            }
+            Wire::AdvanceVersions(floor @ 1..=CLOCK_MAX) => Ok(Self::AdvanceVersions(floor)),
+            Wire::AdvanceVersions(_) => {
+                Err(Failure::invalid(format!("the version to advance to must be between 1 and {CLOCK_MAX}")))
+            }
+            Wire::RecordBackup(_) => Ok(Self::RecordBackup),
+            Wire::CreateFeed(feed) => Ok(Self::Feed(FeedChange::Create(Feed::from_wire(feed)))),
+            Wire::UpdateFeed(feed) => Ok(Self::Feed(FeedChange::Update(Feed::from_wire(feed)))),
+            Wire::DeleteFeed(prefix) => Ok(Self::Feed(FeedChange::Delete(prefix))),
+            Wire::CreateIndex(index) => IndexChange::create(index).map(Self::Index),
+            Wire::DropIndex(index) => Ok(Self::Index(IndexChange::drop(index))),
+            Wire::Split(split) => Ok(Self::Reshard(split.into())),
+            Wire::Merge(merge) => Ok(Self::Reshard(merge.into())),
+        }
+    }
+
+    /// Whether only nodes may ask for it.
+    pub fn is_between_nodes(&self) -> bool {
+        match self {
+            Self::Describe(_) | Self::Join(_) => true,
+            Self::Access(change) => change.is_between_nodes(),
+            Self::Setting(..)
+            | Self::Move { .. }
+            | Self::Member(..)
+            | Self::Trial(..)
+            | Self::Cancel(_)
+            | Self::Lead(..)
+            | Self::RestoreToken(..)
+            | Self::AdvanceVersions(_)
+            | Self::RecordBackup
+            | Self::Feed(_)
+            | Self::Index(_)
+            | Self::Reshard(_)
+            | Self::Rebalance { .. } => false,
+        }
+    }
+
+    /// The command by which this state becomes as wished; `None`: it is. `now_ms` is log time.
+    pub fn command(&self, state: &MetaState, now_ms: u64) -> Result<Option<Command>, Failure> {
+        let no_member =
+            |number: &NodeNumber| Failure::invalid(format!("there is no member with node number {number}"));
+        match self {
+            Self::Setting(setting, value) => Ok(Some(Command::SetSetting {
+                setting: *setting,
+                value: *value,
+                expected: state.settings().version(*setting),
+            })),
+            Self::RestoreToken(name, terms) => match state.token(name) {
+                None => Ok(Some(Command::PutToken {
+                    name: name.clone(),
+                    expected: Version(0),
+                    terms: terms.clone(),
+                })),
+                // The response to an earlier attempt was lost.
+                Some(token) if token.terms == *terms => Ok(None),
+                Some(_) => {
+                    let message = format!("cannot restore token {name:?}: another token has this name");
+                    Err(Failure::new(ErrorCode::ConditionFailed, message))
+                }
+            },
+            Self::AdvanceVersions(_) => Ok(None),
+            // During an upgrade the backup is complete all the same, and the response says that nothing changed.
+            Self::RecordBackup => Ok((state.feature().0 >= Feature::BackupTime.version())
+                .then_some(Command::RecordBackup { at_ms: now_ms })),
+            Self::Move { shard, from, to } => move_command(state, *shard, *from, *to),
+            Self::Trial(change) => change.command(state, now_ms),
+            Self::Member(number, to) => {
+                let member = state.member(*number).ok_or_else(|| no_member(number))?;
+                let command = Command::SetMemberState { number: *number, expected: member.version, to: *to };
+                Ok((member.state != *to).then_some(command))
+            }
+            Self::Cancel(number) => {
+                let job = state.job(*number).filter(|job| !job.state.has_ended());
+                let job = job.ok_or_else(|| Failure::invalid(format!("job {number} is not running")))?;
+                Ok(Some(Command::CancelJob { job: *number, expected: job.version }))
+            }
+            Self::Lead(number, node) => {
+                let shard = shard_of(state, *number)?;
+                let replica = replica_on(shard, *number, *node)?;
+                if state.member(*node).is_some_and(|member| member.is_down()) {
+                    let message =
+                        format!("cannot transfer leadership to node {node}: it is down; start it first");
+                    return Err(Failure::invalid(message));
+                }
+                let command = Command::PreferLeader { shard: *number, expected: shard.version, replica };
+                Ok((shard.preferred_leader != replica).then_some(command))
+            }
+            Self::Describe(node) => {
+                let mut members = state.members();
+                let member = members.find(|member| member.node.node_uuid == node.node_uuid);
+                let member =
+                    member.ok_or_else(|| Failure::invalid("the node is not a member of the cluster"))?;
+                let command = Command::UpdateMember {
+                    number: member.number,
+                    expected: member.version,
+                    node: node.clone(),
+                };
+                Ok((member.node != *node).then_some(command))
+            }
+            Self::Join(join) => Ok(Some(Command::Join(join.clone()))),
+            Self::Rebalance { .. } => Ok(None),
+            Self::Access(change) => change.command(state, now_ms),
+            Self::Feed(change) => change.command(&state.feeds),
+            Self::Index(change) => change.command(&state.indexes, now_ms),
+            Self::Reshard(request) => Ok(Some(Command::StartTransfer(request.plan(state)?))),
+        }
+    }
+}
+
+/// The change that a dry run tries.
+pub fn real_change(trial: Trial) -> Wire {
+    match trial {
+        Trial::Drain(number) => Wire::Drain(number),
+        Trial::Decommission(number) => Wire::Decommission(number),
+        Trial::Retire(number) => Wire::Retire(number),
+        Trial::CallBack(number) => Wire::CallBack(number),
+        Trial::Setting(setting) => Wire::Setting(setting),
+        Trial::CancelJob(number) => Wire::CancelJob(number),
+        Trial::Move(of) => Wire::Move(of),
+        Trial::Lead(lead) => Wire::Lead(lead),
+        Trial::CreateIndex(index) => Wire::CreateIndex(index),
+        Trial::DropIndex(index) => Wire::DropIndex(index),
+        Trial::Split(split) => Wire::Split(split),
+        Trial::Merge(merge) => Wire::Merge(merge),
+    }
+}
+
+fn shard_of(state: &MetaState, number: ShardNumber) -> Result<&Shard, Failure> {
+    state.map().shard(number).ok_or_else(|| Failure::invalid("there is no such shard"))
+}
+
+fn replica_on(shard: &Shard, number: ShardNumber, node: NodeNumber) -> Result<ReplicaId, Failure> {
+    let replica = shard.replica_on(node).map(|replica| replica.id);
+    replica.ok_or_else(|| Failure::invalid(format!("node {node} has no replica of shard {number}")))
+}
+
+fn move_command(
+    state: &MetaState,
+    number: ShardNumber,
+    from: Option<NodeNumber>,
+    to: Option<NodeNumber>,
+) -> Result<Option<Command>, Failure> {
+    let shard = shard_of(state, number)?;
+    let leaves = from.map(|from| replica_on(shard, number, from)).transpose()?;
+    let enters = match to {
+        None => Enters::Nobody,
+        Some(to) => match shard.replica_on(to) {
+            None => Enters::NewOn(to),
+            Some(replica) if replica.role.votes_next() => {
+                return Err(Failure::invalid(format!("node {to} already has a replica of shard {number}")));
+            }
+            Some(replica) => Enters::Existing(replica.id),
+        },
+    };
+    Ok(Some(Command::StartChange(StartChange {
+        shard: number,
+        expected: shard.version,
+        enters,
+        enters_as_learner: false,
+        leaves,
+        // Everybody follows the meta group.
+        leaves_to_learner: number == META_SHARD,
+        reason: Reason::Operator,
+    })))
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_proto::error::ErrorCode;
+
+    use super::*;
+    use crate::Effect;
+    use crate::testing::{apply, formed};
+
+    fn wire(change: Wire) -> v1::ClusterChange {
+        v1::ClusterChange { change: Some(change), timeout_ms: 0 }
+    }
+
+    fn checked(change: Wire) -> MetaChange {
+        MetaChange::from_wire(wire(change)).expect("a change")
+    }
+
+    #[test]
+    fn what_makes_no_sense_is_refused_before_it_is_proposed() {
+        let refused = |change: Wire| MetaChange::from_wire(wire(change)).expect_err("refused").code;
+        let setting = v1::ClusterSetting { setting: 999, value: 1 };
+        assert_eq!(refused(Wire::Setting(setting)), ErrorCode::InvalidArgument);
+        assert_eq!(refused(Wire::Move(v1::ClusterMove::default())), ErrorCode::InvalidArgument);
+        assert!(MetaChange::from_wire(v1::ClusterChange::default()).is_err());
+        let state = formed(4, 8, 3);
+        for change in [Wire::Drain(9), Wire::CancelJob(1), Wire::Lead(v1::ClusterLead { shard: 99, node: 1 })]
+        {
+            assert!(checked(change).command(&state, 0).is_err());
+        }
+    }
+
+    #[test]
+    fn a_move_names_the_replicas_that_the_map_has_now() {
+        let mut state = formed(4, 8, 3);
+        let shard = state.map().shard(ShardNumber(1)).expect("shard 1").clone();
+        let from = shard.replicas[0].node();
+        let to =
+            (1..=4).map(NodeNumber).find(|node| shard.replica_on(*node).is_none()).expect("one has none");
+        let moved = checked(Wire::Move(v1::ClusterMove { shard: 1, from_node: from.0, to_node: to.0 }));
+        let command = moved.command(&state, 0).expect("it can be").expect("it is to be done");
+        let effect = apply(&mut state, &command).expect("accepted");
+        assert!(matches!(effect, Effect::JobStarted { job: JobNumber(1), .. }), "{effect:?}");
+        let back = checked(Wire::Move(v1::ClusterMove { shard: 1, from_node: to.0, to_node: 0 }));
+        assert!(back.command(&state, 0).is_err(), "the map does not have it yet");
+        let cancel = checked(Wire::CancelJob(1)).command(&state, 0).expect("it runs").expect("to be done");
+        assert!(apply(&mut state, &cancel).is_ok());
+    }
+
+    #[test]
+    fn leadership_is_not_transferred_to_a_node_that_is_down() {
+        let mut state = formed(3, 8, 3);
+        let (number, expected) = (NodeNumber(2), crate::Version(0));
+        apply(&mut state, &Command::ReportDown { number, expected, down_since_ms: 1 }).expect("accepted");
+        assert!(checked(Wire::Lead(v1::ClusterLead { shard: 1, node: 2 })).command(&state, 0).is_err());
+    }
+
+    #[test]
+    fn what_is_so_already_needs_no_command() {
+        let mut state = formed(3, 8, 3);
+        let node = state.member(NodeNumber(2)).expect("a member").node.clone();
+        assert_eq!(MetaChange::Describe(node.clone()).command(&state, 0).expect("a member"), None);
+        let newer = MetaChange::Describe(NodeDescription { cores: 7, ..node });
+        let command = newer.command(&state, 0).expect("a member").expect("to be done");
+        assert!(apply(&mut state, &command).is_ok());
+        assert_eq!(newer.command(&state, 0).expect("a member"), None);
+        let drain = checked(Wire::Drain(2));
+        let command = drain.command(&state, 0).expect("a member").expect("to be done");
+        assert!(apply(&mut state, &command).is_ok());
+        assert_eq!(drain.command(&state, 0).expect("a member"), None, "it drains");
+        let leader = state.map().shard(ShardNumber(1)).expect("shard 1").preferred_leader;
+        let lead = v1::ClusterLead { shard: 1, node: crate::node_of(leader).0 };
+        assert_eq!(checked(Wire::Lead(lead)).command(&state, 0).expect("a replica"), None);
+    }
+}

@@ -1,0 +1,63 @@
+//! What would be lost with a node's data directory: a shard whose replicas are gone on most of their nodes cannot go
+//! on.
+
+use std::collections::BTreeSet;
+
+use crate::map::{Replica, Role, Shard};
+use crate::member::Member;
+use crate::state::MetaState;
+use crate::types::{NodeNumber, ShardNumber};
+
+/// Shards that would have no majority, and the nodes that it lacks.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Loss {
+    /// In ascending order.
+    pub shards: Vec<ShardNumber>,
+    /// The node in question, and those that were gone before.
+    pub nodes: BTreeSet<NodeNumber>,
+}
+
+impl MetaState {
+    /// What is lost if nothing of a node comes back, nor of the members that are `gone`, be it one of them or not.
+    /// Shards that have no majority as it is do not count.
+    pub fn loss_with(&self, node: NodeNumber, gone: impl Fn(&Member) -> bool) -> Loss {
+        let is_gone = |number: NodeNumber| self.member(number).is_none_or(&gone);
+        let mut loss = Loss::default();
+        for (number, shard) in self.map().shards() {
+            let has_now = has_majority(shard, |number| number != node && is_gone(number));
+            if has_now && !has_majority(shard, |number| number == node || is_gone(number)) {
+                loss.shards.push(number);
+                let nodes = shard.replicas.iter().map(Replica::node);
+                loss.nodes.extend(nodes.filter(|number| *number == node || is_gone(*number)));
+            }
+        }
+        loss
+    }
+}
+
+/// Whether more than half are left, in each half of a joint configuration.
+fn has_majority(shard: &Shard, is_gone: impl Fn(NodeNumber) -> bool) -> bool {
+    [Role::votes_next, Role::voted_before].into_iter().all(|votes| {
+        let voters = || shard.replicas.iter().filter(|replica| votes(replica.role));
+        2 * voters().filter(|replica| !is_gone(replica.node())).count() > voters().count()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::formed;
+
+    #[test]
+    fn a_majority_is_lost_with_the_second_of_three() {
+        let state = formed(3, 4, 3);
+        let gone = |numbers: &'static [u32]| move |member: &Member| numbers.contains(&member.number.0);
+        assert_eq!(state.loss_with(NodeNumber(2), gone(&[])), Loss::default());
+        for down in [&[3][..], &[2, 3]] {
+            let loss = state.loss_with(NodeNumber(2), gone(down));
+            assert_eq!(loss.shards, (0..=4).map(ShardNumber).collect::<Vec<_>>());
+            assert_eq!(loss.nodes, [2, 3].map(NodeNumber).into());
+        }
+        assert_eq!(state.loss_with(NodeNumber(1), gone(&[2, 3])), Loss::default(), "they were lost before");
+    }
+}

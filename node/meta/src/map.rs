@@ -1,0 +1,386 @@
+//! The shard map: which shard owns which hash range, and which replicas a shard has.
+//!
+//! A shard's own Raft configuration rules; the map follows it, by the index that the configuration has in the shard's
+//! log. What the map adds is the epoch, which grows with every change, and the replica that should lead.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use krita_proto::ring::{HashRange, Ring};
+use krita_raft::ReplicaId;
+
+use crate::placement::NODE_NUMBER_MAX;
+use crate::types::{
+    GENERATION_MAX, JobNumber, MAP_SHARDS_MAX, MEMBERS_MAX, META_SHARD, NodeNumber, ShardNumber, Version,
+    generation_of, node_of, replica_id, shard_of,
+};
+
+/// Most replicas of a data shard: seven voters, all of them being replaced at once.
+pub(crate) const REPLICAS_MAX: usize = 14;
+
+/// Most replicas of the meta group: every member holds one, and a few come and go.
+pub(crate) const META_REPLICAS_MAX: usize = MEMBERS_MAX + REPLICAS_MAX;
+
+/// What a replica counts for.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Role {
+    /// Counts for every quorum.
+    Voter,
+    /// Receives the log and counts for none.
+    Learner,
+    /// In a joint configuration: counts in the new half only.
+    Incoming,
+    /// In a joint configuration: counts in the old half only.
+    Outgoing,
+}
+
+impl Role {
+    pub fn number(self) -> u8 {
+        match self {
+            Self::Voter => 1,
+            Self::Learner => 2,
+            Self::Incoming => 3,
+            Self::Outgoing => 4,
+        }
+    }
+
+    pub fn from_number(number: u8) -> Option<Self> {
+        [Self::Voter, Self::Learner, Self::Incoming, Self::Outgoing]
+            .into_iter()
+            .find(|role| role.number() == number)
+    }
+
+    /// Whether it counts for the quorum that will be, once a joint configuration is left.
+    pub fn votes_next(self) -> bool {
+        match self {
+            Self::Voter | Self::Incoming => true,
+            Self::Learner | Self::Outgoing => false,
+        }
+    }
+
+    /// Whether it counts for the quorum that was, before a joint configuration was entered.
+    pub fn voted_before(self) -> bool {
+        match self {
+            Self::Voter | Self::Outgoing => true,
+            Self::Learner | Self::Incoming => false,
+        }
+    }
+
+    /// Whether it belongs to one half of a joint configuration alone.
+    pub fn is_half(self) -> bool {
+        match self {
+            Self::Incoming | Self::Outgoing => true,
+            Self::Voter | Self::Learner => false,
+        }
+    }
+}
+
+/// One replica of a shard.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Replica {
+    /// Never given again; tells the node.
+    pub id: ReplicaId,
+    /// What it counts for.
+    pub role: Role,
+}
+
+impl Replica {
+    /// The node that holds it.
+    pub fn node(&self) -> NodeNumber {
+        node_of(self.id)
+    }
+}
+
+/// One shard, as the map knows it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Shard {
+    /// When it last changed.
+    pub version: Version,
+    /// Where, in the shard's own log, the configuration stands that `replicas` follows.
+    pub configuration_index: u64,
+    /// Where its hash range begins; it ends where another begins. `None`: it owns nothing, like the meta group.
+    pub arc_start: Option<u64>,
+    /// The last generation given to a replica. `generation_seen <= generation_given`.
+    pub generation_given: u32,
+    /// The highest generation that the configuration ever had: none at or below it can come back.
+    pub generation_seen: u32,
+    /// Sorted by id, on distinct nodes; at least one votes in each half.
+    pub replicas: Vec<Replica>,
+    /// A replica that votes, or will once a joint configuration is left.
+    pub preferred_leader: ReplicaId,
+    /// The job that changes its replicas now.
+    pub job: Option<JobNumber>,
+    /// The job that transfers a hash range to or from it now.
+    pub transfer: Option<JobNumber>,
+    /// For a shard that a split created: the node of its first replica, which may have moved since.
+    pub first_node: Option<NodeNumber>,
+}
+
+impl Shard {
+    /// A group that has never changed. `replicas` must be sorted.
+    pub fn new(arc_start: Option<u64>, replicas: Vec<Replica>, preferred_leader: ReplicaId) -> Self {
+        Self {
+            version: Version(0),
+            configuration_index: 0,
+            arc_start,
+            generation_given: 0,
+            generation_seen: 0,
+            replicas,
+            preferred_leader,
+            job: None,
+            transfer: None,
+            first_node: None,
+        }
+    }
+
+    /// The replica on a node.
+    pub fn replica_on(&self, node: NodeNumber) -> Option<Replica> {
+        self.replicas.iter().copied().find(|replica| replica.node() == node)
+    }
+
+    /// The replica with this id.
+    pub fn replica(&self, id: ReplicaId) -> Option<Replica> {
+        self.replicas.iter().copied().find(|replica| replica.id == id)
+    }
+
+    /// Whether two majorities are needed now.
+    pub fn is_joint(&self) -> bool {
+        self.replicas.iter().any(|replica| replica.role.is_half())
+    }
+
+    /// Those that vote once a joint configuration is left.
+    pub fn voters(&self) -> impl Iterator<Item = Replica> + '_ {
+        self.replicas.iter().copied().filter(|replica| replica.role.votes_next())
+    }
+}
+
+/// What is wrong with a configuration as such; `None` if nothing is.
+pub(crate) fn configuration_fault(shard: ShardNumber, replicas: &[Replica]) -> Option<&'static str> {
+    let replicas_max = if shard == META_SHARD { META_REPLICAS_MAX } else { REPLICAS_MAX };
+    if replicas.len() > replicas_max {
+        return Some("too many replicas");
+    }
+    if replicas.windows(2).any(|pair| pair[0].id >= pair[1].id) {
+        return Some("replicas are not sorted by distinct ids");
+    }
+    if replicas.iter().any(|replica| shard_of(replica.id) != shard || replica.node().0 == 0) {
+        return Some("a replica belongs to a different shard");
+    }
+    let mut nodes: Vec<NodeNumber> = replicas.iter().map(Replica::node).collect();
+    nodes.sort_unstable();
+    if nodes.windows(2).any(|pair| pair[0] == pair[1]) {
+        return Some("two replicas on one node");
+    }
+    let has_next = replicas.iter().any(|replica| replica.role.votes_next());
+    let had_before = replicas.iter().any(|replica| replica.role.voted_before());
+    if !has_next || !had_before {
+        return Some("the shard has no voters");
+    }
+    None
+}
+
+/// All shards and the ring that they share.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ShardMap {
+    /// Grows with every change of what clients see: replicas, roles, preferred leaders.
+    pub epoch: u64,
+    /// Includes the meta group. All numbers are below `next_number`.
+    shards: BTreeMap<ShardNumber, Shard>,
+    /// The lowest number that a split may assign. Numbers are never reused, and a skipped one counts as removed.
+    next_number: ShardNumber,
+    /// Derived from `shards`.
+    ring: Arc<Ring>,
+}
+
+impl ShardMap {
+    /// Builds a map from one entry per shard number, which is `None` for a removed shard. `Err` says what is invalid.
+    pub fn new(epoch: u64, slice_count: u32, entries: Vec<Option<Shard>>) -> Result<Self, &'static str> {
+        if entries.len() < 2 || entries.len() > MAP_SHARDS_MAX {
+            return Err("number of shards out of range");
+        }
+        let next_number = ShardNumber(entries.len() as u32);
+        let numbered = (0..).map(ShardNumber).zip(entries);
+        let shards = numbered.filter_map(|(number, shard)| Some((number, shard?))).collect();
+        let ring = Arc::new(ring_of(slice_count, &shards).ok_or(NOT_A_PARTITION)?);
+        let map = Self { epoch, shards, next_number, ring };
+        map.fault().map_or(Ok(map), Err)
+    }
+
+    /// The invariant that the map breaks, if any.
+    pub fn fault(&self) -> Option<&'static str> {
+        if self.shard(META_SHARD).is_none() {
+            return Some("shard 0 is missing");
+        }
+        if ring_of(self.ring.slice_count(), &self.shards).as_ref() != Some(&*self.ring) {
+            return Some(NOT_A_PARTITION);
+        }
+        self.shards().find_map(|(number, shard)| check_shard(number, shard).err())
+    }
+
+    /// Grows with every change of what clients see.
+    pub fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    /// The number of data shards, including those that own nothing. It is not the highest shard number.
+    pub fn data_shards(&self) -> u32 {
+        // At most MAP_SHARDS_MAX.
+        (self.shards.len() - 1) as u32
+    }
+
+    /// The numbers of all data shards, ascending, including those that own nothing.
+    pub fn data_shard_numbers(&self) -> impl Iterator<Item = ShardNumber> + '_ {
+        self.shards.keys().copied().skip(1)
+    }
+
+    /// The lowest number that a split may assign. This map knows nothing about it, or about higher numbers.
+    pub fn next_number(&self) -> ShardNumber {
+        self.next_number
+    }
+
+    /// Whether the shard existed and was removed. That is permanent, so even a stale map is right if it says so.
+    pub fn is_removed(&self, number: ShardNumber) -> bool {
+        number < self.next_number && !self.shards.contains_key(&number)
+    }
+
+    /// One shard; `None` if it is removed or not yet known.
+    pub fn shard(&self, number: ShardNumber) -> Option<&Shard> {
+        self.shards.get(&number)
+    }
+
+    /// The meta group.
+    pub(crate) fn meta_group(&self) -> &Shard {
+        &self.shards[&META_SHARD]
+    }
+
+    /// A shard that the caller has found in the map. The caller must not change its `arc_start`.
+    pub(crate) fn shard_mut(&mut self, number: ShardNumber) -> &mut Shard {
+        self.shards.get_mut(&number).expect("the shard is in the map")
+    }
+
+    /// All shards with their numbers, ascending, so the meta group is first.
+    pub fn shards(&self) -> impl Iterator<Item = (ShardNumber, &Shard)> {
+        self.shards.iter().map(|(number, shard)| (*number, shard))
+    }
+
+    /// A shard's hash range; `None` if it owns nothing.
+    pub fn range_of(&self, number: ShardNumber) -> Option<HashRange> {
+        let rest = HashRange::new(self.shard(number)?.arc_start?, u64::MAX)?;
+        self.ring.parts(rest).next().map(|(_, range)| range)
+    }
+
+    /// The shards whose ranges are adjacent to this shard's, in the order of the ring. The ring does not wrap around.
+    pub fn neighbours(&self, number: ShardNumber) -> impl Iterator<Item = ShardNumber> + '_ {
+        let outside =
+            self.range_of(number).map(|range| [range.first().checked_sub(1), range.last().checked_add(1)]);
+        outside.into_iter().flatten().flatten().map(|position| self.shard_at(position))
+    }
+
+    /// Adds a shard that owns nothing, with one voter on `node`.
+    pub(crate) fn add_shard(&mut self, number: ShardNumber, node: NodeNumber) {
+        assert!(number >= self.next_number, "numbers are never reused");
+        let id = replica_id(number, node, 0);
+        let shard = Shard::new(None, vec![Replica { id, role: Role::Voter }], id);
+        self.shards.insert(number, Shard { first_node: Some(node), ..shard });
+        self.next_number = ShardNumber(number.0 + 1);
+        self.epoch += 1;
+    }
+
+    /// Reassigns `range`, which must be all or one end of the source's, and adjacent to the target's, if any.
+    pub(crate) fn move_range(&mut self, range: HashRange, source: ShardNumber, target: ShardNumber) {
+        let owned = self.range_of(source).expect("the source owns the range");
+        if owned.first() == range.first() {
+            self.shard_mut(source).arc_start = (owned != range).then(|| range.last() + 1);
+        }
+        let shard = self.shard_mut(target);
+        shard.arc_start = Some(shard.arc_start.map_or(range.first(), |start| start.min(range.first())));
+        self.ring =
+            Arc::new(ring_of(self.ring.slice_count(), &self.shards).expect("the ranges cover the ring"));
+        assert_eq!(self.ring.owner_of(range), Some(target.0), "the target owns the range");
+        self.epoch += 1;
+    }
+
+    /// Removes a data shard that owns nothing.
+    pub fn remove_shard(&mut self, number: ShardNumber) {
+        let removed = self.shards.remove(&number);
+        assert!(number != META_SHARD && removed.is_some_and(|shard| shard.arc_start.is_none()));
+        self.epoch += 1;
+    }
+
+    /// The data shard whose arc holds a position of the ring.
+    pub fn shard_at(&self, position: u64) -> ShardNumber {
+        ShardNumber(self.ring.shard_at(position))
+    }
+
+    /// Which shard owns which hash range.
+    pub fn ring(&self) -> &Arc<Ring> {
+        &self.ring
+    }
+
+    /// How many replicas of any shard a node holds, and how many of these are of the meta group.
+    pub fn held_by(&self, node: NodeNumber) -> (u64, u64) {
+        let holds = |shard: &&Shard| shard.replica_on(node).is_some();
+        let meta = u64::from(self.meta_group().replica_on(node).is_some());
+        (self.shards.values().filter(holds).count() as u64, meta)
+    }
+
+    /// About how many bytes of memory the map takes.
+    pub fn memory_bytes(&self) -> usize {
+        let replicas: usize = self.shards.values().map(|shard| shard.replicas.capacity()).sum();
+        self.shards.len() * size_of::<Shard>()
+            + replicas * size_of::<Replica>()
+            + self.ring.shard_count() * size_of::<(u64, ShardNumber)>()
+    }
+}
+
+const NOT_A_PARTITION: &str = "the shards' hash ranges do not partition the ring";
+
+fn ring_of(slice_count: u32, shards: &BTreeMap<ShardNumber, Shard>) -> Option<Ring> {
+    let starts = shards.iter().filter_map(|(number, shard)| Some((shard.arc_start?, number.0)));
+    Ring::new(slice_count, starts.collect())
+}
+
+fn check_shard(number: ShardNumber, shard: &Shard) -> Result<(), &'static str> {
+    if let Some(fault) = configuration_fault(number, &shard.replicas) {
+        return Err(fault);
+    }
+    if shard.generation_given > GENERATION_MAX || shard.generation_seen > shard.generation_given {
+        return Err("a shard's replica generations are inconsistent");
+    }
+    if shard.replicas.iter().any(|replica| generation_of(replica.id) > shard.generation_seen) {
+        return Err("a replica's generation is higher than any recorded");
+    }
+    if shard.first_node.is_some_and(|node| !(1..=NODE_NUMBER_MAX).contains(&node.0)) {
+        return Err("the node of a shard's first replica is out of range");
+    }
+    let leads = shard.replica(shard.preferred_leader);
+    if !leads.is_some_and(|replica| replica.role.votes_next()) {
+        return Err("the preferred leader is not a voter");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_configuration_has_voters_on_distinct_nodes() {
+        let replica = |node, generation, role| Replica {
+            id: replica_id(ShardNumber(1), NodeNumber(node), generation),
+            role,
+        };
+        let fault = |replicas: &[Replica]| configuration_fault(ShardNumber(1), replicas);
+        assert_eq!(fault(&[replica(1, 0, Role::Voter), replica(2, 0, Role::Learner)]), None);
+        assert_eq!(fault(&[replica(1, 0, Role::Outgoing), replica(2, 0, Role::Incoming)]), None);
+        assert_eq!(fault(&[replica(1, 0, Role::Learner)]), Some("the shard has no voters"));
+        assert_eq!(fault(&[replica(1, 0, Role::Incoming)]), Some("the shard has no voters"));
+        assert_eq!(fault(&[]), Some("the shard has no voters"));
+        let twice = [replica(1, 0, Role::Voter), replica(1, 1, Role::Voter)];
+        assert_eq!(fault(&twice), Some("two replicas on one node"));
+        assert_eq!(
+            configuration_fault(ShardNumber(2), &[replica(1, 0, Role::Voter)]),
+            Some("a replica belongs to a different shard")
+        );
+    }
+}

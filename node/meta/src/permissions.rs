@@ -1,0 +1,213 @@
+//! What the holder of a token may do, worked out from the roles and tokens of the cluster's state.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use krita_node_base::auth::TokenDigest;
+use krita_proto::keys::prefix_end;
+
+use crate::access::{Grant, Rights, TokenTerms};
+use crate::state::MetaState;
+
+/// Prefixes that a refusal names.
+const NAMED_MAX: usize = 3;
+
+/// Grants of several roles, put together.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Permissions {
+    rights: BTreeMap<Bytes, Rights>,
+}
+
+impl Permissions {
+    /// What these grant together.
+    pub fn of<'a>(grants: impl IntoIterator<Item = &'a Grant>) -> Self {
+        let mut rights: BTreeMap<Bytes, Rights> = BTreeMap::new();
+        for Grant { key_prefix, rights: granted } in grants {
+            rights
+                .entry(key_prefix.clone())
+                .and_modify(|known| *known = known.and(*granted))
+                .or_insert(*granted);
+        }
+        Self { rights }
+    }
+
+    /// The grants of a token: those of its roles, and its own.
+    fn of_token(state: &MetaState, terms: &TokenTerms) -> Self {
+        let roles = terms.roles.iter().filter_map(|name| state.role(name));
+        Self::of(roles.flat_map(|role| &role.grants).chain(&terms.grants))
+    }
+
+    /// As grants, sorted by their distinct prefixes.
+    pub fn grants(self) -> Vec<Grant> {
+        self.rights.into_iter().map(|(key_prefix, rights)| Grant { key_prefix, rights }).collect()
+    }
+
+    /// Each prefix with what is granted on it.
+    pub fn by_prefix(&self) -> impl Iterator<Item = (&[u8], Rights)> {
+        self.rights.iter().map(|(prefix, rights)| (&prefix[..], *rights))
+    }
+
+    /// Whether the right is granted on the key.
+    pub fn may(&self, wanted: Rights, key: &[u8]) -> bool {
+        self.with(wanted).any(|prefix| key.starts_with(prefix))
+    }
+
+    /// Whether the right is granted on all keys.
+    pub fn may_everywhere(&self, wanted: Rights) -> bool {
+        self.rights.get(&b""[..]).is_some_and(|rights| rights.include(wanted))
+    }
+
+    /// Whether the right is granted on every key from `start` up to but without `end`; an empty `end` is none.
+    pub fn may_range(&self, wanted: Rights, start: &[u8], end: &[u8]) -> bool {
+        let mut from = start.to_vec();
+        loop {
+            if !end.is_empty() && from.as_slice() >= end {
+                return true;
+            }
+            // The shortest prefix reaches farthest.
+            let Some(prefix) = self.with(wanted).find(|prefix| from.starts_with(prefix)) else {
+                return false;
+            };
+            from = prefix_end(prefix).into();
+            if from.is_empty() {
+                return true;
+            }
+        }
+    }
+
+    /// Whether everything that is granted here lies below prefixes that these permissions administer.
+    pub fn govern<'a>(&self, mut grants: impl Iterator<Item = &'a Grant>) -> bool {
+        grants.all(|grant| self.may(Rights::ADMINISTER, &grant.key_prefix))
+    }
+
+    /// The prefixes on which a right is granted.
+    pub fn with(&self, wanted: Rights) -> impl Iterator<Item = &Bytes> {
+        self.rights.iter().filter(move |(_, rights)| rights.include(wanted)).map(|(prefix, _)| prefix)
+    }
+
+    /// Where the right is granted, for people.
+    pub fn describe(&self, wanted: Rights) -> String {
+        let prefixes: Vec<String> =
+            self.with(wanted).map(|prefix| format!("{:?}", String::from_utf8_lossy(prefix))).collect();
+        match prefixes.len() {
+            0 => "no keys".to_owned(),
+            count if count > NAMED_MAX => {
+                format!(
+                    "keys that begin with {} or {} others",
+                    prefixes[..NAMED_MAX].join(", "),
+                    count - NAMED_MAX
+                )
+            }
+            _ => format!("keys that begin with {}", prefixes.join(" or ")),
+        }
+    }
+}
+
+/// A secret that is good, and for what.
+#[derive(Clone, Debug)]
+pub struct KnownSecret {
+    pub token: Rc<str>,
+    pub permissions: Rc<Permissions>,
+    /// When the cluster believes that the token was last used.
+    pub last_used_ms: u64,
+    digest: TokenDigest,
+    /// When the secret expires; 0 = never.
+    pub until_ms: u64,
+}
+
+/// Every token of a state, found by the digest of its secret.
+#[derive(Clone, Debug, Default)]
+pub struct Access {
+    /// By the first bytes of the digest. How long a search takes tells something of those at most, and they are a hash:
+    /// whoever knew them would know nothing of the secret.
+    known: BTreeMap<[u8; 8], Vec<KnownSecret>>,
+}
+
+impl Access {
+    /// The tokens of this state.
+    pub fn of(state: &MetaState) -> Self {
+        let mut access = Self::default();
+        for (name, token) in state.tokens() {
+            let terms = &token.terms;
+            let secret = |digest: [u8; 32], until_ms: u64| KnownSecret {
+                token: name.as_str().into(),
+                permissions: Rc::default(),
+                last_used_ms: token.last_used_ms,
+                digest: TokenDigest::from_bytes(digest),
+                until_ms,
+            };
+            let permissions = Rc::new(Permissions::of_token(state, terms));
+            let previous = terms.previous.iter().map(|previous| {
+                let ends = [previous.until_ms, terms.expires_ms].into_iter().filter(|end| *end != 0).min();
+                (previous.digest, ends.unwrap_or(0))
+            });
+            for (digest, until_ms) in std::iter::once((terms.digest, terms.expires_ms)).chain(previous) {
+                let known = KnownSecret { permissions: permissions.clone(), ..secret(digest, until_ms) };
+                access.known.entry(known.digest.first_bytes()).or_default().push(known);
+            }
+        }
+        access
+    }
+
+    /// What is known of a secret, if it is good now.
+    pub fn find(&self, digest: &TokenDigest, now_ms: u64) -> Option<&KnownSecret> {
+        let alike = self.known.get(&digest.first_bytes())?;
+        alike.iter().find(|known| known.digest == *digest && (known.until_ms == 0 || now_ms < known.until_ms))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn permissions(grants: &[(&'static [u8], Rights)]) -> Permissions {
+        let grants: Vec<Grant> = grants
+            .iter()
+            .map(|(prefix, rights)| Grant { key_prefix: Bytes::from_static(prefix), rights: *rights })
+            .collect();
+        Permissions::of(&grants)
+    }
+
+    #[test]
+    fn a_right_reaches_as_far_as_its_prefix() {
+        let some = permissions(&[(b"a/", Rights::READ), (b"a/b", Rights::WRITE), (b"c", Rights::ADMINISTER)]);
+        for (wanted, key, is_granted) in [
+            (Rights::READ, "a/x", true),
+            (Rights::READ, "a", false),
+            (Rights::WRITE, "a/x", false),
+            (Rights::WRITE, "a/bx", true),
+            (Rights::READ, "a/bx", true),
+            (Rights::WRITE, "cx", true),
+            (Rights::ADMINISTER, "cx", true),
+            (Rights::ADMINISTER, "a/b", false),
+            (Rights::READ, "b", false),
+        ] {
+            assert_eq!(some.may(wanted, key.as_bytes()), is_granted, "{wanted:?} {key}");
+        }
+        assert!(!some.may_everywhere(Rights::READ));
+        assert!(permissions(&[(b"", Rights::ADMINISTER)]).may_everywhere(Rights::MONITOR));
+        assert_eq!(some.describe(Rights::READ), r#"keys that begin with "a/" or "c""#);
+    }
+
+    #[test]
+    fn a_range_may_lie_over_several_prefixes_without_a_gap() {
+        let some = permissions(&[(b"a", Rights::READ), (b"b", Rights::READ), (b"d\xff", Rights::READ)]);
+        for (start, end, is_granted) in [
+            (&b"a"[..], &b"b"[..], true),
+            (b"a", b"c", true),
+            (b"abc", b"b1", true),
+            (b"a", b"c\0", false),
+            (b"a", b"d\xff", false),
+            (b"d\xff", b"e", true),
+            (b"d\xff", b"e\0", false),
+            (b"a", b"", false),
+            (b"", b"a", false),
+            (b"x", b"x", true),
+        ] {
+            assert_eq!(some.may_range(Rights::READ, start, end), is_granted, "{start:?} to {end:?}");
+        }
+        assert!(permissions(&[(b"", Rights::READ)]).may_range(Rights::READ, b"", b""));
+        assert!(permissions(&[(b"\xff", Rights::READ)]).may_range(Rights::READ, b"\xff\x01", b""));
+    }
+}

@@ -1,0 +1,100 @@
+//! What a split or a merge needs before it copies anything: enough replicas of the target, and disk space on them.
+//! The transfer's driver enforces both; a node's status and a dry run report them.
+
+use std::collections::BTreeMap;
+
+use krita_proto::ring::HashRange;
+
+use crate::planner::factor;
+use crate::planner::sharding::portion;
+use crate::{JobNumber, MemberState, MetaState, NodeNumber, ShardNumber, Transfer, TransferPhase};
+
+/// Why a transfer fails if a disk is too full.
+pub const NO_SPACE: &str = "a replica of the target shard does not have enough free disk space";
+
+/// The phase that is shown for a transfer whose target lacks voters.
+pub const WAITING_FOR_REPLICAS: &str = "waiting for replicas";
+
+/// Whether the range would be as safe on the target as it is on the source, or as it needs to be.
+pub fn has_voters(state: &MetaState, transfer: &Transfer) -> bool {
+    voters(state, transfer.target) >= needed_voters(state, transfer)
+}
+
+/// The job that would move a range from this shard, if its target had more voters.
+pub fn job_without_voters(state: &MetaState, source: ShardNumber) -> Option<JobNumber> {
+    let number = state.map().shard(source)?.transfer?;
+    let (_, transfer) = state.transfers().find(|(job, _)| *job == number)?;
+    let is_waiting = transfer.source == source && transfer.phase == TransferPhase::Copying;
+    (is_waiting && !has_voters(state, &transfer)).then_some(number)
+}
+
+/// The numbers of all jobs that wait for their targets to have more voters.
+pub fn jobs_without_voters(state: &MetaState) -> Vec<u64> {
+    let jobs = state.transfers().filter_map(|(_, transfer)| job_without_voters(state, transfer.source));
+    jobs.map(|job| job.0).collect()
+}
+
+/// The range's estimated size, and half as much for the log entries that wait for a checkpoint. Each replica of the
+/// target must have more free space than this.
+pub fn needed_bytes(state: &MetaState, transfer: &Transfer, source_bytes: u64) -> u64 {
+    let owned = state.map().range_of(transfer.source).filter(|owned| owned.covers(transfer.range));
+    let bytes = portion(source_bytes, transfer.range, owned.unwrap_or(HashRange::ALL));
+    bytes.saturating_add(bytes / 2)
+}
+
+/// The free space on the fullest disk of a split's new shard, if the emptiest nodes get its replicas. `None` if too few
+/// nodes are up and measured.
+pub fn free_bytes_for_split(
+    state: &MetaState,
+    transfer: &Transfer,
+    free_bytes: &BTreeMap<NodeNumber, u64>,
+) -> Option<u64> {
+    let usable = state.members().filter(|member| member.state == MemberState::Active && !member.is_down());
+    let mut free: Vec<u64> = usable.filter_map(|member| free_bytes.get(&member.number).copied()).collect();
+    free.sort_unstable();
+    free.into_iter().rev().nth(needed_voters(state, transfer).saturating_sub(1))
+}
+
+fn needed_voters(state: &MetaState, transfer: &Transfer) -> usize {
+    voters(state, transfer.source).min(factor::target(state))
+}
+
+fn voters(state: &MetaState, shard: ShardNumber) -> usize {
+    state.map().shard(shard).map_or(0, |shard| shard.voters().count())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{formed, resharding_state, split_at};
+
+    fn splitting(replicas: u32) -> (MetaState, Transfer) {
+        let mut state = resharding_state(formed(3, 1, replicas));
+        split_at(&mut state, 1, 1 << 63, 2).unwrap();
+        let (_, transfer) = state.transfers().next().unwrap();
+        (state, transfer)
+    }
+
+    #[test]
+    fn the_source_reports_a_split_that_waits_for_voters() {
+        let waiting = |replicas, shard| job_without_voters(&splitting(replicas).0, ShardNumber(shard));
+        assert_eq!([waiting(3, 1), waiting(3, 2), waiting(1, 1)], [Some(JobNumber(1)), None, None]);
+    }
+
+    #[test]
+    fn only_jobs_that_wait_for_voters_are_listed() {
+        assert_eq!(jobs_without_voters(&splitting(3).0), [1]);
+        assert!(jobs_without_voters(&splitting(1).0).is_empty());
+    }
+
+    #[test]
+    fn a_split_needs_space_on_as_many_nodes_as_it_has_replicas() {
+        let free = |replicas, nodes: &[(u32, u64)]| {
+            let (state, transfer) = splitting(replicas);
+            let free_bytes = nodes.iter().map(|(node, bytes)| (NodeNumber(*node), *bytes)).collect();
+            free_bytes_for_split(&state, &transfer, &free_bytes)
+        };
+        let nodes = [(1, 20), (2, 10), (3, 30)];
+        assert_eq!([free(3, &nodes), free(1, &nodes), free(3, &nodes[..2])], [Some(10), Some(30), None]);
+    }
+}

@@ -1,0 +1,108 @@
+//! The replication factor, which floats between `replication_factor_min` and `replication_factor` if the former is set.
+//!
+//! No current factor is stored. A shard gains replicas when enough nodes have been healthy for a while, and drops a
+//! replica only if its node is lost or leaving and no other node can take it. So node health never removes a live
+//! replica, however many nodes seem to be down (CockroachDB's issue 34122 describes the alternative).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::planner::quota::zone_replicas_max;
+use crate::{
+    Enters, META_SHARD, MemberState, MetaState, NodeNumber, Role, Setting, Settings, StartChange, node_of,
+};
+
+/// How long a node that was lost must be up before it receives replicas that a shard could do without.
+pub const RECOVERY_MS: u64 = 600_000;
+
+/// The nodes that were lost recently. Every node tracks them, so a new leader of shard 0 knows them too.
+#[derive(Default, Debug)]
+pub struct Outages {
+    /// When each was last seen to be down, in log time.
+    down_at_ms: BTreeMap<NodeNumber, u64>,
+}
+
+impl Outages {
+    /// Updates the outages from the members' states. A short outage counts only for a node that is still recovering.
+    pub fn update(&mut self, state: &MetaState, now_ms: u64) {
+        self.down_at_ms.retain(|_, at_ms| now_ms.saturating_sub(*at_ms) < RECOVERY_MS);
+        let replace_after_ms = state.settings().get(Setting::ReplaceAfterMs);
+        for member in state.members().filter(|member| member.down_since_ms != 0) {
+            let is_lost = now_ms.saturating_sub(member.down_since_ms) >= replace_after_ms;
+            if is_lost || self.down_at_ms.contains_key(&member.number) {
+                self.down_at_ms.insert(member.number, now_ms);
+            }
+        }
+    }
+
+    /// The nodes that were lost, and have not been up for [`RECOVERY_MS`] since.
+    pub fn recovering(&self) -> BTreeSet<NodeNumber> {
+        self.down_at_ms.keys().copied().collect()
+    }
+}
+
+/// The number of replicas that each data shard has if all members are healthy. With fewer, it is under-replicated.
+pub fn target(state: &MetaState) -> usize {
+    // A member that has just joined takes its share soon.
+    let stays = |state| matches!(state, MemberState::Joining | MemberState::Active | MemberState::Draining);
+    let mut zone_nodes: BTreeMap<&str, u64> = BTreeMap::new();
+    for member in state.members().filter(|member| stays(member.state)) {
+        *zone_nodes.entry(member.node.zone.as_str()).or_default() += 1;
+    }
+    let zone_nodes: Vec<u64> = zone_nodes.into_values().collect();
+    allowed(state.settings(), &zone_nodes).min(zone_nodes.iter().sum::<u64>() as usize)
+}
+
+/// Describes a change that moves a shard's number of voters within the floating bounds; `None` for any other change.
+/// `state` is the one from before the change.
+pub fn describe_change(state: &MetaState, start: &StartChange) -> Option<String> {
+    let shard = state.map().shard(start.shard).filter(|_| is_floating(state.settings()))?;
+    let leaves = start.leaves.and_then(|id| shard.replica(id)).filter(|it| it.role == Role::Voter);
+    let enters = match start.enters {
+        Enters::Nobody => None,
+        Enters::NewOn(node) => (!start.enters_as_learner).then_some(node),
+        Enters::Existing(id) => Some(node_of(id)),
+    };
+    let before = shard.voters().count();
+    let (after, why) = match (enters, leaves) {
+        (Some(node), None) => (before + 1, format!("node {} is healthy", state.member(node)?.node.node_id)),
+        (None, Some(replica)) => {
+            let member = state.member(replica.node())?;
+            let why = match (member.is_down(), member.state == MemberState::Active) {
+                (true, _) => "is lost",
+                (false, false) => "is leaving",
+                (false, true) => "has a surplus replica",
+            };
+            (before - 1, format!("node {} {why}", member.node.node_id))
+        }
+        (Some(_), Some(_)) | (None, None) => return None,
+    };
+    let floor = match start.shard == META_SHARD {
+        true => state.settings().get(Setting::MetaVoters),
+        false => state.settings().replicas_min(),
+    };
+    (before.max(after) as u64 > floor)
+        .then(|| format!("shard {} goes from {before} to {after} replicas: {why}", start.shard))
+}
+
+pub(super) fn is_floating(settings: &Settings) -> bool {
+    settings.replicas_min() < settings.get(Setting::ReplicationFactor)
+}
+
+/// The largest odd factor within the bounds that these nodes allow, or else the lower bound. More replicas must not
+/// put a majority into one zone, unless the lower bound does too. `zone_nodes` is the number of nodes in each zone.
+pub(super) fn allowed(settings: &Settings, zone_nodes: &[u64]) -> usize {
+    let (floor, nodes) = (settings.replicas_min(), zone_nodes.iter().sum::<u64>());
+    let survives_a_zone = |replicas: u64| 2 * zone_replicas_max(zone_nodes, replicas) < replicas;
+    let is_allowed = |replicas: &u64| {
+        replicas % 2 == 1 && *replicas <= nodes && (survives_a_zone(*replicas) || !survives_a_zone(floor))
+    };
+    (floor + 1..=settings.get(Setting::ReplicationFactor)).rev().find(is_allowed).unwrap_or(floor) as usize
+}
+
+/// The most voters of shard 0. It follows the upper bound of a floating factor: otherwise the failures that the data
+/// shards survive would stop all repairs.
+pub(super) fn meta_voters(settings: &Settings) -> usize {
+    let largest_odd = (settings.get(Setting::ReplicationFactor) - 1) | 1;
+    let voters = settings.get(Setting::MetaVoters);
+    (if is_floating(settings) { voters.max(largest_odd) } else { voters }) as usize
+}

@@ -1,0 +1,268 @@
+//! The policy of `auto_shard`: which shards to split and to merge.
+//!
+//! A shard splits if it is too large, if it is overloaded and its load divides, or if the cluster has fewer shards than
+//! cores. Neighbours merge only if the cluster has more shards than cores and the result stays below a quarter of both
+//! limits. So no merge produces a reason to split, and no split produces halves that qualify for a merge.
+//!
+//! The load test follows CockroachDB's load-based splitting (`pkg/kv/kvserver/split/finder.go`).
+
+use std::cmp::Reverse;
+
+use krita_proto::feature::Feature;
+use krita_proto::ring::{HashRange, slice_at};
+
+use crate::planner::statistics::{SAMPLES_MAX, ShardStatistics};
+use crate::planner::table::Table;
+use crate::planner::{Finding, factor};
+use crate::resharding::split_position;
+use crate::{MemberState, MetaState, Setting, TransferCause, TransferPlan};
+
+/// How long a shard must have been too large, overloaded or mergeable, as far as its current range was measured.
+const OVERSIZED_MS: u64 = 10_000;
+const OVERLOADED_MS: u64 = 60_000;
+const MERGE_MEASURED_MS: u64 = 60_000;
+
+/// One transfer may run for every so many nodes, within these bounds.
+const NODES_PER_TRANSFER: usize = 4;
+const TRANSFERS_MIN: usize = 2;
+const TRANSFERS_MAX: usize = 8;
+
+/// A shard is not split for its size if the average shard is this many times as wide.
+const NARROWEST_DIVISOR: u128 = 16;
+
+/// The most shards that one plan reports as waiting for `client_level_min`.
+const WAITING_MAX: usize = 16;
+
+/// The number of shards that a cluster should have at least: one per core. Nodes that each hold only part of the data
+/// get at least two each, or they could not be balanced. Outages and drains do not change the number.
+pub fn shards_wanted(state: &MetaState) -> usize {
+    let counts = |state| matches!(state, MemberState::Active | MemberState::Draining);
+    let members = || state.members().filter(|member| counts(member.state));
+    let per_node_min = if members().count() > factor::target(state) { 2 } else { 1 };
+    members().map(|member| member.node.cores.max(per_node_min) as usize).sum::<usize>().max(1)
+}
+
+/// Plans splits and merges. Returns whether balancing should wait for them: new shards go to the emptiest nodes anyway.
+pub(super) fn split_and_merge(table: &mut Table<'_>) -> bool {
+    if !may_transfer(table) {
+        return false;
+    }
+    let (owners, running) = (owners(table), table.state.transfers().count());
+    let limit = (table.nodes.len() / NODES_PER_TRANSFER).clamp(TRANSFERS_MIN, TRANSFERS_MAX);
+    let (steps_before, wanted) = (table.steps.len(), shards_wanted(table.state));
+    let mut policy = Policy { count: owners.len(), wanted, slots: limit.saturating_sub(running), table };
+    policy.split_large(&owners);
+    policy.split_overloaded(&owners);
+    policy.split_widest(&owners);
+    policy.merge_small(&owners);
+    policy.table.steps.len() > steps_before || (policy.count < wanted && running > 0)
+}
+
+/// Whether automatic transfers may start. Repairs come first, and a decision needs all statistics.
+pub(super) fn may_transfer(table: &Table<'_>) -> bool {
+    table.state.settings().get(Setting::AutoShard) == 1
+        && table.state.feature().0 >= Feature::Sharding.version()
+        && table.has_statistics
+        && !table.has_pending_repairs
+}
+
+/// The places that will own a range, with that range, in the order of the ring.
+pub(super) fn owners(table: &Table<'_>) -> Vec<(usize, HashRange)> {
+    let ranges = table.places.iter().enumerate().filter_map(|(place, it)| Some((place, it.footprint.range?)));
+    let mut owners: Vec<(usize, HashRange)> = ranges.collect();
+    owners.sort_unstable_by_key(|(_, range)| *range);
+    owners
+}
+
+/// The slice boundaries on both sides of a position that divide the range.
+pub(super) fn slice_cuts(table: &Table<'_>, range: HashRange, position: u64) -> Vec<u64> {
+    let slice_count = table.state.map().ring().slice_count();
+    let slice = HashRange::of_slice(slice_at(position, slice_count), slice_count);
+    let cuts = [Some(slice.first()), slice.last().checked_add(1)].into_iter().flatten();
+    cuts.filter(|cut| range.split_at(*cut).is_some()).collect()
+}
+
+/// The part of a shard's size or load that falls into `part` of its range, if keys are spread evenly.
+pub(super) fn portion(figure: u64, part: HashRange, range: HashRange) -> u64 {
+    (u128::from(figure) * part.width() / range.width()) as u64
+}
+
+/// Reports that a shard could be divided if `client_level_min` were 2.
+pub(super) fn report_waiting(table: &mut Table<'_>, place: usize) {
+    let finding = Finding::WaitsForClientLevel { shard: table.shard_number(place) };
+    let waiting = table.findings.iter().filter_map(Finding::waiting_shard);
+    if waiting.count() < WAITING_MAX && !table.findings.contains(&finding) {
+        table.findings.push(finding);
+    }
+}
+
+struct Policy<'t, 'a> {
+    table: &'t mut Table<'a>,
+    /// The number of shards after the running and the planned transfers, and [`shards_wanted`].
+    count: usize,
+    wanted: usize,
+    /// How many more transfers may start.
+    slots: usize,
+}
+
+impl<'a> Policy<'_, 'a> {
+    fn split_large(&mut self, owners: &[(usize, HashRange)]) {
+        let bytes_max = self.table.state.settings().get(Setting::ShardBytesMax);
+        let mut large = self.measured(owners);
+        large.retain(|(_, _, known)| known.bytes > bytes_max && known.oversized_ms() >= OVERSIZED_MS);
+        large.sort_by_key(|(_, _, known)| Reverse(known.bytes));
+        // Halving never shrinks a shard that holds one huge value, so this ends far below the average width.
+        let width_min = HashRange::ALL.width() / (NARROWEST_DIVISOR * owners.len() as u128);
+        for (place, range, _) in large.into_iter().filter(|(_, range, _)| range.width() >= width_min) {
+            self.split_in_half(place, range, TransferCause::Size);
+        }
+    }
+
+    fn split_overloaded(&mut self, owners: &[(usize, HashRange)]) {
+        let load_max = self.table.state.settings().get(Setting::ShardLoadMax);
+        let mut shards = self.measured(owners);
+        // A shard uses at most one core, and a core serves about `shard_load_max`.
+        let used: u64 = shards.iter().map(|(_, _, known)| known.load.min(load_max)).sum();
+        // A shard has no statistics while it splits. If that is for its load, each half will use a core.
+        let running = self.table.state.transfers().filter(|(_, it)| it.reason.cause == TransferCause::Load);
+        let used = used + 2 * load_max * running.count() as u64;
+        let cores = self.table.nodes.iter().filter(|node| node.holds && node.live).map(|node| node.cores);
+        let mut idle_cores = cores.sum::<u64>().saturating_sub(used.div_ceil(load_max));
+        shards.retain(|(_, _, known)| known.overloaded_ms() >= OVERLOADED_MS);
+        shards.sort_by_key(|(_, _, known)| Reverse(known.load));
+        for (place, range, known) in shards {
+            let Some(median) = dividing_position(known, load_max).filter(|_| idle_cores > 0) else {
+                continue;
+            };
+            let cuts = slice_cuts(self.table, range, median).into_iter().filter(|cut| divides(known, *cut));
+            let cut = cuts.min_by_key(|cut| cut.abs_diff(median)).unwrap_or(median);
+            idle_cores -= u64::from(self.split(place, range, cut, TransferCause::Load));
+        }
+    }
+
+    fn split_widest(&mut self, owners: &[(usize, HashRange)]) {
+        let mut owners = owners.to_vec();
+        owners.sort_by_key(|(_, range)| Reverse(range.width()));
+        let widest = owners[0].1.width();
+        // If the widest are busy, splitting much narrower ones instead would leave the widths uneven.
+        for (place, range) in owners.into_iter().filter(|(_, range)| 3 * range.width() > 2 * widest) {
+            if self.count >= self.wanted {
+                break;
+            }
+            self.split_in_half(place, range, TransferCause::Cores);
+        }
+    }
+
+    fn merge_small(&mut self, owners: &[(usize, HashRange)]) {
+        let width = |pair: &[(usize, HashRange)]| pair[0].1.width() + pair[1].1.width();
+        let mut pairs: Vec<_> = owners.windows(2).filter(|pair| self.is_small(pair)).collect();
+        pairs.sort_by_key(|pair| width(pair));
+        let (narrowest, mut emptied) = (pairs.first().map_or(0, |pair| width(pair)), Vec::new());
+        // As in `split_widest`, a much wider pair does not overtake one that has to wait.
+        for pair in pairs.into_iter().filter(|pair| 2 * width(pair) <= 3 * narrowest) {
+            let ready = |place: usize| {
+                let known = self.table.statistics(place).filter(|_| self.table.may_move(place));
+                known.filter(|known| known.measured_ms() >= MERGE_MEASURED_MS)
+            };
+            let (Some(lower), Some(upper)) = (ready(pair[0].0), ready(pair[1].0)) else { continue };
+            if self.count <= self.wanted || self.slots == 0 {
+                break;
+            }
+            // Replicas do not change cores, so the shard on the emptier cores stays. Otherwise the wider one does.
+            let rank = |(place, range): (usize, HashRange)| {
+                (Reverse(self.sharing_cores(place, &emptied)), range.width())
+            };
+            let (source, target, known) = match rank(pair[0]) < rank(pair[1]) {
+                true => (pair[0].0, pair[1].0, lower),
+                false => (pair[1].0, pair[0].0, upper),
+            };
+            let (number, expected) = (self.table.shard_number(target), self.table.shard(target).version);
+            let plan = TransferPlan::Merge { target: number, expected };
+            if self.table.transfer(source, plan, TransferCause::Idle, known.bytes) {
+                (self.count, self.slots) = (self.count - 1, self.slots - 1);
+                emptied.push(source);
+            }
+        }
+    }
+
+    /// How many replicas will share a core with those of a shard, once the `emptied` shards are gone.
+    fn sharing_cores(&self, place: usize, emptied: &[usize]) -> usize {
+        let table = &*self.table;
+        let stays =
+            |other: &usize| table.places[*other].footprint.range.is_some() && !emptied.contains(other);
+        let on_node = |at: &u32| {
+            let Some(core) = table.core_of(place, *at) else { return 0 };
+            let held = table.held[*at as usize].iter().map(|other| *other as usize);
+            held.filter(stays).filter(|other| table.core_of(*other, *at) == Some(core)).count()
+        };
+        table.places[place].holders.iter().map(on_node).sum()
+    }
+
+    /// Whether the shards together are below a quarter of both limits, as far as they are measured.
+    fn is_small(&self, shards: &[(usize, HashRange)]) -> bool {
+        let known = || shards.iter().filter_map(|(place, _)| self.table.statistics(*place));
+        let settings = self.table.state.settings();
+        4 * known().map(|known| known.bytes).sum::<u64>() < settings.get(Setting::ShardBytesMax)
+            && 4 * known().map(|known| known.peak_load).sum::<u64>() < settings.get(Setting::ShardLoadMax)
+    }
+
+    fn measured(&self, owners: &[(usize, HashRange)]) -> Vec<(usize, HashRange, &'a ShardStatistics)> {
+        owners
+            .iter()
+            .filter_map(|(place, range)| Some((*place, *range, self.table.statistics(*place)?)))
+            .collect()
+    }
+
+    fn split_in_half(&mut self, place: usize, range: HashRange, cause: TransferCause) {
+        let position = split_position(range, self.table.state.map().ring().slice_count());
+        // At most 2^63.
+        let middle = range.first() + (range.width() / 2) as u64;
+        let is_lopsided = u128::from(position.abs_diff(middle)) * 5 > range.width();
+        let position = if is_lopsided && self.table.state.may_divide_slices() { middle } else { position };
+        self.split(place, range, position, cause);
+    }
+
+    /// Returns whether the split was planned.
+    fn split(&mut self, place: usize, range: HashRange, position: u64, cause: TransferCause) -> bool {
+        let (Some(known), Some((_, upper))) = (self.table.statistics(place), range.split_at(position)) else {
+            return false;
+        };
+        let state = self.table.state;
+        if !state.may_divide_slices() && !upper.is_whole_slices(state.map().ring().slice_count()) {
+            report_waiting(self.table, place);
+            return false;
+        }
+        if self.slots == 0 || !self.table.may_move(place) {
+            return false;
+        }
+        let takers = self.table.nodes.iter().filter(|node| node.receives);
+        let bytes = portion(known.bytes, upper, range);
+        let first =
+            takers.min_by_key(|node| (!node.has_space_for(bytes), node.is_recovering, node.surplus()));
+        let Some(node) = first.map(|node| node.number) else { return false };
+        let is_planned = self.table.transfer(place, TransferPlan::Split { position, node }, cause, bytes);
+        if is_planned {
+            (self.count, self.slots) = (self.count + 1, self.slots - 1);
+        }
+        is_planned
+    }
+}
+
+/// The position that best halves a shard's load, if a split is worthwhile: the load must be substantial without the
+/// hottest key, which no split can divide.
+fn dividing_position(known: &ShardStatistics, load_max: u64) -> Option<u64> {
+    let samples = known.positions.len();
+    let hottest = known.positions.chunk_by(|one, other| one == other).map(<[u64]>::len).max()?;
+    if samples < SAMPLES_MAX / 2 || 2 * known.load * (samples - hottest) as u64 <= load_max * samples as u64 {
+        return None;
+    }
+    let cuts = (1..samples).filter(|at| known.positions[at - 1] != known.positions[*at]);
+    let position = known.positions[cuts.min_by_key(|at| at.abs_diff(samples / 2))?];
+    divides(known, position).then_some(position)
+}
+
+/// Whether each side of a cut has at least a quarter of the load.
+fn divides(known: &ShardStatistics, cut: u64) -> bool {
+    let below = known.positions.partition_point(|position| *position < cut);
+    4 * below.min(known.positions.len() - below) >= known.positions.len()
+}

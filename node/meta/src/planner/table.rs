@@ -1,0 +1,550 @@
+//! The plan's own picture of the cluster: where replicas will be once all that runs and all that has been planned is
+//! done, and how full each node then is.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use krita_raft::ReplicaId;
+
+use crate::planner::footprint::{Footprint, footprints};
+use crate::planner::quota::{Holder, SCALE, shares, zone_replicas_max};
+use crate::planner::statistics::{ShardStatistics, Statistics};
+use crate::planner::{Finding, Input, NodeView, Step, changes_running, factor, score};
+use crate::{
+    Enters, JobKind, META_SHARD, MemberState, MetaState, NodeNumber, Reason, Role, Setting, Shard,
+    ShardNumber, StartChange, StartTransfer, TransferCause, TransferPlan, TransferReason, node_of,
+};
+
+/// Most changes of preferred leaders in one plan: they cost little, but not nothing.
+const LEADER_STEPS_MAX: usize = 256;
+
+/// A copy needs this many times its size in free disk space: it passes through the log, and is then compacted.
+const SPACE_FACTOR: u64 = 2;
+
+/// One member.
+pub(super) struct Node {
+    pub(super) number: NodeNumber,
+    pub(super) zone: usize,
+    pub(super) weight: u32,
+    pub(super) cores: u64,
+    pub(super) seed: u64,
+    /// It answers.
+    pub(super) live: bool,
+    /// What it holds may stay there.
+    pub(super) holds: bool,
+    /// It may be given more.
+    pub(super) receives: bool,
+    /// What it holds is lost, or counts as lost.
+    pub(super) lost: bool,
+    /// It was lost recently, and the replication factor floats.
+    pub(super) is_recovering: bool,
+    pub(super) free_bytes: u64,
+    /// Its share of the data, and what it holds, as sums of [`Footprint::size`].
+    pub(super) share: i64,
+    stored: i64,
+    /// Like `leaders`, this counts only shards that will own a range.
+    pub(super) replicas: u64,
+    /// Its share of leaderships, times SCALE.
+    pub(super) leader_share: i64,
+    pub(super) leaders: u64,
+    /// Jobs under way that it is part of, as source or target.
+    pub(super) moves: u64,
+}
+
+impl Node {
+    /// How far above its share it is, times SCALE.
+    pub(super) fn surplus(&self) -> i64 {
+        self.stored - self.share
+    }
+
+    pub(super) fn leader_surplus(&self) -> i64 {
+        (self.leaders * SCALE) as i64 - self.leader_share
+    }
+
+    pub(super) fn has_space_for(&self, bytes: u64) -> bool {
+        self.free_bytes >= bytes.saturating_mul(SPACE_FACTOR)
+    }
+}
+
+/// How far a load may be from its share: a twentieth, or one.
+pub(super) fn band(share: i64) -> i64 {
+    (SCALE as i64).max(share / 20)
+}
+
+/// One data shard.
+pub(super) struct Place {
+    number: ShardNumber,
+    pub(super) footprint: Footprint,
+    /// The size of a new replica, as far as it is known.
+    bytes: u64,
+    /// It is the source or the target of a running or planned transfer.
+    pub(super) is_transferring: bool,
+    pub(super) seed: u64,
+    /// Positions of the nodes that will hold a voter.
+    pub(super) holders: Vec<u32>,
+    /// The position in the nodes of who should lead.
+    pub(super) leader: u32,
+    /// Something changes it: a job, its own configuration, or this plan.
+    pub(super) is_busy: bool,
+    /// A majority of the voters that it has now is live.
+    pub(super) has_quorum: bool,
+}
+
+impl Place {
+    /// 1 if the shard counts as a replica or a leadership, else 0.
+    fn count(&self) -> u64 {
+        u64::from(self.footprint.range.is_some())
+    }
+}
+
+/// See the module.
+pub(super) struct Table<'a> {
+    pub(super) input: &'a Input<'a>,
+    pub(super) state: &'a MetaState,
+    pub(super) nodes: Vec<Node>,
+    /// The data shards, by ascending number.
+    pub(super) places: Vec<Place>,
+    /// For each node the places that it held when the plan began: who has been moved since is busy.
+    pub(super) held: Vec<Vec<u32>>,
+    /// A shard with fewer replicas gains one.
+    pub(super) wanted: usize,
+    /// The lower bound of the replication factor, if it floats.
+    pub(super) floor: Option<usize>,
+    /// The number of nodes that may hold data, by zone.
+    zone_nodes: Vec<u64>,
+    /// Shards are weighed by their statistics, rather than counted.
+    pub(super) is_weighted: bool,
+    /// No statistics are missing that the plan needs and could have.
+    pub(super) has_statistics: bool,
+    /// A shard that owns a range lacks a replica, or has one on a node that is down or leaving.
+    pub(super) has_pending_repairs: bool,
+    /// What the running and planned transfers copy.
+    transfer_bytes: u64,
+    pub(super) steps: Vec<Step>,
+    pub(super) findings: Vec<Finding>,
+    pub(super) operations: u64,
+    changes_left: usize,
+    leader_steps_left: usize,
+    steps_left: usize,
+    moves_per_node_max: u64,
+}
+
+impl<'a> Table<'a> {
+    pub(super) fn new(input: &'a Input<'a>, steps_before: usize) -> Self {
+        let state = input.state;
+        let settings = state.settings();
+        let nodes = nodes(input);
+        let zones = nodes.iter().map(|node| node.zone + 1).max().unwrap_or(0);
+        let (mut zone_nodes, mut healthy_zone_nodes) = (vec![0; zones], vec![0; zones]);
+        for node in nodes.iter().filter(|node| node.holds) {
+            zone_nodes[node.zone] += 1;
+            healthy_zone_nodes[node.zone] += u64::from(node.receives && !node.is_recovering);
+        }
+        let holding = nodes.iter().filter(|node| node.holds).count();
+        let wanted = factor::allowed(settings, &healthy_zone_nodes).min(holding);
+        let floor = settings.replicas_min() as usize;
+        let mut findings = Vec::new();
+        if wanted < floor {
+            findings.push(Finding::TooFewNodes { nodes: wanted as u64, wanted: floor as u64 });
+        }
+        let moves_max = settings.get(Setting::MovesMax) as usize;
+        let steps_left = input.steps_max.saturating_sub(steps_before);
+        let mut table = Self {
+            input,
+            state,
+            held: vec![Vec::new(); nodes.len()],
+            nodes,
+            places: Vec::new(),
+            wanted,
+            floor: factor::is_floating(settings).then_some(floor),
+            zone_nodes,
+            is_weighted: Statistics::are_needed(state),
+            has_statistics: true,
+            has_pending_repairs: false,
+            transfer_bytes: state.transfers().filter_map(|(job, _)| Some(state.job(job)?.total)).sum(),
+            steps: Vec::new(),
+            findings,
+            operations: 0,
+            changes_left: moves_max.saturating_sub(changes_running(state)),
+            leader_steps_left: LEADER_STEPS_MAX,
+            steps_left,
+            moves_per_node_max: settings.get(Setting::MovesPerNodeMax),
+        };
+        table.place_shards();
+        table.set_shares();
+        table.check_shards();
+        table
+    }
+
+    fn place_shards(&mut self) {
+        let position: BTreeMap<NodeNumber, u32> =
+            (0..).zip(&self.nodes).map(|(at, node)| (node.number, at)).collect();
+        let footprints = footprints(self.input);
+        for (number, shard) in self.state.map().shards().skip(1) {
+            let footprint = footprints.get(&number).copied().unwrap_or_default();
+            let count = u64::from(footprint.range.is_some());
+            let change = shard.job.and_then(|job| self.state.job(job)).and_then(|job| match job.kind {
+                JobKind::Change(change) => Some(change),
+                JobKind::Drain(_) | JobKind::Decommission(_) | JobKind::Transfer(_) => None,
+            });
+            let target = change.map(|change| change.target(&shard.replicas));
+            let replicas = target.as_ref().unwrap_or(&shard.replicas);
+            let voters = replicas.iter().filter(|replica| replica.role.votes_next());
+            let holders: Vec<u32> = voters.map(|replica| position[&replica.node()]).collect();
+            for holder in &holders {
+                self.nodes[*holder as usize].replicas += count;
+                self.nodes[*holder as usize].stored += footprint.size;
+                self.held[*holder as usize].push(self.places.len() as u32);
+            }
+            let mut leader = shard.preferred_leader;
+            if let Some(change) = change {
+                for replica in change.enters.iter().chain(&change.leaves) {
+                    // What leaves may be gone already, and its node no member any more.
+                    if let Some(at) = position.get(&node_of(*replica)) {
+                        self.nodes[*at as usize].moves += 1;
+                    }
+                }
+                let leaves = change.leaves == Some(leader);
+                leader = change.enters.filter(|_| leaves).unwrap_or(leader);
+            }
+            let leader = position[&node_of(leader)];
+            let leader = if holders.contains(&leader) { leader } else { holders[0] };
+            self.nodes[leader as usize].leaders += count;
+            let live = |replica: &crate::Replica| self.nodes[position[&replica.node()] as usize].live;
+            let now = shard.voters().count();
+            let has_quorum = shard.voters().filter(live).count() > now / 2;
+            let is_busy = shard.job.is_some() || shard.is_joint();
+            let seed = score::seed(&number.0.to_le_bytes());
+            let is_transferring = shard.transfer.is_some();
+            let bytes = self.replica_bytes(number, shard);
+            self.places.push(Place {
+                number,
+                footprint,
+                bytes,
+                is_transferring,
+                seed,
+                holders,
+                leader,
+                is_busy,
+                has_quorum,
+            });
+        }
+    }
+
+    /// The measured size of a shard, or what a split will copy into it.
+    fn replica_bytes(&self, number: ShardNumber, shard: &Shard) -> u64 {
+        let bytes = match self.state.map().range_of(number) {
+            Some(range) => self.input.observed.statistics.get(number, range).map(|known| known.bytes),
+            None => shard.transfer.and_then(|job| self.state.job(job)).map(|job| job.total),
+        };
+        bytes.unwrap_or(0)
+    }
+
+    /// Finds out whether statistics are missing, and whether repairs are pending.
+    fn check_shards(&mut self) {
+        if !self.is_weighted {
+            return;
+        }
+        let healthy: BTreeSet<NodeNumber> =
+            self.nodes.iter().filter(|node| node.holds && node.live).map(|node| node.number).collect();
+        for place in 0..self.places.len() {
+            let shard = self.shard(place);
+            if shard.arc_start.is_some() {
+                let is_measurable = shard.transfer.is_none() && self.places[place].has_quorum;
+                self.has_statistics &= !is_measurable || self.statistics(place).is_some();
+                self.has_pending_repairs |= shard.voters().count() < self.wanted
+                    || shard.voters().any(|voter| !healthy.contains(&voter.node()));
+            }
+        }
+    }
+
+    /// The number of shards that will own a range.
+    pub(super) fn owner_count(&self) -> u64 {
+        self.places.iter().map(Place::count).sum()
+    }
+
+    fn set_shares(&mut self) {
+        let shards = self.owner_count();
+        // Shards keep the replicas that they have gained, even while they would not gain them now.
+        let kept = self.floor.and_then(|_| (0..self.places.len()).map(|place| self.staying(place)).max());
+        let replicas = self.wanted.max(kept.unwrap_or(0));
+        let holding: Vec<usize> = (0..self.nodes.len()).filter(|at| self.nodes[*at].holds).collect();
+        let holders: Vec<Holder> = holding
+            .iter()
+            .map(|at| Holder { zone: self.nodes[*at].zone, weight: u64::from(self.nodes[*at].weight) })
+            .collect();
+        for (at, share) in holding.iter().zip(shares(&holders, shards, replicas as u64)) {
+            self.nodes[*at].share = share as i64;
+        }
+    }
+
+    /// Whether the plan has as many steps as it may have.
+    pub(super) fn is_spent(&self) -> bool {
+        self.steps_left == 0 || self.changes_left == 0
+    }
+
+    /// Whether a node takes part in as many changes as it may.
+    pub(super) fn is_saturated(&self, at: u32) -> bool {
+        self.nodes[at as usize].moves >= self.moves_per_node_max
+    }
+
+    /// Whether the plan has as many changes of leaders as it may have.
+    pub(super) fn leads_enough(&self) -> bool {
+        self.leader_steps_left == 0 || self.steps_left == 0
+    }
+
+    pub(super) fn leader_steps_left(&self) -> usize {
+        self.leader_steps_left.min(self.steps_left)
+    }
+
+    pub(super) fn shard_number(&self, place: usize) -> ShardNumber {
+        self.places[place].number
+    }
+
+    pub(super) fn shard(&self, place: usize) -> &'a Shard {
+        self.state.map().shard(self.shard_number(place)).expect("a place is a shard's")
+    }
+
+    /// The statistics of a shard that owns a range and is in no running transfer.
+    pub(super) fn statistics(&self, place: usize) -> Option<&'a ShardStatistics> {
+        let range = self.places[place].footprint.range.filter(|_| self.shard(place).transfer.is_none())?;
+        self.input.observed.statistics.get(self.shard_number(place), range)
+    }
+
+    /// The core of a node that owns a shard, if that is known.
+    pub(super) fn core_of(&self, place: usize, at: u32) -> Option<u16> {
+        (self.input.core_of?)(self.shard_number(place), self.nodes[at as usize].number)
+    }
+
+    /// Whether a shard's replicas, leadership or range may move for a reason other than repair.
+    pub(super) fn may_move(&self, place: usize) -> bool {
+        let place = &self.places[place];
+        !place.is_busy && place.has_quorum && !place.is_transferring && place.footprint.range.is_some()
+    }
+
+    /// How far a node's data may be from its share. Equal shards cannot be divided more finely than by one.
+    pub(super) fn data_band(&self, share: i64) -> i64 {
+        if self.is_weighted { share / 20 } else { band(share) }
+    }
+
+    /// How many of a shard's replicas are on nodes where they may stay.
+    pub(super) fn staying(&self, place: usize) -> usize {
+        self.places[place].holders.iter().filter(|at| self.nodes[**at as usize].holds).count()
+    }
+
+    /// How many replicas of a shard one zone may have.
+    pub(super) fn zone_max(&self, place: usize) -> usize {
+        let replicas = self.floor.map_or(0, |_| self.places[place].holders.len()).max(self.wanted);
+        zone_replicas_max(&self.zone_nodes, replicas as u64) as usize
+    }
+
+    /// Whether a node may get a new replica of a shard, whatever its zone.
+    pub(super) fn may_receive(&self, place: usize, to: u32) -> bool {
+        let (node, shard) = (&self.nodes[to as usize], self.shard(place));
+        let is_needed = || self.staying(place) < self.floor.unwrap_or(self.wanted);
+        node.receives
+            && !self.places[place].holders.contains(&to)
+            && shard.replica_on(node.number).is_none()
+            // Otherwise a node that keeps failing would be filled again and again.
+            && (!node.is_recovering || is_needed())
+            // A repair is attempted whatever the estimate says.
+            && (node.has_space_for(self.places[place].bytes) || (shard.arc_start.is_some() && is_needed()))
+    }
+
+    /// How many replicas of a shard a zone will have, without the one on `except`.
+    pub(super) fn in_zone(&self, place: usize, zone: usize, except: Option<u32>) -> usize {
+        let holders = self.places[place].holders.iter().filter(|holder| Some(**holder) != except);
+        holders.filter(|holder| self.nodes[**holder as usize].zone == zone).count()
+    }
+
+    /// Whether a shard's replica on `from` (or one more) may go to `to`, as far as nodes and zones go.
+    pub(super) fn fits(&self, place: usize, from: Option<u32>, to: u32) -> bool {
+        let zone = self.nodes[to as usize].zone;
+        self.may_receive(place, to)
+            && (from.is_some_and(|from| self.nodes[from as usize].zone == zone)
+                || self.in_zone(place, zone, from) < self.zone_max(place))
+    }
+
+    /// Plans a change: the picture shows it as done; the step is given if the limits allow.
+    pub(super) fn change(&mut self, place: usize, leaves: Option<u32>, enters: Option<u32>, reason: Reason) {
+        let (number, shard) = (self.shard_number(place), self.shard(place));
+        let on = |at: u32| shard.replica_on(self.nodes[at as usize].number).map(|replica| replica.id);
+        let start = StartChange {
+            shard: number,
+            expected: shard.version,
+            enters: enters.map_or(Enters::Nobody, |at| Enters::NewOn(self.nodes[at as usize].number)),
+            enters_as_learner: false,
+            leaves: leaves.and_then(on),
+            leaves_to_learner: false,
+            reason,
+        };
+        self.give_change(start, &leaves.into_iter().chain(enters).collect::<Vec<u32>>());
+        self.places[place].is_busy = true;
+        let (count, size) = (self.places[place].count(), self.places[place].footprint.size);
+        if let Some(at) = leaves {
+            self.nodes[at as usize].replicas -= count;
+            self.nodes[at as usize].stored -= size;
+            self.places[place].holders.retain(|holder| *holder != at);
+        }
+        if let Some(at) = enters {
+            self.nodes[at as usize].replicas += count;
+            self.nodes[at as usize].stored += size;
+            self.places[place].holders.push(at);
+        }
+        let leader = self.places[place].leader;
+        if !self.places[place].holders.contains(&leader) {
+            let next = enters.unwrap_or(self.places[place].holders[0]);
+            self.nodes[leader as usize].leaders -= count;
+            self.nodes[next as usize].leaders += count;
+            self.places[place].leader = next;
+        }
+    }
+
+    /// Plans to take a learner away that no job wants.
+    pub(super) fn remove_leftover(&mut self, place: usize, learner: ReplicaId) {
+        let number = self.shard_number(place);
+        let expected = self.shard(place).version;
+        let start = StartChange {
+            shard: number,
+            expected,
+            enters: Enters::Nobody,
+            enters_as_learner: false,
+            leaves: Some(learner),
+            leaves_to_learner: false,
+            reason: Reason::Leftover,
+        };
+        self.give_change(start, &[]);
+        self.places[place].is_busy = true;
+    }
+
+    fn give_change(&mut self, start: StartChange, nodes: &[u32]) {
+        // A lost node has nothing to do in its own replacement.
+        let is_counted = |at: &&u32| !self.nodes[**at as usize].lost;
+        let counted: Vec<usize> = nodes.iter().filter(is_counted).map(|at| *at as usize).collect();
+        let has_room = counted.iter().all(|at| self.nodes[*at].moves < self.moves_per_node_max);
+        if self.is_spent() || !has_room {
+            return;
+        }
+        for at in counted {
+            self.nodes[at].moves += 1;
+        }
+        self.changes_left -= 1;
+        self.steps_left -= 1;
+        self.steps.push(Step::Change(start));
+    }
+
+    /// Plans to transfer about `bytes` from a shard, if the target's replicas have the disk space. The picture does not
+    /// show the result, so no balancing may follow in this plan.
+    pub(super) fn transfer(
+        &mut self,
+        place: usize,
+        plan: TransferPlan,
+        cause: TransferCause,
+        bytes: u64,
+    ) -> bool {
+        let target = match plan {
+            TransferPlan::Split { .. } => None,
+            TransferPlan::Merge { target, .. } | TransferPlan::Shift { target, .. } => {
+                self.places.binary_search_by_key(&target, |place| place.number).ok()
+            }
+        };
+        // Concurrent transfers may all fill the same disk.
+        let all_bytes = self.transfer_bytes.saturating_add(bytes);
+        let has_space = |node: &Node| node.receives && node.has_space_for(all_bytes);
+        let fits = match target {
+            Some(target) => self.places[target].holders.iter().all(|at| has_space(&self.nodes[*at as usize])),
+            None => self.nodes.iter().filter(|node| has_space(node)).count() >= self.wanted,
+        };
+        let source = self.shard_number(place);
+        if !fits && !self.findings.iter().any(|it| matches!(it, Finding::NoSpaceForTransfer { .. })) {
+            self.findings.push(Finding::NoSpaceForTransfer { shard: source });
+        }
+        let Some(known) = self.statistics(place).filter(|_| fits && self.steps_left > 0) else {
+            return false;
+        };
+        let reason = TransferReason { cause, bytes: known.bytes, load: known.load };
+        self.steps.push(Step::Transfer(StartTransfer {
+            source,
+            expected: self.shard(place).version,
+            plan,
+            reason,
+        }));
+        (self.steps_left, self.transfer_bytes) = (self.steps_left - 1, all_bytes);
+        for place in target.into_iter().chain([place]) {
+            self.places[place].is_transferring = true;
+        }
+        true
+    }
+
+    /// Plans that another voter should lead.
+    pub(super) fn lead(&mut self, place: usize, to: u32) {
+        let (number, shard) = (self.shard_number(place), self.shard(place));
+        let replica = shard.replica_on(self.nodes[to as usize].number);
+        let replica = replica.expect("only who holds a voter now is to lead").id;
+        if self.leader_steps_left > 0 && self.steps_left > 0 {
+            self.leader_steps_left -= 1;
+            self.steps_left -= 1;
+            self.steps.push(Step::PreferLeader { shard: number, expected: shard.version, replica });
+        }
+        let from = self.places[place].leader;
+        self.nodes[from as usize].leaders -= self.places[place].count();
+        self.nodes[to as usize].leaders += self.places[place].count();
+        self.places[place].leader = to;
+        self.places[place].is_busy = true;
+    }
+}
+
+/// All members, with what may be done with each.
+fn nodes(input: &Input<'_>) -> Vec<Node> {
+    let state = input.state;
+    let zones: BTreeSet<&str> = state.members().map(|member| member.node.zone.as_str()).collect();
+    let replace_after = state.settings().get(Setting::ReplaceAfterMs);
+    let is_floating = factor::is_floating(state.settings());
+    let node = |member: &crate::Member| {
+        let view = input.nodes.get(&member.number).copied().unwrap_or_default();
+        let lost = is_lost(input, member, replace_after);
+        let live = view.alive && !member.is_down();
+        let active = member.state == MemberState::Active;
+        Node {
+            number: member.number,
+            zone: zones.iter().position(|zone| *zone == member.node.zone).expect("it is among them"),
+            weight: member.node.weight,
+            cores: u64::from(member.node.cores),
+            seed: score::seed(&member.node.node_uuid.0),
+            live,
+            holds: active && !lost,
+            receives: receives(member, view),
+            lost,
+            is_recovering: is_floating && input.observed.recovering.contains(&member.number),
+            free_bytes: input.observed.free_bytes.get(&member.number).copied().unwrap_or(u64::MAX),
+            share: 0,
+            stored: 0,
+            replicas: 0,
+            leader_share: 0,
+            leaders: 0,
+            moves: 0,
+        }
+    };
+    state.members().map(node).collect()
+}
+
+/// How late a node may be after all have been off: nobody watched meanwhile, and it seems to have been down all along.
+const LATE_MAX_MS: u64 = 60_000;
+
+/// Whether what a member holds counts as lost: its data directory is gone, or it has been down for too long.
+pub(super) fn is_lost(input: &Input<'_>, member: &crate::Member, after_ms: u64) -> bool {
+    let down_for = input.now_ms.saturating_sub(member.down_since_ms);
+    let may_be_late = input.watched_ms < after_ms.min(LATE_MAX_MS);
+    member.state == MemberState::Retired
+        || (member.down_since_ms != 0 && down_for >= after_ms && !may_be_late)
+}
+
+fn receives(member: &crate::Member, view: NodeView) -> bool {
+    member.state == MemberState::Active && !member.is_down() && view.alive && !view.full
+}
+
+/// Learners of a data shard: none belongs there but while a job brings it.
+pub(super) fn leftover(state: &MetaState, shard: ShardNumber) -> Option<ReplicaId> {
+    assert!(shard != META_SHARD, "the meta group keeps learners");
+    let shard = state.map().shard(shard)?;
+    shard.replicas.iter().find(|replica| replica.role == Role::Learner).map(|replica| replica.id)
+}

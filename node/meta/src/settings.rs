@@ -1,0 +1,272 @@
+//! The cluster's settings: typed, each with its bounds and its default.
+
+use std::collections::BTreeMap;
+
+use krita_proto::admin::{SETTINGS, SettingRow};
+use krita_proto::feature::Feature;
+
+use crate::types::Version;
+
+/// The highest `idempotency_records_max` that members below [`Feature::TokenTags`] allow.
+const RECORDS_MAX_BEFORE_TOKEN_TAGS: u64 = 1_000_000_000;
+
+/// Every setting of the cluster. All are whole numbers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Setting {
+    /// Replicas of each data shard; a smaller cluster has fewer.
+    ReplicationFactor,
+    /// A node that has been down for this long has its replicas rebuilt elsewhere, in milliseconds.
+    ReplaceAfterMs,
+    /// A voter of the meta group that has been down for this long gives its vote to another, in milliseconds.
+    MetaReplaceAfterMs,
+    /// Voters of the meta group; odd.
+    MetaVoters,
+    /// Changes of shards under way at one time in the whole cluster.
+    MovesMax,
+    /// The same on one node, as source or target.
+    MovesPerNodeMax,
+    /// Bytes a second that a node sends for moves; 0 = no limit.
+    MoveBytesPerSecondMax,
+    /// 0: a read without a quorum is an error; 1: it may be answered stale, and marked.
+    ReadFallback,
+    /// 0: replicas move for repair and on request only; 1: also to balance.
+    Balance,
+    /// How long changes are retained for watches, in milliseconds, unless a feed asks for longer.
+    HistoryRetainMs,
+    /// The size limit of a node's change history, as a percentage of its free disk space.
+    HistoryDiskPercent,
+    /// 0: shards split and merge only on request; 1: also automatically.
+    AutoShard,
+    /// The lowest level of a client that may connect. At 2, a shard may end inside a slice.
+    ClientLevelMin,
+    /// The size at which a shard is split, in bytes.
+    ShardBytesMax,
+    /// The load at which a shard is split, in requests per second.
+    ShardLoadMax,
+    /// The lower bound of a floating replication factor; 0 = the factor does not float.
+    ReplicationFactorMin,
+    /// How long an idempotency key is remembered, in milliseconds.
+    IdempotencyRetainMs,
+    /// The number of a token's idempotency records from which a shard rejects its new keys.
+    IdempotencyRecordsMax,
+}
+
+impl Setting {
+    /// All of them, by number.
+    pub const ALL: [Self; 18] = [
+        Self::ReplicationFactor,
+        Self::ReplaceAfterMs,
+        Self::MetaReplaceAfterMs,
+        Self::MetaVoters,
+        Self::MovesMax,
+        Self::MovesPerNodeMax,
+        Self::MoveBytesPerSecondMax,
+        Self::ReadFallback,
+        Self::Balance,
+        Self::HistoryRetainMs,
+        Self::HistoryDiskPercent,
+        Self::AutoShard,
+        Self::ClientLevelMin,
+        Self::ShardBytesMax,
+        Self::ShardLoadMax,
+        Self::ReplicationFactorMin,
+        Self::IdempotencyRetainMs,
+        Self::IdempotencyRecordsMax,
+    ];
+
+    /// Stable for ever.
+    pub fn number(self) -> u32 {
+        match self {
+            Self::ReplicationFactor => 1,
+            Self::ReplaceAfterMs => 2,
+            Self::MetaReplaceAfterMs => 3,
+            Self::MetaVoters => 4,
+            Self::MovesMax => 5,
+            Self::MovesPerNodeMax => 6,
+            Self::MoveBytesPerSecondMax => 7,
+            Self::ReadFallback => 8,
+            Self::Balance => 9,
+            Self::HistoryRetainMs => 10,
+            Self::HistoryDiskPercent => 11,
+            Self::AutoShard => 12,
+            Self::ClientLevelMin => 13,
+            Self::ShardBytesMax => 14,
+            Self::ShardLoadMax => 15,
+            Self::ReplicationFactorMin => 16,
+            Self::IdempotencyRetainMs => 17,
+            Self::IdempotencyRecordsMax => 18,
+        }
+    }
+
+    /// The setting with this number.
+    pub fn from_number(number: u32) -> Option<Self> {
+        Self::ALL.into_iter().find(|setting| setting.number() == number)
+    }
+
+    /// The feature version at which all members know the setting, and allow this value.
+    pub fn feature(self, value: u64) -> u32 {
+        match self {
+            Self::IdempotencyRecordsMax if value > RECORDS_MAX_BEFORE_TOKEN_TAGS && self.allows(value) => {
+                Feature::TokenTags.version()
+            }
+            Self::ReplicationFactor
+            | Self::ReplaceAfterMs
+            | Self::MetaReplaceAfterMs
+            | Self::MetaVoters
+            | Self::MovesMax
+            | Self::MovesPerNodeMax
+            | Self::MoveBytesPerSecondMax
+            | Self::ReadFallback
+            | Self::Balance => 1,
+            Self::HistoryRetainMs | Self::HistoryDiskPercent => Feature::Watch.version(),
+            Self::AutoShard
+            | Self::ClientLevelMin
+            | Self::ShardBytesMax
+            | Self::ShardLoadMax
+            | Self::ReplicationFactorMin
+            | Self::IdempotencyRetainMs
+            | Self::IdempotencyRecordsMax => Feature::Sharding.version(),
+        }
+    }
+
+    fn row(self) -> &'static SettingRow {
+        let row = SETTINGS.iter().find(|row| row.number == self.number());
+        row.expect("every setting has its row")
+    }
+
+    /// The name that people use.
+    pub fn name(self) -> &'static str {
+        self.row().name
+    }
+
+    /// What it means, as in `docs/reference/cluster_settings.md`.
+    pub fn description(self) -> &'static str {
+        match self {
+            Self::ReplicationFactor => "Replicas of each data shard, each on a different node",
+            Self::ReplaceAfterMs => "How long a node can be down before its replicas are rebuilt elsewhere",
+            Self::MetaReplaceAfterMs => {
+                "How long a node can be down before it is replaced in shard 0, which stores the cluster's metadata"
+            }
+            Self::MetaVoters => "Voting replicas of shard 0; must be odd",
+            Self::MovesMax => "Concurrent replica moves in the cluster",
+            Self::MovesPerNodeMax => "Concurrent replica moves per node",
+            Self::MoveBytesPerSecondMax => {
+                "The rate at which each node sends data to new replicas; 0 is unlimited"
+            }
+            Self::ReadFallback => "1 allows stale reads when no leader is reachable",
+            Self::Balance => "0 moves replicas only for repairs and on request",
+            Self::HistoryRetainMs => {
+                "How long changes to watched keys are retained, unless a feed asks for longer"
+            }
+            Self::HistoryDiskPercent => {
+                "The size limit of the change history on each node, as a percentage of its free disk space"
+            }
+            Self::AutoShard => {
+                "1 splits and merges shards automatically; a cluster that is formed without `shards` starts with 1"
+            }
+            Self::ClientLevelMin => {
+                "2 allows shards to split inside a slice, and rejects clients that do not support this"
+            }
+            Self::ShardBytesMax => "The size at which a shard is split automatically",
+            Self::ShardLoadMax => "The requests per second at which a shard is split automatically",
+            Self::ReplicationFactorMin => {
+                "The fewest replicas that a shard is reduced to when nodes are lost: 3, 5 or 7; 0 never reduces them"
+            }
+            Self::IdempotencyRetainMs => "How long an idempotency key and its response are remembered",
+            Self::IdempotencyRecordsMax => {
+                "The idempotency records of a token on a shard from which its new keys are rejected; a write takes two"
+            }
+        }
+    }
+
+    /// The lowest value, the value of a cluster that has set none, and the highest value.
+    pub fn bounds(self) -> (u64, u64, u64) {
+        let row = self.row();
+        (row.least, row.default, row.most)
+    }
+
+    /// What [`Self::allows`] accepts, for an error message.
+    pub(crate) fn allowed_values(self) -> String {
+        if self == Self::ReplicationFactorMin {
+            return "0, 3, 5 or 7".to_owned();
+        }
+        let (lowest, _, highest) = self.bounds();
+        let parity = if self == Self::MetaVoters { " and odd" } else { "" };
+        format!("{lowest} to {highest}{parity}")
+    }
+
+    /// Whether the setting may have this value.
+    pub fn allows(self, value: u64) -> bool {
+        let (lowest, _, highest) = self.bounds();
+        let odd_enough = self != Self::MetaVoters || value % 2 == 1;
+        let survives_a_failure = self != Self::ReplicationFactorMin || matches!(value, 0 | 3 | 5 | 7);
+        (lowest..=highest).contains(&value) && odd_enough && survives_a_failure
+    }
+}
+
+/// The values of all settings.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Settings {
+    /// Only what was ever set.
+    pub set: BTreeMap<Setting, (u64, Version)>,
+}
+
+impl Settings {
+    /// The value in force.
+    pub fn get(&self, setting: Setting) -> u64 {
+        let (_, default, _) = setting.bounds();
+        self.set.get(&setting).map_or(default, |(value, _)| *value)
+    }
+
+    /// The fewest replicas that a data shard is reduced to: the lower bound of the factor if it floats.
+    pub fn replicas_min(&self) -> u64 {
+        match (self.get(Setting::ReplicationFactorMin), self.get(Setting::ReplicationFactor)) {
+            (0, factor) => factor,
+            (floor, factor) => floor.min(factor),
+        }
+    }
+
+    /// When any of them was last set; 0 = never.
+    pub fn epoch(&self) -> Version {
+        self.set.values().map(|(_, version)| *version).max().unwrap_or(Version(0))
+    }
+
+    /// When it was last set; 0 = never.
+    pub fn version(&self, setting: Setting) -> Version {
+        self.set.get(&setting).map_or(Version(0), |(_, version)| *version)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn even_number_of_voters_is_explained() {
+        let refusal = crate::Refusal::SettingValue { setting: Setting::MetaVoters, value: 4 };
+        assert_eq!(refusal.to_string(), "meta_voters must be 1 to 7 and odd, not 4");
+    }
+
+    #[test]
+    fn default_limit_holds_5000_keyed_writes_per_second_on_one_shard() {
+        let (_, _, longest_ms) = Setting::IdempotencyRetainMs.bounds();
+        assert!(u32::try_from(longest_ms).is_ok(), "a receipt stores the retention in 32 bits");
+        assert!(Settings::default().get(Setting::IdempotencyRecordsMax) > 2 * 5_000 * (longest_ms / 1_000));
+    }
+
+    #[test]
+    fn limit_that_older_members_reject_waits_for_the_upgrade() {
+        let features =
+            [1_000_000_000, 1_000_000_001].map(|value| Setting::IdempotencyRecordsMax.feature(value));
+        assert_eq!(features, [15, 16]);
+    }
+
+    #[test]
+    fn descriptions_match_the_manual() {
+        let page = include_str!("../../../docs/reference/cluster_settings.md");
+        let page = page.replace("[stale reads](../develop/consistency.md#stale-reads)", "stale reads");
+        for setting in Setting::ALL {
+            assert!(page.contains(&format!("| {} |", setting.description())), "{}", setting.name());
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! Implements [`History`] for the watches of one core, on top of the router.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use futures_util::future::join_all;
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::step::KeyRange;
+use krita_node_machine::history::Position;
+use krita_proto::ring::HashRange;
+use krita_proto::v1::{self, HistoryMode};
+use krita_runtime::{Clock as _, Instant, timeout};
+
+use crate::changes::history::api::{History, HistoryError, RANGES_MAX, RangeAfter};
+use crate::changes::history::page::{part_from_wire, position_to_wire};
+use crate::changes::history::reader::Reader;
+use crate::changes::history::router::{Host, Router};
+use crate::context::fan_out::RETRY_BACKOFF;
+
+/// How long a leader waits for its entry to commit before the request is sent again.
+const COMMIT_WAIT_MS: u32 = 1_000;
+
+/// Cheap to clone.
+pub(crate) struct HistoryClient<H> {
+    router: Rc<Router<H>>,
+}
+
+impl<H> Clone for HistoryClient<H> {
+    fn clone(&self) -> Self {
+        Self { router: self.router.clone() }
+    }
+}
+
+impl<H: Host> HistoryClient<H> {
+    pub(crate) fn new(host: H) -> Self {
+        Self { router: Rc::new(Router::new(host)) }
+    }
+
+    /// Repeats a request until the owners of all these hash ranges have answered it, or one has reported a clock of at
+    /// least `enough`. Returns their parts with their clocks.
+    async fn send_to_all(
+        &self,
+        mut missing: Vec<HashRange>,
+        request: v1::ReadHistory,
+        enough: u64,
+        deadline: Instant,
+    ) -> Result<Vec<(HashRange, u64)>, HistoryError> {
+        let runtime = self.router.host().runtime();
+        let (mut clocks, mut failure, mut failures) = (Vec::new(), Failure::deadline(), 0);
+        while !missing.is_empty() && highest(&clocks) < enough {
+            if failures > 0 {
+                runtime.sleep(RETRY_BACKOFF.delay(failures).min(deadline.since(runtime.now()))).await;
+            }
+            let left = deadline.since(runtime.now());
+            let ring = self.router.host().ring();
+            let parts: Vec<_> = missing.iter().flat_map(|range| ring.parts(*range)).collect();
+            if left.is_zero() {
+                let shards: BTreeSet<u32> = parts.iter().map(|(shard, _)| *shard).collect();
+                return Err(HistoryError::Unavailable { shards: shards.into_iter().collect(), failure });
+            }
+            missing = parts.iter().map(|(_, part)| *part).collect();
+            let positions =
+                parts.iter().map(|(shard, part)| position_to_wire(*shard, *part, Position::after(0)));
+            let batches = self.router.batches(positions.collect()).into_iter();
+            let sent = batches.map(|batch| timeout(runtime, left, self.router.send(batch, request.clone())));
+            for (position, result) in join_all(sent).await.into_iter().flatten().flatten() {
+                match result {
+                    Ok(page) => {
+                        let part = part_from_wire(&position).expect("it was encoded above");
+                        clocks.push((part, page.clock));
+                        missing.retain(|other| *other != part);
+                    }
+                    Err(error) => failure = error,
+                }
+            }
+            failures += 1;
+        }
+        Ok(clocks)
+    }
+}
+
+impl<H: Host> History for HistoryClient<H> {
+    type Reader = Reader<H>;
+
+    async fn start(
+        &self,
+        part: HashRange,
+        ranges: &[KeyRange],
+        deadline: Instant,
+    ) -> Result<u64, HistoryError> {
+        assert!(ranges.len() <= RANGES_MAX, "the caller coalesces its ranges");
+        let ranges =
+            ranges.iter().cloned().map(|KeyRange { start, end }| v1::HistoryRange { start, end, after: 0 });
+        let start = v1::ReadHistory { ranges: ranges.collect(), ..request(HistoryMode::Start) };
+        let clocks = self.send_to_all(vec![part], start, u64::MAX, deadline).await?;
+        let version = highest(&clocks);
+        // Otherwise a shard with a slow clock could give a later write a version below the start.
+        let behind = clocks.iter().filter(|(_, clock)| *clock < version).map(|(part, _)| *part);
+        let resolve = v1::ReadHistory { resolve: version, ..request(HistoryMode::Resolve) };
+        self.send_to_all(behind.collect(), resolve, u64::MAX, deadline).await?;
+        Ok(version)
+    }
+
+    async fn latest_version(&self, enough: u64, deadline: Instant) -> Result<u64, HistoryError> {
+        // Without ranges, it starts no recording.
+        let start = request(HistoryMode::Start);
+        Ok(highest(&self.send_to_all(vec![HashRange::ALL], start, enough, deadline).await?))
+    }
+
+    async fn promise(&self, part: HashRange, version: u64, deadline: Instant) -> Result<(), HistoryError> {
+        let resolve = v1::ReadHistory { resolve: version, ..request(HistoryMode::Resolve) };
+        self.send_to_all(vec![part], resolve, u64::MAX, deadline).await.map(drop)
+    }
+
+    fn reader(&self, part: HashRange, ranges: Vec<RangeAfter>) -> Reader<H> {
+        assert!((1..=RANGES_MAX).contains(&ranges.len()), "the caller coalesces its ranges");
+        Reader::new(self.router.clone(), part, ranges)
+    }
+}
+
+fn request(mode: HistoryMode) -> v1::ReadHistory {
+    v1::ReadHistory { mode: mode.into(), wait_ms: COMMIT_WAIT_MS, ..Default::default() }
+}
+
+fn highest(clocks: &[(HashRange, u64)]) -> u64 {
+    clocks.iter().map(|(_, clock)| *clock).max().unwrap_or(0)
+}

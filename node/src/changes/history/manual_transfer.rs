@@ -1,0 +1,127 @@
+//! Moves a hash range between the two data shards of a [`TestContext`], step by step, for tests of readers.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_engine::{Direction, PinnedView, ScanRange, ShardId, Slot, value_checksum};
+use krita_node_api::request::ClientRequest;
+use krita_node_machine::command::Operation;
+use krita_node_machine::command::step::Step;
+use krita_node_machine::command::transfer::{
+    ImportBatch, KeyState, Outgoing, Purge, TransferAction, TransferId, TransferStep,
+};
+use krita_node_machine::{Machine, Outcome};
+use krita_proto::feature::Feature;
+use krita_proto::ring::{HashRange, Ring};
+use krita_runtime::Clock as _;
+use krita_runtime::sim::SimRuntime;
+
+use crate::changes::history::export;
+use crate::context::testing::TestContext;
+use crate::replica::proposals::Stamp;
+
+/// The upper half of slice 1.
+pub(crate) fn second_quarter() -> HashRange {
+    HashRange::new(1 << 62, (1 << 63) - 1).expect("it is not empty")
+}
+
+/// A transfer in progress. It copies neither sessions nor deletes.
+pub(crate) struct ManualTransfer<'a> {
+    context: &'a TestContext,
+    id: TransferId,
+    source: u32,
+    target: u32,
+    range: HashRange,
+    imports: u64,
+}
+
+impl<'a> ManualTransfer<'a> {
+    /// Starts to move a range from a shard to the other one.
+    pub(crate) async fn begin(context: &'a TestContext, source: u32, range: HashRange) -> Self {
+        let target = 3 - source;
+        let mut transfer = Self { context, id: TransferId(0), source, target, range, imports: 0 };
+        transfer.id =
+            TransferId(transfer.inspect(source, |machine| machine.ownership().last_transfer().0) + 1);
+        transfer.step(target, TransferAction::Accept(range), Vec::new()).await;
+        transfer.step(source, TransferAction::Offer(Outgoing { range, target }), Vec::new()).await;
+        transfer
+    }
+
+    /// Imports all keys and history records of the range, also those that an earlier call has imported.
+    pub(crate) async fn copy(&mut self) {
+        let (view, mut batch) = (self.view(self.source), ImportBatch::default());
+        for (key, slot) in self.keys(self.source).await {
+            let value =
+                self.context.store().value(ShardId(self.source), &key, &slot).await.expect("the disk works");
+            let (checksum, state) =
+                (value_checksum(&key, &value), KeyState { version: slot.version.0, deadline: slot.deadline });
+            batch.put(key, value, checksum, state);
+        }
+        let mut next = Some(Bytes::new());
+        while let Some(start) = next {
+            let exported = export::scan(&view, self.range, &start, 0).await.expect("the disk works");
+            exported.records.into_iter().for_each(|record| batch.history(record));
+            next = exported.next;
+        }
+        let (import, puts) = batch.finish(self.imports, Bytes::new());
+        self.step(self.target, import, puts).await;
+        self.imports += 1;
+    }
+
+    pub(crate) async fn seal(&self) {
+        self.step(self.source, TransferAction::Seal, Vec::new()).await;
+    }
+
+    /// Seals the range, and makes the target own it. The source still stores its keys. Returns the new ring.
+    pub(crate) async fn switch(&mut self) -> Ring {
+        self.seal().await;
+        self.copy().await;
+        let take_over = self.inspect(self.source, |machine| machine.take_over(self.imports));
+        let take_over = take_over.expect("the range is sealed").with_history_for(self.context.meta.feature());
+        self.step(self.target, take_over, Vec::new()).await;
+        let start =
+            |shard| Some((self.inspect(shard, |machine| machine.ownership().range())?.first(), shard));
+        Ring::new(2, [1, 2].into_iter().filter_map(start).collect()).expect("the shards cover the ring")
+    }
+
+    /// Releases the range, and purges it from the source.
+    pub(crate) async fn end(self) {
+        self.step(self.source, TransferAction::Release, Vec::new()).await;
+        let round = self.inspect(self.source, |machine| machine.ownership().leftovers().map(|it| it.round));
+        let keys = self.keys(self.source).await.into_iter().map(|(key, _)| key).collect();
+        let purge = Purge { round: round.expect("the range is released"), next: Bytes::new(), keys };
+        self.step(self.source, TransferAction::Purge(purge), Vec::new()).await;
+    }
+
+    async fn keys(&self, shard: u32) -> Vec<(Bytes, Slot)> {
+        let (view, all) =
+            (self.view(shard), ScanRange { start: &[], end: None, direction: Direction::Forward });
+        let items = view.page(all, 1_000).await.expect("the disk works").items;
+        items.into_iter().filter(|(key, _)| self.range.contains_key(key)).collect()
+    }
+
+    fn view(&self, shard: u32) -> PinnedView<SimRuntime> {
+        let view =
+            self.context.replicas.inspect(shard, |replica| replica.store().pinned(replica.engine_shard()));
+        view.expect("the replica exists").expect("the disk works")
+    }
+
+    fn inspect<T>(&self, shard: u32, read: impl FnOnce(&Machine) -> T) -> T {
+        self.context
+            .replicas
+            .inspect(shard, |replica| replica.machine().data().map(read))
+            .flatten()
+            .expect("a data shard")
+    }
+
+    async fn step(&self, shard: u32, action: TransferAction, puts: Vec<Operation>) {
+        let (now, clock_ms) = (self.context.runtime.now(), self.context.clock.now_ms());
+        let stamp = Stamp { now, clock_ms, feature: Feature::Sharding.version() };
+        let step = Step::Transfer(TransferStep { id: self.id, shard, slice_count: 2, action });
+        let outcome = self.context.replicas.with_replica(shard, |replica| {
+            replica.propose_step(stamp, ClientRequest::default(), puts, step, now + Duration::from_secs(1))
+        });
+        let outcome = outcome.expect("the replica exists").await.expect("the replica answers");
+        assert_eq!(outcome.expect("the replica leads"), Outcome::Finished);
+    }
+}

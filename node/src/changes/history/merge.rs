@@ -1,0 +1,254 @@
+//! Merges the pages of several parts of the ring into one stream, ordered by version, transaction and key. There is no
+//! I/O here.
+//!
+//! A shard stores the changes that it has imported apart from its own, and may have some twice. So a transaction's
+//! changes are sorted once a part has returned all of them, and the order does not depend on how the ring is divided.
+//! A change leaves the merge once no part can still return an earlier one.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use krita_node_machine::history::Position;
+use krita_proto::ring::HashRange;
+use krita_proto::v1;
+
+use crate::changes::history::page::size_of_change;
+
+/// Parts are identified by their index.
+pub(super) struct Merge {
+    parts: Vec<Part>,
+    /// The front of each part.
+    fronts: BTreeSet<(Front, usize)>,
+}
+
+struct Part {
+    hash_range: HashRange,
+    /// Every change before this position has been received.
+    next: Position,
+    /// The changes of the transactions before that of `next`, in order.
+    complete: VecDeque<v1::Change>,
+    /// The size of `complete`.
+    bytes: usize,
+    /// The changes of the transaction of `next`. The limits of a transaction bound them.
+    incomplete: Vec<v1::Change>,
+}
+
+/// A lower bound for the changes that a part has yet to deliver.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Front {
+    transaction: Position,
+    /// `None`: the transaction is not complete.
+    key: Option<Bytes>,
+}
+
+/// The position before the change's transaction.
+fn transaction_of(change: &v1::Change) -> Position {
+    Position { version: change.version, transaction: change.transaction, imported: None, ordinal: 0 }
+}
+
+impl Part {
+    fn new(hash_range: HashRange, next: Position) -> Self {
+        Self { hash_range, next, complete: VecDeque::new(), bytes: 0, incomplete: Vec::new() }
+    }
+
+    fn front(&self) -> Front {
+        match self.complete.front() {
+            Some(change) => Front { transaction: transaction_of(change), key: Some(change.key.clone()) },
+            None => Front { transaction: self.next.transaction_start(), key: None },
+        }
+    }
+
+    /// Appends whole transactions.
+    fn append(&mut self, mut changes: Vec<v1::Change>) {
+        changes.sort_by(|a, b| (transaction_of(a), &a.key).cmp(&(transaction_of(b), &b.key)));
+        changes.dedup_by(|a, b| transaction_of(a) == transaction_of(b) && a.key == b.key);
+        self.bytes += changes.iter().map(size_of_change).sum::<usize>();
+        self.complete.extend(changes);
+    }
+}
+
+impl Merge {
+    /// A merge of the changes after a version, of at least one part.
+    pub(super) fn new(hash_ranges: impl Iterator<Item = HashRange>, after: u64) -> Self {
+        Self::of(hash_ranges.map(|hash_range| Part::new(hash_range, Position::after(after))).collect())
+    }
+
+    /// Divides the same positions differently. `kept` is the index of a part that the same shard continues to serve.
+    /// Any other part starts at the earliest transaction that is not complete in it.
+    pub(super) fn replan(&mut self, parts: impl Iterator<Item = (HashRange, Option<usize>)>) {
+        let mut old = std::mem::take(&mut self.parts);
+        let parts = parts.map(|(hash_range, kept)| {
+            if let Some(index) = kept {
+                let emptied = Part::new(hash_range, old[index].next);
+                return std::mem::replace(&mut old[index], emptied);
+            }
+            let sources = old.iter().filter(|part| part.hash_range.intersection(hash_range).is_some());
+            let next = sources.clone().map(|part| part.next.transaction_start()).min();
+            let mut part = Part::new(hash_range, next.expect("the old parts cover the new ones"));
+            let is_kept = |change: &&v1::Change| {
+                transaction_of(change) < part.next && hash_range.contains_key(&change.key)
+            };
+            let changes = sources.flat_map(|source| &source.complete).filter(is_kept).cloned().collect();
+            part.append(changes);
+            part
+        });
+        *self = Self::of(parts.collect());
+    }
+
+    /// Where the next read of a part starts.
+    pub(super) fn next(&self, part: usize) -> Position {
+        self.parts[part].next
+    }
+
+    /// The size of the part's complete transactions.
+    pub(super) fn buffered_bytes(&self, part: usize) -> usize {
+        self.parts[part].bytes
+    }
+
+    /// Every change up to this version has been popped.
+    pub(super) fn resolved(&self) -> u64 {
+        self.first().0.transaction.version.saturating_sub(1)
+    }
+
+    /// Adds a page that starts at or before [`Self::next`] and ends before `next`. Concurrent requests can return the
+    /// same changes.
+    pub(super) fn push(&mut self, part: usize, changes: Vec<v1::Change>, next: Position) {
+        if next <= self.next(part) {
+            return;
+        }
+        self.update(part, |part| {
+            let open = std::mem::replace(&mut part.next, next).transaction_start();
+            part.incomplete.extend(changes.into_iter().filter(|change| transaction_of(change) >= open));
+            let end =
+                part.incomplete.partition_point(|change| transaction_of(change) < next.transaction_start());
+            if end > 0 {
+                let incomplete = part.incomplete.split_off(end);
+                let complete = std::mem::replace(&mut part.incomplete, incomplete);
+                part.append(complete);
+            }
+        });
+    }
+
+    /// The next change and its part, if it is certain.
+    pub(super) fn pop(&mut self) -> Option<(usize, v1::Change)> {
+        let (front, part) = self.first();
+        let part = front.key.is_some().then_some(*part)?;
+        let mut change = self.update(part, |part| {
+            part.complete.pop_front().inspect(|change| part.bytes -= size_of_change(change))
+        })?;
+        change.ends_transaction = self.first().0.transaction > transaction_of(&change);
+        Some((part, change))
+    }
+
+    fn of(parts: Vec<Part>) -> Self {
+        Self { fronts: parts.iter().map(Part::front).zip(0..).collect(), parts }
+    }
+
+    fn first(&self) -> &(Front, usize) {
+        self.fronts.first().expect("a merge has a part")
+    }
+
+    fn update<T>(&mut self, part: usize, change: impl FnOnce(&mut Part) -> T) -> T {
+        self.fronts.remove(&(self.parts[part].front(), part));
+        let result = change(&mut self.parts[part]);
+        self.fronts.insert((self.parts[part].front(), part));
+        result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn slices(count: u32) -> impl Iterator<Item = HashRange> {
+        (1..=count).map(move |slice| HashRange::of_slice(slice, count))
+    }
+
+    fn changes(version: u64, transaction: u64, keys: &str) -> Vec<v1::Change> {
+        let change = |key| v1::Change { key: vec![key].into(), version, transaction, ..Default::default() };
+        keys.bytes().map(change).collect()
+    }
+
+    /// The keys that are ready, with a period at the end of each transaction.
+    fn drain(merge: &mut Merge) -> String {
+        let shown = |(_, change): (_, v1::Change)| {
+            format!("{}{}", change.key.escape_ascii(), if change.ends_transaction { "." } else { "" })
+        };
+        std::iter::from_fn(|| merge.pop()).map(shown).collect()
+    }
+
+    #[test]
+    fn a_change_waits_until_every_shard_has_resolved_its_version() {
+        let mut merge = Merge::new(slices(2), 10);
+        merge.push(0, changes(20, 7, "a"), Position::after(30));
+        merge.push(1, Vec::new(), Position::after(19));
+        assert_eq!((drain(&mut merge), merge.resolved()), (String::new(), 19));
+        merge.push(1, Vec::new(), Position::after(20));
+        assert_eq!((drain(&mut merge), merge.resolved()), ("a.".to_owned(), 20));
+    }
+
+    #[test]
+    fn transactions_that_share_a_version_are_not_interleaved() {
+        let mut merge = Merge::new(slices(2), 10);
+        merge.push(0, [changes(20, 7, "bd"), changes(20, 8, "a")].concat(), Position::after(20));
+        merge.push(1, [changes(20, 7, "c"), changes(20, 8, "e")].concat(), Position::after(20));
+        assert_eq!(drain(&mut merge), "bcd.ae.");
+    }
+
+    #[test]
+    fn the_end_of_a_page_is_not_the_end_of_a_transaction() {
+        let mut merge = Merge::new(slices(2), 10);
+        merge.push(
+            0,
+            changes(20, 7, "ab"),
+            Position { version: 20, transaction: 7, imported: None, ordinal: 2 },
+        );
+        merge.push(1, changes(20, 7, "d"), Position::after(20));
+        assert_eq!((drain(&mut merge), merge.resolved()), (String::new(), 19));
+        merge.push(0, changes(20, 7, "c"), Position::after(20));
+        assert_eq!((drain(&mut merge), merge.resolved()), ("abcd.".to_owned(), 20));
+    }
+
+    #[test]
+    fn imported_changes_are_sorted_and_delivered_once() {
+        let mut merge = Merge::new(slices(1), 10);
+        merge.push(
+            0,
+            changes(20, 7, "bdc"),
+            Position { version: 20, transaction: 7, imported: Some(5), ordinal: 1 },
+        );
+        merge.push(0, changes(20, 7, "da"), Position::after(20));
+        assert_eq!(drain(&mut merge), "abcd.");
+    }
+
+    #[test]
+    fn a_new_plan_continues_at_the_earliest_incomplete_transaction() {
+        let of = |slice, version, keys| {
+            let mut changes = changes(version, 7, keys);
+            changes.retain(|change| HashRange::of_slice(slice, 2).contains_key(&change.key));
+            changes
+        };
+        let (keys, inside) =
+            ("abcdefgh", Position { version: 21, transaction: 7, imported: None, ordinal: 1 });
+        let mut merge = Merge::new(slices(2), 10);
+        merge.push(0, [of(1, 20, keys), of(1, 21, keys), of(1, 22, keys)].concat(), Position::after(22));
+        merge.push(1, [of(2, 20, keys), of(2, 21, keys)[..1].to_vec()].concat(), inside);
+        merge.replan(slices(1).map(|part| (part, None)));
+        merge.replan(slices(2).map(|part| (part, None)));
+        assert_eq!([merge.next(0), merge.next(1)], [inside.transaction_start(); 2]);
+        assert_eq!(drain(&mut merge), "abcdefgh.");
+        merge.push(0, [of(1, 21, keys), of(1, 22, keys)].concat(), Position::after(22));
+        merge.push(1, of(2, 21, keys), Position::after(21));
+        assert_eq!(drain(&mut merge), "abcdefgh.");
+    }
+
+    #[test]
+    fn overlapping_pages_deliver_each_change_once() {
+        let mut merge = Merge::new(slices(1), 10);
+        merge.push(0, changes(20, 7, "a"), Position::after(20));
+        assert_eq!(drain(&mut merge), "a.");
+        merge.push(0, [changes(20, 7, "a"), changes(21, 3, "a")].concat(), Position::after(25));
+        merge.push(0, changes(20, 7, "a"), Position::after(20));
+        assert_eq!((drain(&mut merge), merge.resolved(), merge.buffered_bytes(0)), ("a.".to_owned(), 25, 0));
+    }
+}

@@ -1,0 +1,403 @@
+//! Answers `ReadHistory` for the shards that this core leads. Each request runs as a task, which inspects its shards
+//! again whenever one of them applies something relevant, until it has what its mode asks for or its time is up.
+//!
+//! What a leader returns from its applied state is true even if it has been replaced, so most reads need no quorum.
+//! Leadership is confirmed where a stale answer would mislead: for the start of a watch, before HISTORY_GONE and
+//! RANGE_MOVED, and when a long poll ends empty while another replica is silent.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use krita_engine::PinnedView;
+use krita_node_api::context::MetaView;
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::history::HistoryStep;
+use krita_node_machine::command::step::KeyRange;
+use krita_node_machine::versions::{CLOCK_MAX, VERSION_MAX};
+use krita_proto::error::ErrorCode;
+use krita_proto::ring::HashRange;
+use krita_proto::v1::{self, HistoryMode};
+use krita_runtime::{Instant, Notify, Runtime, TaskClass, timeout};
+
+use crate::changes::history::api::{RANGES_MAX, RangeAfter};
+use crate::changes::history::page::{ShardPage, position_from_wire, position_to_wire};
+use crate::context::fan_out::{BATCH_SHARDS_MAX, requested_part};
+use crate::context::{Handles, LogClock, ReplicaSet};
+use crate::peers::Peers;
+use crate::replica::Replica;
+use crate::replica::history::{Resolved, WakeOn};
+use crate::replica::proposals::Stamp;
+use crate::replica::reads::index_failure;
+
+/// The pages of one response end at this size in total, plus one change for each shard.
+pub(super) const REPLY_BYTES_MAX: usize = 4 << 20;
+
+/// The longest wait of a request.
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// How long a quorum has to confirm the leader.
+pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Every recorded change wakes every long poll on its shard. A poll that has been woken this often without a change in
+/// its own ranges pauses after each inspection, so that a busy range does not pay for the readers of quiet ones.
+const IDLE_ROUNDS_MAX: u32 = 8;
+const IDLE_PAUSE: Duration = Duration::from_millis(20);
+
+/// The most requests in progress on one core.
+const READS_MAX: usize = 16 * 1_024;
+
+/// The highest target. It leaves room for a ceiling above it.
+const RESOLVE_MAX: u64 = CLOCK_MAX.midpoint(VERSION_MAX);
+
+pub(crate) struct HistoryService<R: Runtime> {
+    runtime: R,
+    replicas: Rc<ReplicaSet<R>>,
+    clock: Rc<LogClock<R>>,
+    meta: Rc<MetaView>,
+    peers: Rc<Peers<R>>,
+    last_id: Cell<u64>,
+    in_progress: Cell<usize>,
+}
+
+/// A validated request, without its shards.
+struct Request {
+    id: u64,
+    mode: Mode,
+    ranges: Vec<RangeAfter>,
+    target: u64,
+    notify: Notify,
+}
+
+/// See [`HistoryMode`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Mode {
+    Start,
+    Resolve,
+    Fetch,
+    Wait,
+}
+
+/// The progress of a request on one shard.
+struct ShardRead {
+    requested: v1::HistoryPosition,
+    /// The part of the ring that the shard must own.
+    part: HashRange,
+    page: ShardPage,
+    resolved: Resolved,
+    latest: u64,
+    recording: Recording,
+    failure: Option<Failure>,
+}
+
+/// Whether the request's ranges are recorded on a shard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Recording {
+    Unknown,
+    Proposed,
+    Active,
+}
+
+impl<R: Runtime> HistoryService<R> {
+    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            replicas: handles.replicas.clone(),
+            clock: handles.clock.clone(),
+            meta: handles.meta.clone(),
+            peers: handles.peers.clone(),
+            last_id: Cell::new(0),
+            in_progress: Cell::new(0),
+        }
+    }
+
+    /// Starts a task that answers the request.
+    pub(crate) fn on_request(self: &Rc<Self>, wire: v1::ReadHistory, responder: Responder) {
+        if self.in_progress.get() >= READS_MAX {
+            return responder.fail(&Failure::overloaded("too many reads of the history are in progress"));
+        }
+        let Some(cluster) = self.replicas.cluster() else {
+            return responder.fail(&self.replicas.not_serving());
+        };
+        let deadline = self.runtime.now() + WAIT_MAX.min(Duration::from_millis(wire.wait_ms.into()));
+        self.last_id.set(self.last_id.get() + 1);
+        let Some((request, shards)) = decode(self.last_id.get(), cluster.slice_count(), wire) else {
+            return responder
+                .fail(&Failure::invalid("the request for the history exceeds a limit or has no mode"));
+        };
+        self.in_progress.set(self.in_progress.get() + 1);
+        let service = self.clone();
+        self.runtime.spawn(TaskClass::Foreground, "read-history", async move {
+            responder.message(&service.serve(&request, shards, deadline).await);
+            service.in_progress.set(service.in_progress.get() - 1);
+        });
+    }
+
+    async fn serve(
+        &self,
+        request: &Request,
+        mut shards: Vec<ShardRead>,
+        deadline: Instant,
+    ) -> v1::ReadHistoryReply {
+        if request.mode == Mode::Start {
+            self.confirm_all(shards.iter_mut()).await;
+        }
+        let is_ready = |shard: &ShardRead| shard.is_ready(request);
+        for round in 0_u32.. {
+            for shard in
+                shards.iter_mut().filter(|shard| !is_ready(shard) || shard.recording == Recording::Unknown)
+            {
+                if shard.failure.is_none() {
+                    shard.failure = self.advance(request, shard).await.err();
+                }
+            }
+            let is_complete = match request.mode {
+                Mode::Wait => shards.iter().any(is_ready),
+                Mode::Start | Mode::Resolve | Mode::Fetch => shards.iter().all(is_ready),
+            };
+            if is_complete {
+                break;
+            }
+            if request.mode == Mode::Wait && round > IDLE_ROUNDS_MAX {
+                self.runtime.sleep(IDLE_PAUSE).await;
+            }
+            let left = deadline.since(self.runtime.now());
+            if left.is_zero() || timeout(&self.runtime, left, request.notify.notified()).await.is_err() {
+                self.end_waiting(request, &mut shards).await;
+                break;
+            }
+        }
+        if let Some(serving) = self.replicas.serving_mut().as_mut() {
+            for shard in &shards {
+                if let Some(replica) = serving.replicas.get_mut(shard.requested.shard) {
+                    replica.forget_history_read(request.id);
+                }
+            }
+        }
+        v1::ReadHistoryReply { shards: shards.into_iter().map(ShardRead::into_wire).collect() }
+    }
+
+    /// Handles the end of the request's time.
+    async fn end_waiting(&self, request: &Request, shards: &mut [ShardRead]) {
+        for shard in shards.iter_mut().filter(|shard| !shard.is_ready(request)) {
+            shard.failure = match request.mode {
+                Mode::Start | Mode::Resolve => {
+                    Some(Failure::unavailable("the shard did not commit an entry in time"))
+                }
+                // Writes to other keys did not wake the request, but the reader needs them for its progress.
+                Mode::Wait => self.advance(request, shard).await.err(),
+                Mode::Fetch => None,
+            };
+        }
+        // The leader of a quiescent group does not notice by itself that it is cut off.
+        let is_doubtful =
+            |shard: &&mut ShardRead| shard.page.is_empty() && self.has_silent_peer(shard.requested.shard);
+        self.confirm_all(shards.iter_mut().filter(is_doubtful)).await;
+    }
+
+    /// Inspects the shard, and adds its resolved changes to the page.
+    async fn advance(&self, request: &Request, shard: &mut ShardRead) -> Result<(), Failure> {
+        let view = match self.inspect(request, shard) {
+            Err(failure) if matches!(failure.code, ErrorCode::HistoryGone | ErrorCode::RangeMoved) => {
+                // A later leader may have started the recording, or taken the range over.
+                self.confirm(shard.requested.shard).await?;
+                self.inspect(request, shard)?
+            }
+            inspected => inspected?,
+        };
+        // The view is as old as the check, so a trim during the scan does not affect it.
+        let Some(view) = view else { return Ok(()) };
+        shard.page.fill(&self.runtime, &view, &request.ranges, shard.resolved.version).await
+    }
+
+    /// Does the part of [`Self::advance`] that needs the replica. Returns a view if there may be changes to read.
+    fn inspect(&self, request: &Request, shard: &mut ShardRead) -> Result<Option<PinnedView<R>>, Failure> {
+        let stamp =
+            Stamp { now: self.runtime.now(), clock_ms: self.clock.now_ms(), feature: self.meta.feature() };
+        let mut guard = self.replicas.serving_mut();
+        let serving = guard.as_mut().ok_or_else(|| self.replicas.not_serving())?;
+        let replica = serving.replicas.get_mut(shard.requested.shard).ok_or_else(no_replica)?;
+        let last = replica.raft().last_index();
+        let inspected = shard.inspect(request, replica, stamp);
+        if replica.raft().last_index() != last {
+            self.replicas.mark_dirty(replica);
+        }
+        inspected
+    }
+
+    fn has_silent_peer(&self, shard: u32) -> bool {
+        let is_silent = |node: &u32| self.peers.is_silent_for_shard(*node, shard);
+        self.replicas.inspect(shard, |replica| replica.source().others.borrow().iter().any(is_silent))
+            == Some(true)
+    }
+
+    async fn confirm_all(&self, shards: impl Iterator<Item = &mut ShardRead>) {
+        let healthy = shards.filter(|shard| shard.failure.is_none());
+        join_all(healthy.map(async |shard| shard.failure = self.confirm(shard.requested.shard).await.err()))
+            .await;
+    }
+
+    async fn confirm(&self, shard: u32) -> Result<(), Failure> {
+        let now = self.runtime.now();
+        let confirmed = self
+            .replicas
+            .with_replica(shard, |replica| replica.confirm_leadership(now, now + CONFIRM_TIMEOUT));
+        // Deadlines of reads are not checked while the node shuts down.
+        match timeout(&self.runtime, CONFIRM_TIMEOUT, confirmed.ok_or_else(no_replica)?).await {
+            Ok(result) => result.unwrap_or_else(|_| Err(no_replica())).map(drop),
+            Err(_) => Err(Failure::unavailable(format!("no quorum confirmed the leader of shard {shard}"))),
+        }
+    }
+}
+
+impl ShardRead {
+    /// Whether the shard has what the request waits for.
+    fn is_ready(&self, request: &Request) -> bool {
+        self.failure.is_some()
+            || match request.mode {
+                Mode::Start => self.recording == Recording::Active,
+                Mode::Resolve => self.resolved.clock >= request.target,
+                Mode::Fetch => self.page.is_full() || self.page.next().version > request.target,
+                Mode::Wait => self.page.is_full() || !self.page.is_empty(),
+            }
+    }
+
+    fn inspect<R: Runtime>(
+        &mut self,
+        request: &Request,
+        replica: &mut Replica<R>,
+        stamp: Stamp,
+    ) -> Result<Option<PinnedView<R>>, Failure> {
+        // On every inspection, because the promise below would not hold for a range that has been sealed.
+        self.page.set_filter(replica.history_filter(self.part)?);
+        match request.mode {
+            Mode::Start => self.start_recording(request, replica, stamp)?,
+            Mode::Resolve | Mode::Fetch | Mode::Wait => {
+                self.page.check(replica.led_history()?, self.part, &request.ranges)?;
+                self.recording = Recording::Active;
+                extend_recordings(request, replica, stamp)?;
+            }
+        }
+        let ranges = request.ranges.iter().map(|range| &range.range);
+        self.resolved = replica.resolve_history(stamp, request.target, ranges)?;
+        let history = replica.led_history()?;
+        let (newest, resolved) = (history.buckets().newest(), self.resolved.version);
+        self.latest = history.latest();
+        let is_caught_up = request.mode == Mode::Wait && newest <= resolved;
+        let wake_on = if is_caught_up { WakeOn::Change } else { WakeOn::Entry };
+        replica.wake_history_read(request.id, wake_on, request.notify.clone());
+        match request.mode {
+            Mode::Start | Mode::Resolve => Ok(None),
+            Mode::Fetch | Mode::Wait if self.page.next().version > newest.min(resolved) => {
+                self.page.skip_through(resolved);
+                Ok(None)
+            }
+            Mode::Fetch | Mode::Wait => replica
+                .store()
+                .pinned(replica.engine_shard())
+                .map(Some)
+                .map_err(|error| index_failure(&error)),
+        }
+    }
+
+    fn start_recording<R: Runtime>(
+        &mut self,
+        request: &Request,
+        replica: &mut Replica<R>,
+        stamp: Stamp,
+    ) -> Result<(), Failure> {
+        let (recordings, now_ms) =
+            (replica.led_history()?.recordings(), replica.log_time_at(stamp.now, stamp.clock_ms));
+        let ranges = request.ranges.iter().map(|range| &range.range);
+        // An entry that stops an idle recording may already be in the log.
+        if ranges
+            .clone()
+            .all(|range| recordings.coverage(range).is_some_and(|coverage| coverage.until_ms >= now_ms))
+        {
+            self.recording = Recording::Active;
+            return extend_recordings(request, replica, stamp);
+        }
+        if self.recording == Recording::Unknown {
+            let step = HistoryStep::Record(recordings.due(ranges, now_ms));
+            replica.propose_history(stamp, step)?;
+            self.recording = Recording::Proposed;
+        }
+        Ok(())
+    }
+
+    fn into_wire(self) -> v1::ShardHistory {
+        if let Some(failure) = self.failure {
+            return v1::ShardHistory {
+                next: Some(self.requested),
+                error: Some(failure.to_wire()),
+                ..Default::default()
+            };
+        }
+        v1::ShardHistory {
+            next: Some(position_to_wire(self.requested.shard, self.part, self.page.next())),
+            more: self.page.is_full(),
+            changes: self.page.into_changes(),
+            clock: self.resolved.clock,
+            latest: self.latest,
+            blocking_shard: self.resolved.blocked_by.map_or(0, |transaction| transaction.coordinator),
+            error: None,
+        }
+    }
+}
+
+/// Extends the recordings of the request's ranges if that is due, without waiting for the entry.
+fn extend_recordings<R: Runtime>(
+    request: &Request,
+    replica: &mut Replica<R>,
+    stamp: Stamp,
+) -> Result<(), Failure> {
+    let (recordings, now_ms) =
+        (replica.led_history()?.recordings(), replica.log_time_at(stamp.now, stamp.clock_ms));
+    let due = recordings.due(request.ranges.iter().map(|range| &range.range), now_ms);
+    match due.is_empty() || replica.has_pending_history_step() {
+        true => Ok(()),
+        false => replica.propose_history(stamp, HistoryStep::Record(due)),
+    }
+}
+
+/// `None` if the request is not valid.
+fn decode(id: u64, slice_count: u32, wire: v1::ReadHistory) -> Option<(Request, Vec<ShardRead>)> {
+    let mode = match wire.mode() {
+        HistoryMode::Unspecified => return None,
+        HistoryMode::Start => Mode::Start,
+        HistoryMode::Resolve => Mode::Resolve,
+        HistoryMode::Fetch => Mode::Fetch,
+        HistoryMode::Wait => Mode::Wait,
+    };
+    let is_valid = (1..=BATCH_SHARDS_MAX).contains(&wire.positions.len())
+        && wire.ranges.len() <= RANGES_MAX
+        && wire.resolve <= RESOLVE_MAX;
+    if !is_valid {
+        return None;
+    }
+    let bytes_max = (wire.page_bytes_max as usize).min(REPLY_BYTES_MAX / wire.positions.len());
+    let shards = wire.positions.into_iter().map(|requested| {
+        let part = requested_part(requested.shard, requested.hash_range.as_ref(), slice_count)?;
+        Some(ShardRead {
+            requested,
+            part,
+            page: ShardPage::new(position_from_wire(&requested)?, bytes_max),
+            resolved: Resolved { version: 0, clock: 0, blocked_by: None },
+            latest: 0,
+            recording: Recording::Unknown,
+            failure: None,
+        })
+    });
+    let range = |v1::HistoryRange { start, end, after }| RangeAfter { range: KeyRange { start, end }, after };
+    let ranges = wire.ranges.into_iter().map(range).collect();
+    Some((
+        Request { id, mode, ranges, target: wire.resolve, notify: Notify::new() },
+        shards.collect::<Option<_>>()?,
+    ))
+}
+
+fn no_replica() -> Failure {
+    Failure::new(ErrorCode::NotLeader, "this core has no replica of the shard")
+}

@@ -1,0 +1,113 @@
+//! Decides how much disk space the history of a shard may use, for the upkeep on the shard's leader.
+//!
+//! All replicas drop the same changes, so the limit follows the free space that a quorum has. A minority with less
+//! space cannot stop writes: if it fills up, it stops acknowledging, as it does for any other data.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_node_api::context::LocalNode;
+use krita_node_machine::spaces::HISTORY;
+use krita_node_meta::{MetaState, Setting, node_of};
+use krita_raft::{Configuration, ReplicaId};
+use krita_runtime::{Instant, Runtime};
+
+use crate::context::Handles;
+use crate::peers::Peers;
+use crate::replica::Replica;
+use crate::replication::disk_space::quorum_free_bytes;
+
+/// A silent voter counts with its last report for this long, so that a restart drops no history.
+const SILENCE_MAX: Duration = Duration::from_secs(5 * 60);
+
+/// Computes the size limits of one core's shards.
+pub(super) struct SpaceLimit<R: Runtime> {
+    node: Rc<LocalNode>,
+    peers: Rc<Peers<R>>,
+}
+
+/// The part of a node's free space that the history of one replica may use.
+#[derive(Clone, Copy)]
+pub(super) struct Share {
+    percent: u64,
+    replicas_per_node: u64,
+}
+
+impl Share {
+    pub(super) fn of(state: &MetaState) -> Self {
+        // Placement gives all nodes about the same number of replicas.
+        let replicas: usize = state.map().shards().map(|(_, shard)| shard.replicas.len()).sum();
+        Self {
+            percent: state.settings().get(Setting::HistoryDiskPercent),
+            replicas_per_node: replicas.div_ceil(state.members().count().max(1)).max(1) as u64,
+        }
+    }
+}
+
+impl<R: Runtime> SpaceLimit<R> {
+    pub(super) fn new(handles: &Handles<'_, R>) -> Self {
+        Self { node: handles.node.clone(), peers: handles.peers.clone() }
+    }
+
+    /// The most bytes that the histogram of a shard's history may count.
+    pub(super) fn bytes_max(&self, replica: &Replica<R>, share: Share, now: Instant) -> u64 {
+        let free_bytes =
+            of_quorum(replica.raft().configuration(), |voter| self.free_bytes(replica, voter, now));
+        let bytes_max = free_bytes / 100 * share.percent / share.replicas_per_node;
+        let counted = replica.history().map_or(0, |history| history.buckets().bytes());
+        if counted <= bytes_max {
+            return bytes_max;
+        }
+        // A hash range that returns to a shard overwrites its own records, and the histogram counts them again.
+        let stored = replica.store().space_bytes(replica.engine_shard(), HISTORY).clamp(1, counted);
+        u64::try_from(u128::from(bytes_max) * u128::from(counted) / u128::from(stored)).unwrap_or(u64::MAX)
+    }
+
+    /// A voter's free space beyond the reserve; `None` if the shard has to do without that voter.
+    fn free_bytes(&self, leader: &Replica<R>, voter: ReplicaId, now: Instant) -> Option<u64> {
+        let node = node_of(voter).0;
+        let silent_since = || self.peers.heard_at(node).unwrap_or(self.node.started_at());
+        let space = match voter == leader.id() {
+            true => self.peers.own_room(),
+            false if self.peers.is_silent(node) && now.since(silent_since()) > SILENCE_MAX => return None,
+            false => self.peers.room_of(node, leader.shard()),
+        };
+        let usable = space.free_bytes.saturating_sub(self.node.config().disk_reserve_bytes);
+        Some(if space.is_full() { 0 } else { usable })
+    }
+}
+
+/// Without a quorum there is no limit: nothing is written, and an entry that drops changes could commit after the outage.
+fn of_quorum(configuration: &Configuration, free_bytes: impl Fn(ReplicaId) -> Option<u64>) -> u64 {
+    quorum_free_bytes(configuration, free_bytes).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Replica 0 is a learner with a full disk.
+    fn limit(voters: &[Option<u64>]) -> u64 {
+        let configuration = Configuration::new((1..=voters.len() as u64).map(ReplicaId), [ReplicaId(0)]);
+        of_quorum(&configuration, |id| (id.0 as usize).checked_sub(1).map_or(Some(0), |at| voters[at]))
+    }
+
+    #[test]
+    fn full_minority_does_not_lower_the_limit() {
+        assert_eq!(limit(&[Some(0), Some(70), Some(90)]), 70);
+        assert_eq!(limit(&[Some(50), Some(0), Some(70), Some(0), Some(90)]), 50);
+        assert_eq!(limit(&[Some(30)]), 30);
+    }
+
+    #[test]
+    fn full_voter_that_every_quorum_needs_lowers_the_limit() {
+        assert_eq!(limit(&[Some(0), Some(0), Some(90)]), 0);
+        assert_eq!(limit(&[Some(0), None, Some(90)]), 0);
+        assert_eq!(limit(&[Some(0), Some(90)]), 0);
+    }
+
+    #[test]
+    fn nothing_is_dropped_without_a_quorum() {
+        assert_eq!(limit(&[Some(0), None, None]), u64::MAX);
+    }
+}

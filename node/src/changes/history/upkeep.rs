@@ -1,0 +1,182 @@
+//! Maintains the history of the shards that this core leads: records the feeds, stops recordings that have no readers,
+//! and drops changes that are too old or take too much disk space. Readers have no say in what is dropped.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_node_api::context::{Lifecycle, MetaView};
+use krita_node_base::log_throttle::LogThrottle;
+use krita_node_machine::Machine;
+use krita_node_machine::command::history::HistoryStep;
+use krita_node_machine::command::step::KeyRange;
+use krita_node_machine::history::{RECORDING_TTL_MS, Recordings, Retention};
+use krita_node_meta::{MetaState, Setting};
+use krita_proto::feature::Feature;
+use krita_proto::keys::prefix_end;
+use krita_runtime::{Instant, Notify, Runtime, timeout};
+
+use crate::changes::history::space::{Share, SpaceLimit};
+use crate::context::{Handles, LogClock, ReplicaSet};
+use crate::replica::proposals::Stamp;
+use crate::replica::source::Counters;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// A leader stops recordings only after it has led this long without a step in log time, so that readers can return
+/// after an outage.
+const STOP_GRACE: Duration = Duration::from_secs(60);
+
+/// The same for dropping changes because of their age. A node that has just started may not know every feed yet.
+const TRIM_GRACE: Duration = Duration::from_secs(10);
+
+pub(crate) struct HistoryUpkeep<R: Runtime> {
+    runtime: R,
+    lifecycle: Rc<Lifecycle>,
+    replicas: Rc<ReplicaSet<R>>,
+    clock: Rc<LogClock<R>>,
+    meta: Rc<MetaView>,
+    space: SpaceLimit<R>,
+    counters: Rc<Counters>,
+    metadata_changed: Notify,
+    log_throttle: LogThrottle,
+}
+
+/// What the cluster's metadata asks for.
+struct Policy {
+    feeds: Vec<KeyRange>,
+    /// The longest of the default and all feeds.
+    retain_ms: u64,
+    /// How long a recording continues after its last poll: the default retention. Feeds do not depend on polls.
+    record_ms: u64,
+    feature: u32,
+}
+
+impl<R: Runtime> HistoryUpkeep<R> {
+    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            lifecycle: handles.lifecycle.clone(),
+            replicas: handles.replicas.clone(),
+            clock: handles.clock.clone(),
+            meta: handles.meta.clone(),
+            space: SpaceLimit::new(handles),
+            counters: handles.counters.clone(),
+            metadata_changed: Notify::new(),
+            log_throttle: LogThrottle::default(),
+        }
+    }
+
+    /// Starts the recording of a new feed without delay.
+    pub(crate) fn on_new_metadata(&self) {
+        self.metadata_changed.notify();
+    }
+
+    /// Runs until the core ends.
+    pub(crate) async fn run(self: Rc<Self>) {
+        while !self.lifecycle.is_ending() {
+            self.maintain();
+            timeout(&self.runtime, INTERVAL, self.metadata_changed.notified()).await.ok();
+        }
+    }
+
+    /// Proposes at most one entry for each shard.
+    pub(super) fn maintain(&self) {
+        let stamp =
+            Stamp { now: self.runtime.now(), clock_ms: self.clock.now_ms(), feature: self.meta.feature() };
+        let Some(state) = self.meta.state().clone().filter(|_| stamp.feature >= Feature::Watch.version())
+        else {
+            return;
+        };
+        let (policy, share) = (Policy::of(&state, stamp.feature), Share::of(&state));
+        let mut guard = self.replicas.serving_mut();
+        let Some(serving) = guard.as_mut() else { return };
+        for replica in serving.replicas.values_mut().filter(|replica| replica.is_leader()) {
+            let (Ok(history), Some(machine)) = (replica.led_history(), replica.machine().data()) else {
+                continue;
+            };
+            if replica.has_pending_history_step() {
+                continue;
+            }
+            let bytes_max = self.space.bytes_max(replica, share, stamp.now);
+            let has_led =
+                |grace| stamp.now.since_origin() >= grace && replica.has_even_time_since(stamp.now - grace);
+            let now_ms = replica.log_time_at(stamp.now, stamp.clock_ms);
+            let Some(step) = policy.next_step(machine, has_led, bytes_max, now_ms) else { continue };
+            let by_age = Retention { retain_ms: policy.retain_ms, bytes_max: u64::MAX };
+            let trimmed = if let HistoryStep::Trim(through) = step { Some(through) } else { None };
+            let early = trimmed.filter(|_| trimmed > history.buckets().excess(by_age, now_ms));
+            // After a failure, the next pass tries again.
+            if replica.propose_history(stamp, step).is_ok()
+                && let Some(through) = early
+            {
+                self.report_trim_for_space(replica.shard(), through, bytes_max, stamp.now);
+            }
+            self.replicas.mark_dirty(replica);
+        }
+    }
+
+    fn report_trim_for_space(&self, shard: u32, through: u64, bytes_max: u64, now: Instant) {
+        self.counters.history_trims_for_space.update(|count| count + 1);
+        if let Some(suppressed) = self.log_throttle.admit("trim for space", now) {
+            tracing::warn!(
+                shard,
+                through,
+                bytes_max,
+                suppressed,
+                "dropping changes before their retention ends, so slow watchers get HISTORY_GONE; add disk space or \
+                 raise history_disk_percent"
+            );
+        }
+    }
+}
+
+impl Policy {
+    fn of(state: &MetaState, feature: u32) -> Self {
+        let feeds = state.feeds().iter();
+        let default_ms = state.settings().get(Setting::HistoryRetainMs);
+        Self {
+            feeds: feeds
+                .clone()
+                .map(|feed| KeyRange { start: feed.prefix.clone(), end: prefix_end(&feed.prefix) })
+                .collect(),
+            retain_ms: feeds.map(|feed| feed.retain_ms).fold(default_ms, u64::max),
+            record_ms: default_ms,
+            feature,
+        }
+    }
+
+    /// The entry that a shard needs most.
+    fn next_step(
+        &self,
+        machine: &Machine,
+        has_led: impl Fn(Duration) -> bool,
+        bytes_max: u64,
+        now_ms: u64,
+    ) -> Option<HistoryStep> {
+        let (history, ownership) = (machine.history(), machine.ownership());
+        // The take-over continues the source's recordings, and needs the records that the target has imported.
+        let is_transferring = ownership.stage().moving_range().is_some();
+        let has_keys = ownership.is_plain() || ownership.range().is_some() || is_transferring;
+        let recordings = history.recordings();
+        let feeds = recordings.due(self.feeds.iter().filter(|_| has_keys), now_ms);
+        if !feeds.is_empty() {
+            return Some(HistoryStep::Record(feeds));
+        }
+        if let Some(stop) = self.stop(recordings, now_ms).filter(|_| has_led(STOP_GRACE) && !is_transferring)
+        {
+            return Some(stop);
+        }
+        // This also holds without recordings: a higher floor would discard the records that a later merge imports.
+        let retain_ms = if has_led(TRIM_GRACE) { self.retain_ms } else { u64::MAX };
+        history.buckets().excess(Retention { retain_ms, bytes_max }, now_ms).map(HistoryStep::Trim)
+    }
+
+    /// The entry that stops the recordings that have had no poll for the whole retention, if there are any.
+    fn stop(&self, recordings: &Recordings, now_ms: u64) -> Option<HistoryStep> {
+        if self.feature < Feature::RecordingRetention.version() {
+            return recordings.has_idle(now_ms).then_some(HistoryStep::StopIdle);
+        }
+        let time_ms = now_ms.saturating_sub(self.record_ms.saturating_sub(RECORDING_TTL_MS));
+        recordings.has_idle(time_ms).then_some(HistoryStep::StopEndedBefore(time_ms))
+    }
+}

@@ -1,0 +1,269 @@
+//! Executes the rounds of waiters on the core of their shard's leader; see the module's table.
+//!
+//! Keys are read and leases are proposed as ordinary requests to this core, so expiry, locks, sessions and leadership
+//! are decided where they are for every request.
+
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{Either, select};
+use krita_node_api::request::long_poll::{LONG_POLL_LIMITS, Round, reject};
+use krita_node_api::request::{Scan, ShardOperation, ShardRequest, Write};
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
+use krita_node_base::quota::{Quota, QuotaSlot};
+use krita_node_base::tenant::Tenant;
+use krita_node_machine::command::receipt::Receipt;
+use krita_proto::frame::FrameKind;
+use krita_proto::v1;
+use krita_runtime::{Clock as _, Instant, Notify, timeout};
+
+use crate::changes::waiters::queue::{Place, Queues, Standing};
+use crate::changes::waiters::releases::Releases;
+use crate::changes::waiters::{Exchange, Host, abandoned, respond};
+
+/// How long the first waiter keeps its turn, so that its relay can request the grant.
+pub(super) const TURN_MAX: Duration = Duration::from_millis(250);
+
+/// How long a waiter pauses after it has found a key whose deadline has come, but that is still present.
+const OVERDUE_PAUSE: Duration = Duration::from_millis(50);
+
+/// The waiters on the shards that one core leads.
+pub(crate) struct Parking<H> {
+    host: H,
+    queues: Queues,
+    releases: Rc<Releases<H>>,
+    quota: Quota,
+}
+
+/// One round in progress.
+struct Waiter {
+    shard: u32,
+    tenant: Tenant,
+    key: Bytes,
+    /// When it stops waiting.
+    until: Instant,
+    /// The timeout of each read and write.
+    timeout: Duration,
+    wake: Notify,
+    responder: Rc<Responder>,
+}
+
+/// A key, as a linearizable read has found it.
+struct KeyState {
+    /// 0 = absent.
+    version: u64,
+    /// When it will be absent, if no log entry is needed for that.
+    expires_at: Option<Instant>,
+    served_by: Option<v1::ServedBy>,
+}
+
+/// How a queue round has ended.
+enum Queued {
+    /// The waiter is first, and the key is free or its release has arrived.
+    Turn,
+    TimedOut,
+}
+
+impl<H: Host> Parking<H> {
+    pub(crate) fn new(host: H) -> Self {
+        let releases = Releases::new(host.clone());
+        Self { host, queues: Queues::default(), releases, quota: Quota::new(LONG_POLL_LIMITS) }
+    }
+
+    /// Takes over a write that releases a lease for which a request waits, and dispatches it shortly. Returns any other
+    /// write unchanged.
+    pub(crate) fn intercept_release(
+        &self,
+        shard: u32,
+        write: Write,
+        timeout: Duration,
+        responder: Responder,
+    ) -> Option<(Write, Responder)> {
+        let is_awaited = |(key, version): &(Bytes, u64)| {
+            !self.releases.holds(key) && self.queues.announce_release(key, *version)
+        };
+        let Some((key, _)) = write.as_release().filter(is_awaited) else { return Some((write, responder)) };
+        let request = local_request(shard, ShardOperation::Write(write), FrameKind::Delete, timeout);
+        self.releases.hold(key, request, responder);
+        None
+    }
+
+    /// Executes a round on a shard that this core leads.
+    pub(crate) async fn serve(
+        self: Rc<Self>,
+        shard: u32,
+        tenant: Tenant,
+        round: Round,
+        responder: Responder,
+    ) {
+        let (Round::Wait(v1::Wait { key, wait_ms, timeout_ms, .. })
+        | Round::Queue(v1::Acquire { key, wait_ms, timeout_ms, .. })
+        | Round::Grant(v1::Acquire { key, wait_ms, timeout_ms, .. }, _)) = &round;
+        let waiter = Waiter {
+            shard,
+            tenant,
+            key: key.clone(),
+            until: self.host.runtime().now() + Duration::from_millis((*wait_ms).into()),
+            timeout: Duration::from_millis((*timeout_ms).into()),
+            wake: Notify::new(),
+            responder: Rc::new(responder),
+        };
+        match round {
+            Round::Wait(wait) => {
+                let result = self.await_change(&waiter, wait.version).await;
+                respond(waiter.responder, result);
+            }
+            Round::Queue(acquire) => self.queue(waiter, acquire.ticket).await,
+            Round::Grant(acquire, receipt) => {
+                let result = self.grant(&waiter, acquire, receipt).await;
+                respond(waiter.responder, result);
+            }
+        }
+    }
+
+    async fn await_change(&self, waiter: &Waiter, version: u64) -> Result<v1::GetReply, Failure> {
+        let _slot = self.take_slot(waiter)?;
+        // Before the read, so that no change after it is missed.
+        let _subscription = self.host.subscribe(waiter.shard, &waiter.key, &waiter.wake);
+        loop {
+            let state = self.read(waiter).await?;
+            if state.version == version {
+                self.pause(waiter, state.expires_at).await?;
+            }
+            if state.version != version || self.host.runtime().now() >= waiter.until {
+                let KeyState { version, served_by, .. } = state;
+                return Ok(v1::GetReply { found: version != 0, version, served_by, ..Default::default() });
+            }
+        }
+    }
+
+    async fn queue(&self, waiter: Waiter, ticket: u64) {
+        let place = self.enter(&waiter, ticket);
+        let queued = self.await_turn(&waiter, &place).await;
+        let has_turn = matches!(queued, Ok(Queued::Turn));
+        if has_turn {
+            place.set_standing(Standing::Reserved);
+        }
+        let reply = v1::AcquireReply { ticket: place.ticket(), ..Default::default() };
+        respond(waiter.responder, queued.map(|_| reply));
+        if has_turn {
+            self.host.runtime().sleep(TURN_MAX).await;
+        }
+    }
+
+    /// Only the first waiter reads the key, so a release wakes one waiter. If that one fails because the leadership has
+    /// ended, the next becomes first and fails too.
+    async fn await_turn(&self, waiter: &Waiter, place: &Place) -> Result<Queued, Failure> {
+        let _slot = self.take_slot(waiter)?;
+        while self.host.runtime().now() < waiter.until {
+            if !place.is_first() {
+                self.pause(waiter, None).await?;
+                continue;
+            }
+            let _subscription = self.host.subscribe(waiter.shard, &waiter.key, &waiter.wake);
+            let state = self.read(waiter).await?;
+            if state.version == 0 && place.is_first() {
+                return Ok(Queued::Turn);
+            }
+            place.set_standing(Standing::Behind(state.version));
+            self.pause(waiter, state.expires_at).await?;
+            if place.has_turn() {
+                return Ok(Queued::Turn);
+            }
+            place.set_standing(Standing::Waiting);
+        }
+        Ok(Queued::TimedOut)
+    }
+
+    async fn grant(
+        &self,
+        waiter: &Waiter,
+        acquire: v1::Acquire,
+        receipt: Option<Receipt>,
+    ) -> Result<v1::AcquireReply, Failure> {
+        // Held until the outcome is known, so that later tickets do not propose as well.
+        let place = self.enter(waiter, acquire.ticket);
+        if !place.has_turn() {
+            let KeyState { version, served_by, .. } = self.read(waiter).await?;
+            // The read has waited for the entries of earlier leaders. The session returns the outcome of a retry.
+            let is_retry =
+                acquire.request_id.is_some_and(|id| self.host.has_outcome(waiter.shard, &waiter.key, &id));
+            if !(is_retry || (version == 0 && place.is_first())) {
+                return Ok(v1::AcquireReply {
+                    acquired: false,
+                    version: 0,
+                    ticket: place.ticket(),
+                    served_by,
+                });
+            }
+        }
+        self.releases.dispatch(&waiter.key);
+        if !waiter.responder.is_wanted() {
+            return Err(abandoned());
+        }
+        let write = ShardOperation::Write(Write::of_grant(acquire, receipt));
+        let request = local_request(waiter.shard, write, FrameKind::Put, waiter.timeout);
+        let v1::WriteReply { version, served_by, .. } =
+            Exchange::begin(&self.host, request, &waiter.responder, None).response().await?;
+        Ok(v1::AcquireReply { acquired: true, version, ticket: 0, served_by })
+    }
+
+    fn enter(&self, waiter: &Waiter, ticket: u64) -> Place {
+        let ticket = if ticket == 0 { self.queues.issue_ticket(self.host.clock_ms()) } else { ticket };
+        self.queues.enter(&waiter.key, ticket, waiter.wake.clone())
+    }
+
+    fn take_slot(&self, waiter: &Waiter) -> Result<QuotaSlot, Failure> {
+        let slot = self.quota.take(waiter.tenant);
+        slot.map_err(|exceeded| reject(self.host.metrics(), exceeded, "wait on the shards of one core"))
+    }
+
+    /// Reads the key with a scan, which can leave out its value.
+    async fn read(&self, waiter: &Waiter) -> Result<KeyState, Failure> {
+        let scan = ShardOperation::Scan(Box::new(Scan::of_key(&waiter.key)));
+        let request = local_request(waiter.shard, scan, FrameKind::Scan, waiter.timeout);
+        let exchange = Exchange::begin(&self.host, request, &waiter.responder, None);
+        // The replica enforces the timeout itself, unless its disk hangs.
+        let reply = timeout(self.host.runtime(), 2 * waiter.timeout, exchange.response()).await;
+        let v1::ScanReply { items, served_by, .. } = reply.map_err(|_| Failure::deadline())??;
+        // A lease is present until a log entry removes it.
+        let deadline = items.first().and_then(|item| item.deadline).filter(|deadline| !deadline.lease);
+        let remaining = deadline.map(|deadline| match deadline.remaining_ms {
+            0 => OVERDUE_PAUSE,
+            milliseconds => Duration::from_millis(milliseconds),
+        });
+        let expires_at = remaining.map(|remaining| self.host.runtime().now() + remaining);
+        Ok(KeyState { version: items.first().map_or(0, |item| item.version), expires_at, served_by })
+    }
+
+    /// Waits until the waiter is woken, the key expires, or the round is over. Fails if the round is abandoned.
+    async fn pause(&self, waiter: &Waiter, expires_at: Option<Instant>) -> Result<(), Failure> {
+        let runtime = self.host.runtime();
+        let until = expires_at.map_or(waiter.until, |expires_at| expires_at.min(waiter.until));
+        let woken = timeout(runtime, until.since(runtime.now()), waiter.wake.notified());
+        match select(pin!(waiter.responder.abandoned()), pin!(woken)).await {
+            Either::Right(_) if waiter.responder.is_wanted() => Ok(()),
+            Either::Left(_) | Either::Right(_) => Err(abandoned()),
+        }
+    }
+}
+
+/// A request for this core's replica. It is never forwarded, so it needs no body.
+fn local_request(shard: u32, operation: ShardOperation, kind: FrameKind, timeout: Duration) -> ShardRequest {
+    ShardRequest {
+        shard,
+        slice: 0,
+        spans_shards: false,
+        operation,
+        kind,
+        body: Bytes::new(),
+        forwarded: true,
+        timeout,
+        consistency: v1::Consistency::Linearizable,
+        is_traced: false,
+        tenant: Tenant::default(),
+    }
+}

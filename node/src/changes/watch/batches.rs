@@ -1,0 +1,77 @@
+//! Reads the history of one range in batches of whole versions, which is what a buffer holds.
+
+use bytes::Bytes;
+use krita_node_machine::history::COPIED_VALUE_BYTES_MAX;
+use krita_proto::routing::PAGE_BYTES_MAX;
+use krita_proto::v1;
+use krita_runtime::Instant;
+
+use super::range::{Scope, WatchRange};
+use crate::changes::history::api::{ChangeReader, History, HistoryError, PageLimits, RangeAfter};
+
+const PAGE_LIMITS: PageLimits = PageLimits { changes_max: 4_096, bytes_max: PAGE_BYTES_MAX };
+
+/// Beyond this many bytes of values, a batch omits the large ones. A small request can touch gigabytes of them.
+const VALUE_BYTES_MAX: usize = 8 << 20;
+
+/// A reader that holds back the changes of a version until it has all of them.
+pub(super) struct BatchReader<C> {
+    reader: C,
+    /// The changes above `resolved`. The limits of a transaction and [`VALUE_BYTES_MAX`] bound them.
+    incomplete: Vec<v1::Change>,
+    resolved: u64,
+}
+
+/// All changes after the previous batch, up to version `resolved`.
+pub(super) struct Batch {
+    pub(super) changes: Vec<v1::Change>,
+    pub(super) resolved: u64,
+    /// The shards that hold back further changes.
+    pub(super) unavailable: Vec<u32>,
+}
+
+impl<C: ChangeReader> BatchReader<C> {
+    pub(super) fn new(
+        history: &impl History<Reader = C>,
+        scope: Scope,
+        range: &WatchRange,
+        after: u64,
+    ) -> Self {
+        let reader =
+            history.reader(range.part(scope), vec![RangeAfter { range: range.to_key_range(), after }]);
+        Self { reader, incomplete: Vec::new(), resolved: after }
+    }
+
+    /// As [`ChangeReader::next`]. Dropping the future loses nothing.
+    pub(super) async fn next(&mut self, until: Instant) -> Result<Batch, HistoryError> {
+        let mut page = self.reader.next(PAGE_LIMITS, until).await?;
+        self.omit_excess_values(&mut page.changes);
+        self.resolved = self.resolved.max(page.resolved);
+        self.incomplete.extend(page.changes);
+        let complete = self.incomplete.partition_point(|change| change.version <= self.resolved);
+        let rest = self.incomplete.split_off(complete);
+        let changes = std::mem::replace(&mut self.incomplete, rest);
+        Ok(Batch { changes, resolved: self.resolved, unavailable: page.unavailable })
+    }
+
+    /// As [`ChangeReader::advance_to`]: the version must not come from a client.
+    pub(super) fn advance_to(&mut self, version: u64) {
+        self.reader.advance_to(version);
+    }
+
+    /// As [`ChangeReader::stop_at_target`].
+    pub(super) fn stop_at_target(&mut self) {
+        self.reader.stop_at_target();
+    }
+
+    /// Omits only values that were read from their keys. A poll reads them again when it delivers them.
+    fn omit_excess_values(&self, changes: &mut [v1::Change]) {
+        let mut bytes: usize = self.incomplete.iter().map(|change| change.value.len()).sum();
+        for change in changes {
+            if change.value.len() > COPIED_VALUE_BYTES_MAX && bytes + change.value.len() > VALUE_BYTES_MAX {
+                (change.value, change.value_omitted) = (Bytes::new(), true);
+            }
+            bytes += change.value.len();
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! Serves the `Watch` long poll from the shards' change history. Each core has one [`Hub`].
+//!
+//! ```text
+//!                  ┌─ up to date ─▶ tail: one reader and one buffer for many watchers ─┐
+//! Watch ─▶ poll ───┼─ behind ─────▶ catch_up: a reader of the watcher's own range ─────┴─▶ History
+//!                  └─ initial ────▶ scan
+//! ```
+//!
+//! The cursor is the only state of a watch, so a slow or dead watcher holds nothing back, and any node can take over.
+//! The front ends authorize and limit the requests, as for every long poll.
+
+mod batches;
+mod buffer;
+mod catch_up;
+mod cursor;
+mod index;
+mod pacing;
+mod poll;
+mod range;
+mod reply;
+mod scan;
+mod tail;
+mod tails;
+#[cfg(test)]
+mod tests;
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use krita_proto::v1;
+use krita_runtime::{Runtime, TaskClass};
+
+use self::buffer::Page;
+use self::catch_up::{CatchUp, Wanted};
+use self::range::{Scope, WatchRange};
+pub(crate) use self::scan::ShardScanner;
+use krita_node_api::metrics;
+use krita_node_api::metrics::CoreMetrics;
+use krita_node_base::budget::{Budget, Share};
+use krita_node_base::failure::Failure;
+use krita_node_meta::identity::ClusterId;
+
+use self::tail::Tail;
+use self::tails::Tails;
+use crate::changes::history::api::{History, HistoryError};
+
+/// How many watchers of one core may scan or catch up at once. Each of them holds a few MiB.
+const READS_MAX: u64 = 8;
+
+/// The buffer of a tail that serves a single request.
+const PRIVATE_BUFFER_BYTES_MAX: usize = 256 << 10;
+
+/// Serves the watches of one core.
+pub(crate) struct Hub<R: Runtime, H: History> {
+    runtime: R,
+    history: H,
+    metrics: Rc<CoreMetrics>,
+    tails: RefCell<Tails>,
+    catch_up: CatchUp<H>,
+    /// See [`READS_MAX`].
+    reads: Rc<Budget>,
+}
+
+/// What a request needs to know about the cluster.
+#[derive(Clone, Copy)]
+pub(crate) struct ClusterInfo {
+    pub(crate) id: ClusterId,
+    pub(crate) log_time_ms: u64,
+}
+
+/// Why a step of a request has no result.
+enum Interrupt {
+    /// The request must continue with another tail.
+    Retired,
+    /// The watch can continue once these shards are available.
+    Paused(Vec<u32>),
+    Failed(Box<Failure>),
+}
+
+impl<R: Runtime, H: History + 'static> Hub<R, H> {
+    pub(crate) fn new(runtime: R, history: H, metrics: Rc<CoreMetrics>) -> Rc<Self> {
+        let (tails, catch_up, reads) = (RefCell::default(), CatchUp::new(), Budget::new(READS_MAX));
+        Rc::new(Self { runtime, history, metrics, tails, catch_up, reads })
+    }
+
+    /// Serves an authorized request, and returns the encoded `WatchReply`. The caller enforces the request's timeout,
+    /// by dropping the future.
+    ///
+    /// # Errors
+    /// `InvalidArgument`, `HistoryGone`, or `Unavailable` if a watch cannot start. A watch that has a cursor pauses.
+    pub(crate) async fn poll(
+        self: &Rc<Self>,
+        scanner: &impl ShardScanner,
+        cluster: ClusterInfo,
+        request: v1::Watch,
+    ) -> Result<Bytes, Failure> {
+        let reply = poll::poll(self, scanner, cluster, request).await?;
+        self.metrics.watches.changes.update(|changes| changes + reply.changes.len() as u64);
+        Ok(reply.encode())
+    }
+
+    /// The tail for a watch of this range. It is started if necessary.
+    fn tail(self: &Rc<Self>, scope: Scope, range: &WatchRange) -> Rc<Tail> {
+        let (mut tails, now) = (self.tails.borrow_mut(), self.runtime.now());
+        if let Some(tail) = tails.find(scope, range) {
+            tail.mark_used(now);
+            return tail;
+        }
+        let tail = tails.add(scope, range, now);
+        drop(tails);
+        self.runtime.spawn(TaskClass::Foreground, "watch-tail", self.clone().run_tail(tail.clone()));
+        tail
+    }
+
+    /// Starts a tail that is not shared. The caller must retire it.
+    fn private_tail(self: &Rc<Self>, scope: Scope, range: &WatchRange) -> Rc<Tail> {
+        let tail = Rc::new(Tail::new(scope, range.clone(), self.runtime.now()));
+        let (hub, running) = (self.clone(), tail.clone());
+        self.runtime.spawn(TaskClass::Foreground, "watch-tail", async move {
+            running.run(&hub.runtime, &hub.history, || running.shrink_to(PRIVATE_BUFFER_BYTES_MAX)).await;
+            running.retire();
+        });
+        tail
+    }
+
+    async fn run_tail(self: Rc<Self>, tail: Rc<Tail>) {
+        self.limit_memory();
+        tail.run(&self.runtime, &self.history, || self.limit_memory()).await;
+        self.tails.borrow_mut().remove(&tail);
+        self.limit_memory();
+    }
+
+    /// Enforces the bounds on buffers and kept readers, and updates the gauges.
+    fn limit_memory(&self) {
+        let (tails, gauges) = (self.tails.borrow(), &self.metrics.watches);
+        gauges.buffered_bytes.set(tails.limit_memory() as u64);
+        gauges.tails.set(tails.iter().count() as u64);
+        gauges.paused_tails.set(tails.iter().filter(|tail| tail.is_paused()).count() as u64);
+        self.catch_up.drop_unused(self.runtime.now());
+    }
+
+    async fn catch_up(&self, tail: &Tail, wanted: Wanted<'_>) -> Result<Page, Interrupt> {
+        let _turn = self.turn_to_read(tail).await?;
+        metrics::count(&self.metrics.watches.catch_up_reads);
+        self.catch_up.page(&self.runtime, &self.history, tail, wanted).await
+    }
+
+    /// Waits until a watcher may read from the shards. A paused watch gets no turn, which it would only occupy.
+    async fn turn_to_read(&self, tail: &Tail) -> Result<Share, Interrupt> {
+        let turn = self.reads.take(1).await;
+        if tail.is_retired() {
+            return Err(Interrupt::Retired);
+        }
+        if tail.is_paused() { Err(Interrupt::Paused(tail.unavailable())) } else { Ok(turn) }
+    }
+}
+
+impl From<Failure> for Interrupt {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(Box::new(failure))
+    }
+}
+
+impl From<HistoryError> for Interrupt {
+    fn from(error: HistoryError) -> Self {
+        match error {
+            HistoryError::Gone(failure) => failure.into(),
+            HistoryError::Unavailable { shards, .. } => Self::Paused(shards),
+        }
+    }
+}

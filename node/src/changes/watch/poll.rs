@@ -1,0 +1,435 @@
+//! One `Watch` request, from its cursor to its reply. The node keeps nothing about a watcher between requests.
+//!
+//! The initial state is read without a snapshot. The watch takes version V0, and scans for the keys whose version is
+//! at most V0. Any other key has a change after V0. So the scan and the changes up to a version V1, taken after the
+//! scan, add up to the state at V1.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_node_base::failure::Failure;
+use krita_node_machine::versions::{VERSION_MAX, VERSIONS_PER_MS, version_at};
+use krita_proto::error::ErrorCode;
+use krita_proto::keys::successor;
+use krita_proto::routing::WAIT_MS_MAX;
+use krita_proto::v1;
+use krita_runtime::{Instant, Runtime, timeout};
+
+use super::buffer::{Item, Page, PageLimit};
+use super::catch_up::Wanted;
+use super::cursor::{CursorCodec, Phase, Position, invalid_cursor};
+use super::range::{Scope, WatchRange};
+use super::reply::{EncodedChange, Reply};
+use super::scan::{self, ScanPage, ScanRequest, ShardScanner};
+use super::tail::{Tail, VERSION_TIMEOUT};
+use super::{ClusterInfo, Hub, Interrupt};
+use crate::changes::history::api::{History, HistoryError};
+
+/// The changes in a reply if the request has no limit, and the highest limit.
+const CHANGES_DEFAULT: usize = 1_000;
+const CHANGES_MAX: usize = 10_000;
+
+/// A reply ends before this size, unless it has only one change.
+const REPLY_BYTES_MAX: usize = 512 << 10;
+
+/// How long a request to a paused watch waits before it reports the unavailable shards.
+const NOTICE_DELAY: Duration = Duration::from_secs(3);
+
+/// How long and how often a request retries a read of its own, so that an election is not reported as a pause.
+const RETRY_DURATION_MAX: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+const VERSION_ADVICE: &str = "pass a version that this cluster has returned, or start with the initial state";
+
+/// A request in progress.
+pub(super) struct Poll<'a, R: Runtime, H: History, S> {
+    hub: &'a Rc<Hub<R, H>>,
+    scanner: &'a S,
+    range: Rc<WatchRange>,
+    scope: Scope,
+    /// For a watch of one key: its shard when the request began.
+    owner: Option<u32>,
+    codec: CursorCodec,
+    limit: PageLimit,
+    began: Instant,
+    /// The log time at `began`, as a version. A lower version is not in the future, even if no shard has issued it.
+    present: u64,
+    /// When the request stops waiting for changes. If this is `began`, it returns what has been acknowledged.
+    wait_until: Instant,
+    /// How long the request may work beyond `wait_until`.
+    grace: Duration,
+    /// Replaces a shared tail that other keys have paused.
+    private_tail: RefCell<Option<PrivateTail>>,
+}
+
+/// Retires the tail when its request ends.
+struct PrivateTail(Rc<Tail>);
+
+impl Drop for PrivateTail {
+    fn drop(&mut self) {
+        self.0.retire();
+    }
+}
+
+/// The starting point of a request without a cursor.
+#[derive(Clone, Copy)]
+enum Start {
+    Now,
+    Initial,
+    AfterVersion(u64),
+    /// A log time in milliseconds.
+    AfterTime(u64),
+}
+
+/// Serves a request that has been authorized. Its `timeout_ms` is not 0.
+pub(super) async fn poll<R: Runtime, H: History + 'static>(
+    hub: &Rc<Hub<R, H>>,
+    scanner: &impl ShardScanner,
+    cluster: ClusterInfo,
+    request: v1::Watch,
+) -> Result<Reply, Failure> {
+    use v1::watch::From;
+    let (range, now) = (Rc::new(WatchRange::new(&request.start, &request.end)?), hub.runtime.now());
+    let wait_ms = if matches!(request.from, Some(From::Cursor(_))) { request.wait_ms } else { 0 };
+    let changes_max = match request.changes_max as usize {
+        0 => CHANGES_DEFAULT,
+        changes_max => changes_max.min(CHANGES_MAX),
+    };
+    let ring = scanner.ring();
+    let poll = Poll {
+        hub,
+        scanner,
+        scope: range.scope(ring.slice_count()),
+        owner: range.single_key().map(|key| ring.shard_of(key)),
+        codec: CursorCodec::new(cluster.id, &range),
+        range,
+        limit: PageLimit { changes_max, bytes_max: REPLY_BYTES_MAX },
+        began: now,
+        present: version_at(cluster.log_time_ms),
+        wait_until: now + Duration::from_millis(wait_ms.min(WAIT_MS_MAX).into()),
+        // The other half is left for the step in progress, and for the reply to reach the client.
+        grace: Duration::from_millis(request.timeout_ms.into()) / 2,
+        private_tail: RefCell::new(None),
+    };
+    let start = match request.from {
+        Some(From::Cursor(cursor)) => return poll.resume(poll.codec.decode(&cursor)?).await,
+        None => Start::Now,
+        Some(From::Initial(true)) => Start::Initial,
+        Some(From::Initial(false)) => return Err(Failure::invalid("initial must be true if it is set")),
+        Some(From::AfterVersion(version @ ..=VERSION_MAX)) => Start::AfterVersion(version),
+        Some(From::AfterVersion(_)) => {
+            return Err(Failure::invalid(format!(
+                "after_version must be at most {VERSION_MAX}; {VERSION_ADVICE}"
+            )));
+        }
+        Some(From::SinceMs(since_ms)) => Start::AfterTime(cluster.log_time_ms.saturating_sub(since_ms)),
+    };
+    // The rare paths are boxed throughout, so that an idle watch holds a small future.
+    Box::pin(poll.start(start)).await
+}
+
+impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
+    async fn start(&self, start: Start) -> Result<Reply, Failure> {
+        let version = self.tail().current_version(&self.hub.runtime, &self.hub.history).await;
+        let version = version.map_err(start_failure)?;
+        match start {
+            Start::Now => Ok(self.reply(Vec::new(), &Phase::Following(Position::after(version)))),
+            Start::Initial => self.resume(Phase::Scanning { version, next_key: Bytes::new() }).await,
+            Start::AfterVersion(after) => {
+                match self.promise_unless_future(after, version).await.map_err(start_failure)? {
+                    None => self.resume(Phase::Following(Position::after(after))).await,
+                    Some(latest) => Err(Failure::invalid(format!(
+                        "cannot watch after version {after}: the cluster has only reached version {latest}; \
+                         {VERSION_ADVICE}"
+                    ))),
+                }
+            }
+            Start::AfterTime(time_ms) => {
+                // A shard whose clock is behind this node's must not write below the starting point.
+                let after = time_ms.saturating_mul(VERSIONS_PER_MS).min(version);
+                self.resume(Phase::Following(Position::after(after))).await
+            }
+        }
+    }
+
+    /// Makes the watched shards, which are at `current`, promise a version from a client. If that version is in the
+    /// future, it returns the cluster's latest one instead.
+    async fn promise_unless_future(&self, version: u64, current: u64) -> Result<Option<u64>, HistoryError> {
+        if version <= current {
+            return Ok(None);
+        }
+        let (history, deadline) = (&self.hub.history, || self.hub.runtime.now() + VERSION_TIMEOUT);
+        if version >= self.present {
+            // Another shard may be ahead of time, for example after an election.
+            let latest = history.latest_version(version, deadline()).await?;
+            if latest < version {
+                return Ok(Some(latest));
+            }
+        }
+        // This is needed for a past version too, because a leader's clock may be behind this node's.
+        history.promise(self.range.part(self.scope), version, deadline()).await?;
+        Ok(None)
+    }
+
+    /// Rejects the version of a cursor that the cluster has not reached, because the watch would skip changes.
+    async fn check_cursor(&self, tail: &Tail, version: u64) -> Result<(), Interrupt> {
+        if tail.reach(0).await? >= version {
+            return Ok(());
+        }
+        if tail.is_paused() {
+            return Err(Interrupt::Paused(tail.unavailable()));
+        }
+        let current = tail.current_version(&self.hub.runtime, &self.hub.history).await?;
+        let Some(latest) = self.promise_unless_future(version, current).await? else { return Ok(()) };
+        let message = format!(
+            "cannot resume the watch: the cursor is at version {version}, but the cluster has only reached version \
+             {latest}; start a new watch with the initial state"
+        );
+        Err(Failure::new(ErrorCode::HistoryGone, message).into())
+    }
+
+    async fn step(&self, tail: &Tail, phase: &mut Phase) -> Result<Reply, Interrupt> {
+        if phase.version() >= self.present && tail.resolved() < Some(phase.version()) {
+            Box::pin(self.check_cursor(tail, phase.version())).await?;
+        }
+        match phase {
+            Phase::Following(position) => self.follow(tail, position).await,
+            Phase::Scanning { version, next_key } => Box::pin(self.scan(tail, *version, next_key)).await,
+            Phase::Completing { position, until } => Box::pin(self.complete(tail, *position, *until)).await,
+        }
+    }
+
+    async fn resume(&self, mut phase: Phase) -> Result<Reply, Failure> {
+        loop {
+            let tail = self.tail();
+            match self.step(&tail, &mut phase).await {
+                Ok(reply) => return Ok(reply),
+                Err(Interrupt::Retired) => {}
+                Err(Interrupt::Failed(failure)) => return Err(*failure),
+                Err(Interrupt::Paused(_)) if tail.is_paused_by_other_keys(&self.range, self.owner) => {}
+                Err(Interrupt::Paused(_)) if self.await_retry(&tail).await => {}
+                Err(Interrupt::Paused(shards)) => {
+                    return Ok(Reply { unavailable_shards: shards, ..self.reply(Vec::new(), &phase) });
+                }
+            }
+        }
+    }
+
+    /// Waits for a reason to try again after a pause. Returns false if it is time to report the pause instead.
+    async fn await_retry(&self, tail: &Tail) -> bool {
+        let runtime = &self.hub.runtime;
+        if tail.is_paused() {
+            let left = self.notice_at().since(runtime.now());
+            return !left.is_zero() && timeout(runtime, left, tail.changed()).await.is_ok();
+        }
+        let has_time = runtime.now() + RETRY_INTERVAL < self.began + RETRY_DURATION_MAX.min(self.grace);
+        if has_time {
+            runtime.sleep(RETRY_INTERVAL).await;
+        }
+        has_time
+    }
+
+    /// When a request to a paused tail stops waiting.
+    fn notice_at(&self) -> Instant {
+        self.wait_until.min(self.began + NOTICE_DELAY)
+    }
+
+    /// Returns the next changes, or reports progress once the wait is over.
+    async fn follow(&self, tail: &Tail, position: &mut Position) -> Result<Reply, Interrupt> {
+        let runtime = &self.hub.runtime;
+        let mut must_synchronize = self.wait_until == self.began;
+        let unavailable = tail.unavailable();
+        let wait_until = if unavailable.is_empty() { self.wait_until } else { self.notice_at() };
+        let items = loop {
+            let page = self.read_with_values(tail, *position, u64::MAX).await?;
+            *position = page.next;
+            if !page.items.is_empty() || runtime.now() > self.wait_until + self.grace {
+                break page.items;
+            }
+            if position.after < tail.resolved().ok_or(Interrupt::Retired)? {
+                continue;
+            }
+            if std::mem::take(&mut must_synchronize) && !tail.is_paused() {
+                Box::pin(tail.synchronize(runtime, &self.hub.history)).await?;
+                continue;
+            }
+            if tail.is_paused_by_other_keys(&self.range, self.owner) {
+                return Err(Interrupt::Paused(tail.unavailable()));
+            }
+            if runtime.now() >= wait_until || tail.unavailable() != unavailable {
+                break Vec::new();
+            }
+            let quiet_until = tail.park(runtime, self.range.clone(), wait_until).await;
+            *position = Position::after(quiet_until).max(*position);
+        };
+        let shared =
+            |item: &Item| item.shared(&self.range, || self.change(item, &Phase::Following(item.position)));
+        let reply = self.reply(items.iter().map(shared).collect(), &Phase::Following(*position));
+        Ok(Reply { unavailable_shards: tail.unavailable(), ..reply })
+    }
+
+    /// Returns the next keys of the initial state whose version is at most `version`.
+    async fn scan(&self, tail: &Tail, version: u64, next_key: &Bytes) -> Result<Reply, Interrupt> {
+        let ScanPage { items, next_key } = {
+            let _turn = self.hub.turn_to_read(tail).await?;
+            let request = ScanRequest {
+                range: &self.range,
+                next_key,
+                limit: self.limit,
+                timeout_ms: self.scan_timeout_ms(),
+            };
+            scan::page(self.scanner, request).await?
+        };
+        let next = match next_key {
+            Some(next_key) => Phase::Scanning { version, next_key },
+            None => {
+                let until = tail.synchronize(&self.hub.runtime, &self.hub.history).await?;
+                if until < version {
+                    return Err(invalid_cursor().into());
+                }
+                self.rest_of_initial_state(tail, Position::after(version), until).await?
+            }
+        };
+        let changes = items.into_iter().filter(|item| item.version <= version).map(|item| v1::Change {
+            kind: v1::ChangeKind::Put as i32,
+            cursor: self.codec.encode(&Phase::Scanning { version, next_key: successor(&item.key) }),
+            deadline: item.deadline.map(|deadline| v1::Deadline { remaining_ms: 0, ..deadline }),
+            key: item.key,
+            value: item.value,
+            version: item.version,
+            ..Default::default()
+        });
+        Ok(self.initial_reply(changes.collect(), &next))
+    }
+
+    /// Returns the next changes that were made during the scan.
+    async fn complete(&self, tail: &Tail, position: Position, until: u64) -> Result<Reply, Interrupt> {
+        if tail.reach(0).await? < until
+            && tail.synchronize(&self.hub.runtime, &self.hub.history).await? < until
+        {
+            return Err(invalid_cursor().into());
+        }
+        let Page { items, next } = self.read_with_values(tail, position, until).await?;
+        let next = self.rest_of_initial_state(tail, next, until).await?;
+        let changes =
+            items.iter().map(|item| self.change(item, &Phase::Completing { position: item.position, until }));
+        Ok(self.initial_reply(changes.collect(), &next))
+    }
+
+    /// Looks ahead for another change up to `until`, because the last change of the initial state must be marked.
+    async fn rest_of_initial_state(
+        &self,
+        tail: &Tail,
+        mut position: Position,
+        until: u64,
+    ) -> Result<Phase, Interrupt> {
+        while position.after < until {
+            let page = self.read(tail, position, until, PageLimit { changes_max: 1, ..self.limit }).await?;
+            if !page.items.is_empty() {
+                return Ok(Phase::Completing { position, until });
+            }
+            position = page.next;
+        }
+        Ok(Phase::Following(Position::after(until)))
+    }
+
+    /// Reads a page to deliver, including a value that its batch has omitted.
+    async fn read_with_values(&self, tail: &Tail, from: Position, until: u64) -> Result<Page, Interrupt> {
+        let mut page = self.read(tail, from, until, self.limit).await?;
+        for item in page.items.iter_mut().filter(|item| item.change().value_omitted) {
+            Box::pin(self.read_value(tail, item)).await?;
+        }
+        Ok(page)
+    }
+
+    /// Supplies an omitted value if the key still has the change's version.
+    async fn read_value(&self, tail: &Tail, item: &mut Item) -> Result<(), Interrupt> {
+        let _turn = self.hub.turn_to_read(tail).await?;
+        let (key, version) = (&item.change().key, item.change().version);
+        let range = WatchRange::new(key, &successor(key))?;
+        let request = ScanRequest {
+            range: &range,
+            next_key: &range.start,
+            limit: self.limit,
+            timeout_ms: self.scan_timeout_ms(),
+        };
+        let found = scan::page(self.scanner, request).await?.items.pop();
+        if let Some(found) = found.filter(|found| found.version == version) {
+            item.set_value(found.value);
+        }
+        Ok(())
+    }
+
+    fn scan_timeout_ms(&self) -> u32 {
+        u32::try_from(self.grace.as_millis()).unwrap_or(u32::MAX)
+    }
+
+    /// Reads a page from the tail's buffer if possible, and otherwise from the shards.
+    async fn read(
+        &self,
+        tail: &Tail,
+        from: Position,
+        until: u64,
+        limit: PageLimit,
+    ) -> Result<Page, Interrupt> {
+        tail.reach(0).await?;
+        match tail.page(&self.range, from, until, limit) {
+            Some(page) => Ok(page),
+            None => {
+                Box::pin(self.hub.catch_up(tail, Wanted { range: &self.range, from, until, limit })).await
+            }
+        }
+    }
+
+    fn tail(&self) -> Rc<Tail> {
+        let mut private = self.private_tail.borrow_mut();
+        if let Some(PrivateTail(tail)) = private.as_ref().filter(|private| !private.0.is_retired()) {
+            return tail.clone();
+        }
+        let shared = self.hub.tail(self.scope, &self.range);
+        if !shared.is_paused_by_other_keys(&self.range, self.owner) {
+            return shared;
+        }
+        private.insert(PrivateTail(self.hub.private_tail(self.scope, &self.range))).0.clone()
+    }
+
+    fn change(&self, item: &Item, next: &Phase) -> v1::Change {
+        v1::Change {
+            ends_transaction: item.ends_transaction,
+            cursor: self.codec.encode(next),
+            ..item.change().clone()
+        }
+    }
+
+    /// Marks the changes as one transaction, which ends if `next` is beyond the initial state.
+    fn initial_reply(&self, mut changes: Vec<v1::Change>, next: &Phase) -> Reply {
+        for change in &mut changes {
+            (change.initial, change.transaction, change.ends_transaction) = (true, 0, false);
+        }
+        if let (Some(last), Phase::Following(_)) = (changes.last_mut(), next) {
+            (last.ends_transaction, last.cursor) = (true, self.codec.encode(next));
+        }
+        self.reply(changes.iter().map(EncodedChange::new).collect(), next)
+    }
+
+    fn reply(&self, changes: Vec<EncodedChange>, next: &Phase) -> Reply {
+        let resolved_version = match next {
+            // 0 is reserved for the initial state.
+            Phase::Following(position) => position.after.max(1),
+            Phase::Scanning { .. } | Phase::Completing { .. } => 0,
+        };
+        Reply { changes, cursor: self.codec.encode(next), resolved_version, unavailable_shards: Vec::new() }
+    }
+}
+
+fn start_failure(error: HistoryError) -> Failure {
+    match error {
+        HistoryError::Gone(failure) => failure,
+        HistoryError::Unavailable { shards, failure } => Failure::unavailable(format!(
+            "cannot start the watch: shards {shards:?} are unavailable ({}); retry later",
+            failure.message
+        )),
+    }
+}

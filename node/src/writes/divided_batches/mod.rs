@@ -1,0 +1,155 @@
+//! Executes a batch whose keys belong to several shards, on the leader of its anchor's shard. That happens only in
+//! a slice that a shard boundary divides. Each core has one [`DividedBatches`].
+//!
+//! A retry gets the outcome of its earlier copy. A new batch of puts and adds runs as a transaction with the same
+//! request id or receipt, because its sender may have no other for the parts. Any other batch fails with `RANGE_MOVED`:
+//! a transaction's outcome does not record whether deleted keys existed. With a receipt, that failure is recorded, so
+//! that its sender can apply the writes one by one: no copy of the batch is applied later, even after a merge.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use krita_node_api::request::KeyOperationExt as _;
+use krita_node_api::request::long_poll::to_milliseconds;
+use krita_node_api::request::receipt::prepend;
+use krita_node_api::request::{Action, KeyOperation, ShardOperation, ShardRequest, Write, malformed};
+use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
+use krita_node_machine::Outcome;
+use krita_proto::ring::HashRange;
+use krita_proto::routing::TRANSACTION_BYTES_MAX;
+use krita_proto::v1;
+use krita_runtime::{Instant, Runtime};
+use prost::Message as _;
+
+use crate::context::{Handles, ReplicaSet};
+use crate::writes::idempotency::IdempotencyRecords;
+
+#[cfg(test)]
+mod tests;
+
+/// The request router, as [`DividedBatches`] sees it.
+pub(crate) trait Router {
+    /// Executes an encoded `Transact`.
+    async fn transact(&self, body: Bytes) -> Result<(), Failure>;
+
+    /// Routes a request again.
+    fn redispatch(&self, request: ShardRequest, responder: Responder);
+}
+
+pub(crate) struct DividedBatches<R: Runtime> {
+    runtime: R,
+    replicas: Rc<ReplicaSet<R>>,
+    records: Rc<IdempotencyRecords<R>>,
+}
+
+impl<R: Runtime> DividedBatches<R> {
+    pub(crate) fn new(handles: &Handles<'_, R>, records: Rc<IdempotencyRecords<R>>) -> Self {
+        Self { runtime: handles.runtime.clone(), replicas: handles.replicas.clone(), records }
+    }
+
+    /// Executes a request that spans shards, and responds.
+    pub(crate) async fn execute(
+        &self,
+        router: &impl Router,
+        request: ShardRequest,
+        deadline: Instant,
+        responder: Responder,
+    ) {
+        let ShardOperation::Write(write) = &request.operation else {
+            unreachable!("only batches span shards")
+        };
+        match self.outcome(router, &request, write, deadline).await {
+            Ok(Some(outcome)) => {
+                self.replicas.with_replica(request.shard, |replica| {
+                    replica.answer_remembered(write, responder, &outcome)
+                });
+            }
+            Ok(None) => router.redispatch(ShardRequest { spans_shards: false, ..request }, responder),
+            Err(failure) => responder.fail(&failure),
+        }
+    }
+
+    /// `None`: the map is out of date, and the shard owns all of the keys.
+    async fn outcome(
+        &self,
+        router: &impl Router,
+        request: &ShardRequest,
+        write: &Write,
+        deadline: Instant,
+    ) -> Result<Option<Outcome>, Failure> {
+        let shard = request.shard;
+        self.replicas.barrier(shard, self.runtime.now(), deadline).await?;
+        if !self.owns(shard, HashRange::at(write.anchor())) {
+            return Err(Failure::not_owner());
+        }
+        if let Some(outcome) = self.remembered(shard, write).await? {
+            return Ok(Some(outcome));
+        }
+        if write.operations.iter().all(|operation| self.owns(shard, HashRange::of_key(&operation.key))) {
+            return Ok(None);
+        }
+        if can_transact(write) {
+            return self.transact(router, request, write, deadline).await.map(Some);
+        }
+        // Without its gets, a batch may still be a transaction. Its sender separates them first.
+        if write.receipt.is_some() && write.operations.iter().all(KeyOperation::is_write) {
+            return self.records.record_divided(shard, write, deadline).await.map(Some);
+        }
+        let slice_count = self.replicas.cluster().ok_or_else(|| self.replicas.not_serving())?.slice_count();
+        Err(Failure::range_moved(HashRange::of_slice(request.slice, slice_count)))
+    }
+
+    async fn transact(
+        &self,
+        router: &impl Router,
+        request: &ShardRequest,
+        write: &Write,
+        deadline: Instant,
+    ) -> Result<Outcome, Failure> {
+        let transact = v1::Transact {
+            shard: request.slice,
+            position: Some(write.anchor()),
+            operations: v1::Batch::decode(request.body.clone()).map_err(malformed)?.operations,
+            request_id: Some(write.request_id),
+            timeout_ms: to_milliseconds(deadline.since(self.runtime.now())).max(1),
+            ..Default::default()
+        };
+        let body = match write.receipt.as_deref() {
+            Some(receipt) => prepend(receipt, &transact.encode_to_vec()),
+            None => transact.encode_to_vec().into(),
+        };
+        router.transact(body).await?;
+        let lost =
+            || Failure::unknown_outcome("the batch was applied, but its results are on another node: retry");
+        self.remembered(request.shard, write).await.ok().flatten().ok_or_else(lost)
+    }
+
+    fn owns(&self, shard: u32, range: HashRange) -> bool {
+        self.replicas.inspect(shard, |replica| replica.source().owned.owns(range)) == Some(true)
+    }
+
+    /// The outcome of an earlier copy of the batch.
+    async fn remembered(&self, shard: u32, write: &Write) -> Result<Option<Outcome>, Failure> {
+        match write.receipt.as_deref() {
+            Some(receipt) => self.records.outcome(shard, receipt, write.anchor()).await,
+            None => Ok(self
+                .replicas
+                .inspect(shard, |replica| replica.remembered(write.anchor(), write.request()))
+                .flatten()),
+        }
+    }
+}
+
+/// Whether the batch can be a transaction, and the commit version in its session is all that its results consist of.
+fn can_transact(write: &Write) -> bool {
+    let returns_only_version = |operation: &KeyOperation| {
+        matches!(
+            operation.action,
+            Action::Put(_) | Action::PutExpiring(..) | Action::Add { return_value: false, .. }
+        ) && !operation.has_extended_condition()
+    };
+    write.request().is_recorded()
+        && write.operations.iter().all(returns_only_version)
+        && write.operations.iter().map(KeyOperation::entry_bytes).sum::<usize>() <= TRANSACTION_BYTES_MAX
+}

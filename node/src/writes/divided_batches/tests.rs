@@ -1,0 +1,137 @@
+//! Batches on a real replica of shard 1, which owns the first half of the only slice. The router is a fake.
+
+use std::cell::RefCell;
+
+use krita_node_api::rejection::is_divided;
+use krita_node_api::request::receipt::receipt_of;
+use krita_node_machine::command::receipt::Receipt;
+use krita_node_machine::command::step::Step;
+use krita_node_machine::command::transfer::{TransferAction, TransferId, TransferStep};
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::FrameKind;
+use krita_proto::ring::Ring;
+use krita_proto::v1::operation::Operation as Kind;
+
+use super::*;
+use crate::expiry::tests::{Fixture, SHARD, TIMEOUT, operation};
+use crate::writes::idempotency::tests::{receipt, records};
+
+/// Records what it is asked for, and fails it.
+#[derive(Default)]
+struct FakeRouter {
+    transactions: RefCell<Vec<Bytes>>,
+    redispatched: RefCell<Vec<ShardRequest>>,
+}
+
+impl Router for FakeRouter {
+    async fn transact(&self, body: Bytes) -> Result<(), Failure> {
+        self.transactions.borrow_mut().push(body);
+        Err(Failure::deadline())
+    }
+
+    fn redispatch(&self, request: ShardRequest, responder: Responder) {
+        self.redispatched.borrow_mut().push(request);
+        responder.fail(&Failure::deadline());
+    }
+}
+
+/// A key in one quarter of the ring, from 1.
+fn key_in(quarter: u32) -> Bytes {
+    let mut keys = (0..1000).map(|number| Bytes::from(format!("k{number}")));
+    keys.find(|key| HashRange::of_slice(quarter, 4).contains_key(key)).unwrap()
+}
+
+fn put(quarter: u32) -> Kind {
+    Kind::Put(v1::OperationPut { key: key_in(quarter), ..Default::default() })
+}
+
+fn delete(quarter: u32) -> Kind {
+    Kind::Delete(v1::OperationDelete { key: key_in(quarter), condition: None })
+}
+
+fn batch(kinds: [Kind; 2], receipt: Option<Receipt>) -> ShardRequest {
+    let operations = kinds.map(|kind| v1::Operation { operation: Some(kind) }).to_vec();
+    let body = v1::Batch { shard: 1, operations, ..Default::default() }.encode_to_vec();
+    let body = receipt.map_or_else(|| body.clone().into(), |receipt| prepend(&receipt, &body));
+    let request = ShardRequest::decode(FrameKind::Batch, &body, false, &Ring::plain(1), TIMEOUT);
+    ShardRequest { spans_shards: true, ..request.unwrap().unwrap() }
+}
+
+async fn own(fixture: &Fixture, id: u64, range: HashRange) {
+    let action = TransferAction::Reset(Some(range));
+    let step = TransferStep { id: TransferId(id), shard: SHARD, slice_count: 2, action };
+    fixture.step(Vec::new(), Step::Transfer(step)).await;
+}
+
+fn run(test: impl AsyncFnOnce(Rc<Fixture>) + 'static) {
+    crate::expiry::tests::run(async move |fixture| {
+        own(&fixture, 1, HashRange::of_slice(1, 2)).await;
+        test(fixture).await;
+    });
+}
+
+async fn execute(
+    fixture: &Fixture,
+    router: &FakeRouter,
+    request: ShardRequest,
+) -> Result<v1::BatchReply, Failure> {
+    let batches = DividedBatches::new(&fixture.context.handles(), records(fixture));
+    let (responder, pending) = fixture.responder();
+    batches.execute(router, request, fixture.stamp().now + TIMEOUT, responder).await;
+    pending.result().await.map_err(Failure::from_wire)
+}
+
+#[test]
+fn puts_run_as_a_transaction_with_the_same_receipt_and_anchor() {
+    run(async |fixture| {
+        let (router, receipt) = (FakeRouter::default(), Some(receipt(1, 1, 60_000)));
+        execute(&fixture, &router, batch([put(2), put(3)], receipt)).await.unwrap_err();
+        let body = router.transactions.take().remove(0);
+        assert_eq!(receipt_of(&body), receipt);
+        assert_eq!(v1::Transact::decode(body).unwrap().position, Some(HashRange::of_key(&key_in(2)).first()));
+    });
+}
+
+#[test]
+fn batch_without_an_id_is_left_to_its_sender() {
+    run(async |fixture| {
+        fixture.write(operation(key_in(1), Action::Put("1".into()))).await;
+        let failure = execute(&fixture, &FakeRouter::default(), batch([delete(1), put(3)], None)).await;
+        assert_eq!(failure.unwrap_err().code, ErrorCode::RangeMoved);
+        assert!(fixture.write(operation(key_in(1), Action::Delete)).await.existed);
+    });
+}
+
+#[test]
+fn the_shard_and_not_the_map_decides_what_it_owns() {
+    run(async |fixture| {
+        let router = FakeRouter::default();
+        execute(&fixture, &router, batch([put(1), put(2)], None)).await.unwrap_err();
+        assert!(!router.redispatched.take().remove(0).spans_shards);
+        let failure = execute(&fixture, &router, batch([put(3), put(1)], None)).await.unwrap_err();
+        assert!(failure.is_redirect());
+    });
+}
+
+#[test]
+fn a_batch_that_was_divided_is_never_applied_as_a_whole() {
+    run(async |fixture| {
+        let request = batch([put(1), delete(3)], Some(receipt(1, 1, 60_000)));
+        assert!(is_divided(&execute(&fixture, &FakeRouter::default(), request.clone()).await.unwrap_err()));
+        own(&fixture, 2, HashRange::ALL).await;
+        let ShardOperation::Write(write) = request.operation else { panic!("not a batch") };
+        let ((responder, delayed), stamp) = (fixture.responder(), fixture.stamp());
+        fixture.replica(|replica| replica.propose(stamp, write, stamp.now + TIMEOUT, responder));
+        assert!(is_divided(&Failure::from_wire(delayed.result::<v1::BatchReply>().await.unwrap_err())));
+    });
+}
+
+#[test]
+fn a_get_does_not_divide_the_writes() {
+    run(async |fixture| {
+        let get = Kind::Get(v1::OperationGet { key: key_in(3), shared: false });
+        let request = batch([put(1), get], Some(receipt(1, 1, 60_000)));
+        let failure = execute(&fixture, &FakeRouter::default(), request).await.unwrap_err();
+        assert!(failure.code == ErrorCode::RangeMoved && !is_divided(&failure));
+    });
+}

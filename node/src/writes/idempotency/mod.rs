@@ -1,0 +1,239 @@
+//! The leader's work for idempotency keys, on the shards that this core leads: it commits claims, looks up the outcome
+//! of a retry, and deletes obsolete records. `docs/internals/idempotency.md` describes the design.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_node_api::context::{Lifecycle, MetaView};
+use krita_node_api::metrics::CoreMetrics;
+use krita_node_api::metrics::idempotency::{Claim, Stored};
+use krita_node_api::rejection::refusal_of;
+use krita_node_api::request::{ClientRequest, Write};
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::receipt::{Receipt, ReceiptStep, TokenTag};
+use krita_node_machine::command::step::Step;
+use krita_node_machine::receipts::{Ledger, RecordKey};
+use krita_node_machine::{FailedOperation, Machine, Outcome};
+use krita_node_meta::Setting;
+use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
+use krita_proto::ring::HashRange;
+use krita_runtime::{Instant, Runtime};
+
+use crate::context::{Handles, LogClock, ReplicaSet};
+use crate::replica::Replica;
+use crate::replica::proposals::Stamp;
+use crate::replica::reads::read_failure;
+use crate::replica::receipts::read_record;
+use crate::replication::disk_space::DiskSpaceMonitor;
+
+mod capacity;
+mod retries;
+mod schedule;
+mod sweeper;
+#[cfg(test)]
+pub(crate) mod tests;
+
+use capacity::{Capacity, Fullest};
+use schedule::Schedule;
+
+/// How often the records are measured, and the shards are checked for a sweep that is due.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The idempotency records of one core's shards.
+pub(crate) struct IdempotencyRecords<R: Runtime> {
+    runtime: R,
+    lifecycle: Rc<Lifecycle>,
+    replicas: Rc<ReplicaSet<R>>,
+    clock: Rc<LogClock<R>>,
+    meta: Rc<MetaView>,
+    metrics: Rc<CoreMetrics>,
+    disk_space: Rc<DiskSpaceMonitor<R>>,
+    capacity: Capacity,
+    schedule: RefCell<Schedule>,
+    is_sweeping: Cell<bool>,
+    check_at: Cell<Instant>,
+}
+
+impl<R: Runtime> IdempotencyRecords<R> {
+    pub(crate) fn new(handles: &Handles<'_, R>, disk_space: Rc<DiskSpaceMonitor<R>>) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            lifecycle: handles.lifecycle.clone(),
+            replicas: handles.replicas.clone(),
+            clock: handles.clock.clone(),
+            meta: handles.meta.clone(),
+            metrics: handles.metrics.clone(),
+            disk_space,
+            capacity: Capacity::default(),
+            schedule: RefCell::default(),
+            is_sweeping: Cell::new(false),
+            check_at: Cell::default(),
+        }
+    }
+
+    /// Measures the records, and starts the sweeps that are due. Reads nothing from disk, and proposes nothing.
+    pub(crate) fn tick(self: &Rc<Self>, now: Instant) {
+        if now >= self.check_at.get() {
+            self.check_at.set(now + CHECK_INTERVAL);
+            let used_fraction = self.measure(now);
+            self.schedule_sweeps(now, used_fraction);
+        }
+    }
+
+    /// The recorded outcome of a request. A record is committed and does not change, so it needs no confirmation by a
+    /// quorum. `None` proves nothing: the state machine checks again.
+    pub(crate) async fn outcome(
+        &self,
+        shard: u32,
+        receipt: &Receipt,
+        anchor: u64,
+    ) -> Result<Option<Outcome>, Failure> {
+        if self.meta.feature() < Feature::Sharding.version() {
+            return Err(Failure::needs_upgrade("idempotency keys"));
+        }
+        let now = self.runtime.now();
+        let state =
+            self.replicas.inspect(shard, |replica| (replica.source().clone(), replica.log_time_now(now)));
+        let (source, log_time_ms) = state.ok_or_else(closed)?;
+        let record = read_record(&source.store, source.shard, RecordKey::new(anchor, receipt.id)).await;
+        let record = record.map_err(|error| read_failure(&error))?;
+        Ok(record.and_then(|record| record.outcome_for(receipt, log_time_ms)))
+    }
+
+    /// Binds an idempotency key to the digest of its request.
+    ///
+    /// # Errors
+    /// The key is bound to another request, or it is new and its token has no capacity for it.
+    pub(crate) async fn claim(&self, shard: u32, receipt: Receipt, deadline: Instant) -> Result<(), Failure> {
+        self.await_current(shard, deadline).await?;
+        let (outcome, success) = match self.outcome(shard, &receipt, receipt.claim_position()).await? {
+            Some(outcome) => (outcome, Claim::Repeated),
+            None => (self.commit_claim(shard, receipt, deadline).await?, Claim::New),
+        };
+        let (claim, result) = if let Outcome::Applied(_) = outcome {
+            (success, Ok(()))
+        } else if outcome == Outcome::NoRoom {
+            (Claim::Full, Err(at_capacity(shard)))
+        } else if outcome == Outcome::KeyReused {
+            (Claim::Reused, Err(refusal_of(&outcome, 0)))
+        } else {
+            return Err(refusal_of(&outcome, 0));
+        };
+        self.metrics.idempotency.count_claim(claim);
+        result
+    }
+
+    /// Records that a batch is never applied as a whole, unless it already has an outcome. Returns what is recorded.
+    pub(crate) async fn record_divided(
+        &self,
+        shard: u32,
+        write: &Write,
+        deadline: Instant,
+    ) -> Result<Outcome, Failure> {
+        let step = Step::Refuse { operation: FailedOperation::Divided, current_version: 0 };
+        self.commit(shard, write.request(), step, deadline).await.map_err(not_recorded)
+    }
+
+    /// Updates the tokens' use of the disk and the metrics. Returns how near the fullest token is to a limit.
+    fn measure(&self, now: Instant) -> f64 {
+        let serving = self.replicas.serving();
+        let replicas = || serving.iter().flat_map(|serving| serving.replicas.values());
+        let ledgers = || replicas().filter_map(|replica| replica.machine().data()).map(Machine::ledger);
+        self.capacity.measure(ledgers());
+        let records_max = self.meta.setting(Setting::IdempotencyRecordsMax);
+        let (mut led_records, mut by_records, mut spare_bytes) = (0, Fullest::default(), None);
+        for replica in replicas() {
+            let ledger = led_machine(replica).map(Machine::ledger);
+            let Some(ledger) = ledger.filter(|ledger| ledger.records() > 0) else { continue };
+            led_records += ledger.records();
+            by_records = by_records.max(match self.meta.feature() < Feature::TokenTags.version() {
+                true => Fullest::new(TokenTag::NONE, ledger.records(), records_max),
+                false => Fullest::by_records(ledger, records_max),
+            });
+            spare_bytes = Some(self.disk_space.spare_bytes(replica).min(spare_bytes.unwrap_or(u64::MAX)));
+        }
+        let by_disk = spare_bytes.map_or_else(Fullest::default, |bytes| self.capacity.fullest_by_disk(bytes));
+        self.metrics.idempotency.set_stored(Stored {
+            led_records,
+            bytes: ledgers().map(Ledger::bytes).sum(),
+            setting_fraction: by_records.fraction,
+            disk_fraction: by_disk.fraction,
+        });
+        let fullest = by_records.max(by_disk);
+        if let Some(state) = self.meta.state().as_ref() {
+            let limit = if by_disk.fraction > by_records.fraction { "disk" } else { "setting" };
+            self.capacity.warn(now, fullest, limit, state);
+        }
+        fullest.fraction
+    }
+
+    /// Waits until a new leader has applied its predecessors' entries. It could otherwise mistake a retry for a new
+    /// key, and reject it for lack of disk space.
+    async fn await_current(&self, shard: u32, deadline: Instant) -> Result<(), Failure> {
+        if self.replicas.inspect(shard, |replica| replica.is_current()) == Some(false) {
+            self.replicas.barrier(shard, self.runtime.now(), deadline).await?;
+        }
+        Ok(())
+    }
+
+    async fn commit_claim(
+        &self,
+        shard: u32,
+        receipt: Receipt,
+        deadline: Instant,
+    ) -> Result<Outcome, Failure> {
+        let admitted =
+            self.replicas.inspect(shard, |replica| match self.disk_space.rejection_of_values(replica) {
+                Some(disk_full) => Err(disk_full),
+                None => self.capacity.check_claim(receipt.token, self.disk_space.spare_bytes(replica)),
+            });
+        admitted.ok_or_else(closed)?.inspect_err(|_| self.metrics.idempotency.count_claim(Claim::Full))?;
+        let request = ClientRequest { receipt: Some(receipt), ..ClientRequest::default() };
+        let request = request.within(HashRange::at(receipt.claim_position()));
+        let step = ReceiptStep::Claim { records_max: self.meta.setting(Setting::IdempotencyRecordsMax) };
+        self.commit(shard, request, Step::Receipt(step), deadline).await.map_err(not_recorded)
+    }
+
+    async fn commit(
+        &self,
+        shard: u32,
+        request: ClientRequest,
+        step: Step,
+        deadline: Instant,
+    ) -> Result<Outcome, Failure> {
+        let stamp =
+            Stamp { now: self.runtime.now(), clock_ms: self.clock.now_ms(), feature: self.meta.feature() };
+        let outcome = self
+            .replicas
+            .with_replica(shard, |replica| replica.propose_step(stamp, request, Vec::new(), step, deadline));
+        outcome.ok_or_else(closed)?.await.map_err(|_| closed())?
+    }
+}
+
+/// Whatever becomes of a step that changes no key, the write has not been sent.
+fn not_recorded(failure: Failure) -> Failure {
+    match failure.code == ErrorCode::UnknownOutcome {
+        true => Failure::unavailable("cannot record the idempotency key now: retry"),
+        false => failure,
+    }
+}
+
+/// The state machine, if the replica leads a data shard and has applied everything that earlier leaders committed.
+fn led_machine<R: Runtime>(replica: &Replica<R>) -> Option<&Machine> {
+    let is_led = replica.is_leader() && replica.lifecycle().may_serve() && replica.is_current();
+    replica.machine().data().filter(|_| is_led)
+}
+
+fn closed() -> Failure {
+    Failure::not_ready("the shard is not open on this node")
+}
+
+fn at_capacity(shard: u32) -> Failure {
+    let message = format!(
+        "cannot accept a new idempotency key: this token has reached the setting idempotency_records_max on shard \
+         {shard}; raise it, or retry once older keys have expired; nothing was applied"
+    );
+    Failure::new(ErrorCode::ResourceExhausted, message)
+}

@@ -1,0 +1,141 @@
+//! Decides which shard the sweeper reads next, and from where. Pure: the caller passes in the time.
+//!
+//! The shards whose pass is running take turns, so neither a large shard nor a failing one delays the others.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use krita_node_machine::command::transfer::TransferId;
+use krita_node_machine::receipts::RecordKey;
+use krita_runtime::Instant;
+
+/// The pause before a failed round is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The passes over the shards that a core leads.
+#[derive(Default)]
+pub(super) struct Schedule {
+    passes: BTreeMap<u32, Pass>,
+    /// The shard that had the last turn.
+    last_shard: u32,
+}
+
+/// A shard that the core leads, and that has records.
+#[derive(Clone, Copy)]
+pub(super) struct Candidate {
+    /// Where the last committed sweep ended, on any leader.
+    pub(super) swept_to: RecordKey,
+    /// The shard's last transfer, unless that is still running.
+    pub(super) transfer: Option<TransferId>,
+}
+
+/// A shard's running or last pass.
+struct Pass {
+    /// Where it continues; `None` once it has ended.
+    next: Option<RecordKey>,
+    /// `None` if an earlier leader began it.
+    began: Option<Instant>,
+    /// [`Candidate::transfer`] when it began.
+    transfer: Option<TransferId>,
+    /// The number of consecutive failed rounds.
+    failures: u32,
+    retry_at: Instant,
+}
+
+impl Schedule {
+    /// Forgets the shards that are no longer candidates, and begins the passes that are due.
+    pub(super) fn update(&mut self, now: Instant, candidates: &BTreeMap<u32, Candidate>, interval: Duration) {
+        self.passes.retain(|shard, _| candidates.contains_key(shard));
+        for (shard, candidate) in candidates {
+            let transfer = candidate.transfer;
+            let pass_from = |start: RecordKey| {
+                let began = (start == RecordKey::default()).then_some(now);
+                Pass { next: Some(start), began, transfer, failures: 0, retry_at: now }
+            };
+            let pass = self.passes.entry(*shard).or_insert_with(|| pass_from(candidate.swept_to));
+            let is_due = pass.began.is_none_or(|began| now >= began + interval)
+                || (transfer.is_some() && transfer != pass.transfer);
+            if is_due && pass.next.is_none() {
+                *pass = pass_from(RecordKey::default());
+            }
+        }
+    }
+
+    /// The shard whose turn it is, and where its round starts.
+    pub(super) fn next_round(&mut self, now: Instant) -> Option<(u32, RecordKey)> {
+        let ready = self.passes.iter().filter(|(_, pass)| now >= pass.retry_at);
+        let ready = ready.filter_map(|(shard, pass)| Some((*shard, pass.next?)));
+        let round = ready.min_by_key(|(shard, _)| (*shard <= self.last_shard, *shard))?;
+        self.last_shard = round.0;
+        Some(round)
+    }
+
+    /// Records where a shard's next round starts; `None` ends the pass.
+    pub(super) fn advance(&mut self, shard: u32, next: Option<RecordKey>) {
+        if let Some(pass) = self.passes.get_mut(&shard) {
+            (pass.next, pass.failures) = (next, 0);
+        }
+    }
+
+    /// Schedules a failed round again, and returns the number of consecutive failures.
+    pub(super) fn fail(&mut self, now: Instant, shard: u32) -> u32 {
+        let Some(pass) = self.passes.get_mut(&shard) else { return 1 };
+        (pass.failures, pass.retry_at) = (pass.failures.saturating_add(1), now + RETRY_INTERVAL);
+        pass.failures
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const INTERVAL: Duration = Duration::from_secs(60);
+
+    fn at(seconds: u64) -> Instant {
+        Instant::default() + Duration::from_secs(seconds)
+    }
+
+    fn candidates(shards: &[u32], swept_to: u64, transfer: Option<u64>) -> BTreeMap<u32, Candidate> {
+        let candidate =
+            Candidate { swept_to: RecordKey::first_at(swept_to), transfer: transfer.map(TransferId) };
+        shards.iter().map(|shard| (*shard, candidate)).collect()
+    }
+
+    /// Runs a whole pass of shard 1 if one is due, and returns where it started.
+    fn run_pass(schedule: &mut Schedule, seconds: u64, swept_to: u64, transfer: Option<u64>) -> Option<u64> {
+        schedule.update(at(seconds), &candidates(&[1], swept_to, transfer), INTERVAL);
+        let (shard, start) = schedule.next_round(at(seconds))?;
+        schedule.advance(shard, None);
+        Some(start.position())
+    }
+
+    #[test]
+    fn a_pass_is_due_after_the_interval_or_a_transfer() {
+        let mut schedule = Schedule::default();
+        let passes = [(0, Some(0)), (1, Some(0)), (2, None), (3, Some(7)), (62, Some(7)), (63, Some(7))]
+            .map(|(seconds, transfer)| run_pass(&mut schedule, seconds, 0, transfer).is_some());
+        assert_eq!(passes, [true, false, false, true, false, true]);
+    }
+
+    #[test]
+    fn a_new_leader_finishes_the_pass_of_its_predecessor_first() {
+        let mut schedule = Schedule::default();
+        let starts = [0, 1, 2].map(|seconds| run_pass(&mut schedule, seconds, 500, None));
+        assert_eq!(starts, [Some(500), Some(0), None]);
+    }
+
+    #[test]
+    fn a_failed_round_is_repeated_while_the_other_shards_continue() {
+        let (mut schedule, key) = (Schedule::default(), RecordKey::first_at);
+        schedule.update(at(0), &candidates(&[1, 2], 0, None), INTERVAL);
+        for shard in [1, 2] {
+            assert_eq!(schedule.next_round(at(0)), Some((shard, key(0))));
+            schedule.advance(shard, Some(key(5)));
+        }
+        assert_eq!(schedule.next_round(at(0)), Some((1, key(5))));
+        assert_eq!(schedule.fail(at(0), 1), 1);
+        assert_eq!([0, 0].map(|seconds| schedule.next_round(at(seconds))), [Some((2, key(5))); 2]);
+        schedule.update(at(99), &candidates(&[1, 2], 0, None), INTERVAL);
+        assert_eq!(schedule.next_round(at(99)), Some((1, key(5))));
+    }
+}

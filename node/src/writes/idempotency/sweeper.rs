@@ -1,0 +1,128 @@
+//! Deletes the idempotency records that have expired, or whose hash range has left the shard.
+//!
+//! Records are in the order of the ring, so a pass reads all of a shard's. It consists of rounds, each of which reads
+//! several pages and commits at most one log entry. A core runs one round at a time, and rests after each page. A sweep
+//! stores no value, so it also runs while the disk is full.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_node_api::request::ClientRequest;
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::receipt::{ReceiptStep, SWEEP_RECORDS_MAX};
+use krita_node_machine::command::step::Step;
+use krita_node_machine::receipts::{RECORD_PAGE_ITEMS_MAX, Record, RecordKey};
+use krita_node_meta::Setting;
+use krita_runtime::{Instant, Runtime, TaskClass};
+
+use super::schedule::Candidate;
+use super::{IdempotencyRecords, closed, led_machine};
+use crate::replica::reads::read_failure;
+use crate::replica::receipts::read_page;
+
+/// A shard gets this many passes per retention period, so each record is read about as often.
+const PASSES_PER_RETENTION: u64 = 8;
+
+/// The same once a token has used this fraction of a limit.
+const URGENT_PASSES_PER_RETENTION: u64 = 24;
+const URGENT_FRACTION: f64 = 0.5;
+
+/// The most pages of a round.
+const ROUND_PAGES_MAX: usize = 64;
+
+/// The least rest after a page. The sweeper also rests for as long as the page took.
+const REST_MIN: Duration = Duration::from_millis(1);
+
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Only every so many consecutive failures are logged.
+const FAILURES_PER_WARNING: u32 = 30;
+
+const _: () = assert!(RECORD_PAGE_ITEMS_MAX <= SWEEP_RECORDS_MAX);
+
+impl<R: Runtime> IdempotencyRecords<R> {
+    /// Begins the passes that are due. `used_fraction` is how near the fullest token is to a limit.
+    pub(super) fn schedule_sweeps(self: &Rc<Self>, now: Instant, used_fraction: f64) {
+        let mut candidates = BTreeMap::new();
+        for replica in self.replicas.serving().iter().flat_map(|serving| serving.replicas.values()) {
+            let Some(machine) = led_machine(replica) else { continue };
+            let (ledger, ownership) = (machine.ledger(), machine.ownership());
+            // A shard that owns nothing is about to be filled or removed.
+            if ledger.records() > 0 && (ownership.is_plain() || ownership.range().is_some()) {
+                let transfer = ownership.stage().moving_range().is_none().then(|| ownership.last_transfer());
+                candidates.insert(replica.shard(), Candidate { swept_to: ledger.swept_to(), transfer });
+            }
+        }
+        let passes =
+            if used_fraction < URGENT_FRACTION { PASSES_PER_RETENTION } else { URGENT_PASSES_PER_RETENTION };
+        let interval = Duration::from_millis(self.meta.setting(Setting::IdempotencyRetainMs) / passes);
+        self.schedule.borrow_mut().update(now, &candidates, interval);
+        if !self.is_sweeping.get()
+            && let Some(round) = self.next_round()
+        {
+            self.is_sweeping.set(true);
+            self.runtime.spawn(TaskClass::Foreground, "sweep-idempotency", self.clone().run_rounds(round));
+        }
+    }
+
+    fn next_round(&self) -> Option<(u32, RecordKey)> {
+        self.schedule.borrow_mut().next_round(self.runtime.now()).filter(|_| !self.lifecycle.is_ending())
+    }
+
+    async fn run_rounds(self: Rc<Self>, first: (u32, RecordKey)) {
+        let mut round = Some(first);
+        while let Some((shard, start)) = round {
+            match self.sweep_round(shard, start).await {
+                Ok(next) => self.schedule.borrow_mut().advance(shard, next),
+                Err(failure) => {
+                    let failures = self.schedule.borrow_mut().fail(self.runtime.now(), shard);
+                    if failures.is_multiple_of(FAILURES_PER_WARNING) {
+                        tracing::warn!(shard, reason = %failure.message, "cannot delete expired idempotency records");
+                    }
+                }
+            }
+            round = self.next_round();
+        }
+        self.is_sweeping.set(false);
+    }
+
+    /// Returns where the next round starts.
+    async fn sweep_round(&self, shard: u32, start: RecordKey) -> Result<Option<RecordKey>, Failure> {
+        let (mut keys, mut next) = (Vec::new(), Some(start));
+        for _ in 0..ROUND_PAGES_MAX {
+            let page_fits = keys.len() + RECORD_PAGE_ITEMS_MAX <= SWEEP_RECORDS_MAX;
+            let Some(start) = next.filter(|_| page_fits) else { break };
+            let began = self.runtime.now();
+            next = self.collect_obsolete(shard, start, &mut keys).await?;
+            self.runtime.sleep(self.runtime.now().since(began).max(REST_MIN)).await;
+        }
+        if !keys.is_empty() {
+            let (count, deadline) = (keys.len(), self.runtime.now() + SWEEP_TIMEOUT);
+            let sweep = Step::Receipt(ReceiptStep::Sweep(keys));
+            self.commit(shard, ClientRequest::default(), sweep, deadline).await?;
+            self.metrics.idempotency.count_swept(count);
+        }
+        Ok(next)
+    }
+
+    /// Appends the obsolete records of one page to `keys`, and returns where the next page starts.
+    async fn collect_obsolete(
+        &self,
+        shard: u32,
+        start: RecordKey,
+        keys: &mut Vec<RecordKey>,
+    ) -> Result<Option<RecordKey>, Failure> {
+        let source = self.replicas.inspect(shard, |replica| replica.source().clone()).ok_or_else(closed)?;
+        let page = read_page(&source.store, source.shard, start, None).await;
+        let (page, now) = (page.map_err(|error| read_failure(&error))?, self.runtime.now());
+        let next = self.replicas.inspect(shard, |replica| {
+            let (machine, now_ms) = (led_machine(replica)?, replica.log_time_now(now));
+            keys.extend(
+                page.records.iter().filter(|record| machine.is_obsolete(record, now_ms)).map(Record::key),
+            );
+            Some(page.next)
+        });
+        next.flatten().ok_or_else(closed)
+    }
+}

@@ -1,0 +1,154 @@
+//! Executes batches with JSON merge patches, on the core of the shard's leader.
+//!
+//! Replicas never see a patch. The leader reads the value, merges the patch into it, and proposes a put that keeps the
+//! deadline, on condition that the key still has the version that it read. It proposes a rejection on the same
+//! condition, so that the session records it and no other copy of the request can succeed later. The state machine
+//! checks that condition (`machine::patches`), so the read needs no confirmation by a quorum.
+//!
+//! A batch holds its keys in the lock queue until its outcome is known, and later writes of those keys wait for it. It
+//! can therefore lose a race only to an entry that was already proposed, or to expiry. It is then resolved again.
+
+use std::rc::Rc;
+
+use krita_node_api::context::MetaView;
+use krita_node_api::metrics::{CoreMetrics, count};
+use krita_node_api::request::Write;
+use krita_node_api::responder::Responder;
+use krita_node_base::budget::Budget;
+use krita_node_base::failure::Failure;
+use krita_node_machine::Outcome;
+use krita_proto::feature::Feature;
+use krita_proto::routing::{ENTRY_BYTES_MAX, PATCH_BYTES_MAX};
+use krita_runtime::{Instant, Runtime, timeout};
+
+use crate::context::{Handles, LogClock, ReplicaSet};
+use crate::replica::patch::{Resolved, Retry};
+use crate::replica::proposals::Stamp;
+
+mod resolve;
+#[cfg(test)]
+mod tests;
+
+/// The most attempts for one request. The client may then retry it.
+const ATTEMPTS_MAX: usize = 16;
+
+/// The most memory for results that one core has computed but not yet proposed. A small request can have large results,
+/// so admission control does not cover them.
+const RESULT_BYTES_MAX: u64 = 64 << 20;
+
+/// Resolves and proposes the patches of one core.
+pub(crate) struct Patcher<R: Runtime> {
+    runtime: R,
+    replicas: Rc<ReplicaSet<R>>,
+    clock: Rc<LogClock<R>>,
+    meta: Rc<MetaView>,
+    metrics: Rc<CoreMetrics>,
+    results: Rc<Budget>,
+}
+
+impl<R: Runtime> Patcher<R> {
+    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            replicas: handles.replicas.clone(),
+            clock: handles.clock.clone(),
+            meta: handles.meta.clone(),
+            metrics: handles.metrics.clone(),
+            results: Budget::new(RESULT_BYTES_MAX),
+        }
+    }
+
+    /// Executes a batch with patches, and responds. `lock` waits for the batch's keys and resolves its conditions on
+    /// values; the keys are held until its result is dropped.
+    pub(crate) async fn execute<Guard>(
+        &self,
+        shard: u32,
+        mut write: Write,
+        deadline: Instant,
+        mut responder: Responder,
+        lock: impl AsyncFn(&mut Write) -> Result<Guard, Failure>,
+    ) {
+        if self.meta.feature() < Feature::Queries.version() {
+            return responder.fail(&Failure::needs_upgrade("patches"));
+        }
+        let mut guard = None;
+        for _ in 0..ATTEMPTS_MAX {
+            if let Some(outcome) = self.remembered(shard, &write) {
+                return self.repeat(shard, &write, responder, &outcome);
+            }
+            if guard.is_none() {
+                match lock(&mut write).await {
+                    Ok(acquired) => guard = Some(acquired),
+                    Err(failure) => return self.fail(shard, &write, responder, &failure),
+                }
+            }
+            match self.attempt(shard, &write, deadline, responder).await {
+                None => return,
+                Some(Retry::LostRace(returned)) => responder = returned,
+                // Only the lock manager may wait for a transaction, because it prevents deadlocks.
+                Some(Retry::Locked(returned)) => (responder, guard) = (returned, None),
+            }
+            count(&self.metrics.patch_retries);
+        }
+        let failure = Failure::overloaded("cannot patch: the keys keep changing; nothing was applied");
+        self.fail(shard, &write, responder, &failure);
+    }
+
+    /// Resolves and proposes the batch once. Returns `None` if the client has its response.
+    async fn attempt(
+        &self,
+        shard: u32,
+        write: &Write,
+        deadline: Instant,
+        responder: Responder,
+    ) -> Option<Retry> {
+        let patches = write.operations.iter().filter(|operation| operation.action.is_patch()).count();
+        let memory = self.results.take(patches.saturating_mul(PATCH_BYTES_MAX).min(ENTRY_BYTES_MAX) as u64);
+        let memory = timeout(&self.runtime, deadline.since(self.runtime.now()), memory).await;
+        let resolved = match memory {
+            Ok(_) => self.resolve(shard, write, deadline).await,
+            Err(_) => Err(Failure::deadline()),
+        };
+        let resolved = match resolved {
+            Ok(resolved) => resolved,
+            Err(failure) => {
+                self.fail(shard, write, responder, &failure);
+                return None;
+            }
+        };
+        let stamp =
+            Stamp { now: self.runtime.now(), clock_ms: self.clock.now_ms(), feature: self.meta.feature() };
+        let retry = (self.replicas).with_replica(shard, |replica| {
+            replica.propose_patch(stamp, write, resolved, deadline, responder)
+        });
+        // Raft limits the proposed bytes.
+        drop(memory);
+        retry?.await.ok()
+    }
+
+    async fn resolve(&self, shard: u32, write: &Write, deadline: Instant) -> Result<Resolved, Failure> {
+        let now = self.runtime.now();
+        let state =
+            self.replicas.inspect(shard, |replica| (replica.source().clone(), replica.log_time_now(now)));
+        let (source, log_time_ms) =
+            state.ok_or_else(|| Failure::not_ready("the shard is not open on this node"))?;
+        resolve::resolve(&source, write, log_time_ms, deadline).await
+    }
+
+    /// The outcome of an earlier copy of the request.
+    fn remembered(&self, shard: u32, write: &Write) -> Option<Outcome> {
+        self.replicas.inspect(shard, |replica| replica.remembered(write.anchor(), write.request())).flatten()
+    }
+
+    fn repeat(&self, shard: u32, write: &Write, responder: Responder, outcome: &Outcome) {
+        self.replicas.with_replica(shard, |replica| replica.answer_remembered(write, responder, outcome));
+    }
+
+    /// Responds with `failure`, unless another copy of the request has reached an outcome meanwhile.
+    fn fail(&self, shard: u32, write: &Write, responder: Responder, failure: &Failure) {
+        match self.remembered(shard, write) {
+            Some(outcome) => self.repeat(shard, write, responder, &outcome),
+            None => responder.fail(failure),
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Turns the patches of a batch into puts, or into a rejection, from the values that the leader has applied.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use krita_node_api::request::KeyOperationExt as _;
+use krita_node_api::request::{Action, Condition, KeyOperation, Write};
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::patch::{PatchError, PatchStep, Rejection};
+use krita_node_machine::command::{Expiry, Operation};
+use krita_node_machine::expiry::has_expired;
+use krita_proto::routing::{ENTRY_BYTES_MAX, PATCH_BYTES_MAX};
+use krita_runtime::{Instant, Runtime};
+
+use crate::replica::command_operation;
+use crate::replica::patch::Resolved;
+use crate::replica::reads::{AsOf, Stored, value_of};
+use crate::replica::source::Source;
+
+/// The bytes of keys, values and patches that are processed before other tasks get their turn.
+const SLICE_BYTES: usize = 32 << 10;
+
+/// Reads the patched keys as of `log_time_ms`, the log time that a command would get now. The conditions of `write`
+/// must all be on versions.
+pub(super) async fn resolve<R: Runtime>(
+    source: &Rc<Source<R>>,
+    write: &Write,
+    log_time_ms: u64,
+    deadline: Instant,
+) -> Result<Resolved, Failure> {
+    let as_of = AsOf::now(source);
+    let mut entry_bytes: usize = write.operations.iter().map(KeyOperation::entry_bytes).sum();
+    let (mut operations, mut patches, mut slice_bytes) = (Vec::new(), Vec::new(), 0);
+    for (position, operation) in (0..).zip(&write.operations) {
+        let Action::Patch(patch) = &operation.action else {
+            operations.extend(command_operation(operation.clone()));
+            continue;
+        };
+        if slice_bytes > SLICE_BYTES {
+            source.runtime.pause().await;
+            slice_bytes = 0;
+        }
+        if source.runtime.now() >= deadline {
+            return Err(Failure::deadline());
+        }
+        let stored = value_of(source, as_of, &operation.key).await?;
+        let live = stored.filter(|stored| !has_expired(stored.deadline, log_time_ms));
+        let version = live.as_ref().map_or(0, |live| live.version);
+        slice_bytes += operation.entry_bytes() + live.as_ref().map_or(0, |live| live.value.len());
+
+        let other_bytes = entry_bytes - patch.len();
+        let result_bytes_max = PATCH_BYTES_MAX.min(ENTRY_BYTES_MAX.saturating_sub(other_bytes));
+        let result = merge(live.as_ref(), patch, result_bytes_max)
+            .map_err(|error| Failure { operation: position, ..Failure::invalid(error.to_string()) })?;
+        let result = match operation.condition.as_ref().is_none_or(|condition| condition.holds(version)) {
+            true => result.map_err(Rejection::Value),
+            false => Err(Rejection::Condition),
+        };
+
+        let key = operation.key.clone();
+        let write_position = u16::try_from(operations.len()).expect("a batch has fewer operations");
+        match result {
+            Ok(value) => {
+                entry_bytes = other_bytes + value.len();
+                let (action, condition) =
+                    (Action::PutExpiring(value, Expiry::Keep), Condition::Version(version));
+                operations.extend(command_operation(KeyOperation {
+                    key,
+                    action,
+                    condition: Some(condition),
+                }));
+                patches.push(write_position);
+            }
+            Err(reason) => {
+                let step = PatchStep::Reject { operation: write_position, reason };
+                return Ok(Resolved { operations: vec![Operation::check(key, version)], step });
+            }
+        }
+    }
+    Ok(Resolved { operations, step: PatchStep::Apply(patches) })
+}
+
+/// The outer error is an invalid patch. It fails on every value, so the session need not record it.
+fn merge(
+    live: Option<&Stored>,
+    patch: &[u8],
+    result_bytes_max: usize,
+) -> Result<Result<Bytes, PatchError>, krita_json::Error> {
+    let target = live.map(|live| &live.value[..]);
+    if target.is_some_and(|target| target.len() > PATCH_BYTES_MAX) {
+        return Ok(Err(PatchError::TooLarge));
+    }
+    match krita_json::merge_patch(target, patch) {
+        Ok(result) if result.len() > result_bytes_max => Ok(Err(PatchError::TooLarge)),
+        // Without the spare capacity, which the batch's memory budget does not count.
+        Ok(result) => Ok(Ok(result.into_boxed_slice().into())),
+        Err(krita_json::PatchError::NotJson) => Ok(Err(PatchError::NotJson)),
+        Err(krita_json::PatchError::InvalidPatch(error)) => Err(error),
+    }
+}

@@ -1,0 +1,383 @@
+//! Tests of patches on one simulated core, with a real store and the only replica of its group.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use krita_node_api::request::{Action, KeyOperation, ShardOperation};
+use krita_node_base::budget::Share;
+use krita_node_machine::command::Expiry;
+use krita_node_meta::MetaState;
+use krita_proto::error::ErrorCode;
+use krita_proto::v1;
+use krita_runtime::sim::SimRuntime;
+use krita_runtime::{Clock as _, Spawn as _, TaskClass};
+
+use super::*;
+use crate::expiry::tests::{Fixture, HOUR_MS, Pending, SHARD, TIMEOUT, at_version, decode, operation};
+
+type Response = Result<Vec<v1::OperationResult>, v1::Error>;
+
+struct Leader {
+    shard: Rc<Fixture>,
+    patcher: Patcher<SimRuntime>,
+    /// Stands for the lock queue: one request at a time holds all keys.
+    lock: Rc<Budget>,
+    locks_taken: Cell<u32>,
+}
+
+fn run(test: impl AsyncFnOnce(Rc<Leader>) + 'static) {
+    crate::expiry::tests::run(async move |shard| {
+        let patcher = Patcher::new(&shard.context.handles());
+        let leader = Rc::new(Leader { shard, patcher, lock: Budget::new(1), locks_taken: Cell::new(0) });
+        leader.set_feature(Feature::Queries.version());
+        test(leader).await;
+    });
+}
+
+fn patch(key: impl Into<Bytes>, patch: impl Into<Bytes>) -> KeyOperation {
+    operation(key, Action::Patch(patch.into()))
+}
+
+fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> KeyOperation {
+    operation(key, Action::Put(value.into()))
+}
+
+fn put_for(key: &'static str, value: &'static str, ttl_ms: u64) -> KeyOperation {
+    operation(key, Action::PutExpiring(value.into(), Expiry::After { ttl_ms }))
+}
+
+/// An object of exactly this size.
+fn object_of(bytes: usize) -> Bytes {
+    format!(r#"{{"a":"{}"}}"#, "x".repeat(bytes - 8)).into()
+}
+
+fn failure(response: Response) -> (ErrorCode, u32) {
+    let error = response.expect_err("the batch fails");
+    (ErrorCode::from_number(error.code), error.operation)
+}
+
+async fn response(pending: Pending) -> Response {
+    Ok(pending.result::<v1::BatchReply>().await?.results)
+}
+
+impl Leader {
+    fn set_feature(&self, feature: u32) {
+        let meta = &self.shard.context.meta;
+        let mut state = MetaState::clone(meta.state().as_ref().expect("the core serves"));
+        state.feature = feature;
+        meta.set(Arc::new(state));
+    }
+
+    fn id(&self, sequence: u64) -> v1::RequestId {
+        let register_until_ms = self.shard.now_ms() + 10_000;
+        v1::RequestId {
+            session: 7,
+            sequence,
+            lowest_unacknowledged: 1,
+            register_until_ms,
+            ..Default::default()
+        }
+    }
+
+    /// Starts a batch. `on_locked` runs whenever the batch has acquired its keys, just before it reads them.
+    fn send(
+        self: &Rc<Self>,
+        sequence: u64,
+        operations: Vec<KeyOperation>,
+        on_locked: impl AsyncFn(&Leader) + 'static,
+    ) -> Pending {
+        let (leader, (responder, pending)) = (self.clone(), self.shard.responder());
+        let write = Write {
+            operations,
+            request_id: self.id(sequence),
+            is_batch: true,
+            transaction: 0,
+            receipt: None,
+        };
+        let runtime = &self.shard.context.runtime;
+        let deadline = runtime.now() + TIMEOUT;
+        runtime.spawn(TaskClass::Foreground, "patch", async move {
+            let lock = async |_: &mut Write| -> Result<Share, Failure> {
+                let guard = leader.lock.take(1).await;
+                leader.locks_taken.update(|taken| taken + 1);
+                on_locked(&leader).await;
+                Ok(guard)
+            };
+            leader.patcher.execute(SHARD, write, deadline, responder, lock).await;
+        });
+        pending
+    }
+
+    async fn execute(self: &Rc<Self>, sequence: u64, operations: Vec<KeyOperation>) -> Response {
+        response(self.send(sequence, operations, async |_: &Leader| ())).await
+    }
+
+    /// Executes a batch while `write` is proposed, but not yet applied.
+    async fn race(
+        self: &Rc<Self>,
+        sequence: u64,
+        operations: Vec<KeyOperation>,
+        write: KeyOperation,
+    ) -> Response {
+        let propose = async move |leader: &Leader| {
+            drop(leader.shard.send_write(Default::default(), vec![write.clone()]))
+        };
+        response(self.send(sequence, operations, propose)).await
+    }
+
+    async fn value(&self, key: &'static str) -> Bytes {
+        self.shard.get(key).await.value
+    }
+
+    fn retries(&self) -> u64 {
+        self.shard.context.metrics.patch_retries.get()
+    }
+}
+
+#[test]
+fn a_patch_merges_into_the_value_and_keeps_its_deadline() {
+    run(async |leader| {
+        leader.shard.write(put_for("k", r#"{"price": 1.10, "old": 1}"#, HOUR_MS)).await;
+        let deadline = leader.shard.deadline("k").await;
+        leader.shard.checkpoint().await;
+        leader.shard.pass(1_000).await;
+        let results = leader.execute(1, vec![patch("k", r#"{"old": null, "new": 2}"#)]).await.unwrap();
+        let stored = leader.shard.get("k").await;
+        assert_eq!((stored.value, stored.version), (r#"{"price":1.10,"new":2}"#.into(), results[0].version));
+        assert!(deadline.is_some() && leader.shard.deadline("k").await == deadline);
+    });
+}
+
+#[test]
+fn a_retry_returns_the_first_outcome_whatever_the_value_is_now() {
+    run(async |leader| {
+        let request = || vec![patch("k", r#"{"a":1}"#)];
+        let first = leader.execute(1, request()).await.unwrap();
+        leader.shard.write(put("k", "text")).await;
+        assert_eq!(leader.execute(1, request()).await.unwrap(), first);
+        assert_eq!(leader.value("k").await, "text");
+    });
+}
+
+/// As after a change of leader: a copy arrives before the first is applied, and resolves to another result.
+#[test]
+fn two_copies_in_the_log_apply_once() {
+    run(async |leader| {
+        let (request, first) = (|| vec![patch("k", r#"{"a":1}"#)], Rc::new(Cell::new(None)));
+        let version = first.clone();
+        let apply_copy = async move |leader: &Leader| {
+            let (responder, pending) = leader.shard.responder();
+            let write = Write {
+                operations: request(),
+                request_id: leader.id(1),
+                is_batch: true,
+                transaction: 0,
+                receipt: None,
+            };
+            let deadline = leader.shard.context.runtime.now() + TIMEOUT;
+            leader.patcher.attempt(SHARD, &write, deadline, responder).await;
+            version.set(Some(response(pending).await.unwrap()[0].version));
+            leader.shard.write(put("k", r#"{"a":2,"b":2}"#)).await;
+        };
+        let second = response(leader.send(1, request(), apply_copy)).await.unwrap();
+        assert_eq!(Some(second[0].version), first.get());
+        assert_eq!(leader.value("k").await, r#"{"a":2,"b":2}"#);
+    });
+}
+
+#[test]
+fn a_request_id_cannot_be_reused_for_another_write() {
+    run(async |leader| {
+        leader.execute(1, vec![patch("k", r#"{"a":1}"#)]).await.unwrap();
+        let other = leader.execute(1, vec![patch("k", r#"{"a":2}"#)]).await;
+        assert_eq!(failure(other).0, ErrorCode::InvalidArgument);
+        let same_bytes = leader.shard.send_write(leader.id(1), vec![put("k", r#"{"a":1}"#)]);
+        assert_eq!(failure(response(same_bytes).await).0, ErrorCode::InvalidArgument);
+    });
+}
+
+#[test]
+fn a_lost_race_is_retried_under_the_same_request_id() {
+    run(async |leader| {
+        leader.shard.write(put("k", r#"{"a":0}"#)).await;
+        leader.race(1, vec![patch("k", r#"{"b":2}"#)], put("k", r#"{"a":1}"#)).await.unwrap();
+        assert_eq!(leader.value("k").await, r#"{"a":1,"b":2}"#);
+        assert_eq!((leader.retries(), leader.locks_taken.get()), (1, 1), "it keeps its place in the queue");
+    });
+}
+
+#[test]
+fn a_rejection_of_a_replaced_value_is_retried() {
+    run(async |leader| {
+        leader.shard.write(put("k", "text")).await;
+        leader.race(1, vec![patch("k", r#"{"b":2}"#)], put("k", "{}")).await.unwrap();
+        assert_eq!(leader.value("k").await, r#"{"b":2}"#);
+    });
+}
+
+#[test]
+fn concurrent_patches_of_one_key_all_apply() {
+    run(async |leader| {
+        let send = |n| leader.send(n, vec![patch("k", format!(r#"{{"{n}":0}}"#))], async |_: &Leader| ());
+        for pending in (1..=64).map(send).collect::<Vec<_>>() {
+            response(pending).await.unwrap();
+        }
+        let value: serde_json::Value = serde_json::from_slice(&leader.value("k").await).unwrap();
+        assert_eq!((value.as_object().unwrap().len(), leader.retries()), (64, 0));
+    });
+}
+
+#[test]
+fn rejections_are_final_for_their_request_id() {
+    run(async |leader| {
+        let cases = [
+            (put("k", "text"), patch("k", "{}"), ErrorCode::NotJson),
+            (put("k", object_of(PATCH_BYTES_MAX + 1)), patch("k", "1"), ErrorCode::InvalidArgument),
+            (put("k", object_of(PATCH_BYTES_MAX - 5)), patch("k", r#"{"b":1}"#), ErrorCode::InvalidArgument),
+            (put("k", "text"), at_version(0, patch("k", "{}")), ErrorCode::ConditionFailed),
+        ];
+        for (sequence, (before, rejected, code)) in (1..).zip(cases) {
+            leader.shard.write(before).await;
+            let batch = vec![operation("get", Action::Get), put("other", "1"), rejected];
+            assert_eq!(failure(leader.execute(sequence, batch.clone()).await), (code, 2));
+            leader.shard.write(operation("k", Action::Delete)).await;
+            assert_eq!(failure(leader.execute(sequence, batch).await), (code, 2));
+            assert!(!leader.shard.get("other").await.found && !leader.shard.get("k").await.found);
+        }
+    });
+}
+
+#[test]
+fn results_must_fit_a_value_and_an_entry() {
+    run(async |leader| {
+        let keys: Vec<String> = (0..17).map(|number| format!("k{number}")).collect();
+        for key in &keys {
+            leader.shard.write(put(key.clone(), object_of(PATCH_BYTES_MAX - 6))).await;
+        }
+        let patches: Vec<_> = keys.into_iter().map(|key| patch(key, r#"{"b":1}"#)).collect();
+        assert_eq!(failure(leader.execute(1, patches.clone()).await), (ErrorCode::InvalidArgument, 16));
+        leader.execute(2, patches[..1].to_vec()).await.unwrap();
+        assert_eq!(leader.value("k0").await.len(), PATCH_BYTES_MAX);
+    });
+}
+
+#[test]
+fn a_condition_is_checked_against_the_version_that_is_patched() {
+    run(async |leader| {
+        let version = leader.execute(1, vec![at_version(0, patch("k", "{}"))]).await.unwrap()[0].version;
+        let version =
+            leader.execute(2, vec![at_version(version, patch("k", "{}"))]).await.unwrap()[0].version;
+        let error =
+            leader.race(3, vec![at_version(version, patch("k", "1"))], put("k", "2")).await.unwrap_err();
+        let stored = leader.shard.get("k").await;
+        assert_eq!(ErrorCode::from_number(error.code), ErrorCode::ConditionFailed);
+        assert_eq!((error.current_version, stored.value), (stored.version, "2".into()));
+    });
+}
+
+#[test]
+fn a_batch_is_atomic_and_reports_by_position() {
+    run(async |leader| {
+        let version = leader.shard.write(put("read", "1")).await.version;
+        let batch = |expected| {
+            vec![operation("read", Action::Get), patch("k", "{}"), at_version(expected, put("p", "1"))]
+        };
+        assert_eq!(failure(leader.execute(1, batch(version)).await), (ErrorCode::ConditionFailed, 2));
+        assert!(!leader.shard.get("k").await.found && leader.retries() == 0);
+        let results = leader.execute(2, batch(0)).await.unwrap();
+        assert_eq!((&results[0].value[..], results[1].version), (&b"1"[..], results[2].version));
+        let invalid = vec![patch("k", "1"), patch("p", "{a}")];
+        assert_eq!(failure(leader.execute(3, invalid).await), (ErrorCode::InvalidArgument, 1));
+    });
+}
+
+#[test]
+fn an_expired_key_is_absent_although_it_is_stored() {
+    run(async |leader| {
+        leader
+            .shard
+            .write_all(vec![put_for("a", r#"{"old":1}"#, 100), put_for("b", "text", 100)])
+            .await
+            .unwrap();
+        leader.shard.pass(200).await;
+        leader.execute(1, vec![at_version(0, patch("a", "{}")), patch("b", "{}")]).await.unwrap();
+        assert_eq!((leader.value("a").await, leader.shard.deadline("a").await), ("{}".into(), None));
+        assert_eq!(leader.retries(), 0);
+    });
+}
+
+#[test]
+fn a_key_that_expires_after_it_was_read_does_not_come_back() {
+    run(async |leader| {
+        leader.shard.write(put_for("k", r#"{"old":1}"#, 1_000)).await;
+        let write = Write {
+            operations: vec![patch("k", r#"{"new":1}"#)],
+            request_id: Default::default(),
+            is_batch: true,
+            transaction: 0,
+            receipt: None,
+        };
+        let deadline = leader.shard.context.runtime.now() + TIMEOUT;
+        let resolved = leader.patcher.resolve(SHARD, &write, deadline).await.unwrap();
+        leader.shard.pass(1_100).await;
+        let (stamp, (responder, pending)) = (leader.shard.stamp(), leader.shard.responder());
+        let retry = leader
+            .shard
+            .replica(|replica| replica.propose_patch(stamp, &write, resolved, deadline, responder));
+        let Ok(Retry::LostRace(responder)) = retry.await else { panic!("the attempt loses") };
+        assert!(leader.patcher.attempt(SHARD, &write, deadline, responder).await.is_none());
+        response(pending).await.unwrap();
+        assert_eq!(
+            (leader.value("k").await, leader.shard.deadline("k").await),
+            (r#"{"new":1}"#.into(), None)
+        );
+    });
+}
+
+#[test]
+fn a_patch_that_meets_a_transaction_queues_again_and_sees_its_write() {
+    run(async |leader| {
+        let transaction = leader.shard.prepare(1, put("k", r#"{"a":1}"#)).await;
+        let commit_later = async move |leader: &Leader| {
+            if leader.locks_taken.get() == 2 {
+                leader.shard.commit(transaction).await;
+            }
+        };
+        response(leader.send(1, vec![patch("k", r#"{"b":2}"#)], commit_later)).await.unwrap();
+        assert_eq!(leader.value("k").await, r#"{"a":1,"b":2}"#);
+    });
+}
+
+#[test]
+fn attempts_are_bounded_and_leave_the_request_id_unused() {
+    run(async |leader| {
+        let transaction = leader.shard.prepare(1, put("k", "{}")).await;
+        assert_eq!(failure(leader.execute(1, vec![patch("k", "1")]).await).0, ErrorCode::Overloaded);
+        leader.shard.commit(transaction).await;
+        leader.execute(1, vec![patch("k", "1")]).await.unwrap();
+    });
+}
+
+#[test]
+fn patches_need_their_feature_version() {
+    run(async |leader| {
+        leader.set_feature(Feature::Queries.version() - 1);
+        assert_eq!(failure(leader.execute(1, vec![patch("k", "{}")]).await).0, ErrorCode::NotReady);
+    });
+}
+
+#[test]
+fn only_a_batch_accepts_a_patch_and_only_up_to_its_limit() {
+    let operations = |bytes| {
+        let patch = v1::OperationPatch { key: "k".into(), patch: object_of(bytes), condition: None };
+        vec![v1::Operation { operation: Some(v1::operation::Operation::Patch(patch)) }]
+    };
+    let batch =
+        |bytes| decode(&v1::Batch { shard: SHARD, operations: operations(bytes), ..Default::default() });
+    let Ok(ShardOperation::Write(write)) = batch(PATCH_BYTES_MAX) else { panic!("a valid batch") };
+    assert!(write.operations[0].action.stores_value(), "a full disk rejects it");
+    assert_eq!(batch(PATCH_BYTES_MAX + 1).unwrap_err().code, ErrorCode::InvalidArgument);
+    let transaction = v1::Transact { shard: SHARD, operations: operations(8), ..Default::default() };
+    assert_eq!(decode(&transaction).unwrap_err().code, ErrorCode::InvalidArgument);
+}

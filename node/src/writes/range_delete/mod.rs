@@ -1,0 +1,247 @@
+//! Serves `DeleteRange` on the core that received it: lists one page of the range's keys, and deletes them in batches.
+//!
+//! The batches are ordinary writes, so locks, watches, leases and a full disk treat them like any delete. Each delete
+//! is conditional on the listed version. A batch can be applied after its request has failed, and without the condition
+//! it could then delete a key that the client wrote after the range delete had finished.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt as _};
+use krita_node_api::metrics::CoreMetrics;
+use krita_node_api::range::delete::{CURSOR_TAG, RangeDelete};
+use krita_node_base::failure::Failure;
+use krita_node_base::quota::{Quota, QuotaExceeded, QuotaLimits};
+use krita_proto::error::ErrorCode;
+use krita_proto::ring::{HashRange, Ring, slice_at};
+use krita_proto::routing::{SCAN_ITEMS_MAX, ring_position};
+use krita_proto::v1;
+use krita_runtime::{Instant, Runtime};
+
+/// The maximum number of keys in one log entry. A shard applies an entry without yielding.
+const BATCH_KEYS_MAX: usize = 256;
+
+/// One request has about this many keys in flight, in at most this many batches. Other writes queue behind them.
+const KEYS_AT_ONCE: usize = 2_048;
+const BATCHES_AT_ONCE_MAX: usize = 128;
+
+/// The requests in progress on one core.
+const REQUESTS_MAX: QuotaLimits = QuotaLimits { per_token: 8, total: 32 };
+
+/// Executes requests with the node's own permissions, on whichever node leads their shards.
+pub(crate) trait Requests {
+    /// Which shard owns which hash range, as far as the core knows.
+    fn ring(&self) -> Arc<Ring>;
+
+    async fn query(&self, request: v1::Query) -> Result<v1::QueryReply, Failure>;
+
+    async fn scan(&self, request: v1::Scan) -> Result<v1::ScanReply, Failure>;
+
+    async fn batch(&self, request: v1::Batch) -> Result<v1::BatchReply, Failure>;
+}
+
+/// The range deletes of one core.
+pub(crate) struct RangeDeleter<R: Runtime> {
+    runtime: R,
+    metrics: Rc<CoreMetrics>,
+    in_progress: Quota,
+}
+
+/// Keys of one slice and one shard, ascending, each with the version that it had when it was listed.
+struct Batch {
+    slice: u32,
+    /// The shard's part of the slice.
+    part: HashRange,
+    keys: Vec<(Bytes, u64)>,
+}
+
+impl<R: Runtime> RangeDeleter<R> {
+    pub(crate) fn new(runtime: R, metrics: Rc<CoreMetrics>) -> Self {
+        Self { runtime, metrics, in_progress: Quota::new(REQUESTS_MAX) }
+    }
+
+    /// Deletes one page, within `timeout`. If some batches fail, the cursor repeats the page.
+    ///
+    /// # Errors
+    /// No key is known to be deleted. After `UnknownOutcome`, some may be.
+    pub(crate) async fn delete_page(
+        &self,
+        requests: &impl Requests,
+        request: &RangeDelete,
+        timeout: Duration,
+    ) -> Result<v1::DeleteRangeReply, Failure> {
+        let _slot = self.in_progress.take(request.tenant).map_err(|exceeded| match exceeded {
+            QuotaExceeded::PerToken(_) => {
+                Failure::overloaded("this token has too many range deletes in progress; retry later")
+            }
+            QuotaExceeded::Total(_) => {
+                Failure::overloaded("too many range deletes are in progress; retry later")
+            }
+        })?;
+        let now = self.runtime.now();
+        // The listing must leave time for the deletes, and those for the reply to reach the client.
+        let page = self.list(requests, request, now + timeout / 2).await?;
+        let (listed_at, deadline) = (self.runtime.now(), now + timeout * 7 / 8);
+        // A batch that times out has an unknown outcome, and its keys are not counted. So none starts late.
+        let start_by = listed_at + deadline.since(listed_at) / 2;
+        let keys = page.items.len();
+        let batches = into_batches(page.items, &requests.ring());
+        let at_once = (KEYS_AT_ONCE * batches.len() / keys.max(1)).clamp(1, BATCHES_AT_ONCE_MAX);
+        let deletes = batches.into_iter().map(async |batch| match self.runtime.now() <= start_by {
+            true => self.delete_batch(requests, batch, deadline).await,
+            false => Err(Failure::deadline()),
+        });
+        let mut results = stream::iter(deletes).buffer_unordered(at_once);
+        let (mut deleted, mut failure) = (0, None);
+        while let Some(result) = results.next().await {
+            match result {
+                Ok(keys) => deleted += keys,
+                // The other errors claim that nothing was applied.
+                Err(error) if error.code == ErrorCode::UnknownOutcome => failure = Some(error),
+                Err(error) => failure = failure.or(Some(error)),
+            }
+        }
+        self.metrics.range_deleted_keys.update(|count| count + deleted);
+        let cursor = match failure {
+            None if page.cursor.is_empty() => String::new(),
+            None => format!("{CURSOR_TAG}{}", page.cursor),
+            Some(_) if deleted > 0 => format!("{CURSOR_TAG}{}", request.position),
+            // A shard has split since the batches were formed. The client's retry forms them again.
+            Some(failure) if failure.code == ErrorCode::RangeMoved => {
+                return Err(Failure::unavailable(
+                    "cannot delete the keys: their hash range is moving; nothing was applied",
+                ));
+            }
+            // The position within a batch means nothing to the client.
+            Some(failure) => return Err(Failure { operation: 0, ..failure }),
+        };
+        Ok(v1::DeleteRangeReply { deleted, cursor })
+    }
+
+    async fn list(
+        &self,
+        requests: &impl Requests,
+        RangeDelete { range, position, .. }: &RangeDelete,
+        deadline: Instant,
+    ) -> Result<v1::QueryReply, Failure> {
+        let query = v1::Query {
+            start: range.start.clone(),
+            end: range.end.clone(),
+            output: v1::QueryOutput::Keys.into(),
+            items_max: SCAN_ITEMS_MAX as u32,
+            cursor: position.clone(),
+            timeout_ms: self.timeout_ms(deadline)?,
+            ..Default::default()
+        };
+        let page = requests.query(query).await?;
+        if page.stale { Err(stale_listing()) } else { Ok(page) }
+    }
+
+    /// Deletes the keys that still have their listed version, and returns their number.
+    async fn delete_batch(
+        &self,
+        requests: &impl Requests,
+        mut batch: Batch,
+        deadline: Instant,
+    ) -> Result<u64, Failure> {
+        while !batch.keys.is_empty() {
+            match requests.batch(batch.to_wire(self.timeout_ms(deadline)?)).await {
+                Ok(_) => return Ok(batch.keys.len() as u64),
+                Err(failure)
+                    if failure.code == ErrorCode::ConditionFailed
+                        && (failure.operation as usize) < batch.keys.len() =>
+                {
+                    batch.keys.remove(failure.operation as usize);
+                    self.drop_changed_keys(requests, &mut batch, deadline).await?;
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+        Ok(0)
+    }
+
+    /// Lists the batch's keys again. A failed batch names only its first changed key, and all may have changed, for
+    /// example if two clients delete the same range.
+    async fn drop_changed_keys(
+        &self,
+        requests: &impl Requests,
+        batch: &mut Batch,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let Some(((first, _), (last, _))) = batch.keys.first().zip(batch.keys.last()) else { return Ok(()) };
+        let scan = v1::Scan {
+            shard: batch.slice,
+            hash_range: Some(batch.part.to_wire()),
+            start: first.clone(),
+            end: [&last[..], &[0]].concat().into(),
+            items_max: 2 * BATCH_KEYS_MAX as u32,
+            keys_only: true,
+            timeout_ms: self.timeout_ms(deadline)?,
+            ..Default::default()
+        };
+        let page = requests.scan(scan).await?;
+        if page.stale {
+            return Err(stale_listing());
+        }
+        let is_beyond_page = |key: &Bytes| page.more && page.items.last().is_none_or(|last| *key > last.key);
+        batch.keys.retain(|(key, version)| match page.items.binary_search_by(|item| item.key.cmp(key)) {
+            Ok(position) => page.items[position].version == *version,
+            Err(_) => is_beyond_page(key),
+        });
+        Ok(())
+    }
+
+    /// The time until a deadline, or an error if it has passed.
+    fn timeout_ms(&self, deadline: Instant) -> Result<u32, Failure> {
+        match deadline.since(self.runtime.now()).as_millis() {
+            0 => Err(Failure::deadline()),
+            left => Ok(u32::try_from(left).unwrap_or(u32::MAX)),
+        }
+    }
+}
+
+impl Batch {
+    fn to_wire(&self, timeout_ms: u32) -> v1::Batch {
+        let delete = |(key, version): &(Bytes, u64)| {
+            let condition =
+                Some(v1::Condition { condition: Some(v1::condition::Condition::IfVersion(*version)) });
+            let delete = v1::OperationDelete { key: key.clone(), condition };
+            v1::Operation { operation: Some(v1::operation::Operation::Delete(delete)) }
+        };
+        let operations = self.keys.iter().map(delete).collect();
+        v1::Batch { shard: self.slice, operations, timeout_ms, ..Default::default() }
+    }
+}
+
+/// Groups ascending keys by slice and shard. The groups' batches alternate, so that all shards work in parallel.
+fn into_batches(items: Vec<v1::ScanItem>, ring: &Ring) -> Vec<Batch> {
+    let (mut batches, mut open) = (Vec::new(), BTreeMap::<(u32, u32), Vec<_>>::new());
+    let batch = |(slice, shard): (u32, u32), keys| {
+        let mut parts = ring.parts(HashRange::of_slice(slice, ring.slice_count()));
+        let (_, part) = parts.find(|(owner, _)| *owner == shard).expect("the shard owns a key of the slice");
+        Batch { slice, part, keys }
+    };
+    for item in items {
+        let position = ring_position(&item.key);
+        let group = (slice_at(position, ring.slice_count()), ring.shard_at(position));
+        let keys = open.entry(group).or_default();
+        keys.push((item.key, item.version));
+        if keys.len() == BATCH_KEYS_MAX {
+            batches.push(batch(group, std::mem::take(keys)));
+        }
+    }
+    let rests = open.into_iter().filter(|(_, keys)| !keys.is_empty());
+    batches.extend(rests.map(|(group, keys)| batch(group, keys)));
+    batches
+}
+
+/// With the setting `read_fallback`, any read can be stale. It could then lack keys that must be deleted.
+fn stale_listing() -> Failure {
+    Failure::unavailable("cannot list the keys to delete: a shard has no quorum; nothing was applied")
+}

@@ -1,0 +1,275 @@
+//! Tests range deletes against a map of keys that other clients change between the listing and the deletes.
+
+use std::cell::{Cell, RefCell};
+
+use futures_util::future::join_all;
+use krita_node_base::tenant::Tenant;
+use krita_node_machine::command::step::KeyRange;
+use krita_proto::ring::slice_of;
+use krita_runtime::Clock as _;
+use krita_runtime::sim::SimRuntime;
+
+use super::*;
+use crate::context::testing::run_with_config;
+
+const SHARDS: u32 = 4;
+const TIMEOUT: Duration = Duration::from_secs(8);
+const LATENCY: Duration = Duration::from_millis(10);
+
+/// The keys of all shards, with their versions.
+struct FakeCluster {
+    runtime: SimRuntime,
+    deleter: RangeDeleter<SimRuntime>,
+    keys: RefCell<BTreeMap<Bytes, u64>>,
+    /// Changes that happen just after the next query: a new version, or `None` for a delete.
+    races: RefCell<Vec<(Bytes, Option<u64>)>>,
+    /// Shards whose batches fail.
+    failures: RefCell<BTreeMap<u32, Failure>>,
+    /// The batches that have failed in that way.
+    failed: RefCell<Vec<v1::Batch>>,
+    batches: Cell<usize>,
+    page_items: Cell<usize>,
+    scan_items: Cell<usize>,
+    /// The kind of read that is stale.
+    stale: Cell<Option<Read>>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Read {
+    Query,
+    Scan,
+}
+
+fn key(number: usize) -> Bytes {
+    format!("k/{number:05}").into()
+}
+
+/// Runs a test on `k/00000` and so on, between two keys that are outside the range.
+fn run(keys: usize, test: impl AsyncFnOnce(&FakeCluster) + 'static) {
+    run_with_config("", async move |context| {
+        let (runtime, clock) = (context.runtime.clone(), context.runtime.clone());
+        let keys = (0..keys).map(key).chain(["k".into(), "k0".into()]);
+        let cluster = FakeCluster {
+            deleter: RangeDeleter::new(runtime.clone(), CoreMetrics::new(move || clock.now())),
+            runtime,
+            keys: RefCell::new(keys.map(|key| (key, 1)).collect()),
+            races: RefCell::default(),
+            failures: RefCell::default(),
+            failed: RefCell::default(),
+            batches: Cell::new(0),
+            page_items: Cell::new(usize::MAX),
+            scan_items: Cell::new(usize::MAX),
+            stale: Cell::new(None),
+        };
+        test(&cluster).await;
+        assert!(["k", "k0"].iter().all(|key| cluster.keys.borrow().contains_key(key.as_bytes())));
+    });
+}
+
+impl FakeCluster {
+    async fn delete(&self, cursor: &str) -> Result<(u64, String), ErrorCode> {
+        self.delete_within(cursor, TIMEOUT).await
+    }
+
+    async fn delete_within(&self, cursor: &str, timeout: Duration) -> Result<(u64, String), ErrorCode> {
+        let range = KeyRange { start: "k/".into(), end: "k0".into() };
+        let position = cursor.strip_prefix(CURSOR_TAG).unwrap_or_default().to_owned();
+        let request = RangeDelete { range, position, tenant: Tenant::ADMIN, timeout };
+        let reply = self.deleter.delete_page(self, &request, timeout).await;
+        reply.map(|reply| (reply.deleted, reply.cursor)).map_err(|failure| failure.code)
+    }
+
+    /// The keys that are left in the range.
+    fn left(&self) -> Vec<Bytes> {
+        self.items(&"k/".into(), &"k0".into()).into_iter().map(|item| item.key).collect()
+    }
+
+    fn items(&self, start: &Bytes, end: &Bytes) -> Vec<v1::ScanItem> {
+        let keys = self.keys.borrow();
+        let items = keys.range(start.clone()..end.clone());
+        items
+            .map(|(key, version)| v1::ScanItem { key: key.clone(), version: *version, ..Default::default() })
+            .collect()
+    }
+
+    fn apply(&self, batch: &v1::Batch) -> Result<v1::BatchReply, Failure> {
+        assert!(batch.operations.len() <= BATCH_KEYS_MAX);
+        let mut keys = self.keys.borrow_mut();
+        let deletes = batch.operations.iter().map(|operation| match &operation.operation {
+            Some(v1::operation::Operation::Delete(delete)) => delete,
+            other => panic!("{other:?}"),
+        });
+        for (operation, delete) in (0..).zip(deletes.clone()) {
+            assert_eq!(slice_of(&delete.key, SHARDS), batch.shard);
+            let present = v1::condition::Condition::IfVersion(keys.get(&delete.key).copied().unwrap_or(0));
+            if delete.condition.as_ref().is_some_and(|wanted| wanted.condition != Some(present)) {
+                return Err(Failure { operation, ..Failure::new(ErrorCode::ConditionFailed, "") });
+            }
+        }
+        for delete in deletes {
+            keys.remove(&delete.key);
+        }
+        Ok(v1::BatchReply::default())
+    }
+}
+
+impl Requests for FakeCluster {
+    fn ring(&self) -> Arc<Ring> {
+        Arc::new(Ring::plain(SHARDS))
+    }
+
+    async fn query(&self, query: v1::Query) -> Result<v1::QueryReply, Failure> {
+        let start = if query.cursor.is_empty() { query.start } else { query.cursor.into() };
+        let mut items = self.items(&start, &query.end);
+        let rest = items.split_off(items.len().min(self.page_items.get()).min(query.items_max as usize));
+        let cursor =
+            rest.first().map(|next| String::from_utf8(next.key.to_vec()).unwrap()).unwrap_or_default();
+        for (key, version) in self.races.take() {
+            match version {
+                Some(version) => self.keys.borrow_mut().insert(key, version),
+                None => self.keys.borrow_mut().remove(&key),
+            };
+        }
+        Ok(v1::QueryReply {
+            items,
+            cursor,
+            stale: self.stale.get() == Some(Read::Query),
+            ..Default::default()
+        })
+    }
+
+    async fn scan(&self, scan: v1::Scan) -> Result<v1::ScanReply, Failure> {
+        let mut items = self.items(&scan.start, &scan.end);
+        items.retain(|item| slice_of(&item.key, SHARDS) == scan.shard);
+        let more = items.len() > self.scan_items.get();
+        items.truncate(self.scan_items.get());
+        Ok(v1::ScanReply { items, more, stale: self.stale.get() == Some(Read::Scan), ..Default::default() })
+    }
+
+    async fn batch(&self, batch: v1::Batch) -> Result<v1::BatchReply, Failure> {
+        self.batches.update(|count| count + 1);
+        self.runtime.sleep(LATENCY).await;
+        let Some(failure) = self.failures.borrow().get(&batch.shard).cloned() else {
+            return self.apply(&batch);
+        };
+        self.failed.borrow_mut().push(batch);
+        Err(failure)
+    }
+}
+
+#[test]
+fn no_batch_spans_the_shards_of_a_divided_slice() {
+    let ring = Ring::new(2, vec![(0, 1), (1 << 62, 3)]).unwrap();
+    let items = (0..100).map(|number| v1::ScanItem { key: key(number), ..Default::default() });
+    let batches = into_batches(items.collect(), &ring);
+    assert_eq!(batches.iter().map(|batch| batch.slice).collect::<Vec<_>>(), [1, 1, 2]);
+    for Batch { part, keys, .. } in batches {
+        assert!(ring.owner_of(part).is_some() && keys.iter().all(|(key, _)| part.contains_key(key)));
+    }
+}
+
+#[test]
+fn pages_delete_the_range_with_parallel_batches() {
+    run(12_000, async |cluster| {
+        let began = cluster.runtime.now();
+        assert_eq!(cluster.delete("").await, Ok((10_000, "dk/10000".to_owned())));
+        assert!(cluster.runtime.now().since(began) < 7 * LATENCY);
+        assert_eq!(cluster.delete("dk/10000").await, Ok((2_000, String::new())));
+        assert!(cluster.left().is_empty());
+        assert_eq!(cluster.deleter.metrics.range_deleted_keys.get(), 12_000);
+    });
+}
+
+#[test]
+fn empty_page_with_a_cursor_continues() {
+    run(3, async |cluster| {
+        cluster.page_items.set(0);
+        assert_eq!(cluster.delete("").await, Ok((0, "dk/00000".to_owned())));
+    });
+}
+
+#[test]
+fn keys_written_meanwhile_survive_and_do_not_fail_the_others() {
+    // A short page of the second listing says nothing about the keys after it.
+    for scan_items in [0, 3, usize::MAX] {
+        run(100, async move |cluster| {
+            cluster.scan_items.set(scan_items);
+            cluster.races.replace(vec![(key(0), Some(2)), (key(50), None), (key(99), Some(2))]);
+            assert_eq!(cluster.delete("").await, Ok((97, String::new())));
+            assert_eq!(cluster.left(), [key(0), key(99)]);
+        });
+    }
+}
+
+#[test]
+fn range_that_another_client_has_deleted_costs_one_batch_per_shard() {
+    run(400, async |cluster| {
+        cluster.races.replace((0..400).map(|number| (key(number), None)).collect());
+        assert_eq!(cluster.delete("").await, Ok((0, String::new())));
+        assert_eq!(cluster.batches.get(), SHARDS as usize);
+    });
+}
+
+#[test]
+fn late_batch_cannot_delete_a_key_written_after_the_range_delete() {
+    run(1, async |cluster| {
+        cluster.failures.borrow_mut().insert(slice_of(&key(0), SHARDS), Failure::unknown_outcome("delayed"));
+        assert_eq!(cluster.delete("").await, Err(ErrorCode::UnknownOutcome));
+        cluster.failures.take();
+        assert_eq!(cluster.delete("").await, Ok((1, String::new())));
+        cluster.keys.borrow_mut().insert(key(0), 2);
+        assert!(cluster.apply(&cluster.failed.take()[0]).is_err());
+    });
+}
+
+#[test]
+fn page_is_repeated_until_every_shard_has_succeeded() {
+    run(100, async |cluster| {
+        cluster.failures.borrow_mut().insert(2, Failure::unavailable("no leader"));
+        let (deleted, cursor) = cluster.delete("").await.unwrap();
+        assert_eq!((deleted + cluster.left().len() as u64, cursor.as_str()), (100, CURSOR_TAG));
+        assert_eq!(cluster.delete(&cursor).await, Err(ErrorCode::Unavailable));
+        cluster.failures.take();
+        assert_eq!(cluster.delete(&cursor).await, Ok((100 - deleted, String::new())));
+    });
+}
+
+#[test]
+fn unknown_outcome_outranks_errors_that_promise_no_change() {
+    for unknown in 1..=SHARDS {
+        run(100, async move |cluster| {
+            cluster.failures.replace((1..=SHARDS).map(|shard| (shard, Failure::deadline())).collect());
+            cluster.failures.borrow_mut().insert(unknown, Failure::unknown_outcome("lost"));
+            assert_eq!(cluster.delete("").await, Err(ErrorCode::UnknownOutcome));
+        });
+    }
+}
+
+#[test]
+fn no_batch_starts_shortly_before_the_deadline() {
+    run(10_000, async |cluster| {
+        let began = cluster.runtime.now();
+        let (deleted, cursor) = cluster.delete_within("", 4 * LATENCY).await.unwrap();
+        assert!(cluster.runtime.now().since(began) < 3 * LATENCY);
+        assert_eq!((deleted + cluster.left().len() as u64, cursor.as_str()), (10_000, CURSOR_TAG));
+    });
+}
+
+#[test]
+fn stale_listing_is_rejected() {
+    for read in [Read::Query, Read::Scan] {
+        run(100, async move |cluster| {
+            cluster.stale.set(Some(read));
+            cluster.races.replace((0..50).map(|number| (key(number), Some(2))).collect());
+            assert_eq!(cluster.delete("").await, Err(ErrorCode::Unavailable));
+        });
+    }
+}
+
+#[test]
+fn requests_in_progress_are_bounded() {
+    run(1, async |cluster| {
+        let results = join_all((0..=REQUESTS_MAX.per_token).map(|_| cluster.delete(""))).await;
+        assert_eq!(results.into_iter().filter_map(Result::err).collect::<Vec<_>>(), [ErrorCode::Overloaded]);
+    });
+}
