@@ -5,7 +5,6 @@
 //! commands, so that it builds before everything else does.
 
 mod background;
-mod canvas;
 mod changed;
 mod compare;
 mod curves;

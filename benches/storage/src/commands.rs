@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::{fmt::Write, fs};
 
+use krita_plot::Amplification;
 use serde_json::json;
 
 use crate::phase::{ColdReads, Opened, Outcome, ReadCost, Resident, Task, Written};
-use crate::plot::{self, Line};
 use crate::report::{Report, bytes, number, ratio};
 use crate::run::{Bench, Running, run_child, settings};
 use crate::stores::{Budget, Failure, StoreKind};
@@ -131,7 +131,7 @@ pub fn amplification(
             }
             let point = |puts: u64, disk: u64| (puts as f64 / work.keys as f64, disk as f64 / live as f64);
             let points = written.samples.iter().map(|sample| point(sample.puts, sample.disk_bytes)).collect();
-            lines.push(Line { name: store.name().to_owned(), points });
+            lines.push(Amplification { name: store.name().to_owned(), points });
             report.data.push(json!({ "store": store, "work": work, "load": loaded, "overwrite": written }));
         }
         if let Some(png) = &how.png {
@@ -140,7 +140,7 @@ pub fn amplification(
                 number(work.keys),
                 work.value_bytes
             );
-            plot::draw(&png_of(png, works, work), &title, &lines)?;
+            fs::write(png_of(png, works, work), krita_plot::space_amplification(&title, &lines)?)?;
         }
     }
     if let Some(path) = &how.csv {

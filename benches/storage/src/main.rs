@@ -17,7 +17,6 @@
 mod commands;
 mod measure;
 mod phase;
-mod plot;
 mod report;
 mod run;
 mod stores;

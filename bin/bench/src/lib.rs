@@ -6,7 +6,7 @@
 //! - [`values`], [`ledger`]: values that can be recognised, and what a read must find. Every value read is checked.
 //! - [`accounts`]: the payment workloads, whose balances are checked at the end.
 //! - [`scenarios`]: watches, lock handovers and mass expiry, which have loops of their own.
-//! - [`tally`]: what happened. [`servers`]: what it cost the servers. [`report`], [`plot`]: how it is told.
+//! - [`tally`]: what happened. [`servers`]: what it cost the servers. [`report`]: how it is told.
 //!
 //! A client has as many operations under way as its pipelining depth, each begun when the one before has ended (closed
 //! loop) or at a time that was fixed beforehand (open loop). Each thread owns a share of the keys, so that it knows
@@ -22,7 +22,6 @@ pub mod arguments;
 pub mod keys;
 pub mod ledger;
 pub mod pace;
-pub mod plot;
 pub mod report;
 pub mod run;
 pub mod scenarios;

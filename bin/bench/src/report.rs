@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, BufWriter, ErrorKind, Write};
+use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use hdrhistogram::Histogram;
@@ -158,6 +159,25 @@ pub fn table(out: &mut impl Write, row: &Row, is_first: bool, arguments: &Argume
 /// It cannot be written.
 pub fn json(out: &mut impl Write, rows: &[Row], arguments: &Arguments) -> io::Result<()> {
     writeln!(out, "{}", document(rows, arguments))
+}
+
+/// Writes an SVG chart of the latency percentiles and of the throughput over time.
+///
+/// # Errors
+/// The file cannot be written.
+pub fn write_chart(path: &Path, rows: &[Row], arguments: &Arguments) -> Result<(), Failure> {
+    let runs = rows.iter().map(|row| {
+        let times = row.tally.times();
+        krita_plot::Run {
+            name: format!("{} clients: {:.0} per second", row.clients, row.rate()),
+            latency_us: Box::new(move |quantile| times.value_at_quantile(quantile)),
+            per_second: &row.per_second,
+        }
+    });
+    let title = format!("{} on {}", arguments.workload.name(), arguments.target.name());
+    let svg = krita_plot::runs(&title, &runs.collect::<Vec<_>>()).map_err(Failure::new)?;
+    std::fs::write(path, svg)
+        .map_err(|error| Failure::new(format!("cannot write {}: {error}", path.display())))
 }
 
 /// A result that nobody reads to its end, as behind `| head`, is no failure.

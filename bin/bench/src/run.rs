@@ -13,6 +13,7 @@ use krita_cli::progress::Progress;
 use krita_runtime::glommio::{NodeOptions, block_on, preflight};
 use kritaclient::blocking::Client;
 
+use crate::Failure;
 use crate::accounts::Pattern;
 use crate::arguments::{Arguments, Output, TargetName};
 use crate::keys::{Distribution, Keys};
@@ -31,7 +32,6 @@ use crate::targets::{Reach, on_tokio};
 use crate::values::{Random, Shape};
 use crate::worker::{Control, Plan, Thread, ThreadParts};
 use crate::workload::Workload;
-use crate::{Failure, plot};
 
 /// How many shards the hot-shard distribution imagines where there are none.
 const SHARDS_ELSEWHERE: u32 = 64;
@@ -71,7 +71,7 @@ pub fn run(arguments: &Arguments) -> Result<(), Failure> {
         report::printed(report::json(&mut stdout(), &rows, arguments))?;
     }
     if let Some(path) = &arguments.plot {
-        plot::draw(path, &rows, arguments)?;
+        report::write_chart(path, &rows, arguments)?;
     }
     let sum = |of: fn(&Tally) -> u64| rows.iter().map(|row| of(&row.tally)).sum::<u64>();
     match sum(Tally::wrong) {

@@ -103,7 +103,7 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 29] = [
     ),
     (
         "bin/bench",
-        &["cli", "client", "net", "proto", "runtime", "version"],
+        &["cli", "client", "net", "plot", "proto", "runtime", "version"],
         "a load is a client: it sees no server",
     ),
     ("tests", &["client", "engine", "net", "proto", "runtime"], "real nodes are programs, which are started"),
@@ -132,7 +132,7 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 29] = [
     ),
     ("fuzz", &["fuzz"], "it hands them to libFuzzer"),
     ("proto/generator", &[], "it makes what the others need"),
-    ("xtask", &[], "it builds the rest, so it cannot need it"),
+    ("xtask", &["plot"], "it builds the rest, so it cannot need it"),
 ];
 
 /// Crates in which no async runtime but ours may stand.

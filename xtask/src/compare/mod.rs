@@ -8,7 +8,6 @@
 
 mod clusters;
 mod hot_keys;
-mod picture;
 mod rows;
 mod scenarios;
 mod steady;
@@ -17,6 +16,7 @@ use std::path::{Path, PathBuf};
 
 use clap::builder::ArgPredicate;
 use clap::{Args, ValueEnum};
+use krita_plot::color::{self, Color};
 
 use crate::servers::{Bench, Load, Surroundings};
 use clusters::Cluster;
@@ -145,6 +145,19 @@ impl Target {
         }
     }
 
+    fn color(self) -> Color {
+        match self {
+            Self::Krita => color::VERMILION,
+            Self::KritaGrpc => color::ORANGE,
+            Self::KritaRest => color::PURPLE,
+            Self::KritaAuto => color::BLACK,
+            Self::Etcd => color::BLUE,
+            Self::Nats => color::GREEN,
+            Self::Redis => color::SKY_BLUE,
+            Self::Floor => color::GRAY,
+        }
+    }
+
     /// What krita-bench calls the protocol that it speaks.
     fn protocol(self) -> &'static str {
         match self {
@@ -199,7 +212,7 @@ fn keep(options: &Options, all: &[Steady]) -> Result<(), String> {
 
 fn draw(path: &Path, options: &Options, all: &[Steady]) -> Result<(), String> {
     let Options { keys, value_size, .. } = options;
-    let png = picture::draw(&format!("{keys} keys, values of {value_size} B; all on one machine"), all)?;
+    let png = steady::chart(&format!("{keys} keys, values of {value_size} B; all on one machine"), all)?;
     std::fs::write(path, png).map_err(|error| format!("cannot write {}: {error}", path.display()))
 }
 

@@ -3,9 +3,11 @@
 
 #![allow(clippy::disallowed_methods, reason = "it writes the file that was asked for")]
 
+use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::path::Path;
 
+use krita_plot::{Sample, Series, Workload};
 use serde_json::{Value, json};
 
 use super::Target;
@@ -134,6 +136,33 @@ pub(super) fn write_csv(path: &Path, all: &[Steady]) -> Result<(), String> {
     std::fs::write(path, text).map_err(|error| format!("cannot write {}: {error}", path.display()))
 }
 
+/// Draws the results as a PNG.
+pub(super) fn chart(heading: &str, all: &[Steady]) -> Result<Vec<u8>, String> {
+    let targets: BTreeSet<Target> = all.iter().map(|steady| steady.target).collect();
+    let legend: Vec<_> = targets.iter().map(|target| (target.name(), target.color())).collect();
+    krita_plot::timeline(heading, &legend, &workloads(all))
+}
+
+/// Groups the results by operation and number of clients.
+fn workloads(all: &[Steady]) -> Vec<Workload<'static>> {
+    let minutes = |stretches: usize| stretches as f64 * f64::from(STRETCH_SECONDS) / 60.0;
+    let mut rows: Vec<Workload<'_>> = Vec::new();
+    for Steady { operation, clients, target, stretches } in all {
+        let title = format!("{operation}, {clients} clients");
+        let position = rows.iter().position(|row| row.title == title).unwrap_or_else(|| {
+            rows.push(Workload { title, minutes: 0.0, series: Vec::new() });
+            rows.len() - 1
+        });
+        let samples = stretches.iter().enumerate().map(|(number, &Stretch { per_second, p99_us, .. })| {
+            Sample { x: minutes(number), per_second, p99_us }
+        });
+        let row = &mut rows[position];
+        row.minutes = row.minutes.max(minutes(stretches.len()));
+        row.series.push(Series { name: target.name(), color: target.color(), samples: samples.collect() });
+    }
+    rows
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -145,6 +174,19 @@ mod tests {
         assert_eq!((stretch.per_second, stretch.p99_us, stretch.disk_bytes.is_nan()), (50.0, 7.0, true));
         assert!(Stretch::of(&result(1)).is_err());
         assert!(Stretch::of(&json!({ "values_wrong": 0 })).is_err());
+    }
+
+    #[test]
+    fn chart_has_one_row_per_number_of_clients() {
+        let steady = |(clients, target)| Steady {
+            operation: "put".to_owned(),
+            clients,
+            target,
+            stretches: vec![Stretch::plain(9_000.0, 8e3); 60],
+        };
+        let rows = workloads(&[(64, Target::Krita), (64, Target::Etcd), (256, Target::Krita)].map(steady));
+        let shapes: Vec<_> = rows.iter().map(|row| (row.series.len(), row.minutes)).collect();
+        assert_eq!(shapes, [(2, 10.0), (1, 10.0)]);
     }
 
     #[test]

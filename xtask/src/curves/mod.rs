@@ -6,14 +6,15 @@
 
 #![allow(clippy::disallowed_methods, reason = "it starts real servers and writes real files")]
 
-mod picture;
 mod plan;
 mod table;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use krita_plot::{Sample, Series, color};
 use serde_json::{Value, json};
 
 use crate::servers::{Bench, Krita, Load, Servers, Surroundings};
@@ -80,11 +81,27 @@ fn draw(root: &Path, options: &Options, rows: &[Row]) -> Result<(), String> {
             continue;
         }
         let path = folder.join(format!("curve_{}.png", curve.name()));
-        let png = picture::draw(curve, &rows)?;
+        let png = chart(curve, &rows)?;
         fs::write(&path, png).map_err(|error| format!("cannot write {}: {error}", path.display()))?;
         eprintln!("drew {}", path.display());
     }
     Ok(())
+}
+
+/// Draws the rows of one curve as a PNG.
+fn chart(curve: Curve, rows: &[Row]) -> Result<Vec<u8>, String> {
+    let points: BTreeSet<u64> = rows.iter().map(|row| row.x).collect();
+    let ticks: Vec<_> = points.into_iter().map(|x| (curve.place(x), curve.label(x))).collect();
+    let series = OPERATIONS.into_iter().zip([color::VERMILION, color::BLUE]).map(|(name, color)| {
+        let mut samples: Vec<Sample> = rows
+            .iter()
+            .filter(|row| row.operation == name)
+            .map(|row| Sample { x: curve.place(row.x), per_second: row.per_second, p99_us: row.p99_us })
+            .collect();
+        samples.sort_by(|a, b| a.x.total_cmp(&b.x));
+        Series { name, color, samples }
+    });
+    krita_plot::curve(&curve.conditions(), curve.axis(), &ticks, &series.collect::<Vec<_>>())
 }
 
 /// Measures curve by curve. Each is written and drawn when it is done, so that a later failure costs only its own.
