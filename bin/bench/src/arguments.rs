@@ -14,10 +14,10 @@ use crate::sizes::Sizes;
 use crate::values::{KEY_BYTES_MIN, VALUE_BYTES_MIN};
 use crate::workload::Workload;
 
-/// Longest key that Krita takes.
+/// The longest key that Krita accepts.
 const KEY_BYTES_MAX: u32 = 4096;
 
-/// Longest value of a load.
+/// The longest value that a workload may write.
 const VALUE_BYTES_MAX: u32 = 1 << 20;
 
 /// Measure the throughput and latency of a database, and verify every value that is read.
@@ -114,7 +114,7 @@ pub struct Arguments {
     pub connection: ConnectionArguments,
 }
 
-/// What is put under load.
+/// The database and protocol under test.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum TargetName {
     /// Krita over its native protocol.
@@ -132,7 +132,7 @@ pub enum TargetName {
 }
 
 impl TargetName {
-    /// Its name, as typed.
+    /// Its name on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::Krita => "krita",
@@ -144,7 +144,7 @@ impl TargetName {
         }
     }
 
-    /// Whether it is Krita, by whichever door.
+    /// Whether the target is Krita, over any protocol.
     pub fn is_krita(self) -> bool {
         match self {
             Self::Krita | Self::KritaGrpc | Self::KritaRest => true,
@@ -171,10 +171,10 @@ fn parse_rate(text: &str) -> Result<f64, String> {
 }
 
 impl Arguments {
-    /// What clap cannot check.
+    /// Checks the constraints that clap cannot express.
     ///
     /// # Errors
-    /// Two parts of the command line do not go together.
+    /// An option is out of range, or conflicts with another.
     pub fn check(&self) -> Result<(), Failure> {
         self.key_size.within(KEY_BYTES_MIN, KEY_BYTES_MAX, "keys").map_err(Failure::new)?;
         self.value_size.within(VALUE_BYTES_MIN, VALUE_BYTES_MAX, "values").map_err(Failure::new)?;
@@ -240,10 +240,11 @@ impl Arguments {
         self.distribution.unwrap_or_else(|| self.workload.distribution())
     }
 
-    /// The servers' processes: as given, or those of the demo here; none: what it cost them is not shown.
+    /// Returns the servers' process ids: those of `--server-pids`, or else those of the demo in this directory. If
+    /// there are none, the servers' resource use is not reported.
     ///
     /// # Errors
-    /// A file of the demo names no process.
+    /// One of the demo's pid files is invalid.
     pub fn pids(&self) -> Result<Vec<u32>, Failure> {
         if !self.server_pids.is_empty() || !self.target.is_krita() {
             return Ok(self.server_pids.clone());
@@ -258,7 +259,7 @@ impl Arguments {
             };
             pids.push(pid.map_err(invalid)?);
         }
-        // A demo that has ended leaves its files: then nothing is known.
+        // A demo that has stopped leaves its pid files behind.
         pids.retain(|pid| Path::new(&format!("/proc/{pid}")).exists());
         Ok(pids)
     }
@@ -288,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn command_line_is_consistent() {
         Arguments::command().debug_assert();
         let line = "krita-bench --clients 1,64,256 --seconds 10 --value-size uniform:16-200 ycsb-a -o json";
         let arguments = parse(line);

@@ -1,8 +1,8 @@
-//! Which key an operation is on: uniform, zipfian, latest, or most of them in one shard.
+//! Key distributions: uniform, zipfian, latest and hot-shard.
 //!
 //! The zipfian generator is that of Gray et al. ("Quickly generating billion-record synthetic databases", SIGMOD 1994),
-//! with the constant that YCSB made usual (Cooper et al., SoCC 2010), 0.99. Popular keys are scattered over the
-//! key space, so that they do not share a shard.
+//! with YCSB's constant of 0.99 (Cooper et al., SoCC 2010). Popular keys are scattered over the key space, so that they
+//! do not share a shard.
 
 use std::rc::Rc;
 
@@ -14,11 +14,11 @@ use crate::values::{Random, Shape, mixed};
 /// The skew of YCSB.
 const THETA: f64 = 0.99;
 
-/// Of a hundred operations of the hot-shard distribution, how many are on the hot shard.
+/// The share of operations that the hot-shard distribution sends to the hot shard.
 const HOT_PERCENT: u64 = 90;
 
 /// The hot slice. Its shard is the hot shard.
-const HOT_SHARD: u32 = 1;
+const HOT_SLICE: u32 = 1;
 
 /// How keys are chosen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -33,7 +33,7 @@ pub enum Distribution {
     HotShard,
 }
 
-/// Precomputed once for all threads: sums over all keys take a while.
+/// A zipfian generator. Its constants are precomputed, because they need a sum over all keys.
 #[derive(Clone, Copy, Debug)]
 pub struct Zipf {
     count: u64,
@@ -43,7 +43,7 @@ pub struct Zipf {
 }
 
 impl Zipf {
-    /// Ranks 0 to `count`, exclusive; rank 0 is the most popular.
+    /// Creates a generator of ranks in `0..count`. Rank 0 is the most popular.
     pub fn new(count: u64) -> Self {
         let zeta = |count: u64| (1..=count).map(|rank| (rank as f64).powf(-THETA)).sum::<f64>();
         let zeta_of_count = zeta(count);
@@ -51,7 +51,7 @@ impl Zipf {
         Self { count, zeta_of_count, alpha: 1.0 / (1.0 - THETA), eta }
     }
 
-    /// A rank.
+    /// Draws a rank.
     pub fn rank(&self, random: &mut Random) -> u64 {
         let unit = random.unit();
         let scaled = unit * self.zeta_of_count;
@@ -66,33 +66,34 @@ impl Zipf {
     }
 }
 
-/// The keys of one thread: every `of`-th key number is its own, so that it knows what it wrote last.
+/// The keys that one thread owns: every `threads`-th key number. No other thread writes them, so the thread knows their
+/// latest values. A key's *position* is its index among the thread's keys.
 #[derive(Clone, Debug)]
 pub struct Keys {
     distribution: Distribution,
     thread: u64,
     threads: u64,
-    /// How many of its own keys there are now; inserts add more.
+    /// The number of keys that the thread owns. Inserts increase it.
     count: u64,
     zipf: Zipf,
     hot: Rc<[u64]>,
 }
 
 impl Keys {
-    /// The share of `thread`, of `threads`, of `keys` keys. `shards` says how many slices the cluster has.
+    /// Returns one thread's share of `keys` keys. `slices` is the cluster's number of slices.
     pub fn new(
         distribution: Distribution,
         keys: u64,
         thread: u64,
         threads: u64,
         shape: &Shape,
-        shards: u32,
+        slices: u32,
     ) -> Self {
         let count = (keys.saturating_sub(thread)).div_ceil(threads).max(1);
         let own = |position: u64| position * threads + thread;
         let hot: Rc<[u64]> = match distribution {
             Distribution::HotShard => {
-                let is_hot = |position: &u64| slice_of(&shape.key(own(*position)), shards) == HOT_SHARD;
+                let is_hot = |position: &u64| slice_of(&shape.key(own(*position)), slices) == HOT_SLICE;
                 (0..count).filter(is_hot).collect()
             }
             Distribution::Uniform | Distribution::Zipfian | Distribution::Latest => Rc::new([]),
@@ -109,17 +110,17 @@ impl Keys {
         self.count
     }
 
-    /// The number of an own key.
+    /// Returns the number of the key at a position.
     pub fn number(&self, position: u64) -> u64 {
         position * self.threads + self.thread
     }
 
-    /// The position of a key among this thread's, if it is its own.
+    /// Returns the position of a key, or `None` if another thread owns it.
     pub fn position(&self, number: u64) -> Option<u64> {
         (number % self.threads == self.thread).then_some(number / self.threads)
     }
 
-    /// The position of a key to work on.
+    /// Draws the position of the next operation's key.
     pub fn pick(&self, random: &mut Random) -> u64 {
         match self.distribution {
             Distribution::Uniform => random.below(self.count),
@@ -133,7 +134,7 @@ impl Keys {
         }
     }
 
-    /// The position of a key that is new.
+    /// Adds a key, and returns its position.
     pub fn add(&mut self) -> u64 {
         self.count += 1;
         self.count - 1
@@ -164,20 +165,20 @@ mod tests {
         assert!(uniform.iter().all(|times| (40..220).contains(times)), "{uniform:?}");
         let mut zipfian = picks(Distribution::Zipfian, 1_000);
         zipfian.sort_unstable_by(|a, b| b.cmp(a));
-        // The most popular of 1,000 ranks has 1 / zeta(1,000) of all, which is 12.9 %.
+        // The most popular of 1,000 ranks gets 1 / zeta(1,000) of the picks, which is 12.9 %.
         assert!((12_000..16_500).contains(&zipfian[0]), "{}", zipfian[0]);
         let latest = picks(Distribution::Latest, 1_000);
         assert!(latest[999] > 10_000 && latest[..500].iter().sum::<u64>() < 15_000);
         let hot = picks(Distribution::HotShard, 10_000);
         let on_hot: u64 = (0..10_000)
-            .filter(|number| slice_of(&shape().key(*number), 64) == HOT_SHARD)
+            .filter(|number| slice_of(&shape().key(*number), 64) == HOT_SLICE)
             .map(|number| hot[usize::try_from(number).unwrap()])
             .sum();
         assert!((88_000..93_000).contains(&on_hot), "{on_hot}");
     }
 
     #[test]
-    fn threads_share_the_keys_out() {
+    fn threads_partition_the_keys() {
         let mut all: Vec<u64> = Vec::new();
         for thread in 0..3 {
             let keys = Keys::new(Distribution::Uniform, 100, thread, 3, &shape(), 64);

@@ -1,145 +1,145 @@
-//! What reads must find. Each writing of a key has a number; a read that begins after a writing was acknowledged must
-//! find that writing, or one that did not end before it began.
+//! Verifies reads against the writes of one thread. Each write of a key has a sequence number. A read that starts after
+//! a write was acknowledged must return that write, or one that did not end before that write started.
 //!
-//! Writings of one key that overlap may take effect in any order, so they form a group: a writing joins the group if
-//! another of it is still on its way, and begins a new one otherwise. Once any writing of a group is acknowledged, no
-//! earlier group may be read any more. A writing whose outcome is not known stays on its way for ever: its key's
-//! later reads are checked less sharply, but never wrongly.
+//! Concurrent writes of a key may take effect in any order, so they form a group. A write joins the current group if
+//! one of its writes is still in flight, and starts a new group otherwise. Once any write of a group is acknowledged,
+//! reads must not return an earlier group. A write with an unknown outcome stays in flight permanently. That weakens
+//! the checks of its key, but never causes a false alarm.
 
-use crate::values::{Shape, mixed, writing_of};
+use crate::values::{Shape, mixed, write_id_of};
 
-/// What the loading of a key counts as.
+/// The sequence number of a key's initial load.
 const LOADED: u32 = 1;
 
-/// What is known of one key's writings.
+/// The write history of one key.
 #[derive(Clone, Copy, Debug, Default)]
-struct Known {
-    /// The last number given; 0 = the key was never written by this run.
+struct KeyState {
+    /// The last sequence number assigned; 0 if this run has not written the key.
     issued: u32,
-    /// The first number of the group that is open, or was last.
+    /// The first sequence number of the latest group.
     group: u32,
-    /// No number below may be read.
+    /// The lowest sequence number that a read may return.
     floor: u32,
-    /// Writings of the group that have not ended.
-    on_their_way: u32,
+    /// The number of the group's writes that have not ended.
+    in_flight: u32,
 }
 
-/// What a read that begins now may find.
+/// The oldest write that a read may return, as of the start of the read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Expectation {
     floor: u32,
 }
 
-/// A writing that has begun.
+/// A write in flight.
 #[derive(Debug)]
 #[must_use]
-pub struct Writing {
+pub struct PendingWrite {
     position: u64,
     sequence: u32,
-    /// What goes into the value.
+    /// The write id to store in the value: the run's id and the sequence number.
     pub number: u64,
 }
 
-/// How a read compares with what was written.
+/// The result of verifying a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// As it must be.
-    Right,
-    /// Bytes that nobody wrote for this key.
-    Foreign,
-    /// A writing that a later one had replaced before the read began.
+    /// The read returned an allowed value.
+    Correct,
+    /// The value was never written to this key.
+    NeverWritten,
+    /// The value had been overwritten before the read started.
     Stale,
-    /// Nothing, although it was written.
+    /// The key was not found, although it had been written.
     Missing,
 }
 
-/// The keys of one thread.
+/// The write histories of one thread's keys.
 #[derive(Debug)]
 pub struct Ledger {
-    /// Tells this run's writings from those of runs before.
+    /// Distinguishes this run's writes from those of earlier runs.
     run: u32,
-    /// Keys whose number is below have only values of this run, whichever thread's they are.
+    /// This run has loaded all keys with a lower number, including those of other threads.
     loaded_below: u64,
-    keys: Vec<Known>,
+    keys: Vec<KeyState>,
 }
 
 impl Ledger {
-    /// Nothing is known of `count` keys. `run` is random, one for all threads.
+    /// Creates a ledger of `count` unwritten keys. `run` is a random id that all threads share.
     pub fn new(run: u32, count: u64) -> Self {
-        let keys = vec![Known::default(); usize::try_from(count).unwrap_or(usize::MAX)];
+        let keys = vec![KeyState::default(); usize::try_from(count).unwrap_or(usize::MAX)];
         Self { run, loaded_below: 0, keys }
     }
 
-    /// Before anything is read, this run has loaded all keys whose number is below `number`.
+    /// Declares that this run loads all keys below `number` before its first read.
     #[must_use]
     pub fn loaded_below(self, number: u64) -> Self {
         Self { loaded_below: number, ..self }
     }
 
-    /// The number of a loaded value: of every run the same, so that a load need not be repeated.
+    /// Returns the write id of a key's initial load. It is the same in every run, so that a run can skip the load.
     pub fn loaded_number(key: u64) -> u64 {
         mixed(key) >> 32 << 32 | u64::from(LOADED)
     }
 
-    fn known(&mut self, position: u64) -> &mut Known {
+    fn state(&mut self, position: u64) -> &mut KeyState {
         let position = usize::try_from(position).unwrap_or(usize::MAX);
         if position >= self.keys.len() {
-            self.keys.resize(position + 1, Known::default());
+            self.keys.resize(position + 1, KeyState::default());
         }
         &mut self.keys[position]
     }
 
-    /// The key was loaded by this run.
+    /// Records that this run has loaded the key.
     pub fn loaded(&mut self, position: u64) {
-        *self.known(position) = Known { issued: LOADED, group: LOADED, floor: LOADED, on_their_way: 0 };
+        *self.state(position) = KeyState { issued: LOADED, group: LOADED, floor: LOADED, in_flight: 0 };
     }
 
-    /// A writing begins.
-    pub fn begin(&mut self, position: u64) -> Writing {
+    /// Records the start of a write.
+    pub fn begin(&mut self, position: u64) -> PendingWrite {
         let run = u64::from(self.run) << 32;
-        let known = self.known(position);
-        known.issued = known.issued.max(LOADED) + 1;
-        if known.on_their_way == 0 {
-            known.group = known.issued;
+        let state = self.state(position);
+        state.issued = state.issued.max(LOADED) + 1;
+        if state.in_flight == 0 {
+            state.group = state.issued;
         }
-        known.on_their_way += 1;
-        Writing { position, sequence: known.issued, number: run | u64::from(known.issued) }
+        state.in_flight += 1;
+        PendingWrite { position, sequence: state.issued, number: run | u64::from(state.issued) }
     }
 
-    /// It was acknowledged.
-    pub fn acknowledged(&mut self, writing: Writing) {
-        let known = self.known(writing.position);
-        debug_assert!(writing.sequence >= known.group, "a group ends with its last writing");
-        known.floor = known.floor.max(known.group);
-        known.on_their_way -= 1;
+    /// Records that a write was acknowledged.
+    pub fn acknowledged(&mut self, write: PendingWrite) {
+        let state = self.state(write.position);
+        debug_assert!(write.sequence >= state.group, "a group ends with its last write");
+        state.floor = state.floor.max(state.group);
+        state.in_flight -= 1;
     }
 
-    /// It certainly did not happen.
-    pub fn refused(&mut self, writing: Writing) {
-        self.known(writing.position).on_their_way -= 1;
+    /// Records that a write was definitely not applied.
+    pub fn refused(&mut self, write: PendingWrite) {
+        self.state(write.position).in_flight -= 1;
     }
 
-    /// Nobody knows whether it happened, or whether it still will.
-    pub fn lost(&mut self, writing: Writing) {
-        // It stays on its way: see the head of this file.
-        drop(writing);
+    /// Records that the outcome of a write is unknown.
+    pub fn lost(&mut self, write: PendingWrite) {
+        // It may still be applied, so it stays in flight.
+        drop(write);
     }
 
-    /// What a read that begins now may find.
+    /// Returns the expectation for a read that starts now.
     pub fn expect(&mut self, position: u64) -> Expectation {
-        Expectation { floor: self.known(position).floor }
+        Expectation { floor: self.state(position).floor }
     }
 
-    /// Which writing of the key a value is; `None` if it is none. What this run wrote has the length that `shape` gives
-    /// it; an earlier run may have had others.
-    pub fn writing_of(&self, shape: &Shape, key: u64, found: &[u8]) -> Option<u64> {
-        let number = writing_of(key, found)?;
+    /// Returns the id of the write that stored a value, or `None` if the value is invalid for this key. The length is
+    /// checked only for this run's values, because an earlier run may have used other sizes.
+    pub fn write_id_of(&self, shape: &Shape, key: u64, found: &[u8]) -> Option<u64> {
+        let number = write_id_of(key, found)?;
         let is_of_this_run = key < self.loaded_below || number >> 32 == u64::from(self.run);
         (!is_of_this_run || shape.value_length(key, number) == found.len()).then_some(number)
     }
 
-    /// Judges what a read found.
-    pub fn judge(
+    /// Verifies the result of a read.
+    pub fn verify(
         &mut self,
         shape: &Shape,
         position: u64,
@@ -148,23 +148,23 @@ impl Ledger {
         found: Option<&[u8]>,
     ) -> Verdict {
         let Some(found) = found else {
-            // Nothing is ever deleted.
+            // No workload deletes keys.
             let was_there = expectation.floor > 0 || key < self.loaded_below;
-            return if was_there { Verdict::Missing } else { Verdict::Right };
+            return if was_there { Verdict::Missing } else { Verdict::Correct };
         };
-        let Some(number) = self.writing_of(shape, key, found) else { return Verdict::Foreign };
+        let Some(number) = self.write_id_of(shape, key, found) else { return Verdict::NeverWritten };
         let sequence = if number == Self::loaded_number(key) {
             LOADED
         } else if number >> 32 == u64::from(self.run) {
             number as u32
         } else {
-            // Another run's: right as long as this one has written nothing.
+            // A value from an earlier run is valid until this run overwrites it.
             0
         };
-        if sequence > self.known(position).issued.max(LOADED) {
-            return Verdict::Foreign;
+        if sequence > self.state(position).issued.max(LOADED) {
+            return Verdict::NeverWritten;
         }
-        if sequence < expectation.floor { Verdict::Stale } else { Verdict::Right }
+        if sequence < expectation.floor { Verdict::Stale } else { Verdict::Correct }
     }
 }
 
@@ -172,12 +172,12 @@ impl Ledger {
 mod tests {
     use super::*;
 
-    struct World {
+    struct Fixture {
         shape: Shape,
         ledger: Ledger,
     }
 
-    impl World {
+    impl Fixture {
         fn new() -> Self {
             let shape = Shape { keys: "14".parse().unwrap(), values: "32".parse().unwrap() };
             let mut ledger = Ledger::new(9, 10);
@@ -185,92 +185,92 @@ mod tests {
             Self { shape, ledger }
         }
 
-        fn judge(&mut self, expectation: Expectation, number: u64) -> Verdict {
+        fn verify(&mut self, expectation: Expectation, number: u64) -> Verdict {
             let value = self.shape.value(3, number);
-            self.ledger.judge(&self.shape, 3, 3, expectation, Some(&value))
+            self.ledger.verify(&self.shape, 3, 3, expectation, Some(&value))
         }
     }
 
     #[test]
-    fn an_acknowledged_writing_replaces_what_was_before() {
-        let mut world = World::new();
+    fn acknowledged_write_makes_earlier_values_stale() {
+        let mut fixture = Fixture::new();
         let loaded = Ledger::loaded_number(3);
-        let early = world.ledger.expect(3);
-        let first = world.ledger.begin(3);
+        let early = fixture.ledger.expect(3);
+        let first = fixture.ledger.begin(3);
         let number = first.number;
-        let during = world.ledger.expect(3);
-        assert_eq!(world.judge(during, loaded), Verdict::Right);
-        assert_eq!(world.judge(during, number), Verdict::Right);
-        world.ledger.acknowledged(first);
-        let late = world.ledger.expect(3);
-        assert_eq!(world.judge(late, number), Verdict::Right);
-        assert_eq!(world.judge(late, loaded), Verdict::Stale);
-        assert_eq!(world.judge(early, loaded), Verdict::Right, "a read that began before may find it");
-        assert_eq!(world.judge(late, number + 1), Verdict::Foreign, "nobody wrote that yet");
-        assert_eq!(world.ledger.judge(&world.shape, 3, 3, late, None), Verdict::Missing);
-        assert_eq!(world.ledger.judge(&world.shape, 3, 3, late, Some(b"short")), Verdict::Foreign);
+        let during = fixture.ledger.expect(3);
+        assert_eq!(fixture.verify(during, loaded), Verdict::Correct);
+        assert_eq!(fixture.verify(during, number), Verdict::Correct);
+        fixture.ledger.acknowledged(first);
+        let late = fixture.ledger.expect(3);
+        assert_eq!(fixture.verify(late, number), Verdict::Correct);
+        assert_eq!(fixture.verify(late, loaded), Verdict::Stale);
+        assert_eq!(fixture.verify(early, loaded), Verdict::Correct, "the read started before the write");
+        assert_eq!(fixture.verify(late, number + 1), Verdict::NeverWritten, "that write has not started");
+        assert_eq!(fixture.ledger.verify(&fixture.shape, 3, 3, late, None), Verdict::Missing);
+        assert_eq!(fixture.ledger.verify(&fixture.shape, 3, 3, late, Some(b"short")), Verdict::NeverWritten);
     }
 
     #[test]
-    fn writings_that_overlap_may_end_in_any_order() {
-        let mut world = World::new();
-        let (one, two) = (world.ledger.begin(3), world.ledger.begin(3));
+    fn concurrent_writes_may_apply_in_any_order() {
+        let mut fixture = Fixture::new();
+        let (one, two) = (fixture.ledger.begin(3), fixture.ledger.begin(3));
         let numbers = [one.number, two.number];
-        world.ledger.acknowledged(two);
-        world.ledger.acknowledged(one);
-        let expectation = world.ledger.expect(3);
+        fixture.ledger.acknowledged(two);
+        fixture.ledger.acknowledged(one);
+        let expectation = fixture.ledger.expect(3);
         for number in numbers {
-            assert_eq!(world.judge(expectation, number), Verdict::Right);
+            assert_eq!(fixture.verify(expectation, number), Verdict::Correct);
         }
-        assert_eq!(world.judge(expectation, Ledger::loaded_number(3)), Verdict::Stale);
-        let three = world.ledger.begin(3);
-        world.ledger.acknowledged(three);
-        let expectation = world.ledger.expect(3);
-        assert_eq!(world.judge(expectation, numbers[1]), Verdict::Stale);
+        assert_eq!(fixture.verify(expectation, Ledger::loaded_number(3)), Verdict::Stale);
+        let three = fixture.ledger.begin(3);
+        fixture.ledger.acknowledged(three);
+        let expectation = fixture.ledger.expect(3);
+        assert_eq!(fixture.verify(expectation, numbers[1]), Verdict::Stale);
     }
 
     #[test]
-    fn a_lost_writing_may_happen_at_any_time() {
-        let mut world = World::new();
-        let lost = world.ledger.begin(3);
+    fn write_with_unknown_outcome_may_apply_at_any_time() {
+        let mut fixture = Fixture::new();
+        let lost = fixture.ledger.begin(3);
         let number = lost.number;
-        world.ledger.lost(lost);
-        let next = world.ledger.begin(3);
-        world.ledger.acknowledged(next);
-        let expectation = world.ledger.expect(3);
-        assert_eq!(world.judge(expectation, number), Verdict::Right);
-        assert_eq!(world.judge(expectation, Ledger::loaded_number(3)), Verdict::Stale);
+        fixture.ledger.lost(lost);
+        let next = fixture.ledger.begin(3);
+        fixture.ledger.acknowledged(next);
+        let expectation = fixture.ledger.expect(3);
+        assert_eq!(fixture.verify(expectation, number), Verdict::Correct);
+        assert_eq!(fixture.verify(expectation, Ledger::loaded_number(3)), Verdict::Stale);
     }
 
     #[test]
-    fn a_run_that_loaded_nothing_takes_what_it_finds() {
-        let mut world = World::new();
-        let value = world.shape.value(4, 77 << 32 | 5);
-        let expectation = world.ledger.expect(4);
-        assert_eq!(world.ledger.judge(&world.shape, 4, 4, expectation, Some(&value)), Verdict::Right);
-        assert_eq!(world.ledger.judge(&world.shape, 4, 4, expectation, None), Verdict::Right);
+    fn run_without_load_accepts_earlier_values() {
+        let mut fixture = Fixture::new();
+        let value = fixture.shape.value(4, 77 << 32 | 5);
+        let expectation = fixture.ledger.expect(4);
+        assert_eq!(fixture.ledger.verify(&fixture.shape, 4, 4, expectation, Some(&value)), Verdict::Correct);
+        assert_eq!(fixture.ledger.verify(&fixture.shape, 4, 4, expectation, None), Verdict::Correct);
     }
 
     #[test]
-    fn only_what_this_run_wrote_has_its_lengths() {
-        let mut world = World::new();
-        let longer = Shape { values: "1000".parse().unwrap(), ..world.shape.clone() };
-        let writing = world.ledger.begin(4);
+    fn length_is_checked_only_for_values_of_this_run() {
+        let mut fixture = Fixture::new();
+        let longer = Shape { values: "1000".parse().unwrap(), ..fixture.shape.clone() };
+        let write = fixture.ledger.begin(4);
         let earlier = [Ledger::loaded_number(4), 77 << 32 | 5].map(|number| longer.value(4, number));
-        let own = longer.value(4, writing.number);
-        let judge = |ledger: &mut Ledger, value: &[u8]| {
+        let own = longer.value(4, write.number);
+        let verify = |ledger: &mut Ledger, value: &[u8]| {
             let expectation = ledger.expect(4);
-            ledger.judge(&world.shape, 4, 4, expectation, Some(value))
+            ledger.verify(&fixture.shape, 4, 4, expectation, Some(value))
         };
         for value in &earlier {
-            assert_eq!(judge(&mut world.ledger, value), Verdict::Right);
+            assert_eq!(verify(&mut fixture.ledger, value), Verdict::Correct);
         }
-        assert_eq!(judge(&mut world.ledger, &own), Verdict::Foreign);
-        assert_eq!(judge(&mut world.ledger, &own[..32]), Verdict::Right);
-        assert_eq!(judge(&mut world.ledger, &own[..31]), Verdict::Foreign, "cut off");
+        assert_eq!(verify(&mut fixture.ledger, &own), Verdict::NeverWritten);
+        assert_eq!(verify(&mut fixture.ledger, &own[..32]), Verdict::Correct);
+        assert_eq!(verify(&mut fixture.ledger, &own[..31]), Verdict::NeverWritten, "truncated");
         let mut loaded = Ledger::new(9, 10).loaded_below(5);
         for value in &earlier {
-            assert_eq!(judge(&mut loaded, value), Verdict::Foreign, "this run has replaced it");
+            assert_eq!(verify(&mut loaded, value), Verdict::NeverWritten, "this run has replaced it");
         }
     }
 }

@@ -1,20 +1,19 @@
-//! The load generator: one loop for Krita by each of its doors, for etcd, for NATS and for redis.
+//! A load generator that runs the same workloads against Krita (native, gRPC and REST), etcd, NATS and Redis.
 //!
-//! - [`arguments`]: what can be typed. [`run`](mod@run): threads, load, warm-up, the measured window.
-//! - [`worker`]: the loop itself, over a [`target::Target`]; [`targets`] are the drivers. [`pace`]: closed or open.
-//! - [`workload`], [`keys`], [`sizes`]: what is done, to which keys, how large.
-//! - [`values`], [`ledger`]: values that can be recognised, and what a read must find. Every value read is checked.
+//! - [`arguments`] is the command line. [`run`](mod@run) starts the threads, loads the keys, warms up and measures.
+//! - [`worker`] is the request loop, generic over the drivers in [`targets`]. [`pace`] schedules an open loop.
+//! - [`workload`], [`keys`] and [`sizes`] choose the operations, their keys, and the sizes of keys and values.
+//! - [`values`] generates verifiable values, and [`ledger`] verifies every read.
 //! - [`accounts`]: the payment workloads, whose balances are checked at the end.
 //! - [`scenarios`]: watches, lock handovers and mass expiry, which have loops of their own.
-//! - [`tally`]: what happened. [`servers`]: what it cost the servers. [`report`]: how it is told.
+//! - [`tally`]: the counts and latencies. [`servers`]: the servers' resource use. [`report`]: the output.
 //!
-//! A client has as many operations under way as its pipelining depth, each begun when the one before has ended (closed
-//! loop) or at a time that was fixed beforehand (open loop). Each thread owns a share of the keys, so that it knows
-//! what it wrote last.
+//! A client has as many operations in flight as its pipelining depth. Each starts when the previous one ends (closed
+//! loop), or at a scheduled time (open loop). Each thread owns a share of the keys, so it knows their latest values.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "a command for people, with threads, clocks and files; what it measures has only the runtime"
+    reason = "a benchmark needs real threads, clocks and files, and is never simulated"
 )]
 
 pub mod accounts;
@@ -37,7 +36,7 @@ pub mod workload;
 pub use arguments::Arguments;
 pub use run::run;
 
-/// Why the run ends without success, for people: what is wrong, and what to do.
+/// A fatal error. The message describes the problem and how to fix it.
 #[derive(Debug)]
 pub struct Failure(pub String);
 

@@ -1,4 +1,4 @@
-//! `krita-bench`: how many operations per second, how fast each, at what cost to the servers.
+//! `krita-bench`: measures throughput, latency and the servers' resource use.
 
 use std::process::ExitCode;
 

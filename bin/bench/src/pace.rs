@@ -1,7 +1,7 @@
-//! When operations begin: at once after the last one (closed loop), or at times that were fixed beforehand (open loop).
+//! Schedules the operations of an open loop, which start at fixed times however slow the responses are.
 //!
-//! In an open loop an operation's time counts from when it was to begin, not from when a worker was free to begin it.
-//! So the queue that forms behind a slow answer is in the figures: nothing is omitted because the load waited.
+//! An operation's latency counts from its scheduled time, not from when a worker was free to start it. The results
+//! therefore include the queueing after a slow response, which avoids coordinated omission.
 
 use std::time::{Duration, Instant};
 
@@ -29,26 +29,26 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// From `start` on, `per_second` operations a second, which is above 0.
+    /// Creates a schedule that begins at `start`. `per_second` must be positive.
     pub fn new(start: Instant, per_second: f64, arrivals: Arrivals, random: Random) -> Self {
         let mean = Duration::from_secs_f64(1.0 / per_second);
         Self { next: start, mean, arrivals, random, given: 0 }
     }
 
-    /// When the next operation is to begin. The past is caught up with, never skipped.
+    /// Returns the start time of the next operation. Overdue operations are never skipped.
     pub fn take(&mut self) -> Instant {
         let due = self.next;
         self.given += 1;
         self.next += match self.arrivals {
             Arrivals::Constant => self.mean,
-            // The unit lies below 1, so the logarithm is finite.
+            // `unit` is below 1, so the logarithm is finite.
             Arrivals::Poisson => self.mean.mul_f64(-(1.0 - self.random.unit()).ln()),
         };
         due
     }
 
-    /// How many operations were due by then and have not begun.
-    pub fn behind(&self, now: Instant) -> u64 {
+    /// Returns the number of operations that are due at `now` but have not started.
+    pub fn backlog(&self, now: Instant) -> u64 {
         let late = now.saturating_duration_since(self.next);
         (late.as_secs_f64() / self.mean.as_secs_f64()) as u64
     }
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rate_is_kept_and_the_past_is_not_skipped() {
+    fn schedule_keeps_its_rate_and_counts_overdue_operations() {
         let start = Instant::now();
         for arrivals in [Arrivals::Constant, Arrivals::Poisson] {
             let mut schedule = Schedule::new(start, 1_000.0, arrivals, Random::new(1));
@@ -71,8 +71,8 @@ mod tests {
             }
             let seconds = last.duration_since(start).as_secs_f64();
             assert!((9.5..10.5).contains(&seconds), "{arrivals:?}: {seconds}");
-            let behind = schedule.behind(schedule.next + Duration::from_secs(3));
-            assert!((2_990..=3_010).contains(&behind), "{behind}");
+            let backlog = schedule.backlog(schedule.next + Duration::from_secs(3));
+            assert!((2_990..=3_010).contains(&backlog), "{backlog}");
         }
     }
 }

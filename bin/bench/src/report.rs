@@ -1,4 +1,4 @@
-//! How results are told: a line per second, a table, JSON, and a log of histograms.
+//! The output formats: a progress line per second, a table, JSON, a chart and a histogram log.
 
 use std::fs::File;
 use std::io::{self, BufWriter, ErrorKind, Write};
@@ -17,24 +17,24 @@ use crate::servers::Sample;
 use crate::tally::Tally;
 use crate::workload::Operation;
 
-/// The result of one number of clients.
+/// The results of the run with one number of clients.
 #[derive(Clone, Debug)]
 pub struct Row {
-    /// How many there were.
+    /// The number of clients.
     pub clients: u32,
-    /// How long the window was.
+    /// The length of the measured period.
     pub elapsed: Duration,
-    /// What happened in it.
+    /// The counts and latencies of that period.
     pub tally: Tally,
-    /// Operations of an open loop that were due and had not begun.
-    pub behind: u64,
-    /// Operations of each second.
+    /// The operations of an open loop that were due at the end, but had not started.
+    pub backlog: u64,
+    /// The throughput in each second.
     pub per_second: Vec<f64>,
-    /// The servers when the window began.
+    /// The servers' counters at the start of the period.
     pub before: Sample,
-    /// The servers when it ended.
+    /// The servers' counters at its end.
     pub after: Sample,
-    /// The most memory that they had in between, in bytes.
+    /// The servers' peak resident memory, in bytes.
     pub memory_max: Option<u64>,
 }
 
@@ -45,9 +45,9 @@ impl Row {
         self.tally.operations as f64 / self.elapsed.as_secs_f64()
     }
 
-    /// Processor time of all servers for each operation, in microseconds.
-    pub fn processor_us(&self) -> Option<f64> {
-        let spent = self.after.processor?.saturating_sub(self.before.processor?);
+    /// The CPU time of all servers per operation, in microseconds.
+    pub fn cpu_us(&self) -> Option<f64> {
+        let spent = self.after.cpu_time?.saturating_sub(self.before.cpu_time?);
         self.per_operation(spent.as_secs_f64() * 1e6)
     }
 
@@ -69,11 +69,11 @@ impl Row {
     }
 }
 
-fn shown(number: Option<f64>, digits: usize) -> String {
+fn format_or_dash(number: Option<f64>, digits: usize) -> String {
     number.map_or_else(|| "-".to_owned(), |number| format!("{number:.digits$}"))
 }
 
-/// One line of the table, with its head above the first.
+/// Writes one row of the table, preceded by the header if it is the first.
 ///
 /// # Errors
 /// It cannot be written.
@@ -122,10 +122,10 @@ pub fn table(out: &mut impl Write, row: &Row, is_first: bool, arguments: &Argume
         times.value_at_quantile(0.999),
         times.max(),
         row.tally.error_count(),
-        shown(row.processor_us(), 1),
-        shown(row.flushes_per_second(), 0),
-        shown(row.disk_bytes_per_user_byte(), 2),
-        shown(row.memory_max.map(|bytes| bytes as f64 / f64::from(1 << 20)), 0),
+        format_or_dash(row.cpu_us(), 1),
+        format_or_dash(row.flushes_per_second(), 0),
+        format_or_dash(row.disk_bytes_per_user_byte(), 2),
+        format_or_dash(row.memory_max.map(|bytes| bytes as f64 / f64::from(1 << 20)), 0),
     )?;
     if arguments.workload.mix().len() > 1 {
         for operation in Operation::ALL {
@@ -147,13 +147,13 @@ pub fn table(out: &mut impl Write, row: &Row, is_first: bool, arguments: &Argume
     if row.tally.conflicts > 0 {
         writeln!(out, "         compare-and-swap conflicts: {}", row.tally.conflicts)?;
     }
-    if row.behind > 0 {
-        writeln!(out, "         operations scheduled but not started: {}", row.behind)?;
+    if row.backlog > 0 {
+        writeln!(out, "         operations scheduled but not started: {}", row.backlog)?;
     }
     Ok(())
 }
 
-/// Everything as one JSON value.
+/// Writes all results as one JSON document.
 ///
 /// # Errors
 /// It cannot be written.
@@ -180,10 +180,10 @@ pub fn write_chart(path: &Path, rows: &[Row], arguments: &Arguments) -> Result<(
         .map_err(|error| Failure::new(format!("cannot write {}: {error}", path.display())))
 }
 
-/// A result that nobody reads to its end, as behind `| head`, is no failure.
+/// Converts the result of printing. A closed pipe, as with `| head`, is not an error.
 ///
 /// # Errors
-/// It could not be printed for another reason.
+/// Printing failed for another reason.
 pub fn printed(result: io::Result<()>) -> Result<(), Failure> {
     match result {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
@@ -193,7 +193,7 @@ pub fn printed(result: io::Result<()>) -> Result<(), Failure> {
     }
 }
 
-/// The same as a value.
+/// Returns all results as one JSON document.
 pub fn document(rows: &[Row], arguments: &Arguments) -> Value {
     let rows: Vec<Value> = rows.iter().map(|row| row_json(row, arguments)).collect();
     json!({
@@ -242,12 +242,12 @@ fn row_json(row: &Row, arguments: &Arguments) -> Value {
         "by_operation": kinds,
         "errors": row.tally.errors,
         "conflicts": row.tally.conflicts,
-        "behind": row.behind,
+        "behind": row.backlog,
         "values_checked": row.tally.checked,
         "values_wrong": row.tally.wrong(),
         "bytes_written": row.tally.bytes_written,
         "bytes_read": row.tally.bytes_read,
-        "server_cpu_us_per_op": row.processor_us(),
+        "server_cpu_us_per_op": row.cpu_us(),
         "flushes_per_second": row.flushes_per_second(),
         "disk_bytes_per_user_byte": row.disk_bytes_per_user_byte(),
         "server_memory_bytes": row.memory_max,
@@ -258,7 +258,7 @@ fn row_json(row: &Row, arguments: &Arguments) -> Value {
     Value::Object(fields)
 }
 
-/// Tells of every second while it passes, and keeps it.
+/// Prints each second's progress line, and writes its histograms to the log.
 pub struct Recorder {
     is_quiet: bool,
     log: Option<HistogramLog>,
@@ -271,10 +271,10 @@ struct HistogramLog {
 }
 
 impl Recorder {
-    /// Begins the log of histograms, if there is to be one.
+    /// Creates the histogram log, if `--hdr-log` is set.
     ///
     /// # Errors
-    /// Its file cannot be made.
+    /// The file cannot be created.
     pub fn start(arguments: &Arguments) -> Result<Self, Failure> {
         let log = match &arguments.hdr_log {
             None => None,
@@ -283,7 +283,7 @@ impl Recorder {
                     .map_err(|error| Failure::new(format!("cannot create {}: {error}", path.display())))?;
                 let (started, begun) = (SystemTime::now(), std::time::Instant::now());
                 let mut log = HistogramLog { file: BufWriter::new(file), started, begun };
-                log.head()
+                log.write_header()
                     .map_err(|error| Failure::new(format!("cannot write the histogram log: {error}")))?;
                 Some(log)
             }
@@ -291,52 +291,53 @@ impl Recorder {
         Ok(Self { is_quiet: arguments.quiet, log })
     }
 
-    /// A line about the second that has passed; `second` is `None` while the clients warm up.
-    pub fn live(&self, clients: u32, second: Option<u32>, stretch: &Tally) {
+    /// Prints the progress line for the last second. `second` is `None` during the warm-up.
+    pub fn live(&self, clients: u32, second: Option<u32>, interval: &Tally) {
         if self.is_quiet {
             return;
         }
-        let times = stretch.times();
+        let times = interval.times();
         let when = second.map_or_else(|| "warm-up".to_owned(), |second| format!("{second} s"));
         note::say(format_args!(
             "{clients:>5} clients  {when:>8}  {:>8} ops  p50 {:>6} us  p99 {:>7} us  max {:>8} us  {} errors",
-            stretch.operations,
+            interval.operations,
             times.value_at_quantile(0.5),
             times.value_at_quantile(0.99),
             times.max(),
-            stretch.error_count()
+            interval.error_count()
         ));
     }
 
-    /// Keeps a second's histograms.
+    /// Appends one second's histograms to the log.
     ///
     /// # Errors
     /// The log cannot be written.
-    pub fn record(&mut self, clients: u32, took: Duration, stretch: &Tally) -> Result<(), Failure> {
+    pub fn record(&mut self, clients: u32, took: Duration, interval: &Tally) -> Result<(), Failure> {
         let Some(log) = &mut self.log else { return Ok(()) };
-        log.append(clients, took, stretch)
+        log.append(clients, took, interval)
             .map_err(|error| Failure::new(format!("cannot write the histogram log: {error}")))
     }
 }
 
 impl HistogramLog {
-    fn head(&mut self) -> io::Result<()> {
+    fn write_header(&mut self) -> io::Result<()> {
         let since_epoch = self.started.duration_since(UNIX_EPOCH).unwrap_or_default();
         writeln!(self.file, "#krita-bench, times in milliseconds, tags: clients and operation")?;
         writeln!(self.file, "#[StartTime: {:.3} (seconds since epoch)]", since_epoch.as_secs_f64())?;
         self.file.flush()
     }
 
-    fn append(&mut self, clients: u32, took: Duration, stretch: &Tally) -> Result<(), String> {
+    fn append(&mut self, clients: u32, took: Duration, interval: &Tally) -> Result<(), String> {
         let from = self.begun.elapsed().saturating_sub(took);
         let mut serializer = V2DeflateSerializer::new();
         let mut builder = IntervalLogWriterBuilder::new();
-        // The tools expect nanoseconds over a million; ours are microseconds.
+        // The log gives each maximum in milliseconds. The default divisor assumes nanoseconds, but we record
+        // microseconds.
         let builder = builder.with_max_value_divisor(1_000.0);
         let log = builder.begin_log_with(&mut self.file, &mut serializer);
         let mut log = log.map_err(|error| error.to_string())?;
         for operation in Operation::ALL {
-            let Some(times) = stretch.times_of(operation) else { continue };
+            let Some(times) = interval.times_of(operation) else { continue };
             let tag = format!("{clients}-{}", operation.name());
             let tag = Tag::new(&tag).ok_or("a histogram tag contains an invalid character")?;
             log.write_histogram(times, from, took, Some(tag)).map_err(|error| error.to_string())?;

@@ -1,5 +1,5 @@
-//! A run: for each number of clients the threads are started, the keys loaded once, and after a warm-up a window is
-//! measured, second by second.
+//! The main thread of a run. For each number of clients, it starts the worker threads, lets them warm up, and collects
+//! their results every second. The first set of threads also loads the keys.
 
 use std::io::stdout;
 use std::sync::Arc;
@@ -28,36 +28,35 @@ use crate::targets::native::Native;
 use crate::targets::nats::Nats;
 use crate::targets::redis::Redis;
 use crate::targets::rest::KritaRest;
-use crate::targets::{Reach, on_tokio};
+use crate::targets::{ClientSettings, on_tokio};
 use crate::values::{Random, Shape};
 use crate::worker::{Control, Plan, Thread, ThreadParts};
 use crate::workload::Workload;
 
-/// How many shards the hot-shard distribution imagines where there are none.
-const SHARDS_ELSEWHERE: u32 = 64;
+/// The number of slices that the hot-shard distribution assumes for databases other than Krita.
+const DEFAULT_SLICES: u32 = 64;
 
-/// How often the main thread looks how far a load is.
+/// How often the main thread updates the progress bar of the load.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long threads may take to end after the window, beside the requests that are under way.
+/// How long the threads may take to finish after the measured period.
 const END_MAX: Duration = Duration::from_secs(60);
 
-/// Measures and prints.
+/// Runs the workload and prints its results.
 ///
 /// # Errors
-/// The database cannot be reached, answered a read with another value than was written, or has wrong
-/// balances after a payment workload.
+/// The database is unreachable, a read returned a wrong value, or the balances are wrong after a payment workload.
 pub fn run(arguments: &Arguments) -> Result<(), Failure> {
     arguments.check()?;
-    let (reach, shards) = reach(arguments)?;
+    let (settings, slices) = discover(arguments)?;
     let servers = Servers { pids: arguments.pids()?, device: arguments.flush_device.clone() };
     let mut recorder = Recorder::start(arguments)?;
     let mut rows: Vec<Row> = Vec::new();
     for clients in &arguments.clients {
         let phase = Phase {
             arguments,
-            reach: &reach,
-            shards,
+            settings: &settings,
+            slices,
             clients: *clients,
             loads: rows.is_empty() && !arguments.no_load,
         };
@@ -79,25 +78,26 @@ pub fn run(arguments: &Arguments) -> Result<(), Failure> {
         wrong => Err(Failure::new(format!(
             "{wrong} reads were wrong: {} returned a value that was never written, {} returned a stale value, and {} \
                  missed a key that exists",
-            sum(|tally| tally.foreign),
+            sum(|tally| tally.never_written),
             sum(|tally| tally.stale),
             sum(|tally| tally.missing),
         ))),
     }
 }
 
-/// How the database is reached, and how many shards it has.
-fn reach(arguments: &Arguments) -> Result<(Reach, u32), Failure> {
+/// Returns the connection settings and the number of slices.
+fn discover(arguments: &Arguments) -> Result<(ClientSettings, u32), Failure> {
     if !arguments.target.is_krita() {
-        return Ok((Reach::of_endpoints(&arguments.endpoints), SHARDS_ELSEWHERE));
+        return Ok((ClientSettings::of_endpoints(&arguments.endpoints), DEFAULT_SLICES));
     }
     if arguments.target == TargetName::Krita {
         preflight(&NodeOptions::default()).map_err(|error| Failure::new(error.to_string()))?;
     }
     let options = arguments.connection.target()?.options()?;
-    let mut reach = Reach { has_idempotency_keys: arguments.idempotency_keys, ..Reach::of(&options) };
+    let mut settings =
+        ClientSettings { has_idempotency_keys: arguments.idempotency_keys, ..ClientSettings::of(&options) };
     let status = Client::connect(options.clone())?.cluster_status()?;
-    reach.log_time = (status.log_time_ms, Instant::now());
+    settings.log_time = (status.log_time_ms, Instant::now());
     let leads_to_cluster = |address: &String| {
         let mut options = options.clone();
         options.nodes = vec![address.clone()];
@@ -107,43 +107,43 @@ fn reach(arguments: &Arguments) -> Result<(Reach, u32), Failure> {
     };
     let advertised = status.members.iter().map(|member| member.address.clone());
     let (reachable, unreachable): (Vec<_>, Vec<_>) = advertised.partition(leads_to_cluster);
-    // All reachable nodes share the load, whichever were named. Through a tunnel only the named ones can.
+    // Spread the load over all reachable nodes. Through a tunnel, only the configured addresses may be reachable.
     if !reachable.is_empty() {
-        reach.nodes = reachable;
+        settings.nodes = reachable;
     }
     if !unreachable.is_empty() {
         note::say(format_args!(
             "cannot reach {}: requests go through {} instead, so the results include forwarding",
             unreachable.join(", "),
-            reach.nodes.join(", ")
+            settings.nodes.join(", ")
         ));
     }
-    reach.unreachable = unreachable;
-    Ok((reach, u32::try_from(status.shards.len()).unwrap_or(SHARDS_ELSEWHERE)))
+    settings.unreachable = unreachable;
+    Ok((settings, u32::try_from(status.shards.len()).unwrap_or(DEFAULT_SLICES)))
 }
 
-/// What a thread says to the main thread.
-enum Said {
-    /// It is connected, and has loaded its keys.
+/// A worker thread's message to the main thread.
+enum ThreadEvent {
+    /// The thread has connected and loaded its keys.
     Ready,
-    /// It has done its part, or cannot.
+    /// The thread has finished or failed.
     Ended(Result<(), Failure>),
 }
 
-/// One number of clients.
+/// The part of a run with one number of clients.
 struct Phase<'a> {
     arguments: &'a Arguments,
-    reach: &'a Reach,
-    shards: u32,
+    settings: &'a ClientSettings,
+    slices: u32,
     clients: u32,
     loads: bool,
 }
 
-/// What one thread is started with.
-struct Share {
+/// The parameters of one worker thread.
+struct ThreadConfig {
     target: TargetName,
-    reach: Reach,
-    shards: u32,
+    settings: ClientSettings,
+    slices: u32,
     connections: u32,
     plan: Plan,
     distribution: Distribution,
@@ -155,25 +155,25 @@ struct Share {
     rate: Option<f64>,
     arrivals: crate::pace::Arrivals,
     loads: bool,
-    /// Keys that this run has loaded before anything is read.
+    /// The number of keys that this run loads before its first read.
     keys_loaded: u64,
     tally: Arc<SharedTally>,
     control: Arc<Control>,
-    said: Sender<Said>,
+    events: Sender<ThreadEvent>,
 }
 
 /// The threads of a phase, as the main thread sees them.
 struct Threads {
     control: Arc<Control>,
     tallies: Vec<Arc<SharedTally>>,
-    said: Receiver<Said>,
+    events: Receiver<ThreadEvent>,
     handles: Vec<JoinHandle<()>>,
 }
 
 impl Phase<'_> {
-    /// A part of a number, as even as can be.
-    fn part(whole: u32, thread: u32, threads: u32) -> u32 {
-        whole / threads + u32::from(thread < whole % threads)
+    /// Returns one thread's share of `total`, divided as evenly as possible.
+    fn part(total: u32, thread: u32, threads: u32) -> u32 {
+        total / threads + u32::from(thread < total % threads)
     }
 
     fn start(&self) -> Result<Threads, Failure> {
@@ -183,17 +183,17 @@ impl Phase<'_> {
             getrandom::u32().map_err(|error| Failure::new(format!("cannot get random numbers: {error}")))?;
         let seed =
             getrandom::u64().map_err(|error| Failure::new(format!("cannot get random numbers: {error}")))?;
-        let (said_sender, said) = channel();
+        let (sender, events) = channel();
         let control = Arc::new(Control::default());
         let mut started =
-            Threads { control: control.clone(), tallies: Vec::new(), said, handles: Vec::new() };
+            Threads { control: control.clone(), tallies: Vec::new(), events, handles: Vec::new() };
         for thread in 0..threads {
             let tally = Arc::new(SharedTally::default());
             let clients = Self::part(self.clients, thread, threads);
-            let share = Share {
+            let config = ThreadConfig {
                 target: arguments.target,
-                reach: self.reach.clone(),
-                shards: self.shards,
+                settings: self.settings.clone(),
+                slices: self.slices,
                 connections: arguments
                     .connections
                     .map_or(clients, |connections| Self::part(connections, thread, threads).max(1)),
@@ -218,10 +218,10 @@ impl Phase<'_> {
                 keys_loaded: if arguments.no_load { 0 } else { arguments.keys },
                 tally: tally.clone(),
                 control: control.clone(),
-                said: said_sender.clone(),
+                events: sender.clone(),
             };
             let started_thread = std::thread::Builder::new().name(format!("bench-{thread}"));
-            let handle = started_thread.spawn(move || share.run());
+            let handle = started_thread.spawn(move || config.run());
             let failed = |error| Failure::new(format!("cannot start a thread: {error}"));
             started.handles.push(handle.map_err(failed)?);
             started.tallies.push(tally);
@@ -234,15 +234,15 @@ impl Phase<'_> {
         let threads = self.start()?;
         threads.wait_until_ready(self.loads.then_some(arguments.keys))?;
         threads.control.go.store(true, Ordering::Release);
-        let mut whole = Tally::default();
+        let mut total = Tally::default();
         let begun = Instant::now();
         for second in 0..arguments.warm_up {
             threads.wait(begun + Duration::from_secs(u64::from(second) + 1))?;
-            let stretch = threads.take();
-            whole.add_proofs(&stretch);
-            recorder.live(self.clients, None, &stretch);
+            let interval = threads.take();
+            total.add_verdicts(&interval);
+            recorder.live(self.clients, None, &interval);
         }
-        whole.add_proofs(&threads.take());
+        total.add_verdicts(&threads.take());
         let before = servers.sample();
         let begun = Instant::now();
         let mut per_second = Vec::new();
@@ -250,49 +250,49 @@ impl Phase<'_> {
         for second in 0..arguments.seconds {
             let from = begun.elapsed();
             threads.wait(begun + Duration::from_secs(u64::from(second) + 1))?;
-            let stretch = threads.take();
+            let interval = threads.take();
             let took = begun.elapsed().saturating_sub(from);
-            recorder.live(self.clients, Some(second + 1), &stretch);
-            recorder.record(self.clients, took, &stretch)?;
-            per_second.push(stretch.operations as f64 / took.as_secs_f64());
+            recorder.live(self.clients, Some(second + 1), &interval);
+            recorder.record(self.clients, took, &interval)?;
+            per_second.push(interval.operations as f64 / took.as_secs_f64());
             memory_max = memory_max.max(servers.sample().memory);
-            whole.add(&stretch);
+            total.add(&interval);
         }
         let elapsed = begun.elapsed();
         let after = servers.sample();
         threads.end()?;
         for tally in &threads.tallies {
-            whole.add_proofs(&tally.take());
+            total.add_verdicts(&tally.take());
         }
-        let behind = threads.control.behind.load(Ordering::Relaxed);
+        let backlog = threads.control.backlog.load(Ordering::Relaxed);
         let clients = self.clients;
-        Ok(Row { clients, elapsed, tally: whole, behind, per_second, before, after, memory_max })
+        Ok(Row { clients, elapsed, tally: total, backlog, per_second, before, after, memory_max })
     }
 }
 
 impl Threads {
-    /// What all threads did since the last time.
+    /// Returns what all threads have counted since the previous call.
     fn take(&self) -> Tally {
-        let mut whole = Tally::default();
+        let mut total = Tally::default();
         for tally in &self.tallies {
-            whole.add(&tally.take());
+            total.add(&tally.take());
         }
-        whole
+        total
     }
 
-    /// Ends the run early if a thread cannot go on.
-    fn hear(&self, timeout: Duration) -> Result<Option<Said>, Failure> {
-        match self.said.recv_timeout(timeout) {
-            Ok(Said::Ended(Err(failure))) => Err(self.abandon(failure)),
-            Ok(said) => Ok(Some(said)),
+    /// Waits for the next event. Aborts the run if a thread has failed.
+    fn receive(&self, timeout: Duration) -> Result<Option<ThreadEvent>, Failure> {
+        match self.events.recv_timeout(timeout) {
+            Ok(ThreadEvent::Ended(Err(failure))) => Err(self.abort(failure)),
+            Ok(event) => Ok(Some(event)),
             Err(RecvTimeoutError::Timeout) => Ok(None),
             Err(RecvTimeoutError::Disconnected) => {
-                Err(self.abandon(Failure::new("a benchmark thread exited without a result")))
+                Err(self.abort(Failure::new("a benchmark thread exited without a result")))
             }
         }
     }
 
-    fn abandon(&self, failure: Failure) -> Failure {
+    fn abort(&self, failure: Failure) -> Failure {
         self.control.stop.store(true, Ordering::Release);
         self.control.go.store(true, Ordering::Release);
         failure
@@ -302,7 +302,7 @@ impl Threads {
         let progress = loads.map(|keys| Progress::of_keys("loading", keys));
         let mut ready = 0;
         while ready < self.handles.len() {
-            if let Some(Said::Ready) = self.hear(PROGRESS_INTERVAL)? {
+            if let Some(ThreadEvent::Ready) = self.receive(PROGRESS_INTERVAL)? {
                 ready += 1;
             }
             if let Some(progress) = &progress {
@@ -318,8 +318,8 @@ impl Threads {
             if left.is_zero() {
                 return Ok(());
             }
-            if let Some(Said::Ended(Ok(()))) = self.hear(left)? {
-                return Err(self.abandon(Failure::new("a benchmark thread exited early")));
+            if let Some(ThreadEvent::Ended(Ok(()))) = self.receive(left)? {
+                return Err(self.abort(Failure::new("a benchmark thread exited early")));
             }
         }
     }
@@ -330,9 +330,9 @@ impl Threads {
         let mut ended = 0;
         while ended < self.handles.len() {
             let left = until.saturating_duration_since(Instant::now());
-            match self.hear(left)? {
-                Some(Said::Ended(_)) => ended += 1,
-                Some(Said::Ready) => {}
+            match self.receive(left)? {
+                Some(ThreadEvent::Ended(_)) => ended += 1,
+                Some(ThreadEvent::Ready) => {}
                 None => return Err(Failure::new("timed out waiting for requests in flight to finish")),
             }
         }
@@ -340,42 +340,44 @@ impl Threads {
     }
 }
 
-impl Share {
+impl ThreadConfig {
     fn run(self) {
-        let said = self.said.clone();
+        let events = self.events.clone();
         let result = match self.target {
-            TargetName::Krita => self.on_our_runtime(),
+            TargetName::Krita => self.run_on_glommio(),
             TargetName::KritaGrpc
             | TargetName::KritaRest
             | TargetName::Etcd
             | TargetName::Nats
-            | TargetName::Redis => on_tokio(self.over_tokio()),
+            | TargetName::Redis => on_tokio(self.run_on_tokio()),
         };
-        // The main thread may have given up.
-        let _heard = said.send(Said::Ended(result));
+        // The main thread may have aborted the run.
+        let _sent = events.send(ThreadEvent::Ended(result));
     }
 
-    fn on_our_runtime(self) -> Result<(), Failure> {
+    fn run_on_glommio(self) -> Result<(), Failure> {
         let options = NodeOptions { thread_name: "bench".to_owned(), ..NodeOptions::default() };
         let done = block_on(options, async |runtime| {
-            let target = Native::connect(runtime, self.reach.clone(), self.connections).await?;
+            let target = Native::connect(runtime, self.settings.clone(), self.connections).await?;
             self.work(target).await
         });
         done.map_err(|error| Failure::new(error.to_string()))?
     }
 
-    async fn over_tokio(self) -> Result<(), Failure> {
+    async fn run_on_tokio(self) -> Result<(), Failure> {
         let thread = usize::try_from(self.thread).unwrap_or(0);
-        let (reach, connections) = (self.reach.clone(), self.connections);
+        let (settings, connections) = (self.settings.clone(), self.connections);
         match self.target {
-            TargetName::KritaGrpc => self.work(KritaGrpc::connect(&reach, connections, thread).await?).await,
+            TargetName::KritaGrpc => {
+                self.work(KritaGrpc::connect(&settings, connections, thread).await?).await
+            }
             TargetName::KritaRest => {
                 let workers = self.plan.workers;
-                self.work(KritaRest::connect(reach, workers, thread).await?).await
+                self.work(KritaRest::connect(settings, workers, thread).await?).await
             }
-            TargetName::Etcd => self.work(Etcd::connect(&reach, connections, thread).await?).await,
-            TargetName::Nats => self.work(Nats::connect(&reach, connections, thread).await?).await,
-            TargetName::Redis => self.work(Redis::connect(&reach, connections, thread).await?).await,
+            TargetName::Etcd => self.work(Etcd::connect(&settings, connections, thread).await?).await,
+            TargetName::Nats => self.work(Nats::connect(&settings, connections, thread).await?).await,
+            TargetName::Redis => self.work(Redis::connect(&settings, connections, thread).await?).await,
             TargetName::Krita => Err(Failure::new("internal error: the native target cannot run on tokio")),
         }
     }
@@ -386,9 +388,9 @@ impl Share {
         let keys = match pattern {
             // All threads choose from all payers.
             Some(pattern) => {
-                Keys::new(self.distribution, self.keys - pattern.hot_accounts(), 0, 1, shape, self.shards)
+                Keys::new(self.distribution, self.keys - pattern.hot_accounts(), 0, 1, shape, self.slices)
             }
-            None => Keys::new(self.distribution, self.keys, self.thread, self.threads, shape, self.shards),
+            None => Keys::new(self.distribution, self.keys, self.thread, self.threads, shape, self.slices),
         };
         let ledger = Ledger::new(self.run, keys.count()).loaded_below(self.keys_loaded);
         let parts = ThreadParts {
@@ -421,8 +423,8 @@ impl Share {
         if self.loads && pattern.is_none() && workload != Workload::PutOneKey {
             thread.load().await.map_err(failed("load the keys"))?;
         }
-        // Nobody listens if another thread has failed; then `stop` is set.
-        let _heard = self.said.send(Said::Ready);
+        // If another thread has failed, the receiver is gone and `stop` is set.
+        let _sent = self.events.send(ThreadEvent::Ready);
         thread.run().await;
         let Some((pattern, before)) = audit else { return Ok(()) };
         let outcomes = thread.payment_outcomes(self.threads).await;

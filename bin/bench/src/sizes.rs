@@ -1,22 +1,21 @@
-//! Lengths of keys and values: one, a range, or several with weights. A length follows from the key and the writing,
-//! so that whoever reads knows it.
+//! Size distributions for keys and values. A size is a function of the key and the write, so a reader can verify it.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// A distribution of lengths, as typed.
+/// A distribution of sizes, as given on the command line.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Sizes {
     /// `100`
     Fixed(u32),
-    /// `uniform:16-1000`: each length alike, both ends included.
+    /// `uniform:16-1000`: all sizes are equally likely. Both ends are inclusive.
     Uniform(u32, u32),
     /// `100*9,4096*1`: lengths and their weights.
     Weighted(Vec<(u32, u32)>),
 }
 
 impl Sizes {
-    /// The length that a random number chooses.
+    /// Maps a random number to a size.
     pub fn pick(&self, random: u64) -> u32 {
         match self {
             Self::Fixed(length) => *length,
@@ -64,10 +63,10 @@ impl Sizes {
         }
     }
 
-    /// Checks that all lengths lie within bounds.
+    /// Checks that all sizes are from `least` to `most`.
     ///
     /// # Errors
-    /// One does not; the text says which bound.
+    /// A size is out of range.
     pub fn within(&self, least: u32, most: u32, what: &str) -> Result<(), String> {
         let (shortest, longest) = self.bounds();
         if shortest < least || longest > most {
@@ -129,7 +128,7 @@ mod tests {
     use crate::values::Random;
 
     #[test]
-    fn what_is_typed_is_what_is_shown_and_picked() {
+    fn distributions_parse_print_and_have_the_expected_mean() {
         for (text, bounds, mean) in [
             ("100", (100, 100), 100.0),
             ("uniform:10-20", (10, 20), 15.0),

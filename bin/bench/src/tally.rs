@@ -1,4 +1,4 @@
-//! What happened: times by kind of operation, ends that were no answers, and what reads proved.
+//! Counts the results of a run: latencies by operation, errors by name, and the verdicts on reads.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,19 +9,19 @@ use hdrhistogram::Histogram;
 use crate::ledger::Verdict;
 use crate::workload::Operation;
 
-/// Slowest time that is told apart, in microseconds.
+/// The histograms' upper bound, in microseconds.
 const SLOWEST_US: u64 = 60_000_000;
 
-/// Counts of one stretch of time.
+/// The counts of one interval.
 #[derive(Clone, Debug)]
 pub struct Tally {
-    /// Times of operations that went well, in microseconds, by [`Operation::position`].
+    /// The latencies of successful operations, in microseconds, indexed by [`Operation::position`].
     times: Vec<Option<Histogram<u64>>>,
-    /// Operations that went well.
+    /// The number of successful operations.
     pub operations: u64,
-    /// Other ends, by name.
+    /// The numbers of failed operations, by error name.
     pub errors: BTreeMap<String, u64>,
-    /// Swaps that another writer forestalled.
+    /// Swaps and transaction attempts that conflicted with another writer.
     pub conflicts: u64,
     /// Keys and values that were written and acknowledged, in bytes.
     pub bytes_written: u64,
@@ -29,11 +29,11 @@ pub struct Tally {
     pub bytes_read: u64,
     /// Values that were read and checked.
     pub checked: u64,
-    /// Reads that found bytes that nobody wrote.
-    pub foreign: u64,
-    /// Reads that found what had been replaced.
+    /// Reads that returned a value that was never written.
+    pub never_written: u64,
+    /// Reads that returned an overwritten value.
     pub stale: u64,
-    /// Reads that did not find what was written.
+    /// Reads that missed an existing key.
     pub missing: u64,
 }
 
@@ -47,7 +47,7 @@ impl Default for Tally {
             bytes_written: 0,
             bytes_read: 0,
             checked: 0,
-            foreign: 0,
+            never_written: 0,
             stale: 0,
             missing: 0,
         }
@@ -59,14 +59,14 @@ fn new_histogram() -> Histogram<u64> {
 }
 
 impl Tally {
-    /// An operation went well.
+    /// Records a successful operation.
     pub fn record(&mut self, operation: Operation, took: Duration) {
         let microseconds = u64::try_from(took.as_micros()).unwrap_or(SLOWEST_US).max(1);
         self.times[operation.position()].get_or_insert_with(new_histogram).saturating_record(microseconds);
         self.operations += 1;
     }
 
-    /// An operation ended otherwise.
+    /// Records a failed operation.
     pub fn error(&mut self, name: &str) {
         match self.errors.get_mut(name) {
             Some(count) => *count += 1,
@@ -76,28 +76,28 @@ impl Tally {
         }
     }
 
-    /// A value was read.
-    pub fn judged(&mut self, verdict: Verdict) {
+    /// Records the verdict on a read.
+    pub fn record_verdict(&mut self, verdict: Verdict) {
         self.checked += 1;
         match verdict {
-            Verdict::Right => {}
-            Verdict::Foreign => self.foreign += 1,
+            Verdict::Correct => {}
+            Verdict::NeverWritten => self.never_written += 1,
             Verdict::Stale => self.stale += 1,
             Verdict::Missing => self.missing += 1,
         }
     }
 
-    /// Reads that were not as they must be.
+    /// The number of reads that failed verification.
     pub fn wrong(&self) -> u64 {
-        self.foreign + self.stale + self.missing
+        self.never_written + self.stale + self.missing
     }
 
-    /// All errors.
+    /// The number of failed operations.
     pub fn error_count(&self) -> u64 {
         self.errors.values().sum()
     }
 
-    /// Adds another stretch.
+    /// Adds the counts of another interval.
     pub fn add(&mut self, other: &Self) {
         for (own, others) in self.times.iter_mut().zip(&other.times) {
             if let Some(others) = others {
@@ -111,23 +111,23 @@ impl Tally {
         self.conflicts += other.conflicts;
         self.bytes_written += other.bytes_written;
         self.bytes_read += other.bytes_read;
-        self.add_proofs(other);
+        self.add_verdicts(other);
     }
 
-    /// Adds what reads proved, which counts at any time.
-    pub fn add_proofs(&mut self, other: &Self) {
+    /// Adds only the verdicts on reads. They count even outside the measured period.
+    pub fn add_verdicts(&mut self, other: &Self) {
         self.checked += other.checked;
-        self.foreign += other.foreign;
+        self.never_written += other.never_written;
         self.stale += other.stale;
         self.missing += other.missing;
     }
 
-    /// The times of one kind of operation.
+    /// The latencies of one kind of operation.
     pub fn times_of(&self, operation: Operation) -> Option<&Histogram<u64>> {
         self.times[operation.position()].as_ref()
     }
 
-    /// The times of all operations.
+    /// The latencies of all operations.
     pub fn times(&self) -> Histogram<u64> {
         let mut all = new_histogram();
         for times in self.times.iter().flatten() {
@@ -142,13 +142,13 @@ impl Tally {
 pub struct SharedTally(Mutex<Tally>);
 
 impl SharedTally {
-    /// To count in. Never held across an await.
+    /// Locks the tally. Never hold the guard across an await.
     pub fn lock(&self) -> MutexGuard<'_, Tally> {
-        // Counts are counts, whatever happened to whoever held it.
+        // The counts remain usable after a panic in another thread.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What was counted since the last time.
+    /// Returns the counts since the previous call.
     pub fn take(&self) -> Tally {
         std::mem::take(&mut *self.lock())
     }
@@ -159,19 +159,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stretches_add_up() {
+    fn intervals_add_up() {
         let shared = SharedTally::default();
         shared.lock().record(Operation::Read, Duration::from_micros(100));
         shared.lock().error("OVERLOADED");
-        shared.lock().judged(Verdict::Stale);
-        let mut whole = shared.take();
+        shared.lock().record_verdict(Verdict::Stale);
+        let mut total = shared.take();
         shared.lock().record(Operation::Update, Duration::from_micros(300));
         shared.lock().error("OVERLOADED");
-        whole.add(&shared.take());
-        assert_eq!((whole.operations, whole.error_count(), whole.wrong()), (2, 2, 1));
-        assert_eq!((whole.times().len(), whole.times().max()), (2, 300));
-        assert_eq!(whole.times_of(Operation::Read).map(Histogram::len), Some(1));
-        assert!(whole.times_of(Operation::Scan).is_none());
+        total.add(&shared.take());
+        assert_eq!((total.operations, total.error_count(), total.wrong()), (2, 2, 1));
+        assert_eq!((total.times().len(), total.times().max()), (2, 300));
+        assert_eq!(total.times_of(Operation::Read).map(Histogram::len), Some(1));
+        assert!(total.times_of(Operation::Scan).is_none());
         assert_eq!(shared.take().operations, 0);
     }
 }

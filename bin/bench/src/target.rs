@@ -1,5 +1,5 @@
-//! What all databases under test have in common: the requests of the load, their answers, and the executor that the
-//! driver runs on. The loop in `worker` is written once, over [`Target`].
+//! The interface to a database under test: requests, replies and an executor. The loop in `worker` is generic over
+//! [`Target`].
 
 use std::future::Future;
 use std::time::Duration;
@@ -8,23 +8,23 @@ use bytes::Bytes;
 
 use crate::accounts::Posting;
 
-/// What a read found.
+/// A value that a read returned.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Found {
     /// The value.
     pub value: Bytes,
-    /// Its version, where the database has versions; a swap needs it.
+    /// Its version, for a swap; 0 if the database has no versions.
     pub version: u64,
 }
 
-/// A value that shall replace the one that was found.
+/// A conditional write of one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Change {
-    /// Of this key.
+    /// The key.
     pub key: Bytes,
-    /// What a read found; `None`: if there is none.
+    /// The expected current value; `None` if the key must not exist.
     pub found: Option<Found>,
-    /// What shall be there.
+    /// The new value.
     pub value: Bytes,
 }
 
@@ -35,7 +35,7 @@ impl Change {
     /// A balance is missing from the response or is invalid.
     pub fn of_postings(postings: &[Posting], found: Vec<Option<Found>>) -> Result<Vec<Self>, Problem> {
         if found.len() != postings.len() {
-            return Err(Problem::odd());
+            return Err(Problem::unexpected_response());
         }
         let change = |(posting, found): (&Posting, Option<Found>)| {
             let value = posting.applied_to(found.as_ref().map(|found| &found.value[..]));
@@ -54,9 +54,9 @@ impl Change {
 pub enum Request {
     /// Replaces a value.
     Put {
-        /// Of this key.
+        /// The key.
         key: Bytes,
-        /// By this.
+        /// The new value.
         value: Bytes,
     },
     /// Replaces a value with one that expires.
@@ -68,32 +68,32 @@ pub enum Request {
         /// The TTL, in whole seconds.
         ttl: Duration,
     },
-    /// Reads a value, as fresh as the database's strictest reads are.
+    /// Reads a value, with the strongest consistency that the database offers.
     Get {
-        /// Of this key.
+        /// The key.
         key: Bytes,
     },
     /// Reads keys in order, with their values.
     Scan {
-        /// From this key on.
+        /// The first key.
         start: Bytes,
-        /// So many.
+        /// The maximum number of items.
         items: u32,
     },
     /// Replaces the values of different keys in one round trip.
     PutMany(Vec<(Bytes, Bytes)>),
     /// Reads different keys in one round trip.
     GetMany(Vec<Bytes>),
-    /// Replaces a value if it is still the one that was found.
+    /// Compare-and-swap: replaces a value if it has not changed since it was read.
     Swap {
-        /// Of this key.
+        /// The key.
         key: Bytes,
-        /// What a read found; `None`: if there is none.
+        /// The expected current value; `None` if the key must not exist.
         found: Option<Found>,
-        /// What shall be there.
+        /// The new value.
         value: Bytes,
     },
-    /// Replaces values of different keys at one moment, if all are still those that were found; otherwise none.
+    /// Atomically replaces the values of several keys, if none has changed since it was read.
     SwapTogether(Vec<Change>),
     /// Changes balances atomically with adds, at most once.
     Add(Vec<Posting>),
@@ -101,59 +101,59 @@ pub enum Request {
     ReadModifyWrite(Vec<Posting>),
 }
 
-/// A good answer.
+/// The reply to a successful request.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Answer {
-    /// To a put, to many, or to a swap that happened, of one or of many.
+pub enum Reply {
+    /// The puts or swaps were applied.
     Done,
-    /// To a swap: a value is another by now.
+    /// The swap was not applied, because a value has changed.
     NotSwapped,
-    /// To a change of balances that was applied.
+    /// The balances were changed.
     Posted {
         /// The number of attempts that conflicted.
         conflicts: u64,
     },
-    /// To a get.
+    /// The result of a get.
     Value(Option<Found>),
-    /// To a scan: keys and values in order.
+    /// The keys and values of a scan, in order.
     Items(Vec<(Bytes, Bytes)>),
-    /// To many gets, in their order.
+    /// The results of several gets, in the order of the request.
     Values(Vec<Option<Bytes>>),
 }
 
-/// A request that did not end well.
+/// The error of a failed request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Problem {
-    /// A short name, under which such ends are counted.
+    /// A short name, by which errors are counted.
     pub name: String,
-    /// A write may have happened, or may yet.
+    /// The outcome is unknown: a write may have been applied, or may still be.
     pub is_unknown: bool,
 }
 
 impl Problem {
-    /// Nothing happened.
+    /// The request was definitely not applied.
     pub fn refused(name: impl Into<String>) -> Self {
         Self { name: name.into(), is_unknown: false }
     }
 
-    /// Nobody knows what happened.
+    /// The outcome of the request is unknown.
     pub fn unknown(name: impl Into<String>) -> Self {
         Self { name: name.into(), is_unknown: true }
     }
 
-    /// The database answered what was not asked: a bug of this program, or of the database.
-    pub fn odd() -> Self {
+    /// The response does not match the request, which is a bug in this program or in the database.
+    pub fn unexpected_response() -> Self {
         Self::unknown("UNEXPECTED_ANSWER")
     }
 }
 
-/// The connections of one thread to the database, and the executor they live on.
+/// One thread's connections to the database, and their executor.
 pub trait Target: 'static {
-    /// Does one request. `worker` numbers the callers of this thread from 0; each has one request at a time, and a
-    /// driver may give it a connection of its own.
-    fn perform(&self, worker: u32, request: Request) -> impl Future<Output = Result<Answer, Problem>>;
+    /// Performs one request. `worker` identifies the caller within the thread, counting from 0. Each worker has one
+    /// request in flight, and a driver may give it its own connection.
+    fn perform(&self, worker: u32, request: Request) -> impl Future<Output = Result<Reply, Problem>>;
 
-    /// A pause on this executor.
+    /// Sleeps on this executor.
     fn sleep(&self, duration: Duration) -> impl Future<Output = ()>;
 
     /// Starts a task on this thread.

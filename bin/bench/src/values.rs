@@ -1,19 +1,20 @@
-//! Keys and values that can be recognised: a value tells its key and its writing, and every byte of it follows.
+//! Generates keys and values that a reader can verify. A value starts with a write id, and all its other bytes are a
+//! function of that id and the key.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::sizes::Sizes;
 
-/// Shortest key: its prefix and number.
+/// The shortest key: the prefix and eight digits.
 pub const KEY_BYTES_MIN: u32 = 14;
 
-/// Shortest value: a writing's number and a little that follows from it.
+/// The shortest value: a write id and eight derived bytes.
 pub const VALUE_BYTES_MIN: u32 = 16;
 
-/// Keys start with this, so that a range of them is known.
+/// The prefix of all generated keys.
 pub const KEY_PREFIX: &str = "bench:";
 
-/// What a key's number and a writing become on the wire.
+/// The sizes of keys and values. It turns key numbers and write ids into bytes.
 #[derive(Clone, Debug)]
 pub struct Shape {
     /// Lengths of keys.
@@ -31,40 +32,41 @@ impl Shape {
         key.into()
     }
 
-    /// The number in a key's text; `None` if it is none of ours.
+    /// Returns the number of a key, or `None` if this shape does not generate it.
     pub fn number_of(&self, key: &[u8]) -> Option<u64> {
         let text = std::str::from_utf8(key).ok()?.strip_prefix(KEY_PREFIX)?;
         let number: u64 = text.trim_end_matches('x').parse().ok()?;
         (self.key(number)[..] == *key).then_some(number)
     }
 
-    /// The value of a key's writing.
-    pub fn value(&self, key: u64, writing: u64) -> Bytes {
-        stream(key, writing, self.value_length(key, writing))
+    /// Returns the value that a write stores.
+    pub fn value(&self, key: u64, write_id: u64) -> Bytes {
+        generate_value(key, write_id, self.value_length(key, write_id))
     }
 
-    /// How many bytes that value has.
-    pub fn value_length(&self, key: u64, writing: u64) -> usize {
-        self.values.pick(seed_of(key, writing)) as usize
+    /// Returns the length of that value.
+    pub fn value_length(&self, key: u64, write_id: u64) -> usize {
+        self.values.pick(seed_of(key, write_id)) as usize
     }
 }
 
-/// Which writing of the key a value is, whichever lengths the run had that wrote it; `None` if it is none.
-pub fn writing_of(key: u64, found: &[u8]) -> Option<u64> {
-    let writing = u64::from_le_bytes(found.first_chunk::<8>().copied()?);
+/// Returns the id of the write that stored a value, or `None` if the value is invalid for this key. Any length is
+/// accepted.
+pub fn write_id_of(key: u64, found: &[u8]) -> Option<u64> {
+    let write_id = u64::from_le_bytes(found.first_chunk::<8>().copied()?);
     let is_long_enough = found.len() >= VALUE_BYTES_MIN as usize;
-    (is_long_enough && stream(key, writing, found.len())[..] == *found).then_some(writing)
+    (is_long_enough && generate_value(key, write_id, found.len())[..] == *found).then_some(write_id)
 }
 
-fn seed_of(key: u64, writing: u64) -> u64 {
-    mixed(writing ^ key.rotate_left(32))
+fn seed_of(key: u64, write_id: u64) -> u64 {
+    mixed(write_id ^ key.rotate_left(32))
 }
 
-/// The first bytes of a value: the writing, then what follows from it and the key.
-fn stream(key: u64, writing: u64, length: usize) -> Bytes {
+/// Generates a value: the write id, followed by pseudorandom bytes that depend on the id and the key.
+fn generate_value(key: u64, write_id: u64, length: usize) -> Bytes {
     let mut value = BytesMut::with_capacity(length + 8);
-    value.put_u64_le(writing);
-    let mut state = seed_of(key, writing);
+    value.put_u64_le(write_id);
+    let mut state = seed_of(key, write_id);
     while value.len() < length {
         state = mixed(state);
         value.put_u64_le(state);
@@ -99,11 +101,11 @@ impl Random {
 
     /// A number below `bound`, which is not 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        // The high bits of a product: without a division, and fair enough for a load.
+        // The high bits of the product avoid a division. The bias is negligible for a benchmark.
         ((u128::from(self.draw()) * u128::from(bound)) >> 64) as u64
     }
 
-    /// A number from 0 to 1, exclusive.
+    /// A number in `0.0..1.0`.
     pub fn unit(&mut self) -> f64 {
         (self.draw() >> 11) as f64 / (1u64 << 53) as f64
     }
@@ -114,24 +116,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_recognised_and_nothing_else_is() {
+    fn only_intact_values_of_the_same_key_are_valid() {
         for values in ["16", "100", "4096", "uniform:20-300", "16*1,1000*1"] {
             let shape = Shape { keys: "14".parse().unwrap(), values: values.parse().unwrap() };
-            for writing in [0, 1, 42, u64::MAX] {
-                let made = shape.value(7, writing);
-                assert_eq!(writing_of(7, &made), Some(writing), "{values}");
-                assert_eq!(shape.value_length(7, writing), made.len());
-                assert_eq!(writing_of(8, &made), None);
+            for write_id in [0, 1, 42, u64::MAX] {
+                let made = shape.value(7, write_id);
+                assert_eq!(write_id_of(7, &made), Some(write_id), "{values}");
+                assert_eq!(shape.value_length(7, write_id), made.len());
+                assert_eq!(write_id_of(8, &made), None);
                 let mut torn = made.to_vec();
                 torn[15] ^= 1;
-                assert_eq!(writing_of(7, &torn), None);
-                assert_eq!(writing_of(7, &made[..15]), None, "too short to tell");
+                assert_eq!(write_id_of(7, &torn), None);
+                assert_eq!(write_id_of(7, &made[..15]), None, "too short to verify");
             }
         }
     }
 
     #[test]
-    fn a_key_tells_its_number() {
+    fn key_number_round_trips() {
         for keys in ["14", "40", "uniform:14-64"] {
             let shape = Shape { keys: keys.parse().unwrap(), values: "16".parse().unwrap() };
             for number in [0, 7, 99_999_999] {

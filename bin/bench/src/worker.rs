@@ -1,5 +1,5 @@
-//! The loop, the same for every database: each worker has one operation at a time, and a thread has as many workers as
-//! it has clients times their pipelining depth. All of a thread's state stands here, and belongs to it alone.
+//! The request loop, which is the same for every database. Each worker has one operation in flight, and a thread has
+//! one worker per client and pipeline slot. A `Thread` shares only its tally and `Control` with other threads.
 
 mod payments;
 
@@ -14,39 +14,39 @@ use bytes::Bytes;
 
 use crate::accounts::Method;
 use crate::keys::Keys;
-use crate::ledger::{Ledger, Verdict, Writing};
+use crate::ledger::{Ledger, PendingWrite, Verdict};
 use crate::pace::{Arrivals, Schedule};
 use crate::tally::SharedTally;
-use crate::target::{Answer, Change, Found, Problem, Request, Target};
+use crate::target::{Change, Found, Problem, Reply, Request, Target};
 use crate::values::{Random, Shape};
 use crate::workload::{Operation, Workload};
 
-/// Keys that are loaded in one request.
+/// The maximum number of keys that one request loads.
 const LOAD_BATCH: u64 = 50;
 
-/// Workers that load, for each thread.
+/// The number of workers per thread that load keys.
 const LOADERS: u32 = 16;
 
-/// How often a load is tried again before the run is given up.
+/// The maximum number of attempts of a load request before the run fails.
 const LOAD_ATTEMPTS: u32 = 1_000;
 
-/// The pause before it is, and after an operation that was refused.
-const REFUSED_PAUSE: Duration = Duration::from_millis(20);
+/// The pause after a failed request.
+const ERROR_PAUSE: Duration = Duration::from_millis(20);
 
-/// How often a thread looks whether it may go on.
+/// How often a thread checks whether it should start or stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// What the main thread tells all threads, and what it reads meanwhile.
+/// The flags with which the main thread controls the worker threads, and the counters that they share.
 #[derive(Debug, Default)]
 pub struct Control {
-    /// Operations may begin.
+    /// Set when the workers may start.
     pub go: AtomicBool,
-    /// No more shall.
+    /// Set when the workers must start no more operations.
     pub stop: AtomicBool,
     /// Keys that have been loaded.
     pub loaded: AtomicU64,
     /// Operations of an open loop that were due and had not begun when it ended.
-    pub behind: AtomicU64,
+    pub backlog: AtomicU64,
     /// Changes of balances that were acknowledged, including those of the warm-up.
     pub payments_acknowledged: AtomicU64,
     /// Changes of balances that ended with an unknown outcome.
@@ -55,47 +55,47 @@ pub struct Control {
     pub threads_ended: AtomicU64,
 }
 
-/// What a thread is to do.
+/// The workload of one thread.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The mix.
+    /// The mix of operations.
     pub workload: Workload,
     /// How balances are changed.
     pub method: Method,
     /// The TTL of single puts.
     pub ttl: Option<Duration>,
-    /// Lengths.
+    /// The sizes of keys and values.
     pub shape: Shape,
-    /// Items of a scan, at most.
+    /// The maximum number of items in a scan.
     pub scan_items: u32,
-    /// Operations of a batch.
+    /// The number of operations in a batch.
     pub batch_size: u32,
-    /// Workers of this thread.
+    /// The number of workers on this thread.
     pub workers: u32,
 }
 
-/// What a thread of the load is made of.
+/// The arguments of [`Thread::new`].
 #[derive(Debug)]
 pub struct ThreadParts {
-    /// What it is to do.
+    /// The workload.
     pub plan: Plan,
-    /// To which keys.
+    /// The keys that the thread uses.
     pub keys: Keys,
-    /// What it knows of them.
+    /// Their write histories.
     pub ledger: Ledger,
-    /// What it decides by.
+    /// The source of all random choices.
     pub random: Random,
     /// Operations per second; `None`: a closed loop.
     pub rate: Option<f64>,
     /// How an open loop spaces them.
     pub arrivals: Arrivals,
-    /// Where it counts.
+    /// Receives the results.
     pub tally: Arc<SharedTally>,
-    /// What it is told.
+    /// Shared with the main thread.
     pub control: Arc<Control>,
 }
 
-/// One thread of the load.
+/// One thread of the load generator.
 pub struct Thread<T> {
     target: T,
     plan: Plan,
@@ -104,7 +104,7 @@ pub struct Thread<T> {
     random: RefCell<Random>,
     rate: Option<f64>,
     arrivals: Arrivals,
-    /// Of an open loop that has begun.
+    /// Set once an open loop has started.
     schedule: RefCell<Option<Schedule>>,
     tally: Arc<SharedTally>,
     control: Arc<Control>,
@@ -112,7 +112,7 @@ pub struct Thread<T> {
 }
 
 impl<T: Target> Thread<T> {
-    /// A thread that has connected to `target` and done nothing yet.
+    /// Creates an idle thread on a connected `target`.
     pub fn new(target: T, parts: ThreadParts) -> Rc<Self> {
         let ThreadParts { plan, keys, ledger, random, rate, arrivals, tally, control } = parts;
         Rc::new(Self {
@@ -130,10 +130,10 @@ impl<T: Target> Thread<T> {
         })
     }
 
-    /// Puts every own key once, so that reads find something and writes replace something.
+    /// Writes each of the thread's keys once, so that reads find values and writes overwrite them.
     ///
     /// # Errors
-    /// A key cannot be written, whatever the patience.
+    /// A write failed in all of its attempts.
     pub async fn load(self: &Rc<Self>) -> Result<(), Problem> {
         let next = Rc::new(Cell::new(0));
         let failure = Rc::new(RefCell::new(None));
@@ -147,7 +147,7 @@ impl<T: Target> Thread<T> {
                 thread.running.set(thread.running.get() - 1);
             });
         }
-        self.all_ended().await;
+        self.wait_for_workers().await;
         let failure = failure.borrow_mut().take();
         failure.map_or(Ok(()), Err)
     }
@@ -182,22 +182,22 @@ impl<T: Target> Thread<T> {
     }
 
     /// Performs an idempotent request until it succeeds, at most [`LOAD_ATTEMPTS`] times.
-    async fn perform_with_retries(&self, worker: u32, request: Request) -> Result<Answer, Problem> {
+    async fn perform_with_retries(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
         for _ in 1..LOAD_ATTEMPTS {
             match self.target.perform(worker, request.clone()).await {
-                Ok(answer) => return Ok(answer),
-                Err(_) => self.target.sleep(REFUSED_PAUSE).await,
+                Ok(reply) => return Ok(reply),
+                Err(_) => self.target.sleep(ERROR_PAUSE).await,
             }
         }
         self.target.perform(worker, request).await
     }
 
-    /// Fewer keys where they are long, so that one request stays below a few hundred kibibytes.
+    /// Returns the number of keys per load request, which is lower for large values to keep a request near 256 KiB.
     fn load_batch(&self) -> u64 {
         (256 * 1024 / u64::from(self.plan.shape.values.bounds().1).max(1)).clamp(1, LOAD_BATCH)
     }
 
-    /// Works until told to stop, and until the last operation has ended.
+    /// Runs the workers from `go` until `stop`, and waits for their last operations.
     pub async fn run(self: &Rc<Self>) {
         while !self.control.go.load(Ordering::Acquire) {
             self.target.sleep(POLL_INTERVAL).await;
@@ -218,13 +218,13 @@ impl<T: Target> Thread<T> {
             self.target.sleep(POLL_INTERVAL).await;
         }
         if let Some(schedule) = &*self.schedule.borrow() {
-            self.control.behind.fetch_add(schedule.behind(Instant::now()), Ordering::Relaxed);
+            self.control.backlog.fetch_add(schedule.backlog(Instant::now()), Ordering::Relaxed);
         }
-        self.all_ended().await;
+        self.wait_for_workers().await;
         self.control.threads_ended.fetch_add(1, Ordering::Release);
     }
 
-    async fn all_ended(&self) {
+    async fn wait_for_workers(&self) {
         while self.running.get() > 0 {
             self.target.sleep(POLL_INTERVAL).await;
         }
@@ -238,13 +238,13 @@ impl<T: Target> Thread<T> {
                 Ok(()) => self.tally.lock().record(operation, begun.elapsed()),
                 Err(problem) => {
                     self.tally.lock().error(&problem.name);
-                    self.target.sleep(REFUSED_PAUSE).await;
+                    self.target.sleep(ERROR_PAUSE).await;
                 }
             }
         }
     }
 
-    /// When the next operation begins, once that time has come; `None`: the run ends before it.
+    /// Waits until the next operation is due, and returns its scheduled time. Returns `None` if the run ends first.
     async fn begin(&self) -> Option<Instant> {
         let due = match &mut *self.schedule.borrow_mut() {
             None => return Some(Instant::now()),
@@ -255,7 +255,7 @@ impl<T: Target> Thread<T> {
             if early.is_zero() {
                 return Some(due);
             }
-            // In pieces, so that a slow rate ends in time too.
+            // Sleep in short steps, so that a run with a low rate stops promptly.
             self.target.sleep(early.min(Duration::from_millis(50))).await;
             if self.control.stop.load(Ordering::Acquire) {
                 return None;
@@ -300,63 +300,63 @@ impl<T: Target> Thread<T> {
         let number = self.number(position);
         let expectation = self.ledger.borrow_mut().expect(position);
         let key = self.plan.shape.key(number);
-        let Answer::Value(found) = self.target.perform(worker, Request::Get { key }).await? else {
-            return Err(Problem::odd());
+        let Reply::Value(found) = self.target.perform(worker, Request::Get { key }).await? else {
+            return Err(Problem::unexpected_response());
         };
         let value = found.as_ref().map(|found| &found.value[..]);
         let shape = &self.plan.shape;
-        let verdict = self.ledger.borrow_mut().judge(shape, position, number, expectation, value);
+        let verdict = self.ledger.borrow_mut().verify(shape, position, number, expectation, value);
         let mut tally = self.tally.lock();
-        tally.judged(verdict);
+        tally.record_verdict(verdict);
         tally.bytes_read += value.map_or(0, |value| value.len() as u64);
         drop(tally);
         Ok(found)
     }
 
-    /// Ends a writing as its request ended.
-    fn end(&self, writing: Writing, bytes: usize, result: &Result<Answer, Problem>) {
+    /// Records the outcome of a write in the ledger and the tally.
+    fn end(&self, write: PendingWrite, bytes: usize, result: &Result<Reply, Problem>) {
         let mut ledger = self.ledger.borrow_mut();
         match result {
-            Ok(Answer::NotSwapped) => ledger.refused(writing),
+            Ok(Reply::NotSwapped) => ledger.refused(write),
             Ok(_) => {
-                ledger.acknowledged(writing);
+                ledger.acknowledged(write);
                 self.tally.lock().bytes_written += bytes as u64;
             }
-            Err(problem) if problem.is_unknown => ledger.lost(writing),
-            Err(_) => ledger.refused(writing),
+            Err(problem) if problem.is_unknown => ledger.lost(write),
+            Err(_) => ledger.refused(write),
         }
     }
 
     async fn write(&self, worker: u32, position: u64) -> Result<(), Problem> {
         let number = self.number(position);
-        let writing = self.ledger.borrow_mut().begin(position);
-        let (key, value) = (self.plan.shape.key(number), self.plan.shape.value(number, writing.number));
+        let write = self.ledger.borrow_mut().begin(position);
+        let (key, value) = (self.plan.shape.key(number), self.plan.shape.value(number, write.number));
         let bytes = key.len() + value.len();
         let request = match self.plan.ttl {
             None => Request::Put { key, value },
             Some(ttl) => Request::PutExpiring { key, value, ttl },
         };
         let result = self.target.perform(worker, request).await;
-        self.end(writing, bytes, &result);
+        self.end(write, bytes, &result);
         result.map(|_| ())
     }
 
     async fn swap(&self, worker: u32, position: u64) -> Result<(), Problem> {
         let found = self.read(worker, position).await?;
         let number = self.number(position);
-        let writing = self.ledger.borrow_mut().begin(position);
-        let (key, value) = (self.plan.shape.key(number), self.plan.shape.value(number, writing.number));
+        let write = self.ledger.borrow_mut().begin(position);
+        let (key, value) = (self.plan.shape.key(number), self.plan.shape.value(number, write.number));
         let bytes = key.len() + value.len();
         let result = self.target.perform(worker, Request::Swap { key, found, value }).await;
-        self.end(writing, bytes, &result);
-        if result? == Answer::NotSwapped {
+        self.end(write, bytes, &result);
+        if result? == Reply::NotSwapped {
             self.tally.lock().conflicts += 1;
         }
         Ok(())
     }
 
     async fn transfer(&self, worker: u32) -> Result<(), Problem> {
-        let (mut writings, mut changes) = (Vec::new(), Vec::new());
+        let (mut writes, mut changes) = (Vec::new(), Vec::new());
         let mut found = Vec::new();
         let positions = self.pick_many(2);
         for position in &positions {
@@ -364,28 +364,28 @@ impl<T: Target> Thread<T> {
         }
         for (position, found) in positions.into_iter().zip(found) {
             let number = self.number(position);
-            let writing = self.ledger.borrow_mut().begin(position);
-            let (key, value) = (self.plan.shape.key(number), self.plan.shape.value(number, writing.number));
-            writings.push((writing, key.len() + value.len()));
+            let write = self.ledger.borrow_mut().begin(position);
+            let (key, value) = (self.plan.shape.key(number), self.plan.shape.value(number, write.number));
+            writes.push((write, key.len() + value.len()));
             changes.push(Change { key, found, value });
         }
         let result = self.target.perform(worker, Request::SwapTogether(changes)).await;
-        for (writing, bytes) in writings {
-            self.end(writing, bytes, &result);
+        for (write, bytes) in writes {
+            self.end(write, bytes, &result);
         }
-        if result? == Answer::NotSwapped {
+        if result? == Reply::NotSwapped {
             self.tally.lock().conflicts += 1;
         }
         Ok(())
     }
 
-    /// Different own keys, or all if there are fewer.
+    /// Picks `most` distinct keys of this thread, or all of them if it has fewer.
     fn pick_many(&self, most: u32) -> Vec<u64> {
         let most = u64::from(most).min(self.keys.borrow().count());
         let mut positions = BTreeSet::new();
         while (positions.len() as u64) < most {
             let picked = self.pick();
-            // A skewed choice repeats itself: then the next key that is free.
+            // A skewed distribution repeats keys. In that case, take the next unused one.
             let count = self.keys.borrow().count();
             let free = (0..count).map(|step| (picked + step) % count).find(|it| !positions.contains(it));
             positions.extend(free);
@@ -394,22 +394,22 @@ impl<T: Target> Thread<T> {
     }
 
     async fn write_many(&self, worker: u32) -> Result<(), Problem> {
-        let mut writings = Vec::new();
+        let mut writes = Vec::new();
         let mut pairs = Vec::new();
         for position in self.pick_many(self.plan.batch_size) {
             let number = self.number(position);
-            let writing = self.ledger.borrow_mut().begin(position);
-            pairs.push((self.plan.shape.key(number), self.plan.shape.value(number, writing.number)));
-            writings.push(writing);
+            let write = self.ledger.borrow_mut().begin(position);
+            pairs.push((self.plan.shape.key(number), self.plan.shape.value(number, write.number)));
+            writes.push(write);
         }
         let lengths: Vec<usize> = pairs.iter().map(|(key, value)| key.len() + value.len()).collect();
         let mut result = self.target.perform(worker, Request::PutMany(pairs)).await;
         if let Err(problem) = &mut result {
-            // Some shards may have taken their part.
+            // Some shards may have applied their part of the batch.
             problem.is_unknown = true;
         }
-        for (writing, bytes) in writings.into_iter().zip(lengths) {
-            self.end(writing, bytes, &result);
+        for (write, bytes) in writes.into_iter().zip(lengths) {
+            self.end(write, bytes, &result);
         }
         result.map(|_| ())
     }
@@ -419,19 +419,19 @@ impl<T: Target> Thread<T> {
         let expected: Vec<_> =
             positions.iter().map(|position| self.ledger.borrow_mut().expect(*position)).collect();
         let keys = positions.iter().map(|position| self.plan.shape.key(self.number(*position))).collect();
-        let Answer::Values(values) = self.target.perform(worker, Request::GetMany(keys)).await? else {
-            return Err(Problem::odd());
+        let Reply::Values(values) = self.target.perform(worker, Request::GetMany(keys)).await? else {
+            return Err(Problem::unexpected_response());
         };
         if values.len() != positions.len() {
-            return Err(Problem::odd());
+            return Err(Problem::unexpected_response());
         }
         for ((position, expectation), value) in positions.into_iter().zip(expected).zip(values) {
             let number = self.number(position);
             let shape = &self.plan.shape;
             let verdict =
-                self.ledger.borrow_mut().judge(shape, position, number, expectation, value.as_deref());
+                self.ledger.borrow_mut().verify(shape, position, number, expectation, value.as_deref());
             let mut tally = self.tally.lock();
-            tally.judged(verdict);
+            tally.record_verdict(verdict);
             tally.bytes_read += value.map_or(0, |value| value.len() as u64);
         }
         Ok(())
@@ -441,18 +441,19 @@ impl<T: Target> Thread<T> {
         let most = u64::from(self.plan.scan_items);
         let items = self.random.borrow_mut().below(most) + 1;
         let start = self.plan.shape.key(self.number(position));
-        // The own keys that the scan may meet; the others are other threads', and judged by their bytes alone.
+        // Record expectations for this thread's keys in the range. Values of other threads are checked only for
+        // integrity.
         let expected: Vec<_> = (position..position + items)
             .map(|position| (position, self.ledger.borrow_mut().expect(position)))
             .collect();
         let request = Request::Scan { start: start.clone(), items: u32::try_from(items).unwrap_or(1) };
-        let Answer::Items(found) = self.target.perform(worker, request).await? else {
-            return Err(Problem::odd());
+        let Reply::Items(found) = self.target.perform(worker, request).await? else {
+            return Err(Problem::unexpected_response());
         };
         let is_sorted = found.windows(2).all(|pair| pair[0].0 < pair[1].0);
         if !is_sorted || found.first().is_some_and(|(first, _)| *first < start) || found.len() as u64 > items
         {
-            return Err(Problem::odd());
+            return Err(Problem::unexpected_response());
         }
         for (key, value) in found {
             let Some(number) = self.plan.shape.number_of(&key) else { continue };
@@ -461,13 +462,13 @@ impl<T: Target> Thread<T> {
             let shape = &self.plan.shape;
             let verdict = match own {
                 Some((position, expectation)) => {
-                    self.ledger.borrow_mut().judge(shape, *position, number, *expectation, Some(&value))
+                    self.ledger.borrow_mut().verify(shape, *position, number, *expectation, Some(&value))
                 }
-                None if self.ledger.borrow().writing_of(shape, number, &value).is_some() => Verdict::Right,
-                None => Verdict::Foreign,
+                None if self.ledger.borrow().write_id_of(shape, number, &value).is_some() => Verdict::Correct,
+                None => Verdict::NeverWritten,
             };
             let mut tally = self.tally.lock();
-            tally.judged(verdict);
+            tally.record_verdict(verdict);
             tally.bytes_read += (key.len() + value.len()) as u64;
         }
         Ok(())

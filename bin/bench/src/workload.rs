@@ -1,5 +1,5 @@
-//! What is done: single operations, and the mixes A to F of YCSB (Cooper et al., "Benchmarking cloud serving systems
-//! with YCSB", SoCC 2010) under their letters.
+//! The workloads: single operations, payments, and the mixes A to F of YCSB (Cooper et al., "Benchmarking cloud serving
+//! systems with YCSB", SoCC 2010).
 
 use clap::ValueEnum;
 
@@ -73,9 +73,9 @@ pub enum Operation {
     Batch,
     /// Reads many values.
     BatchGet,
-    /// Reads a value and replaces it if it is still there.
+    /// Reads a value, and replaces it if it has not changed.
     Swap,
-    /// Reads two values and replaces both if both are still there.
+    /// Reads two values, and replaces both if neither has changed.
     Transfer,
     /// Changes balances atomically.
     Post,
@@ -116,7 +116,7 @@ impl Operation {
         }
     }
 
-    /// Its place in [`Operation::ALL`].
+    /// Its index in [`Operation::ALL`].
     pub fn position(self) -> usize {
         self as usize
     }
@@ -144,7 +144,7 @@ impl Workload {
         }
     }
 
-    /// How it chooses keys unless told otherwise.
+    /// Its default key distribution.
     pub fn distribution(self) -> Distribution {
         match self {
             Self::Put
@@ -206,7 +206,7 @@ impl Workload {
         mix[0].0
     }
 
-    /// Its name, as typed.
+    /// Its name on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::Put => "put",
@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mixes_are_whole_and_picked_by_their_shares() {
+    fn operations_are_picked_by_their_shares() {
         for workload in Workload::value_variants() {
             assert_eq!(workload.mix().iter().map(|(_, share)| share).sum::<u64>(), 100);
             let typed = workload.to_possible_value().unwrap();

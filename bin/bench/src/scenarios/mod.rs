@@ -25,7 +25,7 @@ use self::database::Krita;
 use crate::arguments::Output;
 use crate::servers::Servers;
 use crate::targets::etcd::Etcd;
-use crate::targets::{Reach, on_tokio};
+use crate::targets::{ClientSettings, on_tokio};
 use crate::{Failure, report};
 
 /// Measure watches, locks, expiry, queries, scans or splits.
@@ -111,8 +111,9 @@ pub fn run(arguments: &Arguments) -> Result<(), Failure> {
         match common.target {
             System::Krita => measure(Krita::connect(&common.connection).await?, arguments, &servers).await,
             System::Etcd => {
-                let reach = Reach::of_endpoints(&common.endpoints);
-                measure(Etcd::connect(&reach, reach.nodes.len() as u32, 0).await?, arguments, &servers).await
+                let settings = ClientSettings::of_endpoints(&common.endpoints);
+                measure(Etcd::connect(&settings, settings.nodes.len() as u32, 0).await?, arguments, &servers)
+                    .await
             }
         }
     })?;
@@ -141,8 +142,8 @@ async fn measure(
         Scenario::Queries(scenario) => queries::run(krita()?, &scenario.options, servers).await,
         Scenario::Scans(scenario) => {
             let client = krita()?;
-            let reach = Reach::of(&scenario.common.connection.target()?.options()?);
-            scans::run(client, reach, &scenario.options, servers).await
+            let settings = ClientSettings::of(&scenario.common.connection.target()?.options()?);
+            scans::run(client, settings, &scenario.options, servers).await
         }
         Scenario::Split(scenario) => split::run(krita()?, &scenario.options).await,
     }

@@ -20,7 +20,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 const BATCH_KEYS: u64 = 5_000;
 const BATCHES_AT_ONCE: usize = 4;
 
-/// Writes so many keys. `put` writes those with the given numbers.
+/// Writes `keys` keys in batches. `put` writes the keys with the given numbers.
 pub(super) async fn load(
     keys: u64,
     put: impl AsyncFn(std::ops::Range<u64>) -> Vec<kritaclient::Result<Written>>,

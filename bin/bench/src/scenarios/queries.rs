@@ -14,10 +14,10 @@ use crate::servers::Servers;
 
 const DOCUMENT_BYTES: usize = 300;
 
-/// One document in so many has each value of `region`.
+/// The number of distinct values of `region`.
 const REGIONS: u64 = 100;
 
-/// The number of requests behind each median.
+/// The number of requests from which each median is computed.
 const SAMPLES: u64 = 1_000;
 
 const BUILD_TIME_MAX: Duration = Duration::from_secs(3_600);
@@ -88,7 +88,7 @@ impl Documents<'_> {
         sample.wrapping_mul(0x9e37_79b9_7f4a_7c15) % self.count
     }
 
-    /// Gets and equality queries of different documents, in turns.
+    /// Alternates between gets and equality queries, each of a different document.
     async fn lookups(&self) -> Result<Results, Failure> {
         let (mut gets, mut queries) = (Latencies::default(), Latencies::default());
         for sample in 0..SAMPLES {
@@ -106,7 +106,7 @@ impl Documents<'_> {
         Ok(vec![("get_p50_ms", gets.quantile_ms(0.5)), ("by_index_p50_ms", queries.quantile_ms(0.5))])
     }
 
-    /// The first and the last ten keys, in turns.
+    /// Alternates between scans of the first and of the last ten keys.
     async fn ends(&self) -> Result<Results, Failure> {
         let (mut first, mut last) = (Latencies::default(), Latencies::default());
         let options = || ScanOptions::prefix(self.prefix.clone()).limit(10);
@@ -167,10 +167,10 @@ impl Documents<'_> {
         let mut totals = [Duration::ZERO; 2];
         for round in 1..=PUT_ROUNDS {
             for (documents, total) in [&plain, self].into_iter().zip(&mut totals) {
-                let Some(before) = servers.sample().processor else { return Ok(Vec::new()) };
+                let Some(before) = servers.sample().cpu_time else { return Ok(Vec::new()) };
                 try_join_all((0..WRITERS).map(|writer| documents.overwrite(writer, round))).await?;
                 tokio::time::sleep(SETTLE_TIME).await;
-                *total += servers.sample().processor.unwrap_or(before) - before;
+                *total += servers.sample().cpu_time.unwrap_or(before) - before;
             }
         }
         let [plain, indexed] =
@@ -187,7 +187,7 @@ impl Documents<'_> {
     }
 }
 
-/// Unique, and in no relation to the order of the keys.
+/// Returns a unique address whose order is unrelated to that of the keys.
 fn email(number: u64, revision: u64) -> String {
     format!("{:08x}.{revision}@example.org", (number as u32).wrapping_mul(0x9e37_79b1))
 }

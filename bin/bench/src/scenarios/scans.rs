@@ -11,7 +11,7 @@ use super::queries::{expect, keys_of};
 use super::{Latencies, Results, fresh_prefix, probes};
 use crate::Failure;
 use crate::servers::Servers;
-use crate::targets::Reach;
+use crate::targets::ClientSettings;
 use crate::targets::native::Native;
 
 const LIMIT: u32 = 10;
@@ -46,7 +46,7 @@ struct Cost {
 
 pub(super) async fn run(
     client: &Client,
-    reach: Reach,
+    settings: ClientSettings,
     options: &Options,
     servers: &Servers,
 ) -> Result<Results, Failure> {
@@ -61,7 +61,7 @@ pub(super) async fn run(
         keys_of(async || scan.next().await).await
     };
     let by_shard = series.measure(scan).await?;
-    let joined = tokio::task::spawn_blocking(move || series.measure_by_slice(reach)).await;
+    let joined = tokio::task::spawn_blocking(move || series.measure_by_slice(settings)).await;
     let by_slice = joined.map_err(|error| Failure::new(format!("the scans by slice failed: {error}")))??;
 
     let mut results = vec![
@@ -81,22 +81,22 @@ impl Series {
 
     async fn measure(&self, scan: impl AsyncFn() -> Result<Vec<Bytes>, Failure>) -> Result<Cost, Failure> {
         let expected: Vec<Bytes> = (0..u64::from(LIMIT)).map(|number| self.key(number)).collect();
-        let (before, mut latencies) = (self.servers.sample().processor, Latencies::default());
+        let (before, mut latencies) = (self.servers.sample().cpu_time, Latencies::default());
         for _ in 0..self.scans {
             let began = Instant::now();
             let keys = scan().await?;
             latencies.record(began.elapsed());
             expect("first keys", &keys, &expected)?;
         }
-        let used = self.servers.sample().processor.zip(before).map(|(after, before)| after - before);
+        let used = self.servers.sample().cpu_time.zip(before).map(|(after, before)| after - before);
         let cpu_us = used.map(|used| used.as_micros() as f64 / f64::from(self.scans));
         Ok(Cost { p50_ms: latencies.quantile_ms(0.5), cpu_us })
     }
 
     /// Blocks: the driver that can name a slice has its own executor.
-    fn measure_by_slice(&self, reach: Reach) -> Result<Cost, Failure> {
+    fn measure_by_slice(&self, settings: ClientSettings) -> Result<Cost, Failure> {
         let cost = block_on(NodeOptions::default(), async |runtime| {
-            let native = Native::connect(runtime, reach, 1).await?;
+            let native = Native::connect(runtime, settings, 1).await?;
             let prefix = Bytes::from(self.prefix.clone());
             let scan = async || {
                 let keys = native.scan_by_slice(&prefix, LIMIT).await;

@@ -94,7 +94,7 @@ pub(super) async fn run(
         ("events_per_second", (to.events - from.events) as f64 / seconds),
     ];
     results.extend(latencies(&timeline.borrow().puts[from.started..to.started]));
-    let cpu = to.servers.processor.zip(from.servers.processor).map(|(to, from)| (to - from).as_secs_f64());
+    let cpu = to.servers.cpu_time.zip(from.servers.cpu_time).map(|(to, from)| (to - from).as_secs_f64());
     results.extend(cpu.map(|cpu| ("server_cpu_percent", 100.0 * cpu / seconds)));
     let growth_mib =
         |to: Option<u64>, from: Option<u64>| Some((to? as f64 - from? as f64) / f64::from(1 << 20));

@@ -1,5 +1,5 @@
-//! etcd, by its gRPC API (v3). The few messages that are needed are written down here, with the numbers of etcd's
-//! `rpc.proto`. Reads are linearizable, which is its default.
+//! The driver for etcd's gRPC API (v3). It declares the few messages that it needs, with the field numbers of etcd's
+//! `rpc.proto`. Reads are linearizable, which is etcd's default.
 
 mod coordination;
 
@@ -13,12 +13,12 @@ use tonic::client::Grpc;
 use tonic::transport::{Channel, Endpoint};
 use tonic_prost::ProstCodec;
 
-use super::{CONNECT_TIMEOUT, Reach, within};
+use super::{CONNECT_TIMEOUT, ClientSettings, with_timeout};
 use crate::Failure;
 use crate::accounts::Posting;
-use crate::target::{Answer, Change, Found, Problem, Request, Target};
+use crate::target::{Change, Found, Problem, Reply, Request, Target};
 
-/// etcd refuses more operations in one transaction by default.
+/// etcd's default limit on the operations in one transaction.
 const TRANSACTION_OPERATIONS_MAX: usize = 128;
 
 const NO_LEASE: i64 = 0;
@@ -124,10 +124,14 @@ impl Etcd {
     ///
     /// # Errors
     /// A node cannot be reached.
-    pub async fn connect(reach: &Reach, connections: u32, thread: usize) -> Result<Self, Failure> {
+    pub async fn connect(
+        settings: &ClientSettings,
+        connections: u32,
+        thread: usize,
+    ) -> Result<Self, Failure> {
         let mut channels = Vec::new();
         for number in 0..connections as usize {
-            let address = reach.node(thread + number);
+            let address = settings.node(thread + number);
             let failed = |error: tonic::transport::Error| {
                 Failure::new(format!("cannot connect to etcd at {address}: {error}"))
             };
@@ -144,10 +148,10 @@ impl Etcd {
         Ok(client)
     }
 
-    async fn put_leased(&self, worker: u32, key: Bytes, value: Bytes, lease: i64) -> Result<Answer, Problem> {
+    async fn put_leased(&self, worker: u32, key: Bytes, value: Bytes, lease: i64) -> Result<Reply, Problem> {
         let _: PutResponse =
             self.call(worker, "/etcdserverpb.KV/Put", PutRequest { key, value, lease }).await?;
-        Ok(Answer::Done)
+        Ok(Reply::Done)
     }
 
     async fn call<Q, A>(&self, worker: u32, path: &'static str, message: Q) -> Result<A, Problem>
@@ -158,23 +162,23 @@ impl Etcd {
         let mut client = self.ready(worker).await?;
         let path = PathAndQuery::from_static(path);
         let codec: ProstCodec<Q, A> = ProstCodec::default();
-        let answer = client.unary(tonic::Request::new(message), path, codec).await;
-        answer.map(tonic::Response::into_inner).map_err(|status| {
+        let response = client.unary(tonic::Request::new(message), path, codec).await;
+        response.map(tonic::Response::into_inner).map_err(|status| {
             let name = format!("{:?}", status.code());
             Problem { name, is_unknown: true }
         })
     }
 
     async fn range(&self, worker: u32, range: RangeRequest) -> Result<Vec<KeyValue>, Problem> {
-        let answer: RangeResponse = self.call(worker, "/etcdserverpb.KV/Range", range).await?;
-        Ok(answer.kvs)
+        let response: RangeResponse = self.call(worker, "/etcdserverpb.KV/Range", range).await?;
+        Ok(response.kvs)
     }
 
     async fn transaction(&self, worker: u32, transaction: TxnRequest) -> Result<TxnResponse, Problem> {
         self.call(worker, "/etcdserverpb.KV/Txn", transaction).await
     }
 
-    async fn perform_unbounded(&self, worker: u32, request: Request) -> Result<Answer, Problem> {
+    async fn perform_unbounded(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
         match request {
             Request::Put { key, value } => self.put_leased(worker, key, value, NO_LEASE).await,
             Request::PutExpiring { key, value, ttl } => {
@@ -182,14 +186,14 @@ impl Etcd {
             }
             Request::Get { key } => {
                 let found = self.range(worker, RangeRequest { key, ..Default::default() }).await?;
-                Ok(Answer::Value(first_found(found)))
+                Ok(Reply::Value(first_found(found)))
             }
             Request::Scan { start, items } => {
-                // One zero byte as the end means: to the last key.
+                // A range end of one zero byte means "to the last key".
                 let range_end = Bytes::from_static(&[0]);
                 let range = RangeRequest { key: start, range_end, limit: i64::from(items) };
                 let found = self.range(worker, range).await?;
-                Ok(Answer::Items(found.into_iter().map(|pair| (pair.key, pair.value)).collect()))
+                Ok(Reply::Items(found.into_iter().map(|pair| (pair.key, pair.value)).collect()))
             }
             Request::PutMany(pairs) => {
                 for part in pairs.chunks(TRANSACTION_OPERATIONS_MAX) {
@@ -201,7 +205,7 @@ impl Etcd {
                     let success = part.iter().map(|pair| operation(RequestOpKind::Put(put(pair)))).collect();
                     self.transaction(worker, TxnRequest { success, ..Default::default() }).await?;
                 }
-                Ok(Answer::Done)
+                Ok(Reply::Done)
             }
             Request::GetMany(keys) => self.get_many(worker, &keys).await,
             Request::Swap { key, found, value } => {
@@ -213,41 +217,41 @@ impl Etcd {
         }
     }
 
-    /// Replaces the values if all are still those that were found.
-    async fn swap(&self, worker: u32, changes: Vec<Change>) -> Result<Answer, Problem> {
-        let answer = self.transaction(worker, swap_request(changes)).await?;
-        Ok(if answer.succeeded { Answer::Done } else { Answer::NotSwapped })
+    /// Replaces the values if none has changed since it was read.
+    async fn swap(&self, worker: u32, changes: Vec<Change>) -> Result<Reply, Problem> {
+        let response = self.transaction(worker, swap_request(changes)).await?;
+        Ok(if response.succeeded { Reply::Done } else { Reply::NotSwapped })
     }
 
     /// Reads all balances in one request. A swap that fails returns the current ones, so that each retry takes a single
     /// round trip. The caller's timeout bounds the attempts.
-    async fn read_modify_write(&self, worker: u32, postings: &[Posting]) -> Result<Answer, Problem> {
+    async fn read_modify_write(&self, worker: u32, postings: &[Posting]) -> Result<Reply, Problem> {
         let reads = reads(postings.iter().map(|posting| &posting.key));
-        let mut answer =
+        let mut response =
             self.transaction(worker, TxnRequest { success: reads.clone(), ..Default::default() }).await?;
         let mut conflicts = 0;
         loop {
-            let swap = swap_request(Change::of_postings(postings, read_results(answer))?);
-            answer = self.transaction(worker, TxnRequest { failure: reads.clone(), ..swap }).await?;
-            if answer.succeeded {
-                return Ok(Answer::Posted { conflicts });
+            let swap = swap_request(Change::of_postings(postings, read_results(response))?);
+            response = self.transaction(worker, TxnRequest { failure: reads.clone(), ..swap }).await?;
+            if response.succeeded {
+                return Ok(Reply::Posted { conflicts });
             }
             conflicts += 1;
         }
     }
 
-    async fn get_many(&self, worker: u32, keys: &[Bytes]) -> Result<Answer, Problem> {
+    async fn get_many(&self, worker: u32, keys: &[Bytes]) -> Result<Reply, Problem> {
         let mut values = Vec::new();
         for part in keys.chunks(TRANSACTION_OPERATIONS_MAX) {
             let success = reads(part.iter());
-            let answer = self.transaction(worker, TxnRequest { success, ..Default::default() }).await?;
-            values.extend(read_results(answer).into_iter().map(|found| found.map(|found| found.value)));
+            let response = self.transaction(worker, TxnRequest { success, ..Default::default() }).await?;
+            values.extend(read_results(response).into_iter().map(|found| found.map(|found| found.value)));
         }
-        Ok(Answer::Values(values))
+        Ok(Reply::Values(values))
     }
 }
 
-/// A transaction that replaces the values if all are still those that were found.
+/// Builds a transaction that replaces the values if none has changed since it was read.
 fn swap_request(changes: Vec<Change>) -> TxnRequest {
     let unchanged = |change: &Change| {
         let version = change.found.as_ref().map_or(0, |found| found.version);
@@ -266,8 +270,8 @@ fn reads<'a>(keys: impl Iterator<Item = &'a Bytes>) -> Vec<RequestOp> {
 }
 
 /// The results of [`reads`].
-fn read_results(answer: TxnResponse) -> Vec<Option<Found>> {
-    answer.responses.into_iter().map(|response| first_found(response.range?.kvs)).collect()
+fn read_results(response: TxnResponse) -> Vec<Option<Found>> {
+    response.responses.into_iter().map(|response| first_found(response.range?.kvs)).collect()
 }
 
 fn first_found(pairs: Vec<KeyValue>) -> Option<Found> {
@@ -280,8 +284,8 @@ fn operation(request: RequestOpKind) -> RequestOp {
 }
 
 impl Target for Etcd {
-    async fn perform(&self, worker: u32, request: Request) -> Result<Answer, Problem> {
-        within(self.perform_unbounded(worker, request)).await
+    async fn perform(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
+        with_timeout(self.perform_unbounded(worker, request)).await
     }
 
     async fn sleep(&self, duration: Duration) {

@@ -1,4 +1,4 @@
-//! Krita by gRPC, as any program that was made from its published service would speak to it.
+//! The driver for Krita's gRPC API. It uses only the published service, as a generated client does.
 
 use std::future::Future;
 use std::time::Duration;
@@ -15,12 +15,12 @@ use tonic_prost::ProstCodec;
 
 use super::native::{add_operations, put_if_unchanged, unchanged};
 use super::safe_retries::{Failed, SafeRetries};
-use super::{CONNECT_TIMEOUT, Reach, within};
+use super::{CONNECT_TIMEOUT, ClientSettings, with_timeout};
 use crate::Failure;
 use crate::accounts::Posting;
-use crate::target::{Answer, Change, Found, Problem, Request, Target};
+use crate::target::{Change, Found, Problem, Reply, Request, Target};
 
-/// One thread's connections, spread over the nodes, which forward what they do not lead.
+/// One thread's connections, spread over the nodes. A node forwards requests for the shards that it does not lead.
 pub struct KritaGrpc {
     channels: Vec<Channel>,
     token: Option<MetadataValue<Ascii>>,
@@ -32,17 +32,21 @@ impl KritaGrpc {
     ///
     /// # Errors
     /// A node cannot be reached, or the token contains characters that are not valid in an HTTP header.
-    pub async fn connect(reach: &Reach, connections: u32, thread: usize) -> Result<Self, Failure> {
+    pub async fn connect(
+        settings: &ClientSettings,
+        connections: u32,
+        thread: usize,
+    ) -> Result<Self, Failure> {
         let mut channels = Vec::new();
         for number in 0..connections as usize {
-            let address = reach.node(thread + number);
+            let address = settings.node(thread + number);
             let failed = |error: tonic::transport::Error| {
                 Failure::new(format!("cannot connect to {address} over gRPC: {error}"))
             };
-            let scheme = if reach.ca_pem.is_some() { "https" } else { "http" };
+            let scheme = if settings.ca_pem.is_some() { "https" } else { "http" };
             let endpoint = Endpoint::from_shared(format!("{scheme}://{address}")).map_err(failed)?;
             let mut endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true);
-            if let Some(ca_pem) = &reach.ca_pem {
+            if let Some(ca_pem) = &settings.ca_pem {
                 let tls = ClientTlsConfig::new()
                     .ca_certificate(Certificate::from_pem(ca_pem))
                     .domain_name(format!("any.{CORE_DOMAIN}"));
@@ -50,7 +54,7 @@ impl KritaGrpc {
             }
             channels.push(endpoint.connect().await.map_err(failed)?);
         }
-        let token = match reach.token.as_str() {
+        let token = match settings.token.as_str() {
             "" => None,
             token => {
                 let header = format!("Bearer {token}").parse();
@@ -59,7 +63,7 @@ impl KritaGrpc {
                 })?)
             }
         };
-        Ok(Self { channels, token, retries: SafeRetries::new(reach)? })
+        Ok(Self { channels, token, retries: SafeRetries::new(settings)? })
     }
 
     async fn client(&self, worker: u32) -> Result<Grpc<Channel>, Problem> {
@@ -85,11 +89,11 @@ impl KritaGrpc {
         let client = self.client(worker).await;
         let mut client = client.map_err(|problem| Status::unavailable(problem.name))?;
         let codec: ProstCodec<Q, A> = ProstCodec::default();
-        let answer = client.unary(self.request(message), PathAndQuery::from_static(path), codec).await;
-        answer.map(tonic::Response::into_inner)
+        let response = client.unary(self.request(message), PathAndQuery::from_static(path), codec).await;
+        response.map(tonic::Response::into_inner)
     }
 
-    async fn scan(&self, worker: u32, start: Bytes, items: u32) -> Result<Answer, Problem> {
+    async fn scan(&self, worker: u32, start: Bytes, items: u32) -> Result<Reply, Problem> {
         let scan = v1::KeyScan { start, limit: u64::from(items), page_items: items, ..Default::default() };
         let codec: ProstCodec<v1::KeyScan, v1::KeyScanReply> = ProstCodec::default();
         let path = PathAndQuery::from_static("/krita.v1.Krita/Scan");
@@ -100,7 +104,7 @@ impl KritaGrpc {
         while let Some(page) = stream.message().await.map_err(|status| problem(&status))? {
             found.extend(page.items.into_iter().map(|item| (item.key, item.value)));
         }
-        Ok(Answer::Items(found))
+        Ok(Reply::Items(found))
     }
 
     async fn batch(
@@ -116,7 +120,7 @@ impl KritaGrpc {
         results(reply)
     }
 
-    async fn add(&self, worker: u32, postings: &[Posting]) -> Result<Answer, Problem> {
+    async fn add(&self, worker: u32, postings: &[Posting]) -> Result<Reply, Problem> {
         if let [Posting { key, delta, at_least }] = postings {
             let add =
                 v1::KeyAdd { key: key.clone(), delta: *delta, at_least: *at_least, ..Default::default() };
@@ -133,11 +137,11 @@ impl KritaGrpc {
         {
             return Err(Problem::refused("FailedPrecondition"));
         }
-        Ok(Answer::Posted { conflicts: 0 })
+        Ok(Reply::Posted { conflicts: 0 })
     }
 
     /// Reads the balances for update, and writes them. The caller's timeout bounds the attempts.
-    async fn read_modify_write(&self, worker: u32, postings: &[Posting]) -> Result<Answer, Problem> {
+    async fn read_modify_write(&self, worker: u32, postings: &[Posting]) -> Result<Reply, Problem> {
         use v1::operation::Operation as Kind;
         let operation = |kind| v1::Operation { operation: Some(kind) };
         let get = |posting: &Posting| Kind::Get(v1::OperationGet { key: posting.key.clone(), shared: false });
@@ -164,7 +168,7 @@ impl KritaGrpc {
                 )
                 .await?
             {
-                return Ok(Answer::Posted { conflicts });
+                return Ok(Reply::Posted { conflicts });
             }
             conflicts += 1;
         }
@@ -183,21 +187,21 @@ impl KritaGrpc {
         self.retries.send(worker, attempt).await
     }
 
-    async fn perform_unbounded(&self, worker: u32, request: Request) -> Result<Answer, Problem> {
+    async fn perform_unbounded(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
         use v1::operation::Operation as Kind;
         match request {
             Request::Put { key, value } => {
                 let put = v1::Put { key, value, ..Default::default() };
                 let reply: Result<v1::WriteReply, Status> =
                     self.call(worker, "/krita.v1.Krita/Put", put).await;
-                reply.map(|_| Answer::Done).map_err(|status| problem(&status))
+                reply.map(|_| Reply::Done).map_err(|status| problem(&status))
             }
             Request::Get { key } => {
                 let get = v1::Get { key, ..Default::default() };
                 let reply: Result<v1::GetReply, Status> = self.call(worker, "/krita.v1.Krita/Get", get).await;
                 let reply = reply.map_err(|status| problem(&status))?;
                 let found = Found { value: reply.value, version: reply.version };
-                Ok(Answer::Value(reply.found.then_some(found)))
+                Ok(Reply::Value(reply.found.then_some(found)))
             }
             Request::PutExpiring { .. } => Err(Problem::refused("NO_TTL")),
             Request::Add(postings) => self.add(worker, &postings).await,
@@ -205,13 +209,13 @@ impl KritaGrpc {
             Request::Scan { start, items } => self.scan(worker, start, items).await,
             Request::PutMany(pairs) => {
                 let put = |(key, value)| Kind::Put(v1::OperationPut { key, value, condition: None });
-                self.batch(worker, pairs.into_iter().map(put).collect()).await.map(|_| Answer::Done)
+                self.batch(worker, pairs.into_iter().map(put).collect()).await.map(|_| Reply::Done)
             }
             Request::GetMany(keys) => {
                 let get = |key| Kind::Get(v1::OperationGet { key, shared: false });
                 let results = self.batch(worker, keys.into_iter().map(get).collect()).await?;
                 let value = |result: v1::OperationResult| result.existed.then_some(result.value);
-                Ok(Answer::Values(results.into_iter().map(value).collect()))
+                Ok(Reply::Values(results.into_iter().map(value).collect()))
             }
             Request::Swap { key, found, value } => {
                 let condition = Some(unchanged(found.as_ref()));
@@ -219,9 +223,10 @@ impl KritaGrpc {
                 let reply: Result<v1::WriteReply, Status> =
                     self.call(worker, "/krita.v1.Krita/Put", put).await;
                 match reply {
-                    Ok(_) => Ok(Answer::Done),
-                    // CONDITION_FAILED; the other one of that code is about the cluster's name.
-                    Err(status) if status.code() == Code::FailedPrecondition => Ok(Answer::NotSwapped),
+                    Ok(_) => Ok(Reply::Done),
+                    // This is CONDITION_FAILED. WRONG_CLUSTER has the same gRPC code, but this driver sends no cluster
+                    // name.
+                    Err(status) if status.code() == Code::FailedPrecondition => Ok(Reply::NotSwapped),
                     Err(status) => Err(problem(&status)),
                 }
             }
@@ -232,8 +237,8 @@ impl KritaGrpc {
                 let reply: Result<v1::KeyBatchReply, Status> =
                     self.call(worker, "/krita.v1.Krita/Batch", batch).await;
                 match reply {
-                    Ok(_) => Ok(Answer::Done),
-                    Err(status) if status.code() == Code::FailedPrecondition => Ok(Answer::NotSwapped),
+                    Ok(_) => Ok(Reply::Done),
+                    Err(status) if status.code() == Code::FailedPrecondition => Ok(Reply::NotSwapped),
                     Err(status) => Err(problem(&status)),
                 }
             }
@@ -247,7 +252,7 @@ fn results(reply: v1::KeyBatchReply) -> Result<Vec<v1::OperationResult>, Problem
         Some(v1::key_outcome::Outcome::Error(error)) => {
             Err(super::native::problem(&kritaclient::core::message::ServerError::new(error)))
         }
-        None => Err(Problem::odd()),
+        None => Err(Problem::unexpected_response()),
     };
     reply.outcomes.into_iter().map(result).collect()
 }
@@ -258,7 +263,7 @@ fn failed(status: &Status) -> Failed {
     Failed { problem: problem(status), is_retryable }
 }
 
-/// Krita says by the code whether a write may have happened; all else (a broken stream) leaves it open.
+/// Converts an error. Only a few codes prove that a write was not applied; a broken stream, for example, does not.
 fn problem(status: &Status) -> Problem {
     let is_known = matches!(
         status.code(),
@@ -268,8 +273,8 @@ fn problem(status: &Status) -> Problem {
 }
 
 impl Target for KritaGrpc {
-    async fn perform(&self, worker: u32, request: Request) -> Result<Answer, Problem> {
-        within(self.perform_unbounded(worker, request)).await
+    async fn perform(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
+        with_timeout(self.perform_unbounded(worker, request)).await
     }
 
     async fn sleep(&self, duration: Duration) {

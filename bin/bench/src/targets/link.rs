@@ -1,5 +1,5 @@
-//! One native connection on our runtime: a task that moves bytes for the client library's sans-IO conversation, and
-//! hands answers to those who wait. What is asked within one round of the executor leaves in one write.
+//! One native connection on Krita's runtime. A task does the I/O for the client library's sans-IO `Connection`, and
+//! passes each response to its caller. All requests of one executor round are sent in one write.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -29,9 +29,9 @@ use crate::target::Problem;
 trait Stream: AsyncRead + AsyncWrite + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Unpin> Stream for S {}
 
-type Answered = Result<Response, ServerError>;
+type CallResult = Result<Response, ServerError>;
 
-/// A connection that has said hello. Requests share it.
+/// A connection that has completed its handshake. Many requests share it.
 pub(super) struct Link {
     state: RefCell<State>,
     is_open: Cell<bool>,
@@ -40,15 +40,15 @@ pub(super) struct Link {
 struct State {
     connection: Connection,
     /// By correlation id.
-    waiting: BTreeMap<u64, oneshot::Sender<Answered>>,
+    waiting: BTreeMap<u64, oneshot::Sender<CallResult>>,
     waker: Option<Waker>,
 }
 
-/// Why there is no connection.
+/// Why a connection attempt failed.
 pub(super) enum ConnectFailure {
-    /// Perhaps later.
+    /// A network error, which may be transient.
     Unreachable(String),
-    /// Never: a wrong token, cluster or certificate.
+    /// The handshake failed, for example because of a wrong token, cluster name or certificate.
     Refused(String),
 }
 
@@ -61,7 +61,7 @@ impl ConnectFailure {
 }
 
 impl Link {
-    /// Connects and says hello.
+    /// Connects and performs the handshake.
     pub(super) async fn connect(
         runtime: &GlommioRuntime,
         address: &str,
@@ -89,7 +89,7 @@ impl Link {
             Some(tls) => {
                 let core = greeting.core;
                 let name = core.map_or_else(|| format!("any.{CORE_DOMAIN}"), server_name_for_core);
-                let name = ServerName::try_from(name).expect("a fixed domain with a number is a name");
+                let name = ServerName::try_from(name).expect("a core's server name is valid");
                 let connected = TlsConnector::from(tls.clone()).connect(name, tcp).await;
                 Box::new(connected.map_err(|error| refused(format!("the TLS handshake failed: {error}")))?)
             }
@@ -126,26 +126,26 @@ impl Link {
         self.is_open.get()
     }
 
-    /// Sends a request and waits for its answer.
-    pub(super) async fn call(&self, request: &Request) -> Result<Answered, Problem> {
+    /// Sends a request and waits for its response.
+    pub(super) async fn call(&self, request: &Request) -> Result<CallResult, Problem> {
         if !self.is_open() {
             return Err(Problem::refused("NOT_CONNECTED"));
         }
-        let (answer, answered) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let waker = {
             let mut state = self.state.borrow_mut();
             let sent = state.connection.send(request);
             let correlation = sent.map_err(|error| Problem::refused(format!("NOT_SENT ({error})")))?;
-            state.waiting.insert(correlation, answer);
+            state.waiting.insert(correlation, sender);
             state.waker.take()
         };
         if let Some(waker) = waker {
             waker.wake();
         }
-        answered.await.map_err(|_| Problem::unknown("CONNECTION_LOST"))
+        receiver.await.map_err(|_| Problem::unknown("CONNECTION_LOST"))
     }
 
-    /// Moves bytes until the connection ends; those who wait then hear that it did.
+    /// Does the I/O until the connection closes, and then fails the pending requests.
     async fn drive(self: Rc<Self>, mut stream: Box<dyn Stream>) {
         let mut is_flushed = true;
         poll_fn(|context| {
@@ -195,7 +195,7 @@ impl State {
                     Ok(None) => break,
                     Ok(Some(Event::Answer { correlation, answer })) => {
                         if let Some(waiting) = self.waiting.remove(&correlation) {
-                            // Whoever asked waits for it.
+                            // The caller may have stopped waiting.
                             let _gone = waiting.send(answer);
                         }
                     }

@@ -1,4 +1,4 @@
-//! The databases that can be put under load, one driver each.
+//! The drivers, one for each database and protocol.
 
 pub mod etcd;
 pub mod grpc;
@@ -17,9 +17,9 @@ use kritaclient::{Options, Security};
 
 use crate::Failure;
 
-/// How a driver reaches its database.
+/// The settings with which a driver connects to its database.
 #[derive(Clone, Debug)]
-pub struct Reach {
+pub struct ClientSettings {
     /// `host:port` of every node.
     pub nodes: Vec<String>,
     /// Advertised addresses that do not lead to the cluster from here. Their requests go through one of `nodes`.
@@ -28,7 +28,7 @@ pub struct Reach {
     pub cluster_name: String,
     /// The token; Krita only.
     pub token: String,
-    /// The authority as PEM; `None`: plain text.
+    /// The CA certificate as PEM; `None` for plain text.
     pub ca_pem: Option<Vec<u8>>,
     /// The cluster's log time in milliseconds, and when it was read; Krita only.
     pub log_time: (u64, Instant),
@@ -36,8 +36,8 @@ pub struct Reach {
     pub has_idempotency_keys: bool,
 }
 
-impl Reach {
-    /// As a client of Krita would.
+impl ClientSettings {
+    /// Takes the settings from the options of a Krita client.
     pub fn of(options: &Options) -> Self {
         Self {
             nodes: options.nodes.clone(),
@@ -66,7 +66,8 @@ impl Reach {
         }
     }
 
-    /// The node of one of many connections: they are spread evenly. `thread` makes threads begin elsewhere.
+    /// Returns the address for a connection, round-robin. Callers add their thread's number, to start at different
+    /// nodes.
     fn node(&self, number: usize) -> &str {
         &self.nodes[number % self.nodes.len()]
     }
@@ -78,8 +79,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long connecting may take: with many clients the handshakes queue up.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The answer, or a problem if it took too long.
-async fn within<T>(
+/// Fails a request that takes longer than [`REQUEST_TIMEOUT`].
+async fn with_timeout<T>(
     future: impl Future<Output = Result<T, crate::target::Problem>>,
 ) -> Result<T, crate::target::Problem> {
     match tokio::time::timeout(REQUEST_TIMEOUT, future).await {
@@ -91,7 +92,7 @@ async fn within<T>(
 /// Runs one thread's work on tokio, with tasks that stay on the thread.
 ///
 /// # Errors
-/// The executor cannot start, or what the work says.
+/// The executor cannot start, or `work` fails.
 pub fn on_tokio<R>(work: impl Future<Output = Result<R, Failure>>) -> Result<R, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::new(format!("cannot start an executor: {error}")))?;

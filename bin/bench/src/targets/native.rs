@@ -1,5 +1,5 @@
-//! Krita by its native protocol, on the servers' own runtime: as a client library does, each request goes to the core
-//! that leads its shard, over connections that the thread's workers share.
+//! The driver for Krita's native protocol, on the servers' own runtime. Like a client library, it sends each request to
+//! the core that leads its shard. The thread's workers share the connections.
 
 mod slice_scan;
 mod transaction;
@@ -26,18 +26,18 @@ use kritaclient::core::message::{Request as Wire, Response, ServerError};
 use kritaclient::core::parts::page_in;
 use kritaclient::core::routing::{is_divided, session_for, shard_for};
 use kritaclient::core::session::{LogClock, Sessions, Ticket};
-use kritaclient::core::topology::{Target as Place, Topology};
+use kritaclient::core::topology::{Target as Destination, Topology};
 use kritaclient::core::transaction::HotKeys;
 use rustls::ClientConfig;
 
 use super::link::Link;
 use super::retries::{Outcome, Retries, Step};
-use super::{REQUEST_TIMEOUT, Reach};
+use super::{ClientSettings, REQUEST_TIMEOUT};
 use crate::Failure;
 use crate::accounts::Posting;
-use crate::target::{Answer, Change, Found, Problem, Request, Target};
+use crate::target::{Change, Found, Problem, Reply, Request, Target};
 
-/// Workers that share a session: fewer than a session's window, so that one always has room.
+/// The number of workers that share a session. It is below the size of a session's window.
 const WORKERS_PER_SESSION: usize = 128;
 
 /// How often a write checks whether its session's window has space again.
@@ -45,11 +45,11 @@ const WINDOW_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The connections to one core of one node.
 struct Group {
-    place: Place,
+    destination: Destination,
     slots: Vec<RefCell<Slot>>,
 }
 
-/// A place for a connection.
+/// The state of one connection of a group.
 enum Slot {
     Open(Rc<Link>),
     /// A worker is connecting it.
@@ -60,13 +60,13 @@ enum Slot {
 /// One thread's connections to a cluster.
 pub struct Native {
     runtime: GlommioRuntime,
-    reach: Reach,
+    settings: ClientSettings,
     tls: Option<Arc<ClientConfig>>,
     started: Instant,
     topology: RefCell<Topology>,
     per_core: usize,
-    groups: RefCell<BTreeMap<Place, Rc<Group>>>,
-    /// By shard number; forgotten when the map changes.
+    groups: RefCell<BTreeMap<Destination, Rc<Group>>>,
+    /// A cache by shard number, cleared when the shard map changes.
     by_shard: RefCell<BTreeMap<u32, Rc<Group>>>,
     sessions: RefCell<Vec<Sessions>>,
     clock: RefCell<LogClock>,
@@ -76,12 +76,16 @@ pub struct Native {
 }
 
 impl Native {
-    /// Connects `connections`, spread over the cores that lead shards, at least one to each.
+    /// Opens `connections` connections, spread over the cores that lead shards, and at least one to each.
     ///
     /// # Errors
     /// The cluster cannot be reached, or refuses this client.
-    pub async fn connect(runtime: GlommioRuntime, reach: Reach, connections: u32) -> Result<Self, Failure> {
-        let tls = match &reach.ca_pem {
+    pub async fn connect(
+        runtime: GlommioRuntime,
+        settings: ClientSettings,
+        connections: u32,
+    ) -> Result<Self, Failure> {
+        let tls = match &settings.ca_pem {
             None => None,
             Some(ca_pem) => {
                 let tls = krita_net::tls::client_config(ca_pem);
@@ -90,8 +94,8 @@ impl Native {
         };
         let mut failure = Failure::new("no nodes are configured");
         let mut first = None;
-        for address in &reach.nodes {
-            let greeting = greeting(&reach, None);
+        for address in &settings.nodes {
+            let greeting = greeting(&settings, None);
             match Link::connect(&runtime, address, tls.as_ref(), &greeting).await {
                 Ok(connected) => {
                     first = Some(connected);
@@ -109,7 +113,7 @@ impl Native {
         clock.learn(hello.log_time_ms, Moment(0));
         let native = Self {
             runtime,
-            reach,
+            settings,
             tls,
             started,
             topology: RefCell::new(topology),
@@ -126,11 +130,12 @@ impl Native {
 
     async fn connect_all(mut self, connections: u32) -> Result<Self, Failure> {
         let ring = self.ring();
-        let place = |(shard, _)| self.topology.borrow().shard_target(shard, None, 0, Moment(0));
-        let places: std::collections::BTreeSet<Place> = ring.shards().filter_map(place).collect();
-        self.per_core = (connections as usize).div_ceil(places.len().max(1)).max(1);
-        for place in places {
-            let group = self.group(place);
+        let destination = |(shard, _)| self.topology.borrow().shard_target(shard, None, 0, Moment(0));
+        let destinations: std::collections::BTreeSet<Destination> =
+            ring.shards().filter_map(destination).collect();
+        self.per_core = (connections as usize).div_ceil(destinations.len().max(1)).max(1);
+        for destination in destinations {
+            let group = self.group(destination);
             for slot in 0..group.slots.len() {
                 if let Err(problem) = self.link(&group, slot).await {
                     return Err(Failure::new(format!("cannot connect: {}", problem.name)));
@@ -144,29 +149,29 @@ impl Native {
         self.topology.borrow().ring().clone()
     }
 
-    fn moment(&self) -> Moment {
+    fn now(&self) -> Moment {
         Moment(u64::try_from(self.runtime.now().since(self.started).as_millis()).unwrap_or(u64::MAX))
     }
 
-    fn group(&self, place: Place) -> Rc<Group> {
+    fn group(&self, destination: Destination) -> Rc<Group> {
         let new = || {
             let slots = (0..self.per_core).map(|_| RefCell::new(Slot::Empty)).collect();
-            Rc::new(Group { place: place.clone(), slots })
+            Rc::new(Group { destination: destination.clone(), slots })
         };
-        self.groups.borrow_mut().entry(place.clone()).or_insert_with(new).clone()
+        self.groups.borrow_mut().entry(destination.clone()).or_insert_with(new).clone()
     }
 
     fn group_of(&self, shard: u32) -> Result<Rc<Group>, Problem> {
         if let Some(group) = self.by_shard.borrow().get(&shard) {
             return Ok(group.clone());
         }
-        let place = self.topology.borrow().shard_target(shard, None, 0, self.moment());
-        let group = self.group(place.ok_or_else(|| Problem::refused("NO_LEADER_KNOWN"))?);
+        let destination = self.topology.borrow().shard_target(shard, None, 0, self.now());
+        let group = self.group(destination.ok_or_else(|| Problem::refused("NO_LEADER_KNOWN"))?);
         self.by_shard.borrow_mut().insert(shard, group.clone());
         Ok(group)
     }
 
-    /// A connection of a group, made anew if it has ended.
+    /// Returns one connection of a group, and reconnects if it has closed.
     async fn link(&self, group: &Group, slot: usize) -> Result<Rc<Link>, Problem> {
         match &*group.slots[slot].borrow() {
             Slot::Open(link) if link.is_open() => return Ok(link.clone()),
@@ -174,11 +179,11 @@ impl Native {
             Slot::Open(_) | Slot::Empty => {}
         }
         *group.slots[slot].borrow_mut() = Slot::Connecting;
-        let (address, core) = match self.reach.unreachable.contains(&group.place.address) {
-            true => (self.reach.node(group.place.node_number as usize), None),
-            false => (group.place.address.as_str(), group.place.core),
+        let (address, core) = match self.settings.unreachable.contains(&group.destination.address) {
+            true => (self.settings.node(group.destination.node_number as usize), None),
+            false => (group.destination.address.as_str(), group.destination.core),
         };
-        let greeting = greeting(&self.reach, core);
+        let greeting = greeting(&self.settings, core);
         let connected = Link::connect(&self.runtime, address, self.tls.as_ref(), &greeting).await;
         match connected {
             Ok((link, _)) => {
@@ -188,7 +193,7 @@ impl Native {
             Err(_) => {
                 *group.slots[slot].borrow_mut() = Slot::Empty;
                 // The retry goes to another node, which knows the new leader.
-                self.topology.borrow_mut().failed(group.place.node_number, self.moment());
+                self.topology.borrow_mut().failed(group.destination.node_number, self.now());
                 self.by_shard.borrow_mut().clear();
                 Err(Problem::refused("NOT_CONNECTED"))
             }
@@ -206,8 +211,8 @@ impl Native {
             Err(_) => None,
         };
         if let Some(served_by) = served_by
-            && (served_by.node_number != group.place.node_number
-                || group.place.core.is_some_and(|core| u32::from(core) != served_by.core))
+            && (served_by.node_number != group.destination.node_number
+                || group.destination.core.is_some_and(|core| u32::from(core) != served_by.core))
         {
             let is_stale = self.topology.borrow_mut().hint(served_by);
             self.by_shard.borrow_mut().remove(&shard);
@@ -220,10 +225,10 @@ impl Native {
 
     /// A read, retried as the client library would.
     async fn read(&self, worker: u32, slice: u32, mut request: Wire) -> Outcome {
-        let mut retries = Retries::new(CallKind::Read, self.moment());
+        let mut retries = Retries::new(CallKind::Read, self.now());
         loop {
             let outcome = self.attempt(worker, slice, &request).await;
-            match retries.after(outcome, self.moment(), || self.runtime.random_u64()) {
+            match retries.after(outcome, self.now(), || self.runtime.random_u64()) {
                 Step::Done(outcome) => return outcome,
                 Step::Retry(retry) => self.prepare_retry(&retries, retry, &mut request).await,
             }
@@ -231,7 +236,7 @@ impl Native {
         }
     }
 
-    /// Waits and refreshes the map as `retry` says, and gives the request the time that remains.
+    /// Waits and refreshes the map as `retry` requires, and gives the request the time that remains.
     async fn prepare_retry(&self, retries: &Retries, retry: Retry, request: &mut Wire) {
         if retry.pause_ms > 0 {
             self.runtime.sleep(Duration::from_millis(retry.pause_ms)).await;
@@ -239,10 +244,10 @@ impl Native {
         if retry.refresh {
             self.refresh().await;
         }
-        request.set_timeout_ms(retries.remaining_ms(self.moment()));
+        request.set_timeout_ms(retries.remaining_ms(self.now()));
     }
 
-    /// Fetches the map from whoever has it; one worker at a time.
+    /// Fetches the shard map over any open connection, unless another worker is already doing so.
     async fn refresh(&self) {
         if self.is_refreshing.replace(true) {
             return;
@@ -257,8 +262,8 @@ impl Native {
         }
         for link in links {
             if let Ok(status) = status(&link).await {
-                // A map of another cluster is not taken; its nodes then refuse what is asked.
-                let _kept = self.topology.borrow_mut().update(&status);
+                // The update fails for the map of another cluster, whose nodes then reject our requests.
+                let _updated = self.topology.borrow_mut().update(&status);
                 self.by_shard.borrow_mut().clear();
                 break;
             }
@@ -269,7 +274,7 @@ impl Native {
     /// A write, retried as the client library would. Its request id makes it apply at most once.
     async fn write(&self, worker: u32, slice: u32, mut request: Wire) -> Outcome {
         let session = worker as usize / WORKERS_PER_SESSION;
-        let mut retries = Retries::new(CallKind::Write { condition_is_remembered: true }, self.moment());
+        let mut retries = Retries::new(CallKind::Write { condition_is_remembered: true }, self.now());
         let mut ticket = self.begin_write(session, slice, &request, &retries).await?;
         let outcome = loop {
             request.set_request_id(self.sessions.borrow()[session].request_id(&ticket));
@@ -277,13 +282,9 @@ impl Native {
             if let Ok(Err(error)) = &outcome
                 && error.session_refused()
             {
-                self.sessions.borrow_mut()[session].refused(
-                    &ticket,
-                    error.message.log_time_ms,
-                    self.moment(),
-                );
+                self.sessions.borrow_mut()[session].refused(&ticket, error.message.log_time_ms, self.now());
             }
-            let retry = match retries.after(outcome, self.moment(), || self.runtime.random_u64()) {
+            let retry = match retries.after(outcome, self.now(), || self.runtime.random_u64()) {
                 Step::Done(outcome) => break outcome,
                 Step::Retry(retry) => retry,
             };
@@ -312,7 +313,7 @@ impl Native {
         retries: &Retries,
     ) -> Result<Ticket, Problem> {
         loop {
-            let now = self.moment();
+            let now = self.now();
             if self.sessions.borrow().len() <= session {
                 let log_time_ms = self.clock.borrow().estimate(now);
                 self.sessions.borrow_mut().resize_with(session + 1, || {
@@ -336,39 +337,40 @@ impl Native {
         self.topology.borrow().slice_of(key)
     }
 
-    /// Does something for each slice's and shard's part of a list at once, and all of it before it returns.
+    /// Groups `items` by slice and shard, and calls `send` for all groups concurrently. Waits for all calls, even if
+    /// one fails, and returns each result with the positions of its items.
     async fn by_shard<I: Clone, A, F: Future<Output = Result<A, Problem>>>(
         &self,
         items: &[I],
         key: impl Fn(&I) -> &[u8],
-        ask: impl Fn(u32, Vec<I>) -> F,
+        send: impl Fn(u32, Vec<I>) -> F,
     ) -> Result<Vec<(Vec<usize>, A)>, Problem> {
         let ring = self.ring();
         let mut parts: BTreeMap<(u32, u32), Vec<usize>> = BTreeMap::new();
         for (position, item) in items.iter().enumerate() {
             parts.entry((self.slice_of(key(item)), ring.shard_of(key(item)))).or_default().push(position);
         }
-        let asked = parts.iter().map(|((slice, _), positions)| {
-            ask(*slice, positions.iter().map(|position| items[*position].clone()).collect())
+        let calls = parts.iter().map(|((slice, _), positions)| {
+            send(*slice, positions.iter().map(|position| items[*position].clone()).collect())
         });
-        let answers = join_all(asked).await;
-        parts.into_values().zip(answers).map(|(positions, answer)| Ok((positions, answer?))).collect()
+        let results = join_all(calls).await;
+        parts.into_values().zip(results).map(|(positions, result)| Ok((positions, result?))).collect()
     }
 
-    async fn scan(&self, worker: u32, start: Bytes, items: u32) -> Result<Answer, Problem> {
+    async fn scan(&self, worker: u32, start: Bytes, items: u32) -> Result<Reply, Problem> {
         let ring = self.ring();
         let shards = ring.shard_count() as u32;
         let mut merge = Merge::of_parts(ring.shards().map(|(_, range)| range), &start);
         let mut found = Vec::new();
-        // Each shard's fair part and some more: few pages are then too short, and little is read in vain.
+        // Request twice a shard's expected share: few scans then need a second page, and little is read in vain.
         let items_max = items / shards * 2 + 4;
         loop {
             match merge.next_item() {
-                Merged::End => return Ok(Answer::Items(found)),
+                Merged::End => return Ok(Reply::Items(found)),
                 Merged::Item(item) => {
                     found.push((item.key, item.value));
                     if found.len() >= items as usize {
-                        return Ok(Answer::Items(found));
+                        return Ok(Reply::Items(found));
                     }
                 }
                 Merged::Waiting => {
@@ -388,9 +390,9 @@ impl Native {
                             continue;
                         }
                         let Response::Scan(page) = page?.map_err(|error| problem(&error))? else {
-                            return Err(Problem::odd());
+                            return Err(Problem::unexpected_response());
                         };
-                        merge.page(fetch.shard, page).map_err(|_| Problem::odd())?;
+                        merge.page(fetch.shard, page).map_err(|_| Problem::unexpected_response())?;
                     }
                 }
             }
@@ -404,12 +406,12 @@ impl Native {
             Ok(Response::Get(reply)) => {
                 Ok(reply.found.then_some(Found { value: reply.value, version: reply.version }))
             }
-            Ok(_) => Err(Problem::odd()),
+            Ok(_) => Err(Problem::unexpected_response()),
             Err(error) => Err(problem(&error)),
         }
     }
 
-    async fn get_many(&self, worker: u32, keys: &[Bytes]) -> Result<Answer, Problem> {
+    async fn get_many(&self, worker: u32, keys: &[Bytes]) -> Result<Reply, Problem> {
         let parts = self.by_shard(
             keys,
             |key| key,
@@ -426,7 +428,7 @@ impl Native {
                 };
                 match self.read(worker, slice, Wire::Batch(batch)).await? {
                     Ok(Response::Batch(reply)) => Ok(reply.results),
-                    Ok(_) => Err(Problem::odd()),
+                    Ok(_) => Err(Problem::unexpected_response()),
                     Err(error) => Err(problem(&error)),
                 }
             },
@@ -437,10 +439,10 @@ impl Native {
                 values[position] = result.existed.then_some(result.value);
             }
         }
-        Ok(Answer::Values(values))
+        Ok(Reply::Values(values))
     }
 
-    async fn put_many(&self, worker: u32, pairs: &[(Bytes, Bytes)]) -> Result<Answer, Problem> {
+    async fn put_many(&self, worker: u32, pairs: &[(Bytes, Bytes)]) -> Result<Reply, Problem> {
         let parts = self.by_shard(
             pairs,
             |(key, _)| key,
@@ -462,7 +464,7 @@ impl Native {
                 }
             },
         );
-        parts.await.map(|_| Answer::Done)
+        parts.await.map(|_| Reply::Done)
     }
 }
 
@@ -474,10 +476,10 @@ fn timeout_ms() -> u32 {
     u32::try_from(REQUEST_TIMEOUT.as_millis()).unwrap_or(u32::MAX)
 }
 
-fn greeting(reach: &Reach, core: Option<u16>) -> Greeting {
+fn greeting(settings: &ClientSettings, core: Option<u16>) -> Greeting {
     Greeting {
-        cluster_name: reach.cluster_name.clone(),
-        token: reach.token.clone(),
+        cluster_name: settings.cluster_name.clone(),
+        token: settings.token.clone(),
         core,
         client_name: concat!("krita-bench ", env!("CARGO_PKG_VERSION")).to_owned(),
     }
@@ -486,7 +488,7 @@ fn greeting(reach: &Reach, core: Option<u16>) -> Greeting {
 async fn status(link: &Link) -> Result<v1::ClusterStatusReply, Problem> {
     match link.call(&Wire::ClusterStatus(v1::ClusterStatus {})).await? {
         Ok(Response::ClusterStatus(status)) => Ok(status),
-        Ok(_) => Err(Problem::odd()),
+        Ok(_) => Err(Problem::unexpected_response()),
         Err(error) => Err(problem(&error)),
     }
 }
@@ -520,7 +522,7 @@ pub(super) fn problem(error: &ServerError) -> Problem {
     Problem { name: error.code.name().to_owned(), is_unknown }
 }
 
-/// The condition that a value is still the one that was found.
+/// Returns the condition that a key has not changed since it was read.
 pub(super) fn unchanged(found: Option<&Found>) -> v1::Condition {
     let version = found.map_or(0, |found| found.version);
     v1::Condition { condition: Some(v1::condition::Condition::IfVersion(version)) }
@@ -539,20 +541,20 @@ pub(super) fn add_operations(postings: &[Posting]) -> Vec<v1::Operation> {
     adds.map(v1::operation::Operation::Add).map(operation).collect()
 }
 
-/// One change of many.
+/// Converts a change into a conditional put.
 pub(super) fn put_if_unchanged(change: Change) -> v1::operation::Operation {
     let Change { key, found, value } = change;
     v1::operation::Operation::Put(v1::OperationPut { key, value, condition: Some(unchanged(found.as_ref())) })
 }
 
 impl Target for Native {
-    async fn perform(&self, worker: u32, request: Request) -> Result<Answer, Problem> {
+    async fn perform(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
         match request {
             Request::Put { key, value } => {
                 let slice = self.slice_of(&key);
                 let put = v1::Put { key, value, timeout_ms: timeout_ms(), ..v1::Put::default() };
                 match self.write(worker, slice, Wire::Put(put)).await? {
-                    Ok(_) => Ok(Answer::Done),
+                    Ok(_) => Ok(Reply::Done),
                     Err(error) => Err(problem(&error)),
                 }
             }
@@ -564,9 +566,9 @@ impl Target for Native {
                 let batch =
                     v1::Batch { shard: slice, operations, timeout_ms: timeout_ms(), ..Default::default() };
                 let written = self.write(worker, slice, Wire::Batch(batch)).await?;
-                written.map(|_| Answer::Done).map_err(|error| problem(&error))
+                written.map(|_| Reply::Done).map_err(|error| problem(&error))
             }
-            Request::Get { key } => self.get(worker, key).await.map(Answer::Value),
+            Request::Get { key } => self.get(worker, key).await.map(Reply::Value),
             Request::Add(postings) => self.add(worker, &postings).await,
             Request::ReadModifyWrite(postings) => self.read_modify_write(worker, &postings).await,
             Request::Scan { start, items } => self.scan(worker, start, items).await,
@@ -577,8 +579,8 @@ impl Target for Native {
                 let condition = Some(unchanged(found.as_ref()));
                 let put = v1::Put { key, value, condition, timeout_ms: timeout_ms(), ..v1::Put::default() };
                 match self.write(worker, slice, Wire::Put(put)).await? {
-                    Ok(_) => Ok(Answer::Done),
-                    Err(error) if error.code == ErrorCode::ConditionFailed => Ok(Answer::NotSwapped),
+                    Ok(_) => Ok(Reply::Done),
+                    Err(error) if error.code == ErrorCode::ConditionFailed => Ok(Reply::NotSwapped),
                     Err(error) => Err(problem(&error)),
                 }
             }
@@ -592,8 +594,8 @@ impl Target for Native {
                     ..v1::Transact::default()
                 };
                 match self.write(worker, slice, Wire::Transact(together)).await? {
-                    Ok(_) => Ok(Answer::Done),
-                    Err(error) if error.code == ErrorCode::ConditionFailed => Ok(Answer::NotSwapped),
+                    Ok(_) => Ok(Reply::Done),
+                    Err(error) if error.code == ErrorCode::ConditionFailed => Ok(Reply::NotSwapped),
                     Err(error) => Err(problem(&error)),
                 }
             }

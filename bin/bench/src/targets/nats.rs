@@ -1,5 +1,5 @@
-//! NATS JetStream: a stream with three replicas that keeps the last message of each subject, which is how NATS stores
-//! keys. Reads ask the stream's leader, as fresh as NATS reads are.
+//! The driver for NATS JetStream. It uses a stream with three replicas that retains the last message of each subject,
+//! which is how NATS stores keys. Reads go to the stream's leader, which is the strongest consistency that NATS offers.
 
 use std::future::Future;
 use std::time::Duration;
@@ -12,14 +12,14 @@ use async_nats::jetstream::{self, Context};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 
-use super::{CONNECT_TIMEOUT, Reach, within};
+use super::{CONNECT_TIMEOUT, ClientSettings, with_timeout};
 use crate::Failure;
-use crate::target::{Answer, Found, Problem, Request, Target};
+use crate::target::{Found, Problem, Reply, Request, Target};
 
-/// The stream, and what the subjects of keys begin with.
+/// The name of the stream, and the prefix of its subjects.
 const STREAM: &str = "bench";
 
-/// One connection, and the stream as seen by it.
+/// One connection, and its handle of the stream.
 struct Link {
     context: Context,
     stream: Stream,
@@ -31,15 +31,19 @@ pub struct Nats {
 }
 
 impl Nats {
-    /// Connects, and makes the stream if it is not there. Plain text only.
+    /// Connects, and creates the stream if it does not exist. Plain text only.
     ///
     /// # Errors
-    /// A node cannot be reached, or the cluster makes no stream.
-    pub async fn connect(reach: &Reach, connections: u32, thread: usize) -> Result<Self, Failure> {
-        let replicas = reach.nodes.len().min(3);
+    /// A node cannot be reached, or the stream cannot be created.
+    pub async fn connect(
+        settings: &ClientSettings,
+        connections: u32,
+        thread: usize,
+    ) -> Result<Self, Failure> {
+        let replicas = settings.nodes.len().min(3);
         let mut links = Vec::new();
         for number in 0..connections as usize {
-            let address = reach.node(thread + number);
+            let address = settings.node(thread + number);
             let options = ConnectOptions::new().connection_timeout(CONNECT_TIMEOUT);
             let client = options.connect(address).await;
             let client = client
@@ -61,21 +65,21 @@ impl Nats {
         Ok(Self { links })
     }
 
-    async fn perform_unbounded(&self, worker: u32, request: Request) -> Result<Answer, Problem> {
+    async fn perform_unbounded(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
         let link = &self.links[worker as usize % self.links.len()];
         match request {
             Request::Put { key, value } => {
                 let message = PublishMessage::build().payload(value);
-                link.publish(subject(&key)?, message).await.map(|()| Answer::Done).map_err(problem)
+                link.publish(subject(&key)?, message).await.map(|()| Reply::Done).map_err(problem)
             }
-            Request::Get { key } => link.get(&key).await.map(Answer::Value),
+            Request::Get { key } => link.get(&key).await.map(Reply::Value),
             Request::Swap { key, found, value } => {
                 let message = PublishMessage::build().payload(value);
                 let message = message.expected_last_subject_sequence(found.map_or(0, |found| found.version));
                 match link.publish(subject(&key)?, message).await {
-                    Ok(()) => Ok(Answer::Done),
+                    Ok(()) => Ok(Reply::Done),
                     Err(error) if error.kind() == PublishErrorKind::WrongLastSequence => {
-                        Ok(Answer::NotSwapped)
+                        Ok(Reply::NotSwapped)
                     }
                     Err(error) => Err(problem(error)),
                 }
@@ -85,17 +89,17 @@ impl Nats {
             Request::SwapTogether(_) | Request::Add(_) | Request::ReadModifyWrite(_) => {
                 Err(Problem::refused("NO_TRANSACTIONS"))
             }
-            // It has no batches: all are on their way at once, and each is answered by itself.
+            // NATS has no batches, so the messages are published concurrently.
             Request::PutMany(pairs) => {
                 let puts = pairs.into_iter().map(async |(key, value)| {
                     let message = PublishMessage::build().payload(value);
                     link.publish(subject(&key)?, message).await.map_err(problem)
                 });
-                try_join_all(puts).await.map(|_| Answer::Done)
+                try_join_all(puts).await.map(|_| Reply::Done)
             }
             Request::GetMany(keys) => {
                 let gets = keys.iter().map(async |key| Ok(link.get(key).await?.map(|found| found.value)));
-                try_join_all(gets).await.map(Answer::Values)
+                try_join_all(gets).await.map(Reply::Values)
             }
         }
     }
@@ -116,7 +120,7 @@ impl Link {
     }
 }
 
-/// The keys of this program are words, as subjects want them.
+/// Returns the subject of a key. This program's keys are all valid subject tokens.
 fn subject(key: &Bytes) -> Result<String, Problem> {
     let key = std::str::from_utf8(key).map_err(|_| Problem::refused("KEY_IS_NO_TEXT"))?;
     Ok(format!("{STREAM}.{key}"))
@@ -127,8 +131,8 @@ fn problem(error: PublishError) -> Problem {
 }
 
 impl Target for Nats {
-    async fn perform(&self, worker: u32, request: Request) -> Result<Answer, Problem> {
-        within(self.perform_unbounded(worker, request)).await
+    async fn perform(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
+        with_timeout(self.perform_unbounded(worker, request)).await
     }
 
     async fn sleep(&self, duration: Duration) {

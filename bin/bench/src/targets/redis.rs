@@ -1,4 +1,4 @@
-//! redis, by RESP. One node; requests of one connection are pipelined by the client library.
+//! The driver for a single Redis node, over RESP. The client library pipelines the requests of each connection.
 
 use std::future::Future;
 use std::time::Duration;
@@ -7,11 +7,11 @@ use ::redis::aio::MultiplexedConnection;
 use ::redis::{AsyncConnectionConfig, Client, RedisError, Script, ToRedisArgs, Value, cmd, pipe};
 use bytes::Bytes;
 
-use super::{CONNECT_TIMEOUT, REQUEST_TIMEOUT, Reach};
+use super::{CONNECT_TIMEOUT, ClientSettings, REQUEST_TIMEOUT};
 use crate::Failure;
-use crate::target::{Answer, Found, Problem, Request, Target};
+use crate::target::{Found, Problem, Reply, Request, Target};
 
-/// Redis has no compare-and-swap of its own: what its users do is a script, which runs alone.
+/// Compare-and-swap as a Lua script, which Redis runs atomically. Redis has no such command.
 const SWAP: &str = "if redis.call('GET', KEYS[1]) == ARGV[1] then redis.call('SET', KEYS[1], ARGV[2]) return 1 end \
                     return 0";
 
@@ -26,10 +26,14 @@ impl Redis {
     ///
     /// # Errors
     /// The server cannot be reached.
-    pub async fn connect(reach: &Reach, connections: u32, thread: usize) -> Result<Self, Failure> {
+    pub async fn connect(
+        settings: &ClientSettings,
+        connections: u32,
+        thread: usize,
+    ) -> Result<Self, Failure> {
         let mut opened = Vec::new();
         for number in 0..connections as usize {
-            let address = reach.node(thread + number);
+            let address = settings.node(thread + number);
             let failed =
                 |error: RedisError| Failure::new(format!("cannot connect to Redis at {address}: {error}"));
             let client = Client::open(format!("redis://{address}/")).map_err(failed)?;
@@ -56,22 +60,22 @@ fn bulk(value: Value) -> Result<Option<Bytes>, Problem> {
     match value {
         Value::Nil => Ok(None),
         Value::BulkString(bytes) => Ok(Some(bytes.into())),
-        _ => Err(Problem::odd()),
+        _ => Err(Problem::unexpected_response()),
     }
 }
 
 impl Target for Redis {
-    async fn perform(&self, worker: u32, request: Request) -> Result<Answer, Problem> {
+    async fn perform(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
         let mut connection = self.connections[worker as usize % self.connections.len()].clone();
         let connection = &mut connection;
         match request {
             Request::Put { key, value } => {
                 let set = cmd("SET").arg(argument(&key)).arg(argument(&value)).query_async(connection).await;
-                set.map(|(): ()| Answer::Done).map_err(problem)
+                set.map(|(): ()| Reply::Done).map_err(problem)
             }
             Request::Get { key } => {
                 let found = cmd("GET").arg(argument(&key)).query_async(connection).await.map_err(problem)?;
-                Ok(Answer::Value(bulk(found)?.map(|value| Found { value, version: 0 })))
+                Ok(Reply::Value(bulk(found)?.map(|value| Found { value, version: 0 })))
             }
             Request::Scan { .. } => Err(Problem::refused("NO_ORDERED_SCAN")),
             Request::PutExpiring { .. } => Err(Problem::refused("NO_TTL")),
@@ -83,7 +87,7 @@ impl Target for Redis {
                 for (key, value) in &pairs {
                     set.arg(argument(key)).arg(argument(value));
                 }
-                set.query_async(connection).await.map(|(): ()| Answer::Done).map_err(problem)
+                set.query_async(connection).await.map(|(): ()| Reply::Done).map_err(problem)
             }
             Request::GetMany(keys) => {
                 let mut gets = pipe();
@@ -91,14 +95,14 @@ impl Target for Redis {
                     gets.cmd("GET").arg(argument(key));
                 }
                 let values: Vec<Value> = gets.query_async(connection).await.map_err(problem)?;
-                Ok(Answer::Values(values.into_iter().map(bulk).collect::<Result<_, _>>()?))
+                Ok(Reply::Values(values.into_iter().map(bulk).collect::<Result<_, _>>()?))
             }
             Request::Swap { key, found, value } => {
                 let before = found.map(|found| found.value).unwrap_or_default();
                 let mut call = self.swap.key(argument(&key));
                 call.arg(argument(&before)).arg(argument(&value));
                 let swapped: i64 = call.invoke_async(connection).await.map_err(problem)?;
-                Ok(if swapped == 1 { Answer::Done } else { Answer::NotSwapped })
+                Ok(if swapped == 1 { Reply::Done } else { Reply::NotSwapped })
             }
         }
     }

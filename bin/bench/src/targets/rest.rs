@@ -1,5 +1,5 @@
-//! Krita by REST over HTTP/1.1. A connection carries one request at a time, so each worker has one of its own,
-//! whatever number of connections was asked for.
+//! The driver for Krita's REST API over HTTP/1.1. A connection carries one request at a time, so each worker has its
+//! own, regardless of `--connections`.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -23,19 +23,19 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::safe_retries::{Failed, SafeRetries};
-use super::{CONNECT_TIMEOUT, Reach, within};
+use super::{CONNECT_TIMEOUT, ClientSettings, with_timeout};
 use crate::Failure;
 use crate::accounts::Posting;
-use crate::target::{Answer, Change, Found, Problem, Request, Target};
+use crate::target::{Change, Found, Problem, Reply, Request, Target};
 
 type Sender = SendRequest<Full<Bytes>>;
 
-/// One thread's connections, spread over the nodes, which forward what they do not lead.
+/// One thread's connections, spread over the nodes. A node forwards requests for the shards that it does not lead.
 pub struct KritaRest {
-    reach: Reach,
+    settings: ClientSettings,
     thread: usize,
     tls: Option<Arc<ClientConfig>>,
-    /// By worker; empty while its request is under way, or after it broke.
+    /// Indexed by worker. An entry is `None` while its request is in flight, and after a connection error.
     senders: RefCell<Vec<Option<Sender>>>,
     retries: SafeRetries,
 }
@@ -45,8 +45,8 @@ impl KritaRest {
     ///
     /// # Errors
     /// A node cannot be reached.
-    pub async fn connect(reach: Reach, workers: u32, thread: usize) -> Result<Self, Failure> {
-        let tls = match &reach.ca_pem {
+    pub async fn connect(settings: ClientSettings, workers: u32, thread: usize) -> Result<Self, Failure> {
+        let tls = match &settings.ca_pem {
             None => None,
             Some(ca_pem) => {
                 let tls = krita_net::tls::client_config(ca_pem);
@@ -55,11 +55,16 @@ impl KritaRest {
                 Some(Arc::new(tls))
             }
         };
-        let rest =
-            Self { retries: SafeRetries::new(&reach)?, reach, thread, tls, senders: RefCell::default() };
+        let rest = Self {
+            retries: SafeRetries::new(&settings)?,
+            settings,
+            thread,
+            tls,
+            senders: RefCell::default(),
+        };
         for worker in 0..workers {
             let sender = rest.open(worker).await.map_err(|reason| {
-                let address = rest.reach.node(thread + worker as usize);
+                let address = rest.settings.node(thread + worker as usize);
                 Failure::new(format!("cannot connect to {address} over HTTP: {reason}"))
             })?;
             rest.senders.borrow_mut().push(Some(sender));
@@ -68,7 +73,7 @@ impl KritaRest {
     }
 
     async fn open(&self, worker: u32) -> Result<Sender, String> {
-        let address = self.reach.node(self.thread + worker as usize).to_owned();
+        let address = self.settings.node(self.thread + worker as usize).to_owned();
         let connecting = async {
             let tcp = TcpStream::connect(&address).await.map_err(|error| error.to_string())?;
             tcp.set_nodelay(true).map_err(|error| error.to_string())?;
@@ -76,7 +81,7 @@ impl KritaRest {
                 None => start(tcp).await,
                 Some(tls) => {
                     let name = ServerName::try_from(format!("any.{CORE_DOMAIN}"));
-                    let name = name.expect("a fixed domain is a name");
+                    let name = name.expect("the server name is valid");
                     let connected = TlsConnector::from(tls.clone()).connect(name, tcp).await;
                     start(connected.map_err(|error| error.to_string())?).await
                 }
@@ -87,7 +92,7 @@ impl KritaRest {
             .unwrap_or(Err("the connection timed out".to_owned()))
     }
 
-    /// Sends one request over the worker's connection; status, version and body of the answer.
+    /// Sends one request over the worker's connection. Returns the response's status, version and body.
     async fn send(
         &self,
         worker: u32,
@@ -99,24 +104,24 @@ impl KritaRest {
             Some(sender) => sender,
             None => self.open(worker).await.map_err(|_| Problem::refused("NOT_CONNECTED"))?,
         };
-        let mut request = request.header("host", self.reach.node(self.thread + worker as usize));
-        if !self.reach.token.is_empty() {
-            request = request.header("authorization", format!("Bearer {}", self.reach.token));
+        let mut request = request.header("host", self.settings.node(self.thread + worker as usize));
+        if !self.settings.token.is_empty() {
+            request = request.header("authorization", format!("Bearer {}", self.settings.token));
         }
         let request = request.body(Full::new(body)).map_err(|_| Problem::refused("NO_REQUEST"))?;
         sender.ready().await.map_err(|_| Problem::refused("NOT_CONNECTED"))?;
         let lost = |_| Problem::unknown("CONNECTION_LOST");
-        let answer = sender.send_request(request).await.map_err(lost)?;
-        let status = answer.status().as_u16();
-        let etag = answer.headers().get("etag").and_then(|tag| tag.to_str().ok());
+        let response = sender.send_request(request).await.map_err(lost)?;
+        let status = response.status().as_u16();
+        let etag = response.headers().get("etag").and_then(|tag| tag.to_str().ok());
         let version = etag.and_then(|tag| tag.trim_matches('"').parse().ok()).unwrap_or(0);
-        let body = answer.into_body().collect().await.map_err(lost)?.to_bytes();
+        let body = response.into_body().collect().await.map_err(lost)?.to_bytes();
         let mut senders = self.senders.borrow_mut();
-        let place = worker as usize;
-        if senders.len() <= place {
-            senders.resize_with(place + 1, || None);
+        let slot = worker as usize;
+        if senders.len() <= slot {
+            senders.resize_with(slot + 1, || None);
         }
-        senders[place] = Some(sender);
+        senders[slot] = Some(sender);
         Ok((status, version, body))
     }
 
@@ -135,12 +140,12 @@ impl KritaRest {
         };
         let body = body.map(|body| Bytes::from(body.to_string())).unwrap_or_default();
         match self.send(worker, request, body).await? {
-            (200, _, body) => serde_json::from_slice(&body).map_err(|_| Problem::odd()),
+            (200, _, body) => serde_json::from_slice(&body).map_err(|_| Problem::unexpected_response()),
             (status, _, _) => Err(problem(status)),
         }
     }
 
-    async fn add(&self, worker: u32, postings: &[Posting]) -> Result<Answer, Problem> {
+    async fn add(&self, worker: u32, postings: &[Posting]) -> Result<Reply, Problem> {
         let fields = |Posting { delta, at_least, .. }: &Posting| match at_least {
             Some(at_least) => json!({ "delta": delta, "at_least": at_least }),
             None => json!({ "delta": delta }),
@@ -156,24 +161,25 @@ impl KritaRest {
             ("/v1/batch".to_owned(), json!({ "atomic": true, "operations": operations.collect::<Value>() }))
         };
         match self.write_once(worker, &path, &body).await? {
-            true => Ok(Answer::Posted { conflicts: 0 }),
-            false => Err(Problem::odd()),
+            true => Ok(Reply::Posted { conflicts: 0 }),
+            false => Err(Problem::unexpected_response()),
         }
     }
 
     /// Reads the balances for update, and writes them. The caller's timeout bounds the attempts.
-    async fn read_modify_write(&self, worker: u32, postings: &[Posting]) -> Result<Answer, Problem> {
+    async fn read_modify_write(&self, worker: u32, postings: &[Posting]) -> Result<Reply, Problem> {
         let keys = postings.iter().map(|posting| json!({ "key_base64": STANDARD.encode(&posting.key) }));
         let mut lock = json!({ "keys": keys.collect::<Value>() });
         let mut conflicts = 0;
         loop {
             let locked = self.json(worker, "POST", "/v1/locks", Some(lock.clone())).await?;
-            let found = locked["results"].as_array().ok_or_else(Problem::odd)?.iter().map(|result| {
-                Some(Found {
-                    value: bytes(result.get("value_base64"))?,
-                    version: result["version"].as_u64()?,
-                })
-            });
+            let found =
+                locked["results"].as_array().ok_or_else(Problem::unexpected_response)?.iter().map(|result| {
+                    Some(Found {
+                        value: bytes(result.get("value_base64"))?,
+                        version: result["version"].as_u64()?,
+                    })
+                });
             let changes = Change::of_postings(postings, found.collect())?;
             let mut commit = json!({
                 "atomic": true,
@@ -184,7 +190,7 @@ impl KritaRest {
                 (commit["lock_token"], lock["previous_lock_token"]) = (token.into(), token.into());
             }
             if self.write_once(worker, "/v1/batch", &commit).await? {
-                return Ok(Answer::Posted { conflicts });
+                return Ok(Reply::Posted { conflicts });
             }
             conflicts += 1;
         }
@@ -218,15 +224,15 @@ impl KritaRest {
         self.retries.send(worker, attempt).await
     }
 
-    async fn perform_unbounded(&self, worker: u32, request: Request) -> Result<Answer, Problem> {
+    async fn perform_unbounded(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
         match request {
             Request::Put { key, value } => {
                 let mut put = http::Request::builder().method("PUT").uri(path(&key));
-                if self.reach.has_idempotency_keys {
+                if self.settings.has_idempotency_keys {
                     put = put.header("idempotency-key", self.retries.new_key());
                 }
                 match self.send(worker, put, value).await? {
-                    (200..=299, ..) => Ok(Answer::Done),
+                    (200..=299, ..) => Ok(Reply::Done),
                     (status, ..) => Err(problem(status)),
                 }
             }
@@ -237,8 +243,8 @@ impl KritaRest {
                     None => put.header("if-none-match", "*"),
                 };
                 match self.send(worker, put, value).await? {
-                    (200..=299, ..) => Ok(Answer::Done),
-                    (412, ..) => Ok(Answer::NotSwapped),
+                    (200..=299, ..) => Ok(Reply::Done),
+                    (412, ..) => Ok(Reply::NotSwapped),
                     (status, ..) => Err(problem(status)),
                 }
             }
@@ -248,8 +254,8 @@ impl KritaRest {
                 let post = http::Request::builder().method("POST").uri("/v1/batch");
                 let post = post.header("content-type", "application/json");
                 match self.send(worker, post, body.into()).await? {
-                    (200, ..) => Ok(Answer::Done),
-                    (412, ..) => Ok(Answer::NotSwapped),
+                    (200, ..) => Ok(Reply::Done),
+                    (412, ..) => Ok(Reply::NotSwapped),
                     (status, ..) => Err(problem(status)),
                 }
             }
@@ -259,8 +265,8 @@ impl KritaRest {
             Request::Get { key } => {
                 let get = http::Request::builder().method("GET").uri(path(&key));
                 match self.send(worker, get, Bytes::new()).await? {
-                    (200, version, value) => Ok(Answer::Value(Some(Found { value, version }))),
-                    (404, ..) => Ok(Answer::Value(None)),
+                    (200, version, value) => Ok(Reply::Value(Some(Found { value, version }))),
+                    (404, ..) => Ok(Reply::Value(None)),
                     (status, ..) => Err(problem(status)),
                 }
             }
@@ -268,11 +274,12 @@ impl KritaRest {
                 let start = URL_SAFE_NO_PAD.encode(&start);
                 let path = format!("/v1/scan?key_encoding=base64url&start={start}&limit={items}");
                 let page = self.json(worker, "GET", &path, None).await?;
-                let items = page.get("items").and_then(Value::as_array).ok_or_else(Problem::odd)?;
+                let items =
+                    page.get("items").and_then(Value::as_array).ok_or_else(Problem::unexpected_response)?;
                 let pair =
                     |item: &Value| Some((bytes(item.get("key_base64"))?, bytes(item.get("value_base64"))?));
                 let pairs: Option<Vec<_>> = items.iter().map(pair).collect();
-                pairs.map(Answer::Items).ok_or_else(Problem::odd)
+                pairs.map(Reply::Items).ok_or_else(Problem::unexpected_response)
             }
             Request::PutMany(pairs) => {
                 let put = |(key, value): &(Bytes, Bytes)| {
@@ -281,30 +288,33 @@ impl KritaRest {
                 };
                 let operations: Vec<Value> = pairs.iter().map(put).collect();
                 let body = json!({ "operations": operations });
-                self.json(worker, "POST", "/v1/batch", Some(body)).await.map(|_| Answer::Done)
+                self.json(worker, "POST", "/v1/batch", Some(body)).await.map(|_| Reply::Done)
             }
             Request::GetMany(keys) => {
                 let get = |key: &Bytes| json!({ "get": { "key_base64": STANDARD.encode(key) } });
                 let body = json!({ "operations": keys.iter().map(get).collect::<Vec<Value>>() });
-                let answer = self.json(worker, "POST", "/v1/batch", Some(body)).await?;
-                let results = answer.get("results").and_then(Value::as_array).ok_or_else(Problem::odd)?;
-                Ok(Answer::Values(results.iter().map(|result| bytes(result.get("value_base64"))).collect()))
+                let response = self.json(worker, "POST", "/v1/batch", Some(body)).await?;
+                let results = response
+                    .get("results")
+                    .and_then(Value::as_array)
+                    .ok_or_else(Problem::unexpected_response)?;
+                Ok(Reply::Values(results.iter().map(|result| bytes(result.get("value_base64"))).collect()))
             }
         }
     }
 }
 
-/// Speaks HTTP/1.1 over a stream, in a task of its own.
+/// Starts an HTTP/1.1 connection on a stream, and spawns the task that drives it.
 async fn start<S: AsyncRead + AsyncWrite + Unpin + 'static>(stream: S) -> Result<Sender, String> {
     let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
     tokio::task::spawn_local(async move {
-        // Whoever has a request on it hears of its end.
+        // A pending request receives the error too.
         let _ended = connection.await;
     });
     Ok(sender)
 }
 
-/// The path of a key: its letters and digits as they are, all else in percent.
+/// Returns the URL path of a key, with everything but letters and digits percent-encoded.
 fn path(key: &[u8]) -> String {
     format!("/v1/kv/{}", percent_encode(key, NON_ALPHANUMERIC))
 }
@@ -320,13 +330,13 @@ fn bytes(value: Option<&Value>) -> Option<Bytes> {
 }
 
 fn problem(status: u16) -> Problem {
-    // 520 is UNKNOWN_OUTCOME, 500 INTERNAL, 207 a batch that was done in part.
+    // 520 is UNKNOWN_OUTCOME, 500 is INTERNAL, and 207 is a partly applied batch.
     Problem { name: format!("HTTP_{status}"), is_unknown: matches!(status, 520 | 500 | 207) }
 }
 
 impl Target for KritaRest {
-    async fn perform(&self, worker: u32, request: Request) -> Result<Answer, Problem> {
-        within(self.perform_unbounded(worker, request)).await
+    async fn perform(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
+        with_timeout(self.perform_unbounded(worker, request)).await
     }
 
     async fn sleep(&self, duration: Duration) {

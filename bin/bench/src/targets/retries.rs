@@ -61,7 +61,7 @@ impl Retries {
         };
         match self.call.failed(attempt, now, random()) {
             Next::Retry(retry) => Step::Retry(retry),
-            // An earlier attempt may have been applied, whatever the last one says.
+            // An earlier attempt may have been applied, whatever the last one returned.
             Next::Fail(Error::UnknownOutcome(detail)) => {
                 Step::Done(Err(Problem::unknown(detail.code.name())))
             }

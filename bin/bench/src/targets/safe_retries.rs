@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use krita_proto::v1;
 
-use super::Reach;
+use super::ClientSettings;
 use crate::Failure;
 use crate::target::Problem;
 
@@ -30,10 +30,10 @@ pub(super) struct SafeRetries {
 }
 
 impl SafeRetries {
-    pub(super) fn new(reach: &Reach) -> Result<Self, Failure> {
+    pub(super) fn new(settings: &ClientSettings) -> Result<Self, Failure> {
         let random =
             getrandom::u64().map_err(|error| Failure::new(format!("cannot get random numbers: {error}")))?;
-        Ok(Self { first_session: (random >> 1) + 1, sequence: Cell::new(0), log_time: reach.log_time })
+        Ok(Self { first_session: (random >> 1) + 1, sequence: Cell::new(0), log_time: settings.log_time })
     }
 
     /// An idempotency key that no other request uses.
@@ -62,7 +62,7 @@ impl SafeRetries {
         let mut is_unknown = false;
         loop {
             let Failed { problem, is_retryable } = match attempt(id).await {
-                Ok(answer) => return Ok(answer),
+                Ok(response) => return Ok(response),
                 Err(failed) => failed,
             };
             is_unknown |= problem.is_unknown;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{POLL_INTERVAL, Thread};
 use crate::accounts::{self, Method, Outcomes, Pattern};
-use crate::target::{Answer, Problem, Request, Target};
+use crate::target::{Problem, Reply, Request, Target};
 
 /// The number of accounts that are loaded or read in one request.
 const ACCOUNT_BATCH: usize = 1_000;
@@ -37,8 +37,8 @@ impl<T: Target> Thread<T> {
             let keys: Vec<_> = (first..count.min(first + ACCOUNT_BATCH as u64)).map(accounts::key).collect();
             let expected = keys.len();
             let values = match self.perform_with_retries(0, Request::GetMany(keys)).await? {
-                Answer::Values(values) if values.len() == expected => values,
-                _ => return Err(Problem::odd()),
+                Reply::Values(values) if values.len() == expected => values,
+                _ => return Err(Problem::unexpected_response()),
             };
             for value in values {
                 let balance = value.map_or(Some(0), |value| krita_proto::counter::parse(&value));
@@ -71,12 +71,12 @@ impl<T: Target> Thread<T> {
             Method::ReadModifyWrite => Request::ReadModifyWrite(postings),
         };
         let problem = match self.target.perform(worker, request).await {
-            Ok(Answer::Posted { conflicts }) => {
+            Ok(Reply::Posted { conflicts }) => {
                 self.control.payments_acknowledged.fetch_add(1, Ordering::Relaxed);
                 self.tally.lock().conflicts += conflicts;
                 return Ok(());
             }
-            Ok(_) => Problem::odd(),
+            Ok(_) => Problem::unexpected_response(),
             Err(problem) => problem,
         };
         self.control.payments_unknown.fetch_add(u64::from(problem.is_unknown), Ordering::Relaxed);

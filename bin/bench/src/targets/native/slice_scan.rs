@@ -26,7 +26,7 @@ impl Native {
         let mut keys = Vec::new();
         for page in join_all((1..=self.ring().slice_count()).map(page)).await {
             let Response::Scan(page) = page?.map_err(|error| problem(&error))? else {
-                return Err(Problem::odd());
+                return Err(Problem::unexpected_response());
             };
             keys.extend(page.items.into_iter().map(|item| item.key));
         }

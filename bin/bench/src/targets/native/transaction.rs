@@ -15,11 +15,11 @@ use kritaclient::{Condition, Error, ErrorCode, Record};
 
 use super::{Native, add_operations, problem, timeout_ms};
 use crate::accounts::Posting;
-use crate::target::{Answer, Problem};
+use crate::target::{Problem, Reply};
 use crate::targets::retries::Outcome;
 
 impl Native {
-    pub(super) async fn add(&self, worker: u32, postings: &[Posting]) -> Result<Answer, Problem> {
+    pub(super) async fn add(&self, worker: u32, postings: &[Posting]) -> Result<Reply, Problem> {
         let operations = add_operations(postings);
         let shard = coordinator_key(&operations).map_or(1, |key| self.slice_of(key));
         let timeout_ms = timeout_ms();
@@ -28,15 +28,15 @@ impl Native {
             _ => Wire::Transact(v1::Transact { shard, operations, timeout_ms, ..Default::default() }),
         };
         self.write(worker, shard, request).await?.map_err(|error| problem(&error))?;
-        Ok(Answer::Posted { conflicts: 0 })
+        Ok(Reply::Posted { conflicts: 0 })
     }
 
     pub(super) async fn read_modify_write(
         &self,
         worker: u32,
         postings: &[Posting],
-    ) -> Result<Answer, Problem> {
-        let transaction = &mut Transaction::new(self.moment(), timeout_ms().into());
+    ) -> Result<Reply, Problem> {
+        let transaction = &mut Transaction::new(self.now(), timeout_ms().into());
         let (mut step, mut conflicts) = (Step::Run(0), 0);
         let result = loop {
             step = match step {
@@ -67,7 +67,7 @@ impl Native {
             join_all(transaction.take_releases().into_iter().map(|release| self.exchange(worker, release)))
                 .await;
         };
-        result.map(|()| Answer::Posted { conflicts }).map_err(|error| Problem {
+        result.map(|()| Reply::Posted { conflicts }).map_err(|error| Problem {
             name: error.code().name().to_owned(),
             is_unknown: matches!(error, Error::UnknownOutcome(_)),
         })
@@ -123,7 +123,7 @@ impl Native {
     /// Calls the state machine. Each worker stands for a separate client, which learns the hot keys by itself.
     fn decide<T>(&self, worker: u32, decide: impl FnOnce(&mut Context<'_>) -> T) -> T {
         decide(&mut Context {
-            now: self.moment(),
+            now: self.now(),
             random: self.runtime.random_u64(),
             ring: Some(&self.ring()),
             hot_keys: self.hot_keys.borrow_mut().entry(worker).or_default(),
