@@ -1,6 +1,6 @@
-//! `cargo xtask background`: how much longer reads take beside compaction and moving replicas. Two clusters stand side
-//! by side and take turns: one whose segments are too large to be compacted meanwhile, and one of small segments, whose
-//! replicas move. Both take the same reads and writes at a fixed rate.
+//! `cargo xtask background`: measures how much compaction and replica moves slow down reads. It alternates between two
+//! clusters under the same fixed rate of reads and writes. The quiet one has segments that are too large to be
+//! compacted during the run. The busy one has small segments, and its replicas are moved.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -11,25 +11,25 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::servers::{Bench, Krita, Load, Servers, Surroundings, median};
+use crate::servers::{Bench, Krita, Load, ServerOptions, Servers, median};
 use crate::steps;
 
-/// One more than a shard has replicas, so that there is somewhere to move to.
+/// One more than the replication factor, so that every replica has a node to move to.
 const NODES: u16 = 4;
 const SHARDS: u64 = 16;
 
-/// What both clusters hold: 32 MB in large values, so that reads, snapshots and compaction have something to carry.
+/// Each cluster stores 32 MB in large values, so that reads, snapshots and compaction have data to transfer.
 const KEYS: u64 = 2_000;
 const VALUE_BYTES: u64 = 16_000;
 
-/// Asks for the measured reads, at any time at most one for each.
+/// The numbers of clients. Each has at most one request in flight.
 const READERS: u64 = 16;
 const WRITERS: u64 = 4;
 
-/// Gives a node that cannot move anything right now time for something else.
+/// The pause when no move is due or possible.
 const MOVE_AGAIN: Duration = Duration::from_millis(100);
 
-/// What is measured.
+/// The options of `cargo xtask background`.
 #[derive(Args, Debug)]
 pub(crate) struct Options {
     /// Reads per second. Use an eighth to a quarter of the machine's maximum throughput.
@@ -48,7 +48,7 @@ pub(crate) struct Options {
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=3600))]
     seconds: u32,
     #[command(flatten)]
-    surroundings: Surroundings,
+    server_options: ServerOptions,
 }
 
 fn parse_moves(text: &str) -> Result<f64, String> {
@@ -56,38 +56,41 @@ fn parse_moves(text: &str) -> Result<f64, String> {
     if (0.0..=10.0).contains(&moves) { Ok(moves) } else { Err("0 to 10".to_owned()) }
 }
 
-/// Measures. False if anything failed; the reason has been printed.
+/// Runs the measurement. On failure, prints the reason and returns false.
 pub(crate) fn run(root: &Path, options: &Options) -> bool {
     measure(root, options).inspect_err(|reason| eprintln!("{reason}")).is_ok()
 }
 
 fn measure(root: &Path, options: &Options) -> Result<(), String> {
-    let surroundings = &options.surroundings;
-    let programs = surroundings.programs(root)?;
-    let directory = surroundings.empty_directory(root, "background")?;
+    let server_options = &options.server_options;
+    let programs = server_options.programs(root)?;
+    let directory = server_options.empty_directory(root, "background")?;
     let bench = Bench::new(&programs, &directory);
     let start = |name: &str, segment, port| {
         let krita = Krita { nodes: NODES, shards: Some(SHARDS), segment };
-        let servers = krita.start(&directory.join(name), &programs, port, surroundings)?;
+        let servers = krita.start(&directory.join(name), &programs, port, server_options)?;
         bench.run(&servers, Load { loads: true, seconds: 1, ..load("get", READERS, None) })?;
         Ok::<_, String>(servers)
     };
-    let still = start("still", "1GiB", surroundings.base_port)?;
-    let busy = start("busy", "16MiB", surroundings.base_port + NODES)?;
-    let mover = Mover { program: programs.join("kritactl"), reach: &busy.reach, per_second: options.moves };
+    let quiet = start("still", "1GiB", server_options.base_port)?;
+    let busy = start("busy", "16MiB", server_options.base_port + NODES)?;
+    let mover = Mover {
+        program: programs.join("kritactl"),
+        client_arguments: &busy.client_arguments,
+        per_second: options.moves,
+    };
 
     let (mut without, mut with) = (Vec::new(), Vec::new());
     println!("round  p99 without  p99 with  replicas moved");
     for round in 1..=options.rounds {
-        without.push(turn(&bench, &still, options, None)?.0);
-        let (p99, moved) = turn(&bench, &busy, options, Some(&mover))?;
+        without.push(run_round(&bench, &quiet, options, None)?.0);
+        let (p99, moved) = run_round(&bench, &busy, options, Some(&mover))?;
         with.push(p99);
         println!("{round:>5}  {:>8.1} ms  {p99:>5.1} ms  {moved:>14}", without[without.len() - 1]);
     }
     let (without, with) = median(&without).zip(median(&with)).ok_or("there was no round")?;
     println!("medians: {without:.1} and {with:.1} ms, {:.2} times", with / without);
-    drop((still, busy));
-    // What is left of the data is of no use to anybody.
+    drop((quiet, busy));
     let _erased = std::fs::remove_dir_all(&directory);
     Ok(())
 }
@@ -96,9 +99,9 @@ fn load(operation: &str, clients: u64, rate: Option<u32>) -> Load<'_> {
     Load { rate, value_size: VALUE_BYTES, keys: KEYS, ..Load::new(operation, clients) }
 }
 
-/// Reads beside writes, and beside moves if there is a mover. The 99th percentile of the reads in milliseconds, and how
-/// many replicas were moved.
-fn turn(
+/// Runs reads and writes, and moves replicas if there is a mover. Returns the reads' p99 latency in milliseconds, and
+/// the number of moves.
+fn run_round(
     bench: &Bench,
     servers: &Servers,
     options: &Options,
@@ -107,7 +110,7 @@ fn turn(
     let seconds = options.seconds;
     let is_over = AtomicBool::new(false);
     thread::scope(|scope| {
-        // A little longer than the reads, which are never without them.
+        // The writes run a second longer, so that they cover all reads.
         let writes = Load { seconds: seconds + 1, ..load("put", WRITERS, Some(options.writes)) };
         let writing = scope.spawn(move || bench.run(servers, writes));
         let moving = mover.map(|mover| scope.spawn(|| mover.run(&is_over)));
@@ -121,7 +124,7 @@ fn turn(
     })
 }
 
-/// The 99th percentile of a run in milliseconds, if all was answered, and rightly.
+/// Returns a run's p99 latency in milliseconds. Fails if any request failed or returned a wrong value.
 fn p99(result: &Value) -> Result<f64, String> {
     let has_errors = result.get("errors").and_then(Value::as_object).is_some_and(|errors| !errors.is_empty());
     if has_errors || result.get("values_wrong") != Some(&json!(0)) {
@@ -131,16 +134,16 @@ fn p99(result: &Value) -> Result<f64, String> {
     Ok(p99 / 1_000.0)
 }
 
-/// Moves replicas, by `kritactl`, as people do.
+/// Moves replicas with `kritactl`, as an operator would.
 #[derive(Debug)]
 struct Mover<'a> {
     program: PathBuf,
-    reach: &'a [String],
+    client_arguments: &'a [String],
     per_second: f64,
 }
 
 impl Mover<'_> {
-    /// Moves until told to end; how many moves were begun.
+    /// Moves replicas until `is_over` is set. Returns the number of moves started.
     fn run(&self, is_over: &AtomicBool) -> Result<u32, String> {
         let started = steps::now();
         let mut moved = 0;
@@ -155,8 +158,8 @@ impl Mover<'_> {
         Ok(moved)
     }
 
-    /// Moves a replica that does not lead to the node that has none. False if the shard has no such place now: one
-    /// that is being moved has one replica more.
+    /// Moves a follower to the node that has no replica of its shard. Returns false if there is no such node, as during
+    /// an earlier move of the shard.
     fn move_one(&self, number: u64) -> Result<bool, String> {
         let listed = self.control(&["shard", "list", "-o", "json"])?;
         let shards: Vec<Value> = listed.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
@@ -174,7 +177,7 @@ impl Mover<'_> {
 
     fn control(&self, arguments: &[&str]) -> Result<String, String> {
         let mut command = Command::new(&self.program);
-        command.args(arguments).args(self.reach).stderr(Stdio::inherit());
+        command.args(arguments).args(self.client_arguments).stderr(Stdio::inherit());
         let output = command.output().map_err(|error| format!("cannot run kritactl: {error}"))?;
         if output.status.success() {
             Ok(String::from_utf8_lossy(&output.stdout).into_owned())

@@ -1,5 +1,5 @@
-//! What a change reaches, while one works: `cargo xtask test --changed` lints and tests the crates that it touches, and
-//! those that stand on them; whole clusters are linted, and run by the full suite.
+//! `cargo xtask test --changed`: lints and tests the crates that a change touches, and their dependents. The simulation
+//! and process tests are only linted; the full suite runs them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -7,15 +7,16 @@ use std::path::Path;
 use crate::nextest::{self, Test};
 use crate::steps::{Steps, cargo};
 
-/// The crate whose tests look at the source, and what runs whole clusters.
+/// The crate with the source checks, the crate with the simulation tests, and the filter that omits the process tests.
 const SOURCE: &str = "krita-tests";
 const CLUSTERS: &str = "krita-simulation";
 const NOT_CLUSTERS: &str = "not binary(processes)";
 
-/// Files of the root that change how every crate is built or linted.
-const OF_ALL: [&str; 5] = ["Cargo.toml", "Cargo.lock", "clippy.toml", "rustfmt.toml", ".cargo/config.toml"];
+/// Files that affect how every crate is built or linted.
+const GLOBAL_FILES: [&str; 5] =
+    ["Cargo.toml", "Cargo.lock", "clippy.toml", "rustfmt.toml", ".cargo/config.toml"];
 
-/// Documents that tests hold to the code, and where these tests are.
+/// Documents that tests compare with the code, and the crates of those tests.
 const DOCUMENTS: [(&str, &str); 6] = [
     ("docs/reference/configuration.md", "krita-node-config"),
     ("docs/internals/disk_format.md", "krita-engine"),
@@ -25,10 +26,10 @@ const DOCUMENTS: [(&str, &str); 6] = [
     ("docs/reference/limits.md", "krita-proto"),
 ];
 
-/// The files that are not committed, or else those of the last commit, from the root of the project.
+/// Returns the files with uncommitted changes, or else those of the last commit, relative to the project's root.
 ///
 /// # Errors
-/// If git does not know.
+/// git failed.
 pub(crate) fn files(root: &Path) -> Result<Vec<String>, String> {
     let uncommitted = git(root, &["status", "--porcelain", "--untracked-files=all", "--no-renames"])?;
     let mut files: Vec<String> =
@@ -51,7 +52,7 @@ fn git(root: &Path, arguments: &[&str]) -> Result<String, String> {
     }
 }
 
-/// A crate of the workspace: its folder, from the root, and the crates of ours that it stands on.
+/// The workspace's crates by name, each with its directory and its dependencies within the workspace.
 type Crates = BTreeMap<String, (String, BTreeSet<String>)>;
 
 fn crates(root: &Path) -> Result<Crates, String> {
@@ -71,32 +72,32 @@ fn crates(root: &Path) -> Result<Crates, String> {
     Ok(packages.filter_map(row).collect())
 }
 
-/// The crates that hold these files, and all that stand on them.
-fn reached(crates: &Crates, files: &[String]) -> BTreeSet<String> {
-    let holds = |folder: &String, file: &String| Path::new(file).starts_with(folder);
-    if files.iter().any(|file| OF_ALL.contains(&file.as_str())) {
+/// Returns the crates that contain these files, and all their dependents.
+fn affected(crates: &Crates, files: &[String]) -> BTreeSet<String> {
+    let contains = |folder: &String, file: &String| Path::new(file).starts_with(folder);
+    if files.iter().any(|file| GLOBAL_FILES.contains(&file.as_str())) {
         return crates.keys().cloned().collect();
     }
-    let mut reached: BTreeSet<String> = BTreeSet::new();
+    let mut affected: BTreeSet<String> = BTreeSet::new();
     for file in files {
-        let holding = crates.iter().filter(|(_, (folder, _))| holds(folder, file));
-        reached.extend(holding.max_by_key(|(_, (folder, _))| folder.len()).map(|(name, _)| name.clone()));
+        let containing = crates.iter().filter(|(_, (folder, _))| contains(folder, file));
+        affected.extend(containing.max_by_key(|(_, (folder, _))| folder.len()).map(|(name, _)| name.clone()));
     }
     loop {
-        let stands_on = |dependencies: &BTreeSet<String>| !dependencies.is_disjoint(&reached);
-        let above = crates.iter().filter(|(_, (_, dependencies))| stands_on(dependencies));
-        let above: Vec<String> = above.map(|(name, _)| name.clone()).collect();
-        let before = reached.len();
-        reached.extend(above);
-        if reached.len() == before {
-            return reached;
+        let depends_on_affected = |dependencies: &BTreeSet<String>| !dependencies.is_disjoint(&affected);
+        let dependents = crates.iter().filter(|(_, (_, dependencies))| depends_on_affected(dependencies));
+        let dependents: Vec<String> = dependents.map(|(name, _)| name.clone()).collect();
+        let before = affected.len();
+        affected.extend(dependents);
+        if affected.len() == before {
+            return affected;
         }
     }
 }
 
-/// Lints and tests what the change reaches.
+/// Lints and tests the affected crates.
 pub(crate) fn run(root: &Path, steps: &mut Steps) -> Vec<Test> {
-    let found = files(root).and_then(|files| Ok((reached(&crates(root)?, &files), files)));
+    let found = files(root).and_then(|files| Ok((affected(&crates(root)?, &files), files)));
     let (mut names, files) = match found {
         Ok(found) => found,
         Err(error) => {
@@ -105,10 +106,10 @@ pub(crate) fn run(root: &Path, steps: &mut Steps) -> Vec<Test> {
         }
     };
     names.insert(SOURCE.to_owned());
-    // Their tests run, and need nothing of what stands on them.
-    let held = DOCUMENTS.iter().filter(|(path, _)| files.iter().any(|file| file == path));
-    names.extend(held.map(|(_, name)| (*name).to_owned()));
-    println!("\nreached: {}", names.iter().map(String::as_str).collect::<Vec<_>>().join(", "));
+    // A changed document affects only the crate that tests it, not that crate's dependents.
+    let documents = DOCUMENTS.iter().filter(|(path, _)| files.iter().any(|file| file == path));
+    names.extend(documents.map(|(_, name)| (*name).to_owned()));
+    println!("\naffected: {}", names.iter().map(String::as_str).collect::<Vec<_>>().join(", "));
     let linted: Vec<&str> = names.iter().flat_map(|name| ["-p", name]).collect();
     let clippy = [&["clippy", "--all-targets"], &linted[..], &["--", "-D", "warnings"]].concat();
     steps.run("clippy", &mut cargo(root, &clippy));
@@ -122,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_reaches_what_stands_on_it() {
+    fn change_affects_dependent_crates() {
         let row = |name: &str, folder: &str, on: &[&str]| {
             (name.to_owned(), (folder.to_owned(), on.iter().map(|name| (*name).to_owned()).collect()))
         };
@@ -132,11 +133,11 @@ mod tests {
             row("node", "node", &["proto", "raft"]),
             row("server", "bin/server", &["node"]),
         ]);
-        let reached =
-            |file: &str| reached(&crates, &[file.to_owned()]).into_iter().collect::<Vec<_>>().join(" ");
-        assert_eq!(reached("raft/src/lib.rs"), "node raft server");
-        assert_eq!(reached("bin/server/src/main.rs"), "server");
-        assert_eq!(reached("README.md"), "");
-        assert_eq!(reached("Cargo.lock"), "node proto raft server");
+        let affected =
+            |file: &str| affected(&crates, &[file.to_owned()]).into_iter().collect::<Vec<_>>().join(" ");
+        assert_eq!(affected("raft/src/lib.rs"), "node raft server");
+        assert_eq!(affected("bin/server/src/main.rs"), "server");
+        assert_eq!(affected("README.md"), "");
+        assert_eq!(affected("Cargo.lock"), "node proto raft server");
     }
 }

@@ -1,5 +1,4 @@
-//! `cargo xtask fuzz`: the targets of `tests/fuzz` by libFuzzer, for as long as one likes. It needs a nightly toolchain
-//! and cargo-fuzz.
+//! `cargo xtask fuzz`: runs the targets of `tests/fuzz` under libFuzzer. It needs a nightly toolchain and cargo-fuzz.
 
 use std::fs;
 use std::path::Path;
@@ -27,19 +26,19 @@ pub(crate) fn run(root: &Path, options: &Options) -> bool {
             return false;
         }
     };
-    let wanted: Vec<&String> =
-        all.iter().filter(|name| options.target.as_ref().is_none_or(|wanted| wanted == *name)).collect();
-    if wanted.is_empty() {
-        println!("there is no such target, only {}", all.join(", "));
+    let selected: Vec<&String> =
+        all.iter().filter(|name| options.target.as_ref().is_none_or(|selected| selected == *name)).collect();
+    if selected.is_empty() {
+        println!("unknown target; choose one of: {}", all.join(", "));
         return false;
     }
     if !is_installed() {
-        println!("this needs: rustup toolchain install nightly, and: cargo install cargo-fuzz");
+        println!("cannot fuzz: run `rustup toolchain install nightly` and `cargo install cargo-fuzz`");
         return false;
     }
-    let seconds = (options.minutes * 60 / wanted.len() as u64).max(1);
+    let seconds = (options.minutes * 60 / selected.len() as u64).max(1);
     let mut steps = Steps::default();
-    for name in wanted {
+    for name in selected {
         let found = target(root).join("fuzz").join(name);
         let grown = found.join("corpus");
         if let Err(error) = fs::create_dir_all(&grown) {
@@ -48,7 +47,7 @@ pub(crate) fn run(root: &Path, options: &Options) -> bool {
         }
         let mut command = nightly();
         command.env("CARGO_TARGET_DIR", target(root).join("fuzz/build"));
-        // Nearly all of it is safe Rust, where a sanitizer finds nothing and takes half of the time.
+        // Nearly all code is safe Rust, where a sanitizer finds nothing but halves the speed.
         command
             .current_dir(root)
             .args(["run", "--sanitizer", "none", name])
@@ -56,11 +55,11 @@ pub(crate) fn run(root: &Path, options: &Options) -> bool {
             .arg(corpus.join(name));
         command.arg("--").arg(format!("-max_total_time={seconds}"));
         command.arg(format!("-artifact_prefix={}/", found.display()));
-        // Seconds and megabytes that one input may take.
+        // The limits on one input, in seconds, megabytes and bytes.
         command.args(["-timeout=10", "-malloc_limit_mb=512", "-rss_limit_mb=3072", "-max_len=65536"]);
         if !steps.run(name, &mut command) {
             println!(
-                "what was found lies in {}: mend it, and keep it in tests/fuzz/corpus/{name}",
+                "the failing input is in {}: fix the bug, and add the input to tests/fuzz/corpus/{name}",
                 found.display()
             );
         }
@@ -77,7 +76,7 @@ fn names(corpus: &Path) -> std::io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// `cargo fuzz` of the nightly toolchain, whichever runs this program.
+/// Returns `cargo +nightly fuzz`, regardless of the toolchain that built this program.
 fn nightly() -> Command {
     let mut command = Command::new("cargo");
     command.args(["+nightly", "fuzz"]);

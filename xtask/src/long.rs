@@ -1,5 +1,5 @@
-//! What deserves more time than the ordinary suite has: `cargo xtask test --long --minutes N`. Simulated worlds take
-//! seeds that nobody has seen before; one that fails says how to see it again.
+//! `cargo xtask test --long --minutes N`: the checks that are too slow for the ordinary suite. The simulations run with
+//! fresh seeds, and a failing one prints the command that replays it.
 
 #![allow(clippy::disallowed_methods, reason = "no Runtime here: each run has seeds of its own")]
 
@@ -10,9 +10,9 @@ use crate::simulate::Seeds;
 use crate::steps::{Steps, cargo, now};
 use crate::{minimum_rust, nextest, package, planted};
 
-/// Worlds that are drawn from a seed: a name, the test program with what it is to run, and seeds that take about a
-/// minute on two cores.
-const WORLDS: [(&str, &[&str], u64); 9] = [
+/// The seeded simulations: a name, the arguments of `cargo test`, and the number of seeds that take about a minute on
+/// two cores.
+const SIMULATIONS: [(&str, &[&str], u64); 9] = [
     ("clusters", &["-p", "krita-simulation", "cluster::"], 40),
     ("moves", &["-p", "krita-simulation", "moves::replicas_move"], 20),
     ("contention", &["-p", "krita-simulation", "contention::"], 60),
@@ -24,13 +24,13 @@ const WORLDS: [(&str, &[&str], u64); 9] = [
     ("storage", &["-p", "krita-engine", "--test", "storage", "model::"], 1_000),
 ];
 
-/// Tests that kill and overwrite for longer if they are told to, and what they take together.
+/// The process tests that run longer with `KRITA_LONG`, and their total duration.
 const LONG_FORMS: [&str; 4] = ["grpc::", "kills::", "python::increments", "storage_soak::"];
 const LONG_FORMS_TAKE: Duration = Duration::from_secs(20 * 60);
 
 /// Runs the tests that `.config/nextest.toml` leaves out and a simulated cluster of 50 nodes, builds with the minimum
-/// Rust version and checks the Debian package. Then runs everything that fits into so many minutes: worlds for half of
-/// them, then the long forms, then planted bugs.
+/// Rust version and checks the Debian package. Then runs simulations until half of `minutes` has passed, followed by
+/// the long process tests and the planted bugs, as time permits.
 pub(crate) fn run(root: &Path, steps: &mut Steps, minutes: u64) {
     let (began, all) = (now(), Duration::from_secs(60 * minutes));
     let left = || all.saturating_sub(began.elapsed());
@@ -40,9 +40,9 @@ pub(crate) fn run(root: &Path, steps: &mut Steps, minutes: u64) {
     minimum_rust::run(root, steps);
     package::lint(root, steps);
     let mut first = fresh_seed();
-    let mut has_failed = [false; WORLDS.len()];
+    let mut has_failed = [false; SIMULATIONS.len()];
     while left() > all / 2 && has_failed.contains(&false) {
-        for ((name, selection, count), has_failed) in WORLDS.iter().zip(&mut has_failed) {
+        for ((name, selection, count), has_failed) in SIMULATIONS.iter().zip(&mut has_failed) {
             if *has_failed || left() <= all / 2 {
                 continue;
             }
@@ -66,7 +66,7 @@ pub(crate) fn run(root: &Path, steps: &mut Steps, minutes: u64) {
     steps.work("planted", || planted::run(root, options));
 }
 
-/// Another one each second, with room between them.
+/// Derives a first seed from the clock. Runs that start a second apart are a million seeds apart.
 fn fresh_seed() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     since.as_secs() % 1_000_000_000 * 1_000_000

@@ -1,5 +1,5 @@
-//! Tests side by side, each in a process of its own: by cargo-nextest, as `.config/nextest.toml` says. Its report tells
-//! how long each test took, and what could not run on this machine.
+//! Runs tests with cargo-nextest, in parallel and each in its own process, as configured in `.config/nextest.toml`.
+//! Reads each test's duration, skips and failure from the JUnit report.
 
 #![allow(clippy::disallowed_methods, reason = "it reads a report that a command has written")]
 
@@ -10,28 +10,28 @@ use std::time::Duration;
 
 use crate::steps::{Steps, cargo, target};
 
-/// The version that is built where there is none.
+/// The version to build if cargo-nextest is not installed.
 const VERSION: &str = "0.9.143";
 
-/// Where the report lies: below the workspace's root, also where cargo builds into another folder.
+/// The report's path relative to the workspace root. It does not depend on cargo's target directory.
 const REPORT: &str = "target/nextest/default/junit.xml";
 
-/// How much of a failure's reason is kept.
+/// The maximum number of lines kept of a failure message.
 const REASON_LINES: usize = 20;
 
-/// What the report says of one test.
+/// The result of one test.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Test {
-    /// Its program and its name.
+    /// The test binary and the test's name.
     pub(crate) name: String,
     pub(crate) took: Duration,
-    /// Why it did not run, or not all of it: what it printed behind `SKIP: `.
+    /// The reasons why it was skipped, wholly or in part: the text that it printed after `SKIP: `.
     pub(crate) skips: Vec<String>,
-    /// Why it failed, if it did: how its panic began.
+    /// The start of its panic message, if it failed.
     pub(crate) failure: Option<String>,
 }
 
-/// Runs tests as a step; `selection` is what cargo-nextest takes. Returns what its report says.
+/// Runs tests as a step, and returns their results. `selection` is passed to cargo-nextest.
 pub(crate) fn run(root: &Path, steps: &mut Steps, selection: &[&str]) -> Vec<Test> {
     let commands = (command(root, steps), command(root, steps));
     let (Some(mut compiling), Some(mut command)) = commands else {
@@ -43,7 +43,7 @@ pub(crate) fn run(root: &Path, steps: &mut Steps, selection: &[&str]) -> Vec<Tes
         return Vec::new();
     }
     let report = root.join(REPORT);
-    // None is better than that of an earlier run, and there may be none.
+    // Remove any earlier report, so that it cannot be mistaken for this run's.
     let _ = fs::remove_file(&report);
     let passed = steps.run("tests", command.arg("run").args(selection));
     match fs::read_to_string(&report).map_err(|error| error.to_string()).and_then(|text| read(&text)) {
@@ -60,19 +60,19 @@ pub(crate) fn run(root: &Path, steps: &mut Steps, selection: &[&str]) -> Vec<Tes
     }
 }
 
-/// `cargo nextest`: the installed one, or else one that is built once into the target folder.
+/// Returns the command `cargo nextest`. If it is not installed, builds it once into the target directory.
 fn command(root: &Path, steps: &mut Steps) -> Option<Command> {
     let mut installed = cargo(root, &["nextest"]);
     let probe = cargo(root, &["nextest", "--version"]).stdout(Stdio::null()).stderr(Stdio::null()).status();
     if probe.is_ok_and(|status| status.success()) {
         return Some(installed);
     }
-    let home = target(root).join("tools/nextest");
-    let program = home.join("bin/cargo-nextest");
+    let install_root = target(root).join("tools/nextest");
+    let program = install_root.join("bin/cargo-nextest");
     if !program.exists() {
         println!("\ncargo-nextest, which runs the tests, is not installed: it is built now, once");
         let mut install = cargo(root, &["install", "--locked", "--debug", "--version", VERSION, "--root"]);
-        if !steps.run("cargo-nextest", install.arg(&home).arg("cargo-nextest")) {
+        if !steps.run("cargo-nextest", install.arg(&install_root).arg("cargo-nextest")) {
             return None;
         }
     }
@@ -87,11 +87,13 @@ fn read(text: &str) -> Result<Vec<Test>, String> {
     let cases = document.descendants().filter(|node| node.has_tag_name("testcase"));
     let test = |case: roxmltree::Node<'_, '_>| {
         let attribute = |name| case.attribute(name).ok_or_else(|| format!("a test case without {name}"));
-        let seconds: f64 = attribute("time")?.parse().map_err(|_| "a time that is no number".to_owned())?;
+        let seconds: f64 =
+            attribute("time")?.parse().map_err(|_| "a test's time is not a number".to_owned())?;
         let printed = case.descendants().filter(roxmltree::Node::is_text).filter_map(|node| node.text());
         let printed = printed.flat_map(str::lines);
         let failure = case.children().find(|node| node.has_tag_name("failure"));
-        let reason = |node: roxmltree::Node<'_, '_>| node.text().or(node.attribute("type")).map(beginning);
+        let reason =
+            |node: roxmltree::Node<'_, '_>| node.text().or(node.attribute("type")).map(message_start);
         Ok(Test {
             name: format!("{} {}", attribute("classname")?, attribute("name")?),
             took: Duration::try_from_secs_f64(seconds).unwrap_or_default(),
@@ -105,8 +107,8 @@ fn read(text: &str) -> Result<Vec<Test>, String> {
     cases.map(test).collect()
 }
 
-/// What a panic says before it names all the functions on its way.
-fn beginning(reason: &str) -> String {
+/// Returns the start of a panic message, without the backtrace.
+fn message_start(reason: &str) -> String {
     let lines = reason.trim().lines().take_while(|line| *line != "stack backtrace:");
     lines.take(REASON_LINES).collect::<Vec<_>>().join("\n")
 }
@@ -116,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_tells_times_skips_and_failures() {
+    fn report_yields_durations_skips_and_failures() {
         let text = r#"<?xml version="1.0" encoding="UTF-8"?>
 <testsuites name="nextest-run"><testsuite name="krita-raft" tests="2">
   <testcase name="a::b" classname="krita-raft" time="1.250"><system-out>running 1 test

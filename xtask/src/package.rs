@@ -1,7 +1,8 @@
-//! `cargo xtask package`: what a release has, below `target/package`: an archive of the programs with all that belongs
-//! to them, a Debian package of the same, and checksums. It needs binutils, and for the Debian package dpkg-dev.
+//! `cargo xtask package`: builds the release files in `target/package`: an archive of the programs and their
+//! documentation, a Debian package with the same contents, and checksums. It needs binutils, and dpkg-dev for the
+//! Debian package.
 
-#![allow(clippy::disallowed_methods, reason = "it lays out real files and runs the tools that pack them")]
+#![allow(clippy::disallowed_methods, reason = "it writes real files and runs the packaging tools")]
 
 use std::env::consts::ARCH;
 use std::fs;
@@ -23,7 +24,7 @@ const COMPLETIONS: [(&str, &str); 3] = [
     ("zsh", "share/zsh/site-functions/_*"),
 ];
 
-/// What people read, and what they give to Prometheus and Grafana.
+/// The documentation, and the files for Prometheus and Grafana.
 const MANUAL: [&str; 9] = [
     "README.md",
     "LICENSE",
@@ -36,7 +37,7 @@ const MANUAL: [&str; 9] = [
     "deploy/grafana",
 ];
 
-/// What is packed.
+/// The options of `cargo xtask package`.
 #[derive(Args, Debug)]
 pub(crate) struct Options {
     /// The Cargo profile to build with.
@@ -48,7 +49,7 @@ pub(crate) struct Options {
     programs: Option<PathBuf>,
 }
 
-/// Packs. False if anything failed; the reason has been printed.
+/// Builds the release files. On failure, prints the reason and returns false.
 pub(crate) fn run(root: &Path, options: &Options) -> bool {
     let packed = pack(root, options);
     match &packed {
@@ -83,8 +84,8 @@ fn pack(root: &Path, options: &Options) -> Result<Vec<PathBuf>, String> {
 fn pack_into(root: &Path, programs: &Path, folder: &Path) -> Result<Vec<PathBuf>, String> {
     let name = format!("krita-{VERSION}-linux-{ARCH}");
     let release = folder.join(&name);
-    make_anew(&release)?;
-    lay_out(root, programs, &release)?;
+    recreate_directory(&release)?;
+    fill_release(root, programs, &release)?;
 
     let mut names = vec![format!("{name}.tar.gz")];
     let mut tar = Command::new("tar");
@@ -100,17 +101,17 @@ fn pack_into(root: &Path, programs: &Path, folder: &Path) -> Result<Vec<PathBuf>
     Ok(names.iter().map(|name| folder.join(name)).collect())
 }
 
-/// Builds the programs; the folder that they are in.
+/// Builds the programs, and returns their directory.
 fn build(root: &Path, profile: &str) -> Result<PathBuf, String> {
     succeed(&mut steps::cargo(root, &["build", "--locked", "--package=krita", "--profile", profile]))?;
     let folder = if profile == "dev" { "debug" } else { profile };
     Ok(steps::target(root).join(folder))
 }
 
-/// Fills a folder whose parts go below `/usr` or `/usr/local` as they are.
-fn lay_out(root: &Path, programs: &Path, release: &Path) -> Result<(), String> {
+/// Fills the release directory. Its `bin`, `lib` and `share` can be copied to `/usr` or `/usr/local` unchanged.
+fn fill_release(root: &Path, programs: &Path, release: &Path) -> Result<(), String> {
     let (bin, manual) = (release.join("bin"), release.join("share/man/man1"));
-    make_anew(&bin)?;
+    recreate_directory(&bin)?;
     for name in PROGRAMS {
         let program = bin.join(name);
         succeed(Command::new("strip").arg("-o").args([&program, &programs.join(name)]))?;
@@ -120,25 +121,25 @@ fn lay_out(root: &Path, programs: &Path, release: &Path) -> Result<(), String> {
             write(&release.join(path.replace('*', name)), &completions)?;
         }
     }
-    // Without the time, so that the same page is the same file.
+    // Omit the timestamp, so that the files are reproducible.
     succeed(Command::new("gzip").args(["--best", "--no-name", "--recursive"]).arg(&manual))?;
     copy(&root.join("deploy/kritad.service"), &release.join("lib/systemd/system/kritad.service"))?;
     copy(&root.join("deploy/Containerfile"), &release.join("Containerfile"))?;
     copy_manual(root, release)
 }
 
-/// Copies the manual, in which links lead to where they do in the source.
+/// Copies the manual with its directory structure, so that its relative links still work.
 fn copy_manual(root: &Path, folder: &Path) -> Result<(), String> {
     fs::create_dir_all(folder).map_err(|error| format!("cannot make {}: {error}", folder.display()))?;
     succeed(Command::new("cp").args(["--recursive", "--parents"]).args(MANUAL).arg(folder).current_dir(root))
 }
 
-/// Makes a Debian package of what was laid out; its name.
+/// Builds a Debian package from the release directory, and returns its file name.
 fn debian(root: &Path, release: &Path, folder: &Path) -> Result<String, String> {
     let source = root.join("deploy/debian");
     let work = folder.join("debian-package");
     let tree = work.join("debian/kritad");
-    make_anew(&tree.join("usr"))?;
+    recreate_directory(&tree.join("usr"))?;
     let parts = ["bin", "lib", "share"].map(|part| release.join(part));
     succeed(Command::new("cp").arg("--recursive").args(parts).arg(tree.join("usr")))?;
     let zsh = tree.join("usr/share/zsh");
@@ -163,7 +164,7 @@ fn debian(root: &Path, release: &Path, folder: &Path) -> Result<String, String> 
     // For `dpkg --verify`.
     let sums = "find usr -type f -print0 | sort --zero-terminated | xargs --null md5sum";
     write(&tree.join("DEBIAN/md5sums"), &text_of(Command::new("sh").args(["-c", sums]).current_dir(&tree))?)?;
-    // The tools of dpkg-dev know the libraries that the programs need, and take the rest from these two files.
+    // dpkg-shlibdeps finds the libraries that the programs need. All other metadata comes from these two files.
     copy(&source.join("control"), &work.join("debian/control"))?;
     write(&work.join("debian/changelog"), &changelog)?;
     let programs = PROGRAMS.map(|name| format!("debian/kritad/usr/bin/{name}"));
@@ -176,10 +177,11 @@ fn debian(root: &Path, release: &Path, folder: &Path) -> Result<String, String> 
 
     let mut build = Command::new("dpkg-deb");
     build.args(["--root-owner-group", "--build", "debian/kritad", ".."]).current_dir(&work);
-    let said = text_of(&mut build)?;
-    let name = said.split('\'').find(|part| part.ends_with(".deb"));
-    let name =
-        name.and_then(|path| path.strip_prefix("../")).ok_or_else(|| format!("dpkg-deb says: {said}"))?;
+    let output = text_of(&mut build)?;
+    let name = output.split('\'').find(|part| part.ends_with(".deb"));
+    let name = name
+        .and_then(|path| path.strip_prefix("../"))
+        .ok_or_else(|| format!("unexpected output of dpkg-deb: {output}"))?;
     fs::remove_dir_all(&work).map_err(|error| format!("{}: {error}", work.display()))?;
     Ok(name.to_owned())
 }
@@ -194,8 +196,8 @@ fn changelog(maintainer: &str) -> Result<String, String> {
     ))
 }
 
-/// Makes an empty folder; what was there goes.
-fn make_anew(folder: &Path) -> Result<(), String> {
+/// Creates an empty directory, and deletes any previous contents.
+fn recreate_directory(folder: &Path) -> Result<(), String> {
     let _gone = fs::remove_dir_all(folder);
     fs::create_dir_all(folder).map_err(|error| format!("cannot make {}: {error}", folder.display()))
 }
@@ -206,7 +208,7 @@ fn write(path: &Path, text: &str) -> Result<(), String> {
     written.map_err(|error| format!("cannot write {}: {error}", path.display()))
 }
 
-/// Copies a file, with its rights.
+/// Copies a file with its permissions.
 fn copy(from: &Path, to: &Path) -> Result<(), String> {
     let folder = to.parent().expect("a file is in a folder");
     let copied = fs::create_dir_all(folder).and_then(|()| fs::copy(from, to));

@@ -1,6 +1,5 @@
-//! `cargo xtask production`: the programs for nodes that are to serve, and of them `kritad` optimised by what it does
-//! under load: it is built so that it counts, takes puts and gets, and is built again by its counts (profile-guided
-//! optimisation).
+//! `cargo xtask production`: builds the programs for production, with profile-guided optimization (PGO) of `kritad`. It
+//! builds an instrumented `kritad`, runs puts and gets against it, and rebuilds it with the resulting profile.
 
 #![allow(clippy::disallowed_methods, reason = "it builds and runs real programs in real folders")]
 
@@ -10,34 +9,34 @@ use std::process::Command;
 
 use clap::Args;
 
-use crate::servers::{Bench, Krita, Load, Surroundings};
+use crate::servers::{Bench, Krita, Load, ServerOptions};
 use crate::steps::{self, succeed};
 
-/// What is learnt from, in this order: workload and clients, three seconds each.
+/// The training workloads and their numbers of clients. Each runs for three seconds, in this order.
 const LOADS: [(&str, u64); 5] = [("put", 64), ("get", 64), ("put", 256), ("get", 256), ("mixed", 16)];
 
-/// What is laid beside `kritad`, so that its folder has all that a cluster, a package or a measurement takes.
-const OTHERS: [&str; 4] = ["init", "krita-bench", "kritaclient", "kritactl"];
+/// The programs that are copied next to `kritad`, so that its directory suffices for a package or a benchmark.
+const OTHER_PROGRAMS: [&str; 4] = ["init", "krita-bench", "kritaclient", "kritactl"];
 
-/// The cluster that it runs on.
+/// The training cluster.
 const CLUSTER: Krita = Krita { nodes: 3, shards: Some(64), segment: "64MiB" };
 
-/// How it is built.
+/// The options of `cargo xtask production`.
 #[derive(Args, Debug)]
 pub(crate) struct Options {
     /// The path of llvm-profdata, from Debian's package llvm-19 or newer, or from rustup's component llvm-tools.
     #[arg(long, default_value = "llvm-profdata", value_name = "PATH")]
     llvm_profdata: PathBuf,
     #[command(flatten)]
-    surroundings: Surroundings,
+    server_options: ServerOptions,
 }
 
-/// Builds. False if anything failed; the reason has been printed.
+/// Builds the programs. On failure, prints the reason and returns false.
 pub(crate) fn run(root: &Path, options: &Options) -> bool {
     match build(root, options) {
         Ok(program) => {
-            println!("built {}, by what it does under load", program.display());
-            println!("--programs with that folder packs or measures it");
+            println!("built {} with profile-guided optimization", program.display());
+            println!("to package or benchmark it, pass its directory as --programs");
             true
         }
         Err(reason) => {
@@ -49,40 +48,40 @@ pub(crate) fn run(root: &Path, options: &Options) -> bool {
 
 fn build(root: &Path, options: &Options) -> Result<PathBuf, String> {
     let learning = steps::target(root).join("learning");
-    // Better now than after two builds.
+    // Fail now rather than after two long builds.
     try_merging(&options.llvm_profdata, &learning.join("trial"))?;
-    let programs = options.surroundings.programs(root)?;
-    // A folder of its own: where cargo builds, its next build would put the plain one back.
+    let programs = options.server_options.programs(root)?;
+    // Use a separate directory, because cargo's next build would overwrite the optimized binary in its own.
     let optimised = steps::target(root).join("optimised");
     fs::create_dir_all(&optimised)
         .map_err(|error| format!("cannot make {}: {error}", optimised.display()))?;
-    for program in OTHERS {
+    for program in OTHER_PROGRAMS {
         copy(&programs.join(program), &optimised)?;
     }
     let (counts, profile) = (learning.join("counts"), learning.join("kritad.profdata"));
     let _erased = fs::remove_dir_all(&counts);
 
-    let counting = build_kritad(root, &learning, &format!("-Cprofile-generate={}", counts.display()))?;
+    let instrumented = build_kritad(root, &learning, &format!("-Cprofile-generate={}", counts.display()))?;
     let folder = learning.join("programs");
     fs::create_dir_all(&folder).map_err(|error| format!("cannot make {}: {error}", folder.display()))?;
-    for program in OTHERS {
+    for program in OTHER_PROGRAMS {
         copy(&programs.join(program), &folder)?;
     }
-    copy(&counting, &folder)?;
-    learn(root, &folder, &options.surroundings)?;
+    copy(&instrumented, &folder)?;
+    train(root, &folder, &options.server_options)?;
 
     merge(&options.llvm_profdata, &counts, &profile)?;
     let kritad = build_kritad(root, &learning, &format!("-Cprofile-use={}", profile.display()))?;
     copy(&kritad, &optimised)
 }
 
-/// Makes one file of what programs have counted.
+/// Merges raw profiles into one file.
 fn merge(llvm_profdata: &Path, counts: &Path, to: &Path) -> Result<(), String> {
     let merged = Command::new(llvm_profdata).arg("merge").arg("-o").args([to, counts]).status();
     match merged {
         Ok(status) if status.success() => Ok(()),
         Ok(_) => Err(format!(
-            "{} does not read what this Rust's programs count: --llvm-profdata names another, such as \
+            "{} cannot read this toolchain's profiles: pass another with --llvm-profdata, such as \
              llvm-profdata-19 or a newer one",
             llvm_profdata.display()
         )),
@@ -90,7 +89,7 @@ fn merge(llvm_profdata: &Path, counts: &Path, to: &Path) -> Result<(), String> {
     }
 }
 
-/// Has a program that does nothing count, to see whether its counts can be merged.
+/// Profiles an empty program, to check that `llvm_profdata` can read this toolchain's profiles.
 fn try_merging(llvm_profdata: &Path, folder: &Path) -> Result<(), String> {
     let (source, program, counts) = (folder.join("trial.rs"), folder.join("trial"), folder.join("counts"));
     let written = fs::create_dir_all(folder).and_then(|()| fs::write(&source, "fn main() {}\n"));
@@ -101,7 +100,7 @@ fn try_merging(llvm_profdata: &Path, folder: &Path) -> Result<(), String> {
     merge(llvm_profdata, &counts, &folder.join("trial.profdata"))
 }
 
-/// Builds `kritad` with flags for the compiler, which are for Krita alone and not for what runs during the build.
+/// Builds `kritad` with compiler flags. The explicit `--target` keeps the flags away from build scripts and macros.
 fn build_kritad(root: &Path, directory: &Path, flags: &str) -> Result<PathBuf, String> {
     let host = host()?;
     let mut command =
@@ -110,30 +109,29 @@ fn build_kritad(root: &Path, directory: &Path, flags: &str) -> Result<PathBuf, S
     Ok(directory.join(host).join("production/kritad"))
 }
 
-/// The machine's own target, as rustc names it.
+/// Returns the host's target triple.
 fn host() -> Result<String, String> {
     let output = Command::new("rustc").arg("-vV").output().map_err(|error| format!("no rustc: {error}"))?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let host = text.lines().find_map(|line| line.strip_prefix("host: "));
-    host.map(str::to_owned).ok_or_else(|| format!("rustc does not say what it builds for: {text}"))
+    host.map(str::to_owned).ok_or_else(|| format!("rustc -vV printed no host: {text}"))
 }
 
-/// Lets a cluster work for its counts, which its nodes write when they end.
-fn learn(root: &Path, programs: &Path, surroundings: &Surroundings) -> Result<(), String> {
-    let directory = surroundings.empty_directory(root, "learning/cluster")?;
-    let servers = CLUSTER.start(&directory, programs, surroundings.base_port, surroundings)?;
+/// Runs the training workloads. The nodes write their profiles when they exit.
+fn train(root: &Path, programs: &Path, server_options: &ServerOptions) -> Result<(), String> {
+    let directory = server_options.empty_directory(root, "learning/cluster")?;
+    let servers = CLUSTER.start(&directory, programs, server_options.base_port, server_options)?;
     let bench = Bench::new(programs, &directory);
     for (position, (operation, clients)) in LOADS.into_iter().enumerate() {
-        eprintln!("learning from {operation} by {clients} clients");
+        eprintln!("profiling {operation} with {clients} clients");
         bench.run(&servers, Load { loads: position == 0, seconds: 3, ..Load::new(operation, clients) })?;
     }
     servers.end()?;
-    // What is left of the data is of no use to anybody.
     let _erased = fs::remove_dir_all(&directory);
     Ok(())
 }
 
-/// Copies a program into a folder, also over one that runs.
+/// Copies a program into a directory, even if the previous copy is running.
 fn copy(program: &Path, folder: &Path) -> Result<PathBuf, String> {
     let name = program.file_name().expect("a program has a name");
     let copy = folder.join(name);

@@ -1,5 +1,5 @@
-//! Servers that are measured, and `krita-bench`, which measures them: child processes in folders of their own, ended
-//! with what started them.
+//! Runs the servers under test and `krita-bench` as child processes. Each server has its own directory, and is killed
+//! when its handle is dropped.
 
 #![allow(clippy::disallowed_methods, reason = "it starts real servers in real folders")]
 
@@ -17,43 +17,44 @@ use serde_json::Value;
 
 use crate::steps;
 
-/// How long a server may take until it answers.
+/// How long a server may take to become ready.
 const READY_MAX: Duration = Duration::from_secs(60);
 
-/// How long a server may take to end.
+/// How long a server may take to shut down.
 const END_MAX: Duration = Duration::from_secs(60);
 
-/// Caches of one node: small enough for several of them beside other databases, large enough for 100,000 keys.
-const KRITA_KEYS: &str = "disk_reserve_bytes: \"256MiB\"\nmemtable_bytes: \"64MiB\"\n\
+/// A node's memory settings: small enough to share the machine with other databases, and large enough for 100,000 keys.
+const NODE_SETTINGS: &str = "disk_reserve_bytes: \"256MiB\"\nmemtable_bytes: \"64MiB\"\n\
     block_cache_bytes: \"32MiB\"\nfilter_bytes: \"16MiB\"\nvalue_cache_bytes: \"64MiB\"\nlog_file: \"kritad.log\"\n";
 
-/// Where servers run, and how Krita's do.
+/// The options that all benchmark commands share.
 #[derive(Args, Debug)]
-pub(crate) struct Surroundings {
-    /// Krita's cores for each node.
+pub(crate) struct ServerOptions {
+    /// The number of cores of each Krita node.
     #[arg(long, default_value_t = 1)]
     cores: u16,
-    /// Krita with TLS; without it, plain text, as others speak it.
+    /// Run Krita with TLS. By default it uses plain text, like the other databases.
     #[arg(long)]
     tls: bool,
-    /// Where the servers keep their data, in a folder of their own that is erased before and after.
+    /// Store the servers' data in a subdirectory of this directory. The subdirectory is erased before and after the
+    /// run.
     #[arg(long, value_name = "FOLDER")]
     directory: Option<PathBuf>,
-    /// The first of the ports that are used.
+    /// The first port to use.
     #[arg(long, default_value_t = 20_380)]
     pub(crate) base_port: u16,
-    /// A folder with kritad, init, krita-bench and kritactl; without it they are built.
+    /// Take kritad, init, krita-bench and kritactl from this directory instead of building them.
     #[arg(long, value_name = "FOLDER")]
     programs: Option<PathBuf>,
 }
 
-impl Surroundings {
-    /// Makes the folder of the servers anew, and returns its full path.
+impl ServerOptions {
+    /// Creates an empty directory for the servers, and returns its absolute path.
     pub(crate) fn empty_directory(&self, root: &Path, name: &str) -> Result<PathBuf, String> {
-        // What else lies in the caller's folder is not ours to erase.
-        let home =
+        // Use a subdirectory, so that the user's other files are never erased.
+        let parent =
             self.directory.as_ref().map_or_else(|| root.join("target"), |it| it.join("krita-measured"));
-        let directory = home.join(name);
+        let directory = parent.join(name);
         let failed = |error: std::io::Error| format!("cannot make {}: {error}", directory.display());
         if directory.exists() {
             fs::remove_dir_all(&directory).map_err(failed)?;
@@ -62,7 +63,7 @@ impl Surroundings {
         directory.canonicalize().map_err(failed)
     }
 
-    /// The folder of our programs, built if need be.
+    /// Returns the directory of Krita's programs. Builds them unless `--programs` is set.
     pub(crate) fn programs(&self, root: &Path) -> Result<PathBuf, String> {
         if let Some(folder) = &self.programs {
             return folder.canonicalize().map_err(|error| format!("no {}: {error}", folder.display()));
@@ -78,39 +79,43 @@ impl Surroundings {
     }
 }
 
-/// A running database. Ends its processes when dropped.
+/// A running database. Dropping it kills its processes.
 #[derive(Debug)]
 pub(crate) struct Servers {
-    /// How krita-bench reaches it.
-    pub(crate) reach: Vec<String>,
+    /// The arguments with which krita-bench connects to it.
+    pub(crate) client_arguments: Vec<String>,
     pids: Vec<u32>,
-    /// None if they are another's, to which this is another door.
+    /// Empty if another handle owns the processes; see [`Servers::share`].
     processes: Vec<Process>,
 }
 
 impl Servers {
-    /// They all run, and answer.
-    pub(crate) fn new(reach: Vec<String>, processes: Vec<Process>) -> Self {
+    /// Takes ownership of running servers.
+    pub(crate) fn new(client_arguments: Vec<String>, processes: Vec<Process>) -> Self {
         let pids = processes.iter().map(|process| process.0.id()).collect();
-        Self { reach, pids, processes }
+        Self { client_arguments, pids, processes }
     }
 
-    /// The same servers, to be reached in another way; these must outlive it.
-    pub(crate) fn another_door(&self) -> Self {
-        Self { reach: self.reach.clone(), pids: self.pids.clone(), processes: Vec::new() }
+    /// Returns a second handle, for another protocol. It does not own the processes, so `self` must outlive it.
+    pub(crate) fn share(&self) -> Self {
+        Self {
+            client_arguments: self.client_arguments.clone(),
+            pids: self.pids.clone(),
+            processes: Vec::new(),
+        }
     }
 
-    /// Asks them to end, and waits until they have.
+    /// Sends SIGTERM to the servers, and waits until they have exited.
     pub(crate) fn end(self) -> Result<(), String> {
         for Process(child) in &self.processes {
-            let asked = kill_process(Pid::from_child(child), Signal::TERM);
-            asked.map_err(|error| format!("cannot end process {}: {error}", child.id()))?;
+            let signaled = kill_process(Pid::from_child(child), Signal::TERM);
+            signaled.map_err(|error| format!("cannot end process {}: {error}", child.id()))?;
         }
         let until = steps::now() + END_MAX;
         for mut process in self.processes {
             while process.0.try_wait().map_err(|error| format!("cannot wait: {error}"))?.is_none() {
                 if steps::now() > until {
-                    return Err(format!("process {} does not end", process.0.id()));
+                    return Err(format!("process {} did not exit", process.0.id()));
                 }
                 steps::rest(Duration::from_millis(10));
             }
@@ -119,19 +124,20 @@ impl Servers {
     }
 }
 
-/// A child process. Ends when dropped.
+/// A child process that is killed when dropped.
 #[derive(Debug)]
 pub(crate) struct Process(Child);
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // Its data is about to be erased: how it ends matters to nobody.
+        // Its data is about to be erased, so it need not shut down cleanly.
         let _gone = self.0.kill();
         let _reaped = self.0.wait();
     }
 }
 
-/// Starts a program in a folder, with what it prints in `output.log` there. `package` is what to say if it is missing.
+/// Starts a program in `folder`, and writes its output to `output.log` there. `package` is appended to the error
+/// message, to explain how to install the program.
 pub(crate) fn spawn(command: &mut Command, folder: &Path, package: &str) -> Result<Process, String> {
     let program = command.get_program().to_string_lossy().into_owned();
     let failed = |error: std::io::Error| format!("cannot start {program} ({error}){package}");
@@ -142,10 +148,10 @@ pub(crate) fn spawn(command: &mut Command, folder: &Path, package: &str) -> Resu
     command.spawn().map(Process).map_err(failed)
 }
 
-/// A cluster of Krita that is to be.
+/// The configuration of a Krita cluster.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Krita {
-    /// How many nodes; they take as many ports.
+    /// The number of nodes. Each uses one port.
     pub(crate) nodes: u16,
     /// A fixed number of shards; `None` for automatic sharding.
     pub(crate) shards: Option<u64>,
@@ -154,19 +160,19 @@ pub(crate) struct Krita {
 }
 
 impl Krita {
-    /// Starts it, and waits until it answers.
+    /// Starts the cluster, and waits until it is ready.
     pub(crate) fn start(
         self,
         folder: &Path,
         programs: &Path,
         port: u16,
-        surroundings: &Surroundings,
+        server_options: &ServerOptions,
     ) -> Result<Servers, String> {
         let ports: Vec<u16> = (port..port + self.nodes).collect();
         let peers: String = ports.iter().map(|port| format!("  - address: \"127.0.0.1:{port}\"\n")).collect();
-        ports.iter().try_for_each(|port| demand_free(*port))?;
+        ports.iter().try_for_each(|port| check_port_free(*port))?;
         fs::create_dir_all(folder).map_err(|error| format!("cannot make {}: {error}", folder.display()))?;
-        let security = if surroundings.tls {
+        let security = if server_options.tls {
             let mut init = Command::new(programs.join("init"));
             init.current_dir(folder).args(["--no-examples", "--cluster-name", "measured"]);
             let done =
@@ -187,23 +193,23 @@ impl Krita {
             fs::create_dir_all(&node).map_err(|error| format!("cannot make {}: {error}", node.display()))?;
             let text = format!(
                 "cluster_name: \"measured\"\nnode_id: \"node{number}\"\npeers:\n{peers}data_directory: \"data\"\n\
-                 port: {port}\ncores: {}\n{shards}segment_bytes: \"{}\"\n{security}{KRITA_KEYS}",
-                surroundings.cores, self.segment
+                 port: {port}\ncores: {}\n{shards}segment_bytes: \"{}\"\n{security}{NODE_SETTINGS}",
+                server_options.cores, self.segment
             );
             fs::write(node.join("krita.yaml"), text)
                 .map_err(|error| format!("cannot write krita.yaml: {error}"))?;
             processes.push(spawn(&mut Command::new(programs.join("kritad")), &node, "")?);
         }
-        let mut reach: Vec<String> =
+        let mut client_arguments: Vec<String> =
             ["--cluster-name", "measured", "--host", "127.0.0.1", "--port"].map(str::to_owned).into();
-        reach.push(port.to_string());
-        if surroundings.tls {
+        client_arguments.push(port.to_string());
+        if server_options.tls {
             let token = fs::read_to_string(folder.join("admin.token")).unwrap_or_default();
             let certificates = folder.join("certs").display().to_string();
             let more = ["--token", token.trim(), "--tls-cert-path", &certificates];
-            reach.extend(more.map(str::to_owned));
+            client_arguments.extend(more.map(str::to_owned));
         } else {
-            reach.push("--insecure".to_owned());
+            client_arguments.push("--insecure".to_owned());
             for port in &ports {
                 wait_for(*port, b"GET /readyz HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n", " 200 ")?;
             }
@@ -211,15 +217,15 @@ impl Krita {
         for port in ports {
             wait_for(port, b"", "")?;
         }
-        let servers = Servers::new(reach, processes);
-        if surroundings.tls {
+        let servers = Servers::new(client_arguments, processes);
+        if server_options.tls {
             wait_for_load(programs, &servers)?;
         }
         Ok(servers)
     }
 }
 
-/// Waits until a cluster with TLS takes a small load; nothing here speaks TLS to ask its nodes.
+/// Waits until a cluster with TLS serves a small load. This crate has no TLS client with which to poll `/readyz`.
 fn wait_for_load(programs: &Path, servers: &Servers) -> Result<(), String> {
     let until = steps::now() + READY_MAX;
     loop {
@@ -236,62 +242,62 @@ fn wait_for_load(programs: &Path, servers: &Servers) -> Result<(), String> {
             "0",
             "--quiet",
         ]);
-        let output = command.args(&servers.reach).output();
+        let output = command.args(&servers.client_arguments).output();
         let output = output.map_err(|error| format!("cannot run krita-bench: {error}"))?;
         if output.status.success() {
             return Ok(());
         }
         if steps::now() > until {
-            return Err(format!("the cluster takes no load: {}", String::from_utf8_lossy(&output.stderr)));
+            return Err(format!("the cluster is not ready: {}", String::from_utf8_lossy(&output.stderr)));
         }
         steps::rest(Duration::from_millis(100));
     }
 }
 
-/// Makes sure that nobody serves on a port yet: what answers there later must be what was started for it.
-pub(crate) fn demand_free(port: u16) -> Result<(), String> {
-    match answers(port, b"", "") {
+/// Checks that no process listens on a port, so that a later response must come from the server that we start.
+pub(crate) fn check_port_free(port: u16) -> Result<(), String> {
+    match probe(port, b"", "") {
         None => Ok(()),
-        Some(_) => Err(format!("something else serves on port {port}; --base-port chooses others")),
+        Some(_) => Err(format!("port {port} is in use; choose other ports with --base-port")),
     }
 }
 
-/// Waits until what listens on a port answers `request` with `wanted`.
-pub(crate) fn wait_for(port: u16, request: &[u8], wanted: &str) -> Result<(), String> {
+/// Waits until the response to `request` on a port contains `expected`.
+pub(crate) fn wait_for(port: u16, request: &[u8], expected: &str) -> Result<(), String> {
     let until = steps::now() + READY_MAX;
     loop {
-        if answers(port, request, wanted) == Some(true) {
+        if probe(port, request, expected) == Some(true) {
             return Ok(());
         }
         if steps::now() > until {
             return Err(format!(
-                "nothing serves on port {port}; see output.log and kritad.log of its folder"
+                "the server on port {port} is not ready; see output.log and kritad.log in its directory"
             ));
         }
         steps::rest(Duration::from_millis(100));
     }
 }
 
-fn answers(port: u16, request: &[u8], wanted: &str) -> Option<bool> {
+fn probe(port: u16, request: &[u8], expected: &str) -> Option<bool> {
     let address = ([127, 0, 0, 1], port).into();
     let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(1)).ok()?;
-    if wanted.is_empty() {
+    if expected.is_empty() {
         return Some(true);
     }
     stream.set_read_timeout(Some(Duration::from_secs(2))).ok()?;
     stream.write_all(request).ok()?;
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     let mut part = [0; 1024];
     while let Ok(bytes @ 1..) = stream.read(&mut part) {
-        answer.extend_from_slice(&part[..bytes]);
-        if String::from_utf8_lossy(&answer).contains(wanted) {
+        response.extend_from_slice(&part[..bytes]);
+        if String::from_utf8_lossy(&response).contains(expected) {
             return Some(true);
         }
     }
     Some(false)
 }
 
-/// The middle one, or the mean of the two in the middle; `None` of nothing.
+/// Returns the median, or `None` if there are no values.
 pub(crate) fn median(values: &[f64]) -> Option<f64> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -303,15 +309,15 @@ pub(crate) fn median(values: &[f64]) -> Option<f64> {
     }
 }
 
-/// `krita-bench`, ready to run.
+/// Runs `krita-bench`.
 #[derive(Debug)]
 pub(crate) struct Bench {
     program: PathBuf,
-    /// Whose flushes are counted; `None` if the data is on no block device.
+    /// The device whose flushes are counted; `None` if the data is not on a block device.
     device: Option<String>,
 }
 
-/// One run of it.
+/// The parameters of one run of `krita-bench`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Load<'a> {
     /// `--target`.
@@ -322,29 +328,29 @@ pub(crate) struct Load<'a> {
     pub(crate) method: Option<&'a str>,
     /// `--ttl`, in seconds.
     pub(crate) ttl: Option<u32>,
-    /// How many clients.
+    /// The number of clients.
     pub(crate) clients: u64,
-    /// Operations that each has under way at once.
+    /// The number of operations that each client has in flight.
     pub(crate) pipeline: u32,
     /// Connections that the clients share; `None`: each has its own.
     pub(crate) connections: Option<u32>,
-    /// Operations a second of all clients together, whether or not the last are answered; `None`: as many as can be.
+    /// The total operations per second of an open loop; `None` for a closed loop.
     pub(crate) rate: Option<u32>,
     /// Bytes of each value.
     pub(crate) value_size: u64,
-    /// How many keys there are.
+    /// The number of keys.
     pub(crate) keys: u64,
-    /// Writes all of them first.
+    /// Whether to write all keys first.
     pub(crate) loads: bool,
-    /// How long the clients run before anything counts.
+    /// The warm-up, in seconds.
     pub(crate) warm_up: u64,
-    /// How long is measured.
+    /// The measured period, in seconds.
     pub(crate) seconds: u32,
 }
 
 impl<'a> Load<'a> {
-    /// Krita's native protocol, one operation at a time for each client, 100,000 keys with values of 100 bytes that are
-    /// there, a second.
+    /// The defaults: one second over Krita's native protocol, without pipelining, on 100,000 existing keys with values
+    /// of 100 bytes.
     pub(crate) fn new(operation: &'a str, clients: u64) -> Self {
         Self {
             target: "krita",
@@ -365,7 +371,7 @@ impl<'a> Load<'a> {
 }
 
 impl Bench {
-    /// For servers whose data is in a folder.
+    /// Prepares runs against servers whose data is in `directory`.
     pub(crate) fn new(programs: &Path, directory: &Path) -> Self {
         let device = device_of(directory);
         if device.is_none() {
@@ -374,7 +380,7 @@ impl Bench {
         Self { program: programs.join("krita-bench"), device }
     }
 
-    /// One run; the row of its result.
+    /// Runs a workload, and returns its row of results.
     pub(crate) fn run(&self, servers: &Servers, load: Load<'_>) -> Result<Value, String> {
         let mut command = Command::new(&self.program);
         command.arg(load.operation).args(["--target", load.target, "--quiet"]);
@@ -412,7 +418,7 @@ impl Bench {
 
     fn json_of(&self, mut command: Command, servers: &Servers, name: &str) -> Result<Value, String> {
         let pids: Vec<String> = servers.pids.iter().map(u32::to_string).collect();
-        command.args(["-o", "json", "--server-pids", &pids.join(",")]).args(&servers.reach);
+        command.args(["-o", "json", "--server-pids", &pids.join(",")]).args(&servers.client_arguments);
         let output = command.stderr(Stdio::inherit()).output();
         let output = output.map_err(|error| format!("cannot run {}: {error}", self.program.display()))?;
         if !output.status.success() {
@@ -426,11 +432,11 @@ impl Bench {
 /// The block device under a folder, as `/proc/diskstats` names it.
 fn device_of(directory: &Path) -> Option<String> {
     let number = fs::metadata(directory).ok()?.dev();
-    // As glibc's `major` and `minor` take it apart.
+    // Decode the device number as glibc's `major` and `minor` do.
     let major = (number >> 8) & 0xfff | (number >> 32) & !0xfff;
     let minor = number & 0xff | (number >> 12) & !0xff;
     let device = fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).ok()?;
     // Flushes are counted for the whole disk.
-    let whole = if device.join("partition").exists() { device.parent()?.to_owned() } else { device };
-    Some(whole.file_name()?.to_str()?.to_owned())
+    let disk = if device.join("partition").exists() { device.parent()?.to_owned() } else { device };
+    Some(disk.file_name()?.to_str()?.to_owned())
 }

@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use crate::steps::cargo;
 
-/// A range of seeds: from `from` up to but without `to`.
+/// A range of seeds, `from..to`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Seeds {
     /// The first seed.
@@ -22,7 +22,7 @@ impl FromStr for Seeds {
         let number = |digits: &str| digits.parse::<u64>().map_err(|error| format!("{digits:?}: {error}"));
         let (from, to) = text.split_once("..").ok_or("write a range as A..B")?;
         let (from, to) = (number(from)?, number(to)?);
-        if from < to { Ok(Self { from, to }) } else { Err(format!("{text} holds no seed")) }
+        if from < to { Ok(Self { from, to }) } else { Err(format!("{text} is an empty range")) }
     }
 }
 
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_reads_as_it_prints() {
+    fn seed_range_round_trips() {
         let seeds: Seeds = "3..500".parse().expect("a range");
         assert_eq!((seeds, seeds.to_string()), (Seeds { from: 3, to: 500 }, "3..500".into()));
         for wrong in ["", "3", "5..5", "9..3", "-1..4", "a..b"] {

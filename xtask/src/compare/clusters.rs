@@ -1,4 +1,4 @@
-//! The databases of a comparison: all that take part run at the same time.
+//! Starts the databases of a comparison. They all run at the same time.
 
 #![allow(clippy::disallowed_methods, reason = "it starts real servers in real folders")]
 
@@ -7,39 +7,39 @@ use std::path::Path;
 use std::process::Command;
 
 use super::{Options, Target};
-use crate::servers::{Krita, Servers, demand_free, spawn, wait_for};
+use crate::servers::{Krita, Servers, check_port_free, spawn, wait_for};
 
-/// Ports of one target: more than any of them needs.
+/// The ports reserved for each target, which is more than any of them needs.
 const PORTS_EACH: u16 = 20;
 
-/// One that takes part.
+/// A running database of the comparison.
 pub(crate) struct Cluster {
     pub(crate) target: Target,
     pub(crate) servers: Servers,
 }
 
-/// Starts all that take part, and waits until they answer.
+/// Starts all targets, and waits until they are ready.
 pub(crate) fn start(directory: &Path, programs: &Path, options: &Options) -> Result<Vec<Cluster>, String> {
     let mut started: Vec<Cluster> = Vec::new();
     for (position, target) in (0u16..).zip(&options.targets) {
-        let port = options.surroundings.base_port + position * PORTS_EACH;
-        (port..port + PORTS_EACH).try_for_each(demand_free)?;
+        let port = options.server_options.base_port + position * PORTS_EACH;
+        (port..port + PORTS_EACH).try_for_each(check_port_free)?;
         let folder = directory.join(target.name());
         let servers = match target {
             Target::Krita | Target::KritaGrpc | Target::KritaRest => {
                 let other = started.iter().find(|other| other.target <= Target::KritaRest);
                 match other {
-                    Some(other) => other.servers.another_door(),
+                    Some(other) => other.servers.share(),
                     None => {
                         let shards = (!options.auto_shard).then_some(options.shards);
                         let krita = Krita { nodes: 3, shards, segment: "64MiB" };
-                        krita.start(&folder, programs, port, &options.surroundings)?
+                        krita.start(&folder, programs, port, &options.server_options)?
                     }
                 }
             }
             Target::KritaAuto => {
                 let krita = Krita { nodes: 3, shards: None, segment: "64MiB" };
-                krita.start(&folder, programs, port, &options.surroundings)?
+                krita.start(&folder, programs, port, &options.server_options)?
             }
             Target::Etcd => start_etcd(&folder, &options.etcd, port)?,
             Target::Nats => start_nats(&folder, &options.nats, port)?,
@@ -63,7 +63,7 @@ fn start_etcd(folder: &Path, program: &Path, port: u16) -> Result<Servers, Strin
         command.args(["--listen-client-urls", &client(number), "--advertise-client-urls", &client(number)]);
         command.args(["--listen-peer-urls", &peer(number), "--initial-advertise-peer-urls", &peer(number)]);
         command.args(["--initial-cluster", &all, "--initial-cluster-state", "new"]);
-        // Its default of 2 GiB is soon reached, since it keeps every version.
+        // etcd retains every version, so it would soon reach its default quota of 2 GiB.
         command.args(["--quota-backend-bytes", "8589934592", "--log-level", "error"]);
         let package = "; it is Debian's package etcd-server, or name it with --etcd";
         processes.push(spawn(&mut command, &folder.join(format!("n{number}")), package)?);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::{Loaded, Options, Target, load};
+use super::{Comparison, Options, Target, load};
 use crate::servers::{Load, median};
 use crate::{steps, table};
 
@@ -90,9 +90,9 @@ fn ratios() -> Vec<Ratio> {
     ratios
 }
 
-/// Runs every case whose target takes part, in rounds.
+/// Runs the cases of all selected targets, in rounds.
 pub(super) fn measure(root: &Path, options: &Options) -> Result<Vec<Row>, String> {
-    let loaded = Loaded::start(root, options)?;
+    let comparison = Comparison::start(root, options)?;
     let mut rows: Vec<Row> = Vec::new();
     for case in ratios().into_iter().flat_map(|ratio| ratio.baselines.into_iter().chain([ratio.case])) {
         if options.targets.contains(&case.target) && rows.iter().all(|row| row.case != case) {
@@ -110,13 +110,16 @@ pub(super) fn measure(root: &Path, options: &Options) -> Result<Vec<Row>, String
                 target.name(),
                 method.unwrap_or("-")
             );
-            let cluster =
-                loaded.started.iter().find(|cluster| cluster.target == target).expect("it takes part");
+            let cluster = comparison
+                .started
+                .iter()
+                .find(|cluster| cluster.target == target)
+                .expect("the target was started");
             let (keys, loads, seconds) = (ACCOUNTS, targets_loaded.insert(target), SECONDS);
             let load =
                 Load { operation: workload, method, clients, keys, loads, seconds, ..load(options, cluster) };
             // `krita-bench` fails if the balances do not match the acknowledged payments.
-            let result = loaded.bench.run(&cluster.servers, load)?;
+            let result = comparison.bench.run(&cluster.servers, load)?;
             row.rates.extend(result["ops_per_second"].as_f64());
             row.p99s_us.extend(result["p99_us"].as_f64());
             let errors = result["errors"].as_object().into_iter().flat_map(|errors| errors.values());
@@ -126,7 +129,7 @@ pub(super) fn measure(root: &Path, options: &Options) -> Result<Vec<Row>, String
             break;
         }
     }
-    loaded.end();
+    comparison.end();
     Ok(rows)
 }
 

@@ -1,8 +1,8 @@
-//! `cargo xtask compare`: Krita beside etcd, NATS and redis on this machine, each flushing before it acknowledges,
-//! under the same loop (`krita-bench`), in runs that take turns, and one table of it all.
+//! `cargo xtask compare`: benchmarks Krita, etcd, NATS and Redis on this machine with `krita-bench`, and prints one
+//! table. Every database flushes a write before it acknowledges it.
 //!
-//! Taking turns matters: a shared machine's speed drifts, and a drift must not look like a difference. Each figure is
-//! the median of the rounds.
+//! The databases take turns in each round, so that a drift in a shared machine's speed does not look like a difference
+//! between them. Each result is the median of the rounds.
 
 #![allow(clippy::disallowed_methods, reason = "it starts real servers in real folders")]
 
@@ -18,12 +18,12 @@ use clap::builder::ArgPredicate;
 use clap::{Args, ValueEnum};
 use krita_plot::color::{self, Color};
 
-use crate::servers::{Bench, Load, Surroundings};
+use crate::servers::{Bench, Load, ServerOptions};
 use clusters::Cluster;
 use rows::{Case, Row};
-use steady::{STRETCH_SECONDS, Steady, Stretch};
+use steady::{INTERVAL_SECONDS, Interval, Steady};
 
-/// What is compared, and how.
+/// The options of `cargo xtask compare`.
 #[derive(Args, Debug)]
 pub(crate) struct Options {
     /// Numbers of clients.
@@ -74,10 +74,10 @@ pub(crate) struct Options {
     /// Workloads of krita-bench.
     #[arg(long, value_delimiter = ',', default_value = "put,get")]
     operations: Vec<String>,
-    /// Operations that each client has under way at once.
+    /// The number of operations that each client has in flight.
     #[arg(long, default_value_t = 1)]
     pipeline: u32,
-    /// How many connections the clients share; one for each client without it.
+    /// The number of connections that the clients share (default: one per client).
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=4096))]
     connections: Option<u32>,
     /// Repeat each run that has more clients than this over this many shared connections, as a row of its own. REST is
@@ -85,27 +85,27 @@ pub(crate) struct Options {
     #[arg(long, value_name = "CONNECTIONS", conflicts_with_all = ["connections", "steady", "hot_keys", "features"],
         value_parser = clap::value_parser!(u32).range(1..=4096))]
     also_shared: Option<u32>,
-    /// How many keys there are.
+    /// The number of keys.
     #[arg(long, default_value_t = 100_000)]
     keys: u32,
-    /// Into how many shards Krita divides them: each is a Raft group of its own, where etcd and NATS have one for all.
+    /// Krita's number of shards. Each is a Raft group, whereas etcd and NATS have a single group.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=4096))]
     shards: u64,
     /// Run Krita with automatic sharding, its default, instead of --shards.
     #[arg(long, conflicts_with_all = ["shards", "features"])]
     auto_shard: bool,
     #[command(flatten)]
-    surroundings: Surroundings,
-    /// etcd's program.
+    server_options: ServerOptions,
+    /// The path of etcd.
     #[arg(long, default_value = "etcd", value_name = "PATH")]
     etcd: PathBuf,
-    /// NATS' program, 2.10 or newer: older ones cannot flush before they acknowledge.
+    /// The path of nats-server 2.10 or newer. Older versions cannot flush before they acknowledge.
     #[arg(long, default_value = "nats-server", value_name = "PATH")]
     nats: PathBuf,
-    /// redis' program.
+    /// The path of redis-server.
     #[arg(long, default_value = "redis-server", value_name = "PATH")]
     redis: PathBuf,
-    /// The program of `benches/floor`.
+    /// The path of the program in `benches/floor`.
     #[arg(long, default_value = "benches/floor/target/release/krita-floor", value_name = "PATH")]
     floor: PathBuf,
 }
@@ -127,7 +127,7 @@ pub(crate) enum Target {
     Nats,
     /// One node, `appendfsync always`.
     Redis,
-    /// Three nodes that do nothing but what a durable put cannot do without (`benches/floor`).
+    /// Three nodes that do only the minimum work of a durable put (`benches/floor`).
     Floor,
 }
 
@@ -158,7 +158,7 @@ impl Target {
         }
     }
 
-    /// What krita-bench calls the protocol that it speaks.
+    /// The value of krita-bench's `--target`.
     fn protocol(self) -> &'static str {
         match self {
             Self::Floor => Self::Redis.name(),
@@ -173,13 +173,13 @@ impl Target {
 /// The output format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 enum Output {
-    /// For people.
+    /// A human-readable table.
     Table,
     /// One JSON array of rows.
     Json,
 }
 
-/// Compares. False if anything failed; the reason has been printed.
+/// Runs the comparison. On failure, prints the reason and returns false.
 pub(crate) fn run(root: &Path, options: &Options) -> bool {
     let done = match options.steady {
         None if options.hot_keys => hot_keys::measure(root, options).map(|rows| match options.output {
@@ -196,7 +196,7 @@ pub(crate) fn run(root: &Path, options: &Options) -> bool {
             Output::Table => rows::print_table(&rows),
             Output::Json => println!("{}", rows::json(&rows)),
         }),
-        Some(minutes) => compare_steadily(root, options, minutes).map(|all| match options.output {
+        Some(minutes) => compare_sustained(root, options, minutes).map(|all| match options.output {
             Output::Table => steady::print_table(&all),
             Output::Json => println!("{}", steady::json(&all)),
         }),
@@ -204,8 +204,9 @@ pub(crate) fn run(root: &Path, options: &Options) -> bool {
     done.map_err(|reason| eprintln!("{reason}")).is_ok()
 }
 
-/// Writes the files that were asked for. It takes long until all have had their turn, and what there is should last.
-fn keep(options: &Options, all: &[Steady]) -> Result<(), String> {
+/// Writes the CSV file and the chart, if requested. It is called after each target, so that an interrupted run keeps
+/// its results.
+fn save_results(options: &Options, all: &[Steady]) -> Result<(), String> {
     options.csv.as_deref().map_or(Ok(()), |path| steady::write_csv(path, all))?;
     options.picture.as_deref().map_or(Ok(()), |path| draw(path, options, all))
 }
@@ -216,33 +217,33 @@ fn draw(path: &Path, options: &Options, all: &[Steady]) -> Result<(), String> {
     std::fs::write(path, png).map_err(|error| format!("cannot write {}: {error}", path.display()))
 }
 
-/// The databases with all their keys, and what loads them.
-struct Loaded {
+/// The running databases, and the load generator.
+struct Comparison {
     directory: PathBuf,
     started: Vec<Cluster>,
     bench: Bench,
 }
 
-impl Loaded {
+impl Comparison {
     /// Starts the databases, without keys.
     fn start(root: &Path, options: &Options) -> Result<Self, String> {
-        let programs = options.surroundings.programs(root)?;
-        let directory = options.surroundings.empty_directory(root, "compare")?;
+        let programs = options.server_options.programs(root)?;
+        let directory = options.server_options.empty_directory(root, "compare")?;
         let started = clusters::start(&directory, &programs, options)?;
         let bench = Bench::new(&programs, &directory);
         Ok(Self { directory, started, bench })
     }
 
     fn new(root: &Path, options: &Options) -> Result<Self, String> {
-        let loaded = Self::start(root, options)?;
-        for cluster in &loaded.started {
+        let comparison = Self::start(root, options)?;
+        for cluster in &comparison.started {
             eprintln!("loading {}", cluster.target.name());
-            loaded.bench.run(&cluster.servers, Load { loads: true, ..load(options, cluster) })?;
+            comparison.bench.run(&cluster.servers, Load { loads: true, ..load(options, cluster) })?;
         }
-        Ok(loaded)
+        Ok(comparison)
     }
 
-    /// Ends them and removes their data, which is of no use to anybody.
+    /// Stops the databases and deletes their data.
     fn end(self) {
         drop(self.started);
         let _erased = std::fs::remove_dir_all(&self.directory);
@@ -261,25 +262,25 @@ fn load<'a>(options: &Options, cluster: &Cluster) -> Load<'a> {
 }
 
 fn compare(root: &Path, options: &Options) -> Result<Vec<Row>, String> {
-    let loaded = Loaded::new(root, options)?;
+    let comparison = Comparison::new(root, options)?;
     let mut rows: Vec<Row> = Vec::new();
     for round in 1..=options.rounds {
         for operation in &options.operations {
             for clients in &options.clients {
-                for (cluster, connections) in turns(options, &loaded.started, *clients) {
+                for (cluster, connections) in turns(options, &comparison.started, *clients) {
                     let (target, name) = (cluster.target, cluster.target.name());
                     eprintln!("round {round} of {}: {name} {operation}, {clients} clients", options.rounds);
                     let (count, seconds) = (u64::from(*clients), options.seconds);
                     let load =
                         Load { operation, clients: count, connections, seconds, ..load(options, cluster) };
-                    let result = loaded.bench.run(&cluster.servers, load)?;
+                    let result = comparison.bench.run(&cluster.servers, load)?;
                     let case = Case { operation: operation.clone(), clients: *clients, connections, target };
                     rows::add(&mut rows, case, options.value_size, &result)?;
                 }
             }
         }
     }
-    loaded.end();
+    comparison.end();
     Ok(rows)
 }
 
@@ -293,24 +294,24 @@ fn turns<'a>(options: &Options, clusters: &'a [Cluster], clients: u32) -> Vec<(&
     turns
 }
 
-fn compare_steadily(root: &Path, options: &Options, minutes: u32) -> Result<Vec<Steady>, String> {
-    let loaded = Loaded::new(root, options)?;
+fn compare_sustained(root: &Path, options: &Options, minutes: u32) -> Result<Vec<Steady>, String> {
+    let comparison = Comparison::new(root, options)?;
     let mut all = Vec::new();
     for operation in &options.operations {
         for clients in &options.clients {
-            for cluster in &loaded.started {
+            for cluster in &comparison.started {
                 eprintln!("{minutes} min: {} {operation}, {clients} clients", cluster.target.name());
-                let (count, seconds) = (u64::from(*clients), STRETCH_SECONDS);
+                let (count, seconds) = (u64::from(*clients), INTERVAL_SECONDS);
                 let load = Load { operation, clients: count, seconds, warm_up: 0, ..load(options, cluster) };
-                let stretches = (0..minutes * 60 / STRETCH_SECONDS)
-                    .map(|_| Stretch::of(&loaded.bench.run(&cluster.servers, load)?));
-                let stretches = stretches.collect::<Result<_, String>>()?;
+                let intervals = (0..minutes * 60 / INTERVAL_SECONDS)
+                    .map(|_| Interval::of(&comparison.bench.run(&cluster.servers, load)?));
+                let intervals = intervals.collect::<Result<_, String>>()?;
                 let (operation, clients, target) = (operation.clone(), *clients, cluster.target);
-                all.push(Steady { operation, clients, target, stretches });
-                keep(options, &all)?;
+                all.push(Steady { operation, clients, target, intervals });
+                save_results(options, &all)?;
             }
         }
     }
-    loaded.end();
+    comparison.end();
     Ok(all)
 }

@@ -5,8 +5,8 @@ use serde_json::{Map, Value, json};
 use super::Target;
 use crate::servers::median;
 
-/// The figures that are taken from each run, in the order of the table, with their column heads and digits.
-const FIGURES: [(&str, &str, usize); 8] = [
+/// The metrics of each run, in the order of the table: the JSON field, the column header and the decimal places.
+const METRICS: [(&str, &str, usize); 8] = [
     ("ops_per_second", "ops/s", 0),
     ("p50_us", "p50 us", 0),
     ("p99_us", "p99 us", 0),
@@ -32,22 +32,22 @@ pub(crate) struct Case {
 pub(crate) struct Row {
     case: Case,
     value_size: u32,
-    /// By figure, of every round that had it.
-    figures: [Vec<f64>; FIGURES.len()],
+    /// For each metric, its values in the rounds that reported it.
+    metrics: [Vec<f64>; METRICS.len()],
     errors: u64,
 }
 
 /// Adds a run's result to the row that it belongs to.
 pub(crate) fn add(rows: &mut Vec<Row>, case: Case, value_size: u32, result: &Value) -> Result<(), String> {
     if result.get("values_wrong") != Some(&json!(0)) {
-        return Err(format!("{} answered reads wrongly: {result}", case.target.name()));
+        return Err(format!("{} returned wrong values: {result}", case.target.name()));
     }
     let position = rows.iter().position(|row| row.case == case).unwrap_or_else(|| {
-        rows.push(Row { case, value_size, figures: Default::default(), errors: 0 });
+        rows.push(Row { case, value_size, metrics: Default::default(), errors: 0 });
         rows.len() - 1
     });
     let row = &mut rows[position];
-    for ((name, ..), values) in FIGURES.iter().zip(&mut row.figures) {
+    for ((name, ..), values) in METRICS.iter().zip(&mut row.metrics) {
         values.extend(result.get(name).and_then(Value::as_f64));
     }
     let errors = result.get("errors").and_then(Value::as_object);
@@ -66,9 +66,9 @@ pub(crate) fn json(rows: &[Row]) -> Value {
                 ("shared_connections".to_owned(), json!(row.case.connections)),
                 ("value_size".to_owned(), json!(row.value_size)),
                 ("errors".to_owned(), json!(row.errors)),
-                ("rounds".to_owned(), json!(row.figures[0].len())),
+                ("rounds".to_owned(), json!(row.metrics[0].len())),
             ]);
-            for ((name, ..), values) in FIGURES.iter().zip(&row.figures) {
+            for ((name, ..), values) in METRICS.iter().zip(&row.metrics) {
                 fields.insert((*name).to_owned(), json!(median(values)));
             }
             Value::Object(fields)
@@ -76,21 +76,21 @@ pub(crate) fn json(rows: &[Row]) -> Value {
         .collect()
 }
 
-/// The rows for people.
+/// Prints the rows as a table.
 pub(crate) fn print_table(rows: &[Row]) {
-    let figures = FIGURES.map(|(_, head, _)| head);
+    let metrics = METRICS.map(|(_, head, _)| head);
     let header =
-        [&["operation", "clients", "shared connections", "target"][..], &figures, &["errors"]].concat();
+        [&["operation", "clients", "shared connections", "target"][..], &metrics, &["errors"]].concat();
     let cells = rows.iter().map(|row| {
         let Case { operation, clients, connections, target } = &row.case;
         let connections = connections.map_or_else(|| "-".to_owned(), |count| count.to_string());
         let mut cells = vec![operation.clone(), clients.to_string(), connections, target.name().to_owned()];
-        for ((name, _, digits), values) in FIGURES.iter().zip(&row.figures) {
-            let figure = median(values).map(|figure| match *name {
-                "server_memory_bytes" => figure / f64::from(1 << 20),
-                _ => figure,
+        for ((name, _, digits), values) in METRICS.iter().zip(&row.metrics) {
+            let value = median(values).map(|value| match *name {
+                "server_memory_bytes" => value / f64::from(1 << 20),
+                _ => value,
             });
-            cells.push(figure.map_or_else(|| "-".to_owned(), |figure| format!("{figure:.digits$}")));
+            cells.push(value.map_or_else(|| "-".to_owned(), |value| format!("{value:.digits$}")));
         }
         cells.push(row.errors.to_string());
         cells
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_hold_the_median_and_the_fields_that_are_promised() {
+    fn json_rows_have_medians_and_all_fields() {
         let mut rows = Vec::new();
         for rate in [30.0, 10.0, 20.0] {
             add(&mut rows, case(Target::Etcd), 100, &result(rate, 0)).unwrap();
@@ -151,6 +151,6 @@ mod tests {
         ] {
             assert!(first.get(field).is_some(), "{field}");
         }
-        assert_eq!(first["flushes_per_second"], Value::Null, "what was not measured is not made up");
+        assert_eq!(first["flushes_per_second"], Value::Null, "an unmeasured metric is null");
     }
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use clap::ValueEnum;
 use serde_json::{Value, json};
 
-use super::{Cluster, Loaded, Options, Target, load};
+use super::{Cluster, Comparison, Options, Target, load};
 use crate::servers::{Load, median};
 use crate::table;
 
@@ -154,10 +154,10 @@ pub(super) struct Row {
 pub(super) fn measure(root: &Path, options: &Options) -> Result<Vec<Row>, String> {
     let mut rows = Vec::new();
     for feature in &options.features {
-        let loaded = Loaded::start(root, options)?;
+        let comparison = Comparison::start(root, options)?;
         let mut measure_case = |round: u32, cluster: &Cluster, (case, run, results): Case| {
             eprintln!("round {round}: {} {case}", cluster.target.name());
-            let report = run_case(&loaded, options, cluster, run)?;
+            let report = run_case(&comparison, options, cluster, run)?;
             for &result in results {
                 let value = report[result].as_f64().ok_or(format!("krita-bench printed no {result}"))?;
                 add(&mut rows, Row { case, result, target: cluster.target, values: vec![value] });
@@ -167,28 +167,35 @@ pub(super) fn measure(root: &Path, options: &Options) -> Result<Vec<Row>, String
         let takes_part = |cluster: &&Cluster| feature.is_comparison() || cluster.target == Target::Krita;
         for round in 1..=if feature.is_comparison() { options.rounds } else { 1 } {
             for &case in feature.cases() {
-                for cluster in loaded.started.iter().filter(takes_part) {
+                for cluster in comparison.started.iter().filter(takes_part) {
                     measure_case(round, cluster, case)?;
                 }
             }
         }
         if let Some((target, case)) = feature.last_case()
-            && let Some(cluster) = loaded.started.iter().find(|cluster| cluster.target == target)
+            && let Some(cluster) = comparison.started.iter().find(|cluster| cluster.target == target)
         {
             measure_case(1, cluster, case)?;
         }
-        loaded.end();
+        comparison.end();
     }
     Ok(rows)
 }
 
-fn run_case(loaded: &Loaded, options: &Options, cluster: &Cluster, run: Run) -> Result<Value, String> {
+fn run_case(
+    comparison: &Comparison,
+    options: &Options,
+    cluster: &Cluster,
+    run: Run,
+) -> Result<Value, String> {
     match run {
         Run::Puts(ttl) => {
             let puts = Load { operation: "put", ttl, clients: 64, seconds: 2, ..load(options, cluster) };
-            loaded.bench.run(&cluster.servers, puts)
+            comparison.bench.run(&cluster.servers, puts)
         }
-        Run::Scenario(words) => loaded.bench.run_scenario(&cluster.servers, cluster.target.protocol(), words),
+        Run::Scenario(words) => {
+            comparison.bench.run_scenario(&cluster.servers, cluster.target.protocol(), words)
+        }
     }
 }
 

@@ -1,7 +1,7 @@
-//! Whether a rate lasts: each target is loaded alone for some minutes without a pause, and the last ten seconds stand
-//! beside the first.
+//! `cargo xtask compare --steady`: measures sustained throughput. Each target runs alone for several minutes, and the
+//! table compares its last ten seconds with its first.
 
-#![allow(clippy::disallowed_methods, reason = "it writes the file that was asked for")]
+#![allow(clippy::disallowed_methods, reason = "it writes a real CSV file")]
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -12,59 +12,59 @@ use serde_json::{Value, json};
 
 use super::Target;
 
-/// How long one stretch is, in seconds.
-pub(super) const STRETCH_SECONDS: u32 = 10;
+/// The length of one interval, in seconds.
+pub(super) const INTERVAL_SECONDS: u32 = 10;
 
-/// A target under one load.
+/// The results of one target under one workload.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Steady {
     pub(super) operation: String,
     pub(super) clients: u32,
     pub(super) target: Target,
     /// In order; at least one.
-    pub(super) stretches: Vec<Stretch>,
+    pub(super) intervals: Vec<Interval>,
 }
 
-/// What was reached in one stretch.
+/// The results of one interval.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub(super) struct Stretch {
+pub(super) struct Interval {
     pub(super) per_second: f64,
     pub(super) p99_us: f64,
     disk_bytes: f64,
 }
 
-impl Stretch {
+impl Interval {
     #[cfg(test)]
     pub(super) fn plain(per_second: f64, p99_us: f64) -> Self {
         Self { per_second, p99_us, disk_bytes: 4.0 }
     }
 
-    /// From what krita-bench says.
+    /// Parses a result of krita-bench.
     pub(super) fn of(result: &Value) -> Result<Self, String> {
         if result.get("values_wrong") != Some(&json!(0)) {
-            return Err(format!("reads were answered wrongly: {result}"));
+            return Err(format!("reads returned wrong values: {result}"));
         }
-        let figure = |name| result.get(name).and_then(Value::as_f64);
+        let metric = |name| result.get(name).and_then(Value::as_f64);
         let missing = || format!("krita-bench gave no rate: {result}");
         Ok(Self {
-            per_second: figure("ops_per_second").ok_or_else(missing)?,
-            p99_us: figure("p99_us").ok_or_else(missing)?,
-            disk_bytes: figure("disk_bytes_per_user_byte").unwrap_or(f64::NAN),
+            per_second: metric("ops_per_second").ok_or_else(missing)?,
+            p99_us: metric("p99_us").ok_or_else(missing)?,
+            disk_bytes: metric("disk_bytes_per_user_byte").unwrap_or(f64::NAN),
         })
     }
 }
 
 impl Steady {
-    fn ends(&self) -> (Stretch, Stretch) {
-        (self.stretches[0], self.stretches[self.stretches.len() - 1])
+    fn ends(&self) -> (Interval, Interval) {
+        (self.intervals[0], self.intervals[self.intervals.len() - 1])
     }
 
-    fn mean(&self, of: fn(&Stretch) -> f64) -> f64 {
-        self.stretches.iter().map(of).sum::<f64>() / self.stretches.len() as f64
+    fn mean(&self, of: fn(&Interval) -> f64) -> f64 {
+        self.intervals.iter().map(of).sum::<f64>() / self.intervals.len() as f64
     }
 }
 
-/// For people.
+/// Prints the results as a table.
 pub(super) fn print_table(all: &[Steady]) {
     let header = [
         "operation",
@@ -84,48 +84,48 @@ pub(super) fn print_table(all: &[Steady]) {
             steady.operation.clone(),
             steady.clients.to_string(),
             steady.target.name().to_owned(),
-            format!("{:.0}", steady.mean(|stretch| stretch.per_second)),
+            format!("{:.0}", steady.mean(|interval| interval.per_second)),
             format!("{:.0}", first.per_second),
             format!("{:.0}", last.per_second),
             format!("{:.0}%", 100.0 * last.per_second / first.per_second),
             format!("{:.0}", first.p99_us),
             format!("{:.0}", last.p99_us),
-            format!("{:.1}", steady.mean(|stretch| stretch.disk_bytes)),
+            format!("{:.1}", steady.mean(|interval| interval.disk_bytes)),
         ]
     });
     println!("{}", crate::table::format(&header, cells));
 }
 
-/// Every stretch, for a program or a plot.
+/// Returns the results of every interval as JSON.
 pub(super) fn json(all: &[Steady]) -> Value {
     let of = |steady: &Steady| {
-        let stretches = steady.stretches.iter().map(|stretch| {
+        let intervals = steady.intervals.iter().map(|interval| {
             json!({
-                "ops_per_second": stretch.per_second,
-                "p99_us": stretch.p99_us,
-                "disk_bytes_per_user_byte": stretch.disk_bytes,
+                "ops_per_second": interval.per_second,
+                "p99_us": interval.p99_us,
+                "disk_bytes_per_user_byte": interval.disk_bytes,
             })
         });
         json!({
             "operation": steady.operation,
             "clients": steady.clients,
             "target": steady.target.name(),
-            "stretch_seconds": STRETCH_SECONDS,
-            "stretches": stretches.collect::<Vec<_>>(),
+            "stretch_seconds": INTERVAL_SECONDS,
+            "stretches": intervals.collect::<Vec<_>>(),
         })
     };
     all.iter().map(of).collect()
 }
 
-/// Writes every stretch as a row of a CSV file.
+/// Writes every interval as a row of a CSV file.
 pub(super) fn write_csv(path: &Path, all: &[Steady]) -> Result<(), String> {
     let mut text =
         "operation,clients,target,second,ops_per_second,p99_us,disk_bytes_per_user_byte\n".to_owned();
     for steady in all {
         let (operation, clients, target) = (&steady.operation, steady.clients, steady.target.name());
-        for (number, stretch) in (0..).zip(&steady.stretches) {
-            let second: u32 = number * STRETCH_SECONDS;
-            let Stretch { per_second, p99_us, disk_bytes } = stretch;
+        for (number, interval) in (0..).zip(&steady.intervals) {
+            let second: u32 = number * INTERVAL_SECONDS;
+            let Interval { per_second, p99_us, disk_bytes } = interval;
             // Writing to a string does not fail.
             let _ = writeln!(
                 text,
@@ -145,19 +145,19 @@ pub(super) fn chart(heading: &str, all: &[Steady]) -> Result<Vec<u8>, String> {
 
 /// Groups the results by operation and number of clients.
 fn workloads(all: &[Steady]) -> Vec<Workload<'static>> {
-    let minutes = |stretches: usize| stretches as f64 * f64::from(STRETCH_SECONDS) / 60.0;
+    let minutes = |intervals: usize| intervals as f64 * f64::from(INTERVAL_SECONDS) / 60.0;
     let mut rows: Vec<Workload<'_>> = Vec::new();
-    for Steady { operation, clients, target, stretches } in all {
+    for Steady { operation, clients, target, intervals } in all {
         let title = format!("{operation}, {clients} clients");
         let position = rows.iter().position(|row| row.title == title).unwrap_or_else(|| {
             rows.push(Workload { title, minutes: 0.0, series: Vec::new() });
             rows.len() - 1
         });
-        let samples = stretches.iter().enumerate().map(|(number, &Stretch { per_second, p99_us, .. })| {
+        let samples = intervals.iter().enumerate().map(|(number, &Interval { per_second, p99_us, .. })| {
             Sample { x: minutes(number), per_second, p99_us }
         });
         let row = &mut rows[position];
-        row.minutes = row.minutes.max(minutes(stretches.len()));
+        row.minutes = row.minutes.max(minutes(intervals.len()));
         row.series.push(Series { name: target.name(), color: target.color(), samples: samples.collect() });
     }
     rows
@@ -168,12 +168,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stretch_needs_a_rate_and_right_answers() {
+    fn interval_requires_a_rate_and_correct_reads() {
         let result = |wrong: u64| json!({ "ops_per_second": 50.0, "p99_us": 7, "values_wrong": wrong });
-        let stretch = Stretch::of(&result(0)).unwrap();
-        assert_eq!((stretch.per_second, stretch.p99_us, stretch.disk_bytes.is_nan()), (50.0, 7.0, true));
-        assert!(Stretch::of(&result(1)).is_err());
-        assert!(Stretch::of(&json!({ "values_wrong": 0 })).is_err());
+        let interval = Interval::of(&result(0)).unwrap();
+        assert_eq!((interval.per_second, interval.p99_us, interval.disk_bytes.is_nan()), (50.0, 7.0, true));
+        assert!(Interval::of(&result(1)).is_err());
+        assert!(Interval::of(&json!({ "values_wrong": 0 })).is_err());
     }
 
     #[test]
@@ -182,7 +182,7 @@ mod tests {
             operation: "put".to_owned(),
             clients,
             target,
-            stretches: vec![Stretch::plain(9_000.0, 8e3); 60],
+            intervals: vec![Interval::plain(9_000.0, 8e3); 60],
         };
         let rows = workloads(&[(64, Target::Krita), (64, Target::Etcd), (256, Target::Krita)].map(steady));
         let shapes: Vec<_> = rows.iter().map(|row| (row.series.len(), row.minutes)).collect();
@@ -190,11 +190,11 @@ mod tests {
     }
 
     #[test]
-    fn all_stretches_are_told() {
-        let stretch = |per_second| Stretch::plain(per_second, 5.0);
-        let stretches = vec![stretch(200.0), stretch(100.0)];
-        let steady = Steady { operation: "put".to_owned(), clients: 64, target: Target::Etcd, stretches };
-        assert_eq!(steady.mean(|stretch| stretch.per_second), 150.0);
+    fn json_lists_every_interval() {
+        let interval = |per_second| Interval::plain(per_second, 5.0);
+        let intervals = vec![interval(200.0), interval(100.0)];
+        let steady = Steady { operation: "put".to_owned(), clients: 64, target: Target::Etcd, intervals };
+        assert_eq!(steady.mean(|interval| interval.per_second), 150.0);
         let json = json(&[steady]);
         assert_eq!(json[0]["stretches"][1]["ops_per_second"], 100.0);
     }

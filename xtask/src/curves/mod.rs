@@ -1,8 +1,9 @@
-//! `cargo xtask curves`: how Krita does as clients, values, shards, data and nodes grow. One curve changes one thing
-//! and leaves the rest as `USUAL` has it; each becomes a picture in `docs/images/`, and all of them one table, from
-//! which they can be drawn again.
+//! `cargo xtask curves`: measures how Krita scales with clients, value size, shards, keys and nodes. Each curve varies
+//! one parameter and takes the others from `BASELINE`. It becomes a chart in `docs/images/`. The results also go into
+//! one CSV table, from which the charts can be redrawn.
 //!
-//! All nodes and the load share this machine, so the curves tell how cost grows, not what many machines would do.
+//! All nodes and the load generator share this machine, so the curves show how the cost grows, not what several
+//! machines would achieve.
 
 #![allow(clippy::disallowed_methods, reason = "it starts real servers and writes real files")]
 
@@ -17,15 +18,15 @@ use clap::Args;
 use krita_plot::{Sample, Series, color};
 use serde_json::{Value, json};
 
-use crate::servers::{Bench, Krita, Load, Servers, Surroundings};
+use crate::servers::{Bench, Krita, Load, ServerOptions, Servers};
 use crate::steps;
 use plan::{Curve, Setting};
 use table::{OPERATIONS, Row};
 
-/// Clusters follow each other on ports of their own: what the last one leaves behind cannot meet the next.
+/// Each cluster gets its own ports, so that it cannot meet leftover connections of the previous one.
 const PORTS_EACH: u16 = 5;
 
-/// What is measured, and where it goes.
+/// The options of `cargo xtask curves`.
 #[derive(Args, Debug)]
 pub(crate) struct Options {
     /// Only these curves.
@@ -50,10 +51,10 @@ pub(crate) struct Options {
     #[arg(long, value_name = "FOLDER")]
     pictures: Option<PathBuf>,
     #[command(flatten)]
-    surroundings: Surroundings,
+    server_options: ServerOptions,
 }
 
-/// Measures and draws. False if anything failed; the reason has been printed.
+/// Measures and draws the curves. On failure, prints the reason and returns false.
 pub(crate) fn run(root: &Path, options: &Options) -> bool {
     let done = match &options.from {
         Some(file) => read(file).and_then(|rows| draw(root, options, &rows)),
@@ -91,12 +92,12 @@ fn draw(root: &Path, options: &Options, rows: &[Row]) -> Result<(), String> {
 /// Draws the rows of one curve as a PNG.
 fn chart(curve: Curve, rows: &[Row]) -> Result<Vec<u8>, String> {
     let points: BTreeSet<u64> = rows.iter().map(|row| row.x).collect();
-    let ticks: Vec<_> = points.into_iter().map(|x| (curve.place(x), curve.label(x))).collect();
+    let ticks: Vec<_> = points.into_iter().map(|x| (curve.position(x), curve.label(x))).collect();
     let series = OPERATIONS.into_iter().zip([color::VERMILION, color::BLUE]).map(|(name, color)| {
         let mut samples: Vec<Sample> = rows
             .iter()
             .filter(|row| row.operation == name)
-            .map(|row| Sample { x: curve.place(row.x), per_second: row.per_second, p99_us: row.p99_us })
+            .map(|row| Sample { x: curve.position(row.x), per_second: row.per_second, p99_us: row.p99_us })
             .collect();
         samples.sort_by(|a, b| a.x.total_cmp(&b.x));
         Series { name, color, samples }
@@ -104,19 +105,19 @@ fn chart(curve: Curve, rows: &[Row]) -> Result<Vec<u8>, String> {
     krita_plot::curve(&curve.conditions(), curve.axis(), &ticks, &series.collect::<Vec<_>>())
 }
 
-/// Measures curve by curve. Each is written and drawn when it is done, so that a later failure costs only its own.
+/// Measures the curves. Each is saved and drawn as soon as it is complete, so that a later failure does not lose it.
 fn measure(root: &Path, options: &Options) -> Result<(), String> {
-    let programs = options.surroundings.programs(root)?;
-    let directory = options.surroundings.empty_directory(root, "curves")?;
+    let programs = options.server_options.programs(root)?;
+    let directory = options.server_options.empty_directory(root, "curves")?;
     let bench = Bench::new(&programs, &directory);
-    let mut measuring = Measuring { options, programs, directory, bench, clusters: 0 };
+    let mut runner = CurveRunner { options, programs, directory, bench, clusters: 0 };
     let mut rows = match &options.csv {
         Some(file) if file.exists() => read(file)?,
         Some(_) | None => Vec::new(),
     };
     let mut failures = Vec::new();
     for curve in chosen(options) {
-        let (measured, failure) = measuring.curve(curve);
+        let (measured, failure) = runner.curve(curve);
         failures.extend(failure);
         if measured.is_empty() {
             continue;
@@ -130,21 +131,20 @@ fn measure(root: &Path, options: &Options) -> Result<(), String> {
                 .map_err(|error| format!("cannot write {}: {error}", file.display()))?;
         }
     }
-    // What is left of the data is of no use to anybody.
-    let _erased = fs::remove_dir_all(&measuring.directory);
+    let _erased = fs::remove_dir_all(&runner.directory);
     if failures.is_empty() { Ok(()) } else { Err(failures.join("\n")) }
 }
 
-struct Measuring<'a> {
+struct CurveRunner<'a> {
     options: &'a Options,
     programs: PathBuf,
     directory: PathBuf,
     bench: Bench,
-    /// How many have been started.
+    /// The number of clusters started so far.
     clusters: u16,
 }
 
-/// A cluster that runs, and what is in it.
+/// A running cluster, and the state of its data.
 struct Running {
     servers: Servers,
     setting: Setting,
@@ -152,8 +152,8 @@ struct Running {
     is_loaded: bool,
 }
 
-impl Measuring<'_> {
-    /// The rows of a curve, up to a failure if there is one.
+impl CurveRunner<'_> {
+    /// Measures a curve up to its first failure. Returns the rows and that failure.
     fn curve(&mut self, curve: Curve) -> (Vec<Row>, Option<String>) {
         let mut rows = Vec::new();
         let mut running: Option<Running> = None;
@@ -175,9 +175,9 @@ impl Measuring<'_> {
         rows: &mut Vec<Row>,
     ) -> Result<(), String> {
         let setting = curve.setting(x);
-        let stays = |running: &Running| running.setting.has_cluster_of(setting);
-        let mut now = match running.take() {
-            Some(same) if stays(&same) => same,
+        let is_reusable = |running: &Running| running.setting.has_cluster_of(setting);
+        let mut cluster = match running.take() {
+            Some(same) if is_reusable(&same) => same,
             other => {
                 if let Some(Running { servers, folder, .. }) = other {
                     drop(servers);
@@ -186,49 +186,49 @@ impl Measuring<'_> {
                 self.start(setting)?
             }
         };
-        now.is_loaded &= now.setting.has_data_of(setting);
-        now.setting = setting;
+        cluster.is_loaded &= cluster.setting.has_data_of(setting);
+        cluster.setting = setting;
         for operation in OPERATIONS {
             let load = Load {
                 value_size: setting.value_size,
                 keys: setting.keys,
-                loads: !now.is_loaded,
+                loads: !cluster.is_loaded,
                 warm_up: setting.warm_up(),
                 seconds: self.options.seconds,
                 ..Load::new(operation, setting.clients)
             };
-            let result = self.bench.run(&now.servers, load)?;
-            now.is_loaded = true;
+            let result = self.bench.run(&cluster.servers, load)?;
+            cluster.is_loaded = true;
             rows.push(row(curve, x, operation, &result)?);
         }
-        *running = Some(now);
+        *running = Some(cluster);
         Ok(())
     }
 
     fn start(&mut self, setting: Setting) -> Result<Running, String> {
         let folder = self.directory.join(format!("cluster{}", self.clusters));
-        let surroundings = &self.options.surroundings;
-        let port = surroundings.base_port + self.clusters * PORTS_EACH;
+        let server_options = &self.options.server_options;
+        let port = server_options.base_port + self.clusters * PORTS_EACH;
         self.clusters += 1;
         let krita = Krita { nodes: setting.nodes, shards: Some(setting.shards), segment: "64MiB" };
-        let servers = krita.start(&folder, &self.programs, port, surroundings)?;
-        steps::rest(setting.rest());
+        let servers = krita.start(&folder, &self.programs, port, server_options)?;
+        steps::rest(setting.balancing_time());
         Ok(Running { servers, setting, folder, is_loaded: false })
     }
 }
 
-/// What a run of krita-bench says about a point.
+/// Converts a result of krita-bench into a row.
 fn row(curve: Curve, x: u64, operation: &'static str, result: &Value) -> Result<Row, String> {
     if result.get("values_wrong") != Some(&json!(0)) {
-        return Err(format!("reads were answered wrongly: {result}"));
+        return Err(format!("reads returned wrong values: {result}"));
     }
     if let Some(errors) = result.get("errors").and_then(Value::as_object).filter(|it| !it.is_empty()) {
         eprintln!("{operation}: errors: {}", json!(errors));
     }
-    let figure = |name: &str| result.get(name).and_then(Value::as_f64);
-    match (figure("ops_per_second"), figure("p99_us")) {
+    let metric = |name: &str| result.get(name).and_then(Value::as_f64);
+    match (metric("ops_per_second"), metric("p99_us")) {
         (Some(per_second), Some(p99_us)) if per_second > 0.0 => {
-            Ok(Row { curve, x, operation, per_second, p99_us, cpu_us: figure("server_cpu_us_per_op") })
+            Ok(Row { curve, x, operation, per_second, p99_us, cpu_us: metric("server_cpu_us_per_op") })
         }
         _ => Err(format!("no {operation} ended in time")),
     }

@@ -1,13 +1,13 @@
-//! Which curves there are, which points they have, and what a cluster looks like at each of them.
+//! Defines the curves, their points, and the cluster and workload at each point.
 
 use std::time::Duration;
 
 use clap::ValueEnum;
 
-/// What grows along a curve.
+/// The parameter that a curve varies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum Curve {
-    /// Clients, each with one operation under way.
+    /// The number of clients, each with one operation in flight.
     Clients,
     /// Bytes of each value.
     Values,
@@ -22,7 +22,7 @@ pub(crate) enum Curve {
 /// A cluster, its data and its clients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Setting {
-    /// Each on one core.
+    /// Each node has one core.
     pub(crate) nodes: u16,
     pub(crate) shards: u64,
     pub(crate) keys: u64,
@@ -31,11 +31,11 @@ pub(crate) struct Setting {
     pub(crate) clients: u64,
 }
 
-/// What does not grow is like this.
-pub(crate) const USUAL: Setting =
+/// The values of the parameters that a curve does not vary.
+pub(crate) const BASELINE: Setting =
     Setting { nodes: 3, shards: 64, keys: 100_000, value_size: 100, clients: 64 };
 
-/// Large values come with fewer keys, so that all of them together are no more than this.
+/// The limit on the total size of all values. Larger values therefore get fewer keys.
 const VALUE_BYTES_MAX: u64 = 128 << 20;
 
 impl Setting {
@@ -49,22 +49,22 @@ impl Setting {
         (self.keys, self.value_size) == (other.keys, other.value_size)
     }
 
-    /// How long a new cluster is left alone: its leaderships spread over the nodes, some 15 a second.
-    pub(crate) fn rest(self) -> Duration {
+    /// How long a new cluster needs to balance its leaders, at about 15 transfers per second.
+    pub(crate) fn balancing_time(self) -> Duration {
         Duration::from_secs(self.shards / 15)
     }
 
-    /// Seconds before anything counts: a long load leaves work behind.
+    /// The warm-up in seconds. It grows with the data, because a long load leaves background work.
     pub(crate) fn warm_up(self) -> u64 {
         1 + self.keys / 1_000_000
     }
 }
 
 impl Curve {
-    /// Those that take long come last.
+    /// The slowest curves come last.
     pub(crate) const ALL: [Self; 5] = [Self::Clients, Self::Values, Self::Shards, Self::Nodes, Self::Data];
 
-    /// As it stands on the command line, in the table and in the picture's name.
+    /// The name on the command line, in the table and in the chart's file name.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Clients => "clients",
@@ -75,7 +75,7 @@ impl Curve {
         }
     }
 
-    /// What grows, with its unit.
+    /// The title of the x axis.
     pub(crate) fn axis(self) -> &'static str {
         match self {
             Self::Clients => "clients",
@@ -86,9 +86,9 @@ impl Curve {
         }
     }
 
-    /// What does not grow.
+    /// Describes the parameters that stay constant.
     pub(crate) fn conditions(self) -> String {
-        let Setting { nodes, shards, keys, value_size, clients } = USUAL;
+        let Setting { nodes, shards, keys, value_size, clients } = BASELINE;
         let nodes = (self != Self::Nodes).then(|| format!("{nodes} nodes"));
         let shards = (self != Self::Shards).then(|| format!("{shards} shards"));
         let keys = match self {
@@ -102,7 +102,7 @@ impl Curve {
         format!("{}; all on one machine", parts.join(", "))
     }
 
-    /// Where it is measured, from left to right.
+    /// The parameter's values, in ascending order.
     pub(crate) fn points(self, keys_max: u64) -> Vec<u64> {
         match self {
             Self::Clients | Self::Shards => powers(1, 4, 1024),
@@ -112,27 +112,28 @@ impl Curve {
         }
     }
 
-    /// What is measured at a point.
+    /// The cluster and workload at a point.
     pub(crate) fn setting(self, x: u64) -> Setting {
         match self {
-            Self::Clients => Setting { clients: x, ..USUAL },
+            Self::Clients => Setting { clients: x, ..BASELINE },
             Self::Values => {
-                Setting { value_size: x, keys: (VALUE_BYTES_MAX / x.max(1)).min(USUAL.keys), ..USUAL }
+                Setting { value_size: x, keys: (VALUE_BYTES_MAX / x.max(1)).min(BASELINE.keys), ..BASELINE }
             }
-            Self::Shards => Setting { shards: x, ..USUAL },
-            Self::Nodes => Setting { nodes: u16::try_from(x).unwrap_or(u16::MAX), ..USUAL },
-            Self::Data => Setting { keys: x, ..USUAL },
+            Self::Shards => Setting { shards: x, ..BASELINE },
+            Self::Nodes => Setting { nodes: u16::try_from(x).unwrap_or(u16::MAX), ..BASELINE },
+            Self::Data => Setting { keys: x, ..BASELINE },
         }
     }
 
-    /// Where a point stands on a logarithmic axis: nodes, which grow one by one, stand equally far apart too.
-    pub(crate) fn place(self, x: u64) -> f64 {
+    /// A point's position on the logarithmic x axis. Node counts grow linearly, so they are exponentiated to be evenly
+    /// spaced.
+    pub(crate) fn position(self, x: u64) -> f64 {
         // Exact up to 2^53.
         let x = x as f64;
         if self == Self::Nodes { x.exp2() } else { x }
     }
 
-    /// A point as people say it.
+    /// A point's label on the x axis.
     pub(crate) fn label(self, x: u64) -> String {
         match self {
             Self::Values if x >= 1 << 20 => format!("{} MiB", x >> 20),
@@ -148,7 +149,7 @@ fn powers(first: u64, factor: u64, last: u64) -> Vec<u64> {
     std::iter::successors(Some(first), |x| x.checked_mul(factor)).take_while(|x| *x <= last).collect()
 }
 
-/// At most so many of the points, evenly chosen, the first and the last among them.
+/// Selects at most `most` evenly spaced points. Two or more include the first and the last.
 pub(crate) fn thinned(points: &[u64], most: Option<u32>) -> Vec<u64> {
     let most = most.map_or(points.len(), |most| most as usize).min(points.len());
     match most {
@@ -157,7 +158,7 @@ pub(crate) fn thinned(points: &[u64], most: Option<u32>) -> Vec<u64> {
     }
 }
 
-/// A number with its thousands set off.
+/// Formats a number with thousands separators.
 fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
@@ -175,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn curves_reach_from_end_to_end() {
+    fn curves_cover_their_ranges() {
         let ends = |curve: Curve| {
             let points = curve.points(10_000_000);
             (points.len(), curve.label(points[0]), curve.label(points[points.len() - 1]))
@@ -190,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn fewer_points_keep_the_ends() {
+    fn thinning_keeps_the_first_and_last_point() {
         let points = [1, 4, 16, 64, 256, 1024];
         assert_eq!(thinned(&points, None), points);
         assert_eq!(thinned(&points, Some(9)), points);
@@ -200,17 +201,17 @@ mod tests {
     }
 
     #[test]
-    fn only_what_grows_differs_from_the_usual() {
-        assert_eq!(Curve::Clients.setting(64), USUAL);
-        assert_eq!(Curve::Shards.setting(64), USUAL);
-        assert_eq!(Curve::Nodes.setting(3), USUAL);
-        assert_eq!(Curve::Data.setting(100_000), USUAL);
-        assert_eq!(Curve::Values.setting(100), USUAL);
-        // krita-bench wants 100 keys at least.
+    fn curve_varies_only_its_own_parameter() {
+        assert_eq!(Curve::Clients.setting(64), BASELINE);
+        assert_eq!(Curve::Shards.setting(64), BASELINE);
+        assert_eq!(Curve::Nodes.setting(3), BASELINE);
+        assert_eq!(Curve::Data.setting(100_000), BASELINE);
+        assert_eq!(Curve::Values.setting(100), BASELINE);
         assert_eq!(Curve::Values.setting(1 << 20).keys, 128);
         assert!(
-            Curve::Clients.setting(1).has_cluster_of(USUAL) && !Curve::Nodes.setting(1).has_cluster_of(USUAL)
+            Curve::Clients.setting(1).has_cluster_of(BASELINE)
+                && !Curve::Nodes.setting(1).has_cluster_of(BASELINE)
         );
-        assert!(!Curve::Values.setting(16).has_data_of(USUAL));
+        assert!(!Curve::Values.setting(16).has_data_of(BASELINE));
     }
 }

@@ -1,32 +1,32 @@
-//! The numbers behind the pictures, as CSV: no field ever holds a comma.
+//! The results of the curves, as CSV. No field contains a comma, so none is quoted.
 
 use clap::ValueEnum;
 
 use super::plan::Curve;
 
-/// What is measured at each point, in this order: writing first, for the reads find what writes leave behind.
+/// The operations measured at each point, in order. Puts come first, so that gets run on the state that they leave.
 pub(crate) const OPERATIONS: [&str; 2] = ["put", "get"];
 
-/// The first line.
-const HEAD: &str = "curve,x,operation,ops_per_second,p99_us,server_cpu_us_per_op";
+/// The header line.
+const HEADER: &str = "curve,x,operation,ops_per_second,p99_us,server_cpu_us_per_op";
 
 /// One run.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) struct Row {
     pub(crate) curve: Curve,
-    /// How much there was of what grows.
+    /// The value of the curve's parameter.
     pub(crate) x: u64,
     /// One of [`OPERATIONS`].
     pub(crate) operation: &'static str,
     pub(crate) per_second: f64,
     pub(crate) p99_us: f64,
-    /// Processor time of all servers for each operation; `None` if it was not measured.
+    /// The CPU time of all servers per operation; `None` if it was not measured.
     pub(crate) cpu_us: Option<f64>,
 }
 
-/// Rows as text.
+/// Formats rows as CSV.
 pub(crate) fn text(rows: &[Row]) -> String {
-    let mut text = format!("{HEAD}\n");
+    let mut text = format!("{HEADER}\n");
     for Row { curve, x, operation, per_second, p99_us, cpu_us } in rows {
         let cpu_us = cpu_us.map(|time| format!("{time:.1}")).unwrap_or_default();
         text += &format!("{},{x},{operation},{per_second:.1},{p99_us:.0},{cpu_us}\n", curve.name());
@@ -34,16 +34,18 @@ pub(crate) fn text(rows: &[Row]) -> String {
     text
 }
 
-/// Text as rows. The error says which line is wrong.
+/// Parses CSV. An error names the invalid line.
 pub(crate) fn parse(text: &str) -> Result<Vec<Row>, String> {
     let mut lines = (1..).zip(text.lines());
     match lines.next() {
-        Some((_, HEAD)) => {}
-        _ => return Err(format!("line 1 is not {HEAD}")),
+        Some((_, HEADER)) => {}
+        _ => return Err(format!("line 1 is not {HEADER}")),
     }
     lines
         .filter(|(_, line)| !line.is_empty())
-        .map(|(number, line)| parse_row(line).ok_or_else(|| format!("line {number} is no row: {line}")))
+        .map(|(number, line)| {
+            parse_row(line).ok_or_else(|| format!("line {number} is not a valid row: {line}"))
+        })
         .collect()
 }
 
@@ -66,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_again() {
+    fn rows_round_trip() {
         let put = Row {
             curve: Curve::Values,
             x: 1 << 20,
@@ -82,8 +84,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_table_is_refused_with_its_line() {
-        let refused = |rows: &str| parse(&format!("{HEAD}\n{rows}")).unwrap_err();
+    fn parse_error_names_the_line() {
+        let refused = |rows: &str| parse(&format!("{HEADER}\n{rows}")).unwrap_err();
         assert!(parse("").is_err() && parse("curve,x\n").is_err());
         for row in [
             "clients,1,put,5,5",
