@@ -1,13 +1,13 @@
-"""Operations per second of Python clients on one machine: Krita's, beside redis-py and an etcd client over gRPC.
+"""Compares the throughput of Krita's Python client with redis-py and an etcd client over gRPC, on one machine.
 
     python benches/python/bench.py krita [redis] [etcd]
 
-Krita is reached as every client reaches it (KRITA_HOST, KRITA_PORT and so on, or the folder of `init` or the demo).
-redis-server and etcd are started here, each alone, in a temporary directory, and made to flush every write as Krita
-does; REDIS_URL and ETCD_ADDRESS name others that run already. Needs the packages kritaclient, redis and grpcio.
+Krita's client finds its cluster as usual: through KRITA_HOST, KRITA_PORT and so on, or the directory of `init` or the
+demo. The script starts redis-server and etcd one at a time, each in a temporary directory and flushing every write as
+Krita does. Set REDIS_URL or ETCD_ADDRESS to use a running server instead. Requires kritaclient, redis and grpcio.
 
-Prints a table in Markdown: puts and gets of 100-byte values over 10,000 keys; one thread that waits for each, 16
-threads that share a client, 64 asyncio tasks, and pieces of 100 keys.
+Prints a Markdown table for puts and gets of 100-byte values over 10,000 keys: from one thread, from 16 threads that
+share a client, from 64 asyncio tasks, and in batches of 100 keys.
 """
 
 from __future__ import annotations
@@ -32,23 +32,23 @@ KEYS = 10_000
 VALUE = b"v" * 100
 THREADS = 16
 TASKS = 64
-PIECE = 100
+BATCH = 100
 
 Row = tuple[str, str, str, float, float]
 
 
 def key() -> str:
-    """Any of the keys."""
+    """Returns a random key."""
     return f"bench:{random.randrange(KEYS):05}"
 
 
 def summary(client: str, shape: str, operation: str, times: list[float], seconds: float, each: int = 1) -> Row:
-    """Operations per second, and the median in milliseconds."""
+    """Returns a row with the throughput, and the median latency in milliseconds."""
     return client, shape, operation, len(times) * each / seconds, statistics.median(times) * 1000
 
 
 def one_thread(seconds: float, work: Callable[[], Any]) -> list[float]:
-    """How long each turn took."""
+    """Calls `work` repeatedly, and returns the duration of each call."""
     times, end = [], time.perf_counter() + seconds
     now = time.perf_counter()
     while now < end:
@@ -59,7 +59,7 @@ def one_thread(seconds: float, work: Callable[[], Any]) -> list[float]:
 
 
 def many_threads(seconds: float, work: Callable[[], Any]) -> list[float]:
-    """The same on several threads."""
+    """Like `one_thread`, on several threads."""
     times: list[list[float]] = [[] for _ in range(THREADS)]
 
     def run(number: int) -> None:
@@ -74,7 +74,7 @@ def many_threads(seconds: float, work: Callable[[], Any]) -> list[float]:
 
 
 async def many_tasks(seconds: float, work: Callable[[], Awaitable[Any]]) -> list[float]:
-    """The same in several tasks of one loop."""
+    """Like `one_thread`, in several tasks of one event loop."""
     times: list[float] = []
     end = time.perf_counter() + seconds
 
@@ -88,19 +88,19 @@ async def many_tasks(seconds: float, work: Callable[[], Awaitable[Any]]) -> list
 
 
 def blocking_rows(
-    name: str, seconds: float, operations: dict[str, Callable[[], Any]], pieces: dict[str, Callable[[], Any]]
+    name: str, seconds: float, operations: dict[str, Callable[[], Any]], batches: dict[str, Callable[[], Any]]
 ) -> Iterator[Row]:
-    """All shapes of a blocking client."""
+    """Measures a blocking client on one thread, on several threads, and with batches."""
     for operation, work in operations.items():
         yield summary(name, "1 thread", operation, one_thread(seconds, work), seconds)
     for operation, work in operations.items():
         yield summary(name, f"{THREADS} threads", operation, many_threads(seconds, work), seconds)
-    for operation, work in pieces.items():
-        yield summary(name, f"pieces of {PIECE}", operation, one_thread(seconds, work), seconds, PIECE)
+    for operation, work in batches.items():
+        yield summary(name, f"batches of {BATCH}", operation, one_thread(seconds, work), seconds, BATCH)
 
 
 def krita(seconds: float) -> Iterator[Row]:
-    """Krita's own client."""
+    """Measures Krita's client."""
     from kritaclient import AsyncKritaClient, KritaClient
 
     client = KritaClient()
@@ -109,11 +109,11 @@ def krita(seconds: float) -> Iterator[Row]:
         "put": lambda: client.put(key(), VALUE),
         "get": lambda: client.get(key()),
     }
-    pieces: dict[str, Callable[[], Any]] = {
-        "put": lambda: client.put_many({key(): VALUE for _ in range(PIECE)}),
-        "get": lambda: client.get_many([key() for _ in range(PIECE)]),
+    batches: dict[str, Callable[[], Any]] = {
+        "put": lambda: client.put_many({key(): VALUE for _ in range(BATCH)}),
+        "get": lambda: client.get_many([key() for _ in range(BATCH)]),
     }
-    yield from blocking_rows("kritaclient", seconds, operations, pieces)
+    yield from blocking_rows("kritaclient", seconds, operations, batches)
 
     async def tasks() -> list[Row]:
         async with AsyncKritaClient() as asynchronous:
@@ -129,7 +129,7 @@ def krita(seconds: float) -> Iterator[Row]:
 
 
 def free_port() -> int:
-    """A port of loopback that is free at this moment."""
+    """Returns a loopback port that is currently free."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         port: int = server.getsockname()[1]
         return port
@@ -137,9 +137,9 @@ def free_port() -> int:
 
 @contextmanager
 def server(port: int, command: list[str]) -> Iterator[None]:
-    """A server in a directory of its own, which it is given in place of `{here}`; ended at the end."""
+    """Runs a server in a temporary directory, whose path replaces `{here}` in the command."""
     if shutil.which(command[0]) is None:
-        sys.exit(f"{command[0]} is not installed, and no variable names one that runs")
+        sys.exit(f"{command[0]} is not installed; install it, or set REDIS_URL or ETCD_ADDRESS")
     here = tempfile.mkdtemp(prefix="krita-bench-")
     words = [word.replace("{here}", here) for word in command]
     process = subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
@@ -161,7 +161,7 @@ def server(port: int, command: list[str]) -> Iterator[None]:
 
 
 def redis(seconds: float) -> Iterator[Row]:
-    """redis-py; a single redis-server that flushes every write."""
+    """Measures redis-py against a single redis-server that flushes every write."""
     if "REDIS_URL" in os.environ:
         yield from redis_at(os.environ["REDIS_URL"], seconds)
         return
@@ -172,7 +172,7 @@ def redis(seconds: float) -> Iterator[Row]:
 
 
 def redis_at(url: str, seconds: float) -> Iterator[Row]:
-    """redis-py with the server that is named."""
+    """Measures redis-py against the server at `url`."""
     import redis as redis_py
     import redis.asyncio as redis_asyncio
 
@@ -182,11 +182,11 @@ def redis_at(url: str, seconds: float) -> Iterator[Row]:
         "put": lambda: client.set(key(), VALUE),
         "get": lambda: client.get(key()),
     }
-    pieces: dict[str, Callable[[], Any]] = {
-        "put": lambda: client.mset({key(): VALUE for _ in range(PIECE)}),
-        "get": lambda: client.mget([key() for _ in range(PIECE)]),
+    batches: dict[str, Callable[[], Any]] = {
+        "put": lambda: client.mset({key(): VALUE for _ in range(BATCH)}),
+        "get": lambda: client.mget([key() for _ in range(BATCH)]),
     }
-    yield from blocking_rows("redis-py", seconds, operations, pieces)
+    yield from blocking_rows("redis-py", seconds, operations, batches)
 
     async def tasks() -> list[Row]:
         pool = redis_asyncio.BlockingConnectionPool.from_url(url, max_connections=TASKS)
@@ -204,7 +204,7 @@ def redis_at(url: str, seconds: float) -> Iterator[Row]:
 
 
 def etcd(seconds: float) -> Iterator[Row]:
-    """etcd over gRPC; a single etcd, which flushes every write."""
+    """Measures gRPC calls to a single etcd node, which flushes every write."""
     if "ETCD_ADDRESS" in os.environ:
         yield from etcd_at(os.environ["ETCD_ADDRESS"], seconds)
         return
@@ -216,7 +216,7 @@ def etcd(seconds: float) -> Iterator[Row]:
 
 
 def etcd_at(address: str, seconds: float) -> Iterator[Row]:
-    """As etcd3-py speaks it: the two messages written by hand, so that no generated code is needed."""
+    """Makes the same calls as etcd3-py. The two messages are encoded by hand, to avoid generated code."""
     import grpc
 
     channel = grpc.insecure_channel(address)
@@ -241,9 +241,9 @@ def etcd_at(address: str, seconds: float) -> Iterator[Row]:
 
 
 def main() -> int:
-    """Measures what is named, and prints it."""
+    """Measures the selected clients, and prints the table."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--seconds", type=float, default=5.0, help="for each line of the table")
+    parser.add_argument("--seconds", type=float, default=5.0, help="the duration of each row of the table")
     parser.add_argument("clients", nargs="+", choices=["krita", "redis", "etcd"])
     arguments = parser.parse_args()
     random.seed(1)

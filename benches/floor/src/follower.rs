@@ -1,4 +1,4 @@
-//! Writes what the leader sends, and says so.
+//! A follower writes each batch from the leader to its log, and acknowledges it.
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,13 +9,13 @@ use krita_runtime::{Listener, Network};
 
 use crate::log::Log;
 
-/// What stands before each batch: its length.
+/// The size of the length prefix of each batch.
 pub const HEADER: usize = 4;
 
-/// What a follower answers to each batch that it has written.
+/// The byte with which a follower acknowledges a durable batch.
 pub const DONE: u8 = 1;
 
-/// Follows one leader until that goes away.
+/// Follows one leader until it disconnects.
 pub async fn run(runtime: GlommioRuntime, address: SocketAddr, mut log: Log) -> io::Result<()> {
     let listener = runtime.listen(address).await?;
     let mut leader = listener.accept().await?;

@@ -1,4 +1,4 @@
-//! Serves clients: one batch at a time is on its way to three disks, and what arrives meanwhile is the next.
+//! The leader serves clients with group commit: it replicates one batch at a time, while new puts form the next.
 
 use std::cell::{Cell, RefCell};
 use std::io::{self, Write as _};
@@ -17,7 +17,7 @@ use crate::follower::{DONE, HEADER};
 use crate::log::Log;
 use crate::resp;
 
-/// How long the followers may take until they listen.
+/// The leader waits for about a minute until a follower listens.
 const CONNECT_ATTEMPTS: u32 = 600;
 const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -27,20 +27,20 @@ const RECEIVED_MAX: usize = 1 << 20;
 #[derive(Default)]
 struct Leader {
     values: RefCell<FixedHashMap<Bytes, Bytes>>,
-    gathering: RefCell<Batch>,
+    next_batch: RefCell<Batch>,
     has_work: Notify,
-    /// How many batches were begun, and how many are durable on two nodes.
+    /// The numbers of batches that were started, and that are durable on two nodes.
     begun: Cell<u64>,
     durable: Cell<u64>,
     waiting: RefCell<Vec<Waker>>,
-    /// How many batches the faster follower has on disk.
-    followed: Cell<u64>,
-    has_followed: Notify,
+    /// The number of batches that the faster follower has acknowledged.
+    acknowledged: Cell<u64>,
+    has_acknowledged: Notify,
 }
 
 #[derive(Default)]
 struct Batch {
-    /// What is written and sent.
+    /// The encoded puts, preceded by their length.
     bytes: Vec<u8>,
     puts: Vec<(Bytes, Bytes)>,
 }
@@ -61,7 +61,7 @@ pub async fn run(runtime: GlommioRuntime, address: SocketAddr, log: Log, ports: 
             while let Ok(stream) = listener.accept().await {
                 let leader = Rc::clone(&leader);
                 runtime.spawn(TaskClass::Foreground, "client", async move {
-                    // The client has gone.
+                    // An error only means that the client has disconnected.
                     let _ended = serve(&leader, stream).await;
                 });
             }
@@ -82,13 +82,13 @@ async fn connect(runtime: &GlommioRuntime, port: u16) -> io::Result<GlommioStrea
     runtime.connect(&address, CONNECT_INTERVAL).await
 }
 
-async fn count_batches(leader: Rc<Leader>, mut answers: impl futures_util::AsyncRead + Unpin) {
+async fn count_batches(leader: Rc<Leader>, mut replies: impl futures_util::AsyncRead + Unpin) {
     let (mut done, mut buffer) = (0, [0; 64]);
-    while let Ok(count @ 1..) = answers.read(&mut buffer).await {
+    while let Ok(count @ 1..) = replies.read(&mut buffer).await {
         done += buffer[..count].iter().filter(|byte| **byte == DONE).count() as u64;
-        if done > leader.followed.get() {
-            leader.followed.set(done);
-            leader.has_followed.notify();
+        if done > leader.acknowledged.get() {
+            leader.acknowledged.set(done);
+            leader.has_acknowledged.notify();
         }
     }
 }
@@ -99,10 +99,10 @@ async fn replicate(
     mut followers: Vec<impl futures_util::AsyncWrite + Unpin>,
 ) -> io::Result<()> {
     loop {
-        while leader.gathering.borrow().puts.is_empty() {
+        while leader.next_batch.borrow().puts.is_empty() {
             leader.has_work.notified().await;
         }
-        let mut batch = leader.gathering.take();
+        let mut batch = leader.next_batch.take();
         let length = (batch.bytes.len() - HEADER) as u32;
         batch.bytes[..HEADER].copy_from_slice(&length.to_le_bytes());
         let number = leader.begun.get() + 1;
@@ -115,8 +115,8 @@ async fn replicate(
         };
         let (sent, written) = join(sending, log.write(&batch.bytes[HEADER..])).await;
         sent.and(written)?;
-        while leader.followed.get() < number {
-            leader.has_followed.notified().await;
+        while leader.acknowledged.get() < number {
+            leader.has_acknowledged.notified().await;
         }
         leader.values.borrow_mut().extend(batch.puts);
         leader.durable.set(number);
@@ -125,10 +125,10 @@ async fn replicate(
     }
 }
 
-/// Answers one client's commands in their order.
+/// Serves one client's commands in order.
 async fn serve(leader: &Leader, mut stream: GlommioStream) -> io::Result<()> {
     let mut received = vec![0; RECEIVED_MAX];
-    let (mut filled, mut answers) = (0, Vec::new());
+    let (mut filled, mut replies) = (0, Vec::new());
     loop {
         match stream.read(&mut received[filled..]).await? {
             0 => return Ok(()),
@@ -142,26 +142,26 @@ async fn serve(leader: &Leader, mut stream: GlommioStream) -> io::Result<()> {
                     while let (Some(key), Some(value)) = (parts.next(), parts.next()) {
                         awaited = leader.put(key, value);
                     }
-                    answers.extend_from_slice(b"+OK\r\n");
+                    replies.extend_from_slice(b"+OK\r\n");
                 }
-                Some(b"GET") => leader.get(parts.next().unwrap_or_default(), &mut answers)?,
-                // Whatever a client says when it connects.
-                _ => answers.extend_from_slice(b"+OK\r\n"),
+                Some(b"GET") => leader.get(parts.next().unwrap_or_default(), &mut replies)?,
+                // Accept any other command, such as those that a client sends on connecting.
+                _ => replies.extend_from_slice(b"+OK\r\n"),
             }
             taken += length;
         }
         received.copy_within(taken..filled, 0);
         filled -= taken;
         leader.durable(awaited).await;
-        stream.write_all(&answers).await?;
-        answers.clear();
+        stream.write_all(&replies).await?;
+        replies.clear();
     }
 }
 
 impl Leader {
-    /// Adds a put to the next batch, and says which that is.
+    /// Adds a put to the next batch, and returns that batch's number.
     fn put(&self, key: &[u8], value: &[u8]) -> u64 {
-        let mut batch = self.gathering.borrow_mut();
+        let mut batch = self.next_batch.borrow_mut();
         if batch.bytes.is_empty() {
             batch.bytes.extend_from_slice(&[0; HEADER]);
             self.has_work.notify();
@@ -174,14 +174,14 @@ impl Leader {
         self.begun.get() + 1
     }
 
-    fn get(&self, key: &[u8], answers: &mut Vec<u8>) -> io::Result<()> {
+    fn get(&self, key: &[u8], replies: &mut Vec<u8>) -> io::Result<()> {
         match self.values.borrow().get(key) {
             Some(value) => {
-                write!(answers, "${}\r\n", value.len())?;
-                answers.extend_from_slice(value);
-                answers.extend_from_slice(b"\r\n");
+                write!(replies, "${}\r\n", value.len())?;
+                replies.extend_from_slice(value);
+                replies.extend_from_slice(b"\r\n");
             }
-            None => answers.extend_from_slice(b"$-1\r\n"),
+            None => replies.extend_from_slice(b"$-1\r\n"),
         }
         Ok(())
     }

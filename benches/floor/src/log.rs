@@ -1,4 +1,4 @@
-//! One file, filled with zeros once and written round and round: each batch is one write that is durable when it ends.
+//! The log: one file that is zero-filled once and then written as a ring. Each batch is one durable write.
 
 use std::io;
 use std::path::Path;
@@ -16,7 +16,7 @@ pub struct Log {
 }
 
 impl Log {
-    /// Makes it anew.
+    /// Creates the file, or overwrites it with zeros.
     pub async fn create(runtime: &GlommioRuntime, path: &Path) -> io::Result<Self> {
         let options = OpenOptions { write: true, create: true, durable_writes: true };
         let file = runtime.open(path, options).await?;

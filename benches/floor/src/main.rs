@@ -1,7 +1,8 @@
-//! The least that a durable, replicated put costs on Krita's runtime: SET and GET over RESP, one log for each of three
-//! nodes, all that has arrived in one batch, one frame of it to each follower, an answer once two nodes have it on
-//! disk. No elections, no recovery, no index but a hash map, one leader for all keys. Not a database: it forgets on
-//! restart.
+//! A minimal replicated store that shows the lowest possible cost of a durable put on Krita's runtime.
+//!
+//! It serves SET and GET over RESP. Each of three nodes has one log. The single leader batches all pending puts, sends
+//! the batch to each follower in one frame, and replies once it is durable on two nodes. It has no elections and no
+//! recovery, and its only index is a hash map. It is not a database: a restart loses all data.
 //!
 //! `cargo xtask compare --targets krita,floor` runs it beside Krita.
 
@@ -22,17 +23,17 @@ use krita_runtime::glommio::{NodeOptions, block_on};
 #[global_allocator]
 static ALLOCATOR: krita_runtime::allocator::Allocator = krita_runtime::allocator::Allocator;
 
-/// One node. Without `--followers` it follows.
+/// Run one node. Without `--followers`, it is a follower.
 #[derive(Parser, Debug)]
 #[command(version)]
 struct Arguments {
-    /// Where it listens, on 127.0.0.1.
+    /// The port to listen on, at 127.0.0.1.
     #[arg(long)]
     port: u16,
-    /// The file that holds the log; written anew.
+    /// The log file, which is overwritten.
     #[arg(long)]
     log: PathBuf,
-    /// The ports of the two that follow this node.
+    /// The ports of this leader's two followers.
     #[arg(long, value_delimiter = ',')]
     followers: Vec<u16>,
 }

@@ -1,4 +1,4 @@
-//! As much of RESP as SET, MSET and GET need: arrays of bulk strings.
+//! Parses the subset of RESP that SET, MSET and GET need: arrays of bulk strings.
 
 /// The parts of one command: its name, then keys and values.
 #[derive(Clone)]
@@ -19,16 +19,16 @@ impl<'a> Iterator for Parts<'a> {
     }
 }
 
-/// The first command in `bytes`, with its length. None if it is not there whole.
+/// Returns the first command in `bytes` and its length, or `None` if it is incomplete.
 pub fn next(bytes: &[u8]) -> Option<(Parts<'_>, usize)> {
     let (count, start) = number(bytes)?;
     let parts = Parts { bytes: &bytes[start..], left: count };
     let mut rest = parts.clone();
-    let is_whole = rest.by_ref().count() == count;
-    is_whole.then_some((parts, bytes.len() - rest.bytes.len()))
+    let is_complete = rest.by_ref().count() == count;
+    is_complete.then_some((parts, bytes.len() - rest.bytes.len()))
 }
 
-/// The number behind the first character of a line, and where the next line begins.
+/// Parses the number after a line's first character. Returns it, and the offset of the next line.
 fn number(bytes: &[u8]) -> Option<(usize, usize)> {
     let digits = bytes.get(1..)?;
     let length = digits.iter().position(|byte| *byte == b'\r')?;

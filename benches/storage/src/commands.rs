@@ -1,4 +1,4 @@
-//! The measurements, each for all stores in turn.
+//! The commands. Each measures all stores in turn, and returns a report.
 
 use std::path::PathBuf;
 use std::{fmt::Write, fs};
@@ -30,19 +30,19 @@ fn report(
 }
 
 fn unexpected(outcome: &Outcome) -> Failure {
-    format!("a phase told something else than was asked: {outcome:?}").into()
+    format!("a phase returned an unexpected outcome: {outcome:?}").into()
 }
 
-/// Overwrites keys uniformly, this many times as many as there are.
+/// The parameters of a uniform overwrite workload.
 #[derive(Clone, Debug)]
 pub struct Overwriting {
-    /// Puts for each key, on average.
+    /// The average number of puts per key.
     pub rounds: f64,
-    /// Looks at the disk for each round.
+    /// How often the size on disk is sampled per round.
     pub samples_per_round: u64,
-    /// Where the samples go.
+    /// The file for the samples.
     pub csv: Option<PathBuf>,
-    /// Where the plot goes.
+    /// The file for the chart.
     pub png: Option<PathBuf>,
 }
 
@@ -51,12 +51,12 @@ fn overwrite(
     store: StoreKind,
     work: Work,
     budget: Budget,
-    how: &Overwriting,
+    overwriting: &Overwriting,
 ) -> Result<(Written, Written), Failure> {
     let loaded = bench.load(store, work, budget)?;
-    bench.spoil(store, work)?;
-    let puts = (work.keys as f64 * how.rounds) as u64;
-    let sample_every = (work.keys / how.samples_per_round.max(1)).max(1);
+    bench.mark_modified(store, work)?;
+    let puts = (work.keys as f64 * overwriting.rounds) as u64;
+    let sample_every = (work.keys / overwriting.samples_per_round.max(1)).max(1);
     eprintln!("{}: overwriting {} times", store.name(), number(puts));
     let outcome = run_child(&bench.phase(store, work, budget, Task::Overwrite { puts, sample_every }))?;
     bench.finish(store, work)?;
@@ -64,17 +64,17 @@ fn overwrite(
     Ok((loaded, written))
 }
 
-/// Write amplification of the load and of uniform overwrites, with the space that each store then needs.
+/// Measures the write amplification of the load and of uniform overwrites, and the space amplification.
 pub fn amplification(
     bench: &Bench,
     works: &[Work],
     budget: Budget,
-    how: &Overwriting,
+    overwriting: &Overwriting,
 ) -> Result<Report, Failure> {
     let title = format!(
-        "Device bytes for each byte of keys and values: loading in no order, then {} overwrites of each key on \
+        "Device bytes for each byte of keys and values: loading in random order, then {} overwrites of each key on \
          average, uniformly, a flush for every {} of them.",
-        how.rounds, works[0].batch
+        overwriting.rounds, works[0].batch
     );
     let columns = vec![
         "store",
@@ -90,12 +90,12 @@ pub fn amplification(
     ];
     let mut report = report(bench, budget, title, columns)?;
     report.notes.push(PROCESS_BYTES.to_owned());
-    report.notes.push("space: bytes given by the file system / live bytes".to_owned());
+    report.notes.push("space: bytes allocated by the file system / live bytes".to_owned());
     let mut csv = String::from("store,keys,value_bytes,overwrites,seconds,disk_bytes,live_bytes\n");
     for work in works {
         let mut lines = Vec::new();
         for store in &bench.stores {
-            let (loaded, written) = overwrite(bench, *store, *work, budget, how)?;
+            let (loaded, written) = overwrite(bench, *store, *work, budget, overwriting)?;
             let live = work.live_bytes();
             let most = written.samples.iter().map(|sample| sample.disk_bytes).max().unwrap_or(0);
             let net = |written: &Written| written.process_bytes.saturating_sub(written.preparation_bytes);
@@ -111,7 +111,7 @@ pub fn amplification(
                 ratio(net(&written), written.user_bytes),
                 device(&written),
                 bytes(loaded.preparation_bytes + written.preparation_bytes),
-                number((how.rounds * work.keys as f64 / written.seconds) as u64),
+                number((overwriting.rounds * work.keys as f64 / written.seconds) as u64),
                 ratio(most, live),
                 ratio(written.disk_bytes, live),
             ]);
@@ -134,7 +134,7 @@ pub fn amplification(
             lines.push(Amplification { name: store.name().to_owned(), points });
             report.data.push(json!({ "store": store, "work": work, "load": loaded, "overwrite": written }));
         }
-        if let Some(png) = &how.png {
+        if let Some(png) = &overwriting.png {
             let title = format!(
                 "Space amplification under uniform overwrite, {} keys with values of {} bytes",
                 number(work.keys),
@@ -143,13 +143,13 @@ pub fn amplification(
             fs::write(png_of(png, works, work), krita_plot::space_amplification(&title, &lines)?)?;
         }
     }
-    if let Some(path) = &how.csv {
+    if let Some(path) = &overwriting.csv {
         fs::write(path, csv)?;
     }
     Ok(report)
 }
 
-/// One plot for each size of values: with several, the size stands in the file's name.
+/// Returns the path of a chart. With several workloads, the file name includes the value size.
 fn png_of(png: &std::path::Path, works: &[Work], work: &Work) -> PathBuf {
     if works.len() == 1 {
         return png.to_owned();
@@ -158,7 +158,7 @@ fn png_of(png: &std::path::Path, works: &[Work], work: &Work) -> PathBuf {
     png.with_file_name(format!("{stem}-{}.png", work.value_bytes))
 }
 
-/// How long a store takes to be ready, after it was closed and after it was killed under load.
+/// Measures the time to open a store after a clean shutdown, and after a kill under load.
 pub fn recovery(
     bench: &Bench,
     works: &[Work],
@@ -167,7 +167,7 @@ pub fn recovery(
 ) -> Result<Report, Failure> {
     let title = format!(
         "From the start of opening to the first value read, nothing in the page cache: after a clean stop, and after \
-         kill -9 behind {} overwrites.",
+         kill -9 after {} overwrites.",
         number(puts_before_kill)
     );
     let columns =
@@ -178,7 +178,7 @@ pub fn recovery(
         for store in &bench.stores {
             bench.load(*store, *work, budget)?;
             let clean = opened(bench, *store, *work, budget)?;
-            bench.spoil(*store, *work)?;
+            bench.mark_modified(*store, *work)?;
             churn_and_kill(bench, *store, *work, budget, puts_before_kill)?;
             let killed = opened(bench, *store, *work, budget)?;
             bench.finish(*store, *work)?;
@@ -235,7 +235,7 @@ pub fn memory(bench: &Bench, works: &[Work], budget: Budget, gets: u64) -> Resul
     for work in works {
         for store in &bench.stores {
             bench.load(*store, *work, budget)?;
-            eprintln!("{}: looking at memory", store.name());
+            eprintln!("{}: measuring memory", store.name());
             let outcome = run_child(&bench.phase(*store, *work, budget, Task::Memory { gets }))?;
             bench.finish(*store, *work)?;
             let Outcome::Resident(resident) = outcome else { return Err(unexpected(&outcome)) };
@@ -255,10 +255,10 @@ pub fn memory(bench: &Bench, works: &[Work], budget: Budget, gets: u64) -> Resul
     Ok(report)
 }
 
-/// Reads of what is not in memory, one after the other.
+/// Measures sequentially issued gets with cold caches.
 pub fn cold_reads(bench: &Bench, works: &[Work], budget: Budget, gets: u64) -> Result<Report, Failure> {
     let title = format!(
-        "{} reads of random keys that are there, then as many of keys that are not, one at a time, from a store just \
+        "{} reads of random existing keys, then as many of absent keys, one at a time, from a store just \
          opened with nothing in the page cache.",
         number(gets)
     );
@@ -317,7 +317,7 @@ pub fn cold_reads(bench: &Bench, works: &[Work], budget: Budget, gets: u64) -> R
     Ok(report)
 }
 
-/// Reads all that a store has, once it was overwritten.
+/// Measures a full scan with cold caches, after overwrites.
 pub fn cold_scan(bench: &Bench, works: &[Work], budget: Budget, rounds: f64) -> Result<Report, Failure> {
     let title = format!(
         "Every key with its value, in order, from a store just opened with nothing in the page cache, after {rounds} \
@@ -330,7 +330,7 @@ pub fn cold_scan(bench: &Bench, works: &[Work], budget: Budget, rounds: f64) -> 
             bench.load(*store, *work, budget)?;
             let puts = (work.keys as f64 * rounds) as u64;
             if puts > 0 {
-                bench.spoil(*store, *work)?;
+                bench.mark_modified(*store, *work)?;
                 eprintln!("{}: overwriting {} times", store.name(), number(puts));
                 let task = Task::Overwrite { puts, sample_every: puts };
                 run_child(&bench.phase(*store, *work, budget, task))?;

@@ -1,4 +1,4 @@
-//! Krita's engine beside fjall, redb and RocksDB on the same work, one command for each question.
+//! Compares Krita's engine with fjall, redb and RocksDB under the same workloads.
 //!
 //! ```text
 //! cargo run --release -- amplification --csv space.csv --png space.png   # write and space amplification
@@ -9,8 +9,8 @@
 //! ```
 //!
 //! Every store gets the same keys, values and batches (`work`), the same memory (`--cache-mib`, `--memtable-mib`) and
-//! one flush for each batch. Each phase runs in a process of its own (`phase`), so that memory and I/O belong to one
-//! store. Leave the machine alone meanwhile: latencies and what is counted for the whole device depend on it.
+//! one flush per batch. Each phase runs in its own process (`phase`), so that memory and I/O can be attributed to one
+//! store. Run it on an idle machine: other processes affect the latencies and the device's counters.
 
 #![allow(clippy::disallowed_methods, reason = "this program measures the real machine")]
 
@@ -33,11 +33,11 @@ use run::Bench;
 use stores::{Budget, Failure, StoreKind};
 use work::Work;
 
-// As in `kritad`. It serves fjall and redb too; RocksDB's own code keeps the system's.
+// The same allocator as in `kritad`. fjall and redb use it too; RocksDB's C++ code uses the system allocator.
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
-/// Krita's engine beside fjall, redb and RocksDB on the same work.
+/// Compare Krita's engine with fjall, redb and RocksDB under the same workloads.
 #[derive(Parser, Debug)]
 #[command(version)]
 struct Arguments {
@@ -47,7 +47,7 @@ struct Arguments {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Bytes written and bytes taken on disk for each byte of the user, over time, under uniform overwrite.
+    /// Measure write and space amplification under uniform overwrites.
     Amplification {
         #[command(flatten)]
         common: Common,
@@ -57,11 +57,11 @@ enum Command {
         /// Write the size on disk over time to this file.
         #[arg(long)]
         csv: Option<PathBuf>,
-        /// Draw it to this file; with several sizes of values one plot each.
+        /// Write a chart of it to this file, or one chart per value size.
         #[arg(long)]
         png: Option<PathBuf>,
     },
-    /// Time until the first read after a clean stop, and after a kill.
+    /// Measure the time until the first read, after a clean shutdown and after a kill.
     Recovery {
         #[command(flatten)]
         common: Common,
@@ -69,31 +69,31 @@ enum Command {
         #[arg(long, default_value_t = 100_000)]
         puts_before_kill: u64,
     },
-    /// Resident memory for each key.
+    /// Measure resident memory per key.
     Memory {
         #[command(flatten)]
         common: Common,
-        /// Reads before the second look.
+        /// The number of reads before the second measurement.
         #[arg(long, default_value_t = 100_000)]
         gets: u64,
     },
-    /// Latency and I/O of reads from a store just opened.
+    /// Measure the latency and I/O of reads with cold caches.
     ColdReads {
         #[command(flatten)]
         common: Common,
-        /// Reads of each kind.
+        /// The number of reads of existing keys, and of absent keys.
         #[arg(long, default_value_t = 10_000)]
         gets: u64,
     },
-    /// Time to read every key with its value from a store just opened.
+    /// Measure a full scan with cold caches.
     ColdScan {
         #[command(flatten)]
         common: Common,
-        /// Overwrites of each key before, on average.
+        /// The average number of overwrites per key before the scan.
         #[arg(long, default_value_t = 1.0)]
         rounds: f64,
     },
-    /// One phase of the above; its parent process writes the argument.
+    /// Run one phase of a command. Only the parent process uses this.
     #[command(hide = true)]
     Phase {
         /// The phase, in JSON.
@@ -112,10 +112,10 @@ struct Common {
     /// Lengths of values in bytes.
     #[arg(long, value_delimiter = ',', default_values_t = [100])]
     value_bytes: Vec<usize>,
-    /// Writes for each flush in measured phases.
+    /// Writes per flush in the measured phases.
     #[arg(long, default_value_t = 64)]
     batch: u64,
-    /// Writes for each flush while keys are first put.
+    /// Writes per flush during the initial load.
     #[arg(long, default_value_t = 1_000)]
     load_batch: u64,
     /// Cache of each store, in MiB.
@@ -124,13 +124,13 @@ struct Common {
     /// Memtables of each store that has them, in MiB.
     #[arg(long, default_value_t = 64)]
     memtable_mib: u64,
-    /// Where the stores are laid out; needs room for the largest, several times over.
+    /// The directory for the stores. It needs several times the size of the largest data set.
     #[arg(long, default_value = "target/comparison")]
     directory: PathBuf,
-    /// Keep loaded stores for the next command with the same work.
+    /// Keep loaded stores for the next command with the same workload.
     #[arg(long)]
     keep: bool,
-    /// Also write all figures to this file, as JSON.
+    /// Also write all results to this file, as JSON.
     #[arg(long)]
     json: Option<PathBuf>,
 }
@@ -162,8 +162,9 @@ impl Common {
 fn run_command(command: Command) -> Result<(), Failure> {
     match command {
         Command::Amplification { common, rounds, csv, png } => {
-            let how = Overwriting { rounds, samples_per_round: 50, csv, png };
-            let report = commands::amplification(&common.bench(), &common.works(), common.budget(), &how)?;
+            let overwriting = Overwriting { rounds, samples_per_round: 50, csv, png };
+            let report =
+                commands::amplification(&common.bench(), &common.works(), common.budget(), &overwriting)?;
             report.publish(common.json.as_deref())
         }
         Command::Recovery { common, puts_before_kill } => {

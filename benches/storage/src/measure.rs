@@ -1,4 +1,4 @@
-//! What the system tells of this process, of a directory and of a device.
+//! Reads Linux's counters for this process, a directory and its device.
 
 use std::fs::{self, File};
 use std::io;
@@ -9,18 +9,18 @@ use std::time::Duration;
 use rustix::fs::{Advice, fadvise};
 use serde::{Deserialize, Serialize};
 
-/// Lets this thread rest: stores that work in threads of their own do not tell when those have come to rest.
+/// Sleeps. Stores with background threads do not report when they are idle, so callers must poll.
 pub fn sleep(duration: Duration) {
     std::thread::sleep(duration);
 }
 
-/// What a process has read and written, by `/proc/self/io`: bytes that went through the block layer on its behalf,
-/// whether by the page cache, by direct I/O or by io_uring.
+/// A process's I/O according to `/proc/self/io`: the bytes that passed through the block layer on its behalf, whether
+/// through the page cache, direct I/O or io_uring.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct ProcessIo {
     /// Bytes fetched from a device.
     pub read_bytes: u64,
-    /// Bytes that were or will be sent to a device, less those that were deleted before.
+    /// Bytes that were or will be written to a device, minus those that were deleted before writeback.
     pub write_bytes: u64,
 }
 
@@ -36,7 +36,7 @@ pub fn process_io() -> io::Result<ProcessIo> {
     Ok(ProcessIo { read_bytes: field("read_bytes:")?, write_bytes })
 }
 
-/// What the device has done that holds a directory, for all processes together, by `/sys`.
+/// The I/O of a block device by all processes, according to `/sys`.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct DeviceIo {
     /// Read requests completed.
@@ -47,7 +47,7 @@ pub struct DeviceIo {
     pub written_bytes: u64,
 }
 
-/// See [`DeviceIo`]. None where the file system is on no block device.
+/// Returns the I/O of the device that holds a directory, or `None` if it is not on a block device.
 pub fn device_io(directory: &Path) -> io::Result<Option<DeviceIo>> {
     let device = fs::metadata(directory)?.st_dev();
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
@@ -59,8 +59,8 @@ pub fn device_io(directory: &Path) -> io::Result<Option<DeviceIo>> {
     Ok(Some(DeviceIo { reads, read_bytes: sectors_read * 512, written_bytes: sectors_written * 512 }))
 }
 
-/// Resident memory of this process that is its own (`RssAnon` of `/proc/self/status`), in bytes: what was allocated
-/// and touched, in Rust or C++ alike, but neither the program's text nor pages of files.
+/// Returns this process's resident anonymous memory in bytes (`RssAnon` in `/proc/self/status`). It includes the
+/// allocations of both Rust and C++, but not the program's code or mapped files.
 pub fn resident_bytes() -> io::Result<u64> {
     let text = fs::read_to_string("/proc/self/status")?;
     let line = text.lines().find_map(|line| line.strip_prefix("RssAnon:"));
@@ -69,7 +69,7 @@ pub fn resident_bytes() -> io::Result<u64> {
     kib.map(|kib: u64| kib * 1024).ok_or_else(|| io::Error::other("/proc/self/status has no RssAnon"))
 }
 
-/// Calls `visit` with every file below a directory. What goes meanwhile is left out.
+/// Calls `visit` for every file below a directory. Skips files that are deleted meanwhile.
 fn each_file(directory: &Path, visit: &mut impl FnMut(&Path, &fs::Metadata)) -> io::Result<()> {
     let gone = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
     let entries = match fs::read_dir(directory) {
@@ -89,23 +89,23 @@ fn each_file(directory: &Path, visit: &mut impl FnMut(&Path, &fs::Metadata)) -> 
     Ok(())
 }
 
-/// Bytes that the file system has given to the files of a directory, holes left out.
+/// Returns the bytes allocated to the files of a directory, excluding holes.
 pub fn disk_bytes(directory: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     each_file(directory, &mut |_, metadata| bytes += metadata.st_blocks() * 512)?;
     Ok(bytes)
 }
 
-/// Puts the files of a directory out of the page cache, as if the machine had just started.
-pub fn forget_cached(directory: &Path) -> io::Result<()> {
+/// Evicts the files of a directory from the page cache.
+pub fn evict_from_page_cache(directory: &Path) -> io::Result<()> {
     let mut failed = None;
     each_file(directory, &mut |path, _| {
-        let forgotten = File::open(path).and_then(|file| {
-            // Pages that are not written yet stay: write them first.
+        let evicted = File::open(path).and_then(|file| {
+            // Dirty pages cannot be evicted, so flush them first.
             file.sync_all()?;
             Ok(fadvise(&file, 0, None, Advice::DontNeed)?)
         });
-        failed = failed.take().or(forgotten.err());
+        failed = failed.take().or(evicted.err());
     })?;
     failed.map_or(Ok(()), Err)
 }
@@ -115,14 +115,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_process_is_told_what_it_wrote() {
+    fn counters_are_readable_after_a_write() {
         let directory = std::env::temp_dir().join(format!("krita-measure-{}", std::process::id()));
         fs::create_dir_all(&directory).expect("a directory for temporary files");
         let path = directory.join("file");
         fs::write(&path, vec![7; 1 << 20]).expect("it is writable");
         assert!(disk_bytes(&directory).is_ok_and(|bytes| bytes >= 1 << 20));
-        assert!(forget_cached(&directory).is_ok());
+        assert!(evict_from_page_cache(&directory).is_ok());
         assert!(process_io().is_ok() && resident_bytes().is_ok_and(|bytes| bytes > 0));
-        fs::remove_dir_all(&directory).expect("it goes again");
+        fs::remove_dir_all(&directory).expect("the directory can be removed");
     }
 }

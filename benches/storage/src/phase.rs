@@ -1,6 +1,6 @@
-//! What is measured, one phase to a process: memory, I/O and a kill then belong to one store alone.
+//! The phases of a measurement. Each runs in its own process, so that memory, I/O and a kill affect only one store.
 //!
-//! A phase runs in a child of this program and tells its outcome as one line of JSON on stdout.
+//! The child process reports a phase's outcome as one line of JSON on stdout.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -13,19 +13,19 @@ use crate::measure::{self, DeviceIo, ProcessIo};
 use crate::stores::{Budget, Failure, Opener, Store, StoreKind};
 use crate::work::{self, Choices, Model, Work};
 
-/// How long a store may take to come to rest.
-const SETTLE_MAX: Duration = Duration::from_secs(300);
+/// The longest wait for a store to become idle.
+const IDLE_WAIT_MAX: Duration = Duration::from_secs(300);
 
-/// A store that has written nothing for this long is at rest.
+/// A store that has written nothing for this long is idle.
 const QUIET: Duration = Duration::from_secs(2);
 
-/// Reads that check the content after a phase that wrote.
+/// The number of reads that verify the contents after a write phase.
 const CHECKS: u64 = 1_000;
 
-/// How often a process that is to be killed tells how far it is.
+/// The number of puts between two progress reports of [`Task::Churn`].
 const CHURN_REPORT_PUTS: u64 = 1_000;
 
-/// A phase, with all it needs to know.
+/// The parameters of a phase.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Phase {
     /// Which store.
@@ -43,34 +43,34 @@ pub struct Phase {
 /// What to do in a phase.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Task {
-    /// Put every key once, wait for rest, close.
+    /// Put every key once, wait until the store is idle, and close it.
     Load,
-    /// Overwrite keys chosen uniformly, this many, and note the size on disk every so many puts.
+    /// Overwrite uniformly chosen keys, and sample the size on disk.
     Overwrite {
-        /// How many.
+        /// The number of puts.
         puts: u64,
-        /// Puts between two looks at the disk.
+        /// The number of puts between two samples.
         sample_every: u64,
     },
     /// Overwrite until killed.
     Churn,
     /// Open with nothing cached, and read one key.
     Open,
-    /// Open, read this many keys, and note what memory is resident.
+    /// Measure resident memory after opening, and again after reads.
     Memory {
-        /// How many.
+        /// The number of reads.
         gets: u64,
     },
-    /// Open with nothing cached, and read this many keys that are there, and as many that are not.
+    /// Open with nothing cached, and read existing keys and then absent ones.
     ColdReads {
-        /// How many.
+        /// The number of reads of each kind.
         gets: u64,
     },
     /// Open with nothing cached, and read every key with its value.
     ColdScan,
 }
 
-/// A phase that read everything from a cold store.
+/// The results of a cold scan.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Scanned {
     /// How long it took, once the store was open.
@@ -79,52 +79,52 @@ pub struct Scanned {
     pub read_bytes: u64,
 }
 
-/// The size on disk at one moment.
+/// One sample of the size on disk.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Sample {
     /// Overwrites so far.
     pub puts: u64,
-    /// Since the first of them.
+    /// The time since the first overwrite.
     pub seconds: f64,
-    /// What the file system has given.
+    /// The bytes that the file system has allocated.
     pub disk_bytes: u64,
 }
 
-/// A phase that wrote.
+/// The results of a write phase.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Written {
     /// How long the writes took.
     pub seconds: f64,
-    /// How long it then took until nothing was written any more.
+    /// How long the store then took to become idle.
     pub settle_seconds: f64,
     /// Bytes of keys and values.
     pub user_bytes: u64,
-    /// Bytes that the process sent to the device, until rest.
+    /// Bytes that the process wrote to the device until it was idle.
     pub process_bytes: u64,
-    /// Among them those that only made files ready for use, once in their life.
+    /// The part of `process_bytes` that preallocated files, which happens once per file.
     pub preparation_bytes: u64,
-    /// Among them, by what for, where the store tells.
+    /// Written bytes by purpose, if the store reports them.
     pub written_for: Vec<(String, u64)>,
-    /// Bytes that the whole device took meanwhile, whoever wrote them.
+    /// Bytes that all processes wrote to the device meanwhile.
     pub device_bytes: Option<u64>,
-    /// Size on disk at rest.
+    /// The size on disk once the store was idle.
     pub disk_bytes: u64,
     /// Size on disk over time.
     pub samples: Vec<Sample>,
 }
 
-/// A phase that opened.
+/// The results of opening a store.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Opened {
-    /// Until the store could be read.
+    /// The time until the store was open.
     pub open_seconds: f64,
-    /// Until the first value was read.
+    /// The time until the first value was read.
     pub first_read_seconds: f64,
     /// Bytes that were fetched from the device for it.
     pub read_bytes: u64,
 }
 
-/// A phase that looked at memory. All sizes are resident memory of the process's own less that before opening.
+/// Resident anonymous memory, minus that of the process before it opened the store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Resident {
     /// Once the store was open.
@@ -140,24 +140,24 @@ pub struct ReadCost {
     pub mean_micros: f64,
     /// Median latency.
     pub p50_micros: u64,
-    /// The latency that one in a hundred exceeds.
+    /// The p99 latency.
     pub p99_micros: u64,
     /// Bytes that the process fetched from the device, for each read.
     pub bytes_per_get: f64,
-    /// Read requests that the whole device completed, for each read, whoever asked for them.
+    /// Read requests that the device completed for all processes, per get.
     pub device_reads_per_get: Option<f64>,
 }
 
-/// A phase that read from a cold store.
+/// The results of cold reads.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct ColdReads {
-    /// Of keys that are there.
+    /// Reads of existing keys.
     pub hits: ReadCost,
-    /// Of keys that are not.
+    /// Reads of absent keys.
     pub misses: ReadCost,
 }
 
-/// What a phase found.
+/// The result of a phase.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Outcome {
     /// See [`Written`].
@@ -170,7 +170,7 @@ pub enum Outcome {
     ColdReads(ColdReads),
     /// See [`Scanned`].
     Scanned(Scanned),
-    /// A churning process tells how many of its puts are acknowledged.
+    /// A progress report of [`Task::Churn`]: the number of acknowledged puts.
     Churned(u64),
 }
 
@@ -189,7 +189,7 @@ pub async fn run<O: Opener>(opener: &O, phase: &Phase) -> Result<Outcome, Failur
     }
 }
 
-/// The counters of a phase that writes, from its first moment.
+/// The counters at the start of a write phase.
 struct Meter {
     started: Instant,
     process: ProcessIo,
@@ -198,7 +198,7 @@ struct Meter {
 }
 
 impl Meter {
-    /// `preparation_bytes` have been written in preparation before.
+    /// `preparation_bytes` is the store's count before the phase.
     fn start(phase: &Phase, preparation_bytes: u64) -> Result<Self, Failure> {
         Ok(Self {
             process: measure::process_io()?,
@@ -208,7 +208,7 @@ impl Meter {
         })
     }
 
-    /// Waits for rest, and adds up.
+    /// Waits until the store is idle, and computes the results.
     async fn finish<O: Opener>(
         self,
         opener: &O,
@@ -218,7 +218,7 @@ impl Meter {
     ) -> Result<Written, Failure> {
         let seconds = self.started.elapsed().as_secs_f64();
         let settling = Instant::now();
-        settle(opener, settling).await?;
+        wait_until_idle(opener, settling).await?;
         let device = measure::device_io(&phase.directory)?;
         let device_bytes = device.zip(self.device).map(|(now, then)| now.written_bytes - then.written_bytes);
         Ok(Written {
@@ -240,9 +240,9 @@ impl Meter {
 }
 
 /// Waits until the process has written nothing for a while.
-async fn settle<O: Opener>(opener: &O, since: Instant) -> Result<(), Failure> {
+async fn wait_until_idle<O: Opener>(opener: &O, since: Instant) -> Result<(), Failure> {
     let mut last = measure::process_io()?.write_bytes;
-    while since.elapsed() < SETTLE_MAX {
+    while since.elapsed() < IDLE_WAIT_MAX {
         opener.wait(QUIET).await;
         let now = measure::process_io()?.write_bytes;
         if now == last {
@@ -266,7 +266,7 @@ async fn load<O: Opener>(opener: &O, phase: &Phase) -> Result<Written, Failure> 
     Ok(written)
 }
 
-/// Reads keys and compares them with what they must be.
+/// Verifies the values of random keys.
 async fn check<S: Store>(store: &S, model: &Model) -> Result<(), Failure> {
     let mut choices = Choices::new(7);
     for _ in 0..CHECKS {
@@ -318,7 +318,7 @@ async fn overwrite<O: Opener>(
     Ok(written)
 }
 
-/// A batch of overwrites, no key twice.
+/// Returns a batch of overwrites of distinct keys.
 fn distinct(choices: &mut Choices, work: Work, count: u64, model: &mut Model) -> Vec<work::Put> {
     let mut numbers = std::collections::BTreeSet::new();
     while (numbers.len() as u64) < count.min(work.keys) {
@@ -331,26 +331,26 @@ async fn churn<O: Opener>(opener: &O, phase: &Phase) -> Result<Outcome, Failure>
     let mut store = opener.open(&phase.directory, phase.budget).await?;
     let mut model = Model::loaded(phase.work);
     let mut choices = Choices::new(2);
-    let (mut done, mut told) = (0, 0);
+    let (mut done, mut reported) = (0, 0);
     loop {
         store.write(distinct(&mut choices, phase.work, phase.work.batch, &mut model)).await?;
         done += phase.work.batch;
-        if done >= told + CHURN_REPORT_PUTS {
-            told = done;
-            tell(&Outcome::Churned(done))?;
+        if done >= reported + CHURN_REPORT_PUTS {
+            reported = done;
+            send_outcome(&Outcome::Churned(done))?;
         }
     }
 }
 
-/// Writes an outcome for the process that started this one.
-pub fn tell(outcome: &Outcome) -> Result<(), Failure> {
+/// Sends an outcome to the parent process.
+pub fn send_outcome(outcome: &Outcome) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
     writeln!(out, "{}", serde_json::to_string(outcome)?)?;
     Ok(out.flush()?)
 }
 
 async fn open<O: Opener>(opener: &O, phase: &Phase) -> Result<Opened, Failure> {
-    measure::forget_cached(&phase.directory)?;
+    measure::evict_from_page_cache(&phase.directory)?;
     let io = measure::process_io()?;
     let started = Instant::now();
     let store = opener.open(&phase.directory, phase.budget).await?;
@@ -359,7 +359,7 @@ async fn open<O: Opener>(opener: &O, phase: &Phase) -> Result<Opened, Failure> {
     let first_read_seconds = started.elapsed().as_secs_f64();
     let read_bytes = measure::process_io()?.read_bytes - io.read_bytes;
     if found.is_none_or(|value| value.len() != phase.work.value_bytes) {
-        return Err("the first key is not as it was put".into());
+        return Err("the first key is missing or has a wrong length".into());
     }
     store.close().await?;
     Ok(Opened { open_seconds, first_read_seconds, read_bytes })
@@ -382,23 +382,23 @@ async fn memory<O: Opener>(opener: &O, phase: &Phase, gets: u64) -> Result<Resid
 }
 
 async fn cold_reads<O: Opener>(opener: &O, phase: &Phase, gets: u64) -> Result<ColdReads, Failure> {
-    measure::forget_cached(&phase.directory)?;
+    measure::evict_from_page_cache(&phase.directory)?;
     let store = opener.open(&phase.directory, phase.budget).await?;
-    // What opening has read may lie in the page cache.
-    measure::forget_cached(&phase.directory)?;
+    // Opening the store may have filled the page cache.
+    measure::evict_from_page_cache(&phase.directory)?;
     let mut choices = Choices::new(4);
-    let there: Vec<u64> = (0..gets).map(|_| choices.below(phase.work.keys)).collect();
-    let hits = read_all(&store, phase, &there, true).await?;
-    let absent: Vec<u64> = there.iter().map(|number| number + phase.work.keys).collect();
+    let existing: Vec<u64> = (0..gets).map(|_| choices.below(phase.work.keys)).collect();
+    let hits = read_all(&store, phase, &existing, true).await?;
+    let absent: Vec<u64> = existing.iter().map(|number| number + phase.work.keys).collect();
     let misses = read_all(&store, phase, &absent, false).await?;
     store.close().await?;
     Ok(ColdReads { hits, misses })
 }
 
 async fn cold_scan<O: Opener>(opener: &O, phase: &Phase) -> Result<Scanned, Failure> {
-    measure::forget_cached(&phase.directory)?;
+    measure::evict_from_page_cache(&phase.directory)?;
     let store = opener.open(&phase.directory, phase.budget).await?;
-    measure::forget_cached(&phase.directory)?;
+    measure::evict_from_page_cache(&phase.directory)?;
     let io = measure::process_io()?;
     let started = Instant::now();
     let found = store.scan().await?;
@@ -411,12 +411,12 @@ async fn cold_scan<O: Opener>(opener: &O, phase: &Phase) -> Result<Scanned, Fail
     Ok(Scanned { seconds, read_bytes })
 }
 
-/// Reads keys one after the other; each must be as it was first put, or absent.
+/// Reads keys one at a time. Each must have its loaded value if `must_exist` is set, and be absent otherwise.
 async fn read_all<S: Store>(
     store: &S,
     phase: &Phase,
     numbers: &[u64],
-    are_there: bool,
+    must_exist: bool,
 ) -> Result<ReadCost, Failure> {
     let mut latencies = Histogram::<u64>::new_with_bounds(1, 60_000_000, 3)?;
     let process = measure::process_io()?;
@@ -426,11 +426,11 @@ async fn read_all<S: Store>(
         let started = Instant::now();
         let found = store.get(&work::key(*number)).await?;
         latencies.saturating_record(u64::try_from(started.elapsed().as_micros())?.max(1));
-        let expected = are_there.then(|| work::value(*number, 0, phase.work.value_bytes));
+        let expected = must_exist.then(|| work::value(*number, 0, phase.work.value_bytes));
         wrong += u64::from(found != expected);
     }
     if wrong > 0 {
-        return Err(format!("{wrong} reads found what they should not").into());
+        return Err(format!("{wrong} reads returned a wrong result").into());
     }
     let gets = numbers.len() as f64;
     let read_bytes = measure::process_io()?.read_bytes - process.read_bytes;

@@ -1,4 +1,4 @@
-//! Tables for people and JSON for programs, of the same rows.
+//! Formats results as a table and as JSON.
 
 use std::fs;
 use std::path::Path;
@@ -8,25 +8,25 @@ use serde_json::Value;
 
 use crate::stores::Failure;
 
-/// A finished command: what was done, with what settings, and what was found.
+/// The results of a command, with the settings that produced them.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     /// What was measured, in a sentence.
     pub title: String,
-    /// What a reader must know of each figure.
+    /// Notes that explain the columns.
     pub notes: Vec<String>,
-    /// What is set for each store.
+    /// The settings of each store.
     pub settings: Vec<String>,
     /// The names of the columns.
     pub columns: Vec<&'static str>,
-    /// The rows, as they stand in the table.
+    /// The formatted cells of each row.
     pub rows: Vec<Vec<String>>,
-    /// All that was found, unrounded.
+    /// All results, unrounded.
     pub data: Vec<Value>,
 }
 
 impl Report {
-    /// The report as a table that also is Markdown.
+    /// Formats the report as an aligned Markdown table.
     pub fn text(&self) -> String {
         let mut widths: Vec<usize> = self.columns.iter().map(|column| column.chars().count()).collect();
         for row in &self.rows {
@@ -61,7 +61,7 @@ impl Report {
     }
 }
 
-/// Bytes, in the unit that fits.
+/// Formats a size with a suitable unit.
 pub fn bytes(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut amount = bytes as f64;

@@ -1,4 +1,4 @@
-//! Starts phases as children of this program, and keeps loaded stores for the commands that only read.
+//! Runs phases as child processes, and reuses loaded stores for the commands that only read.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Lines};
@@ -16,10 +16,10 @@ use crate::stores::rocksdb::OpenRocksdb;
 use crate::stores::{Budget, Failure, StoreKind};
 use crate::work::Work;
 
-/// Beside a store's directory: it holds every key as first put, and nothing else was written to it.
+/// A marker file next to a store's directory. It means that the store was loaded, and not written since.
 const LOADED: &str = "loaded.json";
 
-/// Where stores are laid out, and what they are given.
+/// The stores to compare, and their location.
 #[derive(Clone, Debug)]
 pub struct Bench {
     /// The directory for all of them.
@@ -31,47 +31,47 @@ pub struct Bench {
 }
 
 impl Bench {
-    fn home(&self, store: StoreKind, work: Work) -> PathBuf {
+    fn store_directory(&self, store: StoreKind, work: Work) -> PathBuf {
         self.directory.join(format!("{}-{}-{}", store.name(), work.keys, work.value_bytes))
     }
 
-    /// A phase of a store that is about this work.
+    /// Describes a phase for one store and workload.
     pub fn phase(&self, store: StoreKind, work: Work, budget: Budget, task: Task) -> Phase {
-        Phase { store, directory: self.home(store, work).join("data"), work, budget, task }
+        Phase { store, directory: self.store_directory(store, work).join("data"), work, budget, task }
     }
 
-    /// Loads a store, unless an earlier command left it loaded. What the load cost is remembered with it.
+    /// Loads a store, unless an earlier command left it loaded. The marker file records the cost of the load.
     pub fn load(&self, store: StoreKind, work: Work, budget: Budget) -> Result<Written, Failure> {
-        let home = self.home(store, work);
-        let marker = home.join(LOADED);
+        let directory = self.store_directory(store, work);
+        let marker = directory.join(LOADED);
         if let Ok(text) = fs::read_to_string(&marker)
-            && let Ok((kept, written)) = serde_json::from_str::<(Work, Written)>(&text)
-            && kept == work
+            && let Ok((loaded, written)) = serde_json::from_str::<(Work, Written)>(&text)
+            && loaded == work
         {
             return Ok(written);
         }
-        remove(&home)?;
-        fs::create_dir_all(&home)?;
+        remove(&directory)?;
+        fs::create_dir_all(&directory)?;
         eprintln!("{}: loading {} keys with values of {} bytes", store.name(), work.keys, work.value_bytes);
         let Outcome::Written(written) = run_child(&self.phase(store, work, budget, Task::Load))? else {
-            return Err("a load tells what it wrote".into());
+            return Err("the load returned an unexpected outcome".into());
         };
         fs::write(marker, serde_json::to_string(&(work, &written))?)?;
         Ok(written)
     }
 
-    /// What is written from now on is no longer what was loaded.
-    pub fn spoil(&self, store: StoreKind, work: Work) -> Result<(), Failure> {
-        Ok(fs::remove_file(self.home(store, work).join(LOADED))?)
+    /// Removes the marker file. Call this before writing to a loaded store.
+    pub fn mark_modified(&self, store: StoreKind, work: Work) -> Result<(), Failure> {
+        Ok(fs::remove_file(self.store_directory(store, work).join(LOADED))?)
     }
 
     /// Removes a store, unless it is loaded and to be kept.
     pub fn finish(&self, store: StoreKind, work: Work) -> Result<(), Failure> {
-        let home = self.home(store, work);
-        if self.keep && home.join(LOADED).exists() {
+        let directory = self.store_directory(store, work);
+        if self.keep && directory.join(LOADED).exists() {
             return Ok(());
         }
-        remove(&home)
+        remove(&directory)
     }
 }
 
@@ -82,7 +82,7 @@ fn remove(directory: &Path) -> Result<(), Failure> {
     }
 }
 
-/// A phase in a process of its own; killed if this goes before it ends.
+/// The child process of a phase. Dropping it kills the process.
 pub struct Running {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
@@ -98,7 +98,7 @@ impl Running {
         Ok(Self { child, lines: BufReader::new(stdout).lines() })
     }
 
-    /// The next outcome that it tells.
+    /// Reads the next outcome from the process.
     pub fn next(&mut self) -> Result<Outcome, Failure> {
         match self.lines.next() {
             Some(line) => Ok(serde_json::from_str(&line?)?),
@@ -106,7 +106,7 @@ impl Running {
         }
     }
 
-    /// Ends it as a crash of its process would (SIGKILL).
+    /// Kills the process with SIGKILL, to simulate a crash.
     pub fn kill(mut self) -> Result<(), Failure> {
         self.child.kill()?;
         self.child.wait()?;
@@ -116,7 +116,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It may have ended before.
+        // The process may already have exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -130,7 +130,7 @@ pub fn run_child(phase: &Phase) -> Result<Outcome, Failure> {
     if status.success() { Ok(outcome) } else { Err(format!("a phase failed: {status}").into()) }
 }
 
-/// The work of such a process.
+/// Runs a phase in this process, which is the child.
 pub fn run_here(phase: &Phase) -> Result<(), Failure> {
     let outcome = match phase.store {
         StoreKind::Krita => {
@@ -150,10 +150,10 @@ pub fn run_here(phase: &Phase) -> Result<(), Failure> {
         #[cfg(not(feature = "rocksdb"))]
         StoreKind::Rocksdb | StoreKind::RocksdbBlobs => Err("built without the feature rocksdb".into()),
     };
-    phase::tell(&outcome?)
+    phase::send_outcome(&outcome?)
 }
 
-/// What was set for a store, in a few words.
+/// Summarizes a store's settings.
 pub fn settings(store: StoreKind, budget: Budget) -> Result<String, Failure> {
     Ok(match store {
         StoreKind::Krita => OpenKrita::settings(budget),

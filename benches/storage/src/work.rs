@@ -1,29 +1,29 @@
-//! The work that every store is given: the same keys, values and batches in the same order.
+//! The workload. Every store gets the same keys, values and batches in the same order.
 //!
-//! A key is the sixteen hexadecimal digits of a mixed number: keys of one length that arrive in no order. A value is
-//! a stream of random bytes that depends on the key's number and on how often it was written, so that nothing can be
-//! compressed, and every read can be checked without remembering what was written but for its generation.
+//! A key is the sixteen hexadecimal digits of a hashed number, so keys have one length and arrive in random order. A
+//! value is a pseudorandom function of the key's number and its generation, which counts its overwrites. Values are
+//! therefore incompressible, and verifying a read needs only the generation.
 
 use serde::{Deserialize, Serialize};
 
 /// Length of every key in bytes.
 pub const KEY_BYTES: usize = 16;
 
-/// How much of what.
+/// The size of a workload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Work {
-    /// How many keys there are.
+    /// The number of keys.
     pub keys: u64,
     /// Length of every value in bytes.
     pub value_bytes: usize,
-    /// Writes that are acknowledged by one flush while the measured work goes on.
+    /// Writes per flush in the measured phases.
     pub batch: u64,
-    /// Writes that are acknowledged by one flush while the keys are first put.
+    /// Writes per flush during the initial load.
     pub load_batch: u64,
 }
 
 impl Work {
-    /// The bytes that the store holds for its user when every key is there.
+    /// The total size of all keys and values.
     pub fn live_bytes(&self) -> u64 {
         self.keys * (KEY_BYTES + self.value_bytes) as u64
     }
@@ -43,7 +43,7 @@ pub struct Put {
     pub value: Vec<u8>,
 }
 
-/// A bijection of 64-bit numbers that leaves no order: the finalizer of SplitMix64.
+/// A bijective hash of 64-bit numbers: the finalizer of SplitMix64.
 const fn mix(number: u64) -> u64 {
     let number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -58,7 +58,7 @@ pub fn key(number: u64) -> [u8; KEY_BYTES] {
     std::array::from_fn(|at| DIGITS[(mixed >> (60 - 4 * at)) as usize & 15])
 }
 
-/// The value that key `number` has after it was written `generation` times more.
+/// The value of key `number` after `generation` overwrites.
 pub fn value(number: u64, generation: u32, length: usize) -> Vec<u8> {
     let mut state = mix(number) ^ mix(u64::from(generation) << 32);
     let mut bytes = Vec::with_capacity(length + 8);
@@ -80,15 +80,15 @@ impl Choices {
         Self(mix(seed))
     }
 
-    /// The next number below `bound`, which is small against 2^32.
+    /// The next number below `bound`, which must be much smaller than 2^32.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(1);
-        // The upper half times the bound, as Lemire's method does; the bias is far below what is measured here.
+        // Lemire's multiply-and-shift method. Its bias is negligible here.
         ((u128::from(mix(self.0)) * u128::from(bound)) >> 64) as u64
     }
 }
 
-/// How often each key has been written: all that is needed to know what a store must hold.
+/// The generation of each key, which determines the expected contents of a store.
 #[derive(Clone, Debug)]
 pub struct Model {
     work: Work,
@@ -96,25 +96,25 @@ pub struct Model {
 }
 
 impl Model {
-    /// Every key has been put once.
+    /// The model after the initial load.
     pub fn loaded(work: Work) -> Self {
         let keys = usize::try_from(work.keys).expect("the model of all keys fits into memory");
         Self { work, generations: vec![0; keys] }
     }
 
-    /// How many keys there are.
+    /// The number of keys.
     pub fn keys(&self) -> u64 {
         self.work.keys
     }
 
-    /// Overwrites one key, and tells with what.
+    /// Advances a key's generation, and returns the put to perform.
     pub fn overwrite(&mut self, number: u64) -> Put {
         let generation = &mut self.generations[number as usize];
         *generation += 1;
         Put { key: key(number), value: value(number, *generation, self.work.value_bytes) }
     }
 
-    /// What a read of this key must find.
+    /// The expected value of a key.
     pub fn value(&self, number: u64) -> Vec<u8> {
         value(number, self.generations[number as usize], self.work.value_bytes)
     }
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_differ_and_have_no_order() {
+    fn keys_are_distinct_and_unsorted() {
         let keys: Vec<_> = (0..1000).map(key).collect();
         let mut sorted = keys.clone();
         sorted.sort_unstable();
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn values_tell_their_generation() {
+    fn value_depends_on_key_and_generation() {
         assert_eq!(value(7, 1, 100).len(), 100);
         assert_ne!(value(7, 0, 100), value(7, 1, 100));
         assert_ne!(value(7, 0, 100), value(8, 0, 100));

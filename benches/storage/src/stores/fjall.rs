@@ -9,9 +9,9 @@ use super::{Budget, Failure, Opener, Store};
 use crate::measure;
 use crate::work::Put;
 
-/// Opens fjall, with or without values apart from the tree.
+/// Opens fjall, with or without key-value separation.
 pub struct OpenFjall {
-    /// Values lie in blob files, which are collected by share of dead bytes.
+    /// Store values in blob files, which are garbage-collected by their share of dead bytes.
     pub blobs: bool,
 }
 
@@ -22,7 +22,7 @@ pub struct FjallStore {
 }
 
 impl OpenFjall {
-    /// What is set, in a few words.
+    /// Summarizes the settings.
     pub fn settings(&self, budget: Budget) -> String {
         let blobs = if self.blobs { ", values of 64 bytes and more in blob files" } else { "" };
         format!(

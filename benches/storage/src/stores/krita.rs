@@ -1,6 +1,6 @@
-//! Krita's engine as one log of one core, used as a node uses it: every put is an entry of its shard's log, a batch
-//! of entries is one write with one flush, each entry is applied once it is durable, and a task checkpoints whichever
-//! shard is due. Consensus, sessions and connections are left out.
+//! Krita's engine with one log on one core, used as a node uses it. Every put is an entry in its shard's log, and a
+//! batch of entries is one durable write. Each entry is applied once it is durable, and a task checkpoints the shards
+//! that are due. There is no consensus, and there are no sessions or connections.
 
 use std::cell::{Cell, RefCell};
 use std::path::Path;
@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::{
-    Change, CheckpointMeta, Deadline, EntryRecord, HardState, Index, KeyRegion, LogId, NewShard, Options, ReadError,
-    RecoveredShard, ReplicaId, ShardId, Slot, Term, VALUE_CHECKSUM_BYTES, open, value_checksum,
+    Change, CheckpointMeta, Deadline, EntryRecord, HardState, Index, KeyRegion, LogId, NewShard, Options,
+    ReadError, RecoveredShard, ReplicaId, ShardId, Slot, Term, VALUE_CHECKSUM_BYTES, open, value_checksum,
 };
 use krita_runtime::glommio::GlommioRuntime;
 use krita_runtime::{Clock, Spawn, TaskClass};
@@ -18,22 +18,22 @@ use krita_runtime::{Clock, Spawn, TaskClass};
 use super::{Budget, Failure, Opener, Store};
 use crate::work::{KEY_BYTES, Put};
 
-/// Shards in the log: as many as a core has of 64 on a machine of four.
+/// The number of shards in the log: one core's share of 64 shards on four cores.
 const SHARDS: u32 = 16;
 
-/// How often the log is asked whether a checkpoint is due while none is, as a node does.
+/// How often the checkpoint task polls while no checkpoint is due.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The term of all entries: nobody else leads.
+/// The term of all entries, because there are no elections.
 const TERM: Term = Term(1);
 
-/// In front of the key in an entry's payload: its length. A node's own header is longer by some 20 bytes.
+/// The size of the key length that starts an entry's payload. A node's real header is about 20 bytes longer.
 const HEADER_BYTES: usize = 2;
 
-/// Keys of a page, as an export asks for.
+/// The number of keys in a scan page, as in an export.
 const PAGE_KEYS: usize = 10_000;
 
-/// Most bytes of entries that are read at once to apply them again.
+/// The maximum size of the entries that are read at once during replay.
 const REPLAY_BYTES_MAX: usize = 4 << 20;
 
 /// Opens Krita's engine on the executor of this thread.
@@ -63,7 +63,7 @@ fn options(directory: &Path, budget: Budget) -> Result<Options, Failure> {
     Ok(options)
 }
 
-/// The shard of a key: the first digits of it, which are random.
+/// Returns the shard of a key, by a simple hash.
 fn shard_of(key: &[u8]) -> ShardId {
     let sum = key.iter().fold(0_u32, |sum, byte| sum.wrapping_mul(31).wrapping_add(u32::from(*byte)));
     ShardId((sum ^ (sum >> 16)) % SHARDS)
@@ -79,7 +79,7 @@ fn payload(put: &Put) -> Bytes {
     payload.into()
 }
 
-/// Where the key and its value lie in an entry's payload.
+/// Locates the key and its value in an entry's payload.
 fn regions_of(_kind: u8, payload: &[u8]) -> Vec<KeyRegion> {
     let region = HEADER_BYTES + KEY_BYTES;
     let length = payload.len().saturating_sub(region);
@@ -92,7 +92,7 @@ fn regions_of(_kind: u8, payload: &[u8]) -> Vec<KeyRegion> {
     if region.length < VALUE_CHECKSUM_BYTES { Vec::new() } else { vec![region] }
 }
 
-/// What an entry's payload does, when it is applied.
+/// Decodes an entry's payload into the change to apply.
 fn change(payload: &Bytes) -> Result<Change, Failure> {
     let region = HEADER_BYTES + KEY_BYTES;
     let value = region + VALUE_CHECKSUM_BYTES as usize;
@@ -105,12 +105,13 @@ fn change(payload: &Bytes) -> Result<Change, Failure> {
         payload_length: u32::try_from(payload.len() - region)?,
         checksum: u32::from_le_bytes(payload[region..region + 4].try_into()?),
         value: payload.slice(value..),
-        is_wanted: true, deadline: Deadline::NONE,
+        is_wanted: true,
+        deadline: Deadline::NONE,
     })
 }
 
 impl OpenKrita {
-    /// What is set, in a few words.
+    /// Summarizes the settings.
     pub fn settings(budget: Budget) -> String {
         format!(
             "one log with {SHARDS} shards on one core; a write each (O_DIRECT, O_DSYNC), one entry per put; caches \
@@ -141,7 +142,7 @@ impl Opener for OpenKrita {
         shards.sort_by_key(|shard| shard.shard);
         let mut last = vec![Index(0); SHARDS as usize];
         for shard in &shards {
-            apply_again(&store, shard).await?;
+            replay(&store, shard).await?;
             last[shard.shard.0 as usize] = shard.last_index;
         }
         let opened = KritaStore {
@@ -162,11 +163,8 @@ impl Opener for OpenKrita {
     }
 }
 
-/// Applies what lies behind the checkpoint, as a node does with what is committed.
-async fn apply_again(
-    store: &krita_engine::Store<GlommioRuntime>,
-    shard: &RecoveredShard,
-) -> Result<(), Failure> {
+/// Replays the entries after the checkpoint, as a node does with committed entries.
+async fn replay(store: &krita_engine::Store<GlommioRuntime>, shard: &RecoveredShard) -> Result<(), Failure> {
     let mut next = shard.checkpoint.applied.next();
     while next <= shard.last_index {
         let entries = store.read_entries(shard.shard, next, shard.last_index, REPLAY_BYTES_MAX).await?;
@@ -203,7 +201,7 @@ impl KritaStore {
         self.runtime.spawn(TaskClass::Background, "checkpoints", task);
     }
 
-    /// What the index knows of a key.
+    /// Looks up a key in the index.
     async fn slot(&self, shard: ShardId, key: &[u8]) -> Result<Option<Slot>, Failure> {
         Ok(self.store.get(shard, key).await?)
     }
@@ -237,7 +235,7 @@ impl Store for KritaStore {
             let Some(slot) = self.slot(shard, key).await? else { return Ok(None) };
             match self.store.value(shard, key, &slot).await {
                 Ok(value) => return Ok(Some(value.to_vec())),
-                // The value was moved meanwhile.
+                // Compaction has moved the value, so look it up again.
                 Err(ReadError::Stale) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -262,7 +260,7 @@ impl Store for KritaStore {
     }
 
     fn preparation_bytes(&self) -> u64 {
-        // Every file was filled with zeros once; recycled ones were not filled again.
+        // Each segment was zero-filled once. Recycling does not fill it again.
         self.store.statistics().segments * self.segment_bytes
     }
 

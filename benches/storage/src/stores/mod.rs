@@ -1,8 +1,8 @@
-//! The stores that are compared, behind one face.
+//! The common interface of the stores that are compared.
 //!
-//! Each is used as its authors advise for small values that must be durable: one flush for each batch before it is
-//! acknowledged, no compression (the values are random), and the same budget for its cache. What else is set stands
-//! in `settings` of each, which every report repeats.
+//! Each is configured as its authors advise for small, durable values: one flush per batch before it is acknowledged,
+//! no compression (the values are random), and the same cache budget. Each store's `settings` function lists its other
+//! settings, and every report includes them.
 
 pub mod fjall;
 pub mod krita;
@@ -20,29 +20,29 @@ use serde::{Deserialize, Serialize};
 
 use crate::work::Put;
 
-/// What ends a measurement: every error is told to the person at the terminal.
+/// Any error. It ends the measurement, and is printed.
 pub type Failure = Box<dyn Error>;
 
 /// Which store.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum StoreKind {
-    /// Krita's engine: the log is the store.
+    /// Krita's engine, whose log is also its value store.
     Krita,
     /// fjall: a log-structured merge tree in Rust.
     Fjall,
-    /// fjall with values apart from its tree.
+    /// fjall with key-value separation.
     FjallBlobs,
     /// redb: a copy-on-write B-tree in Rust.
     Redb,
-    /// RocksDB: the log-structured merge tree.
+    /// RocksDB: a log-structured merge tree in C++.
     Rocksdb,
-    /// RocksDB with values apart from its tree (BlobDB).
+    /// RocksDB with key-value separation (BlobDB).
     RocksdbBlobs,
 }
 
 impl StoreKind {
-    /// As it stands in tables, and in the names of directories.
+    /// The name in tables and directory names.
     pub fn name(self) -> &'static str {
         match self {
             Self::Krita => "krita",
@@ -60,7 +60,7 @@ impl StoreKind {
 pub struct Budget {
     /// Bytes of cache for blocks and values.
     pub cache_bytes: u64,
-    /// Bytes of writes that are gathered in memory before they are sorted to disk, where a store does that.
+    /// Bytes of memtables, for the stores that have them.
     pub memtable_bytes: u64,
 }
 
@@ -69,10 +69,10 @@ pub trait Opener {
     /// What it opens.
     type Store: Store;
 
-    /// Opens the store in `directory`, or creates it. Ready on return: the next read is answered rightly.
+    /// Opens or creates the store in `directory`. On return, recovery is complete.
     fn open(&self, directory: &Path, budget: Budget) -> impl Future<Output = Result<Self::Store, Failure>>;
 
-    /// Lets time pass. Not every store has threads of its own that work meanwhile.
+    /// Sleeps while the store's background work continues, on its own threads or on this executor.
     fn wait(&self, duration: Duration) -> impl Future<Output = ()>;
 }
 
@@ -84,19 +84,19 @@ pub trait Store {
     /// The value of a key.
     fn get(&self, key: &[u8]) -> impl Future<Output = Result<Option<Vec<u8>>, Failure>>;
 
-    /// Reads every key with its value, in the store's order: how many there are, and the bytes of all values.
+    /// Reads every key and value. Returns the number of keys and the total size of the values.
     fn scan(&self) -> impl Future<Output = Result<(u64, u64), Failure>>;
 
-    /// Bytes that were only written to have files of a size ready, once in a file's life.
+    /// Bytes written only to preallocate files, which happens once per file.
     fn preparation_bytes(&self) -> u64 {
         0
     }
 
-    /// Bytes written since opening, by what for, where the store tells.
+    /// Bytes written since opening, by purpose, if the store reports them.
     fn written_for(&self) -> Vec<(&'static str, u64)> {
         Vec::new()
     }
 
-    /// Ends as a process does that is asked to: nothing of the store is in use on return.
+    /// Shuts the store down cleanly, and releases its resources.
     fn close(self) -> impl Future<Output = Result<(), Failure>>;
 }

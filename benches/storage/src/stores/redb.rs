@@ -1,4 +1,4 @@
-//! redb: a copy-on-write B-tree in one file, buffered I/O, a cache of its own.
+//! redb: a copy-on-write B-tree in one file, with buffered I/O and its own cache.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub struct RedbStore {
 }
 
 impl OpenRedb {
-    /// What is set, in a few words.
+    /// Summarizes the settings.
     pub fn settings(&self, budget: Budget) -> String {
         format!(
             "a transaction each with Durability::Immediate; cache {} MiB, buffered I/O; else as by default (one-phase \

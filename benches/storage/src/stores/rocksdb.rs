@@ -1,4 +1,4 @@
-//! RocksDB: the log-structured merge tree that others are measured by.
+//! RocksDB: the usual baseline among log-structured merge trees.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,12 +12,12 @@ use super::{Budget, Failure, Opener, Store};
 use crate::measure;
 use crate::work::Put;
 
-/// What a scan reads ahead, as RocksDB's manual advises for direct I/O.
+/// The read-ahead of a scan, as RocksDB's manual advises for direct I/O.
 const READ_AHEAD_BYTES: usize = 2 << 20;
 
-/// Opens RocksDB, with or without values apart from the tree.
+/// Opens RocksDB, with or without key-value separation.
 pub struct OpenRocksdb {
-    /// Values lie in blob files, which are collected when their tables are compacted.
+    /// Store values in blob files, which are garbage-collected during compaction.
     pub blobs: bool,
 }
 
@@ -27,7 +27,7 @@ pub struct RocksdbStore {
 }
 
 impl OpenRocksdb {
-    /// What is set, in a few words.
+    /// Summarizes the settings.
     pub fn settings(&self, budget: Budget) -> String {
         let blobs =
             if self.blobs { ", values of 64 bytes and more in blob files with collection" } else { "" };
