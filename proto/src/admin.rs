@@ -1,5 +1,4 @@
-//! Translates numbers in the messages about the cluster's state into words, for all interfaces that show them to
-//! people, and the names that people use into numbers.
+//! Converts between the numbers in cluster metadata messages and their names, for all user interfaces.
 
 use std::collections::BTreeMap;
 
@@ -23,8 +22,7 @@ pub struct SettingRow {
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
-/// Every setting of the cluster, by number. All are whole numbers; `docs/reference/cluster_settings.md` says what they
-/// do.
+/// Every cluster setting, ordered by number. All are integers; `docs/reference/cluster_settings.md` describes them.
 pub const SETTINGS: [SettingRow; 18] = [
     SettingRow { number: 1, name: "replication_factor", least: 1, default: 3, most: 7 },
     SettingRow { number: 2, name: "replace_after_ms", least: 1_000, default: 300_000, most: 30 * DAY_MS },
@@ -71,15 +69,15 @@ impl SettingRow {
     }
 }
 
-/// The rights that a grant can include: their names and bits.
+/// The permissions that a grant can include: their names and bits.
 pub const RIGHTS: [(&str, u32); 4] = [("read", 1), ("write", 2), ("admin", 4), ("monitor", 8)];
 
-/// The bit of a right.
+/// The bit of a permission.
 pub fn right_named(name: &str) -> Option<u32> {
     RIGHTS.iter().find(|right| right.0 == name).map(|right| right.1)
 }
 
-/// The names of the rights in a grant.
+/// The names of the permissions in a grant.
 pub fn rights_names(rights: u32) -> Vec<&'static str> {
     RIGHTS.iter().filter(|right| rights & right.1 != 0).map(|right| right.0).collect()
 }
@@ -91,11 +89,11 @@ pub fn node_of_replica(replica_id: u64) -> u32 {
 
 /// The member with this node id or number.
 pub fn find_member<'a>(state: &'a v1::MetaSnapshot, named: &str) -> Option<&'a v1::MetaMember> {
-    let is_called = |member: &&v1::MetaMember| member.node.as_ref().is_some_and(|node| node.node_id == named);
+    let has_name = |member: &&v1::MetaMember| member.node.as_ref().is_some_and(|node| node.node_id == named);
     // A retired member keeps its name until it is removed, so prefer the live one with that name.
-    let called = state.members.iter().filter(is_called).max_by_key(|member| member.node_number);
+    let by_name = state.members.iter().filter(has_name).max_by_key(|member| member.node_number);
     let number = named.parse::<u32>().ok();
-    called.or_else(|| state.members.iter().find(|member| Some(member.node_number) == number))
+    by_name.or_else(|| state.members.iter().find(|member| Some(member.node_number) == number))
 }
 
 /// A member's name.
@@ -112,7 +110,7 @@ pub enum JobAim {
     Move {
         /// Which shard.
         shard: u32,
-        /// The member that gives up a replica.
+        /// The member that loses a replica.
         from: Option<String>,
         /// The member that receives one.
         to: Option<String>,
@@ -144,13 +142,13 @@ impl JobAim {
     }
 }
 
-/// What a job does that moves a hash range between shards.
+/// Describes a job that moves a hash range between shards.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct TransferAim {
     /// `split`, `merge` or `shift`.
     pub kind: &'static str,
-    /// The shard that gives up the range.
+    /// The shard that loses the range.
     pub source: u32,
     /// The shard that receives it.
     pub target: u32,
@@ -163,7 +161,7 @@ pub struct TransferAim {
 }
 
 impl TransferAim {
-    /// Describes a job; `None` if it is no transfer, or one of an unknown kind.
+    /// Describes a job; `None` if it is not a transfer, or is of an unknown kind.
     pub fn of(job: &v1::MetaJob) -> Option<Self> {
         let Some(v1::meta_job::Kind::Transfer(transfer)) = &job.kind else { return None };
         let kind = match transfer.kind {
@@ -268,17 +266,17 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_found_by_name_first_and_by_number() {
+    fn member_is_found_by_name_then_by_number() {
         let state = state();
         let found = |named: &str| find_member(&state, named).map(|member| member.node_number);
         assert_eq!((found("a"), found("2"), found("c")), (Some(1), Some(2), None));
         assert_eq!(found("7"), Some(3), "a name that looks like a number");
-        assert_eq!(found("b"), Some(4), "the newer of one name: the older one was wiped");
+        assert_eq!(found("b"), Some(4), "of two members with one name, the newer wins");
         assert_eq!((member_name(&state, 1), member_name(&state, 9)), ("a".to_owned(), "node 9".to_owned()));
     }
 
     #[test]
-    fn a_job_says_what_it_does() {
+    fn move_job_is_described_by_member_names() {
         let (enters, leaves) = ((9 << 36) | (5 << 16) | 2, (5 << 16) | 9);
         let change = v1::MetaChange { shard: 5, enters, leaves, reason: 8, ..Default::default() };
         let kind = Some(v1::meta_job::Kind::Change(change));
@@ -325,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_are_numbered_without_gaps_and_have_their_default_until_set() {
+    fn settings_have_consecutive_numbers_and_valid_defaults() {
         assert!(SETTINGS.iter().zip(1..).all(|(row, number)| row.number == number));
         assert!(SETTINGS.iter().all(|row| (row.least..=row.most).contains(&row.default)));
         let set = v1::MetaSettingValue { setting: 5, value: 7, version: 1 };

@@ -5,27 +5,27 @@ use std::fmt::Display;
 
 use crate::v1;
 
-/// Every shard has a leader that the node hears.
+/// The state of a node whose shards all have a reachable leader.
 pub const SERVING: &str = "serving";
-/// What the state begins with while some shards have none, though most nodes are reached.
+/// The start of the state if some shards have no leader, but a majority of the nodes is reachable.
 pub const ELECTING: &str = "electing leaders";
-/// The same where most nodes are not reached.
+/// The start of the state if some shards have no leader, and no majority of the nodes is reachable.
 pub const WAITING: &str = "waiting for quorum";
 
 const SILENT: &str = "does not answer";
 const NOT_OPEN: &str = "has not opened its logs yet";
 
-/// The problem that a core does not say what it has.
+/// The problem text for a core that does not respond to a status request.
 pub fn silent(core: impl Display) -> String {
     format!("{core} {SILENT}")
 }
 
-/// The problem that a core has yet to open its logs.
+/// The problem text for a core that has not opened its logs yet.
 pub fn not_open(core: impl Display) -> String {
     format!("{core} {NOT_OPEN}")
 }
 
-/// What the problem begins with that a member is not reached.
+/// The start of the problem text for an unreachable member.
 pub fn cut_off(peer: &v1::PeerStatus) -> String {
     format!("cannot talk to {} at {}: ", peer.node_id, peer.address)
 }
@@ -40,8 +40,8 @@ pub fn is_serving(node: &v1::NodeStatusReply) -> bool {
     node.state == SERVING && node.shards_with_leader == node.shards_total
 }
 
-/// A node's problems, except that it cannot reach members that are down: that is their fault. If such a member is up,
-/// the network between the two is broken, which stays a problem of both.
+/// Returns a node's problems, without its failures to reach members that are down. If an unreachable member is up, the
+/// network between the two is broken, which remains a problem of both.
 pub fn own_problems(node: &v1::NodeStatusReply, is_down: impl Fn(u32) -> bool) -> Vec<String> {
     let mut excused = of(node).peer_problems;
     excused.retain(|problem| is_down(problem.node_number));
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn earlier_release_is_judged_by_its_text() {
+    fn condition_of_earlier_release_is_parsed_from_text() {
         let node = |state: &str, problem: String| v1::NodeStatusReply {
             state: state.to_owned(),
             problems: vec![problem],

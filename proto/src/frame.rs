@@ -6,14 +6,14 @@
 //!      4     1  kind (FrameKind)
 //!      5     1  flags (bit 0: forwarded once already)
 //!      6     2  reserved, zero
-//!      8     8  correlation id, little-endian; the answer repeats it
+//!      8     8  correlation id, little-endian; the reply repeats it
 //!     16     -  body: the protobuf message of that kind
 //! ```
 //!
-//! A reader owns one [`FrameReader`], lets the socket write into its [`FrameReader::space`], and takes all frames
-//! that are complete. Bodies are slices of the read buffer, so nothing is copied. But a small slice keeps the whole
-//! buffer in memory: copy values that you want to keep for long. A writer appends frames to one [`BytesMut`] with
-//! [`encode`], and writes that in one go.
+//! A reader owns one [`FrameReader`], lets the socket write into its [`FrameReader::space`], and takes all complete
+//! frames. Bodies are slices of the read buffer, so nothing is copied. But a small slice pins the whole buffer in
+//! memory, so copy any value that is long-lived. A writer appends frames to one [`BytesMut`] with [`encode`], and sends
+//! them in one write.
 //!
 //! ```
 //! use krita_proto::frame::{self, FrameReader};
@@ -25,7 +25,7 @@
 //!
 //! let mut reader = FrameReader::new(frame::BODY_BYTES_MAX);
 //! reader.feed(&outgoing);
-//! let frame = reader.next_frame()?.expect("it is whole");
+//! let frame = reader.next_frame()?.expect("the frame is complete");
 //! assert_eq!((frame.correlation, frame.decode::<Get>()?), (7, get));
 //! # Ok::<(), frame::FrameError>(())
 //! ```
@@ -45,10 +45,10 @@ pub const HEADER_BYTES: usize = 16;
 /// Bytes of the header that the length field counts.
 const HEADER_BYTES_COUNTED: usize = HEADER_BYTES - 4;
 
-/// Largest body: an entry of [`ENTRY_BYTES_MAX`] and what surrounds it in the message.
+/// The largest body: an entry of [`ENTRY_BYTES_MAX`] plus the message's other fields.
 pub const BODY_BYTES_MAX: usize = ENTRY_BYTES_MAX + 64 * 1024;
 
-/// Largest body before the hello is accepted, since nobody has shown a token yet.
+/// The largest body before the hello is accepted, while the peer is unauthenticated.
 pub const HELLO_BODY_BYTES_MAX: usize = 64 * 1024;
 
 /// The version of this protocol, as given in the hello.
@@ -60,11 +60,11 @@ pub const ALPN: &[u8] = b"krita/1";
 /// Size of a read buffer. Many small frames share one; a larger frame gets its own.
 const BUFFER_BYTES: usize = 64 * 1024;
 
-/// A read buffer with less room than this is replaced.
+/// A read buffer with less free space than this is replaced.
 const SPACE_BYTES_MIN: usize = 4 * 1024;
 
-/// How much memory a large frame gets at once. Beyond this, memory follows what has really arrived, by doubling.
-const BUFFER_BYTES_ON_CREDIT: usize = 1024 * 1024;
+/// The initial allocation for a large frame. Beyond it, the buffer doubles only as the bytes arrive.
+const LARGE_BUFFER_BYTES_INITIAL: usize = 1024 * 1024;
 
 // The length field must be large enough for every body that we accept.
 const _: () = assert!(BODY_BYTES_MAX + HEADER_BYTES_COUNTED < u32::MAX as usize);
@@ -77,7 +77,7 @@ pub struct Flags(u8);
 impl Flags {
     /// No flag.
     pub const NONE: Self = Self(0);
-    /// The request comes from another node that does not lead the shard either: answer it here, or refuse it.
+    /// Another node has forwarded the request. The receiver must serve or reject it, and not forward it again.
     pub const FORWARDED: Self = Self(1);
 
     /// The byte on the wire.
@@ -102,7 +102,7 @@ pub struct Frame {
     pub kind: FrameKind,
     /// The flags byte.
     pub flags: Flags,
-    /// Chosen by the asker and repeated in the answer; 0 if there is no answer.
+    /// Chosen by the sender of a request and repeated in the reply; 0 for a one-way frame.
     pub correlation: u64,
     /// The encoded message.
     pub body: Bytes,
@@ -184,14 +184,14 @@ pub enum FrameError {
         kind: FrameKind,
         /// The frame's correlation id.
         correlation: u64,
-        /// What is wrong with it.
+        /// The decoder's error.
         source: prost::DecodeError,
     },
 }
 
 impl FrameError {
-    /// The correlation id for answering with an error, if the following frames can still be read. `None` if the
-    /// position in the stream is lost and the connection must be closed.
+    /// The correlation id for an error reply, if the following frames can still be read. `None` if the position in the
+    /// stream is lost and the connection must be closed.
     pub const fn recoverable(&self) -> Option<u64> {
         match self {
             Self::TooShort { .. } | Self::TooLong { .. } | Self::ReservedNotZero { .. } => None,
@@ -239,11 +239,11 @@ pub fn encode_with(
     put_header(outgoing, kind, flags, correlation, body_bytes)?;
     let end = outgoing.len() + body_bytes;
     write(outgoing);
-    assert_eq!(outgoing.len(), end, "a body must be as long as was said");
+    assert_eq!(outgoing.len(), end, "the body must have the declared length");
     Ok(())
 }
 
-/// Appends a frame whose body is already encoded, such as a request that is passed on as it came.
+/// Appends a frame whose body is already encoded, such as a forwarded request.
 pub fn encode_body(
     outgoing: &mut BytesMut,
     kind: FrameKind,
@@ -256,7 +256,7 @@ pub fn encode_body(
     Ok(())
 }
 
-/// Appends a header and makes room for the body.
+/// Appends a header, and reserves capacity for the body.
 fn put_header(
     outgoing: &mut BytesMut,
     kind: FrameKind,
@@ -338,16 +338,16 @@ impl FrameReader {
         self.body_bytes_max = body_bytes_max.min(BODY_BYTES_MAX);
     }
 
-    /// The memory for the next bytes; never empty. Call [`FrameReader::advance`] to tell how many were written.
+    /// Returns the buffer for the next bytes; it is never empty. After writing to it, call [`FrameReader::advance`].
     pub fn space(&mut self) -> &mut [u8] {
         let needed = self.frame_bytes_announced().unwrap_or(0);
-        let room = self.buffer.len() - self.filled;
+        let free_bytes = self.buffer.len() - self.filled;
         let must_replace = if needed > self.buffer.len() {
             // A large frame gets a buffer of its own at once, which grows as it fills.
-            room == 0 || self.buffer.len() < BUFFER_BYTES_ON_CREDIT
+            free_bytes == 0 || self.buffer.len() < LARGE_BUFFER_BYTES_INITIAL
         } else {
-            // The first frame fits. If it is complete, keep enough room for an efficient read.
-            needed <= self.filled && room < SPACE_BYTES_MIN
+            // The first frame fits. If it is complete, keep enough free space for an efficient read.
+            needed <= self.filled && free_bytes < SPACE_BYTES_MIN
         };
         if must_replace {
             self.replace_buffer(needed);
@@ -355,14 +355,14 @@ impl FrameReader {
         &mut self.buffer[self.filled..]
     }
 
-    /// Notes that `bytes` more bytes were written to [`FrameReader::space`].
+    /// Records that `bytes` more bytes were written to [`FrameReader::space`].
     pub fn advance(&mut self, bytes: usize) {
-        assert!(bytes <= self.buffer.len() - self.filled, "more received than there was space for");
+        assert!(bytes <= self.buffer.len() - self.filled, "advanced beyond the end of the buffer");
         self.filled += bytes;
     }
 
-    /// Copies received bytes into the reader: bytes that came with the stream, and for tests. This does not limit
-    /// memory, so the caller must limit the bytes.
+    /// Copies bytes into the reader, such as those that were read before the reader took over the stream. This does not
+    /// limit memory, so the caller must limit the bytes.
     pub fn feed(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let space = self.space();
@@ -375,8 +375,8 @@ impl FrameReader {
 
     /// The next complete frame; `None` if more bytes are needed.
     ///
-    /// After an error that is [`FrameError::recoverable`], the frame is skipped and the next one can be read. Any
-    /// other error comes again each time.
+    /// After an error that is [`FrameError::recoverable`], the frame is skipped and the next one can be read. Any other
+    /// error is returned again by every later call.
     pub fn next_frame(&mut self) -> Result<Option<Frame>, FrameError> {
         let received = &self.buffer[..self.filled];
         let Some(header) = Header::parse(received, self.body_bytes_max)? else {
@@ -425,11 +425,11 @@ impl FrameReader {
         self.buffer.len()
     }
 
-    /// Replaces the buffer with a new one that has the received bytes and more room: enough for a frame of `needed`
-    /// bytes if that is large.
+    /// Moves the received bytes to a new buffer with more free space. For a large frame of `needed` bytes, the buffer
+    /// grows in steps.
     fn replace_buffer(&mut self, needed: usize) {
-        let on_credit = needed.min((self.filled * 2).max(BUFFER_BYTES_ON_CREDIT));
-        let length = on_credit.max(BUFFER_BYTES).max(self.filled + SPACE_BYTES_MIN);
+        let allowance = needed.min((self.filled * 2).max(LARGE_BUFFER_BYTES_INITIAL));
+        let length = allowance.max(BUFFER_BYTES).max(self.filled + SPACE_BYTES_MIN);
         let mut buffer = BytesMut::zeroed(length);
         buffer[..self.filled].copy_from_slice(&self.buffer[..self.filled]);
         self.buffer = buffer;

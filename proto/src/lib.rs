@@ -1,9 +1,8 @@
 //! Krita's protocol: the published `.proto` files, their generated types, and the frame codec.
 //!
-//! Uses no other crate of ours, and does no I/O. Every byte that leaves or enters a node in the native protocol
-//! belongs to one of the messages in [`v1`] inside one frame (see [`frame`]). [`routing`] has what client and server
-//! must agree on to find a key. `docs/internals/wire_protocol.md` describes all three for readers. `cargo xtask proto`
-//! generates `generated/` again.
+//! It depends on no other Krita crate, and does no I/O. The native protocol sends each message of [`v1`] in one
+//! [`frame`]. [`routing`] defines how clients and nodes locate a key. `docs/internals/wire_protocol.md` describes all
+//! three. `cargo xtask proto` regenerates `generated/`.
 //!
 //! Logic that both clients and nodes need is also defined here: [`batch`], [`keys`], [`merge`], [`paths`],
 //! [`settings`], [`text`] and [`yaml`].

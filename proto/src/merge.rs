@@ -182,7 +182,7 @@ impl Merge {
         }
         let Some((_, shard)) = self.heads.first() else { return Merged::End };
         let shard = *shard;
-        let cursor = self.cursors.get_mut(&shard).expect("heads are of cursors");
+        let cursor = self.cursors.get_mut(&shard).expect("every head has a cursor");
         let Some(item) = cursor.items.pop_front() else {
             // The page was evicted and is needed now.
             return Merged::Waiting;
@@ -348,7 +348,7 @@ impl Merge {
 
     fn add_part(&mut self, range: HashRange, cursor: Cursor) {
         self.parts.push(range);
-        let part = u32::try_from(self.parts.len()).expect("parts are far fewer");
+        let part = u32::try_from(self.parts.len()).expect("the number of parts fits in 32 bits");
         self.cursors.insert(part, cursor);
         self.missing.insert(part);
     }
@@ -370,7 +370,7 @@ impl Merge {
             return;
         }
         for (head, shard) in self.heads.iter().skip(1).rev() {
-            let cursor = self.cursors.get_mut(shard).expect("heads are of cursors");
+            let cursor = self.cursors.get_mut(shard).expect("every head has a cursor");
             // A fetch in flight continues after the buffered page, so evicting that page would leave a gap.
             if cursor.is_fetching || cursor.items.is_empty() {
                 continue;
@@ -409,7 +409,7 @@ mod tests {
     }
 
     /// Returns the page that a shard with these keys and value lengths would send.
-    fn answer(keys: &BTreeMap<Bytes, usize>, fetch: &Fetch, items_max: usize) -> v1::ScanReply {
+    fn page_of(keys: &BTreeMap<Bytes, usize>, fetch: &Fetch, items_max: usize) -> v1::ScanReply {
         let mut rest = keys.range(fetch.start.clone()..);
         let items = rest.by_ref().take(items_max).map(|(key, length)| v1::ScanItem {
             key: key.clone(),
@@ -448,7 +448,7 @@ mod tests {
                     assert!(!in_flight.is_empty(), "the merge waits for a page that was not requested");
                     order = order.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                     let (fetch, items_max) = in_flight.swap_remove((order >> 33) as usize % in_flight.len());
-                    let reply = answer(&shards[fetch.shard as usize - 1], &fetch, items_max);
+                    let reply = page_of(&shards[fetch.shard as usize - 1], &fetch, items_max);
                     merge.page(fetch.shard, reply).unwrap();
                     most = most.max(merge.bytes);
                 }
@@ -494,7 +494,7 @@ mod tests {
                 }
                 let mut part = keys.clone();
                 part.retain(|key, _| merge.hash_range(fetch.shard).contains_key(key));
-                merge.page(fetch.shard, answer(&part, &fetch, 8)).unwrap();
+                merge.page(fetch.shard, page_of(&part, &fetch, 8)).unwrap();
             }
         }
         assert_eq!(found, keys.into_keys().collect::<Vec<_>>());

@@ -1,5 +1,5 @@
-//! What client and server must agree on without asking: the shard of a key, the checksum of an entry, the TLS names
-//! of cores, and the limits.
+//! The definitions that clients and nodes must share: the key hash, the value checksum, the TLS names of cores, and the
+//! limits.
 //!
 //! All of it is part of the protocol, so any change needs a new protocol version.
 
@@ -9,49 +9,49 @@ use twox_hash::XxHash3_64;
 use crate::v1;
 use crate::v1::operation::Operation;
 
-/// Longest key, in bytes; the shortest has one.
+/// The longest key, in bytes. A key must not be empty.
 pub const KEY_BYTES_MAX: usize = 4 * 1024;
 
 /// Longest value, in bytes; it may be empty.
 pub const VALUE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Largest log entry, in bytes: a value of [`VALUE_BYTES_MAX`] with its key, condition and request id, or a whole
-/// batch. What surrounds the value never needs more than 64 KiB.
+/// The largest log entry, in bytes: a value of [`VALUE_BYTES_MAX`] with its key, condition and request id, or a whole
+/// batch. The overhead of a single value never exceeds 64 KiB.
 pub const ENTRY_BYTES_MAX: usize = VALUE_BYTES_MAX + 64 * 1024;
 
-/// Most operations in one batch.
+/// The maximum number of operations in a batch.
 pub const BATCH_OPERATIONS_MAX: usize = 10_000;
 
-/// Most bytes of keys and values in a transaction over several shards: until it is decided, they are kept in memory.
+/// The maximum size of the keys and values in a cross-shard transaction, which stay in memory until it ends.
 pub const TRANSACTION_BYTES_MAX: usize = 1024 * 1024;
 
 /// The maximum size of a merge patch, and of the value before and after it, in bytes. The leader serves no other
 /// request on its core while it merges them.
 pub const PATCH_BYTES_MAX: usize = 1024 * 1024;
 
-/// Most ranges that a transaction checks.
+/// The maximum number of ranges that a transaction checks.
 pub const TRANSACTION_RANGES_MAX: usize = 64;
 
-/// Most keys in all ranges of a transaction together: nobody may write there while they are looked at.
+/// The maximum number of keys in all ranges of a transaction. Writes to the ranges are blocked during the check.
 pub const TRANSACTION_RANGE_KEYS_MAX: usize = 100_000;
 
-/// Most items in one page of a scan.
+/// The maximum number of items in a scan page.
 pub const SCAN_ITEMS_MAX: usize = 10_000;
 
-/// Items in a page of a scan that does not ask for a number.
+/// The number of items in a scan page if the request sets no limit.
 pub const SCAN_ITEMS_DEFAULT: usize = 1_000;
 
 /// A page of a scan (or a chunk of a snapshot) ends once its keys and values reach this many bytes; a single item
 /// may exceed it.
 pub const PAGE_BYTES_MAX: usize = 1024 * 1024;
 
-/// Most shards of a cluster.
+/// The maximum number of shards in a cluster.
 pub const SHARDS_MAX: u32 = 65_536;
 
 /// Longest cluster name and node id, in bytes.
 pub const NAME_BYTES_MAX: usize = 128;
 
-/// Longest wait that a request may ask for, in milliseconds.
+/// The longest timeout that a request may set, in milliseconds.
 pub const TIMEOUT_MS_MAX: u32 = 600_000;
 
 /// The longest that one long poll waits, in milliseconds.
@@ -60,8 +60,8 @@ pub const WAIT_MS_MAX: u32 = 60_000;
 /// A change always carries a value of up to this many bytes.
 pub const CHANGE_VALUE_BYTES_MAX: usize = 64 * 1024;
 
-// On purpose, a value with the longest key and a copy of itself as a condition does not fit into an entry: the leader
-// turns `if_value` into a version before it proposes. Only the longest key with the longest value must fit.
+// An entry need not fit a value together with an `if_value` condition of the same size, because the leader turns
+// `if_value` into a version before it proposes. Only the longest key with the longest value must fit.
 const _: () = assert!(KEY_BYTES_MAX + VALUE_BYTES_MAX + 1024 < ENTRY_BYTES_MAX);
 
 /// The position of a key on the 64-bit ring.
@@ -102,8 +102,8 @@ fn preferred_add_key(operations: &[v1::Operation]) -> Option<&Bytes> {
     increment.or_else(|| adds.next()).map(|add| &add.key)
 }
 
-/// The checksum of a key and its value, made where they enter the cluster and checked before the value is ever
-/// returned: CRC-32 (the IEEE polynomial) over the key's length as u32 little-endian, the key, and the value.
+/// The checksum of a key and its value: CRC-32 (the IEEE polynomial) of the key's length as a little-endian u32, the
+/// key, and the value. It is computed where they enter the cluster, and verified before the value is returned.
 pub fn value_checksum(key: &[u8], value: &[u8]) -> u32 {
     let key_length = u32::try_from(key.len()).expect("keys are at most KEY_BYTES_MAX long");
     let mut hasher = crc32fast::Hasher::new();
@@ -113,12 +113,12 @@ pub fn value_checksum(key: &[u8], value: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// What a range holds: its keys and their versions, over all shards or a part of them, in any order.
+/// An order-independent summary of the keys and versions in a range. The digests of several shards can be added.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct RangeDigest {
-    /// How many keys.
+    /// The number of keys.
     pub keys: u64,
-    /// The sum, modulo 2^64, of a number for each: XXH3-64 of its version as 8 bytes little-endian, then the key.
+    /// The sum, modulo 2^64, of one hash per key: XXH3-64 of the version (8 bytes, little-endian) followed by the key.
     pub digest: u64,
 }
 
@@ -152,12 +152,12 @@ impl std::ops::AddAssign for RangeDigest {
 /// The domain of the TLS names of cores. Every node's certificate is valid for all names directly below it.
 pub const CORE_DOMAIN: &str = "node.krita.internal";
 
-/// The TLS server name with which a client asks for core `core` of the node to which it connects.
+/// The TLS server name with which a client selects a core of the node that it connects to.
 pub fn server_name_for_core(core: u16) -> String {
     format!("c{core}.{CORE_DOMAIN}")
 }
 
-/// The core for which a TLS server name asks; `None` if it names none.
+/// The core that a TLS server name selects; `None` if it names no core.
 pub fn core_of_server_name(name: &str) -> Option<u16> {
     let (label, domain) = name.split_once('.')?;
     if !domain.eq_ignore_ascii_case(CORE_DOMAIN) {
@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_million_keys_fill_sixty_four_shards_evenly() {
+    fn keys_spread_evenly_over_slices() {
         let mut keys_of_shard = [0u32; 65];
         for number in 0..1_000_000 {
             keys_of_shard[shard_of(format!("user:{number}").as_bytes(), 64) as usize] += 1;
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ends_of_the_ring_belong_to_the_first_and_the_last_shard() {
+    fn slice_numbers_are_in_range() {
         for count in [1, 3, 64, SHARDS_MAX] {
             for number in 0..1_000u32 {
                 let shard = shard_of(&number.to_le_bytes(), count);
@@ -205,15 +205,15 @@ mod tests {
         // The check value of CRC-32/ISO-HDLC, which is our polynomial.
         assert_eq!(crc32fast::hash(b"123456789"), 0xcbf4_3926);
         assert_eq!(value_checksum(b"k", b"v"), crc32fast::hash(b"\x01\0\0\0kv"));
-        assert_ne!(value_checksum(b"ab", b"c"), value_checksum(b"a", b"bc"), "the boundary counts");
+        assert_ne!(value_checksum(b"ab", b"c"), value_checksum(b"a", b"bc"), "the key's length is included");
     }
 
     #[test]
-    fn what_a_range_holds_depends_on_keys_and_versions_but_not_on_their_order() {
+    fn range_digest_depends_on_contents_but_not_order() {
         let of = |items: &[(&[u8], u64)]| {
-            let mut held = RangeDigest::default();
-            items.iter().for_each(|(key, version)| held.add(key, *version));
-            held
+            let mut digest = RangeDigest::default();
+            items.iter().for_each(|(key, version)| digest.add(key, *version));
+            digest
         };
         let long = [b'x'; KEY_BYTES_MAX];
         let seen = of(&[(b"a", 1), (b"b", 2), (&long, 3)]);
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_cores_round_trip_and_nothing_else_is_one() {
+    fn only_canonical_core_names_parse() {
         for core in [0, 1, 9, 10, 255, u16::MAX] {
             assert_eq!(core_of_server_name(&server_name_for_core(core)), Some(core));
         }

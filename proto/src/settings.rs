@@ -66,7 +66,7 @@ impl SettingRow {
         text.parse().ok().or(value).ok_or_else(|| format!("{} must be {forms}, not {text:?}", self.name))
     }
 
-    /// Says what is deleted, put at risk or locked out if the setting changes to `value` in a cluster with this
+    /// Describes what is deleted, put at risk or locked out if the setting changes to `value` in a cluster with this
     /// `state`. Empty if the change is harmless, or `value` is out of bounds.
     pub fn warnings(&self, value: u64, state: &v1::MetaSnapshot) -> Vec<String> {
         let current = self.value_in(state);

@@ -2,15 +2,15 @@
 
 use crate::v1::Stages;
 
-/// The stages of a write, in order; the last one is the way back of the answer.
+/// The stages of a write, in order. The last one is sending the reply.
 pub const OF_WRITES: [&str; 6] = ["queue", "append", "flush", "replicate", "apply", "reply"];
 
 /// The stages of a read.
 pub const OF_READS: [&str; 2] = ["confirm", "reply"];
 
 impl Stages {
-    /// The stages that the request has passed, in order, with their microseconds. `None` if its core reported none,
-    /// or if it was a read that took no time worth reporting.
+    /// The stages that the request has passed, in order, with their durations in microseconds. Empty if its core
+    /// reported none, or if it was a read that needed no time for confirmation.
     pub fn passed(&self) -> Vec<(&'static str, u32)> {
         let Self { queue_us, append_us, flush_us, replicate_us, apply_us, confirm_us } = *self;
         let of_write = [queue_us, append_us, flush_us, replicate_us, apply_us];

@@ -28,7 +28,7 @@ fn table(page: &str, heading: &str) -> Vec<Vec<String>> {
 }
 
 #[test]
-fn the_kinds_are_those_of_the_code() {
+fn documented_frame_kinds_match_the_code() {
     let label = |kind: FrameKind| format!("{} {}", kind as u8, kind.name());
     let sender = |kind: FrameKind| if kind.is_between_nodes() { "nodes" } else { "all" };
     let mut expected = Vec::new();
@@ -52,7 +52,7 @@ fn the_kinds_are_those_of_the_code() {
 }
 
 #[test]
-fn the_errors_are_those_of_the_code() {
+fn documented_errors_match_the_code() {
     let expected: Vec<String> = ERRORS
         .iter()
         .map(|row| {
@@ -70,7 +70,7 @@ fn the_errors_are_those_of_the_code() {
 }
 
 #[test]
-fn the_cluster_settings_are_those_of_the_code() {
+fn documented_settings_match_the_code() {
     let expected: Vec<String> = SETTINGS
         .iter()
         .map(|row| format!("`{}` {} {} {} {}", row.name, row.number, row.default, row.least, row.most))
@@ -81,7 +81,7 @@ fn the_cluster_settings_are_those_of_the_code() {
 }
 
 #[test]
-fn the_limits_are_those_of_the_code() {
+fn documented_limits_match_the_code() {
     let expected = [
         ("KEY_BYTES_MAX", routing::KEY_BYTES_MAX),
         ("VALUE_BYTES_MAX", routing::VALUE_BYTES_MAX),
@@ -120,7 +120,7 @@ fn golden_frames() -> Vec<Vec<u8>> {
 fn check<M: frame::FrameMessage + PartialEq + std::fmt::Debug>(bytes: &[u8], correlation: u64, expected: &M) {
     let mut reader = FrameReader::new(frame::BODY_BYTES_MAX);
     reader.feed(bytes);
-    let frame = reader.next_frame().unwrap().expect("it is whole");
+    let frame = reader.next_frame().unwrap().expect("the frame is complete");
     assert_eq!(reader.pending_bytes(), 0);
     assert_eq!((frame.correlation, &frame.decode::<M>().unwrap()), (correlation, expected));
     let mut encoded = bytes::BytesMut::new();
@@ -129,7 +129,7 @@ fn check<M: frame::FrameMessage + PartialEq + std::fmt::Debug>(bytes: &[u8], cor
 }
 
 #[test]
-fn the_golden_frames_are_what_they_say() {
+fn documented_example_frames_round_trip() {
     let frames = golden_frames();
     assert_eq!(frames.len(), 4);
     let hello = v1::Hello {

@@ -22,7 +22,7 @@ fn any_frame() -> impl Strategy<Value = (FrameKind, Flags, u64, Vec<u8>)> {
     (kind, flags, any::<u64>(), body)
 }
 
-/// Takes all frames. An unknown kind is returned as an error.
+/// Takes all complete frames, and skips those with a recoverable error.
 fn take_all(reader: &mut FrameReader) -> Result<Vec<Frame>, FrameError> {
     let mut frames = Vec::new();
     loop {
@@ -41,7 +41,7 @@ proptest! {
     #[test]
     fn frames_round_trip_in_any_chunking(
         frames in proptest::collection::vec(any_frame(), 1..12),
-        pieces in proptest::collection::vec(1..70_000usize, 1..20),
+        chunk_sizes in proptest::collection::vec(1..70_000usize, 1..20),
     ) {
         let mut stream = BytesMut::new();
         for (kind, flags, correlation, body) in &frames {
@@ -50,11 +50,11 @@ proptest! {
         let mut reader = FrameReader::new(BODY_BYTES_MAX);
         let mut taken = Vec::new();
         let mut rest = &stream[..];
-        let mut pieces = pieces.iter().cycle();
+        let mut chunk_sizes = chunk_sizes.iter().cycle();
         while !rest.is_empty() {
             let space = reader.space();
             prop_assert!(!space.is_empty());
-            let length = space.len().min(rest.len()).min(*pieces.next().unwrap());
+            let length = space.len().min(rest.len()).min(*chunk_sizes.next().unwrap());
             space[..length].copy_from_slice(&rest[..length]);
             reader.advance(length);
             rest = &rest[length..];
@@ -71,7 +71,7 @@ proptest! {
     }
 
     #[test]
-    fn garbage_never_panics_and_never_takes_memory(
+    fn garbage_causes_no_panic_and_bounded_memory(
         garbage in proptest::collection::vec(any::<u8>(), 0..4000),
         length in prop_oneof![any::<u32>(), 0..300u32, (1u32 << 20)..(20 << 20)],
         limit in prop_oneof![Just(HELLO_BODY_BYTES_MAX), Just(BODY_BYTES_MAX)],
@@ -81,8 +81,8 @@ proptest! {
             if with_length {
                 reader.feed(&length.to_le_bytes());
             }
-            for piece in garbage.chunks(97) {
-                reader.feed(piece);
+            for chunk in garbage.chunks(97) {
+                reader.feed(chunk);
                 prop_assert!(reader.buffer_bytes() <= memory_bound(garbage.len() + 4));
                 match take_all(&mut reader) {
                     Ok(frames) => for frame in frames {
@@ -91,7 +91,7 @@ proptest! {
                         let _ = frame.decode::<v1::Error>();
                     },
                     Err(error) => {
-                        prop_assert_eq!(reader.next_frame(), Err(error), "out of step for good");
+                        prop_assert_eq!(reader.next_frame(), Err(error), "a fatal error must repeat");
                     }
                 }
             }
@@ -99,7 +99,7 @@ proptest! {
     }
 
     #[test]
-    fn any_body_decodes_or_fails_as_every_message(body in proptest::collection::vec(any::<u8>(), 0..300)) {
+    fn decoding_arbitrary_bodies_never_panics(body in proptest::collection::vec(any::<u8>(), 0..300)) {
         let frame = |kind| Frame { kind, flags: Flags::NONE, correlation: 1, body: body.clone().into() };
         let _ = frame(FrameKind::Hello).decode::<v1::Hello>();
         let _ = frame(FrameKind::Put).decode::<v1::Put>();
@@ -111,7 +111,7 @@ proptest! {
 }
 
 #[test]
-fn the_largest_value_takes_its_own_size_and_the_buffer_shrinks_after_it() {
+fn buffer_fits_the_largest_frame_and_then_shrinks() {
     let put = v1::Put { key: "k".into(), value: vec![1; VALUE_BYTES_MAX].into(), ..Default::default() };
     let mut stream = BytesMut::new();
     frame::encode(&mut stream, Flags::NONE, 1, &put).unwrap();
@@ -119,9 +119,9 @@ fn the_largest_value_takes_its_own_size_and_the_buffer_shrinks_after_it() {
     frame::encode(&mut stream, Flags::NONE, 2, &v1::Get::default()).unwrap();
     let mut reader = FrameReader::new(BODY_BYTES_MAX);
     let mut received = 0;
-    for piece in stream[..frame_bytes].chunks(50_000) {
-        reader.feed(piece);
-        received += piece.len();
+    for chunk in stream[..frame_bytes].chunks(50_000) {
+        reader.feed(chunk);
+        received += chunk.len();
         assert!(reader.buffer_bytes() <= memory_bound(received), "{received}");
     }
     assert!(reader.buffer_bytes() <= frame_bytes + 4096);
@@ -132,7 +132,7 @@ fn the_largest_value_takes_its_own_size_and_the_buffer_shrinks_after_it() {
 }
 
 #[test]
-fn an_announced_frame_takes_memory_only_as_it_arrives() {
+fn large_frame_is_allocated_as_it_arrives() {
     let mut reader = FrameReader::new(BODY_BYTES_MAX);
     reader.feed(&(16 * 1024 * 1024u32).to_le_bytes());
     reader.feed(&[10, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]);
@@ -141,11 +141,11 @@ fn an_announced_frame_takes_memory_only_as_it_arrives() {
 }
 
 #[test]
-fn each_fault_has_its_error() {
-    let mut sound = BytesMut::new();
-    frame::encode(&mut sound, Flags::NONE, 5, &v1::Get::default()).unwrap();
+fn each_malformed_header_has_its_own_error() {
+    let mut valid = BytesMut::new();
+    frame::encode(&mut valid, Flags::NONE, 5, &v1::Get::default()).unwrap();
     let check = |change: &dyn Fn(&mut BytesMut), expected: &str| {
-        let mut bytes = sound.clone();
+        let mut bytes = valid.clone();
         change(&mut bytes);
         let mut reader = FrameReader::new(HELLO_BODY_BYTES_MAX);
         reader.feed(&bytes);
@@ -153,7 +153,7 @@ fn each_fault_has_its_error() {
         assert!(error.to_string().contains(expected), "{error}");
         if let Some(correlation) = error.recoverable() {
             assert_eq!(correlation, 5);
-            reader.feed(&sound);
+            reader.feed(&valid);
             assert_eq!(reader.next_frame().unwrap().unwrap().kind, FrameKind::Get);
         }
     };

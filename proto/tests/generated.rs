@@ -1,6 +1,6 @@
-//! The generated types must match the published .proto files, and nobody may have changed them by hand.
+//! Checks that the generated types match the published .proto files, and were not edited by hand.
 
-#![allow(clippy::disallowed_methods, reason = "it looks at the real source tree")]
+#![allow(clippy::disallowed_methods, reason = "the test reads the real source tree")]
 
 use std::path::Path;
 
@@ -8,9 +8,9 @@ use std::path::Path;
 mod checksum;
 
 #[test]
-fn the_generated_types_are_those_of_the_published_files() {
+fn generated_types_are_up_to_date() {
     let base = Path::new(env!("CARGO_MANIFEST_DIR"));
     let found = checksum::of(base, &checksum::FOLDERS).expect("the folders are there");
-    let noted = include_str!("../src/generated/checksum.txt");
-    assert!(found == noted, "run `cargo xtask proto`, and commit proto/src/generated with the .proto files");
+    let stored = include_str!("../src/generated/checksum.txt");
+    assert!(found == stored, "run `cargo xtask proto`, and commit proto/src/generated with the .proto files");
 }

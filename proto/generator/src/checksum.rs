@@ -1,11 +1,10 @@
-//! One checksum over everything from which `proto/src/generated` is made. The generator writes it down, and a test of
-//! `krita-proto`, which includes this file, compares it.
+//! A checksum of `proto/src/generated` and all its sources. The generator stores it, and a test of `krita-proto`, which
+//! includes this file, verifies it.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// The checksum of all files in these folders: their names and contents, in the order of names. The paths of
-/// `folders` start at `base`.
+/// Returns the checksum of the names and contents of all files in `folders`, which are relative to `base`.
 pub(crate) fn of(base: &Path, folders: &[&str]) -> io::Result<String> {
     let mut files = Vec::new();
     for folder in folders {
@@ -27,7 +26,7 @@ pub(crate) fn of(base: &Path, folders: &[&str]) -> io::Result<String> {
 /// The file with the checksum, next to the generated ones.
 pub(crate) const FILE: &str = "checksum.txt";
 
-/// The folders that the checksum covers, as seen from the folder of `krita-proto`.
+/// The directories that the checksum covers, relative to `krita-proto`.
 pub(crate) const FOLDERS: [&str; 4] = ["proto", "generator/reflected", "generator/src", "src/generated"];
 
 fn collect(folder: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {

@@ -32,7 +32,8 @@ const GRPC: [&str; 5] = [
 const REFLECTED: [&str; 2] = ["google/rpc/status.proto", "google/rpc/error_details.proto"];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let base = Path::new(env!("CARGO_MANIFEST_DIR")).parent().ok_or("this crate stands in krita-proto")?;
+    let base =
+        Path::new(env!("CARGO_MANIFEST_DIR")).parent().ok_or("the generator must be inside krita-proto")?;
     let out = base.join("src/generated");
     if out.exists() {
         fs::remove_dir_all(&out)?;

@@ -1,4 +1,4 @@
-//! The kinds of frames: the number and the message of each, and which reply answers which request.
+//! The frame kinds: the number and message type of each, and the reply to each request.
 
 use prost::Message;
 
@@ -36,8 +36,7 @@ macro_rules! kinds {
                 }
             }
 
-            /// Whether only nodes may send it. If it comes from a connection that is not a node's, the connection is
-            /// closed.
+            /// Whether only nodes may send it. A node closes a client connection that does.
             pub const fn is_between_nodes(self) -> bool {
                 self as u8 >= FIRST_KIND_BETWEEN_NODES
             }
@@ -59,11 +58,11 @@ macro_rules! kinds {
 /// The role of a kind in a conversation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum KindRole {
-    /// It is answered by one frame with the same correlation id.
+    /// It gets one reply with the same correlation id.
     Request,
-    /// It answers a request.
+    /// It is the reply to a request.
     Reply,
-    /// It is not answered; its correlation id is 0.
+    /// It gets no reply; its correlation id is 0.
     OneWay,
 }
 
@@ -72,153 +71,153 @@ kinds! {
     Hello = 1, Request;
     /// Accepts the hello.
     HelloReply = 2, Reply;
-    /// Answers any request that failed; with correlation id 0 it ends the connection.
+    /// The reply to any failed request. With correlation id 0, it closes the connection.
     Error = 3, Reply;
     /// Writes one key.
     Put = 10, Request;
-    /// Answers a put or a delete.
+    /// The reply to `Put` and `Delete`.
     WriteReply = 11, Reply;
     /// Removes one key.
     Delete = 12, Request;
     /// Reads one key.
     Get = 14, Request;
-    /// Answers a get.
+    /// The reply to `Get` and `Wait`.
     GetReply = 15, Reply;
     /// Many operations on one shard.
     Batch = 16, Request;
-    /// Answers a batch.
+    /// The reply to `Batch`.
     BatchReply = 17, Reply;
     /// One page of a shard's keys.
     Scan = 18, Request;
-    /// Answers a scan.
+    /// The reply to `Scan`.
     ScanReply = 19, Reply;
     /// Members and the shard map.
     ClusterStatus = 20, Request;
-    /// Answers a cluster status.
+    /// The reply to `ClusterStatus`.
     ClusterStatusReply = 21, Reply;
     /// One node's own state.
     NodeStatus = 22, Request;
-    /// Answers a node status.
+    /// The reply to `NodeStatus`.
     NodeStatusReply = 23, Reply;
     /// Compares the replicas of one shard.
     Verify = 24, Request;
-    /// Answers a verify.
+    /// The reply to `Verify`.
     VerifyReply = 25, Reply;
     /// Starts to read and check everything that a node stores.
     Scrub = 26, Request;
-    /// Answers a scrub.
+    /// The reply to `Scrub`.
     ScrubReply = 27, Reply;
-    /// Changes a shard's group, or asks who is in it.
+    /// Changes or reads the membership of a shard's Raft group.
     ShardOrder = 28, Request;
-    /// Answers a shard order.
+    /// The reply to `ShardOrder`.
     ShardView = 29, Reply;
-    /// Reads the cluster's own state.
+    /// Reads the cluster metadata.
     ClusterRead = 30, Request;
-    /// Answers a cluster read.
+    /// The reply to `ClusterRead`.
     ClusterReadReply = 31, Reply;
-    /// Changes the cluster's own state.
+    /// Changes the cluster metadata.
     ClusterChange = 32, Request;
-    /// Answers a cluster change.
+    /// The reply to `ClusterChange`.
     ClusterChangeReply = 33, Reply;
-    /// Tells one node to form or join a cluster, or to leave it permanently.
+    /// Makes one node form or join a cluster, erase its data, or compact it.
     NodeOrder = 34, Request;
-    /// Answers a node order.
+    /// The reply to `NodeOrder`.
     NodeOrderReply = 35, Reply;
-    /// Changes keys of any shards, all or none.
+    /// Runs a transaction across shards.
     Transact = 36, Request;
-    /// Answers a transact.
+    /// The reply to `Transact`.
     TransactReply = 37, Reply;
-    /// Makes the outcome of a write final.
+    /// Resolves a write with an unknown outcome.
     Settle = 38, Request;
-    /// Answers a settle.
+    /// The reply to `Settle`.
     SettleReply = 39, Reply;
     /// Opens a snapshot of all shards.
     Moment = 40, Request;
-    /// Answers a snapshot request.
+    /// The reply to `Moment`.
     MomentReply = 41, Reply;
     /// Lists the locks of all shards.
     ListLocks = 42, Request;
-    /// Answers a list locks.
+    /// The reply to `ListLocks`.
     ListLocksReply = 43, Reply;
     /// Acquires a lease, waiting for its turn.
     Acquire = 44, Request;
-    /// Answers an acquire.
+    /// The reply to `Acquire`.
     AcquireReply = 45, Reply;
     /// Reads one key once its version has changed.
     Wait = 46, Request;
     /// Reads the next changes to a range of keys.
     Watch = 48, Request;
-    /// Answers a watch.
+    /// The reply to `Watch`.
     WatchReply = 49, Reply;
     /// Reads one page of a range across all shards.
     Query = 50, Request;
-    /// Answers a query.
+    /// The reply to `Query`.
     QueryReply = 51, Reply;
     /// Deletes the next keys of a range.
     DeleteRange = 52, Request;
-    /// Answers a delete range.
+    /// The reply to `DeleteRange`.
     DeleteRangeReply = 53, Reply;
     /// Lists the secondary indexes.
     ListIndexes = 54, Request;
-    /// Answers a list indexes.
+    /// The reply to `ListIndexes`.
     ListIndexesReply = 55, Reply;
     /// Checks an index against the keys of one shard.
     VerifyIndex = 56, Request;
-    /// Answers a verify index.
+    /// The reply to `VerifyIndex`.
     VerifyIndexReply = 57, Reply;
     /// Raft messages of many groups, from one core to another.
     RaftBurst = 64, OneWay;
-    /// Which nodes exist, and how they are doing.
+    /// Node discovery and failure detection.
     Gossip = 65, OneWay;
     /// Starts a snapshot of one shard.
     SnapshotBegin = 66, Request;
-    /// Answers each frame of a snapshot.
+    /// The reply to `SnapshotBegin` and `SnapshotChunk`.
     SnapshotReply = 67, Reply;
     /// A part of a snapshot.
     SnapshotChunk = 68, Request;
-    /// Asks a node who it is, while a cluster forms.
+    /// Requests a node's identity during cluster formation.
     Identify = 70, Request;
-    /// Answers an identify.
+    /// The reply to `Identify`.
     IdentifyReply = 71, Reply;
-    /// Proposes or fixes the cluster record.
+    /// Proposes or commits the cluster record.
     Form = 72, Request;
-    /// Answers a form.
+    /// The reply to `Form`.
     FormReply = 73, Reply;
-    /// Asks another replica for a value that is damaged here.
+    /// Fetches a value from another replica, because the local copy is corrupt.
     FetchValue = 74, Request;
-    /// Answers a fetch value.
+    /// The reply to `FetchValue`.
     FetchValueReply = 75, Reply;
     /// Compares state hashes of many shards.
     CompareHashes = 76, Request;
-    /// Answers a compare hashes.
+    /// The reply to `CompareHashes`.
     CompareHashesReply = 77, Reply;
-    /// Asks whether replicas still belong to their groups.
+    /// Checks whether replicas still belong to their groups.
     AskMembership = 78, Request;
-    /// Answers an ask membership.
+    /// The reply to `AskMembership`.
     AskMembershipReply = 79, Reply;
-    /// Asks to become a member of the cluster.
+    /// Requests membership in the cluster.
     Join = 80, Request;
-    /// Answers a join.
+    /// The reply to `Join`.
     JoinReply = 81, Reply;
-    /// Has a shard take a step of a transaction.
+    /// Executes one step of two-phase commit on a shard.
     TransactionStep = 82, Request;
-    /// Answers a transaction step.
+    /// The reply to `TransactionStep`.
     TransactionStepReply = 83, Reply;
     /// Reads the change history of the shards that one core leads.
     ReadHistory = 84, Request;
-    /// Answers a read history.
+    /// The reply to `ReadHistory`.
     ReadHistoryReply = 85, Reply;
     /// Reads a part of a query from the shards of one core.
     QueryShards = 86, Request;
-    /// Answers a query shards.
+    /// The reply to `QueryShards`.
     QueryShardsReply = 87, Reply;
     /// Reads a shard's progress in building its indexes.
     IndexProgress = 88, Request;
-    /// Answers an index progress.
+    /// The reply to `IndexProgress`.
     IndexProgressReply = 89, Reply;
     /// Executes a step of a split or a merge on a shard, or reads its state.
     Transfer = 90, Request;
-    /// Answers a transfer.
+    /// The reply to `Transfer`.
     TransferReply = 91, Reply;
 }
 
@@ -234,9 +233,9 @@ pub trait FrameMessage: Message + Default + 'static {
     const KIND: FrameKind;
 }
 
-/// A message that gets an answer.
+/// A message that gets a reply.
 pub trait RequestMessage: FrameMessage {
-    /// The message that answers it, unless the answer is an [`v1::Error`].
+    /// The reply on success. On failure, the reply is a [`v1::Error`].
     type Reply: FrameMessage;
 }
 
@@ -247,7 +246,7 @@ macro_rules! requests {
         })*
 
         impl FrameKind {
-            /// The kind that answers this one if it succeeds; `None` if it is not a request.
+            /// The kind of the reply on success; `None` if this kind is not a request.
             pub const fn reply(self) -> Option<Self> {
                 match self {
                     $(Self::$request => Some(Self::$reply),)*

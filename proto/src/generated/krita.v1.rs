@@ -127,7 +127,7 @@ pub struct RequestId {
     #[prost(uint64, tag = "4")]
     pub register_until_ms: u64,
     /// Only for an atomic batch over gRPC or REST: the shard of its busiest key coordinates it, as without a request id,
-    /// instead of a shard that follows from the session. Settle must then ask every shard.
+    /// instead of a shard that follows from the session. Settle must then check all shards.
     #[prost(bool, tag = "5")]
     pub coordinate_by_key: bool,
 }
@@ -311,8 +311,8 @@ pub struct Batch {
     /// The batch must be linearizable and contain only gets; it may be empty if `lock` has ranges or is a release.
     #[prost(message, optional, tag = "6")]
     pub lock: ::core::option::Option<LockRequest>,
-    /// Set by nodes, in a batch of gets: the number of the atomic read that has locked these keys. Expiry is judged at the
-    /// time of its locks.
+    /// Set by nodes, in a batch of gets: the number of the atomic read that has locked these keys. Expiry is evaluated at
+    /// the time of its locks.
     #[prost(fixed64, tag = "7")]
     pub transaction: u64,
     /// With `lock`: the part of the ring to lock or release, instead of the slice `shard`. One shard must own all of it.
@@ -621,7 +621,7 @@ pub mod watch {
         /// With the first change whose version is greater than this.
         #[prost(uint64, tag = "4")]
         AfterVersion(u64),
-        /// With the changes of the last so many milliseconds.
+        /// With the changes that are at most this many milliseconds old.
         #[prost(uint64, tag = "5")]
         SinceMs(u64),
         /// With the current state of the range, as changes that are marked `initial`. Must be true.
@@ -1123,7 +1123,7 @@ pub struct IndexInfo {
     pub shards_total: u32,
     #[prost(uint32, tag = "6")]
     pub shards_ready: u32,
-    /// The shards that did not respond; the figures lack them.
+    /// The shards that did not respond; the counts omit them.
     #[prost(uint32, repeated, tag = "7")]
     pub unreachable_shards: ::prost::alloc::vec::Vec<u32>,
     /// The number of keys that the build has examined.
@@ -1373,7 +1373,7 @@ pub mod node_order {
         /// The node shuts down and erases its data directory, if it belongs to the named cluster.
         #[prost(message, tag = "3")]
         Erase(super::NodeErase),
-        /// Starts a manual compaction of the node, or polls it. Older nodes answer INVALID_ARGUMENT.
+        /// Starts a manual compaction of the node, or polls it. Older nodes return INVALID_ARGUMENT.
         #[prost(message, tag = "4")]
         Compact(super::NodeCompact),
     }
@@ -1577,7 +1577,7 @@ pub struct ClusterStatusReply {
     pub epoch: u64,
     #[prost(message, repeated, tag = "4")]
     pub members: ::prost::alloc::vec::Vec<Member>,
-    /// One row for each slice, from slice 1: the place of the shard that owns the slice's first position.
+    /// One row for each slice, from slice 1: the placement of the shard that owns the slice's first position.
     #[prost(message, repeated, tag = "5")]
     pub shards: ::prost::alloc::vec::Vec<ShardPlace>,
     /// This node's log time, in milliseconds since the Unix epoch.
@@ -4084,7 +4084,7 @@ pub struct ReadHistory {
     /// Every command that a leader proposes from now on must get a greater version. It never comes from a client.
     #[prost(uint64, tag = "4")]
     pub resolve: u64,
-    /// The longest time to wait for what the mode asks for, in milliseconds.
+    /// The longest time to wait for the mode's condition, in milliseconds.
     #[prost(uint32, tag = "5")]
     pub wait_ms: u32,
     /// A shard's page ends with the change that reaches this many bytes.
@@ -4102,7 +4102,7 @@ pub struct HistoryRange {
     #[prost(uint64, tag = "3")]
     pub after: u64,
 }
-/// A place in a shard's history, which is ordered by version, transaction and ordinal.
+/// A position in a shard's history, which is ordered by version, transaction and ordinal.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HistoryPosition {
     #[prost(uint32, tag = "1")]
@@ -4173,7 +4173,7 @@ pub struct QueryShards {
     #[prost(bytes = "bytes", tag = "7")]
     pub until: ::prost::bytes::Bytes,
 }
-/// A place in a query's order on one shard. A sort key is the key, or with `order_by` the term followed by the key.
+/// A position in a query's order on one shard. A sort key is the key, or with `order_by` the term followed by the key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QueryPosition {
     #[prost(uint32, tag = "1")]
