@@ -8,7 +8,6 @@ use bytes::{BufMut, Bytes, BytesMut};
 use krita_proto::expiry::LEASE_MS_MAX;
 use krita_runtime::ByteReader;
 
-use crate::sessions::take_u64;
 use crate::{Applied, Machine, MachineError, Outcome, TRUNCATED};
 
 /// With so many marks, thinning them understates the age of a lease by less than a tenth.

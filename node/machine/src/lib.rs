@@ -30,7 +30,7 @@ use crate::lease_clock::{LEASE_CLOCK_BYTES_MAX, LeaseClock};
 use crate::ownership::{OWNERSHIP_BYTES_MAX, Ownership, Stage, journal};
 use crate::receipts::{Ledger, Record, RecordKey};
 use crate::sections::{SECTIONS_OVERHEAD_BYTES_MAX, Sections};
-use crate::sessions::{Admission, SESSIONS_BYTES_MAX, Sessions, take, take_u64};
+use crate::sessions::{Admission, SESSIONS_BYTES_MAX, Sessions};
 use crate::transactions::{CommitVersions, TRANSACTIONS_BYTES_MAX, Transactions};
 use crate::versions::VersionClock;
 

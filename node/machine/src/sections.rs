@@ -12,7 +12,6 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_runtime::ByteReader;
 
-use crate::sessions::take;
 use crate::{MachineError, TRUNCATED};
 
 const TAG_EXPIRY: u8 = 1;

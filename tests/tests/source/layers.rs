@@ -19,7 +19,7 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 29] = [
     ("node/base", &["proto", "raft", "runtime"], "utilities know nothing about shards or requests"),
     (
         "node/machine",
-        &["engine", "json", "proto"],
+        &["engine", "json", "proto", "runtime"],
         "applying a command must not depend on clocks, Raft or peers",
     ),
     (

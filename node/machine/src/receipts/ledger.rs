@@ -16,7 +16,6 @@ use krita_runtime::ByteReader;
 
 use super::{RECORD_KEY_BYTES, Record, RecordKey};
 use crate::command::receipt::TokenTag;
-use crate::sessions::{take, take_u64};
 use crate::{MachineError, TRUNCATED};
 
 /// The most bytes of the machine's section.

@@ -6,7 +6,7 @@ use krita_runtime::ByteReader;
 
 use crate::command::patch::PatchError;
 use crate::command::{OPERATIONS_MAX, Operation, decode_add_error, encode_add_error};
-use crate::sessions::{RESULT_BYTES_MAX, take, take_u32, take_u64};
+use crate::sessions::RESULT_BYTES_MAX;
 use crate::{FailedOperation, MachineError, OperationOutcome, Outcome, TRUNCATED};
 
 const RESULT_BYTES: usize = 8 + 1 + 8 + 2;

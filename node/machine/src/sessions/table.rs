@@ -11,7 +11,7 @@ use crate::command::RequestId;
 use crate::sessions::remembered::Remembered;
 use crate::sessions::{
     Admission, Asked, EXPIRED_PER_COMMAND, IDLE_MS, REGISTER_WINDOW_MAX_MS, RESULT_BYTES_MAX,
-    SEQUENCE_WINDOW, SESSION_TTL_MS, SESSIONS_MAX, take_u32, take_u64,
+    SEQUENCE_WINDOW, SESSION_TTL_MS, SESSIONS_MAX,
 };
 use crate::{MachineError, Outcome, TRUNCATED};
 

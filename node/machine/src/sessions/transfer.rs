@@ -17,7 +17,7 @@ use krita_runtime::ByteReader;
 
 use crate::sessions::remembered::LARGEST_BYTES;
 use crate::sessions::table::{SESSION_BYTES, Session};
-use crate::sessions::{BY_SLICE_HEADER_BYTES, SESSIONS_BYTES_MAX, Sessions, UNSLICED, take_u32, take_u64};
+use crate::sessions::{BY_SLICE_HEADER_BYTES, SESSIONS_BYTES_MAX, Sessions, UNSLICED};
 use crate::{MachineError, TRUNCATED};
 
 /// Most bytes of an encoded chunk.
