@@ -9,6 +9,7 @@
 mod costs;
 mod world;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use krita_node::meta::Setting;
@@ -127,7 +128,7 @@ fn imbalance(state: &v1::MetaSnapshot) -> f64 {
 pub struct Longest {
     /// In the range that moves.
     pub moved: Duration,
-    /// In a shard whose leadership the planner moves afterwards, to balance the leaders.
+    /// In a shard whose leadership the planner moves, to balance the leaders.
     pub rebalanced: Duration,
     /// Anywhere else, including the rest of the shard that splits and then takes the range back.
     pub other: Duration,
@@ -149,13 +150,17 @@ pub fn pauses(seed: u64) -> [Longest; 3] {
     let period = |shards: usize, change: Option<Change>| {
         let (began, before) = (world.now(), world.state());
         change.iter().for_each(|change| world.change(change));
-        let has_ended = |state: &v1::MetaSnapshot| owners(state).len() == shards;
-        let (after, _) = world.await_rest("the transfer ends", CHANGED_WITHIN, SHORT_REST, has_ended);
+        // The planner may move a leadership and move it back, so every state counts, and not only the last.
+        let mut rebalanced = BTreeSet::new();
+        world.await_rest("the transfer ends", CHANGED_WITHIN, SHORT_REST, |state| {
+            let has_moved =
+                |shard: &usize| before.shards[*shard].preferred_leader != state.shards[*shard].preferred_leader;
+            rebalanced.extend(others.iter().map(|(shard, _)| *shard).filter(has_moved));
+            owners(state).len() == shards
+        });
         let mut longest = Longest { moved: moved.longest(began, world.now()), ..Longest::default() };
         for (shard, load) in &others {
-            let is_rebalanced =
-                before.shards[*shard].preferred_leader != after.shards[*shard].preferred_leader;
-            let so_far = if is_rebalanced { &mut longest.rebalanced } else { &mut longest.other };
+            let so_far = if rebalanced.contains(shard) { &mut longest.rebalanced } else { &mut longest.other };
             *so_far = load.longest(began, world.now()).max(*so_far);
         }
         longest

@@ -152,7 +152,7 @@ impl World {
         what: &str,
         limit: Duration,
         rest: Duration,
-        is_wanted: impl Fn(&v1::MetaSnapshot) -> bool,
+        mut is_wanted: impl FnMut(&v1::MetaSnapshot) -> bool,
     ) -> (v1::MetaSnapshot, Duration) {
         let (deadline, mut since, mut jobs) = (self.now() + limit, self.now(), 0);
         loop {
@@ -160,7 +160,7 @@ impl World {
             let running = state.jobs.iter().filter(|job| is_active(job)).count();
             let (members, shards) = (state.members.len(), owners(&state).len());
             tracing::info!(at = ?self.now(), members, shards, running, jobs, "waiting for {what}");
-            if running > 0 || state.jobs_numbered != jobs || !is_wanted(&state) {
+            if !is_wanted(&state) || running > 0 || state.jobs_numbered != jobs {
                 (since, jobs) = (self.now(), state.jobs_numbered);
             } else if self.now() >= since + rest {
                 return (state, since);
