@@ -80,7 +80,8 @@ impl<R: Runtime> HttpService for Service<R> {
         async move {
             match grpc::is_grpc(request.headers().get(header::CONTENT_TYPE)) {
                 true => grpc::serve(gateway, request).await,
-                false => rest::serve(gateway, request).await,
+                // Boxed, so that gRPC calls do not copy its much larger future.
+                false => Box::pin(rest::serve(gateway, request)).await,
             }
         }
     }

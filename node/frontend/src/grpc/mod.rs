@@ -129,6 +129,7 @@ pub(crate) async fn serve<R: Runtime>(
 }
 
 async fn answer<R: Runtime>(call: Call<R>, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+    // Every call copies the largest of these futures, so the large ones are boxed.
     match call.uri.path() {
         "/krita.v1.Krita/Put" => data::native(&call, FrameKind::Put, body).await,
         "/krita.v1.Krita/Get" => data::native(&call, FrameKind::Get, body).await,
@@ -140,11 +141,11 @@ async fn answer<R: Runtime>(call: Call<R>, body: IncomingBody) -> Result<Respons
         "/krita.v1.Krita/Renew" => data::renew(&call, body).await,
         "/krita.v1.Krita/Wait" => data::native(&call, FrameKind::Wait, body).await,
         "/krita.v1.Krita/ListLocks" => data::native(&call, FrameKind::ListLocks, body).await,
-        "/krita.v1.Krita/Settle" => data::settle(&call, body).await,
+        "/krita.v1.Krita/Settle" => Box::pin(data::settle(&call, body)).await,
         "/krita.v1.Krita/Status" => data::native(&call, FrameKind::ClusterStatus, body).await,
-        "/krita.v1.Krita/NodeStatus" => data::node_status(&call, body).await,
-        "/krita.v1.Krita/Batch" => data::batch(&call, body).await,
-        "/krita.v1.Krita/Scan" => data::scan(call, body).await,
+        "/krita.v1.Krita/NodeStatus" => Box::pin(data::node_status(&call, body)).await,
+        "/krita.v1.Krita/Batch" => Box::pin(data::batch(&call, body)).await,
+        "/krita.v1.Krita/Scan" => Box::pin(data::scan(call, body)).await,
         "/krita.v1.Krita/Query" => data::native(&call, FrameKind::Query, body).await,
         "/krita.v1.Krita/DeleteRange" => data::native(&call, FrameKind::DeleteRange, body).await,
         "/krita.v1.Krita/Patch" => data::patch(&call, body).await,
@@ -155,9 +156,9 @@ async fn answer<R: Runtime>(call: Call<R>, body: IncomingBody) -> Result<Respons
         "/krita.v1.Krita/GetSnapshot" => Box::pin(snapshots::get(&call, body)).await,
         "/krita.v1.Krita/QuerySnapshot" => Box::pin(snapshots::query(&call, body)).await,
         "/krita.v1.Krita/CloseSnapshot" => Box::pin(snapshots::close(&call, body)).await,
-        "/krita.v1.Krita/Watch" => watch::watch(call, body).await,
-        "/grpc.health.v1.Health/Check" => health::check(&call, body).await,
-        "/grpc.health.v1.Health/Watch" => health::watch(call, body).await,
+        "/krita.v1.Krita/Watch" => Box::pin(watch::watch(call, body)).await,
+        "/grpc.health.v1.Health/Check" => Box::pin(health::check(&call, body)).await,
+        "/grpc.health.v1.Health/Watch" => Box::pin(health::watch(call, body)).await,
         "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
         | "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo" => reflection::answer(call, body),
         other => Err(Status::unimplemented(format!("unknown method {other:?}"))),
