@@ -130,7 +130,7 @@ impl<R: Runtime> ReadinessCheck<R> {
             };
             report.total += 1;
             match serving.replicas.get(shard).filter(|it| it.raft().configuration().is_voter(it.id())) {
-                Some(replica) if replica.is_led(now) => report.available += 1,
+                Some(replica) if replica.group().is_led(now) => report.available += 1,
                 Some(replica) => {
                     report.electing += u32::from(replica.awaits_first_leader(now) && has_quorum())
                 }

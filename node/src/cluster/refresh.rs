@@ -94,7 +94,8 @@ impl<R: Runtime, H: MembershipFollower> MembershipRefresher<R, H> {
         let Some(serving) = guard.as_ref() else { return true };
         let is_member = serving.cluster.has_member(serving.cluster.node_number);
         let replica = serving.replicas.get(META_SHARD.0);
-        is_member && replica.is_some_and(|replica| replica.is_leader() || replica.leader_node().is_some())
+        is_member
+            && replica.is_some_and(|replica| replica.is_leader() || replica.group().leader_node().is_some())
     }
 
     /// Adopts the cached metadata, then that of one node after the other until `is_done`.

@@ -164,12 +164,16 @@ impl<R: Runtime> Scraper<R> {
         let led = serving.replicas.values().filter_map(Replica::led_indexes);
         let building = led.flat_map(|(indexes, _)| indexes.live()).filter(|index| index.is_building());
         sample.add(Id::IndexesBuilding, &[], building.count() as u64);
-        sample.add(Id::IndexBytes, &[], serving.replicas.values().map(Replica::index_bytes).sum());
+        sample.add(
+            Id::IndexBytes,
+            &[],
+            serving.replicas.values().map(|replica| replica.state().index_bytes()).sum(),
+        );
         self.metrics.indexes.sample(sample);
     }
 
     fn sample_history(&self, serving: &Serving<R>, sample: &mut CoreSample) {
-        let histories = || serving.replicas.values().filter_map(Replica::history);
+        let histories = || serving.replicas.values().filter_map(|replica| replica.state().history());
         sample.add(Id::HistoryBytes, &[], histories().map(|history| history.buckets().bytes()).sum());
         sample.add(
             Id::HistoryRecordings,
@@ -281,7 +285,7 @@ fn sample_shards<R: Runtime>(serving: &Serving<R>, detail: bool, sample: &mut Co
         sample.add(Id::Shards, &[role], count);
     }
     let count = |is: fn(&Replica<R>) -> bool| serving.replicas.values().filter(|it| is(it)).count() as u64;
-    sample.add(Id::ShardsWithoutLeader, &[], count(|replica| replica.leader().is_none()));
+    sample.add(Id::ShardsWithoutLeader, &[], count(|replica| replica.group().leader().is_none()));
     sample.add(Id::ShardsSuspect, &[], count(|replica| replica.lifecycle().is_suspect()));
     sample.add(Id::ShardsStopped, &[], count(|replica| replica.lifecycle().is_stopped()));
     sample.add(Id::RaftTerms, &[], terms);
@@ -296,11 +300,11 @@ fn sample_replica<R: Runtime>(replica: &Replica<R>, sample: &mut CoreSample) {
     sample.add(Id::ShardTerm, &[&shard], status.term.0);
     sample.add(Id::ShardCommit, &[&shard], status.commit.0);
     sample.add(Id::ShardApplied, &[&shard], replica.applied().0);
-    sample.add(Id::ShardKeys, &[&shard], replica.owned_keys_estimate());
+    sample.add(Id::ShardKeys, &[&shard], replica.state().owned_keys_estimate());
     sample.add(
         Id::ShardBytes,
         &[&shard],
-        replica.store().data_bytes(replica.engine_shard()) + record_bytes(replica),
+        replica.store().data_bytes(replica.engine_shard()) + record_bytes(replica.state()),
     );
     let load = replica.source().load.rates();
     sample.add(Id::ShardLoad, &[&shard], load.reads_per_second + load.writes_per_second);

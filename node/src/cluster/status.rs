@@ -117,7 +117,7 @@ impl<R: Runtime> StatusReporter<R> {
         let replicas = guard.iter().flat_map(|serving| serving.replicas.values());
         let shards = replicas.map(|replica| v1::ShardPlace {
             shard: replica.shard(),
-            leader_node: replica.leader_node().unwrap_or(0),
+            leader_node: replica.group().leader_node().unwrap_or(0),
             ..Default::default()
         });
         v1::ClusterStatusReply { shards: shards.collect(), ..Default::default() }
@@ -226,11 +226,11 @@ impl<R: Runtime> StatusReporter<R> {
                 reply.shards_led += u32::from(replica.is_leader());
                 // A replica that is not a voter does not need a leader.
                 let is_voter = replica.raft().configuration().is_voter(replica.id());
-                reply.shards_with_leader += u32::from(replica.is_led(now) || !is_voter);
+                reply.shards_with_leader += u32::from(replica.group().is_led(now) || !is_voter);
             }
             reply.problems.extend(replica.lifecycle().stop_reason().map(str::to_owned));
             reply.problems.extend(replica.suspect_problem());
-            reply.problems.extend(replica.ownership_problem());
+            reply.problems.extend(replica.transfer().ownership_problem());
             if shards {
                 let copies = copies(&self.peers, &gossip, &serving.cluster, replica).unwrap_or_default();
                 reply.shards.push(shard_status(self.runtime.core(), &serving.cluster.state, replica, copies));
@@ -242,9 +242,9 @@ impl<R: Runtime> StatusReporter<R> {
     /// How long this core's replica of shard 0 has been without a leader. `None`: it has had none yet.
     fn metadata_age(&self) -> Option<Duration> {
         let now = self.runtime.now();
-        self.replicas.inspect(META_SHARD.0, |replica| match replica.is_led(now) {
+        self.replicas.inspect(META_SHARD.0, |replica| match replica.group().is_led(now) {
             true => Some(Duration::ZERO),
-            false => replica.led_until().map(|until| now.since(until)),
+            false => replica.group().led_until().map(|until| now.since(until)),
         })?
     }
 
@@ -362,14 +362,14 @@ fn shard_status<R: Runtime>(
         }
         .to_owned(),
         term: status.term.0,
-        leader_node: replica.leader_node().unwrap_or(0),
+        leader_node: replica.group().leader_node().unwrap_or(0),
         first_index: status.first.0,
         last_index: status.last.0,
         commit_index: status.commit.0,
         applied_index: replica.applied().0,
         checkpoint_index: checkpoint.map_or(0, |meta| meta.applied.0),
         state_hash: replica.machine().state_hash(),
-        keys: replica.owned_keys_estimate(),
+        keys: replica.state().owned_keys_estimate(),
         last_term: status.last_term.0,
         replica_id: replica.id().0,
         suspect: status.suspect.is_some(),
@@ -377,14 +377,18 @@ fn shard_status<R: Runtime>(
         copies: copies.current,
         copies_wanted: copies.wanted,
         needed_nodes: copies.needed_nodes,
-        history_bytes: replica.history().map_or(0, |history| history.buckets().bytes()),
-        history_floor: replica.history().map_or(0, |history| history.floor()),
-        recordings: replica.history().map_or(0, |history| history.recordings().len() as u32),
-        index_bytes: replica.index_bytes(),
-        data_bytes: replica.store().data_bytes(replica.engine_shard()) + record_bytes(replica),
+        history_bytes: replica.state().history().map_or(0, |history| history.buckets().bytes()),
+        history_floor: replica.state().history().map_or(0, |history| history.floor()),
+        recordings: replica.state().history().map_or(0, |history| history.recordings().len() as u32),
+        index_bytes: replica.state().index_bytes(),
+        data_bytes: replica.store().data_bytes(replica.engine_shard()) + record_bytes(replica.state()),
         reads_per_second: load.reads_per_second,
         writes_per_second: load.writes_per_second,
-        transfer: replica.transfer_progress().or_else(|| waiting_transfer(state, replica)),
+        transfer: replica
+            .transfer()
+            .progress()
+            .filter(|_| replica.is_leader())
+            .or_else(|| waiting_transfer(state, replica)),
     }
 }
 

@@ -18,12 +18,14 @@ use crate::replica::views::Views;
 
 pub(crate) mod compaction;
 pub(crate) mod fan_out;
+pub(crate) mod leader_handle;
 mod log_clock;
 pub(crate) mod log_writer;
 mod replica_set;
 #[cfg(test)]
 pub(crate) mod testing;
 
+pub(crate) use leader_handle::LeaderHandle;
 pub(crate) use log_clock::LogClock;
 pub(crate) use replica_set::{ReplicaSet, Serving};
 

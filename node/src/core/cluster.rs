@@ -86,8 +86,9 @@ impl<R: Runtime> MetaGroup for Rc<Core<R>> {
     }
 
     fn local_state(&self) -> Option<(Arc<MetaState>, v1::ServedBy)> {
-        let read =
-            |replica: &Replica<R>| Some((replica.machine().meta_state()?.clone(), replica.served_by()));
+        let read = |replica: &Replica<R>| {
+            Some((replica.machine().meta_state()?.clone(), replica.group().served_by()))
+        };
         self.replicas.inspect(META_SHARD.0, read)?
     }
 
@@ -99,7 +100,9 @@ impl<R: Runtime> MetaGroup for Rc<Core<R>> {
         let now = self.runtime.now();
         let outcome = self
             .replicas
-            .with_replica(META_SHARD.0, |replica| replica.propose_meta(now, command, now + PROPOSE_TIMEOUT))
+            .with_replica(META_SHARD.0, |replica| {
+                replica.proposer().propose_meta(now, command, now + PROPOSE_TIMEOUT)
+            })
             .ok_or_else(|| Failure::not_ready("shard 0 (cluster metadata) is not open on this node"))?;
         outcome.await.unwrap_or_else(|_| {
             Err(Failure::unknown_outcome("shard 0 (cluster metadata) was closed on this node"))

@@ -76,7 +76,7 @@ impl<R: Runtime> Core<R> {
                 break;
             }
         }
-        if replica.take_mark_changed() {
+        if replica.lifecycle_mut().suspect.take_mark_changed() {
             self.replication.suspects.save_mark(replica);
         }
     }
@@ -84,7 +84,7 @@ impl<R: Runtime> Core<R> {
     fn apply_committed(&self, now: Instant, replica: &mut Replica<R>, log: &mut LogWriter<R>) {
         for _ in 0..APPLY_SLICES_MAX {
             let applied = replica.apply();
-            if replica.has_unlocked() {
+            if replica.blocked().is_retry_due() {
                 self.transactions.locks.on_unlock(replica.shard());
             }
             match applied {
@@ -108,6 +108,6 @@ fn emitting<R: Runtime>(
     shard: u32,
 ) -> Option<(&mut Replica<R>, &mut LogWriter<R>)> {
     let replica = serving.replicas.get_mut(shard).filter(|replica| replica.lifecycle().may_emit())?;
-    let log = &mut serving.logs[replica.log()];
+    let log = &mut serving.logs[replica.log().position()];
     Some((replica, log))
 }

@@ -30,7 +30,7 @@ use krita_node_meta::identity::Identity;
 use krita_runtime::{Mesh, Runtime};
 
 use crate::changes::waiters::Waiters;
-use crate::context::{Handles, LogClock, ReplicaSet};
+use crate::context::{Handles, LeaderHandle, LogClock, ReplicaSet};
 use crate::core::cluster::ClusterServices;
 use crate::core::history::HistoryComponents;
 use crate::core::shard_cores::ShardCores;
@@ -70,6 +70,7 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) lifecycle: Rc<Lifecycle>,
     pub(crate) replicas: Rc<ReplicaSet<R>>,
     pub(crate) clock: Rc<LogClock<R>>,
+    pub(crate) leader: LeaderHandle<R>,
     pub(crate) mesh: Rc<CoreMesh<R>>,
     pub(crate) meta: Rc<MetaView>,
     pub(crate) running: Rc<RunningConfig>,
@@ -172,6 +173,7 @@ impl<R: Runtime> Core<R> {
             clock: &clock,
             counters: &counters,
         };
+        let leader = LeaderHandle::new(&handles);
         let replication = Replication::new(&handles, opener.clone());
         let repair = Repair::new(&handles, &replication.suspects);
         let sweeper = Rc::new(Sweeper::new(&handles));
@@ -200,6 +202,7 @@ impl<R: Runtime> Core<R> {
                 meta: meta.clone(),
                 metrics: metrics.clone(),
                 running: running.clone(),
+                leader: leader.clone(),
                 core: core.clone(),
             }),
             waiters: Waiters::new(WaiterHost {
@@ -212,6 +215,7 @@ impl<R: Runtime> Core<R> {
             }),
             replicas,
             clock,
+            leader,
             mesh,
             meta,
             replication,

@@ -58,7 +58,7 @@ impl<R: Runtime> Core<R> {
             return;
         }
         if matches!(message.body, Body::Append { .. } | Body::Heartbeat { .. } | Body::Quiesce { .. }) {
-            replica.record_leader_contact(self.runtime.now());
+            replica.group_mut().record_leader_contact(self.runtime.now());
         }
         let verified = match replica.machine().meta_state() {
             Some(_) => verify_commands(&message).map_err(|error| error.to_string()),

@@ -124,7 +124,7 @@ impl<R: Runtime> Core<R> {
             if owner.is_some_and(|owner| owner != peer.core) {
                 continue;
             }
-            if let Some(id) = replica.member_on(peer.node_number) {
+            if let Some(id) = replica.group().member_on(peer.node_number) {
                 report(replica, id);
                 self.replicas.mark_dirty(replica);
             }

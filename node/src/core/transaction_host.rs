@@ -10,9 +10,8 @@ use krita_engine::StateNow;
 use krita_node_api::access::Caller;
 use krita_node_api::context::{Lifecycle, MetaView, RunningConfig};
 use krita_node_api::metrics::CoreMetrics;
-use krita_node_api::request::KeyOperationExt as _;
 use krita_node_api::request::transaction::ScannedRange;
-use krita_node_api::request::{ClientRequest, KeyOperation, Write};
+use krita_node_api::request::{ClientRequest, KeyOperation, KeyOperationExt as _, Write};
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
@@ -25,12 +24,11 @@ use krita_proto::routing::RangeDigest;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
-use crate::context::{LogClock, ReplicaSet};
+use crate::context::{LeaderHandle, LogClock, ReplicaSet};
 use crate::core::Core;
 use crate::replica::Replica;
 use crate::replica::expiry::Basis;
 use crate::replica::pages::content_of;
-use crate::replica::proposals::Stamp;
 use crate::replica::reads::{AsOf, PendingRead, Read};
 use crate::replica::transfer::NewLocks;
 use crate::requests::ask::decode_failure;
@@ -46,6 +44,7 @@ pub(crate) struct TransactionHost<R: Runtime> {
     pub(super) lifecycle: Rc<Lifecycle>,
     pub(super) replicas: Rc<ReplicaSet<R>>,
     pub(super) clock: Rc<LogClock<R>>,
+    pub(super) leader: LeaderHandle<R>,
     pub(super) meta: Rc<MetaView>,
     pub(super) metrics: Rc<CoreMetrics>,
     pub(super) running: Rc<RunningConfig>,
@@ -121,9 +120,7 @@ impl<R: Runtime> Host for TransactionHost<R> {
         step: Step,
         deadline: Instant,
     ) -> Option<Proposal> {
-        let stamp = Stamp { now: self.runtime.now(), clock_ms: self.clock_ms(), feature: self.feature() };
-        self.replicas
-            .with_replica(shard, |replica| replica.propose_step(stamp, request, operations, step, deadline))
+        self.leader.propose(shard, request, operations, step, deadline)
     }
 
     async fn await_proposals(&self, shard: u32, deadline: Instant) -> Result<(), Failure> {
@@ -188,7 +185,7 @@ impl<R: Runtime> Host for TransactionHost<R> {
         for ScannedRange { range, seen } in ranges {
             let time = self
                 .replicas
-                .inspect(shard, |replica| replica.time_of_range(basis, range))
+                .inspect(shard, |replica| replica.state().time_of_range(basis, range))
                 .ok_or_else(moved)?;
             let filter =
                 self.inspect(shard, |shard| shard.machine().ownership().filter(part)).ok_or_else(moved)?;
@@ -230,7 +227,7 @@ impl<'a, R: Runtime> DataShard<'a, R> {
 
 impl<R: Runtime> Shard for DataShard<'_, R> {
     fn served_by(&self) -> v1::ServedBy {
-        self.replica.served_by()
+        self.replica.group().served_by()
     }
 
     fn is_leader(&self) -> bool {
@@ -255,26 +252,26 @@ impl<R: Runtime> Shard for DataShard<'_, R> {
     }
 
     fn next_log_time_ms(&self, now: Instant, clock_ms: u64) -> u64 {
-        self.replica.log_time_at(now, clock_ms)
+        self.replica.state().log_time_at(now, clock_ms)
     }
 
     fn has_steady_log_time_since(&self, then: Instant) -> bool {
-        self.replica.has_even_time_since(then)
+        self.replica.state().has_even_time_since(then)
     }
 
     fn has_waiters(&self) -> bool {
-        self.replica.is_waited_for()
+        !self.replica.blocked().is_empty()
     }
 
     fn has_starving_scan(&self, operations: &[KeyOperation], now: Instant) -> bool {
-        self.replica.is_scan_next(operations, now)
+        self.replica.blocked().has_starving_scan(operations, now)
     }
 
     fn is_draining(&self, locks: NewLocks<'_>, now: Instant) -> bool {
-        self.replica.is_draining(locks, now)
+        self.replica.transfer().is_draining(locks, now)
     }
 
     fn has_ending_lease(&self, operations: &[KeyOperation], ranges: &[KeyRange], now: Instant) -> bool {
-        self.replica.has_ending_lease(operations, ranges, now)
+        self.replica.state().deadlines().has_ending_lease(operations, ranges, now)
     }
 }

@@ -74,7 +74,7 @@ impl<R: Runtime> Host for WaiterHost<R> {
     fn has_outcome(&self, shard: u32, key: &[u8], id: &v1::RequestId) -> bool {
         let request = ClientRequest { id: request_id(id), ..ClientRequest::default() };
         self.replicas
-            .inspect(shard, |replica| replica.remembered(ring_position(key), request).is_some())
+            .inspect(shard, |replica| replica.state().remembered(ring_position(key), request).is_some())
             .unwrap_or(false)
     }
 }

@@ -5,13 +5,11 @@
 
 use std::rc::Rc;
 
-use krita_node_api::context::MetaView;
 use krita_node_base::failure::Failure;
 use krita_runtime::Runtime;
 
-use crate::context::{Handles, LogClock};
+use crate::context::{Handles, LeaderHandle};
 use crate::replica::expiry::PostponedReads;
-use crate::replica::proposals::Stamp;
 
 mod pace;
 mod sweeper;
@@ -23,9 +21,8 @@ pub(crate) fn return_postponed_reads<R: Runtime>(
     handles: &Handles<'_, R>,
     reads: Rc<PostponedReads>,
 ) -> impl Future<Output = ()> + use<R> {
-    let (runtime, lifecycle, replicas) =
-        (handles.runtime.clone(), handles.lifecycle.clone(), handles.replicas.clone());
-    let (clock, meta, metrics) = (handles.clock.clone(), handles.meta.clone(), handles.metrics.clone());
+    let (lifecycle, replicas) = (handles.lifecycle.clone(), handles.replicas.clone());
+    let (leader, metrics) = (LeaderHandle::new(handles), handles.metrics.clone());
     async move {
         while !lifecycle.is_ending() {
             for (shard, read, postponed) in reads.take().await {
@@ -34,18 +31,13 @@ pub(crate) fn return_postponed_reads<R: Runtime>(
                 if replicas.inspect(shard, |replica| replica.is_leader() && replica.lifecycle().may_serve())
                     == Some(true)
                 {
-                    let stamp = stamp(&runtime, &clock, &meta);
-                    replicas.with_replica(shard, |replica| replica.postpone(stamp, read, postponed));
+                    leader.with_stamp(shard, |replica, stamp| replica.postpone(stamp, read, postponed));
                 } else {
                     read.fail(Failure::unavailable("the shard's leader changed during the read: retry"));
                 }
             }
         }
     }
-}
-
-fn stamp<R: Runtime>(runtime: &R, clock: &LogClock<R>, meta: &MetaView) -> Stamp {
-    Stamp { now: runtime.now(), clock_ms: clock.now_ms(), feature: meta.feature() }
 }
 
 #[cfg(test)]

@@ -20,10 +20,10 @@ use krita_node_machine::expiry::{Queue, parse_queue_item, queue_item};
 use krita_proto::feature::Feature;
 use krita_runtime::{Instant, Notify, Runtime, TaskClass};
 
-use crate::context::{Handles, LogClock, ReplicaSet};
+use crate::context::{Handles, LeaderHandle, ReplicaSet};
 use crate::expiry::pace::Pace;
-use crate::expiry::stamp;
 use crate::replica::Replica;
+use crate::replica::proposals::Stamp;
 use crate::replica::reads::AsOf;
 use crate::replica::source::Source;
 
@@ -44,7 +44,7 @@ pub(crate) struct Sweeper<R: Runtime> {
     runtime: R,
     lifecycle: Rc<Lifecycle>,
     replicas: Rc<ReplicaSet<R>>,
-    clock: Rc<LogClock<R>>,
+    leader: LeaderHandle<R>,
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
     pace: RefCell<Pace>,
@@ -80,7 +80,7 @@ impl<R: Runtime> Sweeper<R> {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
             replicas: handles.replicas.clone(),
-            clock: handles.clock.clone(),
+            leader: LeaderHandle::new(handles),
             meta: handles.meta.clone(),
             metrics: handles.metrics.clone(),
             pace: RefCell::default(),
@@ -100,7 +100,10 @@ impl<R: Runtime> Sweeper<R> {
     pub(crate) fn tick(&self, now: Instant) {
         let (mut lag_ms, mut inserted) = (0, 0);
         for replica in self.replicas.serving().iter().flat_map(|serving| serving.replicas.values()) {
-            inserted += replica.take_queue_inserts();
+            let inserts = replica.state().deadlines().take_queue_inserts();
+            if replica.is_leader() {
+                inserted += inserts;
+            }
             for queue in Queue::ALL {
                 if self.needs_checkpoint(replica, queue, now) {
                     self.wake[queue as usize].notify();
@@ -149,7 +152,8 @@ impl<R: Runtime> Sweeper<R> {
     /// Runs one round on a shard. Returns how long to pause.
     async fn sweep(self: &Rc<Self>, shard: u32, queue: Queue) -> Duration {
         let begin = |replica: &mut Replica<R>| {
-            (replica.source().clone(), replica.begin_reading_queue(queue), replica.machine().log_time_ms())
+            let from_ms = replica.deadlines_mut().begin_reading_queue(queue);
+            (replica.source().clone(), from_ms, replica.machine().log_time_ms())
         };
         let Some((source, from_ms, checked_ms)) = self.replicas.with_replica(shard, begin) else {
             return Duration::ZERO;
@@ -158,23 +162,22 @@ impl<R: Runtime> Sweeper<R> {
             self.rest(shard, queue, REST_AFTER_ERROR);
             return Duration::ZERO;
         };
-        let stamp = stamp(&self.runtime, &self.clock, &self.meta);
         // Without due items, the sweep only advances log time, and the next round finds them.
         let rest = if front.is_truncated || front.items == 0 { Duration::ZERO } else { REST };
-        let propose = |replica: &mut Replica<R>| {
-            replica.end_reading_queue(queue, front.first_ms);
+        let propose = |replica: &mut Replica<R>, stamp: Stamp| {
+            replica.deadlines_mut().end_reading_queue(queue, front.first_ms);
             if self.needs_checkpoint(replica, queue, stamp.now) {
                 replica.propose_lease_checkpoint(stamp);
             }
             let lag_ms = lag_of(replica, replica.due_since_ms(queue, stamp.now)?, stamp.now);
             let keys = front.keys.into_iter().map(|(key, deadline)| DueKey {
-                remaining_ms: replica.lease_remaining_ms(&key, deadline, stamp.now),
+                remaining_ms: replica.state().lease_remaining_ms(&key, deadline, stamp.now),
                 key,
             });
             let sweep = Sweep { queue, checked_ms, below: front.below, keys: keys.collect() };
             Some((replica.propose_sweep(stamp, sweep), lag_ms))
         };
-        let Some((outcome, lag_ms)) = self.replicas.with_replica(shard, propose).flatten() else {
+        let Some((outcome, lag_ms)) = self.leader.with_stamp(shard, propose).flatten() else {
             return Duration::ZERO;
         };
         self.unavailable.borrow_mut().insert((shard, queue), Unavailable::InFlight);
@@ -234,5 +237,5 @@ async fn read_front<R: Runtime>(
 
 /// For how long an item has been due; 0 if that is not known yet.
 fn lag_of<R: Runtime>(replica: &Replica<R>, since_ms: u64, now: Instant) -> u64 {
-    if since_ms == 0 { 0 } else { replica.log_time_now(now).saturating_sub(since_ms) }
+    if since_ms == 0 { 0 } else { replica.state().log_time_now(now).saturating_sub(since_ms) }
 }

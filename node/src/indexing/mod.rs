@@ -23,7 +23,7 @@ use krita_node_machine::indexes::IndexId;
 use krita_proto::feature::Feature;
 use krita_runtime::{RateLimiter, Runtime, TaskClass};
 
-use crate::context::{Handles, LogClock, ReplicaSet};
+use crate::context::{Handles, LeaderHandle, ReplicaSet};
 use crate::indexing::plan::{Conditions, Job};
 use crate::indexing::worker::Worker;
 use crate::replica::Replica;
@@ -46,7 +46,7 @@ pub(crate) struct Indexer<R: Runtime> {
     runtime: R,
     lifecycle: Rc<Lifecycle>,
     replicas: Rc<ReplicaSet<R>>,
-    clock: Rc<LogClock<R>>,
+    leader: LeaderHandle<R>,
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
     disk_space: Rc<DiskSpaceMonitor<R>>,
@@ -64,7 +64,7 @@ impl<R: Runtime> Indexer<R> {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
             replicas: handles.replicas.clone(),
-            clock: handles.clock.clone(),
+            leader: LeaderHandle::new(handles),
             meta: handles.meta.clone(),
             metrics: handles.metrics.clone(),
             disk_space,

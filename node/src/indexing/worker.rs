@@ -6,21 +6,19 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::request::ClientRequest;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::index::IndexStep;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::indexes::Indexes;
-use krita_raft::Term;
 use krita_runtime::Runtime;
 
+use crate::context::leader_handle::{LeaderTerm, deposed};
 use crate::indexing::plan::Job;
 use crate::indexing::view::IndexedView;
 use crate::indexing::{Indexer, builder, cleaner};
 use crate::replica::Replica;
 use crate::replica::indexing::Cleaning;
-use crate::replica::proposals::Stamp;
 
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -30,27 +28,26 @@ const REST_AFTER_FAILURE: Duration = Duration::from_secs(1);
 /// Every method fails once the term has ended.
 pub(super) struct Worker<R: Runtime> {
     pub(super) indexer: Rc<Indexer<R>>,
-    shard: u32,
-    term: Term,
+    leader: LeaderTerm<R>,
 }
 
 impl<R: Runtime> Worker<R> {
     pub(super) fn new(indexer: Rc<Indexer<R>>, replica: &Replica<R>) -> Self {
-        Self { indexer, shard: replica.shard(), term: replica.raft().status().term }
+        Self { leader: indexer.leader.term_of(replica), indexer }
     }
 
     /// Runs until the shard has no work.
     pub(super) async fn run(self) {
         let Indexer { runtime, lifecycle, working, .. } = &*self.indexer;
         while !lifecycle.is_ending() {
-            let jobs = self.inspect(|replica| self.indexer.jobs(replica)).unwrap_or_default();
+            let jobs = self.leader.inspect(|replica| self.indexer.jobs(replica)).unwrap_or_default();
             if jobs.is_empty() {
                 break;
             }
             let mut has_failed = false;
             for job in jobs {
                 if let Err(failure) = self.execute(job).await {
-                    tracing::debug!(shard = self.shard, reason = %failure.message, "cannot maintain an index now");
+                    tracing::debug!(shard = self.leader.shard(), reason = %failure.message, "cannot maintain an index now");
                     has_failed = true;
                 }
             }
@@ -59,12 +56,12 @@ impl<R: Runtime> Worker<R> {
                 false => runtime.pause().await,
             }
         }
-        working.borrow_mut().remove(&self.shard);
+        working.borrow_mut().remove(&self.leader.shard());
     }
 
     /// Pins the shard as it is now.
     pub(super) fn view(&self) -> Result<IndexedView<R>, Failure> {
-        self.inspect(|replica| IndexedView::pin(replica, &self.indexer.reading))?
+        self.leader.inspect(|replica| IndexedView::pin(replica, &self.indexer.reading))?
     }
 
     /// Reads or changes what the leader knows about stale entries.
@@ -72,19 +69,14 @@ impl<R: Runtime> Worker<R> {
         &self,
         change: impl FnOnce(&Indexes, &mut Cleaning<R>) -> T,
     ) -> Result<T, Failure> {
-        self.change(|replica| replica.led_indexes_mut().map(|(indexes, cleaning)| change(indexes, cleaning)))?
+        self.leader
+            .change(|replica| replica.led_indexes_mut().map(|(indexes, cleaning)| change(indexes, cleaning)))?
             .ok_or_else(deposed)
     }
 
     /// Proposes a step, and waits until it is applied.
     pub(super) async fn commit(&self, step: IndexStep) -> Result<Outcome, Failure> {
-        let Indexer { runtime, clock, meta, .. } = &*self.indexer;
-        let stamp = Stamp { now: runtime.now(), clock_ms: clock.now_ms(), feature: meta.feature() };
-        let (step, deadline) = (Step::Index(step), stamp.now + PROPOSAL_TIMEOUT);
-        let outcome = self.change(|replica| {
-            replica.propose_step(stamp, ClientRequest::default(), Vec::new(), step, deadline)
-        })?;
-        outcome.await.map_err(|_| deposed())?
+        self.leader.commit(Step::Index(step), Vec::new(), self.indexer.runtime.now() + PROPOSAL_TIMEOUT).await
     }
 
     /// Waits until the core may do more bulk work, after work that is worth `cost`.
@@ -102,18 +94,4 @@ impl<R: Runtime> Worker<R> {
             Job::Sweep => cleaner::sweep(self).await,
         }
     }
-
-    fn inspect<T>(&self, read: impl FnOnce(&Replica<R>) -> T) -> Result<T, Failure> {
-        let read = |replica: &Replica<R>| (replica.raft().status().term == self.term).then(|| read(replica));
-        self.indexer.replicas.inspect(self.shard, read).flatten().ok_or_else(deposed)
-    }
-
-    fn change<T>(&self, change: impl FnOnce(&mut Replica<R>) -> T) -> Result<T, Failure> {
-        self.inspect(|_| ())?;
-        self.indexer.replicas.with_replica(self.shard, change).ok_or_else(deposed)
-    }
-}
-
-fn deposed() -> Failure {
-    Failure::unavailable("this replica no longer leads the shard")
 }

@@ -83,7 +83,7 @@ impl<R: Runtime> Core<R> {
         let mut unfinished = 0;
         for replica in serving.replicas.values_mut() {
             if !replica.is_leader() {
-                unfinished += usize::from(replica.owes_answers());
+                unfinished += usize::from(!replica.proposals().is_empty());
                 continue;
             }
             let status = replica.raft().status();

@@ -210,7 +210,7 @@ impl<R: Runtime> QueryService<R> {
         let (now, mut guard) = (self.runtime.now(), self.replicas.serving_mut());
         let serving = guard.as_mut().expect("a core that serves continues to");
         if let Some((id, replica)) = request.snapshot_id.zip(serving.stored(position.shard)) {
-            let view = replica.snapshot_view(now, id, position.applied_index, part)?;
+            let view = replica.unconfirmed_reads().snapshot_view(now, id, position.applied_index, part)?;
             return Ok((replica.source().clone(), Pinned::Now(view)));
         }
         let here =
@@ -224,7 +224,7 @@ impl<R: Runtime> QueryService<R> {
             });
         };
         let pinned = if request.query.consistency == v1::Consistency::Any {
-            Pinned::Now(Rc::new(replica.pin_applied()?))
+            Pinned::Now(Rc::new(replica.unconfirmed_reads().pin_applied()?))
         } else {
             let mut view = replica.pin_confirmed(now, keys.clone(), request.deadline);
             match view.try_recv() {
@@ -247,7 +247,7 @@ impl<R: Runtime> QueryService<R> {
         match timeout(&self.runtime, deadline.since(self.runtime.now()), view).await {
             Ok(Ok(view)) => view.map(Rc::new),
             Ok(Err(_)) => Err(Failure::unavailable(format!("the replica of shard {shard} was removed"))),
-            Err(_) => Err(match self.replicas.inspect(shard, |replica| replica.is_waited_for()) {
+            Err(_) => Err(match self.replicas.inspect(shard, |replica| !replica.blocked().is_empty()) {
                 Some(true) => Failure::deadline(),
                 Some(false) | None => Failure::unavailable(format!(
                     "no quorum confirmed the read of shard {shard} within its deadline"

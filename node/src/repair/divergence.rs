@@ -107,7 +107,7 @@ impl<R: Runtime> DivergenceChecker<R> {
         let replicas = guard.as_ref().map(|serving| serving.replicas.values()).into_iter().flatten();
         let led = replicas.filter(|replica| replica.is_leader() && is_selected(replica.shard()));
         led.map(|replica| {
-            let points = replica.hashes().points().into_iter();
+            let points = replica.state().hashes().points().into_iter();
             (replica.shard(), points.map(|(index, hash)| (index, vec![(replica.id(), hash)])).collect())
         })
         .take(SHARDS_MAX)
@@ -156,7 +156,7 @@ impl<R: Runtime> DivergenceChecker<R> {
 
     fn replica_on(&self, shard: u32, node: u32) -> Option<ReplicaId> {
         let guard = self.replicas.serving();
-        guard.as_ref()?.replicas.get(shard)?.member_on(node)
+        guard.as_ref()?.replicas.get(shard)?.group().member_on(node)
     }
 
     async fn handle_divergence(&self, shard: u32, reported: &HashesByIndex) {
@@ -216,7 +216,7 @@ impl<R: Runtime> DivergenceChecker<R> {
     /// Quarantines the local replica if it differs from the majority's hash.
     fn on_divergence(&self, point: &v1::AppliedHash) {
         let differs = |replica: &Replica<R>| {
-            replica.hashes().at(point.index).is_some_and(|own| own != point.state_hash)
+            replica.state().hashes().at(point.index).is_some_and(|own| own != point.state_hash)
         };
         self.replicas.with_replica(point.shard, |replica| {
             if differs(replica) {
@@ -235,7 +235,8 @@ impl<R: Runtime> DivergenceChecker<R> {
         let guard = self.replicas.serving();
         let own = |point: &v1::AppliedHash| {
             let replica = guard.as_ref()?.replicas.get(point.shard)?;
-            let known = replica.hashes().at(point.index).filter(|_| !replica.is_quarantined())?;
+            let known =
+                replica.state().hashes().at(point.index).filter(|_| !replica.lifecycle().is_quarantined())?;
             Some(v1::AppliedHash { state_hash: known, ..*point })
         };
         let hashes = request.hashes.iter().filter_map(own).collect();
@@ -253,7 +254,7 @@ impl<R: Runtime> DivergenceChecker<R> {
         let deposed = || Failure::unavailable("the shard's leader has changed");
         let current = |replica: &Replica<R>| {
             let index = replica.applied().0;
-            let hash = replica.hashes().at(index).filter(|_| replica.is_leader())?;
+            let hash = replica.state().hashes().at(index).filter(|_| replica.is_leader())?;
             Some((index, vec![(replica.id(), hash)]))
         };
         self.replicas.inspect(shard, current).flatten().ok_or_else(deposed)?;
@@ -350,7 +351,10 @@ mod tests {
     fn a_diverged_replica_is_quarantined_and_reports_no_hashes() {
         testing::run(async |context| {
             assert_eq!(request(&*checker(&context).await, vec![point(1, 6)]), []);
-            assert_eq!(context.replicas.inspect(1, |replica| replica.is_quarantined()), Some(true));
+            assert_eq!(
+                context.replicas.inspect(1, |replica| replica.lifecycle().is_quarantined()),
+                Some(true)
+            );
         });
     }
 

@@ -144,7 +144,8 @@ impl<R: Runtime> LostWriteDetector<R> {
         let Some((position, log)) = logs.find(|(_, log)| u32::from(log.number) == mark.log) else { return };
         let Some(what) = evidence_of_loss(log.found, reported, log.was_replaced) else { return };
         let reason = format!("log {} has lost its latest writes, according to node {from}: {what}", mark.log);
-        let of_this_log = serving.replicas.values_mut().filter(|replica| replica.log() == position);
+        let of_this_log =
+            serving.replicas.values_mut().filter(|replica| replica.log().position() == position);
         // Each peer reports at every connection. One repair per process is enough.
         for replica in of_this_log.filter(|replica| !replica.lifecycle().has_been_suspect()) {
             self.suspects.suspect_replica(replica, Suspicion::Forgetful, &reason);

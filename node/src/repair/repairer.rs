@@ -58,7 +58,7 @@ impl<R: Runtime> Repairer<R> {
         let shard = ShardId(request.shard);
         let store = self.replicas.inspect(request.shard, |replica| {
             // Applied entries are committed, so a version identifies one value. A corrupt state must not spread.
-            (!replica.is_quarantined()).then(|| replica.store().clone())
+            (!replica.lifecycle().is_quarantined()).then(|| replica.store().clone())
         });
         let Some(store) = store.flatten() else {
             return responder.fail(&Failure::not_ready("this node has no usable replica of the shard"));
@@ -144,7 +144,10 @@ mod tests {
     }
 
     fn is_quarantined(context: &TestContext, shard: u32) -> bool {
-        context.replicas.inspect(shard, |replica| replica.is_quarantined()).expect("the replica exists")
+        context
+            .replicas
+            .inspect(shard, |replica| replica.lifecycle().is_quarantined())
+            .expect("the replica exists")
     }
 
     fn fetch(shard: u32) -> v1::FetchValue {

@@ -1,101 +1,136 @@
-//! What the rest of a core may see of a replica. The fields themselves are private to this module tree.
+//! The access that the rest of a core has to a replica's components. Each component decides which of its methods are
+//! visible outside `replica`.
 
 use std::rc::Rc;
 
-use krita_engine::Store;
+use krita_engine::{ShardId, Store};
 use krita_node_base::wire::Payload;
-use krita_proto::v1;
 use krita_raft::{Index, Raft, ReplicaId};
 use krita_runtime::Runtime;
 
 use crate::replica::Replica;
-use crate::replica::hashes::Hashes;
+use crate::replica::applying::Applier;
+use crate::replica::blocked::BlockedRequests;
+use crate::replica::expiry::Deadlines;
+use crate::replica::group::Group;
+use crate::replica::leader::LeaderRole;
 use crate::replica::lifecycle::ReplicaLifecycle;
+use crate::replica::log_writes::LogWrites;
+use crate::replica::proposals::Proposals;
 use crate::replica::shard_machine::ShardMachine;
 use crate::replica::source::Source;
+use crate::replica::state::ShardState;
 use crate::replica::subscriptions::Subscriptions;
+use crate::replica::transfer::TransferState;
 
 impl<R: Runtime> Replica<R> {
     pub(crate) fn shard(&self) -> u32 {
-        self.shard
+        self.group.shard()
+    }
+
+    pub(crate) fn engine_shard(&self) -> ShardId {
+        self.state.engine_shard()
     }
 
     pub(crate) fn id(&self) -> ReplicaId {
-        self.id
+        self.group.id()
     }
 
-    /// The position of the replica's log among the logs of this core.
-    pub(crate) fn log(&self) -> usize {
-        self.log
+    pub(crate) fn is_leader(&self) -> bool {
+        self.role.is_some()
     }
 
     pub(crate) fn raft(&self) -> &Raft<Payload> {
-        &self.raft
+        self.group.raft()
     }
 
     /// For input to Raft. The caller must mark the replica dirty; output is taken only through [`Self::ready`].
     pub(crate) fn raft_mut(&mut self) -> &mut Raft<Payload> {
-        &mut self.raft
+        self.group.raft_mut()
+    }
+
+    pub(crate) fn group(&self) -> &Group {
+        &self.group
+    }
+
+    pub(crate) fn group_mut(&mut self) -> &mut Group {
+        &mut self.group
+    }
+
+    pub(crate) fn state(&self) -> &ShardState<R> {
+        &self.state
     }
 
     pub(crate) fn machine(&self) -> &ShardMachine {
-        &self.machine
+        &self.state.machine
     }
 
     pub(crate) fn store(&self) -> &Store<R> {
-        &self.store
+        self.state.store()
     }
 
     pub(crate) fn source(&self) -> &Rc<Source<R>> {
-        &self.source
-    }
-
-    pub(crate) fn subscriptions(&self) -> &Subscriptions {
-        &self.subscriptions
-    }
-
-    pub(crate) fn leader(&self) -> Option<ReplicaId> {
-        self.leader
-    }
-
-    /// When the replica last lost its leader. `None`: not since it was opened.
-    pub(crate) fn led_until(&self) -> Option<krita_runtime::Instant> {
-        self.led_until
+        &self.state.source
     }
 
     /// The index of the last applied entry.
     pub(crate) fn applied(&self) -> Index {
-        self.applied
+        self.state.applied
     }
 
-    /// The generation of the shard's assignment to its log, which checkpoints record.
-    pub(crate) fn generation(&self) -> u64 {
-        self.generation
+    pub(crate) fn deadlines_mut(&mut self) -> &mut Deadlines {
+        &mut self.state.deadlines
     }
 
     pub(crate) fn lifecycle(&self) -> &ReplicaLifecycle {
         &self.lifecycle
     }
 
-    /// Whether this is the only replica of its group.
-    pub(crate) fn is_alone(&self) -> bool {
-        self.raft.configuration().is_sole_voter(self.id)
+    pub(crate) fn lifecycle_mut(&mut self) -> &mut ReplicaLifecycle {
+        &mut self.lifecycle
     }
 
-    /// Recent hashes of the applied state.
-    pub(crate) fn hashes(&self) -> &Hashes {
-        &self.hashes
+    pub(crate) fn applier_mut(&mut self) -> &mut Applier {
+        &mut self.applier
+    }
+
+    pub(crate) fn log(&self) -> &LogWrites {
+        &self.log
+    }
+
+    pub(crate) fn log_mut(&mut self) -> &mut LogWrites {
+        &mut self.log
+    }
+
+    /// `None` unless this replica leads.
+    pub(crate) fn role_mut(&mut self) -> Option<&mut LeaderRole<R>> {
+        self.role.as_mut()
+    }
+
+    pub(crate) fn transfer(&self) -> &TransferState {
+        &self.transfer
+    }
+
+    pub(crate) fn transfer_mut(&mut self) -> &mut TransferState {
+        &mut self.transfer
+    }
+
+    pub(crate) fn proposals(&self) -> &Proposals {
+        &self.proposals
+    }
+
+    pub(crate) fn blocked(&self) -> &BlockedRequests {
+        &self.blocked
+    }
+
+    pub(crate) fn subscriptions(&self) -> &Subscriptions {
+        &self.subscriptions
     }
 
     /// Lets a test simulate a diverged state.
     #[cfg(test)]
-    pub(crate) fn hashes_mut(&mut self) -> &mut Hashes {
-        &mut self.hashes
-    }
-
-    /// This node and core, as replies report them.
-    pub(crate) fn served_by(&self) -> v1::ServedBy {
-        self.served_by
+    pub(crate) fn hashes_mut(&mut self) -> &mut crate::replica::hashes::Hashes {
+        &mut self.state.hashes
     }
 
     /// Returns true if the replica was not dirty yet, so that the core must add it to its list of dirty replicas.

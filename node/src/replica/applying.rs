@@ -1,68 +1,122 @@
-//! Applies entries that are committed and durable here: in order, through the state machine, into the index.
+//! Applies entries that are committed and durable here: in order, through the state machine, into the store.
 //!
-//! Applying never waits for the disk. It stops before an entry that needs key state from there, and resumes once
-//! [`super::read_ahead`] has it. Other shards continue meanwhile.
+//! Applying never waits for the disk. It stops before an entry that needs key state from the disk, and resumes
+//! once [`super::read_ahead`] has it. Other shards continue meanwhile.
 
 use krita_engine::Change;
 use krita_node_base::wire::Payload;
+use krita_node_machine::Machine;
 use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::history::History;
 use krita_node_meta::replicated::command_of;
-use krita_raft::{Entry, EntryKind, Index, Position};
+use krita_raft::{Entry, EntryKind, Index, Position, Term};
 use krita_runtime::Runtime;
 
 use crate::replica::Replica;
 use crate::replica::expiry::LeaseTracker;
-use crate::replica::proposals::Answer;
-use crate::replica::read_ahead::{Fetched, Wanted};
+use crate::replica::proposals::EntryOutcome;
+use crate::replica::read_ahead::{Fetched, ReadAhead, Wanted};
+use crate::replica::replier::Replier;
 use crate::replica::shard_machine::ShardMachine;
+use crate::replica::source::Source;
+use crate::replica::state::ShardState;
 
-/// Entries applied before other work of the core gets its turn.
+/// The most entries that are applied before the core's other work gets a turn.
 const APPLY_SLICE: usize = 512;
 
-/// Capacity that a replica keeps between rounds, in entries.
-const APPLYING_KEPT: usize = 16;
+/// The capacity that [`Applier::buffer`] retains between rounds, in entries.
+const BUFFER_RETAINED: usize = 16;
 
-/// How applying ended.
+/// How a call of [`Replica::apply`] ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Applied {
-    /// Everything is applied.
+    /// Nothing more can be applied now.
     All,
-    /// There is more, after others had their turn.
+    /// A full slice was applied, and more entries follow.
     More,
-    /// Entries from here on are no longer in memory: read them from the log.
+    /// These entries are no longer in memory. The caller must read them from the log.
     Load { from: Index, through: Index },
-    /// The disk must be asked first.
+    /// The next entry needs this key state. The caller must read it from disk.
     Wait(Wanted),
 }
 
+/// How far a replica may apply its log, and what it has read for the next entries.
+pub(crate) struct Applier {
+    /// The last entry that is committed and durable here. It is never below the applied index.
+    apply_through: Index,
+    is_paused: bool,
+    /// The entries that are being applied; empty between rounds.
+    buffer: Vec<Entry<Payload>>,
+    read_ahead: ReadAhead,
+}
+
+impl Applier {
+    pub(super) fn new(applied: Index) -> Self {
+        Self {
+            apply_through: applied,
+            is_paused: false,
+            buffer: Vec::new(),
+            read_ahead: ReadAhead::default(),
+        }
+    }
+
+    /// Suspends applying while entries or key state are read from disk.
+    pub(crate) fn pause(&mut self) {
+        self.is_paused = true;
+    }
+
+    pub(crate) fn resume(&mut self) {
+        self.is_paused = false;
+    }
+
+    /// Stores the result of an [`Applied::Wait`]. The replica must not have applied anything since.
+    pub(crate) fn set_fetched(&mut self, fetched: Fetched) {
+        self.read_ahead.set_fetched(fetched);
+    }
+
+    /// Records how far Raft allows applying. Returns whether that is further than before.
+    #[inline]
+    pub(super) fn allow_through(&mut self, index: Index) -> bool {
+        assert!(index >= self.apply_through, "what may be applied never shrinks");
+        std::mem::replace(&mut self.apply_through, index) < index
+    }
+
+    /// Called before a snapshot at `index` replaces a corrupt state, which may have been newer.
+    pub(super) fn rewind_to(&mut self, index: Index) {
+        self.apply_through = index;
+    }
+
+    /// Continues after a snapshot at `index`.
+    pub(super) fn skip_to(&mut self, index: Index) {
+        self.apply_through = self.apply_through.max(index);
+        // Key state that is being fetched for the next entry comes from the old state.
+        self.read_ahead = ReadAhead::default();
+    }
+}
+
 impl<R: Runtime> Replica<R> {
-    /// Applies what may be applied, up to a slice, from the entries in memory.
+    /// Applies up to one slice of the entries that Raft has in memory.
     pub(crate) fn apply(&mut self) -> Applied {
-        if self.apply_paused || !self.lifecycle.may_apply() {
+        let through = self.applier.apply_through;
+        if self.applier.is_paused || !self.lifecycle.may_apply() || self.state.applied == through {
             return Applied::All;
         }
-        let through = self.apply_through;
-        if self.applied == through {
-            return Applied::All;
-        }
-        let slice_end = Index((self.applied.0 + APPLY_SLICE as u64).min(through.0));
-        let mut entries = std::mem::take(&mut self.applying);
-        entries.extend(self.raft.entries(self.applied.next(), slice_end).cloned());
+        let slice_end = Index((self.state.applied.0 + APPLY_SLICE as u64).min(through.0));
+        let mut entries = std::mem::take(&mut self.applier.buffer);
+        entries.extend(self.raft().entries(self.state.applied.next(), slice_end).cloned());
         let wanted = self.apply_entries(&entries);
         entries.clear();
-        entries.shrink_to(APPLYING_KEPT);
-        self.applying = entries;
+        entries.shrink_to(BUFFER_RETAINED);
+        self.applier.buffer = entries;
         if let Some(wanted) = wanted {
-            return Applied::Wait(wanted);
-        }
-        if self.applied == through || self.lifecycle.is_stopped() {
-            return Applied::All;
-        }
-        match self.applied == slice_end {
-            true => Applied::More,
-            false => Applied::Load { from: self.applied.next(), through },
+            Applied::Wait(wanted)
+        } else if self.state.applied == through || self.lifecycle.is_stopped() {
+            Applied::All
+        } else if self.state.applied == slice_end {
+            Applied::More
+        } else {
+            Applied::Load { from: self.state.applied.next(), through }
         }
     }
 
@@ -70,29 +124,23 @@ impl<R: Runtime> Replica<R> {
     /// that needs key state from the disk, and returns what to read.
     pub(crate) fn apply_entries(&mut self, entries: &[Entry<Payload>]) -> Option<Wanted> {
         let mut waits_for = None;
-        let mut applied = 0;
+        let applied_before = self.state.applied;
         for (position, entry) in entries.iter().enumerate() {
-            assert_eq!(entry.index, self.applied.next(), "entries are applied in order, each once");
-            assert!(entry.index <= self.apply_through, "only committed and durable entries are applied");
+            assert_eq!(entry.index, self.state.applied.next(), "entries are applied in order, each once");
+            assert!(
+                entry.index <= self.applier.apply_through,
+                "only committed and durable entries are applied"
+            );
             match self.apply_entry(entry) {
                 Ok(true) => {}
                 Ok(false) => {
-                    let commands =
-                        entries[position..].iter().filter(|entry| entry.kind == EntryKind::Command);
-                    let payloads = commands.map(|entry| &entry.payload.0);
-                    let shard = self.engine_shard();
-                    let wanted = self.read_ahead.plan(&self.store, shard, payloads.clone());
-                    waits_for = Some(match self.history().map(History::recordings) {
-                        Some(recordings) if !recordings.is_empty() => {
-                            wanted.with_touched(payloads, recordings)
-                        }
-                        Some(_) | None => wanted,
-                    });
+                    waits_for =
+                        Some(plan_read(&mut self.applier.read_ahead, &self.state, &entries[position..]));
                     break;
                 }
                 Err(reason) => {
                     tracing::error!(
-                        shard = self.shard,
+                        shard = self.shard(),
                         index = entry.index.0,
                         reason,
                         "stopping the replica: cannot apply a log entry"
@@ -101,61 +149,56 @@ impl<R: Runtime> Replica<R> {
                     return None;
                 }
             }
-            self.applied = entry.index;
-            self.applied_term = entry.term;
-            self.hashes.note(entry.index.0, self.machine.state_hash());
-            self.read_ahead.entry_applied();
-            applied += 1;
+            self.state.applied = entry.index;
+            self.state.applied_term = entry.term;
+            self.state.hashes.record(entry.index.0, self.state.machine.state_hash());
+            self.applier.read_ahead.entry_applied();
         }
-        if applied > 0 {
-            // With no entry applied, the counters may be for entries that have yet to be loaded from the log.
+        // With no entry applied, the counters may be for entries that have yet to be loaded from the log.
+        if self.state.applied > applied_before {
             if waits_for.is_none() {
-                self.read_ahead.release_counters();
+                self.applier.read_ahead.release_counters();
             }
-            self.raft.applied(self.applied);
-            self.serve_confirmed();
-            self.wake_history_reads();
+            self.group.raft_mut().applied(self.state.applied);
+            let mut replier = Replier { group: &self.group, state: &self.state, blocked: &mut self.blocked };
+            self.reads.release(self.state.applied, |read| replier.serve_read(read));
+            if let Some(role) = &mut self.role {
+                role.history.on_applied(&self.state.machine);
+            }
         }
         waits_for
     }
 
-    /// Returns false if key state must be read first; nothing was applied then.
+    /// Returns false, and applies nothing, if key state must be read first.
     fn apply_entry(&mut self, entry: &Entry<Payload>) -> Result<bool, String> {
-        let shard = self.engine_shard();
-        let index = krita_engine::Index(entry.index.0);
-        let (number, payload) = (self.shard, &entry.payload.0);
+        let ShardState { machine, source, deadlines, key_count, applied_term, .. } = &mut self.state;
+        let (store, shard, read_ahead) = (&source.store, source.shard, &mut self.applier.read_ahead);
+        let (index, payload) = (krita_engine::Index(entry.index.0), &entry.payload.0);
         let unknown = |error: &dyn std::fmt::Display| {
-            format!("cannot decode log entry {} of shard {number}: {error}", entry.index)
+            format!("cannot decode log entry {} of shard {}: {error}", entry.index, shard.0)
         };
-        let outcome = match (entry.kind, &mut self.machine) {
+        let outcome = match (entry.kind, machine) {
             (EntryKind::Command, ShardMachine::Keys(machine)) => {
                 let command = WriteCommand::decode(payload).map_err(|error| unknown(&error))?;
-                let Some(mut versions) = self.read_ahead.state_for(&self.store, shard, &command) else {
+                let Some(mut versions) = read_ahead.state_for(store, shard, &command) else {
                     return Ok(false);
                 };
                 let recordings = machine.history().recordings();
                 if !recordings.is_empty()
-                    && !self.read_ahead.add_touched(&self.store, shard, &command, recordings, &mut versions)
+                    && !read_ahead.add_touched(store, shard, &command, recordings, &mut versions)
                 {
                     return Ok(false);
                 }
-                let frees = match command.step() {
-                    // Reads may wait for a sweep, because it advances log time.
-                    Some(Step::Finish { .. } | Step::Expire(_)) => true,
-                    // It frees what its shard has scanned for the transaction.
-                    Some(Step::Decide { transaction, .. }) => {
-                        machine.transactions().locks().holds_ranges(transaction)
-                    }
-                    _ => false,
-                };
+                if may_unblock(&command, machine) {
+                    self.blocked.request_retry();
+                }
                 let applied = machine.apply(entry.index.0, &command, &versions);
-                self.read_ahead.command_applied(&command);
-                self.has_freed_keys |= frees;
+                read_ahead.command_applied(&command);
                 if machine.has_deadlines() {
-                    let (now, leases) = (|| self.source.runtime.now(), &self.source.leases);
+                    let (now, leases) = (|| source.runtime.now(), &source.leases);
                     match command.step() {
                         Some(Step::Transfer(step)) => {
-                            self.deadlines.observe_transfer(
+                            deadlines.observe_transfer(
                                 &step.action,
                                 &applied.changes,
                                 machine,
@@ -172,73 +215,101 @@ impl<R: Runtime> Replica<R> {
                                 proposed_by,
                             );
                         }
-                        _ => self.deadlines.observe(&applied.changes, leases, now),
+                        _ => deadlines.observe(&applied.changes, leases, now),
                     }
                 }
                 if command.transfer().is_some() {
-                    self.key_count.observe(machine.ownership(), self.store.keys_estimate(shard));
+                    key_count.observe(machine.ownership(), store.keys_estimate(shard));
                 }
                 self.subscriptions.notify(&applied.changes);
-                // Only leaders are asked for values, so only they cache them.
-                let is_read_here = self.leader == Some(self.id);
-                if is_read_here && machine.indexes().last_write() == entry.index.0 {
-                    match entry.term == self.raft.term() {
-                        true => self.cleaning.record(&self.source, machine.indexes(), &applied.changes),
-                        // An earlier leader's build may lie between its writes, and a window would not show that.
-                        false => self.cleaning.miss(machine.indexes()),
+                if let Some(role) = &mut self.role
+                    && machine.indexes().last_write() == entry.index.0
+                {
+                    if entry.term == self.group.raft().term() {
+                        role.cleaning.record(source, machine.indexes(), &applied.changes);
+                    } else {
+                        // An earlier leader may have built an index between its writes, which a window would not show.
+                        role.cleaning.miss(machine.indexes());
                     }
                 }
+                // Clients read from the leader, so only the leader caches values.
+                let is_leader = self.role.is_some();
                 let changes = applied.changes.into_iter().map(|mut change| {
                     if let Change::Put { is_wanted, .. } = &mut change {
-                        *is_wanted = is_read_here;
+                        *is_wanted = is_leader;
                     }
                     change
                 });
                 let mut imported = command.imported_versions();
                 let mut next_version = || krita_engine::Index(imported.next().unwrap_or(applied.version));
-                self.store.apply_versioned(shard, index, changes.map(|change| (next_version(), change)));
-                self.source.machine_version.set(machine.version());
+                store.apply_versioned(shard, index, changes.map(|change| (next_version(), change)));
+                source.machine_version.set(machine.version());
                 if command.step().is_some() {
-                    self.source.set_ownership(Some(machine.ownership()));
+                    source.set_ownership(Some(machine.ownership()));
                 }
-                Some(Answer::Write(applied.outcome))
+                Some(EntryOutcome::Write(applied.outcome))
             }
             (EntryKind::Command, ShardMachine::Meta(machine)) => {
                 let command = command_of(payload).map_err(|error| unknown(&error))?;
                 let outcome = machine.apply(entry.index.0, &command);
-                self.store.apply(shard, index, []);
-                Some(Answer::Meta(outcome))
+                store.apply(shard, index, []);
+                Some(EntryOutcome::Meta(outcome))
             }
             (EntryKind::TermStart | EntryKind::Configuration, machine) => {
                 match machine {
                     ShardMachine::Meta(machine) => machine.pass(entry.index.0),
                     // A term never begins with a command.
-                    ShardMachine::Keys(machine) if entry.term != self.applied_term => {
-                        machine.start_term();
-                        if entry.term.follows_recovery(self.applied_term) {
-                            machine.start_after_recovery();
-                            // The recovery may have discarded renewals.
-                            machine.forget_lease_ages();
-                            self.source
-                                .leases
-                                .replace(LeaseTracker::new(Some(machine), self.source.runtime.now()));
-                        }
-                        self.source.machine_version.set(machine.version());
+                    ShardMachine::Keys(machine) if entry.term != *applied_term => {
+                        start_term(machine, source, *applied_term, entry.term);
                     }
                     ShardMachine::Keys(_) => {}
                 }
-                self.store.apply(shard, index, []);
+                store.apply(shard, index, []);
                 None
             }
         };
-        self.answer_proposal(entry, outcome);
+        if let Some(proposal) = self.proposals.take(entry.term, entry.index) {
+            self.replier().complete(proposal, &entry.payload, outcome);
+        }
         Ok(true)
     }
+}
 
-    /// Stores what was read for the entries from `index` on, unless that entry is no longer the next.
-    pub(crate) fn set_fetched(&mut self, index: Index, fetched: Fetched) {
-        if self.applied.next() == index {
-            self.read_ahead.set_fetched(fetched);
-        }
+/// Plans the read of the key state that `entries` need. The first of them cannot be applied without it.
+fn plan_read<R: Runtime>(
+    read_ahead: &mut ReadAhead,
+    state: &ShardState<R>,
+    entries: &[Entry<Payload>],
+) -> Wanted {
+    let commands = entries.iter().filter(|entry| entry.kind == EntryKind::Command);
+    let payloads = commands.map(|entry| &entry.payload.0);
+    let wanted = read_ahead.plan(state.store(), state.engine_shard(), payloads.clone());
+    match state.history().map(History::recordings) {
+        Some(recordings) if !recordings.is_empty() => wanted.with_touched(payloads, recordings),
+        Some(_) | None => wanted,
     }
+}
+
+/// Whether a command that `machine` is about to apply may let blocked requests continue.
+#[inline]
+fn may_unblock(command: &WriteCommand, machine: &Machine) -> bool {
+    match command.step() {
+        // Reads may wait for a sweep, because it advances log time.
+        Some(Step::Finish { .. } | Step::Expire(_)) => true,
+        // The decision releases the coordinator's own range locks.
+        Some(Step::Decide { transaction, .. }) => machine.transactions().locks().holds_ranges(transaction),
+        _ => false,
+    }
+}
+
+/// Applies the first entry of `term` to a data shard.
+fn start_term<R: Runtime>(machine: &mut Machine, source: &Source<R>, previous: Term, term: Term) {
+    machine.start_term();
+    if term.follows_recovery(previous) {
+        machine.start_after_recovery();
+        // The recovery may have discarded renewals.
+        machine.forget_lease_ages();
+        source.leases.replace(LeaseTracker::new(Some(machine), source.runtime.now()));
+    }
+    source.machine_version.set(machine.version());
 }

@@ -1,4 +1,6 @@
-//! Requests that wait for keys which a transaction keeps: they go on when keys are freed, and end at their deadlines.
+//! The requests of one replica that wait for a transaction's lock or for an expiring key. Owned by the replica.
+//!
+//! They are all retried whenever an applied entry may have released a lock, and fail at their deadlines.
 
 use std::time::Duration;
 
@@ -11,30 +13,112 @@ use krita_node_machine::transactions::Transactions;
 use krita_runtime::{Instant, Runtime};
 
 use crate::replica::Replica;
-use crate::replica::expiry::{Basis, Postponed, ReadTime};
+use crate::replica::expiry::{Basis, Postponed};
 use crate::replica::proposals::Waiter;
-use crate::replica::reads::{self, BatchGets, Confirmed, PendingRead, Read};
+use crate::replica::reads::{BatchGets, PendingRead, Read};
+use crate::replica::shard_machine::ShardMachine;
 
-/// Most requests of one shard that wait so.
+/// The most blocked requests of one shard.
 const BLOCKED_MAX: usize = 4096;
 
-/// A scan needs a moment in which nobody keeps any key of its range, which may never come by itself. After so long no
-/// further transaction is let in there.
-const SCAN_WAITS: Duration = Duration::from_millis(100);
+/// A scan needs its whole range to be free of write locks, which overlapping transactions can prevent indefinitely.
+/// Once it has waited this long, new transactions in the range wait for the scan.
+const SCAN_STARVES_AFTER: Duration = Duration::from_millis(100);
 
-/// One of them.
+/// A blocked request.
 pub(crate) enum Blocked {
-    /// It was proposed and found a key kept by this transaction: nothing was applied, so it is proposed again after it.
+    /// A write whose entry had no effect, because `holder` had locked a key. It is proposed again after `holder` ends.
     Write { payload: Payload, holder: TransactionId, waiter: Waiter, deadline: Instant },
-    /// It is confirmed, and has waited since then.
+    /// A confirmed read, with the time at which it was first blocked.
     Read { read: PendingRead, since: Instant },
     /// The gets of a batch whose writes are applied.
     Gets { gets: BatchGets, deadline: Instant },
-    /// One of the two kinds of reads, which has met a key that is expiring.
+    /// A `Read` or `Gets` that has met an expiring key.
     Postponed { read: Box<Blocked>, postponed: Postponed },
 }
 
+/// The blocked requests of one replica, oldest first.
+#[derive(Default)]
+pub(crate) struct BlockedRequests {
+    requests: Vec<Blocked>,
+    is_retry_due: bool,
+}
+
+impl BlockedRequests {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.requests.is_empty()
+    }
+
+    /// Whether a lock may have been released since [`Replica::retry_blocked`] was last called.
+    pub(crate) fn is_retry_due(&self) -> bool {
+        self.is_retry_due
+    }
+
+    /// Whether a scan has been blocked for too long, and these operations would lock a key in its range.
+    pub(crate) fn has_starving_scan(&self, operations: &[KeyOperation], now: Instant) -> bool {
+        let is_within = |range: &KeyRange| operations.iter().any(|operation| range.contains(&operation.key));
+        let overlaps = |read: &Read| match read {
+            Read::Scan { scan, .. } => is_within(&scan.range()),
+            Read::Range(read) => is_within(&read.range),
+            Read::Get { .. } | Read::Barrier(_) => false,
+        };
+        self.requests.iter().any(|blocked| match blocked {
+            Blocked::Read { read, since } => now.since(*since) >= SCAN_STARVES_AFTER && overlaps(&read.read),
+            Blocked::Write { .. } | Blocked::Gets { .. } | Blocked::Postponed { .. } => false,
+        })
+    }
+
+    /// Adds a request, or fails it if too many are blocked.
+    pub(super) fn push(&mut self, blocked: Blocked) {
+        if self.requests.len() < BLOCKED_MAX {
+            self.requests.push(blocked);
+        } else {
+            blocked
+                .fail(Failure::overloaded("too many requests are waiting for keys locked by transactions"));
+        }
+    }
+
+    /// Records that some requests may be able to continue.
+    #[inline]
+    pub(super) fn request_retry(&mut self) {
+        self.is_retry_due = true;
+    }
+
+    /// Fails the requests whose deadline has passed.
+    pub(super) fn expire(&mut self, now: Instant, machine: &ShardMachine) {
+        for blocked in self.requests.extract_if(.., |blocked| blocked.deadline() <= now) {
+            let failure = blocked.timeout(machine);
+            blocked.fail(failure);
+        }
+    }
+
+    pub(super) fn fail_postponed(&mut self, failure: &Failure) {
+        let postponed = self.requests.extract_if(.., |blocked| matches!(blocked, Blocked::Postponed { .. }));
+        postponed.for_each(|blocked| blocked.fail(failure.clone()));
+    }
+
+    pub(super) fn fail_all(&mut self, failure: &Failure) {
+        self.requests.drain(..).for_each(|blocked| blocked.fail(failure.clone()));
+    }
+
+    /// Takes all requests, if there are any and a retry is due.
+    #[inline]
+    fn take_for_retry(&mut self) -> Option<Vec<Blocked>> {
+        (std::mem::take(&mut self.is_retry_due) && !self.is_empty())
+            .then(|| std::mem::take(&mut self.requests))
+    }
+}
+
 impl Blocked {
+    pub(crate) fn fail(self, failure: Failure) {
+        match self {
+            Self::Write { waiter, .. } => waiter.fail(failure),
+            Self::Read { read, .. } => read.fail(failure),
+            Self::Gets { gets, .. } => gets.fail(failure),
+            Self::Postponed { read, .. } => read.fail(failure),
+        }
+    }
+
     fn deadline(&self) -> Instant {
         match self {
             Self::Write { deadline, .. } | Self::Gets { deadline, .. } => *deadline,
@@ -43,164 +127,100 @@ impl Blocked {
         }
     }
 
-    pub(crate) fn fail(self, failure: Failure) {
-        match self {
-            Self::Write { waiter, .. } => waiter.fail(failure),
-            Self::Read { read, .. } => read.fail(failure),
-            Self::Gets { gets, .. } => reads::gets_failed(gets, failure),
-            Self::Postponed { read, .. } => read.fail(failure),
-        }
+    /// The error at the deadline. For a get, it names the lock that the get has waited for.
+    fn timeout(&self, machine: &ShardMachine) -> Failure {
+        let Some(locks) = machine.transactions().map(Transactions::locks) else {
+            return Failure::deadline();
+        };
+        let of_key =
+            |position, key: &[u8]| Some(lock_timeout(position, key, Some(locks.writer(key)?.coordinator)));
+        let named = match self {
+            Self::Read { read: PendingRead { read: Read::Get { key, .. }, .. }, .. } => of_key(0, key),
+            Self::Gets { gets, .. } => gets.gets.iter().find_map(|(position, key)| of_key(*position, key)),
+            Self::Read { .. } | Self::Write { .. } | Self::Postponed { .. } => None,
+        };
+        named.unwrap_or_else(Failure::deadline)
     }
 }
 
 impl<R: Runtime> Replica<R> {
-    /// Answers a confirmed read, or blocks it while a transaction has a write lock on what it reads.
-    pub(super) fn serve_waiting(&mut self, read: PendingRead, since: Option<Instant>, basis: Basis) {
-        if self.machine.has_locks() && self.is_kept(&read.read) {
-            let since = since.unwrap_or_else(|| self.source.runtime.now());
-            return self.block(Blocked::Read { read, since });
-        }
-        let (time, postponed) = match &read.read {
-            Read::Get { key, .. } => (self.time_of_keys(basis, std::iter::once(key)), None),
-            Read::Scan { scan, .. } => {
-                // A snapshot's freeze is its time, and holds back the expiry of keys for all other reads.
-                let time =
-                    self.time_of_range(if scan.of_moment { Basis::Applied } else { basis }, &scan.range());
-                let postponed = self.obstacle_to_pinning(&time).filter(|_| scan.scan_id != 0);
-                (time, postponed)
-            }
-            Read::Range(read) => (self.time_of_range(basis, &read.range), None),
-            Read::Barrier(_) => (ReadTime::default(), None),
-        };
-        match postponed {
-            None => reads::serve(&self.source, self.served_by, Confirmed::Yes, time, read.read),
-            Some(postponed) => reads::postpone(&self.source, read.read, postponed),
-        }
-    }
-
-    /// Starts a postponed read again, or blocks it while its obstacle is there.
-    pub(super) fn resume_or_block(&mut self, read: Blocked, postponed: Postponed) {
-        match read {
-            _ if self.is_obstacle(postponed.obstacle) => {
-                self.block(Blocked::Postponed { read: Box::new(read), postponed })
-            }
-            Blocked::Read { read, since } => self.serve_waiting(read, Some(since), postponed.basis),
-            Blocked::Gets { gets, .. } => self.serve_gets(gets, postponed.basis),
-            Blocked::Write { .. } | Blocked::Postponed { .. } => unreachable!("only reads are postponed"),
-        }
-    }
-
-    /// Whether a scan has waited for long in whose range a transaction with these operations would keep keys.
-    pub(crate) fn is_scan_next(&self, operations: &[KeyOperation], now: Instant) -> bool {
-        let concerns = |read: &Read| {
-            let is_within =
-                |range: &KeyRange| operations.iter().any(|operation| range.contains(&operation.key));
-            match read {
-                Read::Scan { scan, .. } => is_within(&scan.range()),
-                Read::Range(read) => is_within(&read.range),
-                Read::Get { .. } | Read::Barrier(_) => false,
-            }
-        };
-        self.blocked.iter().any(|blocked| match blocked {
-            Blocked::Read { read, since } => now.since(*since) >= SCAN_WAITS && concerns(&read.read),
-            Blocked::Write { .. } | Blocked::Gets { .. } | Blocked::Postponed { .. } => false,
-        })
-    }
-
-    /// The same for the gets of a batch.
-    pub(crate) fn serve_gets(&mut self, gets: BatchGets, basis: Basis) {
-        let is_kept =
-            self.machine.has_locks() && gets.gets.iter().any(|(_, key)| self.machine.is_written(key));
-        if is_kept {
-            let deadline = gets.responder.deadline().unwrap_or_default();
-            return self.block(Blocked::Gets { gets, deadline });
-        }
-        let time = self.time_of_keys(basis, gets.gets.iter().map(|(_, key)| key));
-        reads::complete_batch(&self.source, self.served_by, Confirmed::Yes, time, gets);
-    }
-
-    fn is_kept(&self, read: &Read) -> bool {
-        match read {
-            Read::Get { key, .. } => self.machine.is_written(key),
-            Read::Scan { scan, .. } => self.machine.is_written_within(&scan.start, &scan.end),
-            Read::Range(read) => self.machine.is_written_within(&read.range.start, &read.range.end),
-            Read::Barrier(_) => false,
-        }
-    }
-
-    pub(crate) fn block(&mut self, blocked: Blocked) {
-        match self.blocked.len() < BLOCKED_MAX {
-            true => self.blocked.push(blocked),
-            false => blocked
-                .fail(Failure::overloaded("too many requests are waiting for keys locked by transactions")),
-        }
-    }
-
-    /// Whether anybody waits for keys that a transaction keeps.
-    pub(crate) fn is_waited_for(&self) -> bool {
-        !self.blocked.is_empty()
-    }
-
-    /// After keys were freed: everybody who may have waited for them tries again. True if Raft has something to do now.
+    /// Retries the blocked requests if a lock may have been released. Returns true if Raft may have new output.
     pub(crate) fn retry_blocked(&mut self, now: Instant) -> bool {
-        if !std::mem::take(&mut self.has_freed_keys) || self.blocked.is_empty() {
-            return false;
-        }
-        for blocked in std::mem::take(&mut self.blocked) {
+        let Some(requests) = self.blocked.take_for_retry() else { return false };
+        for blocked in requests {
             match blocked {
-                Blocked::Read { read, since } => self.serve_waiting(read, Some(since), Basis::Now),
-                Blocked::Gets { gets, .. } => self.serve_gets(gets, Basis::Now),
-                Blocked::Postponed { read, postponed } => self.resume_or_block(*read, postponed),
-                Blocked::Write { holder, .. } if self.machine.is_prepared(&holder) => {
+                Blocked::Read { read, since } => self.replier().serve_or_block(read, Some(since), Basis::Now),
+                Blocked::Gets { gets, .. } => self.replier().serve_gets(gets, Basis::Now),
+                Blocked::Postponed { read, postponed } => self.replier().resume_or_block(*read, postponed),
+                Blocked::Write { holder, .. } if self.state.machine.is_prepared(&holder) => {
                     self.blocked.push(blocked)
                 }
                 Blocked::Write { payload, waiter, deadline, .. } => {
-                    match self.propose_command(now, payload) {
-                        Ok(at) => self.proposals.push(now, at, deadline, waiter),
-                        Err(error) => waiter.fail(self.propose_failure(error)),
-                    }
+                    self.proposer().propose_again(now, payload, deadline, waiter);
                 }
             }
         }
         true
     }
+}
 
-    pub(crate) fn expire_blocked(&mut self, now: Instant) {
-        if self.blocked.iter().all(|blocked| blocked.deadline() > now) {
-            return;
-        }
-        for blocked in std::mem::take(&mut self.blocked) {
-            match blocked.deadline() <= now {
-                true => {
-                    let failure = self.timeout_of(&blocked);
-                    blocked.fail(failure);
-                }
-                false => self.blocked.push(blocked),
-            }
-        }
+#[cfg(test)]
+mod tests {
+    use futures_channel::oneshot;
+    use krita_node_machine::Machine;
+    use krita_proto::error::ErrorCode;
+
+    use super::*;
+    use crate::replica::expiry::Obstacle;
+    use crate::replica::reads::AsOf;
+
+    type Reply = oneshot::Receiver<Result<AsOf, Failure>>;
+
+    fn at(milliseconds: u64) -> Instant {
+        Instant::default() + Duration::from_millis(milliseconds)
     }
 
-    /// Names the lock that a blocked read has waited for.
-    fn timeout_of(&self, blocked: &Blocked) -> Failure {
-        let Some(locks) = self.machine.transactions().map(Transactions::locks) else {
-            return Failure::deadline();
-        };
-        let of_key =
-            |position, key: &[u8]| Some(lock_timeout(position, key, Some(locks.writer(key)?.coordinator)));
-        let named = match blocked {
-            Blocked::Read { read: PendingRead { read: Read::Get { key, .. }, .. }, .. } => of_key(0, key),
-            Blocked::Gets { gets, .. } => gets.gets.iter().find_map(|(position, key)| of_key(*position, key)),
-            Blocked::Read { .. } | Blocked::Write { .. } | Blocked::Postponed { .. } => None,
-        };
-        named.unwrap_or_else(Failure::deadline)
+    fn read(deadline_ms: u64) -> (Blocked, Reply) {
+        let (sender, reply) = oneshot::channel();
+        let read = PendingRead { read: Read::Barrier(sender), deadline: at(deadline_ms) };
+        (Blocked::Read { read, since: at(0) }, reply)
     }
 
-    /// Whether a lock has been released since [`Self::retry_blocked`] was last called.
-    pub(crate) fn has_unlocked(&self) -> bool {
-        self.has_freed_keys
+    fn code(reply: &mut Reply) -> Option<ErrorCode> {
+        Some(reply.try_recv().unwrap()?.unwrap_err().code)
     }
 
-    pub(crate) fn fail_blocked(&mut self, failure: &Failure) {
-        self.blocked.drain(..).for_each(|blocked| blocked.fail(failure.clone()));
+    #[test]
+    fn requests_are_retried_once_per_unlock() {
+        let mut blocked = BlockedRequests::default();
+        blocked.push(read(100).0);
+        assert!(blocked.take_for_retry().is_none());
+        blocked.request_retry();
+        assert_eq!(blocked.take_for_retry().map(|requests| requests.len()), Some(1));
+        assert!(blocked.is_empty() && !blocked.is_retry_due());
+    }
+
+    #[test]
+    fn full_queue_rejects_a_request() {
+        let mut blocked = BlockedRequests::default();
+        (0..BLOCKED_MAX).for_each(|_| blocked.push(read(100).0));
+        let (request, mut reply) = read(100);
+        blocked.push(request);
+        assert_eq!(code(&mut reply), Some(Failure::overloaded("").code));
+    }
+
+    #[test]
+    fn lock_waiter_outlasts_postponed_reads_until_its_deadline() {
+        let mut blocked = BlockedRequests::default();
+        let ((waiter, mut waiter_reply), (other, mut other_reply)) = (read(100), read(100));
+        let postponed = Postponed { obstacle: Obstacle::LogTime(5), basis: Basis::Since(5) };
+        blocked.push(waiter);
+        blocked.push(Blocked::Postponed { read: Box::new(other), postponed });
+        blocked.fail_postponed(&Failure::unavailable("deposed"));
+        let machine = ShardMachine::Keys(Machine::new());
+        blocked.expire(at(99), &machine);
+        assert_eq!((code(&mut waiter_reply), code(&mut other_reply)), (None, Some(ErrorCode::Unavailable)));
+        blocked.expire(at(100), &machine);
+        assert_eq!(code(&mut waiter_reply), Some(ErrorCode::DeadlineExceeded));
     }
 }

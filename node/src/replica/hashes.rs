@@ -19,7 +19,7 @@ pub(crate) struct Hashes {
 
 impl Hashes {
     /// Notes the hash at the next index.
-    pub(crate) fn note(&mut self, index: u64, hash: u64) {
+    pub(crate) fn record(&mut self, index: u64, hash: u64) {
         push(&mut self.recent, RECENT, (index, hash));
         if index.is_multiple_of(MARK_EVERY) {
             push(&mut self.marks, MARKS, (index, hash));
@@ -29,7 +29,7 @@ impl Hashes {
     /// Starts anew after the state was replaced.
     pub(crate) fn reset(&mut self, index: u64, hash: u64) {
         *self = Self::default();
-        self.note(index, hash);
+        self.record(index, hash);
     }
 
     pub(crate) fn at(&self, index: u64) -> Option<u64> {
@@ -66,7 +66,7 @@ mod tests {
     fn hashes_are_known_lately_and_at_marks_before() {
         let mut hashes = Hashes::default();
         for index in 1..=3 * MARK_EVERY {
-            hashes.note(index, index * 7);
+            hashes.record(index, index * 7);
         }
         let last = 3 * MARK_EVERY;
         for known in [last, last - RECENT as u64 + 1, MARK_EVERY, 2 * MARK_EVERY] {
@@ -84,7 +84,7 @@ mod tests {
     fn a_long_history_takes_bounded_memory() {
         let mut hashes = Hashes::default();
         for index in 1..100 * MARK_EVERY {
-            hashes.note(index, index);
+            hashes.record(index, index);
         }
         assert_eq!((hashes.recent.len(), hashes.marks.len()), (RECENT, MARKS));
         assert!(hashes.points().len() <= 5);

@@ -12,7 +12,6 @@ use krita_node_machine::indexes::{IndexId, Indexes, written};
 use krita_node_machine::spaces::INDEXES;
 use krita_runtime::{Instant, Runtime};
 
-use crate::replica::Replica;
 use crate::replica::source::Source;
 
 /// Writes are cleaned after this time, or once they take this much memory. Waiting lets them share one log entry.
@@ -47,7 +46,7 @@ pub(crate) enum Event {
     Rejected(Bytes),
 }
 
-/// What a leader keeps in memory about stale entries. It is replaced when leadership changes.
+/// What a leader keeps in memory about stale entries. It lasts for one term.
 pub(crate) struct Cleaning<R: Runtime> {
     window: Option<Window<R>>,
     /// Writes up to this log index may have left stale entries that neither a window nor the current sweep covers.
@@ -140,24 +139,5 @@ impl<R: Runtime> Cleaning<R> {
         } else if window.bytes >= WINDOW_BYTES {
             window.due_at = self.active_at;
         }
-    }
-}
-
-impl<R: Runtime> Replica<R> {
-    /// The shard's indexes, if this replica leads and has applied everything that earlier leaders committed.
-    pub(crate) fn led_indexes(&self) -> Option<(&Indexes, &Cleaning<R>)> {
-        let is_led = self.is_leader() && self.lifecycle.may_serve() && self.is_current();
-        Some((self.machine.data().filter(|_| is_led)?.indexes(), &self.cleaning))
-    }
-
-    /// The same, for changing the cleaner's state.
-    pub(crate) fn led_indexes_mut(&mut self) -> Option<(&Indexes, &mut Cleaning<R>)> {
-        self.led_indexes()?;
-        Some((self.machine.data()?.indexes(), &mut self.cleaning))
-    }
-
-    /// The approximate size of the index entries, in bytes.
-    pub(crate) fn index_bytes(&self) -> u64 {
-        self.store.space_bytes(self.engine_shard(), INDEXES)
     }
 }

@@ -5,10 +5,9 @@ use krita_raft::{Index, ReplicaId, SnapshotMeta, Time};
 use krita_runtime::Runtime;
 
 use crate::replica::Replica;
-use crate::replica::expiry::{Deadlines, LeaseTracker};
 use crate::replica::shard_machine::ShardMachine;
 
-/// A replica's answer to the offer of a snapshot.
+/// A replica's response to the offer of a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SnapshotOffer {
     Accepted,
@@ -24,10 +23,10 @@ impl<R: Runtime> Replica<R> {
         if !self.lifecycle.may_install() {
             return SnapshotOffer::Rejected;
         }
-        if self.applied >= meta.position.index && !self.is_quarantined() {
+        if self.state.applied >= meta.position.index && !self.lifecycle.is_quarantined() {
             return SnapshotOffer::NotNeeded;
         }
-        if !self.raft.snapshot_begin(now, meta) {
+        if !self.raft_mut().snapshot_begin(now, meta) {
             return SnapshotOffer::Rejected;
         }
         self.lifecycle.begin_install(from);
@@ -37,51 +36,41 @@ impl<R: Runtime> Replica<R> {
     /// Stops new writes to the shard. The store may switch to the snapshot once the pending ones have completed.
     pub(crate) fn begin_replacing_state(&mut self) {
         self.lifecycle.begin_replacing_state();
-        self.source.set_ownership(None);
+        self.state.source.set_ownership(None);
     }
 
     /// The hard state to store with a snapshot at `index`.
     pub(crate) fn hard_state_for_snapshot(&self, index: Index) -> krita_raft::HardState {
-        let status = self.raft.status();
-        let commit = if self.is_quarantined() { index } else { status.commit.max(index) };
+        let status = self.raft().status();
+        let commit = if self.lifecycle.is_quarantined() { index } else { status.commit.max(index) };
         krita_raft::HardState { term: status.term, vote: status.vote, commit }
     }
 
     /// Switches to the snapshot, after the store has done so durably.
     pub(crate) fn finish_install(&mut self, now: Time, machine: ShardMachine, meta: SnapshotMeta) {
         self.lifecycle.end_install();
-        if self.is_quarantined() {
-            // The corrupt state is gone, even if it was newer than the snapshot.
+        if self.lifecycle.is_quarantined() {
             self.lifecycle.suspect.end_quarantine();
-            self.apply_through = meta.position.index;
+            // The corrupt state is gone, even if it was newer than the snapshot.
+            self.applier.rewind_to(meta.position.index);
         } else {
-            assert!(meta.position.index > self.applied, "a snapshot never takes a replica back");
+            assert!(meta.position.index > self.state.applied, "a snapshot never takes a replica back");
         }
-        self.proposals.give_up(
+        self.proposals.abandon(
             "the replica installed a snapshot in place of the log entries, so the write's outcome is unknown",
         );
-        self.source.machine_version.set(machine.version());
-        self.source.set_ownership(machine.data().map(|data| data.ownership()));
-        self.deadlines = Deadlines::new();
-        self.source.leases.replace(LeaseTracker::new(machine.data(), self.source.runtime.now()));
-        self.machine = machine;
-        self.applied = meta.position.index;
-        self.applied_term = meta.position.term;
-        // Versions that are being fetched for the next entry come from the old state.
-        self.read_ahead = Default::default();
-        self.apply_through = self.apply_through.max(self.applied);
-        self.key_count = Default::default();
-        self.has_freed_keys = true;
-        self.hashes.reset(self.applied.0, self.machine.state_hash());
-        self.raft.snapshot_installed(now, meta);
+        self.state.replace(machine, meta.position);
+        self.applier.skip_to(meta.position.index);
+        self.blocked.request_retry();
+        self.raft_mut().snapshot_installed(now, meta);
     }
 
     /// Continues with the current state. Does nothing unless a snapshot is being installed.
     pub(crate) fn abort_install(&mut self, now: Time) {
-        self.source.set_ownership(self.machine.data().map(|data| data.ownership()));
+        self.state.source.set_ownership(self.state.machine.data().map(|data| data.ownership()));
         if self.lifecycle.is_installing() {
             self.lifecycle.end_install();
-            self.raft.snapshot_abandoned(now);
+            self.raft_mut().snapshot_abandoned(now);
         }
     }
 }

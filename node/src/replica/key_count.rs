@@ -6,9 +6,6 @@
 
 use krita_node_machine::ownership::{Ownership, Stage};
 use krita_proto::ring::HashRange;
-use krita_runtime::Runtime;
-
-use crate::replica::Replica;
 
 /// The upper bound on the estimate; `None` while the shard has no foreign keys.
 #[derive(Default)]
@@ -24,17 +21,9 @@ impl KeyCount {
         self.0 = ownership.has_foreign_keys().then_some(self.0.unwrap_or(owned));
     }
 
-    fn estimate(&self, ownership: &Ownership, stored: u64) -> u64 {
+    pub(super) fn estimate(&self, ownership: &Ownership, stored: u64) -> u64 {
         let owns_nothing = !ownership.is_plain() && ownership.range().is_none();
         if owns_nothing { 0 } else { self.0.map_or(stored, |bound| bound.min(stored)) }
-    }
-}
-
-impl<R: Runtime> Replica<R> {
-    /// About how many keys the shard owns. No I/O.
-    pub(crate) fn owned_keys_estimate(&self) -> u64 {
-        let stored = self.store.keys_estimate(self.engine_shard());
-        self.machine.data().map_or(stored, |machine| self.key_count.estimate(machine.ownership(), stored))
     }
 }
 
@@ -59,7 +48,7 @@ mod tests {
     }
 
     /// The estimate after each step of shard 1 of 2, given the number of stored keys at that step.
-    fn estimates<const STEPS: usize>(steps: [(TransferAction, u64); STEPS]) -> [u64; STEPS] {
+    pub(super) fn estimates<const STEPS: usize>(steps: [(TransferAction, u64); STEPS]) -> [u64; STEPS] {
         let (mut machine, mut count) = (Machine::new(), KeyCount::default());
         steps.map(|(action, stored)| {
             let step = TransferStep { id: TransferId(1), shard: 1, slice_count: 2, action };

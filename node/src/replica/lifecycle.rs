@@ -18,6 +18,7 @@
 //!
 //! A replica that is in several of these states may do only what all of them allow.
 
+use krita_node_base::failure::Failure;
 use krita_raft::ReplicaId;
 
 use crate::replica::suspect::{SuspectMark, SuspectState};
@@ -27,7 +28,7 @@ use crate::replica::suspect::{SuspectMark, SuspectState};
 pub(crate) struct ReplicaLifecycle {
     phase: Phase,
     install: Install,
-    pub(super) suspect: SuspectState,
+    pub(crate) suspect: SuspectState,
 }
 
 /// A replica never returns to an earlier phase.
@@ -111,6 +112,12 @@ impl ReplicaLifecycle {
         }
     }
 
+    /// The error for every request, if the replica has stopped.
+    #[inline]
+    pub(super) fn stopped_failure(&self) -> Option<Failure> {
+        self.stop_reason().map(Failure::unavailable)
+    }
+
     pub(crate) fn is_stopped(&self) -> bool {
         self.stop_reason().is_some()
     }
@@ -175,7 +182,8 @@ impl ReplicaLifecycle {
         };
     }
 
-    pub(super) fn begin_removal(&mut self) {
+    /// Takes the replica out of service permanently, so that its data can be deleted.
+    pub(crate) fn begin_removal(&mut self) {
         self.phase = Phase::Removing { stop_reason: self.stop_reason().map(str::to_owned) };
     }
 

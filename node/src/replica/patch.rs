@@ -8,11 +8,10 @@ use krita_node_machine::Outcome;
 use krita_node_machine::command::Operation;
 use krita_node_machine::command::patch::PatchStep;
 use krita_node_machine::command::step::Step;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
-use crate::replica::Replica;
-use crate::replica::expiry::Basis;
-use crate::replica::proposals::{AnswerShape, Stamp, Waiter};
+use crate::replica::proposals::{ReplyShape, Stamp, Waiter};
+use crate::replica::proposer::Proposer;
 
 /// A batch whose patches have been resolved against the versions that the leader read.
 pub(crate) struct Resolved {
@@ -31,11 +30,11 @@ pub(crate) enum Retry {
 /// Waits for the outcome of an attempt.
 pub(crate) struct PatchWaiter {
     pub(super) responder: Responder,
-    shape: AnswerShape,
+    shape: ReplyShape,
     retry: oneshot::Sender<Retry>,
 }
 
-impl<R: Runtime> Replica<R> {
+impl Proposer<'_> {
     /// Proposes an attempt of `write`. The receiver is canceled once the client has its response.
     pub(crate) fn propose_patch(
         &mut self,
@@ -46,22 +45,26 @@ impl<R: Runtime> Replica<R> {
         responder: Responder,
     ) -> oneshot::Receiver<Retry> {
         let (retry, receiver) = oneshot::channel();
-        let waiter = Waiter::Patch(Box::new(PatchWaiter { responder, shape: AnswerShape::of(write), retry }));
+        let waiter = Waiter::Patch(Box::new(PatchWaiter { responder, shape: ReplyShape::of(write), retry }));
         // The digest is that of the patches. Their results differ between attempts.
         self.propose_step_for(waiter, stamp, write.request(), operations, Step::Patch(step), deadline);
         receiver
     }
+}
 
-    /// Called when an attempt has been applied.
-    pub(super) fn answer_patch(&mut self, waiter: PatchWaiter, outcome: &Outcome) {
-        let PatchWaiter { responder, shape, retry } = waiter;
-        // If the task has ended, the dropped responder reports an unknown outcome.
-        if *outcome == Outcome::LostRace {
-            drop(retry.send(Retry::LostRace(responder)));
+impl PatchWaiter {
+    /// Returns the request if `outcome` is final. Otherwise hands it back to its task for another attempt.
+    pub(super) fn finish_or_retry(self, outcome: &Outcome) -> Option<(Responder, ReplyShape)> {
+        let Self { responder, shape, retry } = self;
+        let reason = if *outcome == Outcome::LostRace {
+            Retry::LostRace
         } else if matches!(outcome, Outcome::Locked(_)) {
-            drop(retry.send(Retry::Locked(responder)));
+            Retry::Locked
         } else {
-            self.answer(responder, shape, outcome, Basis::Applied);
-        }
+            return Some((responder, shape));
+        };
+        // If the task has ended, the dropped responder reports an unknown outcome.
+        drop(retry.send(reason(responder)));
+        None
     }
 }

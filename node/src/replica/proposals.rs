@@ -64,7 +64,7 @@ impl Proposal {
 #[allow(clippy::large_enum_variant, reason = "boxing the common variant would cost every put an allocation")]
 pub(crate) enum Waiter {
     /// Whoever sent a write.
-    Write { responder: Responder, shape: AnswerShape },
+    Write { responder: Responder, shape: ReplyShape },
     /// The sender of a batch with patches.
     Patch(Box<PatchWaiter>),
     /// A task of this core, with a step of a transaction.
@@ -86,7 +86,7 @@ impl Waiter {
 }
 
 /// The outcome of an entry.
-pub(crate) enum Answer {
+pub(crate) enum EntryOutcome {
     /// A write.
     Write(Outcome),
     /// A command of the meta group.
@@ -94,7 +94,7 @@ pub(crate) enum Answer {
 }
 
 /// How a write is answered.
-pub(crate) enum AnswerShape {
+pub(crate) enum ReplyShape {
     /// By a WriteReply.
     Single,
     /// By a BatchReply with this many results; the gets among them by position, and the renewals with the version
@@ -114,7 +114,7 @@ pub(crate) struct BatchAdd {
     pub(crate) return_value: bool,
 }
 
-impl AnswerShape {
+impl ReplyShape {
     pub(super) fn of(write: &Write) -> Self {
         if !write.is_batch {
             return Self::Single;
@@ -190,13 +190,13 @@ impl Proposals {
     }
 
     /// This node's disk has the log up to here, by a write that began and ended then.
-    pub(crate) fn note_written(&mut self, began: Instant, ended: Instant, through: Index) {
+    pub(crate) fn record_written(&mut self, began: Instant, ended: Instant, through: Index) {
         let written = self.through(through).take_while(|proposal| proposal.written.is_none());
         written.for_each(|proposal| proposal.written = Some((began, ended)));
     }
 
     /// Notes that a quorum has the log up to here.
-    pub(crate) fn note_replicated(&mut self, now: Instant, through: Index) {
+    pub(crate) fn record_replicated(&mut self, now: Instant, through: Index) {
         let replicated = self.through(through).take_while(|proposal| proposal.replicated_at.is_none());
         replicated.for_each(|proposal| proposal.replicated_at = Some(now));
     }
@@ -225,7 +225,7 @@ impl Proposals {
     }
 
     /// Called when another leader takes over: limits how long proposals wait.
-    pub(crate) fn limit(&mut self, now: Instant) {
+    pub(crate) fn shorten_deadlines(&mut self, now: Instant) {
         for proposal in &mut self.waiting {
             proposal.deadline = proposal.deadline.min(now + SETTLED_WITHIN);
         }
@@ -247,7 +247,7 @@ impl Proposals {
     }
 
     /// Fails all with an unknown outcome.
-    pub(crate) fn give_up(&mut self, reason: &str) {
+    pub(crate) fn abandon(&mut self, reason: &str) {
         for proposal in self.waiting.drain(..) {
             proposal.waiter.fail(Failure::unknown_outcome(reason));
         }
@@ -284,7 +284,7 @@ mod tests {
     fn what_another_leader_commits_tells_how_a_proposal_ended() {
         let mut proposals = Proposals::default();
         let (mut first, mut second) = (propose(&mut proposals, 3, 7), propose(&mut proposals, 3, 8));
-        proposals.limit(at(100));
+        proposals.shorten_deadlines(at(100));
         assert!(proposals.take(Term(2), Index(6)).is_none(), "nobody waits for that");
         assert!(proposals.take(Term(3), Index(7)).is_some(), "theirs");
         assert!(proposals.take(Term(4), Index(8)).is_none());
@@ -296,7 +296,7 @@ mod tests {
     fn what_nobody_settles_is_unknown_soon() {
         let mut proposals = Proposals::default();
         let mut told = propose(&mut proposals, 3, 7);
-        proposals.limit(at(100));
+        proposals.shorten_deadlines(at(100));
         proposals.expire(at(599));
         assert_eq!(failure(&mut told), None);
         proposals.expire(at(600));

@@ -6,20 +6,16 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::{ReadError, Slot};
-use krita_node_api::request::Scan;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
-use krita_proto::ring::HashRange;
 use krita_runtime::{Instant, Runtime};
 
 use crate::replica::Replica;
 use crate::replica::expiry::{Postponed, ReadTime};
 use crate::replica::reads::{
-    self, PendingRead, READING_COUNTED, Read, index_failure, mended_value, moment_ended, read_failure,
-    share_of_reading,
+    self, PendingRead, READING_COUNTED, Read, index_failure, mended_value, read_failure, share_of_reading,
 };
 use crate::replica::source::{ShardView, Source};
-use crate::replica::views::ViewKind;
 
 /// A read that waits until its range may be pinned.
 pub(crate) struct RangeRead {
@@ -40,31 +36,11 @@ impl<R: Runtime> Replica<R> {
         range: KeyRange,
         deadline: Instant,
     ) -> PendingView<R> {
-        let (read, view) = range_read(&self.source, range, deadline);
+        let (read, view) = range_read(&self.state.source, range, deadline);
         if let Some(read) = self.read_at_once(now, PendingRead { read, deadline }) {
             self.read(now, read);
         }
         view
-    }
-
-    /// Pins the applied state, for a stale read.
-    pub(crate) fn pin_applied(&self) -> Result<ShardView<R>, Failure> {
-        self.unreadable().map_or(Ok(()), Err)?;
-        self.source.pinned(ReadTime::stale(self.machine.log_time_ms())).map_err(|error| index_failure(&error))
-    }
-
-    /// The view of one part of a cluster-wide snapshot, which `version` identifies as in a scan.
-    pub(crate) fn snapshot_view(
-        &self,
-        now: Instant,
-        scan_id: u64,
-        version: u64,
-        part: HashRange,
-    ) -> Result<Rc<ShardView<R>>, Failure> {
-        let scan = Scan { part, scan_id, applied_index: version, ..Scan::default() };
-        let view = self.source.views.find(self.shard, &scan, ViewKind::Confirmed, now);
-        view.filter(|view| view.version == version && self.lifecycle.may_serve_views())
-            .ok_or_else(moment_ended)
     }
 }
 

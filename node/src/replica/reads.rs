@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::{Deadline, Index, ReadError, Slot};
-use krita_node_api::request::Scan;
+use krita_node_api::request::{Scan, Write};
 use krita_node_api::responder::Responder;
 use krita_node_base::budget::Share;
 use krita_node_base::events;
@@ -113,6 +113,25 @@ pub(crate) struct BatchGets {
     pub(crate) results: Vec<v1::OperationResult>,
     pub(crate) gets: Vec<(usize, Bytes)>,
     pub(crate) responder: Responder,
+}
+
+impl BatchGets {
+    /// For a batch that has only gets.
+    pub(super) fn of(write: &Write, responder: Responder) -> Self {
+        let gets = write.operations.iter().map(|operation| operation.key.clone()).enumerate().collect();
+        Self { results: vec![v1::OperationResult::default(); write.operations.len()], gets, responder }
+    }
+
+    /// Fails the batch. If it has writes, they are already applied, so the error is an unknown outcome: any other code
+    /// would mean that they were not.
+    pub(super) fn fail(self, mut failure: Failure) {
+        if self.gets.len() < self.results.len() {
+            let message =
+                format!("the batch's writes were applied, but its gets failed: {}", failure.message);
+            failure = Failure::unknown_outcome(message);
+        }
+        self.responder.fail(&failure);
+    }
 }
 
 /// Whether a quorum has confirmed what is answered with.
@@ -236,19 +255,6 @@ pub(crate) fn serve_held<R: Runtime>(
     });
 }
 
-/// Tells why a batch is not answered, though its writes may be applied.
-pub(crate) fn gets_failed(batch: BatchGets, failure: Failure) {
-    // Any other error code would mean that the batch's writes were not applied.
-    let failure = match batch.gets.len() < batch.results.len() {
-        true => Failure::unknown_outcome(format!(
-            "the batch's writes were applied, but its gets failed: {}",
-            failure.message
-        )),
-        false => failure,
-    };
-    batch.responder.fail(&failure);
-}
-
 /// Answers a batch whose writes have been applied, after its gets.
 pub(crate) fn complete_batch<R: Runtime>(
     source: &Rc<Source<R>>,
@@ -265,7 +271,7 @@ pub(crate) fn complete_batch<R: Runtime>(
         let values = match values_of(&source, AsOf::now(&source), &time, &keys, Some(&batch.responder)).await
         {
             Ok(values) => values,
-            Err(Stopped::Failed(failure)) => return gets_failed(batch, failure),
+            Err(Stopped::Failed(failure)) => return batch.fail(failure),
             Err(Stopped::Postponed(postponed)) => {
                 let deadline = batch.responder.deadline().unwrap_or_default();
                 return source.postponed.push(

@@ -8,7 +8,7 @@ use krita_node_machine::spaces::RECEIPTS;
 use krita_proto::ring::HashRange;
 use krita_runtime::Runtime;
 
-use crate::replica::Replica;
+use crate::replica::state::ShardState;
 
 /// Reads one record.
 pub(crate) async fn read_record<R: Runtime>(
@@ -37,8 +37,8 @@ pub(super) fn record_in_memory<R: Runtime>(
 
 /// The approximate size of a replica's records. Those of a range that has left do not count, because the shard would
 /// be split again before they are swept.
-pub(crate) fn record_bytes<R: Runtime>(replica: &Replica<R>) -> u64 {
-    let Some(machine) = replica.machine().data().filter(|machine| machine.ledger().records() > 0) else {
+pub(crate) fn record_bytes<R: Runtime>(state: &ShardState<R>) -> u64 {
+    let Some(machine) = state.machine.data().filter(|machine| machine.ledger().records() > 0) else {
         return 0;
     };
     let (ledger, ownership) = (machine.ledger(), machine.ownership());
@@ -53,7 +53,7 @@ pub(crate) fn record_bytes<R: Runtime>(replica: &Replica<R>) -> u64 {
     };
     let items = |start: RecordKey, end: Option<RecordKey>| {
         let end = end.as_ref().map(RecordKey::as_bytes);
-        replica.store().space_keys_estimate(replica.engine_shard(), RECEIPTS, start.as_bytes(), end)
+        state.store().space_keys_estimate(state.engine_shard(), RECEIPTS, start.as_bytes(), end)
     };
     let (start, end) = (RecordKey::first_at(first), last.checked_add(1).map(RecordKey::first_at));
     match items(RecordKey::default(), Some(start)) + end.map_or(0, |end| items(end, None)) {

@@ -41,20 +41,23 @@ impl Startup {
 impl<R: Runtime> Replica<R> {
     /// Whether this replica is still applying the log that it found on disk.
     pub(crate) fn is_replaying(&self) -> bool {
-        if self.applied >= self.startup.log_end.index || self.lifecycle.is_stopped() || self.is_quarantined()
+        if self.state.applied >= self.startup.log_end.index
+            || self.lifecycle.is_stopped()
+            || self.lifecycle.is_quarantined()
         {
             return false;
         }
-        let status = self.raft.status();
+        let status = self.raft().status();
         // A leader commits its whole log, and answers no request before it has applied that.
         let committable = if self.is_leader() { status.last } else { status.commit };
-        self.startup.is_replaying(Position { index: self.applied, term: self.applied_term }, committable)
+        let applied = Position { index: self.state.applied, term: self.state.applied_term };
+        self.startup.is_replaying(applied, committable)
     }
 
     /// Whether this replica was opened recently and has not known a leader yet.
     pub(crate) fn awaits_first_leader(&self, now: Instant) -> bool {
-        self.leader.is_none()
-            && self.led_until.is_none()
+        self.group.leader().is_none()
+            && self.group.led_until().is_none()
             && now < self.startup.opened_at + FIRST_LEADER_WITHIN
     }
 }

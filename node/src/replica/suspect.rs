@@ -6,6 +6,7 @@
 //!
 //! The mark is stored with the shard, so that it survives a restart. `replication::suspects` writes it.
 
+use krita_node_base::failure::Failure;
 use krita_node_meta::META_SHARD;
 use krita_proto::ring::HashRange;
 use krita_proto::v1::RepairSource;
@@ -36,7 +37,7 @@ impl SuspectMark {
         Self { suspicion, reason: reason[..end].to_owned(), is_durable: false }
     }
 
-    /// Parses a stored mark. `is_state_corrupt` says whether the engine found corruption when it opened the shard.
+    /// Parses a stored mark. `is_state_corrupt` is whether the engine found corruption when it opened the shard.
     pub(crate) fn restored(text: &str, is_state_corrupt: bool) -> Self {
         let (is_corrupt, reason) = match text.strip_prefix(QUARANTINED) {
             Some(reason) => (true, reason),
@@ -71,7 +72,7 @@ pub(crate) fn forgetful_text(reason: &str) -> String {
 
 /// A replica's current mark, and the progress of saving it.
 #[derive(Debug)]
-pub(super) struct SuspectState {
+pub(crate) struct SuspectState {
     mark: Option<SuspectMark>,
     has_been_suspect: bool,
     /// A repair has changed the mark, and no save has been requested for that yet.
@@ -119,7 +120,18 @@ impl SuspectState {
         self.needs_save = true;
     }
 
-    fn finish_save(&mut self, saved: Option<&str>) -> bool {
+    /// Whether a repair has changed the mark since the last call.
+    pub(crate) fn take_mark_changed(&mut self) -> bool {
+        std::mem::take(&mut self.needs_save)
+    }
+
+    /// Returns false if a task is already saving the mark; that task will save the latest one.
+    pub(crate) fn begin_save(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_saving, true)
+    }
+
+    /// Records that the store holds `saved`. Returns false if the mark has changed meanwhile, and must be saved again.
+    pub(crate) fn finish_save(&mut self, saved: Option<&str>) -> bool {
         let is_current = self.mark.as_ref().map(SuspectMark::text).as_deref() == saved;
         if is_current {
             self.is_saving = false;
@@ -144,7 +156,7 @@ pub(crate) enum Marked {
 impl<R: Runtime> Replica<R> {
     /// Marks the replica as suspect, in memory.
     pub(crate) fn become_suspect(&mut self, now: Time, suspicion: Suspicion, reason: &str) -> Marked {
-        if self.is_alone() {
+        if self.group.is_alone() {
             if !self.lifecycle.is_suspect() {
                 // This mark is only for reports, and is never saved.
                 let mark = SuspectMark { is_durable: true, ..SuspectMark::new(Suspicion::Forgetful, reason) };
@@ -153,42 +165,31 @@ impl<R: Runtime> Replica<R> {
             }
             return Marked::Unrepairable;
         }
-        if self.is_quarantined() {
+        if self.lifecycle.is_quarantined() {
             return Marked::AlreadyQuarantined;
         }
-        tracing::error!(shard = self.shard, reason, "this replica is suspect: {suspicion}");
-        self.raft.become_suspect(now, suspicion);
+        tracing::error!(shard = self.shard(), reason, "this replica is suspect: {suspicion}");
+        self.raft_mut().become_suspect(now, suspicion);
         self.lifecycle.suspect.set(SuspectMark::new(suspicion, reason));
-        self.fail_confirmed();
+        // Another replica must serve these: a snapshot may replace the state with one that is older than they must see.
+        let failure =
+            Failure::unavailable("this replica may have lost data and is stepping down as leader: retry");
+        self.reads.fail_confirmed(&failure);
+        self.blocked.fail_all(&failure);
         Marked::New
-    }
-
-    /// Whether a repair has changed the mark since the last call.
-    pub(crate) fn take_mark_changed(&mut self) -> bool {
-        std::mem::take(&mut self.lifecycle.suspect.needs_save)
-    }
-
-    /// Returns false if a task is already saving the mark; that task will save the latest one.
-    pub(crate) fn begin_saving_mark(&mut self) -> bool {
-        !std::mem::replace(&mut self.lifecycle.suspect.is_saving, true)
-    }
-
-    /// Records that the store holds `saved`. Returns false if the mark has changed meanwhile, and must be saved again.
-    pub(crate) fn finish_saving_mark(&mut self, saved: Option<&str>) -> bool {
-        self.lifecycle.suspect.finish_save(saved)
     }
 
     /// Logs which data is lost, if the replica is suspect and cannot be repaired.
     pub(crate) fn log_data_loss(&self) {
         let Some(problem) = self.data_loss() else { return };
-        tracing::error!(shard = self.shard, "{problem}");
+        tracing::error!(shard = self.shard(), "{problem}");
     }
 
     /// Where the replica's repair must come from, for the node's status.
     pub(crate) fn repair_source(&self) -> RepairSource {
         match self.lifecycle.suspect_mark() {
             None => RepairSource::Unspecified,
-            Some(_) if self.is_alone() => RepairSource::Backup,
+            Some(_) if self.group.is_alone() => RepairSource::Backup,
             Some(mark) if mark.is_quarantined() => RepairSource::Snapshot,
             Some(_) => RepairSource::Log,
         }
@@ -201,23 +202,24 @@ impl<R: Runtime> Replica<R> {
             let remedy = if mark.is_quarantined() { "a snapshot" } else { "its leader" };
             Some(format!(
                 "shard {} is suspect and is waiting for repair from {remedy}: {}",
-                self.shard, mark.reason
+                self.shard(),
+                mark.reason
             ))
         })
     }
 
     fn data_loss(&self) -> Option<String> {
-        let mark = self.lifecycle.suspect_mark().filter(|_| self.is_alone())?;
-        let status = self.raft.status();
-        let range = self.machine.data().and_then(|machine| match machine.ownership().is_plain() {
-            true => Some(HashRange::of_slice(self.shard, self.shard_count)),
+        let mark = self.lifecycle.suspect_mark().filter(|_| self.group.is_alone())?;
+        let status = self.raft().status();
+        let range = self.machine().data().and_then(|machine| match machine.ownership().is_plain() {
+            true => Some(HashRange::of_slice(self.shard(), self.state.slice_count)),
             false => machine.ownership().range(),
         });
         Some(format!(
             "shard {} has no other replica to repair from, so data is lost: {}, log entries {} to {} ({}); restore the \
              data directory from a backup, or delete it to start empty",
-            self.shard,
-            key_range(self.shard, range),
+            self.shard(),
+            key_range(self.shard(), range),
             status.first,
             status.last,
             mark.reason

@@ -1,12 +1,10 @@
-//! The leader's part in a split or a merge: it drains locks, wakes the requests for a sealed range, and holds the
-//! progress. `crate::transfer` drives it, on the replica's core. All of it is in memory; safety never depends on it.
+//! The leader's part in a split or a merge: it drains locks, and holds the progress. `crate::transfer` drives it, on the
+//! replica's core. All of it is in memory; safety never depends on it.
 
 use krita_node_api::request::KeyOperation;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
-use krita_runtime::{Instant, Runtime};
-
-use crate::replica::Replica;
+use krita_runtime::Instant;
 
 /// The locks that a leader rejects, so that the existing ones end.
 #[derive(Clone, Copy, Debug)]
@@ -24,23 +22,24 @@ pub(crate) enum NewLocks<'a> {
     Span,
 }
 
-/// What a replica keeps in memory about its transfer.
+/// What a replica keeps in memory about its transfer. The transfer's task clears the progress and the problem when it
+/// ends, which may be after the replica was deposed.
 #[derive(Default)]
-pub(super) struct TransferLeader {
+pub(crate) struct TransferState {
     drain: Option<Drain>,
     progress: Option<Box<v1::TransferProgress>>,
     ownership_problem: Option<Box<str>>,
 }
 
-impl<R: Runtime> Replica<R> {
+impl TransferState {
     /// Starts, extends or ends the drain.
     pub(crate) fn set_drain(&mut self, drain: Option<Drain>) {
-        self.transfer.drain = drain;
+        self.drain = drain;
     }
 
     /// Whether these locks must be rejected, because they would delay a seal or a take-over.
     pub(crate) fn is_draining(&self, locks: NewLocks<'_>, now: Instant) -> bool {
-        self.transfer.drain.is_some_and(|drain| {
+        self.drain.is_some_and(|drain| {
             now < drain.until
                 && match locks {
                     NewLocks::Span => true,
@@ -51,28 +50,21 @@ impl<R: Runtime> Replica<R> {
         })
     }
 
-    /// Makes every request that waits for a lock, a key or a change check again whether the shard owns its keys.
-    pub(crate) fn wake_waiting_requests(&mut self) {
-        self.has_freed_keys = true;
-        self.subscriptions.notify_all();
-        self.wake_all_history_reads();
+    /// The progress of the transfer out of this shard. It is outdated unless the replica leads.
+    pub(crate) fn progress(&self) -> Option<v1::TransferProgress> {
+        self.progress.as_deref().cloned()
     }
 
-    /// How far the transfer of which this replica leads the source has come.
-    pub(crate) fn transfer_progress(&self) -> Option<v1::TransferProgress> {
-        self.transfer.progress.as_deref().filter(|_| self.is_leader()).cloned()
-    }
-
-    pub(crate) fn set_transfer_progress(&mut self, progress: Option<v1::TransferProgress>) {
-        self.transfer.progress = progress.map(Box::new);
+    pub(crate) fn set_progress(&mut self, progress: Option<v1::TransferProgress>) {
+        self.progress = progress.map(Box::new);
     }
 
     /// Why the shard does not own its range in the map, for the node's status.
     pub(crate) fn ownership_problem(&self) -> Option<String> {
-        self.transfer.ownership_problem.as_deref().map(str::to_owned)
+        self.ownership_problem.as_deref().map(str::to_owned)
     }
 
     pub(crate) fn set_ownership_problem(&mut self, problem: Option<String>) {
-        self.transfer.ownership_problem = problem.map(String::into_boxed_str);
+        self.ownership_problem = problem.map(String::into_boxed_str);
     }
 }

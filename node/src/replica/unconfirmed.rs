@@ -5,23 +5,29 @@
 //!
 //! A stale reply is marked, and reports the version that it reflects. A linearizable get never comes here.
 
+use std::rc::Rc;
+
 use krita_node_api::request::{RESUMED, Scan, ShardOperation, ShardRequest};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
+use krita_proto::ring::HashRange;
 use krita_proto::v1;
-use krita_runtime::Runtime;
+use krita_runtime::{Instant, Runtime};
 
 use crate::replica::expiry::ReadTime;
-use crate::replica::reads::{self, Confirmed, Read};
+use crate::replica::group::Group;
+use crate::replica::lifecycle::ReplicaLifecycle;
+use crate::replica::reads::{self, BatchGets, Confirmed, Read, index_failure, moment_ended};
+use crate::replica::source::ShardView;
+use crate::replica::state::ShardState;
 use crate::replica::views::ViewKind;
-use crate::replica::{Replica, gets_of};
 
 /// How a request may be answered here without asking a quorum.
 pub(crate) enum Unconfirmed {
     /// It needs a quorum.
     No(ShardRequest),
     /// From the scan's pinned view.
-    Held(Box<Scan>),
+    Pinned(Box<Scan>),
     /// It only released a pinned view.
     Released,
     /// From this replica's applied state.
@@ -30,27 +36,34 @@ pub(crate) enum Unconfirmed {
     Ended,
 }
 
-impl<R: Runtime> Replica<R> {
+/// The parts of a replica that these reads need.
+pub(crate) struct UnconfirmedReads<'a, R: Runtime> {
+    pub(super) group: &'a Group,
+    pub(super) state: &'a ShardState<R>,
+    pub(super) lifecycle: &'a ReplicaLifecycle,
+}
+
+impl<R: Runtime> UnconfirmedReads<'_, R> {
     /// How this replica may answer the request without asking a quorum.
-    pub(crate) fn answer_unconfirmed(&self, request: ShardRequest) -> Unconfirmed {
+    pub(crate) fn classify(&self, request: ShardRequest) -> Unconfirmed {
         let takes_any = request.consistency == v1::Consistency::Any && request.is_read();
         if let ShardOperation::Scan(scan) = &request.operation
             && (scan.scan_id != 0 || scan.release)
         {
-            let is_here = self.source.views.shard_of(scan) == Some(request.shard);
+            let is_here = self.state.source.views.shard_of(scan) == Some(request.shard);
             // A release needs no read permission, so it must never return a page.
             let is_last = request.forwarded || scan.scan_id == 0 || (takes_any && scan.held_by == 0);
-            if scan.release && (is_here || self.is_leader() || is_last) {
-                self.source.views.release(request.shard, scan);
+            if scan.release && (is_here || self.group.is_leader() || is_last) {
+                self.state.source.views.release(request.shard, scan);
                 return Unconfirmed::Released;
             }
             // A resumed scan may have seen a newer state on the leader than the view that is pinned here.
             let is_known = scan.applied_index != RESUMED;
-            let is_held = is_known && self.source.views.has(request.shard, scan, ViewKind::Confirmed);
-            if is_held && !takes_any && self.lifecycle.may_serve_views() {
-                return Unconfirmed::Held(scan.clone());
+            let is_pinned = is_known && self.state.source.views.has(request.shard, scan, ViewKind::Confirmed);
+            if is_pinned && !takes_any && self.lifecycle.may_serve_views() {
+                return Unconfirmed::Pinned(scan.clone());
             }
-            if scan.held_by == self.served_by.node_number {
+            if scan.held_by == self.group.served_by().node_number {
                 return Unconfirmed::Ended;
             }
         }
@@ -62,7 +75,7 @@ impl<R: Runtime> Replica<R> {
 
     /// Whether the applied state has everything that a read wants. If not, the leader's may.
     fn owns_all_of(&self, read: &ShardOperation) -> bool {
-        let ownership = self.source.owned.current();
+        let ownership = self.state.source.owned.current();
         if let ShardOperation::Get { key } = read {
             ownership.owns_key(key)
         } else if let ShardOperation::Write(gets) = read {
@@ -73,11 +86,11 @@ impl<R: Runtime> Replica<R> {
     }
 
     /// The error for a stale read, if this replica cannot serve one.
-    pub(super) fn unreadable(&self) -> Option<Failure> {
-        if let Some(failure) = self.stopped_failure() {
+    fn unreadable(&self) -> Option<Failure> {
+        if let Some(failure) = self.lifecycle.stopped_failure() {
             return Some(failure);
         }
-        if self.applied.0 == 0 {
+        if self.state.applied.0 == 0 {
             return Some(Failure::unavailable("this replica has no data yet: try another node"));
         }
         (!self.lifecycle.may_serve())
@@ -85,20 +98,26 @@ impl<R: Runtime> Replica<R> {
     }
 
     /// Answers a page of a scan from its pinned view.
-    pub(crate) fn serve_held(&self, scan: Box<Scan>, responder: Responder) {
-        reads::serve_held(&self.source, self.served_by, scan, responder);
+    pub(crate) fn serve_pinned(&self, scan: Box<Scan>, responder: Responder) {
+        reads::serve_held(&self.state.source, self.group.served_by(), scan, responder);
     }
 
     /// Answers a stale read from the applied state.
-    pub(crate) fn serve_unconfirmed(&self, operation: ShardOperation, responder: Responder) {
-        let confirmed = Confirmed::No { applied_index: self.source.version_at(self.applied.0) };
-        let time = ReadTime::stale(self.machine.log_time_ms());
+    pub(crate) fn serve_stale(&self, operation: ShardOperation, responder: Responder) {
+        let confirmed = Confirmed::No { applied_index: self.state.source.version_at(self.state.applied.0) };
+        let time = ReadTime::stale(self.state.machine.log_time_ms());
         let read = match operation {
             ShardOperation::Get { key } => Read::Get { key, responder },
             ShardOperation::Scan(scan) => Read::Scan { scan, responder },
             ShardOperation::Write(write) => {
-                let gets = gets_of(&write, responder);
-                return reads::complete_batch(&self.source, self.served_by, confirmed, time, gets);
+                let gets = BatchGets::of(&write, responder);
+                return reads::complete_batch(
+                    &self.state.source,
+                    self.group.served_by(),
+                    confirmed,
+                    time,
+                    gets,
+                );
             }
             ShardOperation::Verify
             | ShardOperation::Index(_)
@@ -115,6 +134,29 @@ impl<R: Runtime> Replica<R> {
             | ShardOperation::Round(_)
             | ShardOperation::Step(_) => unreachable!("only reads of keys are answered by any replica"),
         };
-        reads::serve(&self.source, self.served_by, confirmed, time, read);
+        reads::serve(&self.state.source, self.group.served_by(), confirmed, time, read);
+    }
+
+    /// Pins the applied state, for a stale read.
+    pub(crate) fn pin_applied(&self) -> Result<ShardView<R>, Failure> {
+        self.unreadable().map_or(Ok(()), Err)?;
+        self.state
+            .source
+            .pinned(ReadTime::stale(self.state.machine.log_time_ms()))
+            .map_err(|error| index_failure(&error))
+    }
+
+    /// The view of one part of a cluster-wide snapshot, which `version` identifies as in a scan.
+    pub(crate) fn snapshot_view(
+        &self,
+        now: Instant,
+        scan_id: u64,
+        version: u64,
+        part: HashRange,
+    ) -> Result<Rc<ShardView<R>>, Failure> {
+        let scan = Scan { part, scan_id, applied_index: version, ..Scan::default() };
+        let view = self.state.source.views.find(self.group.shard(), &scan, ViewKind::Confirmed, now);
+        view.filter(|view| view.version == version && self.lifecycle.may_serve_views())
+            .ok_or_else(moment_ended)
     }
 }

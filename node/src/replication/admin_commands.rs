@@ -1,4 +1,4 @@
-//! Executes admin commands on the shards that one core leads. `replica::admin` has the rules.
+//! Executes admin commands on the shards that one core leads. `replica::group::admin` has the rules.
 //!
 //! A command waits, until its deadline, for transient obstacles such as another membership change, a leadership
 //! transfer or a new leader. Any other rejection is returned to the sender, which checks the shard and decides again.
@@ -16,7 +16,7 @@ use krita_proto::v1::OrderOutcome;
 use krita_runtime::{Instant, Runtime};
 
 use crate::context::ReplicaSet;
-use crate::replica::admin::{Attempt, Progress};
+use crate::replica::group::admin::{Attempt, Progress};
 use crate::replica::raft_time;
 
 /// The pause between attempts.
@@ -70,7 +70,12 @@ impl<R: Runtime> AdminCommands<R> {
             let cluster = self.replicas.serving().as_ref().ok_or_else(gone)?.cluster.clone();
             let result = self.replicas.with_replica(shard, |replica| {
                 let is_node = |node: NodeNumber| cluster.has_member(node.0);
-                match replica.attempt_command(now, (configuration_index, action), &mut progress, is_node) {
+                match replica.group_mut().attempt_command(
+                    now,
+                    (configuration_index, action),
+                    &mut progress,
+                    is_node,
+                ) {
                     Attempt::Finished(outcome, reason) => Some(Ok(replica.view(outcome, reason))),
                     Attempt::Wait(outcome, reason) => {
                         is_last_attempt.then(|| Ok(replica.view(outcome, reason)))

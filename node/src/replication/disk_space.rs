@@ -199,9 +199,9 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
         let led = serving
             .replicas
             .values_mut()
-            .filter(|replica| replica.is_leader() && now >= replica.next_transfer_at());
+            .filter(|replica| replica.is_leader() && now >= replica.group().next_transfer_at());
         for replica in led.take(TRANSFERS_MAX) {
-            replica.delay_transfer_until(now + TRANSFER_RETRY);
+            replica.group_mut().delay_transfer_until(now + TRANSFER_RETRY);
             let Some(to) = self.best_successor(replica) else { continue };
             if replica.raft_mut().transfer_leadership(raft_time(now), to).is_ok() {
                 tracing::info!(

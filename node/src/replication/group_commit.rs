@@ -106,9 +106,9 @@ impl<R: Runtime> GroupCommit<R> {
         }
         self.send(replica, std::mem::take(&mut ready.messages));
         let messages_after = std::mem::take(&mut ready.messages_after);
-        let waits = has_records || replica.has_pending_writes();
+        let waits = has_records || replica.log().has_pending_writes();
         if waits {
-            replica.write_queued();
+            replica.log_mut().write_queued();
             log.add_ready(PendingReady { shard: replica.shard(), number: ready.number, messages_after });
             return Durability::Pending;
         }

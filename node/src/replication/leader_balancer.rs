@@ -11,6 +11,7 @@ use krita_runtime::{Instant, Runtime};
 
 use crate::context::{ReplicaSet, Serving};
 use crate::peers::Peers;
+use crate::replica::leader::LeaderRole;
 use crate::replica::raft_time;
 
 /// How often a preferred leader campaigns at startup while its shard has no leader.
@@ -66,21 +67,21 @@ impl<R: Runtime> LeaderBalancer<R> {
         for replica in replicas.values_mut().filter(|replica| replica.is_leader()) {
             let Some(to) = cluster.leader_to_be(replica.shard()) else { continue };
             let preferred = node_of(to).0;
-            if replica.take_newly_elected() {
+            if replica.role_mut().is_some_and(LeaderRole::take_newly_elected) {
                 // An operator may have moved it here as the first of several steps.
-                replica.delay_transfer_until(now + NEW_LEADER_GRACE);
+                replica.group_mut().delay_transfer_until(now + NEW_LEADER_GRACE);
             }
-            if to == replica.id() || transfers == TRANSFERS_MAX || now < replica.next_transfer_at() {
+            if to == replica.id() || transfers == TRANSFERS_MAX || now < replica.group().next_transfer_at() {
                 continue;
             }
-            if replica.is_ready_to_lead(to)
+            if replica.group().is_ready_to_lead(to)
                 && self.peers.is_connected(preferred)
                 // Otherwise leadership would move back as soon as that disk is full again.
                 && self.peers.room_of(preferred, replica.shard()).is_ample()
                 && replica.raft_mut().transfer_leadership(raft_time(now), to).is_ok()
             {
                 transfers += 1;
-                replica.delay_transfer_until(now + TRANSFER_RETRY);
+                replica.group_mut().delay_transfer_until(now + TRANSFER_RETRY);
                 self.replicas.mark_dirty(replica);
             }
         }
@@ -107,7 +108,7 @@ impl<R: Runtime> LeaderBalancer<R> {
         let mut guard = self.replicas.serving_mut();
         let Some(Serving { cluster, replicas, .. }) = guard.as_mut() else { return false };
         let mut is_waiting = false;
-        for replica in replicas.values_mut().filter(|replica| replica.leader().is_none()) {
+        for replica in replicas.values_mut().filter(|replica| replica.group().leader().is_none()) {
             let is_preferred = cluster.preferred_leader(replica.shard()) == Some(replica.id());
             let term = replica.raft().term();
             // A later term means that an election is in progress, which another campaign would disrupt.

@@ -45,12 +45,12 @@ impl<R: Runtime> LogReader<R> {
 
     /// Reads committed entries, and applies them.
     pub(crate) fn load_to_apply(self: &Rc<Self>, replica: &mut Replica<R>, from: Index, through: Index) {
-        replica.pause_applying();
+        replica.applier_mut().pause();
         let (reader, store, shard) = (self.clone(), replica.store().clone(), replica.shard());
         self.runtime.spawn(TaskClass::Foreground, "load-to-apply", async move {
             let entries = reader.read_entries(&store, shard, from, through, LOAD_BYTES_MAX).await;
             reader.replicas.with_replica(shard, |replica| {
-                replica.resume_applying();
+                replica.applier_mut().resume();
                 // A snapshot is replacing the log, or has done so. The replica asks again if it needs to.
                 if !replica.lifecycle().has_valid_state() || replica.applied().next() != from {
                     return;
@@ -76,7 +76,7 @@ impl<R: Runtime> LogReader<R> {
     /// Reads key state, and then resumes applying. If the store has evicted them by then, because the shard's runs
     /// changed, the replica asks again.
     pub(crate) fn fetch_to_apply(self: &Rc<Self>, replica: &mut Replica<R>, wanted: Wanted) {
-        replica.pause_applying();
+        replica.applier_mut().pause();
         let (reader, store, shard) = (self.clone(), replica.store().clone(), replica.shard());
         let from = replica.applied().next();
         self.runtime.spawn(TaskClass::Foreground, "fetch-to-apply", async move {
@@ -85,9 +85,12 @@ impl<R: Runtime> LogReader<R> {
                 reader.back_off_if_transient(error).await;
             }
             reader.replicas.with_replica(shard, |replica| {
-                replica.resume_applying();
+                replica.applier_mut().resume();
                 match fetched {
-                    Ok(fetched) => replica.set_fetched(from, fetched),
+                    Ok(fetched) if replica.applied().next() == from => {
+                        replica.applier_mut().set_fetched(fetched)
+                    }
+                    Ok(_) => {}
                     // A snapshot is replacing the state, or has done so, and the versions are no longer needed.
                     Err(_)
                         if replica.lifecycle().is_replacing_state() || replica.applied().next() != from => {}

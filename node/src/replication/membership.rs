@@ -231,7 +231,7 @@ impl<R: Runtime> ReplicaMembership<R> {
 
     /// Removes a replica if it has applied a configuration that excludes it.
     pub(crate) fn remove_if_excluded(self: &Rc<Self>, replica: &mut Replica<R>) {
-        if replica.has_been_removed() {
+        if replica.group_mut().has_been_removed() {
             self.remove(replica, "it was removed from its Raft group");
         }
     }
@@ -253,7 +253,7 @@ impl<R: Runtime> ReplicaMembership<R> {
         }
         // No new replica of the shard may be opened until the data is deleted.
         self.changing.borrow_mut().insert(shard);
-        replica.begin_removal();
+        replica.lifecycle_mut().begin_removal();
         tracing::info!(shard, replica = replica.id().0, reason, "removing this replica");
         let (membership, id) = (self.clone(), replica.id());
         self.runtime.spawn(TaskClass::Foreground, "drop-replica", async move {
@@ -335,7 +335,10 @@ impl<R: Runtime> ReplicaMembership<R> {
         let Some(serving) = guard.as_ref() else { return requests };
         let members: Vec<u32> = serving.cluster.others().map(|member| member.number).collect();
         for replica in serving.replicas.values() {
-            let Some(question) = replica.removal_query(now, includes_quiescent) else { continue };
+            let Some(question) = replica.group().removal_query(replica.lifecycle(), now, includes_quiescent)
+            else {
+                continue;
+            };
             let mut nodes: BTreeSet<u32> = replica.source().others.borrow().iter().copied().collect();
             // The members that it knows may have left the group too.
             let start = self.runtime.random_u64() as usize;
@@ -359,11 +362,14 @@ impl<R: Runtime> ReplicaMembership<R> {
         if let Some(serving) = self.replicas.serving().as_ref() {
             for question in request.questions.iter().take(QUERIES_MAX) {
                 let Some(replica) = serving.replicas.get(question.shard) else { continue };
-                if replica.is_query_from_empty_member(question) {
+                if replica.group().is_query_from_empty_member(question) {
                     with_empty_member.push(question.shard);
                 }
                 removed.extend(
-                    replica.confirm_removal(question).filter(|_| !is_being_added(&serving.cluster, question)),
+                    replica
+                        .group()
+                        .confirm_removal(replica.lifecycle(), replica.applied(), question)
+                        .filter(|_| !is_being_added(&serving.cluster, question)),
                 );
             }
         }
@@ -378,7 +384,7 @@ impl<R: Runtime> ReplicaMembership<R> {
     fn on_removal_confirmed(self: &Rc<Self>, removed: &v1::RemovedReplica) {
         let now = self.runtime.now();
         self.replicas.with_replica(removed.shard, |replica| {
-            if replica.accepts_removal(now, removed) && !replica.lifecycle().is_removing() {
+            if replica.group().accepts_removal(now, removed) && !replica.lifecycle().is_removing() {
                 tracing::debug!(name: events::REMOVAL_MISSED, shard = removed.shard, "this replica missed its removal");
                 self.remove(replica, "it was removed from its Raft group while it was unreachable");
             }

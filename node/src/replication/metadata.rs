@@ -110,7 +110,7 @@ impl<R: Runtime> MetadataPublisher<R> {
         let (cluster, epoch_before) = (Arc::new(cluster), serving.cluster.epoch());
         serving.cluster = cluster.clone();
         if cluster.epoch() != epoch_before {
-            serving.replicas.values_mut().for_each(|replica| replica.set_epoch(cluster.epoch()));
+            serving.replicas.values_mut().for_each(|replica| replica.group_mut().set_epoch(cluster.epoch()));
         }
         drop(guard);
         self.peers.follow(&cluster);

@@ -20,8 +20,8 @@ use krita_runtime::{Instant, Runtime, TaskClass};
 use crate::context::ReplicaSet;
 use crate::context::log_writer::engine_hard_state;
 use crate::replica::install::SnapshotOffer;
+use crate::replica::raft_time;
 use crate::replica::shard_machine::{ShardMachine, ShardMachineError, machine_bytes_max};
-use crate::replica::{Replica, raft_time};
 
 /// The most snapshots that a core receives at a time.
 const INCOMING_MAX: usize = 16;
@@ -115,7 +115,7 @@ impl<R: Runtime> SnapshotReceiver<R> {
                 true => replica.begin_install(now, ReplicaId(begin.from), &meta),
                 false => SnapshotOffer::Rejected,
             };
-            (offer, replica.store().clone(), replica.generation())
+            (offer, replica.store().clone(), replica.log().generation())
         });
         let (store, generation) = match offered {
             Some((SnapshotOffer::Accepted, store, generation)) => (store, generation),
@@ -242,10 +242,10 @@ impl<R: Runtime> SnapshotReceiver<R> {
         let closed = || Failure::not_ready("the shard was closed");
         let flushed = self.replicas.with_replica(shard, |replica| {
             replica.begin_replacing_state();
-            replica.flushed().clone()
+            replica.log().flushed().clone()
         });
         let flushed = flushed.ok_or_else(closed)?;
-        while self.replicas.inspect(shard, Replica::has_pending_writes).unwrap_or(false) {
+        while self.replicas.inspect(shard, |replica| replica.log().has_pending_writes()).unwrap_or(false) {
             flushed.notified().await;
         }
         let index = meta.position.index;

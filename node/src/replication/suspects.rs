@@ -70,7 +70,7 @@ impl<R: Runtime> SuspectTracker<R> {
 
     /// Saves the replica's current mark in the background, or clears the stored one if it has none.
     pub(crate) fn save_mark(self: &Rc<Self>, replica: &mut Replica<R>) {
-        if !replica.begin_saving_mark() {
+        if !replica.lifecycle_mut().suspect.begin_save() {
             return;
         }
         let (tracker, store, shard) = (self.clone(), replica.store().clone(), replica.shard());
@@ -100,7 +100,7 @@ impl<R: Runtime> SuspectTracker<R> {
             return store.poisoned().is_some();
         }
         self.replicas
-            .with_replica(shard, |replica| replica.finish_saving_mark(mark.as_deref()))
+            .with_replica(shard, |replica| replica.lifecycle_mut().suspect.finish_save(mark.as_deref()))
             .unwrap_or(true)
     }
 }

@@ -225,9 +225,9 @@ fn ready_is_durable_only_after_its_write() {
         node.replica(|replica| replica.raft_mut().step(node.now(), heartbeat(id(1, 0))));
         let before = node.context.store().log_mark();
         node.emit();
-        assert!(node.replica(|replica| replica.has_pending_writes()), "the new term must be written");
+        assert!(node.replica(|replica| replica.log().has_pending_writes()), "the new term must be written");
         node.settle().await;
-        assert!(!node.replica(|replica| replica.has_pending_writes()));
+        assert!(!node.replica(|replica| replica.log().has_pending_writes()));
         assert!(node.context.store().log_mark().sequence > before.sequence);
     });
 }
@@ -241,10 +241,10 @@ fn readies_accumulate_while_a_write_is_in_flight() {
             node.emit();
         }
         node.settle().await;
-        assert!(node.replica(|replica| replica.has_pending_writes()), "only the first was written");
+        assert!(node.replica(|replica| replica.log().has_pending_writes()), "only the first was written");
         node.emit();
         node.settle().await;
-        assert!(!node.replica(|replica| replica.has_pending_writes()), "one write covers both others");
+        assert!(!node.replica(|replica| replica.log().has_pending_writes()), "one write covers both others");
     });
 }
 
@@ -368,6 +368,19 @@ fn newer_replica_replaces_the_older_one() {
 }
 
 #[test]
+fn leader_wakes_history_reads_when_it_fails_all_requests() {
+    run(1, async |node| {
+        node.elect().await;
+        let watch = Notify::new();
+        node.replica(|replica| {
+            replica.led_history().unwrap().wake_read(1, WakeOn::Change, watch.clone());
+            replica.fail_all(&krita_node_base::failure::Failure::unavailable("removed"));
+        });
+        assert!(watch.notified().now_or_never().is_some(), "a watch must continue on another replica");
+    });
+}
+
+#[test]
 fn removed_replica_is_retained_for_a_snapshot_until_the_node_needs_a_new_one() {
     run(3, async |node| {
         let source = node.replica(|replica| replica.source().clone());
@@ -376,10 +389,11 @@ fn removed_replica_is_retained_for_a_snapshot_until_the_node_needs_a_new_one() {
             .views
             .hold(&source, &Scan { scan_id: 9, of_moment: true, ..Scan::default() }, view, true)
             .unwrap();
-        let watch = Notify::new();
-        node.replica(|replica| replica.wake_history_read(1, WakeOn::Change, watch.clone()));
+        let waiter = Notify::new();
+        let _subscription =
+            node.replica(|replica| replica.subscriptions().subscribe("k".into(), waiter.clone()));
         assert_eq!(node.contact(2, id(1, 1)).await, None);
-        assert!(watch.notified().now_or_never().is_some(), "a watch must continue on another replica");
+        assert!(waiter.notified().now_or_never().is_some(), "a wait must continue on another replica");
         assert_eq!(node.context.replicas.inspect_stored(SHARD, Replica::id), Some(id(1, 0)));
         assert!(node.context.store().shards().contains(&ShardId(SHARD)));
 

@@ -125,12 +125,16 @@ impl<R: Runtime> Core<R> {
         let may_skip_quorum = request.consistency == v1::Consistency::Any
             || matches!(request.operation, ShardOperation::Scan(_));
         let request = match may_skip_quorum && request.is_read() {
-            true => match replica.answer_unconfirmed(request) {
+            true => match replica.unconfirmed_reads().classify(request) {
                 Unconfirmed::No(request) => request,
-                Unconfirmed::Held(scan) => return replica.serve_held(scan, responder),
+                Unconfirmed::Pinned(scan) => {
+                    return replica.unconfirmed_reads().serve_pinned(scan, responder);
+                }
                 Unconfirmed::Released => return responder.message(&v1::ScanReply::default()),
                 Unconfirmed::Ended => return responder.fail(&reads::moment_ended()),
-                Unconfirmed::Any(operation) => return replica.serve_unconfirmed(operation, responder),
+                Unconfirmed::Any(operation) => {
+                    return replica.unconfirmed_reads().serve_stale(operation, responder);
+                }
             },
             false => request,
         };
@@ -145,8 +149,8 @@ impl<R: Runtime> Core<R> {
             return;
         }
         if !replica.is_leader() {
-            let leader = replica.leader_node();
-            let failure = replica.not_leader();
+            let leader = replica.group().leader_node();
+            let failure = replica.group().not_leader();
             drop(guard);
             return match leader.filter(|_| !request.forwarded) {
                 Some(node) => self.forward(node, request, responder),
@@ -190,9 +194,11 @@ impl<R: Runtime> Core<R> {
         let removed = guard.as_ref().and_then(|serving| serving.stored(request.shard));
         let request = match removed.filter(|_| request.view_holder().is_some()) {
             None => request,
-            Some(replica) => match replica.answer_unconfirmed(request) {
+            Some(replica) => match replica.unconfirmed_reads().classify(request) {
                 Unconfirmed::No(request) => request,
-                Unconfirmed::Held(scan) => return replica.serve_held(scan, responder),
+                Unconfirmed::Pinned(scan) => {
+                    return replica.unconfirmed_reads().serve_pinned(scan, responder);
+                }
                 Unconfirmed::Released => return responder.message(&v1::ScanReply::default()),
                 Unconfirmed::Ended | Unconfirmed::Any(_) => return responder.fail(&reads::moment_ended()),
             },
@@ -447,7 +453,9 @@ impl<R: Runtime> Core<R> {
             let guard = self.replicas.serving();
             let replica = guard.as_ref().and_then(|serving| serving.replicas.get(shard));
             let moves = self.peers.is_silent(asked)
-                && replica.and_then(Replica::leader_node).is_some_and(|leader| leader != asked);
+                && replica
+                    .and_then(|replica| replica.group().leader_node())
+                    .is_some_and(|leader| leader != asked);
             if moves && has_moved {
                 return;
             }

@@ -12,7 +12,6 @@ use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::core::Core;
 use crate::replica::Replica;
-use crate::replica::proposals::Stamp;
 use crate::replica::reads::{self, AsOf};
 
 /// How often whoever waits for a key looks whether a transaction still keeps it.
@@ -48,17 +47,17 @@ impl<R: Runtime> Core<R> {
             redirect.or_else(|| self.replication.disk_space.rejection(replica, write.operations.iter()))
         {
             // An earlier attempt may have been applied: then that is the answer.
-            return match replica.remembered(write.anchor(), write.request()) {
-                Some(outcome) => replica.answer_remembered(&write, responder, &outcome),
+            return match replica.state().remembered(write.anchor(), write.request()) {
+                Some(outcome) => replica.replier().reply_remembered(&write, responder, &outcome),
                 None => responder.fail(&failure),
             };
         }
         // One that was applied, and whose answer was lost, need not be replicated again.
         if write.is_large()
             && !replica.lifecycle().is_stopped()
-            && let Some(outcome) = replica.remembered(write.anchor(), write.request())
+            && let Some(outcome) = replica.state().remembered(write.anchor(), write.request())
         {
-            return replica.answer_remembered(&write, responder, &outcome);
+            return replica.replier().reply_remembered(&write, responder, &outcome);
         }
         if write.operations.iter().any(KeyOperation::needs_resolving)
             || !write.changes_data()
@@ -70,7 +69,7 @@ impl<R: Runtime> Core<R> {
             });
             return;
         }
-        replica.propose(self.stamp(), write, deadline, responder);
+        replica.proposer().propose(self.leader.stamp(), write, deadline, responder);
     }
 
     /// Whether a lock may be in the way. The gets of a batch count too: if they had to wait for a lock after its writes
@@ -97,7 +96,7 @@ impl<R: Runtime> Core<R> {
             let confirmed = self.barrier(shard, deadline).await;
             self.replicas.with_replica(shard, |replica| {
                 match confirmed.and_then(|as_of| as_of.check(replica.source())) {
-                    Ok(()) => replica.answer_reads(write, responder),
+                    Ok(()) => replica.replier().reply_to_gets(write, responder),
                     Err(failure) => responder.fail(&failure),
                 }
             });
@@ -111,7 +110,7 @@ impl<R: Runtime> Core<R> {
         // An earlier copy of the request may have been applied. Its outcome stands, whatever has happened to the keys.
         let remembered = |write: &Write| {
             self.replicas
-                .inspect(shard, |replica| replica.remembered(write.anchor(), write.request()))
+                .inspect(shard, |replica| replica.state().remembered(write.anchor(), write.request()))
                 .flatten()
         };
         let guard = match remembered(&write) {
@@ -119,15 +118,17 @@ impl<R: Runtime> Core<R> {
             None => Some(self.wait_and_resolve(shard, &mut write, deadline).await),
         };
         if let Some(outcome) = remembered(&write) {
-            self.replicas
-                .with_replica(shard, |replica| replica.answer_remembered(&write, responder, &outcome));
+            self.replicas.with_replica(shard, |replica| {
+                replica.replier().reply_remembered(&write, responder, &outcome)
+            });
             return;
         }
         if let Some(Err(failure)) = &guard {
             return responder.fail(failure);
         }
-        let stamp = self.stamp();
-        self.replicas.with_replica(shard, |replica| replica.propose(stamp, write, deadline, responder));
+        self.leader.with_stamp(shard, |replica, stamp| {
+            replica.proposer().propose(stamp, write, deadline, responder)
+        });
     }
 
     /// Waits for the write's keys, and resolves its conditions on values. The guard holds the keys until it is dropped.
@@ -143,10 +144,6 @@ impl<R: Runtime> Core<R> {
             self.resolve(shard, as_of, write, deadline).await?;
         }
         Ok(guard)
-    }
-
-    pub(crate) fn stamp(&self) -> Stamp {
-        Stamp { now: self.runtime.now(), clock_ms: self.clock.now_ms(), feature: self.meta.feature() }
     }
 
     /// Turns conditions on values and lists into conditions on one version. A wrong value is answered right here; but

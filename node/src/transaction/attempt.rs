@@ -12,7 +12,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::ring::{HashRange, Ring, slice_at, slice_of};
 use krita_proto::v1;
 
-use crate::replica::command_operation;
+use crate::replica::proposer::command_operation;
 use crate::transaction::finisher::Finisher;
 use crate::transaction::gets::get_all;
 use crate::transaction::host::{Host, HostExt as _, outcome_of, timeout_ms};

@@ -14,7 +14,7 @@ use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_runtime::Instant;
 
-use crate::replica::command_operation;
+use crate::replica::proposer::command_operation;
 use crate::replica::transfer::NewLocks;
 use crate::transaction::finisher::Finisher;
 use crate::transaction::freezes::{Freezes, is_frozen_first};

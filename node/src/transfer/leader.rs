@@ -4,7 +4,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::PinnedView;
-use krita_node_api::request::ClientRequest;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::Operation;
 use krita_node_machine::command::step::Step;
@@ -13,25 +12,18 @@ use krita_node_machine::{Machine, Outcome};
 use krita_raft::Term;
 use krita_runtime::{Instant, Runtime};
 
+use crate::context::leader_handle::{LeaderTerm, deposed};
 use crate::replica::Replica;
-use crate::replica::proposals::Stamp;
 use crate::replica::reads::read_failure;
 use crate::transfer::Transfers;
 
 /// How long a step of the leader's own may take.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Every method fails once the term has ended.
+/// A [`LeaderTerm`] whose methods also fail while the replica cannot serve as the leader, and once the core ends.
 pub(super) struct Leader<R: Runtime> {
     pub(super) transfers: Rc<Transfers<R>>,
-    shard: u32,
-    term: Term,
-}
-
-/// The state machine, if the replica leads a data shard and has applied everything that earlier leaders committed.
-pub(super) fn led_machine<R: Runtime>(replica: &Replica<R>) -> Option<&Machine> {
-    let is_led = replica.is_leader() && replica.lifecycle().may_serve() && replica.is_current();
-    replica.machine().data().filter(|_| is_led)
+    term: LeaderTerm<R>,
 }
 
 /// Pins the shard as it is now.
@@ -41,15 +33,15 @@ pub(super) fn pin<R: Runtime>(replica: &Replica<R>) -> Result<PinnedView<R>, Fai
 
 impl<R: Runtime> Leader<R> {
     pub(super) fn new(transfers: Rc<Transfers<R>>, replica: &Replica<R>) -> Self {
-        Self { transfers, shard: replica.shard(), term: replica.raft().term() }
+        Self { term: transfers.leader.term_of(replica), transfers }
     }
 
     pub(super) fn shard(&self) -> u32 {
-        self.shard
+        self.term.shard()
     }
 
     pub(super) fn term(&self) -> Term {
-        self.term
+        self.term.term()
     }
 
     pub(super) fn now(&self) -> Instant {
@@ -65,23 +57,21 @@ impl<R: Runtime> Leader<R> {
     }
 
     pub(super) fn inspect<T>(&self, read: impl FnOnce(&Replica<R>, &Machine) -> T) -> Result<T, Failure> {
-        let read = |replica: &Replica<R>| {
-            let is_valid = replica.raft().term() == self.term && !self.transfers.lifecycle.is_ending();
-            led_machine(replica).filter(|_| is_valid).map(|machine| read(replica, machine))
-        };
-        self.transfers.replicas.inspect(self.shard, read).flatten().ok_or_else(deposed)
+        let is_running = !self.transfers.lifecycle.is_ending();
+        let read = |replica: &Replica<R>| Some(read(replica, replica.led_machine().filter(|_| is_running)?));
+        self.term.inspect(read)?.ok_or_else(deposed)
     }
 
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut Replica<R>) -> T) -> Result<T, Failure> {
         self.inspect(|_, _| ())?;
-        self.transfers.replicas.with_replica(self.shard, change).ok_or_else(deposed)
+        self.term.change(change)
     }
 
     /// Waits until the replica has applied everything that was acknowledged before, by any leader.
     pub(super) async fn confirm(&self, deadline: Instant) -> Result<(), Failure> {
         let (replicas, now) = (&self.transfers.replicas, self.now());
         let confirmed =
-            replicas.with_replica(self.shard, |replica| replica.confirm_leadership(now, deadline));
+            replicas.with_replica(self.shard(), |replica| replica.confirm_leadership(now, deadline));
         let as_of = confirmed.ok_or_else(deposed)?.await.map_err(|_| deposed())??;
         self.inspect(|replica, _| as_of.check(replica.source()))?
     }
@@ -92,7 +82,7 @@ impl<R: Runtime> Leader<R> {
 
     /// Proposes a step without operations to this shard, and waits until it is applied.
     pub(super) async fn commit(&self, id: TransferId, action: TransferAction) -> Result<Outcome, Failure> {
-        let step = TransferStep { id, shard: self.shard, slice_count: self.slice_count()?, action };
+        let step = TransferStep { id, shard: self.shard(), slice_count: self.slice_count()?, action };
         self.commit_with(step, Vec::new(), self.now() + STEP_TIMEOUT).await
     }
 
@@ -103,15 +93,7 @@ impl<R: Runtime> Leader<R> {
         puts: Vec<Operation>,
         deadline: Instant,
     ) -> Result<Outcome, Failure> {
-        let Transfers { clock, meta, .. } = &*self.transfers;
-        let stamp = Stamp { now: self.now(), clock_ms: clock.now_ms(), feature: meta.feature() };
-        let outcome = self.change(|replica| {
-            replica.propose_step(stamp, ClientRequest::default(), puts, Step::Transfer(step), deadline)
-        })?;
-        outcome.await.map_err(|_| deposed())?
+        self.inspect(|_, _| ())?;
+        self.term.commit(Step::Transfer(step), puts, deadline).await
     }
-}
-
-pub(super) fn deposed() -> Failure {
-    Failure::unavailable("this replica no longer leads the shard")
 }

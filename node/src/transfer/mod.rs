@@ -28,7 +28,7 @@ use krita_node_machine::ownership::Stage;
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::cluster::host::ShardRequests;
-use crate::context::{Handles, LogClock, ReplicaSet};
+use crate::context::{Handles, LeaderHandle, ReplicaSet};
 use crate::peers::Peers;
 use crate::replica::Replica;
 use crate::replication::disk_space::DiskSpaceMonitor;
@@ -60,7 +60,7 @@ pub(crate) struct Transfers<R: Runtime> {
     node: Rc<LocalNode>,
     lifecycle: Rc<Lifecycle>,
     replicas: Rc<ReplicaSet<R>>,
-    clock: Rc<LogClock<R>>,
+    leader: LeaderHandle<R>,
     meta: Rc<MetaView>,
     peers: Rc<Peers<R>>,
     metrics: Rc<CoreMetrics>,
@@ -83,7 +83,7 @@ impl<R: Runtime> Transfers<R> {
             node: handles.node.clone(),
             lifecycle: handles.lifecycle.clone(),
             replicas: handles.replicas.clone(),
-            clock: handles.clock.clone(),
+            leader: LeaderHandle::new(handles),
             meta: handles.meta.clone(),
             peers: handles.peers.clone(),
             metrics: handles.metrics.clone(),
@@ -119,13 +119,13 @@ impl<R: Runtime> Transfers<R> {
             Work::Purge => upkeep::purge(&leader).await,
             Work::Reset => recovery::follow_map(&leader, &host).await,
         }
-        self.replicas.with_replica(leader.shard(), |replica| replica.set_transfer_progress(None));
+        self.replicas.with_replica(leader.shard(), |replica| replica.transfer_mut().set_progress(None));
         self.working.borrow_mut().remove(&leader.shard());
     }
 
     /// What the replica's shard needs now; nothing if the replica does not lead it.
     fn work_of(&self, replica: &Replica<R>) -> Option<Work> {
-        let ownership = leader::led_machine(replica)?.ownership();
+        let ownership = replica.led_machine()?.ownership();
         if self.needs_reset(replica, ownership) {
             return Some(Work::Reset);
         }

@@ -61,7 +61,10 @@ pub(super) async fn follow_map<R: Runtime>(leader: &Leader<R>, host: &impl Shard
         if let Some(problem) = &problem {
             tracing::warn!("{problem}");
         }
-        leader.transfers.replicas.with_replica(shard.0, |replica| replica.set_ownership_problem(problem));
+        leader
+            .transfers
+            .replicas
+            .with_replica(shard.0, |replica| replica.transfer_mut().set_ownership_problem(problem));
     };
     loop {
         let state = leader.transfers.meta.state().clone();

@@ -18,11 +18,12 @@ use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
 use crate::cluster::host::ShardRequests;
+use crate::context::leader_handle::deposed;
 use crate::replica::transfer::Drain;
 use crate::transfer::RETRY_INTERVAL;
 use crate::transfer::cursor::{Cursor, Part};
 use crate::transfer::export::{Exporter, JOURNAL_IMPORT_BYTES_MAX, JOURNAL_PAGES_MAX};
-use crate::transfer::leader::{Leader, STEP_TIMEOUT, deposed, pin};
+use crate::transfer::leader::{Leader, STEP_TIMEOUT, pin};
 use crate::transfer::pacing::{CatchUp, SealSchedule, SealTurn, rest_after};
 use crate::transfer::remote::{Remote, Report, share_of};
 use crate::transfer::service::{copied_bytes, ready_indexes};
@@ -270,7 +271,9 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
                 return Ok(RETRY_INTERVAL);
             }
         };
-        self.leader.change(|replica| replica.set_drain(Some(Drain { keys: Some(self.range), until })))?;
+        self.leader.change(|replica| {
+            replica.transfer_mut().set_drain(Some(Drain { keys: Some(self.range), until }))
+        })?;
         // This also shows that the target is available, which keeps the pause short.
         self.report = self.target.drain().await.ok();
         let can_take_over = |report: &Report| matches!(report.stage(self.target.id), Stage::Importing(_));
@@ -285,7 +288,7 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
         }
         self.sealed_at = Some(self.leader.now());
         self.leader.change(|replica| {
-            replica.set_drain(None);
+            replica.transfer_mut().set_drain(None);
             replica.wake_waiting_requests();
         })
     }
@@ -397,7 +400,7 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
             bytes_copied: cursor.bytes,
             bytes_total: estimate.max(cursor.bytes),
         };
-        self.leader.change(|replica| replica.set_transfer_progress(Some(progress)))
+        self.leader.change(|replica| replica.transfer_mut().set_progress(Some(progress)))
     }
 }
 

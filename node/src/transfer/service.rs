@@ -18,12 +18,13 @@ use krita_proto::feature::Feature;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
+use crate::context::leader_handle::deposed;
 use crate::replica::Replica;
 use crate::replica::receipts::record_bytes;
 use crate::replica::transfer::Drain;
 use crate::transfer::Transfers;
 use crate::transfer::cursor::Cursor;
-use crate::transfer::leader::{Leader, deposed};
+use crate::transfer::leader::Leader;
 use crate::transfer::remote::poll_duration;
 
 /// How often a waiting request checks the shard.
@@ -80,11 +81,11 @@ impl<R: Runtime> Transfers<R> {
         v1::TransferReply {
             ownership: machine.ownership().encode().unwrap_or_default(),
             ready_indexes: ready_indexes(machine).collect(),
-            stored_bytes: copied_bytes(replica) + replica.index_bytes(),
+            stored_bytes: copied_bytes(replica) + replica.state().index_bytes(),
             free_bytes: self.free_bytes(replica),
             in_use: transactions.decided().next().is_some()
                 || replica.source().views.has_snapshot_of(replica.shard()),
-            progress: replica.transfer_progress(),
+            progress: replica.transfer().progress(),
         }
     }
 
@@ -109,7 +110,7 @@ pub(super) fn ready_indexes(machine: &Machine) -> impl Iterator<Item = u64> + '_
 /// The approximate size of what a transfer of the whole shard would send. It errs high, for the disk space check.
 pub(super) fn copied_bytes<R: Runtime>(replica: &Replica<R>) -> u64 {
     let (store, shard) = (replica.store(), replica.engine_shard());
-    store.data_bytes_high(shard) + store.space_bytes(shard, HISTORY) + record_bytes(replica)
+    store.data_bytes_high(shard) + store.space_bytes(shard, HISTORY) + record_bytes(replica.state())
 }
 
 async fn propose<R: Runtime>(leader: &Leader<R>, command: &Bytes, deadline: Instant) -> Result<(), Failure> {
@@ -129,7 +130,7 @@ async fn propose<R: Runtime>(leader: &Leader<R>, command: &Bytes, deadline: Inst
         )));
     }
     if is_take_over {
-        leader.change(|replica| replica.set_drain(None))?;
+        leader.change(|replica| replica.transfer_mut().set_drain(None))?;
     }
     Ok(())
 }
@@ -154,7 +155,9 @@ async fn drain<R: Runtime>(leader: &Leader<R>, id: TransferId) -> Result<(), Fai
         return Ok(());
     }
     let now = leader.now();
-    leader.change(|replica| replica.set_drain(Some(Drain { keys: None, until: now + DRAIN_DURATION })))?;
+    leader.change(|replica| {
+        replica.transfer_mut().set_drain(Some(Drain { keys: None, until: now + DRAIN_DURATION }))
+    })?;
     let is_drained = |machine: &Machine| {
         let (mut prepared, locks) = (machine.transactions().prepared(), machine.transactions().locks());
         !prepared.any(|id| locks.holds_ranges(&id) || locks.is_frozen_by(&id))

@@ -44,7 +44,7 @@ async fn purge_page<R: Runtime>(leader: &Leader<R>) -> Result<Option<Duration>, 
     let Some(leftovers) = ownership.leftovers() else { return Ok(None) };
     let (id, phase) = (ownership.last_transfer(), Phase::Purging.name().to_owned());
     let progress = v1::TransferProgress { job: id.0, phase, ..Default::default() };
-    leader.change(|replica| replica.set_transfer_progress(Some(progress)))?;
+    leader.change(|replica| replica.transfer_mut().set_progress(Some(progress)))?;
     let page = page_from(&view?, &leftovers.next).await?;
     let (keys, slots): (Vec<_>, Vec<_>) =
         page.items.into_iter().filter(|(key, _)| !ownership.owns_key(key)).unzip();

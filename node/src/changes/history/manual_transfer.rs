@@ -119,7 +119,13 @@ impl<'a> ManualTransfer<'a> {
         let stamp = Stamp { now, clock_ms, feature: Feature::Sharding.version() };
         let step = Step::Transfer(TransferStep { id: self.id, shard, slice_count: 2, action });
         let outcome = self.context.replicas.with_replica(shard, |replica| {
-            replica.propose_step(stamp, ClientRequest::default(), puts, step, now + Duration::from_secs(1))
+            replica.proposer().propose_step(
+                stamp,
+                ClientRequest::default(),
+                puts,
+                step,
+                now + Duration::from_secs(1),
+            )
         });
         let outcome = outcome.expect("the replica exists").await.expect("the replica answers");
         assert_eq!(outcome.expect("the replica leads"), Outcome::Finished);

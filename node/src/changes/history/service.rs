@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use krita_engine::PinnedView;
-use krita_node_api::context::MetaView;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::history::HistoryStep;
@@ -25,10 +24,10 @@ use krita_runtime::{Instant, Notify, Runtime, TaskClass, timeout};
 use crate::changes::history::api::{RANGES_MAX, RangeAfter};
 use crate::changes::history::page::{ShardPage, position_from_wire, position_to_wire};
 use crate::context::fan_out::{BATCH_SHARDS_MAX, requested_part};
-use crate::context::{Handles, LogClock, ReplicaSet};
+use crate::context::{Handles, LeaderHandle, ReplicaSet};
 use crate::peers::Peers;
 use crate::replica::Replica;
-use crate::replica::history::{Resolved, WakeOn};
+use crate::replica::history::{LedHistory, Resolved, WakeOn};
 use crate::replica::proposals::Stamp;
 use crate::replica::reads::index_failure;
 
@@ -55,8 +54,7 @@ const RESOLVE_MAX: u64 = CLOCK_MAX.midpoint(VERSION_MAX);
 pub(crate) struct HistoryService<R: Runtime> {
     runtime: R,
     replicas: Rc<ReplicaSet<R>>,
-    clock: Rc<LogClock<R>>,
-    meta: Rc<MetaView>,
+    leader: LeaderHandle<R>,
     peers: Rc<Peers<R>>,
     last_id: Cell<u64>,
     in_progress: Cell<usize>,
@@ -105,8 +103,7 @@ impl<R: Runtime> HistoryService<R> {
         Self {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),
-            clock: handles.clock.clone(),
-            meta: handles.meta.clone(),
+            leader: LeaderHandle::new(handles),
             peers: handles.peers.clone(),
             last_id: Cell::new(0),
             in_progress: Cell::new(0),
@@ -171,8 +168,10 @@ impl<R: Runtime> HistoryService<R> {
         }
         if let Some(serving) = self.replicas.serving_mut().as_mut() {
             for shard in &shards {
-                if let Some(replica) = serving.replicas.get_mut(shard.requested.shard) {
-                    replica.forget_history_read(request.id);
+                if let Some(role) =
+                    serving.replicas.get_mut(shard.requested.shard).and_then(Replica::role_mut)
+                {
+                    role.forget_history_read(request.id);
                 }
             }
         }
@@ -214,8 +213,7 @@ impl<R: Runtime> HistoryService<R> {
 
     /// Does the part of [`Self::advance`] that needs the replica. Returns a view if there may be changes to read.
     fn inspect(&self, request: &Request, shard: &mut ShardRead) -> Result<Option<PinnedView<R>>, Failure> {
-        let stamp =
-            Stamp { now: self.runtime.now(), clock_ms: self.clock.now_ms(), feature: self.meta.feature() };
+        let stamp = self.leader.stamp();
         let mut guard = self.replicas.serving_mut();
         let serving = guard.as_mut().ok_or_else(|| self.replicas.not_serving())?;
         let replica = serving.replicas.get_mut(shard.requested.shard).ok_or_else(no_replica)?;
@@ -270,24 +268,24 @@ impl ShardRead {
         replica: &mut Replica<R>,
         stamp: Stamp,
     ) -> Result<Option<PinnedView<R>>, Failure> {
+        let mut history = replica.led_history()?;
         // On every inspection, because the promise below would not hold for a range that has been sealed.
-        self.page.set_filter(replica.history_filter(self.part)?);
+        self.page.set_filter(history.filter(self.part)?);
         match request.mode {
-            Mode::Start => self.start_recording(request, replica, stamp)?,
+            Mode::Start => self.start_recording(request, &mut history, stamp)?,
             Mode::Resolve | Mode::Fetch | Mode::Wait => {
-                self.page.check(replica.led_history()?, self.part, &request.ranges)?;
+                self.page.check(history.replicated(), self.part, &request.ranges)?;
                 self.recording = Recording::Active;
-                extend_recordings(request, replica, stamp)?;
+                extend_recordings(request, &mut history, stamp)?;
             }
         }
         let ranges = request.ranges.iter().map(|range| &range.range);
-        self.resolved = replica.resolve_history(stamp, request.target, ranges)?;
-        let history = replica.led_history()?;
-        let (newest, resolved) = (history.buckets().newest(), self.resolved.version);
-        self.latest = history.latest();
+        self.resolved = history.resolve(stamp, request.target, ranges)?;
+        let (newest, resolved) = (history.replicated().buckets().newest(), self.resolved.version);
+        self.latest = history.replicated().latest();
         let is_caught_up = request.mode == Mode::Wait && newest <= resolved;
         let wake_on = if is_caught_up { WakeOn::Change } else { WakeOn::Entry };
-        replica.wake_history_read(request.id, wake_on, request.notify.clone());
+        history.wake_read(request.id, wake_on, request.notify.clone());
         match request.mode {
             Mode::Start | Mode::Resolve => Ok(None),
             Mode::Fetch | Mode::Wait if self.page.next().version > newest.min(resolved) => {
@@ -302,14 +300,13 @@ impl ShardRead {
         }
     }
 
-    fn start_recording<R: Runtime>(
+    fn start_recording(
         &mut self,
         request: &Request,
-        replica: &mut Replica<R>,
+        history: &mut LedHistory<'_>,
         stamp: Stamp,
     ) -> Result<(), Failure> {
-        let (recordings, now_ms) =
-            (replica.led_history()?.recordings(), replica.log_time_at(stamp.now, stamp.clock_ms));
+        let (recordings, now_ms) = (history.replicated().recordings(), history.log_time_ms(stamp));
         let ranges = request.ranges.iter().map(|range| &range.range);
         // An entry that stops an idle recording may already be in the log.
         if ranges
@@ -317,11 +314,11 @@ impl ShardRead {
             .all(|range| recordings.coverage(range).is_some_and(|coverage| coverage.until_ms >= now_ms))
         {
             self.recording = Recording::Active;
-            return extend_recordings(request, replica, stamp);
+            return extend_recordings(request, history, stamp);
         }
         if self.recording == Recording::Unknown {
             let step = HistoryStep::Record(recordings.due(ranges, now_ms));
-            replica.propose_history(stamp, step)?;
+            history.propose(stamp, step)?;
             self.recording = Recording::Proposed;
         }
         Ok(())
@@ -348,17 +345,12 @@ impl ShardRead {
 }
 
 /// Extends the recordings of the request's ranges if that is due, without waiting for the entry.
-fn extend_recordings<R: Runtime>(
-    request: &Request,
-    replica: &mut Replica<R>,
-    stamp: Stamp,
-) -> Result<(), Failure> {
-    let (recordings, now_ms) =
-        (replica.led_history()?.recordings(), replica.log_time_at(stamp.now, stamp.clock_ms));
+fn extend_recordings(request: &Request, history: &mut LedHistory<'_>, stamp: Stamp) -> Result<(), Failure> {
+    let (recordings, now_ms) = (history.replicated().recordings(), history.log_time_ms(stamp));
     let due = recordings.due(request.ranges.iter().map(|range| &range.range), now_ms);
-    match due.is_empty() || replica.has_pending_history_step() {
+    match due.is_empty() || history.has_pending_step() {
         true => Ok(()),
-        false => replica.propose_history(stamp, HistoryStep::Record(due)),
+        false => history.propose(stamp, HistoryStep::Record(due)),
     }
 }
 

@@ -54,7 +54,7 @@ impl<R: Runtime> SpaceLimit<R> {
         let free_bytes =
             of_quorum(replica.raft().configuration(), |voter| self.free_bytes(replica, voter, now));
         let bytes_max = free_bytes / 100 * share.percent / share.replicas_per_node;
-        let counted = replica.history().map_or(0, |history| history.buckets().bytes());
+        let counted = replica.state().history().map_or(0, |history| history.buckets().bytes());
         if counted <= bytes_max {
             return bytes_max;
         }

@@ -114,7 +114,7 @@ impl Fixture {
     }
 
     pub(super) fn history(&self, shard: u32) -> History {
-        self.replica(shard, |replica| replica.history().cloned()).expect("a data shard")
+        self.replica(shard, |replica| replica.state().history().cloned()).expect("a data shard")
     }
 
     /// The number of entries in the logs of both shards.
@@ -143,8 +143,9 @@ impl Fixture {
         let clock_ms = self.node.context.clock.now_ms() + ahead_ms;
         let stamp = Stamp { now: self.now(), clock_ms, feature: Feature::Watch.version() };
         let (request, deadline) = (ClientRequest::default(), stamp.now + SECOND);
-        let outcome =
-            self.replica(shard, |replica| replica.propose_step(stamp, request, operations, step, deadline));
+        let outcome = self.replica(shard, |replica| {
+            replica.proposer().propose_step(stamp, request, operations, step, deadline)
+        });
         outcome.await.expect("the replica answers").expect("the replica leads")
     }
 

@@ -16,8 +16,7 @@ use krita_proto::keys::prefix_end;
 use krita_runtime::{Instant, Notify, Runtime, timeout};
 
 use crate::changes::history::space::{Share, SpaceLimit};
-use crate::context::{Handles, LogClock, ReplicaSet};
-use crate::replica::proposals::Stamp;
+use crate::context::{Handles, LeaderHandle, ReplicaSet};
 use crate::replica::source::Counters;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -33,7 +32,7 @@ pub(crate) struct HistoryUpkeep<R: Runtime> {
     runtime: R,
     lifecycle: Rc<Lifecycle>,
     replicas: Rc<ReplicaSet<R>>,
-    clock: Rc<LogClock<R>>,
+    leader: LeaderHandle<R>,
     meta: Rc<MetaView>,
     space: SpaceLimit<R>,
     counters: Rc<Counters>,
@@ -57,7 +56,7 @@ impl<R: Runtime> HistoryUpkeep<R> {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
             replicas: handles.replicas.clone(),
-            clock: handles.clock.clone(),
+            leader: LeaderHandle::new(handles),
             meta: handles.meta.clone(),
             space: SpaceLimit::new(handles),
             counters: handles.counters.clone(),
@@ -81,8 +80,7 @@ impl<R: Runtime> HistoryUpkeep<R> {
 
     /// Proposes at most one entry for each shard.
     pub(super) fn maintain(&self) {
-        let stamp =
-            Stamp { now: self.runtime.now(), clock_ms: self.clock.now_ms(), feature: self.meta.feature() };
+        let stamp = self.leader.stamp();
         let Some(state) = self.meta.state().clone().filter(|_| stamp.feature >= Feature::Watch.version())
         else {
             return;
@@ -91,22 +89,19 @@ impl<R: Runtime> HistoryUpkeep<R> {
         let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else { return };
         for replica in serving.replicas.values_mut().filter(|replica| replica.is_leader()) {
-            let (Ok(history), Some(machine)) = (replica.led_history(), replica.machine().data()) else {
-                continue;
-            };
-            if replica.has_pending_history_step() {
-                continue;
-            }
+            let is_idle = replica.led_history().is_ok_and(|history| !history.has_pending_step());
+            let Some(machine) = replica.led_machine().filter(|_| is_idle) else { continue };
             let bytes_max = self.space.bytes_max(replica, share, stamp.now);
-            let has_led =
-                |grace| stamp.now.since_origin() >= grace && replica.has_even_time_since(stamp.now - grace);
-            let now_ms = replica.log_time_at(stamp.now, stamp.clock_ms);
+            let has_led = |grace| {
+                stamp.now.since_origin() >= grace && replica.state().has_even_time_since(stamp.now - grace)
+            };
+            let now_ms = replica.state().log_time_at(stamp.now, stamp.clock_ms);
             let Some(step) = policy.next_step(machine, has_led, bytes_max, now_ms) else { continue };
             let by_age = Retention { retain_ms: policy.retain_ms, bytes_max: u64::MAX };
             let trimmed = if let HistoryStep::Trim(through) = step { Some(through) } else { None };
-            let early = trimmed.filter(|_| trimmed > history.buckets().excess(by_age, now_ms));
+            let early = trimmed.filter(|_| trimmed > machine.history().buckets().excess(by_age, now_ms));
             // After a failure, the next pass tries again.
-            if replica.propose_history(stamp, step).is_ok()
+            if replica.led_history().and_then(|mut history| history.propose(stamp, step)).is_ok()
                 && let Some(through) = early
             {
                 self.report_trim_for_space(replica.shard(), through, bytes_max, stamp.now);

@@ -137,7 +137,9 @@ fn backlog_of_expired_keys_does_not_delay_a_lease() {
 fn overdue_lease_admits_no_new_lock_until_it_has_ended() {
     run(async |shard| {
         let refuses = |operations: &[KeyOperation], ranges: &[KeyRange]| {
-            shard.replica(|replica| replica.has_ending_lease(operations, ranges, shard.context.runtime.now()))
+            shard.replica(|replica| {
+                replica.state().deadlines().has_ending_lease(operations, ranges, shard.context.runtime.now())
+            })
         };
         shard.start_sweeper();
         let version = shard.write(grant(500)).await.version;

@@ -22,7 +22,7 @@ impl Fixture {
     async fn count_for(&self, transaction: TransactionId) -> Result<u64, Failure> {
         let (range, basis) = (KeyRange::default(), Basis::Lock(transaction.number));
         let (source, time) =
-            self.replica(|replica| (replica.source().clone(), replica.time_of_range(basis, &range)));
+            self.replica(|replica| (replica.source().clone(), replica.state().time_of_range(basis, &range)));
         Ok(content_of(&source, AsOf::now(&source), &time, &range, None, 100).await?.keys)
     }
 }
@@ -85,7 +85,7 @@ fn range_check_and_atomic_read_judge_at_the_time_of_their_locks() {
             transaction: 1,
             receipt: None,
         };
-        shard.replica(|replica| replica.answer_reads(write, responder));
+        shard.replica(|replica| replica.replier().reply_to_gets(write, responder));
         assert!(gets.result::<v1::BatchReply>().await.unwrap().results[0].existed);
 
         shard.commit(first).await;

@@ -30,8 +30,10 @@ use prost::Message as _;
 use super::*;
 use crate::context::testing::{self, TestContext};
 use crate::replica::applying::Applied;
+use crate::replica::proposals::Stamp;
+use crate::replica::proposer::command_operation;
 use crate::replica::reads::{PendingRead, Read};
-use crate::replica::{Replica, command_operation, raft_time};
+use crate::replica::{Replica, raft_time};
 use crate::replication::Replication;
 
 mod keys;
@@ -206,7 +208,7 @@ impl Fixture {
     pub(crate) fn send_write(&self, request_id: v1::RequestId, operations: Vec<KeyOperation>) -> Pending {
         let ((responder, pending), stamp) = (self.responder(), self.stamp());
         let write = Write { operations, request_id, is_batch: true, transaction: 0, receipt: None };
-        self.replica(|replica| replica.propose(stamp, write, stamp.now + TIMEOUT, responder));
+        self.replica(|replica| replica.proposer().propose(stamp, write, stamp.now + TIMEOUT, responder));
         pending
     }
 
@@ -263,8 +265,9 @@ impl Fixture {
 
     pub(crate) async fn step(&self, operations: Vec<Operation>, step: Step) -> Outcome {
         let (stamp, request) = (self.stamp(), ClientRequest::default());
-        let outcome = self
-            .replica(|replica| replica.propose_step(stamp, request, operations, step, stamp.now + TIMEOUT));
+        let outcome = self.replica(|replica| {
+            replica.proposer().propose_step(stamp, request, operations, step, stamp.now + TIMEOUT)
+        });
         outcome.await.unwrap().expect("the step is applied")
     }
 

@@ -50,10 +50,10 @@ fn imported_keys_keep_their_versions_and_count_once_they_are_owned() {
         let state = |version| KeyState { version, deadline: Deadline::NONE };
         let keys = [("large", vec![7; 1 << 20].into(), state(9)), ("small", "1".into(), state(4))];
         import(&shard, &keys, LeaseTtls::Full).await;
-        assert_eq!(shard.replica(|replica| replica.owned_keys_estimate()), 0);
+        assert_eq!(shard.replica(|replica| replica.state().owned_keys_estimate()), 0);
         take_over(&shard, 1).await;
         shard.checkpoint().await;
-        assert_eq!(shard.replica(|replica| replica.owned_keys_estimate()), 2);
+        assert_eq!(shard.replica(|replica| replica.state().owned_keys_estimate()), 2);
         for (key, value, state) in keys {
             let reply = shard.get(key).await;
             assert!(reply.value == value && reply.version == state.version);

@@ -144,8 +144,8 @@ impl Fixture {
             feature: Feature::Queries.version(),
         };
         let (request, deadline) = (ClientRequest::default(), stamp.now + SECOND);
-        let outcome =
-            self.replica(|replica| replica.propose_step(stamp, request, operations, step, deadline));
+        let outcome = self
+            .replica(|replica| replica.proposer().propose_step(stamp, request, operations, step, deadline));
         outcome.await.expect("the replica answers")
     }
 

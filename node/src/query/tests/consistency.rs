@@ -62,7 +62,10 @@ fn query_waits_for_a_prepared_write_in_its_range() {
             condition: None,
         };
         let now = fixture.context.runtime.now();
-        assert!(fixture.replica(2, |replica| replica.is_scan_next(&[next], now)), "new transactions wait");
+        assert!(
+            fixture.replica(2, |replica| replica.blocked().has_starving_scan(&[next], now)),
+            "new transactions wait"
+        );
         fixture.commit(2, transaction).await;
         assert_eq!(both.await, ("1".to_owned(), "1".to_owned()));
     });

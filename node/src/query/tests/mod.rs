@@ -166,7 +166,7 @@ impl Fixture {
         let now = self.context.runtime.now();
         let stamp = Stamp { now, clock_ms: self.context.clock.now_ms(), feature: Feature::Queries.version() };
         let propose = |replica: &mut Replica<_>| {
-            replica.propose_step(stamp, ClientRequest::default(), operations, step, now + TIMEOUT)
+            replica.proposer().propose_step(stamp, ClientRequest::default(), operations, step, now + TIMEOUT)
         };
         self.replica(shard, propose).await.expect("the replica answers").expect("the replica leads")
     }

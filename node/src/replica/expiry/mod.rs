@@ -7,21 +7,21 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_channel::oneshot;
 use krita_engine::{Change, Deadline, Space};
 use krita_node_api::request::{ClientRequest, KeyOperation};
-use krita_node_base::failure::Failure;
+use krita_node_machine::Machine;
 use krita_node_machine::command::Sweep;
 use krita_node_machine::command::step::{KeyRange, Step};
 use krita_node_machine::command::transfer::TransferAction;
 use krita_node_machine::expiry::{Queue, parse_queue_item};
 use krita_node_machine::transactions::Transactions;
-use krita_node_machine::{Machine, Outcome};
 use krita_runtime::{Instant, Notify, Runtime};
 
 use crate::replica::Replica;
 use crate::replica::blocked::Blocked;
 use crate::replica::proposals::Stamp;
+use crate::replica::proposer::PendingOutcome;
+use crate::replica::state::ShardState;
 
 mod ending_leases;
 mod lease_timers;
@@ -39,12 +39,10 @@ pub(crate) use read_time::{Basis, Obstacle, Postponed, ReadTime};
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a replica knows about its deadlines, beyond the replicated state.
-pub(super) struct Deadlines {
+pub(crate) struct Deadlines {
     /// By [`Queue`].
     earliest: [Earliest; Queue::ALL.len()],
     ending: EndingLeases,
-    /// A sweep with at least this log time is in the log of the current leadership.
-    proposed_ms: u64,
     /// The number of queue items inserted since the sweeper last took it.
     inserts: Cell<u64>,
 }
@@ -82,12 +80,39 @@ impl PostponedReads {
 impl Deadlines {
     /// For a state that was restored from a checkpoint or a Raft snapshot: any key may be due.
     pub(super) fn new() -> Self {
-        Self {
-            earliest: Default::default(),
-            ending: EndingLeases::default(),
-            proposed_ms: 0,
-            inserts: Cell::new(0),
-        }
+        Self { earliest: Default::default(), ending: EndingLeases::default(), inserts: Cell::new(0) }
+    }
+
+    /// The number of queue items inserted since the last call.
+    pub(crate) fn take_queue_inserts(&self) -> u64 {
+        self.inserts.take()
+    }
+
+    /// Called when the sweeper starts to read the queue. Returns a log time below which the queue has no item.
+    pub(crate) fn begin_reading_queue(&mut self, queue: Queue) -> u64 {
+        let read_ms = self.earliest_ms(queue);
+        self.earliest[queue as usize] = Earliest { read_ms, inserted_ms: u64::MAX };
+        read_ms
+    }
+
+    /// Records the log time of the first item that the sweeper found; `None` if the queue was empty.
+    pub(crate) fn end_reading_queue(&mut self, queue: Queue, first_ms: Option<u64>) {
+        self.earliest[queue as usize].read_ms = first_ms.unwrap_or(u64::MAX);
+    }
+
+    /// Whether locking these keys and ranges would postpone the end of an overdue lease.
+    pub(crate) fn has_ending_lease(
+        &self,
+        operations: &[KeyOperation],
+        ranges: &[KeyRange],
+        now: Instant,
+    ) -> bool {
+        self.ending.overlaps(operations.iter().map(|operation| &operation.key), ranges, now)
+    }
+
+    /// What a read must wait for before it pins a view for later pages, which cannot wait for the log.
+    pub(super) fn obstacle_to_pinning(&self, time: &ReadTime) -> Option<Postponed> {
+        time.obstacle_to_pinning(self.earliest_ms(Queue::Ttls))
     }
 
     /// Records the changes of a command that is being applied.
@@ -149,39 +174,7 @@ impl Deadlines {
     }
 }
 
-/// What the sweeper needs.
-impl<R: Runtime> Replica<R> {
-    /// A lower bound on the log time of the queue's first item, if this replica leads and that time has come; 0 if the
-    /// queue has not been read yet.
-    pub(crate) fn due_since_ms(&self, queue: Queue, now: Instant) -> Option<u64> {
-        let earliest_ms = self.deadlines.earliest_ms(queue);
-        let may_sweep = self.machine.has_deadlines() && self.is_leader() && self.lifecycle.may_serve();
-        (may_sweep && earliest_ms <= self.log_time_now(now)).then_some(earliest_ms)
-    }
-
-    /// The number of queue items inserted since the last call; 0 unless this replica leads.
-    pub(crate) fn take_queue_inserts(&self) -> u64 {
-        let inserts = self.deadlines.inserts.take();
-        if self.is_leader() { inserts } else { 0 }
-    }
-
-    /// The log time that a command would get now.
-    pub(crate) fn log_time_now(&self, now: Instant) -> u64 {
-        self.log_time_at(now, self.source.clock.get().tell(now))
-    }
-
-    /// Called when the sweeper starts to read the queue. Returns a log time below which the queue has no item.
-    pub(crate) fn begin_reading_queue(&mut self, queue: Queue) -> u64 {
-        let read_ms = self.deadlines.earliest_ms(queue);
-        self.deadlines.earliest[queue as usize] = Earliest { read_ms, inserted_ms: u64::MAX };
-        read_ms
-    }
-
-    /// Records the log time of the first item that the sweeper found; `None` if the queue was empty.
-    pub(crate) fn end_reading_queue(&mut self, queue: Queue, first_ms: Option<u64>) {
-        self.deadlines.earliest[queue as usize].read_ms = first_ms.unwrap_or(u64::MAX);
-    }
-
+impl<R: Runtime> ShardState<R> {
     /// What is left of a lease on the monotonic clock, in milliseconds; 0 for any other key. It is never 0 for an
     /// incoming lease, which the source may renew and hand over before a sweep is applied.
     pub(crate) fn lease_remaining_ms(&self, key: &[u8], deadline: Deadline, now: Instant) -> u32 {
@@ -193,53 +186,6 @@ impl<R: Runtime> Replica<R> {
         remaining_ms.max(u32::from(!is_owned))
     }
 
-    /// Whether this replica leads a shard that may have leases, and should propose a lease checkpoint.
-    pub(crate) fn is_lease_checkpoint_due(&self, now: Instant) -> bool {
-        let earliest_ms = self.deadlines.earliest_ms(Queue::Leases);
-        let may_have_leases = self.machine.has_deadlines() && earliest_ms != u64::MAX;
-        if !(may_have_leases && self.is_leader() && self.is_current() && self.lifecycle.may_serve()) {
-            return false;
-        }
-        let until_first_due = Duration::from_millis(earliest_ms.saturating_sub(self.log_time_now(now)));
-        self.source.leases.borrow().is_checkpoint_due(self.raft.term(), until_first_due, now)
-    }
-
-    /// Proposes a lease checkpoint. If it is lost, the next one covers its time too.
-    pub(crate) fn propose_lease_checkpoint(&mut self, stamp: Stamp) {
-        let step = self.source.leases.borrow_mut().begin_checkpoint(self.raft.term(), stamp.now);
-        drop(self.propose_step(
-            stamp,
-            ClientRequest::default(),
-            Vec::new(),
-            step,
-            stamp.now + CHECKPOINT_TIMEOUT,
-        ));
-    }
-
-    /// Whether locking these keys and ranges would postpone the end of an overdue lease.
-    pub(crate) fn has_ending_lease(
-        &self,
-        operations: &[KeyOperation],
-        ranges: &[KeyRange],
-        now: Instant,
-    ) -> bool {
-        self.deadlines.ending.overlaps(operations.iter().map(|operation| &operation.key), ranges, now)
-    }
-
-    /// Proposes a sweep. The outcome comes once it is applied.
-    pub(crate) fn propose_sweep(
-        &mut self,
-        stamp: Stamp,
-        sweep: Sweep,
-    ) -> oneshot::Receiver<Result<Outcome, Failure>> {
-        self.deadlines.ending.record(&sweep, stamp.now);
-        let deadline = stamp.now + SWEEP_TIMEOUT;
-        self.propose_step(stamp, ClientRequest::default(), Vec::new(), Step::Expire(sweep), deadline)
-    }
-}
-
-/// What reads need.
-impl<R: Runtime> Replica<R> {
     /// The time of a read of these keys from the current state.
     #[inline]
     pub(super) fn time_of_keys<'a>(&self, basis: Basis, keys: impl Iterator<Item = &'a Bytes>) -> ReadTime {
@@ -249,31 +195,12 @@ impl<R: Runtime> Replica<R> {
         }
     }
 
-    /// The same for a range.
+    /// The time of a read of this range from the current state.
     pub(crate) fn time_of_range(&self, basis: Basis, range: &KeyRange) -> ReadTime {
         match self.machine.has_deadlines() {
             true => self.read_time(basis, |transactions| LockTimes::of_range(transactions, range)),
             false => ReadTime::default(),
         }
-    }
-
-    /// What a read must wait for before it pins a view for later pages, which cannot wait for the log.
-    pub(super) fn obstacle_to_pinning(&self, time: &ReadTime) -> Option<Postponed> {
-        time.obstacle_to_pinning(self.deadlines.earliest_ms(Queue::Ttls))
-    }
-
-    /// Blocks a read until its obstacle is gone. If that is the log time, one entry advances it for all such reads.
-    pub(crate) fn postpone(&mut self, stamp: Stamp, read: Blocked, postponed: Postponed) {
-        if let Obstacle::LogTime(time_ms) = postponed.obstacle
-            && time_ms > self.deadlines.proposed_ms.max(self.machine.log_time_ms())
-        {
-            let stamp = Stamp { clock_ms: stamp.clock_ms.max(time_ms), ..stamp };
-            if let Ok(Some(Err(failure))) = self.propose_sweep(stamp, Sweep::default()).try_recv() {
-                return read.fail(failure);
-            }
-            self.deadlines.proposed_ms = stamp.clock_ms;
-        }
-        self.resume_or_block(read, postponed);
     }
 
     /// Whether the obstacle is still there.
@@ -284,20 +211,12 @@ impl<R: Runtime> Replica<R> {
         }
     }
 
-    /// Called when leadership ends: the entry that postponed reads wait for may be lost.
-    pub(super) fn abandon_postponed(&mut self) {
-        self.deadlines.proposed_ms = 0;
-        let failure = self.not_leader();
-        let postponed = self.blocked.extract_if(.., |blocked| matches!(blocked, Blocked::Postponed { .. }));
-        postponed.for_each(|blocked| blocked.fail(failure.clone()));
-    }
-
     fn read_time(&self, basis: Basis, locks_of: impl FnOnce(&Transactions) -> LockTimes) -> ReadTime {
         let transactions = self.machine.transactions().filter(|known| !known.locks().is_empty());
         let lock_of = |number| transactions?.prepared().find(|id| id.number == number);
         let applied_ms = self.machine.log_time_ms();
         let now = || (applied_ms, Basis::Since(self.log_time_now(self.source.runtime.now())));
-        let (judged_ms, basis) = match basis {
+        let (evaluated_ms, basis) = match basis {
             Basis::Now => now(),
             Basis::Since(_) | Basis::Applied => (applied_ms, basis),
             Basis::Lock(number) => {
@@ -305,6 +224,63 @@ impl<R: Runtime> Replica<R> {
                 lock.map_or_else(now, |lock| (lock.at_ms, basis))
             }
         };
-        ReadTime { judged_ms, basis, locks: transactions.map(locks_of).map(Rc::new) }
+        ReadTime { evaluated_ms, basis, locks: transactions.map(locks_of).map(Rc::new) }
+    }
+}
+
+impl<R: Runtime> Replica<R> {
+    /// A lower bound on the log time of the queue's first item, if this replica leads and that time has come; 0 if the
+    /// queue has not been read yet.
+    pub(crate) fn due_since_ms(&self, queue: Queue, now: Instant) -> Option<u64> {
+        let earliest_ms = self.state.deadlines.earliest_ms(queue);
+        let may_sweep = self.state.machine.has_deadlines() && self.is_leader() && self.lifecycle.may_serve();
+        (may_sweep && earliest_ms <= self.state.log_time_now(now)).then_some(earliest_ms)
+    }
+
+    /// Whether this replica leads a shard that may have leases, and should propose a lease checkpoint.
+    pub(crate) fn is_lease_checkpoint_due(&self, now: Instant) -> bool {
+        let earliest_ms = self.state.deadlines.earliest_ms(Queue::Leases);
+        if earliest_ms == u64::MAX || !self.led_machine().is_some_and(Machine::has_deadlines) {
+            return false;
+        }
+        let until_first_due = Duration::from_millis(earliest_ms.saturating_sub(self.state.log_time_now(now)));
+        self.state.source.leases.borrow().is_checkpoint_due(self.raft().term(), until_first_due, now)
+    }
+
+    /// Proposes a lease checkpoint. If it is lost, the next one covers its time too.
+    pub(crate) fn propose_lease_checkpoint(&mut self, stamp: Stamp) {
+        let step = self.state.source.leases.borrow_mut().begin_checkpoint(self.raft().term(), stamp.now);
+        let deadline = stamp.now + CHECKPOINT_TIMEOUT;
+        drop(self.proposer().propose_step(stamp, ClientRequest::default(), Vec::new(), step, deadline));
+    }
+
+    /// Proposes a sweep, and rejects new locks on the leases that it ends.
+    pub(crate) fn propose_sweep(&mut self, stamp: Stamp, sweep: Sweep) -> PendingOutcome {
+        self.state.deadlines.ending.record(&sweep, stamp.now);
+        let deadline = stamp.now + SWEEP_TIMEOUT;
+        self.proposer().propose_step(
+            stamp,
+            ClientRequest::default(),
+            Vec::new(),
+            Step::Expire(sweep),
+            deadline,
+        )
+    }
+
+    /// Blocks a read until its obstacle is gone. If that is the log time, one entry advances it for all such reads.
+    pub(crate) fn postpone(&mut self, stamp: Stamp, read: Blocked, postponed: Postponed) {
+        let proposed_ms = self.role.as_ref().map_or(0, |role| role.sweep_proposed_ms);
+        if let Obstacle::LogTime(time_ms) = postponed.obstacle
+            && time_ms > proposed_ms.max(self.state.machine.log_time_ms())
+        {
+            let stamp = Stamp { clock_ms: stamp.clock_ms.max(time_ms), ..stamp };
+            if let Ok(Some(Err(failure))) = self.propose_sweep(stamp, Sweep::default()).try_recv() {
+                return read.fail(failure);
+            }
+            if let Some(role) = &mut self.role {
+                role.sweep_proposed_ms = stamp.clock_ms;
+            }
+        }
+        self.replier().resume_or_block(read, postponed);
     }
 }

@@ -13,7 +13,7 @@ use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
 use krita_node_machine::expiry::has_expired;
 use krita_node_machine::transactions::{LockTime, Transactions};
 
-/// The time at which a read wants expiry to be judged.
+/// The time at which a read evaluates deadlines.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) enum Basis {
     /// The leader's clock.
@@ -47,7 +47,7 @@ pub(crate) struct Postponed {
 #[derive(Clone, Default, Debug)]
 pub(crate) struct ReadTime {
     /// Keys with a TTL and a deadline up to this log time are expired.
-    pub(super) judged_ms: u64,
+    pub(super) evaluated_ms: u64,
     /// Never [`Basis::Now`].
     pub(super) basis: Basis,
     pub(super) locks: Option<Rc<LockTimes>>,
@@ -65,34 +65,35 @@ pub(super) struct LockTimes {
 impl ReadTime {
     /// For a stale read, which ignores locks and the clock.
     pub(crate) fn stale(applied_ms: u64) -> Self {
-        Self { judged_ms: applied_ms, ..Self::default() }
+        Self { evaluated_ms: applied_ms, ..Self::default() }
     }
 
     /// Whether the read sees a stored key with this deadline.
     #[inline]
     pub(crate) fn is_live(&self, key: &[u8], deadline: Deadline) -> Result<bool, Postponed> {
-        if deadline.is_none() { Ok(true) } else { self.judge(key, deadline) }
+        if deadline.is_none() { Ok(true) } else { self.evaluate(key, deadline) }
     }
 
     /// What the read must wait for if an unread key may have the deadline `earliest_ms` or any later one.
     pub(super) fn obstacle_to_pinning(&self, earliest_ms: u64) -> Option<Postponed> {
         let Basis::Since(since_ms) = self.basis else { return None };
-        (earliest_ms.max(self.judged_ms + 1) <= since_ms).then(|| self.postponed(Obstacle::LogTime(since_ms)))
+        (earliest_ms.max(self.evaluated_ms + 1) <= since_ms)
+            .then(|| self.postponed(Obstacle::LogTime(since_ms)))
     }
 
     /// The latest log time that the read knows to have come.
     pub(crate) fn reached_ms(&self) -> u64 {
         match self.basis {
-            Basis::Since(since_ms) => since_ms.max(self.judged_ms),
-            Basis::Now | Basis::Lock(_) | Basis::Applied => self.judged_ms,
+            Basis::Since(since_ms) => since_ms.max(self.evaluated_ms),
+            Basis::Now | Basis::Lock(_) | Basis::Applied => self.evaluated_ms,
         }
     }
 
-    fn judge(&self, key: &[u8], deadline: Deadline) -> Result<bool, Postponed> {
+    fn evaluate(&self, key: &[u8], deadline: Deadline) -> Result<bool, Postponed> {
         if !has_expired(deadline, self.reached_ms()) {
             return Ok(true);
         }
-        if !has_expired(deadline, self.judged_ms) {
+        if !has_expired(deadline, self.evaluated_ms) {
             return Err(self.postponed(Obstacle::LogTime(self.reached_ms())));
         }
         match self.locks.as_ref().and_then(|locks| locks.before(key, deadline)) {

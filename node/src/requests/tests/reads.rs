@@ -68,7 +68,10 @@ fn stale_read_is_not_served_outside_the_slice_of_a_plain_shard() {
         let is_served = |of_eighth| {
             let (key, consistency) = (keys_in(eighth(of_eighth), 1).remove(0), v1::Consistency::Any as i32);
             let request = shard_request(&v1::Get { key, consistency, ..Default::default() });
-            matches!(fixture.replica(|replica| replica.answer_unconfirmed(request)), Unconfirmed::Any(_))
+            matches!(
+                fixture.replica(|replica| replica.unconfirmed_reads().classify(request)),
+                Unconfirmed::Any(_)
+            )
         };
         assert_eq!((is_served(4), is_served(5)), (true, false));
     });

@@ -10,9 +10,10 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::Change;
 use krita_node_api::metrics::CoreMetrics;
-use krita_node_api::request::KeyOperationExt as _;
 use krita_node_api::request::transaction::ScannedRange;
-use krita_node_api::request::{ClientRequest, KeyOperation, ShardOperation, ShardRequest};
+use krita_node_api::request::{
+    ClientRequest, KeyOperation, KeyOperationExt as _, ShardOperation, ShardRequest,
+};
 use krita_node_api::responder::{ReplySink, Responder};
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
@@ -28,7 +29,7 @@ use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
 use prost::Message as _;
 
-use crate::replica::command_operation;
+use crate::replica::proposer::command_operation;
 use crate::replica::transfer::NewLocks;
 use crate::transaction::host::{HostExt as _, outcome_of};
 use crate::transaction::wire::send;

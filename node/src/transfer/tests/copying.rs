@@ -134,7 +134,7 @@ fn idempotency_records_from_before_and_during_the_copy_move() {
         let before = write_all().await;
         fixture.replica(1, |replica| {
             let bytes = replica.store().data_bytes(replica.engine_shard()) + 600 * 64;
-            assert_eq!([replica.stored_bytes(), copied_bytes(replica)], [bytes; 2]);
+            assert_eq!([replica.state().stored_bytes(), copied_bytes(replica)], [bytes; 2]);
         });
         let transaction = fixture.lock(1, moving_key()).await;
         let job = fixture.shift(1, QUARTER);
@@ -145,7 +145,7 @@ fn idempotency_records_from_before_and_during_the_copy_move() {
         fixture.unlock(1, transaction).await;
         assert_eq!(fixture.end_of(job).await, JobState::Done);
         assert_eq!(fixture.machine(2, |machine| machine.ledger().records_of(TokenTag(1))), 601);
-        let sizes = [1, 2].map(|shard| fixture.replica(shard, |replica| record_bytes(replica)));
+        let sizes = [1, 2].map(|shard| fixture.replica(shard, |replica| record_bytes(replica.state())));
         assert_eq!(sizes, [0, 601 * 64], "the source's copies do not count, although they are not swept yet");
         assert_eq!((write_all().await, late().await), (before, during));
     });

@@ -27,7 +27,7 @@ impl Fixture {
     }
 
     fn is_draining(&self, shard: u32) -> bool {
-        self.replica(shard, |replica| replica.is_draining(NewLocks::Span, self.now()))
+        self.replica(shard, |replica| replica.transfer().is_draining(NewLocks::Span, self.now()))
     }
 }
 

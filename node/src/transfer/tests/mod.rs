@@ -212,7 +212,8 @@ impl Fixture {
     }
 
     fn phase(&self, shard: u32) -> String {
-        let progress = self.context.replicas.inspect(shard, Replica::transfer_progress).flatten();
+        let progress =
+            self.context.replicas.inspect(shard, |replica| replica.transfer().progress()).flatten();
         progress.map(|progress| progress.phase).unwrap_or_default()
     }
 
@@ -247,10 +248,12 @@ impl Fixture {
             feature: Feature::Sharding.version(),
         };
         let deadline = stamp.now + 10 * SECOND;
-        self.replica(shard, |replica| replica.propose_step(stamp, request, operations, step, deadline))
-            .await
-            .ok()?
-            .ok()
+        self.replica(shard, |replica| {
+            replica.proposer().propose_step(stamp, request, operations, step, deadline)
+        })
+        .await
+        .ok()?
+        .ok()
     }
 
     /// Retries until the owner has applied the write, and returns its version.

@@ -62,7 +62,7 @@ impl<R: Runtime> DividedBatches<R> {
         match self.outcome(router, &request, write, deadline).await {
             Ok(Some(outcome)) => {
                 self.replicas.with_replica(request.shard, |replica| {
-                    replica.answer_remembered(write, responder, &outcome)
+                    replica.replier().reply_remembered(write, responder, &outcome)
                 });
             }
             Ok(None) => router.redispatch(ShardRequest { spans_shards: false, ..request }, responder),
@@ -135,7 +135,7 @@ impl<R: Runtime> DividedBatches<R> {
             Some(receipt) => self.records.outcome(shard, receipt, write.anchor()).await,
             None => Ok(self
                 .replicas
-                .inspect(shard, |replica| replica.remembered(write.anchor(), write.request()))
+                .inspect(shard, |replica| replica.state().remembered(write.anchor(), write.request()))
                 .flatten()),
         }
     }

@@ -121,7 +121,7 @@ fn a_batch_that_was_divided_is_never_applied_as_a_whole() {
         own(&fixture, 2, HashRange::ALL).await;
         let ShardOperation::Write(write) = request.operation else { panic!("not a batch") };
         let ((responder, delayed), stamp) = (fixture.responder(), fixture.stamp());
-        fixture.replica(|replica| replica.propose(stamp, write, stamp.now + TIMEOUT, responder));
+        fixture.replica(|replica| replica.proposer().propose(stamp, write, stamp.now + TIMEOUT, responder));
         assert!(is_divided(&Failure::from_wire(delayed.result::<v1::BatchReply>().await.unwrap_err())));
     });
 }

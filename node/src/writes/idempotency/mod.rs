@@ -21,9 +21,7 @@ use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_runtime::{Instant, Runtime};
 
-use crate::context::{Handles, LogClock, ReplicaSet};
-use crate::replica::Replica;
-use crate::replica::proposals::Stamp;
+use crate::context::{Handles, LeaderHandle, ReplicaSet};
 use crate::replica::reads::read_failure;
 use crate::replica::receipts::read_record;
 use crate::replication::disk_space::DiskSpaceMonitor;
@@ -46,7 +44,7 @@ pub(crate) struct IdempotencyRecords<R: Runtime> {
     runtime: R,
     lifecycle: Rc<Lifecycle>,
     replicas: Rc<ReplicaSet<R>>,
-    clock: Rc<LogClock<R>>,
+    leader: LeaderHandle<R>,
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
     disk_space: Rc<DiskSpaceMonitor<R>>,
@@ -62,7 +60,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
             replicas: handles.replicas.clone(),
-            clock: handles.clock.clone(),
+            leader: LeaderHandle::new(handles),
             meta: handles.meta.clone(),
             metrics: handles.metrics.clone(),
             disk_space,
@@ -94,8 +92,9 @@ impl<R: Runtime> IdempotencyRecords<R> {
             return Err(Failure::needs_upgrade("idempotency keys"));
         }
         let now = self.runtime.now();
-        let state =
-            self.replicas.inspect(shard, |replica| (replica.source().clone(), replica.log_time_now(now)));
+        let state = self
+            .replicas
+            .inspect(shard, |replica| (replica.source().clone(), replica.state().log_time_now(now)));
         let (source, log_time_ms) = state.ok_or_else(closed)?;
         let record = read_record(&source.store, source.shard, RecordKey::new(anchor, receipt.id)).await;
         let record = record.map_err(|error| read_failure(&error))?;
@@ -145,7 +144,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
         let records_max = self.meta.setting(Setting::IdempotencyRecordsMax);
         let (mut led_records, mut by_records, mut spare_bytes) = (0, Fullest::default(), None);
         for replica in replicas() {
-            let ledger = led_machine(replica).map(Machine::ledger);
+            let ledger = replica.led_machine().map(Machine::ledger);
             let Some(ledger) = ledger.filter(|ledger| ledger.records() > 0) else { continue };
             led_records += ledger.records();
             by_records = by_records.max(match self.meta.feature() < Feature::TokenTags.version() {
@@ -203,11 +202,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
         step: Step,
         deadline: Instant,
     ) -> Result<Outcome, Failure> {
-        let stamp =
-            Stamp { now: self.runtime.now(), clock_ms: self.clock.now_ms(), feature: self.meta.feature() };
-        let outcome = self
-            .replicas
-            .with_replica(shard, |replica| replica.propose_step(stamp, request, Vec::new(), step, deadline));
+        let outcome = self.leader.propose(shard, request, Vec::new(), step, deadline);
         outcome.ok_or_else(closed)?.await.map_err(|_| closed())?
     }
 }
@@ -218,12 +213,6 @@ fn not_recorded(failure: Failure) -> Failure {
         true => Failure::unavailable("cannot record the idempotency key now: retry"),
         false => failure,
     }
-}
-
-/// The state machine, if the replica leads a data shard and has applied everything that earlier leaders committed.
-fn led_machine<R: Runtime>(replica: &Replica<R>) -> Option<&Machine> {
-    let is_led = replica.is_leader() && replica.lifecycle().may_serve() && replica.is_current();
-    replica.machine().data().filter(|_| is_led)
 }
 
 fn closed() -> Failure {

@@ -31,8 +31,9 @@ impl<R: Runtime> IdempotencyRecords<R> {
                 return Some((ShardOperation::Transact(transaction), responder));
             }
             (ShardOperation::Write(write), Ok(Some(outcome))) => {
-                self.replicas
-                    .with_replica(shard, |replica| replica.answer_remembered(&write, responder, &outcome));
+                self.replicas.with_replica(shard, |replica| {
+                    replica.replier().reply_remembered(&write, responder, &outcome)
+                });
             }
             (_grant, Ok(Some(Outcome::Applied(results)))) => {
                 let version = results.first().map_or(0, |result| result.version);

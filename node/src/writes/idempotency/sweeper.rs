@@ -17,7 +17,7 @@ use krita_node_meta::Setting;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use super::schedule::Candidate;
-use super::{IdempotencyRecords, closed, led_machine};
+use super::{IdempotencyRecords, closed};
 use crate::replica::reads::read_failure;
 use crate::replica::receipts::read_page;
 
@@ -46,7 +46,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
     pub(super) fn schedule_sweeps(self: &Rc<Self>, now: Instant, used_fraction: f64) {
         let mut candidates = BTreeMap::new();
         for replica in self.replicas.serving().iter().flat_map(|serving| serving.replicas.values()) {
-            let Some(machine) = led_machine(replica) else { continue };
+            let Some(machine) = replica.led_machine() else { continue };
             let (ledger, ownership) = (machine.ledger(), machine.ownership());
             // A shard that owns nothing is about to be filled or removed.
             if ledger.records() > 0 && (ownership.is_plain() || ownership.range().is_some()) {
@@ -117,7 +117,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
         let page = read_page(&source.store, source.shard, start, None).await;
         let (page, now) = (page.map_err(|error| read_failure(&error))?, self.runtime.now());
         let next = self.replicas.inspect(shard, |replica| {
-            let (machine, now_ms) = (led_machine(replica)?, replica.log_time_now(now));
+            let (machine, now_ms) = (replica.led_machine()?, replica.state().log_time_now(now));
             keys.extend(
                 page.records.iter().filter(|record| machine.is_obsolete(record, now_ms)).map(Record::key),
             );

@@ -170,7 +170,7 @@ fn only_a_retry_is_answered_from_its_record() {
         };
         let ((responder, first), stamp) = (fixture.responder(), fixture.stamp());
         let (_, responder) = send(responder).await.expect("the write is new");
-        fixture.replica(|replica| replica.propose(stamp, write.clone(), deadline, responder));
+        fixture.replica(|replica| replica.proposer().propose(stamp, write.clone(), deadline, responder));
         let first: v1::BatchReply = first.result().await.unwrap();
         let (responder, retry) = fixture.responder();
         assert!(send(responder).await.is_none());

@@ -21,9 +21,8 @@ use krita_proto::feature::Feature;
 use krita_proto::routing::{ENTRY_BYTES_MAX, PATCH_BYTES_MAX};
 use krita_runtime::{Instant, Runtime, timeout};
 
-use crate::context::{Handles, LogClock, ReplicaSet};
+use crate::context::{Handles, LeaderHandle, ReplicaSet};
 use crate::replica::patch::{Resolved, Retry};
-use crate::replica::proposals::Stamp;
 
 mod resolve;
 #[cfg(test)]
@@ -40,7 +39,7 @@ const RESULT_BYTES_MAX: u64 = 64 << 20;
 pub(crate) struct Patcher<R: Runtime> {
     runtime: R,
     replicas: Rc<ReplicaSet<R>>,
-    clock: Rc<LogClock<R>>,
+    leader: LeaderHandle<R>,
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
     results: Rc<Budget>,
@@ -51,7 +50,7 @@ impl<R: Runtime> Patcher<R> {
         Self {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),
-            clock: handles.clock.clone(),
+            leader: LeaderHandle::new(handles),
             meta: handles.meta.clone(),
             metrics: handles.metrics.clone(),
             results: Budget::new(RESULT_BYTES_MAX),
@@ -116,10 +115,8 @@ impl<R: Runtime> Patcher<R> {
                 return None;
             }
         };
-        let stamp =
-            Stamp { now: self.runtime.now(), clock_ms: self.clock.now_ms(), feature: self.meta.feature() };
-        let retry = (self.replicas).with_replica(shard, |replica| {
-            replica.propose_patch(stamp, write, resolved, deadline, responder)
+        let retry = self.leader.with_stamp(shard, |replica, stamp| {
+            replica.proposer().propose_patch(stamp, write, resolved, deadline, responder)
         });
         // Raft limits the proposed bytes.
         drop(memory);
@@ -128,8 +125,9 @@ impl<R: Runtime> Patcher<R> {
 
     async fn resolve(&self, shard: u32, write: &Write, deadline: Instant) -> Result<Resolved, Failure> {
         let now = self.runtime.now();
-        let state =
-            self.replicas.inspect(shard, |replica| (replica.source().clone(), replica.log_time_now(now)));
+        let state = self
+            .replicas
+            .inspect(shard, |replica| (replica.source().clone(), replica.state().log_time_now(now)));
         let (source, log_time_ms) =
             state.ok_or_else(|| Failure::not_ready("the shard is not open on this node"))?;
         resolve::resolve(&source, write, log_time_ms, deadline).await
@@ -137,11 +135,14 @@ impl<R: Runtime> Patcher<R> {
 
     /// The outcome of an earlier copy of the request.
     fn remembered(&self, shard: u32, write: &Write) -> Option<Outcome> {
-        self.replicas.inspect(shard, |replica| replica.remembered(write.anchor(), write.request())).flatten()
+        self.replicas
+            .inspect(shard, |replica| replica.state().remembered(write.anchor(), write.request()))
+            .flatten()
     }
 
     fn repeat(&self, shard: u32, write: &Write, responder: Responder, outcome: &Outcome) {
-        self.replicas.with_replica(shard, |replica| replica.answer_remembered(write, responder, outcome));
+        self.replicas
+            .with_replica(shard, |replica| replica.replier().reply_remembered(write, responder, outcome));
     }
 
     /// Responds with `failure`, unless another copy of the request has reached an outcome meanwhile.

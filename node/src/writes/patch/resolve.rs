@@ -3,8 +3,7 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_node_api::request::KeyOperationExt as _;
-use krita_node_api::request::{Action, Condition, KeyOperation, Write};
+use krita_node_api::request::{Action, Condition, KeyOperation, KeyOperationExt as _, Write};
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::patch::{PatchError, PatchStep, Rejection};
 use krita_node_machine::command::{Expiry, Operation};
@@ -12,8 +11,8 @@ use krita_node_machine::expiry::has_expired;
 use krita_proto::routing::{ENTRY_BYTES_MAX, PATCH_BYTES_MAX};
 use krita_runtime::{Instant, Runtime};
 
-use crate::replica::command_operation;
 use crate::replica::patch::Resolved;
+use crate::replica::proposer::command_operation;
 use crate::replica::reads::{AsOf, Stored, value_of};
 use crate::replica::source::Source;
 

@@ -322,9 +322,9 @@ fn a_key_that_expires_after_it_was_read_does_not_come_back() {
         let resolved = leader.patcher.resolve(SHARD, &write, deadline).await.unwrap();
         leader.shard.pass(1_100).await;
         let (stamp, (responder, pending)) = (leader.shard.stamp(), leader.shard.responder());
-        let retry = leader
-            .shard
-            .replica(|replica| replica.propose_patch(stamp, &write, resolved, deadline, responder));
+        let retry = leader.shard.replica(|replica| {
+            replica.proposer().propose_patch(stamp, &write, resolved, deadline, responder)
+        });
         let Ok(Retry::LostRace(responder)) = retry.await else { panic!("the attempt loses") };
         assert!(leader.patcher.attempt(SHARD, &write, deadline, responder).await.is_none());
         response(pending).await.unwrap();

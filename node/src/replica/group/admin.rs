@@ -18,10 +18,10 @@ use krita_raft::{
     Configuration, ConfigurationChange, ConfigurationError, Index, Membership, ReplicaId, ReplicationMode,
     TransferError,
 };
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
-use crate::replica::receipts::record_bytes;
-use crate::replica::{Replica, raft_time};
+use crate::replica::group::Group;
+use crate::replica::raft_time;
 
 /// A follower that lacks fewer entries can catch up during a leadership transfer.
 const TRANSFER_LAG_MAX: u64 = 1_000;
@@ -157,7 +157,7 @@ impl Attempt {
     }
 }
 
-impl<R: Runtime> Replica<R> {
+impl Group {
     /// Advances a command by one step. Idempotent.
     pub(crate) fn attempt_command(
         &mut self,
@@ -259,28 +259,8 @@ impl<R: Runtime> Replica<R> {
             })
     }
 
-    /// Whether the replica has won an election since the last call.
-    pub(crate) fn take_newly_elected(&mut self) -> bool {
-        std::mem::take(&mut self.is_newly_elected)
-    }
-
-    /// The earliest time for an automatic leadership transfer. Admin commands ignore it.
-    pub(crate) fn next_transfer_at(&self) -> Instant {
-        self.next_transfer_at
-    }
-
-    pub(crate) fn delay_transfer_until(&mut self, at: Instant) {
-        self.next_transfer_at = self.next_transfer_at.max(at);
-    }
-
-    /// The approximate size of the replica's keys, values, history, indexes and idempotency records.
-    pub(crate) fn stored_bytes(&self) -> u64 {
-        let history_bytes = self.history().map_or(0, |history| history.buckets().bytes());
-        self.store.data_bytes(self.engine_shard()) + history_bytes + self.index_bytes() + record_bytes(self)
-    }
-
-    /// The group's membership as this replica has applied it.
-    pub(crate) fn view(&self, outcome: OrderOutcome, reason: String) -> v1::ShardView {
+    /// The group's membership as this replica has applied it, without statistics.
+    pub(in crate::replica) fn describe(&self, outcome: OrderOutcome, reason: String) -> v1::ShardView {
         let (status, applied) = (self.raft.status(), self.raft.applied_membership());
         let member = |id: ReplicaId| {
             let follower = status.followers.iter().find(|follower| follower.id == id);
@@ -312,7 +292,7 @@ impl<R: Runtime> Replica<R> {
             outcome: outcome.into(),
             reason,
             served_by: Some(self.served_by),
-            statistics: Some(self.source.load.statistics(self.stored_bytes())),
+            statistics: None,
         }
     }
 }
@@ -333,13 +313,21 @@ mod tests {
 
     #[test]
     fn new_replica_needs_its_own_node_and_a_new_generation() {
-        let refused = |id| rejection(&three(), ShardAction::AddLearner(id), |node| node.0 <= 5);
-        assert_eq!(refused(id(4, 1)), None);
-        assert_eq!(refused(id(6, 1)).expect("refused").0, OrderOutcome::NodeUnknown);
-        assert_eq!(refused(id(3, 1)).expect("refused").0, OrderOutcome::Mismatch, "node 3 has one");
-        assert_eq!(refused(id(4, 0)).expect("refused").0, OrderOutcome::Mismatch, "an old generation");
+        let rejected = |id| rejection(&three(), ShardAction::AddLearner(id), |node| node.0 <= 5);
+        assert_eq!(rejected(id(4, 1)), None);
+        assert_eq!(rejected(id(6, 1)).expect("it is rejected").0, OrderOutcome::NodeUnknown);
+        assert_eq!(rejected(id(3, 1)).expect("it is rejected").0, OrderOutcome::Mismatch, "node 3 has one");
+        assert_eq!(
+            rejected(id(4, 0)).expect("it is rejected").0,
+            OrderOutcome::Mismatch,
+            "an old generation"
+        );
         let remove = |id| rejection(&three(), ShardAction::RemoveLearner(id), |_| true);
-        assert_eq!(remove(id(1, 0)).expect("refused").0, OrderOutcome::Mismatch, "a voter is demoted first");
+        assert_eq!(
+            remove(id(1, 0)).expect("it is rejected").0,
+            OrderOutcome::Mismatch,
+            "a voter is demoted first"
+        );
     }
 
     #[test]

@@ -1,14 +1,14 @@
-//! What a replica knows about its own membership in its group. Owned by the replica; `replication::membership` acts
-//! on it, and explains why these rules are safe.
+//! How a replica detects that its group has removed it: from its own log, or by querying other replicas.
+//! `replication::membership` acts on the result, and explains why these rules are safe.
 
 use std::time::Duration;
 
-use krita_node_meta::node_of;
 use krita_proto::v1;
-use krita_raft::ReplicaId;
-use krita_runtime::{Instant, Runtime};
+use krita_raft::{Index, ReplicaId};
+use krita_runtime::Instant;
 
-use crate::replica::Replica;
+use crate::replica::group::Group;
+use crate::replica::lifecycle::ReplicaLifecycle;
 
 /// A member asks whether it was removed after this long without a message from a leader.
 const MEMBER_SILENCE: Duration = Duration::from_secs(3);
@@ -20,7 +20,7 @@ const NON_MEMBER_SILENCE: Duration = Duration::from_secs(30);
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RemovalWatch {
     /// The index of the newest configuration that was checked.
-    checked: krita_raft::Index,
+    checked: Index,
     /// An applied configuration has included this replica.
     was_member: bool,
     /// When the last message from a leader arrived.
@@ -35,42 +35,10 @@ impl RemovalWatch {
     }
 }
 
-impl<R: Runtime> Replica<R> {
-    /// Updates the nodes of the group's other replicas.
-    pub(super) fn learn_others(&self) {
-        let members = self.raft.configuration().members();
-        let mut nodes: Vec<u32> =
-            members.into_iter().filter(|id| *id != self.id).map(|id| node_of(id).0).collect();
-        nodes.sort_unstable();
-        nodes.dedup();
-        *self.source.others.borrow_mut() = nodes;
-    }
-
-    /// The group's member on a node.
-    pub(crate) fn member_on(&self, node_number: u32) -> Option<ReplicaId> {
-        let configuration = self.raft.configuration();
-        let mut members = configuration.all_voters().chain(configuration.learners.iter().copied());
-        members.find(|id| node_of(*id).0 == node_number)
-    }
-
-    /// Sets the epoch of the shard map, which replies report.
-    pub(crate) fn set_epoch(&mut self, epoch: u64) {
-        self.served_by.epoch = epoch;
-    }
-
+impl Group {
     /// Records that a message from a leader has arrived.
     pub(crate) fn record_leader_contact(&mut self, now: Instant) {
         self.removal_watch.leader_contact_at = now;
-    }
-
-    /// Takes the replica out of service, permanently, so that its data can be deleted.
-    pub(crate) fn begin_removal(&mut self) {
-        self.lifecycle.begin_removal();
-    }
-
-    /// Whether a write to the replica's shard is in flight, so that the shard must not be deleted yet.
-    pub(crate) fn is_using_store(&self) -> bool {
-        self.has_pending_writes() || self.lifecycle.is_installing() || self.lifecycle.suspect.is_saving()
     }
 
     /// Whether the replica has applied its own removal since the last call.
@@ -91,6 +59,7 @@ impl<R: Runtime> Replica<R> {
     /// no messages, so it asks only if `includes_quiescent` is set.
     pub(crate) fn removal_query(
         &self,
+        lifecycle: &ReplicaLifecycle,
         now: Instant,
         includes_quiescent: bool,
     ) -> Option<v1::MembershipQuestion> {
@@ -99,7 +68,7 @@ impl<R: Runtime> Replica<R> {
         let silence = if is_member { MEMBER_SILENCE } else { NON_MEMBER_SILENCE };
         let expects_messages = includes_quiescent || self.leader.is_none() || !self.raft.status().quiesced;
         if self.is_leader()
-            || self.lifecycle.is_removing()
+            || lifecycle.is_removing()
             || !expects_messages
             || now < self.removal_watch.leader_contact_at + silence
         {
@@ -121,22 +90,27 @@ impl<R: Runtime> Replica<R> {
     }
 
     /// Answers another replica's query, if this one is certain that the other was removed.
-    pub(crate) fn confirm_removal(&self, query: &v1::MembershipQuestion) -> Option<v1::RemovedReplica> {
+    pub(crate) fn confirm_removal(
+        &self,
+        lifecycle: &ReplicaLifecycle,
+        applied_index: Index,
+        query: &v1::MembershipQuestion,
+    ) -> Option<v1::RemovedReplica> {
         let applied = self.raft.applied_membership();
         let id = ReplicaId(query.replica_id);
-        if self.lifecycle.is_removing() || self.is_quarantined() || applied.configuration.voters.is_empty() {
+        if lifecycle.is_removing() || lifecycle.is_quarantined() || applied.configuration.voters.is_empty() {
             return None;
         }
         let is_removed = !applied.configuration.is_member(id)
             && match query.is_member {
-                true => self.applied.0 >= query.configuration_index,
-                // It may be about to be added. Only the leader can tell, and only while no change is in progress.
+                true => applied_index.0 >= query.configuration_index,
+                // It may be about to be added. Only the leader knows, and only while no change is in progress.
                 false => self.is_leader() && self.raft.membership() == applied,
             };
         is_removed.then_some(v1::RemovedReplica {
             shard: self.shard,
             replica_id: id.0,
-            as_of_index: self.applied.0,
+            as_of_index: applied_index.0,
         })
     }
 
@@ -147,5 +121,34 @@ impl<R: Runtime> Replica<R> {
             !membership.configuration.is_member(self.id) || membership.set_by.index.0 <= removed.as_of_index;
         let has_leader_contact = now < self.removal_watch.leader_contact_at + MEMBER_SILENCE;
         self.id.0 == removed.replica_id && is_newer && !has_leader_contact && !self.is_leader()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::group::tests::{at, follower, id};
+
+    #[test]
+    fn member_queries_its_removal_only_after_silence() {
+        let (mut group, lifecycle) = (follower(), ReplicaLifecycle::new(None));
+        group.record_leader_contact(at(1_000));
+        let queries = [3_999, 4_000].map(|now| group.removal_query(&lifecycle, at(now), false).is_some());
+        assert_eq!(queries, [false, true]);
+    }
+
+    #[test]
+    fn removal_is_confirmed_only_from_a_state_as_new_as_the_query() {
+        let (group, lifecycle) = (follower(), ReplicaLifecycle::new(None));
+        let is_confirmed = |node, applied| {
+            let query = v1::MembershipQuestion {
+                shard: 5,
+                replica_id: id(node).0,
+                configuration_index: 8,
+                is_member: true,
+            };
+            group.confirm_removal(&lifecycle, Index(applied), &query).is_some()
+        };
+        assert_eq!([is_confirmed(4, 7), is_confirmed(4, 8), is_confirmed(2, 8)], [false, true, false]);
     }
 }

@@ -1,0 +1,208 @@
+//! Turns writes and steps into log entries, and proposes them to Raft. Runs on the replica's core.
+//!
+//! Each proposal gets its log time here. Its waiter is then stored in [`Proposals`] until the entry is applied, or
+//! failed at once if Raft rejects the entry.
+
+use futures_channel::oneshot;
+use krita_node_api::request::{Action, ClientRequest, Condition, KeyOperation, Write, request_id};
+use krita_node_api::responder::Responder;
+use krita_node_base::clock::LogTime;
+use krita_node_base::failure::Failure;
+use krita_node_base::wire::Payload;
+use krita_node_machine::command::WriteCommand;
+use krita_node_machine::command::step::Step;
+use krita_node_machine::{Outcome, command};
+use krita_node_meta as meta;
+use krita_node_meta::replicated::entry_of;
+use krita_proto::feature::Feature;
+use krita_raft::{Index, ProposeError, Term};
+use krita_runtime::Instant;
+
+use crate::replica::group::Group;
+use crate::replica::history::HistoryLeader;
+use crate::replica::lifecycle::ReplicaLifecycle;
+use crate::replica::load::Load;
+use crate::replica::proposals::{Proposals, ReplyShape, Stamp, Waiter};
+use crate::replica::raft_time;
+use crate::replica::shard_machine::ShardMachine;
+
+/// Yields the outcome of a step once its entry is applied.
+pub(crate) type PendingOutcome = oneshot::Receiver<Result<Outcome, Failure>>;
+
+/// The parts of a replica that a proposal needs. The caller must mark the replica dirty.
+pub(crate) struct Proposer<'a> {
+    pub(super) group: &'a mut Group,
+    pub(super) lifecycle: &'a ReplicaLifecycle,
+    pub(super) machine: &'a ShardMachine,
+    pub(super) load: &'a Load,
+    pub(super) log_time: &'a mut LogTime,
+    pub(super) proposals: &'a mut Proposals,
+    /// `None` unless the replica has the leader's role.
+    pub(super) history: Option<&'a mut HistoryLeader>,
+}
+
+impl Proposer<'_> {
+    /// Proposes a write whose conditions are all on versions. The client gets its response once the write is applied.
+    #[inline]
+    pub(crate) fn propose(&mut self, stamp: Stamp, write: Write, deadline: Instant, responder: Responder) {
+        if let Some(failure) = self.lifecycle.stopped_failure() {
+            return responder.fail(&failure);
+        }
+        let now = stamp.now;
+        let log_time_ms = self.log_time.next(now, self.machine.log_time_ms(), stamp.clock_ms);
+        let gets = write.operations.iter().filter(|operation| matches!(operation.action, Action::Get));
+        gets.for_each(|get| self.load.count_key(&get.key));
+        let (command, shape) = match build_command(write, log_time_ms, stamp.feature) {
+            Ok(built) => built,
+            Err(failure) => return responder.fail(&failure),
+        };
+        match self.append(now, Payload(command.encode())) {
+            Ok(at) => {
+                self.log_time.proposed(now, log_time_ms);
+                self.load.count_writes(command.operations());
+                self.proposals.push(now, at, deadline, Waiter::Write { responder, shape });
+            }
+            Err(error) => responder.fail(&self.group.propose_failure(error)),
+        }
+    }
+
+    /// Proposes a step of a transaction, or of one of the leader's background tasks.
+    pub(crate) fn propose_step(
+        &mut self,
+        stamp: Stamp,
+        request: ClientRequest,
+        operations: Vec<command::Operation>,
+        step: Step,
+        deadline: Instant,
+    ) -> PendingOutcome {
+        let (sender, receiver) = oneshot::channel();
+        self.propose_step_for(Waiter::Step(sender), stamp, request, operations, step, deadline);
+        receiver
+    }
+
+    pub(super) fn propose_step_for(
+        &mut self,
+        waiter: Waiter,
+        stamp: Stamp,
+        request: ClientRequest,
+        operations: Vec<command::Operation>,
+        step: Step,
+        deadline: Instant,
+    ) {
+        if let Some(failure) = self.lifecycle.stopped_failure() {
+            return waiter.fail(failure);
+        }
+        let now = stamp.now;
+        let log_time_ms = self.log_time.next(now, self.machine.log_time_ms(), stamp.clock_ms);
+        // The keys of a commit were counted when they were prepared, and no client has requested imported keys.
+        let is_load = !matches!(step, Step::Finish { .. } | Step::Transfer(_));
+        let has_digest = stamp.feature >= Feature::TransactionDigests.version() && request.digest != 0;
+        let command = WriteCommand::of_step(log_time_ms, request.id, operations, step);
+        let command = command
+            .map(|command| if has_digest { command.with_request_digest(request.digest) } else { command });
+        // A shard that has seen a transfer knows the feature version, even if this node's metadata is stale.
+        let has_scopes = stamp.feature >= Feature::Sharding.version()
+            || self.machine.data().is_some_and(|machine| !machine.ownership().is_plain());
+        let command = command.map(|command| match (request.scope, request.receipt) {
+            (Some(scope), Some(receipt)) => command.with_receipt(receipt, scope.first()),
+            (Some(scope), None) if has_scopes => command.with_scope(scope),
+            (Some(_), None) | (None, _) => command,
+        });
+        let command = match command.and_then(|command| command.at_feature(stamp.feature).for_one_entry()) {
+            Ok(command) => command,
+            Err(error) => return waiter.fail(Failure::invalid(error.to_string())),
+        };
+        match self.append(now, Payload(command.encode())) {
+            Ok(at) => {
+                self.log_time.proposed(now, log_time_ms);
+                if is_load {
+                    self.load.count_writes(command.operations());
+                }
+                self.proposals.push(now, at, deadline, waiter);
+            }
+            Err(error) => waiter.fail(self.group.propose_failure(error)),
+        }
+    }
+
+    /// Proposes a command of the meta group. The receiver yields its outcome once it is applied.
+    pub(crate) fn propose_meta(
+        &mut self,
+        now: Instant,
+        command: &meta::Command,
+        deadline: Instant,
+    ) -> oneshot::Receiver<Result<meta::Outcome, Failure>> {
+        let (sender, receiver) = oneshot::channel();
+        let state = self.machine.meta_state().expect("only shard 0 takes commands of the meta group");
+        if let Err(rejection) = state.check_proposal(command) {
+            drop(sender.send(Ok(Err(rejection))));
+            return receiver;
+        }
+        let waiter = Waiter::Meta(sender);
+        if let Some(failure) = self.lifecycle.stopped_failure() {
+            waiter.fail(failure);
+            return receiver;
+        }
+        match self.group.raft_mut().propose(raft_time(now), Payload(entry_of(command))) {
+            Ok(at) => self.proposals.push(now, at, deadline, waiter),
+            Err(error) => waiter.fail(self.group.propose_failure(error)),
+        }
+        receiver
+    }
+
+    /// Proposes the unchanged command of a write that a lock has blocked.
+    pub(super) fn propose_again(
+        &mut self,
+        now: Instant,
+        command: Payload,
+        deadline: Instant,
+        waiter: Waiter,
+    ) {
+        match self.append(now, command) {
+            Ok(at) => self.proposals.push(now, at, deadline, waiter),
+            Err(error) => waiter.fail(self.group.propose_failure(error)),
+        }
+    }
+
+    #[inline]
+    fn append(&mut self, now: Instant, command: Payload) -> Result<(Term, Index), ProposeError> {
+        match &mut self.history {
+            Some(history) => history.propose(self.group.raft_mut(), now, command),
+            // Raft rejects this, unless it has won an election that it has not reported yet.
+            None => self.group.raft_mut().propose(raft_time(now), command),
+        }
+    }
+}
+
+fn build_command(
+    write: Write,
+    log_time_ms: u64,
+    feature: u32,
+) -> Result<(WriteCommand, ReplyShape), Failure> {
+    let shape = ReplyShape::of(&write);
+    let request = request_id(&write.request_id);
+    let receipt = write.receipt.as_deref().map(|receipt| (*receipt, write.anchor()));
+    let operations = write.operations.into_iter().filter_map(command_operation).collect();
+    let invalid = |error: command::CommandError| Failure::invalid(error.to_string());
+    let mut command = WriteCommand::new(log_time_ms, request, operations).map_err(invalid)?;
+    if let Some((receipt, anchor)) = receipt {
+        command = command.with_receipt(receipt, anchor).for_one_entry().map_err(invalid)?;
+    }
+    Ok((command.at_feature(feature), shape))
+}
+
+/// Returns `None` for a get, which is not replicated: the leader reads it from the store after applying the command.
+pub(crate) fn command_operation(operation: KeyOperation) -> Option<command::Operation> {
+    let condition = match operation.condition {
+        None => command::Condition::None,
+        Some(Condition::Version(version)) => command::Condition::IfVersion(version),
+        Some(Condition::NotVersion(version)) => command::Condition::IfNotVersion(version),
+        Some(Condition::Value(_) | Condition::VersionIn(_) | Condition::VersionNotIn(_)) => {
+            unreachable!("conditions on values and lists are resolved before proposing")
+        }
+    };
+    if matches!(operation.action, Action::Get) {
+        return None;
+    }
+    let action = operation.action.map_value(|value| command::PutValue::new(&operation.key, value));
+    Some(command::Operation { key: operation.key, condition, action })
+}
