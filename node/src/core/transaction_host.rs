@@ -28,7 +28,7 @@ use crate::context::{LeaderHandle, LogClock, ReplicaSet};
 use crate::core::Core;
 use crate::replica::Replica;
 use crate::replica::expiry::Basis;
-use crate::replica::pages::content_of;
+use crate::replica::pages::range_digest;
 use crate::replica::reads::{AsOf, PendingRead, Read};
 use crate::replica::transfer::NewLocks;
 use crate::requests::ask::decode_failure;
@@ -189,7 +189,7 @@ impl<R: Runtime> Host for TransactionHost<R> {
                 .ok_or_else(moved)?;
             let filter =
                 self.inspect(shard, |shard| shard.machine().ownership().filter(part)).ok_or_else(moved)?;
-            digests.push(content_of(&source, as_of, &time, range, filter, seen.keys).await?);
+            digests.push(range_digest(&source, as_of, &time, range, filter, seen.keys).await?);
         }
         Ok(digests)
     }

@@ -30,7 +30,7 @@ use crate::context::fan_out::{self, Batch, Destination, LeaderCache, RETRY_BACKO
 use crate::context::{Handles, ReplicaSet};
 use crate::query::merge::{EXAMINED_MAX, Merge, Round};
 use crate::query::plan::{self, Part};
-use crate::replica::reads::moment_ended;
+use crate::replica::reads::snapshot_ended;
 
 /// A page starts no further round after this time, or after a third of its timeout, unless it has not advanced.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(1);
@@ -337,7 +337,7 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
         let Coordinator { runtime, host, leaders, .. } = self.coordinator;
         let part = &mut self.parts[number as usize - 1];
         if part.view.is_some() && matches!(failure.code, ErrorCode::SnapshotEnded | ErrorCode::RangeMoved) {
-            return part.try_other_shard().then(Failure::deadline).ok_or_else(moment_ended);
+            return part.try_other_shard().then(Failure::deadline).ok_or_else(snapshot_ended);
         }
         // After RANGE_MOVED, the replica may be the one that lags.
         if matches!(failure.code, ErrorCode::NotLeader | ErrorCode::Unavailable | ErrorCode::RangeMoved) {
@@ -402,5 +402,5 @@ fn snapshot_parts(
     let transfers: Vec<_> = past.chain(state.transfers().map(|(_, transfer)| transfer)).collect();
     let parts = plan::of_snapshot(snapshot, ring, &transfers)?;
     let is_held = parts.iter().flat_map(|part| &part.view).all(|view| cluster.has_member(view.held_by));
-    is_held.then_some(parts).ok_or_else(moment_ended)
+    is_held.then_some(parts).ok_or_else(snapshot_ended)
 }

@@ -26,7 +26,7 @@ use crate::query::merge::{EXAMINED_MAX, Limits};
 use crate::query::pacer::{Pacer, Slice};
 use crate::query::shard_read::{IndexAccess, ShardRead, sort_keys_between};
 use crate::replica::range_reads::PendingView;
-use crate::replica::reads::{Stopped, moment_ended};
+use crate::replica::reads::{Stopped, snapshot_ended};
 use crate::replica::source::{ShardView, Source};
 
 /// The most requests in progress on one core.
@@ -219,7 +219,7 @@ impl<R: Runtime> QueryService<R> {
             let is_elsewhere =
                 serving.cluster.core_of(position.shard).is_some_and(|core| core != self.runtime.core());
             return Err(match request.snapshot_id {
-                Some(_) if !is_elsewhere => moment_ended(),
+                Some(_) if !is_elsewhere => snapshot_ended(),
                 Some(_) | None => Failure::new(ErrorCode::NotLeader, "this core has no replica of the shard"),
             });
         };

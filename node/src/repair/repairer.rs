@@ -85,7 +85,7 @@ impl<R: Runtime> Repairer<R> {
             Damage::Value { shard, key, slot, corruption } => {
                 let source = self.replicas.inspect(shard.0, |replica| replica.source().clone());
                 if let Some(source) = source {
-                    source.mend(&key, &slot, &corruption).await;
+                    source.repair_from_peers(&key, &slot, &corruption).await;
                 }
             }
             Damage::State { shard, corruption } => {

@@ -1,4 +1,4 @@
-//! Recent hashes of a replica's applied state, by index. Equal replicas have equal ones.
+//! Recent hashes of a replica's applied state, by log index. `repair::divergence` compares them between replicas.
 
 use std::collections::VecDeque;
 
@@ -12,13 +12,13 @@ const MARKS: usize = 32;
 /// One replica's hashes.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Hashes {
-    /// Without gaps.
+    /// Pairs of index and hash, for consecutive indexes.
     recent: VecDeque<(u64, u64)>,
     marks: VecDeque<(u64, u64)>,
 }
 
 impl Hashes {
-    /// Notes the hash at the next index.
+    /// Records the hash at the next index.
     pub(crate) fn record(&mut self, index: u64, hash: u64) {
         push(&mut self.recent, RECENT, (index, hash));
         if index.is_multiple_of(MARK_EVERY) {
@@ -26,7 +26,7 @@ impl Hashes {
         }
     }
 
-    /// Starts anew after the state was replaced.
+    /// Discards all hashes after the state was replaced, and records that of the new state.
     pub(crate) fn reset(&mut self, index: u64, hash: u64) {
         *self = Self::default();
         self.record(index, hash);
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hashes_are_known_lately_and_at_marks_before() {
+    fn hashes_cover_recent_indexes_and_older_marks() {
         let mut hashes = Hashes::default();
         for index in 1..=3 * MARK_EVERY {
             hashes.record(index, index * 7);
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_history_takes_bounded_memory() {
+    fn memory_is_bounded() {
         let mut hashes = Hashes::default();
         for index in 1..100 * MARK_EVERY {
             hashes.record(index, index);

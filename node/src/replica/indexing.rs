@@ -21,7 +21,7 @@ const WINDOW_BYTES: usize = 256 << 10;
 /// If the cleaner falls this far behind, the writes are forgotten and a sweep follows.
 const WINDOW_BYTES_MAX: usize = 4 << 20;
 
-/// What an event takes in memory besides its bytes.
+/// The memory overhead of an event, besides its key.
 const EVENT_BYTES: usize = size_of::<Event>() + 16;
 
 /// The writes to covered keys that the cleaner has yet to examine.
@@ -78,7 +78,7 @@ impl<R: Runtime> Cleaning<R> {
         self.extend(source, indexes, events);
     }
 
-    /// Has the cleaner try these entries again with the next window.
+    /// Adds these entries to the next window, so that the cleaner retries them.
     pub(crate) fn retry(&mut self, source: &Source<R>, indexes: &Indexes, entries: Vec<Bytes>) {
         self.extend(source, indexes, entries.into_iter().map(Event::Rejected));
     }
@@ -114,7 +114,7 @@ impl<R: Runtime> Cleaning<R> {
         (self.sweep_from, self.missed_through) = (Some(Bytes::new()), 0);
     }
 
-    /// Since when there has been no write, if all earlier ones have been cleaned.
+    /// The time since which the cleaner has been idle; `None` if it has work.
     pub(crate) fn idle_since(&self, indexes: &Indexes) -> Option<Instant> {
         (self.window.is_none() && !self.needs_sweep(indexes)).then_some(self.active_at)
     }

@@ -33,9 +33,9 @@ struct KeyLoad {
     /// The ring positions of the last sampled keys, oldest first; at most [`SAMPLES_MAX`].
     positions: VecDeque<u64>,
     samples_taken: u32,
-    /// The requests that the samples of this interval stand for.
+    /// The estimated number of requests in this interval.
     requests: u64,
-    /// Smoothed.
+    /// The smoothed rate of requests.
     per_second: u64,
 }
 

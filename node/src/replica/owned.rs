@@ -8,11 +8,12 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::ownership::Ownership;
 use krita_proto::ring::HashRange;
 
-/// What the keys in a replica's store are valid for.
+/// Which keys of a replica's store may be read.
 pub(crate) struct Owned {
-    /// Never plain.
+    /// Always has an explicit range, even while the state machine is plain.
     current: RefCell<Rc<Ownership>>,
-    /// The machine is plain. A confirmed read then needs no check: no map names a new range before the leader has it.
+    /// The machine is plain: it has never taken part in a transfer. A confirmed read then needs no check, because no
+    /// shard map names a new range before the leader has applied it.
     is_plain: Cell<bool>,
     /// What the shard owns while it is plain.
     slice: Rc<Ownership>,
@@ -31,7 +32,8 @@ impl Owned {
         owned
     }
 
-    /// Follows the machine; `None` while the store has no valid keys. Returns whether the owned range has changed.
+    /// Copies the machine's ownership; `None` while the store has no valid keys. Returns whether the owned range has
+    /// changed.
     pub(crate) fn update(&self, ownership: Option<&Ownership>) -> bool {
         let current = self.current();
         self.is_plain.set(ownership.is_some_and(Ownership::is_plain));

@@ -19,19 +19,19 @@ use krita_runtime::Runtime;
 use crate::replica::expiry::ReadTime;
 use crate::replica::expiry::live_keys::{Effort, LiveKeys, PageError, live_keys};
 use crate::replica::reads::{
-    AsOf, Confirmed, Stopped, index_failure, mended_value, moment_ended, share_of_reading,
+    AsOf, Confirmed, Stopped, index_failure, reread_value, reserve_read_memory, snapshot_ended,
 };
 use crate::replica::source::{ShardView, Source};
 use crate::replica::views::ViewKind;
 
-/// Longest time for one page. On a slow disk a page is thus short, and its caller sees progress.
+/// The longest time spent on one page. On a slow disk, pages are therefore short, and the client sees progress.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// How many keys of a range are looked at in one go.
-const LOOK_ITEMS: usize = 500;
+/// How many keys are added to a digest between two pauses.
+const DIGEST_CHUNK_KEYS: usize = 500;
 
-/// The right to read a page.
-pub(super) async fn share_of_page<R: Runtime>(
+/// Reserves the memory for reading and sending one page. A page without values needs none.
+pub(super) async fn reserve_page_memory<R: Runtime>(
     source: &Rc<Source<R>>,
     scan: &Scan,
     responder: &Responder,
@@ -40,26 +40,27 @@ pub(super) async fn share_of_page<R: Runtime>(
         true => Ok(None),
         false => {
             responder.room(&source.runtime, PAGE_BYTES_MAX as u64).await?;
-            share_of_reading(source, PAGE_BYTES_MAX as u64).await.map(Some)
+            reserve_read_memory(source, PAGE_BYTES_MAX as u64).await.map(Some)
         }
     }
 }
 
-/// A page of what is held for a scan. `None`: it cannot be read, and is let go.
-pub(super) async fn held_page<R: Runtime>(
+/// Reads a page from the scan's pinned view. Returns `None`, and releases the view, if the read fails.
+pub(super) async fn pinned_page<R: Runtime>(
     source: &Rc<Source<R>>,
-    held: &ShardView<R>,
+    view: &ShardView<R>,
     scan: &Scan,
 ) -> Option<v1::ScanReply> {
-    let page = page_of(source, held, scan, Effort::Bounded).await.ok();
-    let goes_on = source.views.goes_on(source.shard.0, scan);
+    let page = page_of(source, view, scan, Effort::Bounded).await.ok();
+    let is_continuation = source.views.is_continuation(source.shard.0, scan);
     if page.as_ref().is_none_or(|page| !page.more && !scan.keep) {
         source.views.release(source.shard.0, scan);
     }
-    page.map(|page| v1::ScanReply { held: goes_on, ..page })
+    page.map(|page| v1::ScanReply { held: is_continuation, ..page })
 }
 
-/// One page of a scan: from what is held for it, or from the shard as it is now, which is then held for the next one.
+/// Reads a page from the scan's pinned view if it has one. Otherwise reads the current state, and pins that for the
+/// next page.
 pub(super) async fn read_page<R: Runtime>(
     source: &Rc<Source<R>>,
     scan: &Scan,
@@ -68,18 +69,18 @@ pub(super) async fn read_page<R: Runtime>(
     responder: &Responder,
 ) -> Result<v1::ScanReply, Stopped> {
     let as_of = AsOf::now(source);
-    // In this moment no transaction keeps what is read. A later one might show a write, and not a transaction before
-    // it.
+    // Pin the view before any await, while the range has no write locks. A later state might show a write but not an
+    // earlier transaction.
     let (view, is_owned) = (source.pinned(time), source.owned.owns(scan.part));
-    let _share = share_of_page(source, scan, responder).await?;
+    let _share = reserve_page_memory(source, scan, responder).await?;
     let wanted = if confirmed.is_stale() { ViewKind::Any } else { ViewKind::Confirmed };
-    if let Some(held) = source.views.find(source.shard.0, scan, wanted, source.runtime.now())
-        && let Some(page) = held_page(source, &held, scan).await
+    if let Some(pinned) = source.views.find(source.shard.0, scan, wanted, source.runtime.now())
+        && let Some(page) = pinned_page(source, &pinned, scan).await
     {
         return Ok(page);
     }
     if scan.of_moment && scan.applied_index != 0 {
-        return Err(moment_ended().into());
+        return Err(snapshot_ended().into());
     }
     if !is_owned {
         return Err(scan.not_owned().into());
@@ -118,18 +119,18 @@ async fn page_of<R: Runtime>(
             break;
         }
         let omitted = slot.version.0 <= scan.values_since;
-        let is_left_out = scan.keys_only || omitted;
+        let skips_value = scan.keys_only || omitted;
         let value_bytes =
-            if is_left_out { 0 } else { usize::try_from(slot.value_length()).unwrap_or(usize::MAX) };
+            if skips_value { 0 } else { usize::try_from(slot.value_length()).unwrap_or(usize::MAX) };
         if !items.is_empty() && (bytes + key.len()).saturating_add(value_bytes) > PAGE_BYTES_MAX {
             // The page must fit a frame.
             more = true;
             break;
         }
-        let value = match is_left_out {
+        let value = match skips_value {
             true => Bytes::new(),
             false => match source.value(&key, &slot).await {
-                Err(ReadError::Stale) => Box::pin(mended_value(source, &key, slot.version)).await,
+                Err(ReadError::Stale) => Box::pin(reread_value(source, &key, slot.version)).await,
                 read => read,
             }
             .map_err(PageError::Value)?,
@@ -144,7 +145,7 @@ async fn page_of<R: Runtime>(
 }
 
 /// The digest of a locked range, without the keys outside `filter`. Stops once there are more than `keys_max` keys.
-pub(crate) async fn content_of<R: Runtime>(
+pub(crate) async fn range_digest<R: Runtime>(
     source: &Rc<Source<R>>,
     as_of: AsOf,
     time: &ReadTime,
@@ -157,7 +158,7 @@ pub(crate) async fn content_of<R: Runtime>(
     let end = (!range.end.is_empty()).then_some(&range.end[..]);
     let (mut content, mut start) = (RangeDigest::default(), range.start.to_vec());
     loop {
-        let slots = view.scan(&start, end, LOOK_ITEMS).await.map_err(|error| index_failure(&error))?;
+        let slots = view.scan(&start, end, DIGEST_CHUNK_KEYS).await.map_err(|error| index_failure(&error))?;
         for (key, slot) in slots.iter().filter(|(key, _)| filter.is_none_or(|part| part.contains_key(key))) {
             if time
                 .is_live(key, slot.deadline)
@@ -167,12 +168,11 @@ pub(crate) async fn content_of<R: Runtime>(
             }
         }
         match slots.last() {
-            Some((last, _)) if slots.len() == LOOK_ITEMS && content.keys <= keys_max => {
+            Some((last, _)) if slots.len() == DIGEST_CHUNK_KEYS && content.keys <= keys_max => {
                 start = [&last[..], b"\0"].concat();
             }
             _ => return Ok(content),
         }
-        // Others have their turn.
         source.runtime.pause().await;
     }
 }

@@ -1,5 +1,5 @@
-//! The replica's part in a batch with merge patches: it proposes one attempt of `crate::writes::patch`, and either responds to
-//! the client or returns the request for another attempt.
+//! The replica's part in a batch with merge patches: it proposes one attempt of `crate::writes::patch`, and either
+//! responds to the client or returns the request for another attempt.
 
 use futures_channel::oneshot;
 use krita_node_api::request::Write;
@@ -19,7 +19,7 @@ pub(crate) struct Resolved {
     pub(crate) step: PatchStep,
 }
 
-/// An attempt that applied and recorded nothing, with the duty to respond.
+/// An attempt that had no effect. It returns the responder for the next attempt.
 pub(crate) enum Retry {
     /// A key has changed since it was read.
     LostRace(Responder),

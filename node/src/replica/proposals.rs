@@ -1,9 +1,9 @@
-//! Requests that wait for what this replica proposed to its group.
+//! The requests that wait for the entries which this replica has proposed. Owned by the replica.
 //!
-//! Term and index name an entry. If the entry that is applied at the index has the same term, it is the proposed one;
-//! if not, the proposed one never will be applied. So a replica that loses the leadership waits for a moment: it
-//! applies what the next leader commits, and can still tell its callers how their writes ended. Only if nothing is
-//! applied there is an outcome unknown.
+//! A term and an index identify an entry. If the entry that is applied at a proposal's index has the proposal's term,
+//! it is the proposed one. Otherwise the proposed one will never be applied. A deposed leader therefore waits briefly:
+//! it applies what its successor commits, and can still report the outcomes to its clients. An outcome is unknown only
+//! if nothing is applied at that index in time.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -21,21 +21,20 @@ use krita_runtime::Instant;
 
 use crate::replica::patch::PatchWaiter;
 
-/// How long a replica waits for the next leader to commit: a few heartbeats, and less than clients wait for this
-/// node.
-const SETTLED_WITHIN: Duration = Duration::from_millis(500);
+/// How long a deposed leader waits for its successor to commit: a few heartbeats, and less than a client's timeout.
+const SUCCESSOR_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// What a core knows when one of its replicas proposes a write.
+/// The core's time and feature version for one proposal. `context::LeaderHandle` creates it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stamp {
     pub(crate) now: Instant,
-    /// The time for the log; see `clock`.
+    /// The core's log clock, in milliseconds since 1970.
     pub(crate) clock_ms: u64,
     /// The cluster's feature version.
     pub(crate) feature: u32,
 }
 
-/// An entry that somebody waits for.
+/// A proposed entry and its waiter.
 pub(crate) struct Proposal {
     index: Index,
     term: Term,
@@ -43,7 +42,7 @@ pub(crate) struct Proposal {
     proposed_at: Instant,
     /// When the write to this node's disk began and ended.
     written: Option<(Instant, Instant)>,
-    /// When a quorum had it.
+    /// When the entry was committed and durable here, so that it could be applied.
     replicated_at: Option<Instant>,
     pub(crate) waiter: Waiter,
 }
@@ -53,23 +52,23 @@ impl Proposal {
         self.deadline
     }
 
-    /// `None`: another leader committed it.
+    /// When the entry passed each stage; `None` if another leader committed it.
     pub(crate) fn milestones(&self) -> Option<Milestones> {
         let ((appended, flushed), replicated) = self.written.zip(self.replicated_at)?;
         Some(Milestones { proposed: self.proposed_at, appended, flushed, replicated })
     }
 }
 
-/// Who waits for it.
+/// The recipient of a proposal's outcome.
 #[allow(clippy::large_enum_variant, reason = "boxing the common variant would cost every put an allocation")]
 pub(crate) enum Waiter {
-    /// Whoever sent a write.
+    /// The sender of a write.
     Write { responder: Responder, shape: ReplyShape },
     /// The sender of a batch with patches.
     Patch(Box<PatchWaiter>),
-    /// A task of this core, with a step of a transaction.
+    /// A task of this core that has proposed a step.
     Step(oneshot::Sender<Result<Outcome, Failure>>),
-    /// A task of this core, with a command of the meta group.
+    /// A task of this core that has proposed a command of the meta group.
     Meta(oneshot::Sender<Result<meta::Outcome, Failure>>),
 }
 
@@ -78,7 +77,7 @@ impl Waiter {
         match self {
             Self::Write { responder, .. } => responder.fail(&failure),
             Self::Patch(waiter) => waiter.responder.fail(&failure),
-            // The task may have ended; then there is nobody to tell.
+            // The waiting task may have ended.
             Self::Step(sender) => drop(sender.send(Err(failure))),
             Self::Meta(sender) => drop(sender.send(Err(failure))),
         }
@@ -93,12 +92,12 @@ pub(crate) enum EntryOutcome {
     Meta(meta::Outcome),
 }
 
-/// How a write is answered.
+/// What is needed to build the reply to a write from its outcome.
 pub(crate) enum ReplyShape {
-    /// By a WriteReply.
+    /// A `WriteReply`.
     Single,
-    /// By a BatchReply with this many results; the gets among them by position, and the renewals with the version
-    /// that they keep.
+    /// A `BatchReply` with `operations` results. `gets` has the position and key of each get, and `renewals` the
+    /// position and unchanged version of each renewal.
     Batch {
         operations: usize,
         gets: Vec<(usize, Bytes)>,
@@ -164,14 +163,14 @@ impl ReplyShape {
     }
 }
 
-/// What was proposed here and is not applied yet, by rising index.
+/// The proposals that are not applied yet, in index order.
 #[derive(Default)]
 pub(crate) struct Proposals {
     waiting: VecDeque<Proposal>,
 }
 
 impl Proposals {
-    /// Adds a proposal that Raft has accepted, with its place.
+    /// Adds a proposal that Raft has appended at this term and index.
     pub(crate) fn push(
         &mut self,
         now: Instant,
@@ -179,7 +178,7 @@ impl Proposals {
         deadline: Instant,
         waiter: Waiter,
     ) {
-        // These are from an earlier leadership. This log lost them, but another replica may still commit them.
+        // These are from an earlier term. This log has lost them, but another replica may still commit them.
         while self.waiting.back().is_some_and(|last| last.index >= index) {
             let Some(lost) = self.waiting.pop_back() else { break };
             lost.waiter.fail(Failure::unknown_outcome("leadership was lost before the write was replicated"));
@@ -189,29 +188,31 @@ impl Proposals {
         self.waiting.push_back(proposal);
     }
 
-    /// This node's disk has the log up to here, by a write that began and ended then.
+    /// Records that the log is durable through this index, by a write that lasted from `began` to `ended`.
     pub(crate) fn record_written(&mut self, began: Instant, ended: Instant, through: Index) {
         let written = self.through(through).take_while(|proposal| proposal.written.is_none());
         written.for_each(|proposal| proposal.written = Some((began, ended)));
     }
 
-    /// Notes that a quorum has the log up to here.
+    /// Records that the log is committed through this index.
     pub(crate) fn record_replicated(&mut self, now: Instant, through: Index) {
         let replicated = self.through(through).take_while(|proposal| proposal.replicated_at.is_none());
         replicated.for_each(|proposal| proposal.replicated_at = Some(now));
     }
 
-    /// Those up to an index, the last first.
+    /// The proposals up to an index, newest first.
     fn through(&mut self, index: Index) -> impl Iterator<Item = &mut Proposal> {
         let end = self.waiting.partition_point(|proposal| proposal.index <= index);
         self.waiting.range_mut(..end).rev()
     }
 
-    /// Takes the proposal whose entry is applied now. If another entry took its place, its caller is told that the
-    /// write was not applied.
+    /// Takes the proposal whose entry is being applied. If another entry has replaced it, fails it as not applied.
     pub(crate) fn take(&mut self, term: Term, index: Index) -> Option<Proposal> {
-        // Otherwise a caller would be told the outcome of another entry.
-        assert!(self.waiting.front().is_none_or(|first| first.index >= index), "each index has its turn");
+        // Otherwise a client could receive the outcome of another entry.
+        assert!(
+            self.waiting.front().is_none_or(|first| first.index >= index),
+            "no proposed index is skipped"
+        );
         if self.waiting.front().is_none_or(|first| first.index > index) {
             return None;
         }
@@ -224,14 +225,14 @@ impl Proposals {
         None
     }
 
-    /// Called when another leader takes over: limits how long proposals wait.
+    /// Called when a later term begins: limits the wait for the next leader's entries.
     pub(crate) fn shorten_deadlines(&mut self, now: Instant) {
         for proposal in &mut self.waiting {
-            proposal.deadline = proposal.deadline.min(now + SETTLED_WITHIN);
+            proposal.deadline = proposal.deadline.min(now + SUCCESSOR_WAIT_MAX);
         }
     }
 
-    /// Fails those whose deadline has passed.
+    /// Fails the proposals whose deadline has passed.
     pub(crate) fn expire(&mut self, now: Instant) {
         if self.waiting.iter().all(|proposal| proposal.deadline > now) {
             return;
@@ -246,7 +247,7 @@ impl Proposals {
         }
     }
 
-    /// Fails all with an unknown outcome.
+    /// Fails all proposals with an unknown outcome.
     pub(crate) fn abandon(&mut self, reason: &str) {
         for proposal in self.waiting.drain(..) {
             proposal.waiter.fail(Failure::unknown_outcome(reason));
@@ -263,50 +264,50 @@ mod tests {
     use super::*;
     use krita_proto::error::ErrorCode;
 
-    type Told = oneshot::Receiver<Result<meta::Outcome, Failure>>;
+    type Reply = oneshot::Receiver<Result<meta::Outcome, Failure>>;
 
     fn at(milliseconds: u64) -> Instant {
         Instant::default() + Duration::from_millis(milliseconds)
     }
 
-    fn propose(proposals: &mut Proposals, term: u64, index: u64) -> Told {
+    fn propose(proposals: &mut Proposals, term: u64, index: u64) -> Reply {
         let (sender, receiver) = oneshot::channel();
         proposals.push(at(0), (Term(term), Index(index)), at(5_000), Waiter::Meta(sender));
         receiver
     }
 
-    /// The code of the failure that was told; `None`: nothing yet.
-    fn failure(told: &mut Told) -> Option<ErrorCode> {
-        told.try_recv().expect("somebody answers").map(|answer| answer.expect_err("a failure").code)
+    /// The error code that the waiter has received; `None` if it is still waiting.
+    fn failure(reply: &mut Reply) -> Option<ErrorCode> {
+        reply.try_recv().expect("the waiter is not dropped").map(|result| result.expect_err("a failure").code)
     }
 
     #[test]
-    fn what_another_leader_commits_tells_how_a_proposal_ended() {
+    fn successor_entries_decide_the_outcome() {
         let mut proposals = Proposals::default();
         let (mut first, mut second) = (propose(&mut proposals, 3, 7), propose(&mut proposals, 3, 8));
         proposals.shorten_deadlines(at(100));
-        assert!(proposals.take(Term(2), Index(6)).is_none(), "nobody waits for that");
-        assert!(proposals.take(Term(3), Index(7)).is_some(), "theirs");
+        assert!(proposals.take(Term(2), Index(6)).is_none(), "nothing was proposed at this index");
+        assert!(proposals.take(Term(3), Index(7)).is_some(), "the successor committed this entry");
         assert!(proposals.take(Term(4), Index(8)).is_none());
         assert_eq!(failure(&mut second), Some(ErrorCode::Unavailable), "not applied, and never will be");
-        assert!(first.try_recv().is_err(), "the answer is up to whoever took it");
+        assert!(first.try_recv().is_err(), "the caller of `take` has dropped the waiter");
     }
 
     #[test]
-    fn what_nobody_settles_is_unknown_soon() {
+    fn undecided_proposal_expires_with_unknown_outcome() {
         let mut proposals = Proposals::default();
-        let mut told = propose(&mut proposals, 3, 7);
+        let mut reply = propose(&mut proposals, 3, 7);
         proposals.shorten_deadlines(at(100));
         proposals.expire(at(599));
-        assert_eq!(failure(&mut told), None);
+        assert_eq!(failure(&mut reply), None);
         proposals.expire(at(600));
-        assert_eq!(failure(&mut told), Some(ErrorCode::UnknownOutcome));
+        assert_eq!(failure(&mut reply), Some(ErrorCode::UnknownOutcome));
         assert!(proposals.is_empty());
     }
 
-    /// A third replica may have the old entry, come to lead, and commit it.
+    /// A third replica may still have the old entry, win an election, and commit it.
     #[test]
-    fn what_this_log_lost_may_yet_be_committed() {
+    fn truncated_proposal_has_unknown_outcome() {
         let mut proposals = Proposals::default();
         let (mut kept, mut lost) = (propose(&mut proposals, 3, 7), propose(&mut proposals, 3, 8));
         let mut new = propose(&mut proposals, 5, 8);

@@ -13,7 +13,7 @@ use krita_runtime::{Instant, Runtime};
 use crate::replica::Replica;
 use crate::replica::expiry::{Postponed, ReadTime};
 use crate::replica::reads::{
-    self, PendingRead, READING_COUNTED, Read, index_failure, mended_value, read_failure, share_of_reading,
+    self, PendingRead, READING_COUNTED, Read, index_failure, read_failure, reread_value, reserve_read_memory,
 };
 use crate::replica::source::{ShardView, Source};
 
@@ -45,7 +45,7 @@ impl<R: Runtime> Replica<R> {
 }
 
 impl<R: Runtime> Source<R> {
-    /// Pins the range again once the obstacle is gone that a confirmed read has met at an expiring key.
+    /// Pins the range again for a confirmed read that has stopped at an expiring key, once its obstacle is gone.
     pub(crate) fn pin_after(
         self: &Rc<Self>,
         postponed: Postponed,
@@ -60,11 +60,11 @@ impl<R: Runtime> Source<R> {
     /// Reads a value of a view that is still pinned, within the core's memory for large values.
     pub(crate) async fn pinned_value(self: &Rc<Self>, key: &[u8], slot: &Slot) -> Result<Bytes, Failure> {
         let _share = match slot.value_length() {
-            bytes if bytes > READING_COUNTED => Some(share_of_reading(self, bytes).await?),
+            bytes if bytes > READING_COUNTED => Some(reserve_read_memory(self, bytes).await?),
             _ => None,
         };
         let value = match self.value(key, slot).await {
-            Err(ReadError::Stale) => Box::pin(mended_value(self, key, slot.version)).await,
+            Err(ReadError::Stale) => Box::pin(reread_value(self, key, slot.version)).await,
             read => read,
         };
         value.map_err(|error| read_failure(&error))

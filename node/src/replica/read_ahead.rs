@@ -34,10 +34,10 @@ use touched::Touched;
 const WINDOW_ENTRIES_MAX: usize = 256;
 const WINDOW_KEY_BYTES_MAX: usize = 1 << 20;
 
-/// What a held slot, or a key of a sweep, counts towards the window besides the key.
+/// The bytes that a pinned slot, or a key of a sweep, adds to the window besides the key.
 const SLOT_BYTES: usize = 512;
 
-/// After this many reads for one entry, its versions are held here, because they may not fit into the store's cache.
+/// After this many reads for one entry, its versions are stored here, because they may not fit into the store's cache.
 const ATTEMPTS_MAX: u32 = 2;
 
 /// The most values that are read concurrently.

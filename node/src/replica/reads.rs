@@ -1,7 +1,8 @@
-//! Reads that wait for Raft's confirmation, and how they are answered from the store.
+//! Reads values from the store and sends the replies to gets, scans and batches, on the replica's core. `replier` and
+//! `unconfirmed` decide when a read may start.
 //!
-//! A cached value is answered at once. Any other is read by a task of its own, so that no other request waits for the
-//! disk.
+//! A read whose value is in memory completes immediately. Any other read becomes a task, so that it delays no other
+//! request while it waits for the disk.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -25,23 +26,23 @@ use krita_runtime::{Instant, Runtime, TaskClass, timeout};
 use crate::replica::blocked::Blocked;
 use crate::replica::expiry::live_keys::PageError;
 use crate::replica::expiry::{Postponed, ReadTime};
-use crate::replica::pages::{held_page, read_page, share_of_page};
+use crate::replica::pages::{pinned_page, read_page, reserve_page_memory};
 use crate::replica::range_reads::RangeRead;
 use crate::replica::source::Source;
 use crate::replica::views::ViewKind;
 
-/// Attempts to read a value that compaction moves meanwhile.
+/// The most attempts to read a value that compaction moves, or a write replaces, during the read.
 const STALE_RETRIES_MAX: usize = 16;
 
-/// What a value takes in an answer beside its bytes, at most.
+/// An upper bound on the bytes that a value adds to a reply, besides its own length.
 const FOUND_BYTES: u64 = 32;
 
-/// Most bytes of values that one core reads for answers at a time. Values smaller than `READING_COUNTED` do not
-/// count.
+/// The most bytes of values that one core reads for replies at a time. Reads of up to `READING_COUNTED` bytes are not
+/// counted.
 pub(crate) const READING_BYTES_MAX: u64 = 32 << 20;
 pub(super) const READING_COUNTED: u64 = 16 << 10;
 
-/// How long a read waits for memory. Its caller gives up soon after.
+/// How long a read waits for memory. The client would time out soon afterwards.
 const READING_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// A read that waits for confirmation.
@@ -50,7 +51,7 @@ pub(crate) struct PendingRead {
     pub(crate) deadline: Instant,
 }
 
-/// What is read.
+/// A read, and where its result goes.
 pub(crate) enum Read {
     Get {
         key: Bytes,
@@ -67,7 +68,7 @@ pub(crate) enum Read {
 }
 
 impl PendingRead {
-    /// Notes that it can be answered at once, without asking the clock again.
+    /// Records that the read was confirmed at `now`, which saves reading the clock again.
     pub(crate) fn confirmed_at(&mut self, now: Instant) {
         if let Read::Get { responder, .. } = &mut self.read {
             responder.confirmed(Some(now));
@@ -78,24 +79,24 @@ impl PendingRead {
         match self.read {
             Read::Get { responder, .. } | Read::Scan { responder, .. } => responder.fail(&failure),
             Read::Range(read) => (read.pin)(Err(failure)),
-            // Whoever waits may have gone away: nothing to tell then.
+            // The waiting task may have ended.
             Read::Barrier(sender) => drop(sender.send(Err(failure))),
         }
     }
 }
 
-/// How far a shard was applied when a read was confirmed: the read must see no less. It may find less when it looks
-/// again or only later, since a damaged state gives way to a snapshot, which may be older.
+/// The applied index at which a read was confirmed. The read must not see an older state, which could otherwise happen:
+/// an older Raft snapshot may replace a corrupt state while the read is in progress.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AsOf(Option<Index>);
 
 impl AsOf {
-    /// For a read that is confirmed in this moment.
+    /// For a read that is confirmed now.
     pub(crate) fn now<R: Runtime>(source: &Source<R>) -> Self {
         Self(source.store.applied(source.shard))
     }
 
-    /// Whether the shard may be read for it in this moment.
+    /// Fails if the store is now behind the index at which the read was confirmed.
     pub(crate) fn check<R: Runtime>(self, source: &Source<R>) -> Result<(), Failure> {
         match self.is_reached_by(source.store.applied(source.shard)) {
             true => Ok(()),
@@ -108,7 +109,7 @@ impl AsOf {
     }
 }
 
-/// The results of a batch, but for its gets.
+/// A batch that waits for its gets. `results` has a placeholder for each, at the position that `gets` gives.
 pub(crate) struct BatchGets {
     pub(crate) results: Vec<v1::OperationResult>,
     pub(crate) gets: Vec<(usize, Bytes)>,
@@ -134,11 +135,11 @@ impl BatchGets {
     }
 }
 
-/// Whether a quorum has confirmed what is answered with.
+/// Whether a quorum has confirmed the state that a read sees.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Confirmed {
     Yes,
-    /// It is what this replica has applied, up to here.
+    /// The read is stale: it sees this replica's state at this version.
     No {
         applied_index: u64,
     },
@@ -149,7 +150,7 @@ impl Confirmed {
         self != Self::Yes
     }
 
-    /// What a stale answer states.
+    /// The value of the reply's `applied_index` field, which only stale replies set.
     fn applied_index(self) -> u64 {
         match self {
             Self::Yes => 0,
@@ -158,7 +159,7 @@ impl Confirmed {
     }
 }
 
-/// Answers a read from what is applied here now.
+/// Serves a read from the current applied state.
 pub(crate) fn serve<R: Runtime>(
     source: &Rc<Source<R>>,
     served_by: v1::ServedBy,
@@ -230,32 +231,32 @@ pub(super) fn postpone<R: Runtime>(source: &Source<R>, read: Read, postponed: Po
     source.postponed.push(source.shard.0, read, postponed);
 }
 
-/// Answers a page of a scan from what is held for it, which a quorum has confirmed. Nobody has confirmed what is
-/// applied here now.
-pub(crate) fn serve_held<R: Runtime>(
+/// Serves a page of a scan from its pinned view. It never falls back to the current state, which no quorum has
+/// confirmed for this request.
+pub(crate) fn serve_pinned<R: Runtime>(
     source: &Rc<Source<R>>,
     served_by: v1::ServedBy,
     scan: Box<Scan>,
     mut responder: Responder,
 ) {
     let (runtime, source) = (&source.runtime, source.clone());
-    let held = source.views.find(source.shard.0, &scan, ViewKind::Confirmed, runtime.now());
+    let view = source.views.find(source.shard.0, &scan, ViewKind::Confirmed, runtime.now());
     run(runtime, "held-scan", async move {
         responder.confirmed(None);
-        let page = match (share_of_page(&source, &scan, &responder).await, held) {
-            (Ok(_share), Some(held)) => held_page(&source, &held, &scan).await,
+        let page = match (reserve_page_memory(&source, &scan, &responder).await, view) {
+            (Ok(_share), Some(view)) => pinned_page(&source, &view, &scan).await,
             (Ok(_), None) => None,
             (Err(failure), _) => return responder.fail(&failure),
         };
         match page {
             Some(page) => responder.message(&v1::ScanReply { served_by: Some(served_by), ..page }),
-            None if scan.of_moment => responder.fail(&moment_ended()),
+            None if scan.of_moment => responder.fail(&snapshot_ended()),
             None => responder.fail(&Failure::unavailable("the scan's pinned view has been released: retry")),
         }
     });
 }
 
-/// Answers a batch whose writes have been applied, after its gets.
+/// Reads the gets of a batch whose writes have been applied, and sends the reply.
 pub(crate) fn complete_batch<R: Runtime>(
     source: &Rc<Source<R>>,
     served_by: v1::ServedBy,
@@ -266,7 +267,7 @@ pub(crate) fn complete_batch<R: Runtime>(
     let (runtime, source) = (&source.runtime, source.clone());
     run(runtime, "batch", async move {
         let keys: Vec<&[u8]> = batch.gets.iter().map(|(_, key)| &key[..]).collect();
-        // Keeps all values readable that are seen now.
+        // The view prevents compaction from discarding the current values before they are read.
         let _view = (keys.len() > 1).then(|| source.store.pinned(source.shard));
         let values = match values_of(&source, AsOf::now(&source), &time, &keys, Some(&batch.responder)).await
         {
@@ -300,7 +301,7 @@ pub(crate) fn complete_batch<R: Runtime>(
     });
 }
 
-/// What a read finds; `None` if the key is absent.
+/// The result for one key; `None` if the key is absent.
 type Found = Option<Stored>;
 
 /// An existing key.
@@ -344,7 +345,7 @@ impl Stopped {
     }
 }
 
-/// A key as the index has it now, which must be no less than `as_of`, even if it has expired.
+/// Reads a key from the current state, even if the key has expired. Fails if that state is older than `as_of`.
 pub(crate) async fn value_of<R: Runtime>(
     source: &Rc<Source<R>>,
     as_of: AsOf,
@@ -355,7 +356,7 @@ pub(crate) async fn value_of<R: Runtime>(
     Ok(values.pop().flatten())
 }
 
-/// The same for an answer, as long as somebody waits for it.
+/// Reads a key for a get. Stops early if the client is no longer waiting.
 async fn value_for<R: Runtime>(
     source: &Rc<Source<R>>,
     time: &ReadTime,
@@ -376,9 +377,9 @@ async fn value_for<R: Runtime>(
     Ok(values.pop().flatten())
 }
 
-/// The values and versions of keys, all as of one moment: as the index has them when this is first polled. Whoever
-/// wants several holds a view meanwhile. A single one may be newer, if it was replaced before it was read; of several,
-/// a later look might show a write, and not a transaction before it, which keeps another of the keys by then.
+/// Reads the keys atomically, from the state at the first poll. A caller with several keys must pin a view meanwhile. A
+/// single key is looked up again if it was overwritten before its value was read. Several keys are not: a later state
+/// might show a write but not an earlier transaction, which has locked another of the keys by then.
 async fn values_of<R: Runtime>(
     source: &Rc<Source<R>>,
     as_of: AsOf,
@@ -386,11 +387,11 @@ async fn values_of<R: Runtime>(
     keys: &[&[u8]],
     responder: Option<&Responder>,
 ) -> Result<Vec<Found>, Stopped> {
-    let mut has_room = false;
-    'moment: for _ in 0..STALE_RETRIES_MAX {
+    let mut has_memory = false;
+    'lookup: for _ in 0..STALE_RETRIES_MAX {
         as_of.check(source)?;
         keys.iter().try_for_each(|key| source.owned.check_key(key))?;
-        // Every slot before the first value: reading one may wait for the disk, and the shard goes on meanwhile.
+        // Look up all slots before reading any value: the replica continues to apply entries during a disk read.
         let mut slots: Vec<Option<Slot>> =
             source.store.get_many(source.shard, keys).await.map_err(|error| index_failure(&error))?;
         for (key, slot) in keys.iter().zip(&mut slots) {
@@ -408,12 +409,12 @@ async fn values_of<R: Runtime>(
             .into());
         }
         let is_large = bytes > READING_COUNTED;
-        if let (true, false, Some(responder)) = (is_large, has_room, responder) {
+        if let (true, false, Some(responder)) = (is_large, has_memory, responder) {
             Box::pin(responder.room(&source.runtime, bytes)).await?;
-            has_room = true;
+            has_memory = true;
         }
         let _share = match is_large {
-            true => Some(share_of_reading(source, bytes).await?),
+            true => Some(reserve_read_memory(source, bytes).await?),
             false => None,
         };
         if responder.is_some_and(|responder| !responder.is_wanted()) {
@@ -429,10 +430,10 @@ async fn values_of<R: Runtime>(
             match source.value(key, &slot).await {
                 Ok(value) => values.push(stored(value)),
                 Err(ReadError::Stale) if keys.len() > 1 => {
-                    let value = Box::pin(mended_value(source, key, slot.version)).await;
+                    let value = Box::pin(reread_value(source, key, slot.version)).await;
                     values.push(stored(value.map_err(|error| read_failure(&error))?));
                 }
-                Err(ReadError::Stale) => continue 'moment,
+                Err(ReadError::Stale) => continue 'lookup,
                 Err(error) => return Err(read_failure(&error).into()),
             }
         }
@@ -444,9 +445,9 @@ async fn values_of<R: Runtime>(
     ).into())
 }
 
-/// The value that a key had in a view which is still held, after it was found damaged there: it may have been mended
-/// since, or a peer may give it in a moment.
-pub(super) async fn mended_value<R: Runtime>(
+/// Retries the read of a value in a pinned view after it was found corrupt. The value may have been repaired since, or
+/// a peer may be able to send it now.
+pub(super) async fn reread_value<R: Runtime>(
     source: &Rc<Source<R>>,
     key: &[u8],
     version: Index,
@@ -462,8 +463,8 @@ pub(super) async fn mended_value<R: Runtime>(
     Err(ReadError::Stale)
 }
 
-/// The right to hold so many bytes of values that are read.
-pub(super) async fn share_of_reading<R: Runtime>(
+/// Reserves memory for `bytes` of values from the core's budget for reads.
+pub(super) async fn reserve_read_memory<R: Runtime>(
     source: &Rc<Source<R>>,
     bytes: u64,
 ) -> Result<Share, Failure> {
@@ -471,14 +472,14 @@ pub(super) async fn share_of_reading<R: Runtime>(
     share.map_err(|_| Failure::overloaded("this node is reading too many large values at once"))
 }
 
-/// Why a page of a moment is refused.
-pub(crate) fn moment_ended() -> Failure {
+/// The error for a page of a snapshot whose view is no longer pinned.
+pub(crate) fn snapshot_ended() -> Failure {
     let message = "the snapshot is no longer available: it expired, memory or disk space ran low, a node stopped, or a \
                    shard was moved";
     Failure::new(ErrorCode::SnapshotEnded, message)
 }
 
-/// An error of the index as a caller sees it. A damaged index makes the replica give up its leadership.
+/// The client's error for a failed read of the index. A corrupt index makes the replica step down as leader.
 pub(crate) fn index_failure(error: &ReadError) -> Failure {
     match error {
         ReadError::Corruption(corruption) => {
@@ -493,7 +494,7 @@ pub(crate) fn index_failure(error: &ReadError) -> Failure {
     }
 }
 
-/// A read error as a caller sees it.
+/// The client's error for a failed read of a value.
 pub(crate) fn read_failure(error: &ReadError) -> Failure {
     match error {
         ReadError::Corruption(corruption) => {
@@ -514,7 +515,7 @@ pub(crate) fn read_failure(error: &ReadError) -> Failure {
     }
 }
 
-/// Runs a future at once as far as it goes; what then still waits becomes a task. Nothing is cancelled.
+/// Polls a future immediately, and spawns it as a task only if it has to wait.
 fn run<R: Runtime>(runtime: &R, name: &'static str, future: impl Future<Output = ()> + 'static) {
     let mut future: Pin<Box<dyn Future<Output = ()>>> = Box::pin(future);
     if future.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
@@ -527,9 +528,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_confirmed_read_is_not_answered_from_an_older_state() {
+    fn confirmed_read_rejects_an_older_state() {
         let confirmed = AsOf(Some(Index(7)));
-        // A damaged state gives way to a snapshot, which may be older, or is gone until that has come.
+        // A corrupt state is replaced by a snapshot, which may be older. Until then, the shard has no applied index.
         let reached =
             [None, Some(Index(6)), Some(Index(7)), Some(Index(8))].map(|it| confirmed.is_reached_by(it));
         assert_eq!(reached, [false, false, true, true]);

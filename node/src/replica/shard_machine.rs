@@ -1,4 +1,5 @@
-//! The replicated machine of any shard: that of keys ([`krita_node_machine`]), or that of the meta group.
+//! The state machine of any shard: a data shard's [`Machine`], or the meta group's [`MetaMachine`]. Owned by the
+//! replica.
 
 use std::sync::Arc;
 
@@ -11,24 +12,24 @@ use krita_node_machine::{MACHINE_BYTES_MAX, Machine, Outcome};
 use krita_node_meta::replicated::{META_MACHINE_BYTES_MAX, MetaMachine};
 use krita_node_meta::{META_SHARD, MetaState};
 
-/// What committed entries of a shard are applied to.
+/// The state machine to which a shard's committed entries are applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[allow(clippy::large_enum_variant, reason = "all shards but one have the large variant")]
 pub(crate) enum ShardMachine {
-    /// A data shard's.
+    /// The state machine of a data shard.
     Keys(Machine),
-    /// Shard 0's.
+    /// The state machine of shard 0.
     Meta(MetaMachine),
 }
 
-/// Bytes that are not the machine of the shard.
+/// Why an encoded state machine cannot be decoded.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct ShardMachineError(String);
 
 impl ShardMachine {
-    /// The machine that a shard's replicas begin with. It depends only on how the cluster was formed: a shard that was
-    /// created later owns nothing.
+    /// The initial state of a shard's replicas. It depends only on how the cluster was formed: a shard that was created
+    /// later owns nothing.
     pub(crate) fn first(cluster: &Cluster, shard: u32) -> Self {
         if shard == META_SHARD.0 {
             return Self::Meta(MetaMachine::new(cluster.genesis.clone()));
@@ -40,10 +41,10 @@ impl ShardMachine {
         })
     }
 
-    /// Reads what [`ShardMachine::encode`] wrote for this shard.
+    /// Decodes the output of [`ShardMachine::encode`] for this shard.
     ///
     /// # Errors
-    /// Anything else.
+    /// The bytes are corrupt, or from a newer version.
     pub(crate) fn decode(shard: u32, bytes: &[u8]) -> Result<Self, ShardMachineError> {
         match shard == META_SHARD.0 {
             true => MetaMachine::decode(bytes).map(Self::Meta).map_err(|error| error.to_string()),
@@ -60,7 +61,7 @@ impl ShardMachine {
         }
     }
 
-    /// Equal on equal replicas at the same index.
+    /// A hash that is equal on all replicas at the same applied index, unless one has diverged.
     pub(crate) fn state_hash(&self) -> u64 {
         match self {
             Self::Keys(machine) => machine.state_hash(),
@@ -68,7 +69,7 @@ impl ShardMachine {
         }
     }
 
-    /// The highest log time of all commands applied; 0 where they carry none.
+    /// The highest log time of all applied commands; 0 for shard 0, whose commands have none.
     pub(crate) fn log_time_ms(&self) -> u64 {
         match self {
             Self::Keys(machine) => machine.log_time_ms(),
@@ -105,7 +106,7 @@ impl ShardMachine {
         self.data().map(Machine::transactions)
     }
 
-    /// Whether the shard takes part in any.
+    /// Whether the shard takes part in any transaction.
     pub(crate) fn has_transactions(&self) -> bool {
         self.transactions().is_some_and(|transactions| !transactions.is_empty())
     }
@@ -115,22 +116,22 @@ impl ShardMachine {
         self.data().is_some_and(Machine::has_deadlines)
     }
 
-    /// Whether a transaction keeps any key.
+    /// Whether a transaction has locked any key.
     pub(crate) fn has_locks(&self) -> bool {
         self.transactions().is_some_and(|transactions| transactions.locks().has_key_locks())
     }
 
-    /// Whether this transaction keeps keys of the shard.
+    /// Whether this transaction is prepared on the shard, and so holds its locks.
     pub(crate) fn is_prepared(&self, transaction: &TransactionId) -> bool {
         self.transactions().is_some_and(|transactions| transactions.is_prepared(transaction))
     }
 
-    /// Whether a transaction will write this key, and may have been decided.
+    /// Whether a prepared transaction has a write lock on this key. It may already have committed on another shard.
     pub(crate) fn is_written(&self, key: &[u8]) -> bool {
         self.transactions().is_some_and(|transactions| transactions.locks().writer(key).is_some())
     }
 
-    /// The same for any key of a range.
+    /// Like [`Self::is_written`], for any key of a range.
     pub(crate) fn is_written_within(&self, start: &[u8], end: &[u8]) -> bool {
         self.transactions()
             .is_some_and(|transactions| transactions.locks().writer_within(start, end).is_some())
@@ -145,7 +146,7 @@ impl ShardMachine {
     }
 }
 
-/// Most bytes of the encoded machine of a shard.
+/// The maximum size of a shard's encoded state machine.
 pub(crate) fn machine_bytes_max(shard: u32) -> usize {
     if shard == META_SHARD.0 { META_MACHINE_BYTES_MAX } else { MACHINE_BYTES_MAX }
 }

@@ -1,4 +1,5 @@
-//! Reads a replica's values from its store. A damaged value is fetched from a peer and written here again.
+//! The part of a replica that reads share with their tasks: the store, and what is needed to interpret it. A corrupt
+//! value is fetched from a peer, and repaired locally in the background.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -23,19 +24,19 @@ use crate::replica::load::Load;
 use crate::replica::owned::Owned;
 use crate::replica::views::Views;
 
-/// How long one peer has to answer with a value.
+/// How long one peer has to return a value.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Pause before a read looks again for a damaged value that no peer could send.
+/// The pause before a read retries a corrupt value that no peer could send.
 const FETCH_PAUSE: Duration = Duration::from_millis(50);
 
 /// A read reports a lease's deadline as stored, unless the lease lasts longer by more than this.
 const LEASE_DELAY_IGNORED_MS: u64 = 100;
 
-/// Most losses that the status lists; the log has all.
+/// The most losses that the node's status lists. All of them are logged.
 const LOSSES_MAX: usize = 16;
 
-/// What has been found and done on a core since it started.
+/// Counts repairs and other rare events on one core since it started.
 #[derive(Default)]
 pub(crate) struct Counters {
     pub(crate) values_repaired: Cell<u64>,
@@ -44,12 +45,12 @@ pub(crate) struct Counters {
     pub(crate) history_trims_for_space: Cell<u64>,
     /// How many logs are being scrubbed now.
     pub(crate) scrubs_running: Cell<u32>,
-    /// What is lost, since no other replica holds it.
+    /// Descriptions of corrupt data of which no other replica has an intact copy.
     pub(crate) losses: RefCell<Vec<String>>,
 }
 
 impl Counters {
-    fn lose(&self, loss: String) {
+    fn record_loss(&self, loss: String) {
         let mut losses = self.losses.borrow_mut();
         if losses.len() < LOSSES_MAX && !losses.contains(&loss) {
             losses.push(loss);
@@ -57,7 +58,7 @@ impl Counters {
     }
 }
 
-/// Where a replica's values are read.
+/// Reads the values of one replica.
 pub(crate) struct Source<R: Runtime> {
     pub(crate) runtime: R,
     pub(crate) store: Store<R>,
@@ -68,7 +69,7 @@ pub(crate) struct Source<R: Runtime> {
     pub(crate) counters: Rc<Counters>,
     /// Views that scans read from.
     pub(crate) views: Rc<Views<R>>,
-    /// Limits the memory of values that are read for answers, over all replicas of this core.
+    /// Limits the memory of values that are read for replies, over all replicas of this core.
     pub(crate) reading: Rc<Budget>,
     /// The version of the last command that the shard's state machine has applied to `store`.
     pub(crate) machine_version: Cell<u64>,
@@ -152,13 +153,13 @@ impl<R: Runtime> Source<R> {
         })
     }
 
-    /// Reads the value of a slot. A damaged one is fetched from a peer, and repaired here in the background.
+    /// Reads the value of a slot. A corrupt value is fetched from a peer, and repaired locally in the background.
     pub(crate) async fn value(self: &Rc<Self>, key: &[u8], slot: &Slot) -> Result<Bytes, ReadError> {
         let error = match self.store.value(self.shard, key, slot).await {
             Err(error @ (ReadError::Corruption(_) | ReadError::Io { .. })) => error,
             read => return read,
         };
-        // In a box, since every read makes room for what it may have to wait for.
+        // Boxed, so that this rare path does not enlarge the future of every read.
         let value = match Box::pin(self.fetch(key, slot)).await {
             Fetched::Value(value) => value,
             Fetched::Nowhere => return Err(error),
@@ -177,9 +178,9 @@ impl<R: Runtime> Source<R> {
         Ok(value)
     }
 
-    /// Asks one peer after the other for the key's value at the slot's version.
+    /// Requests the key's value at the slot's version from each peer in turn.
     async fn fetch(&self, key: &[u8], slot: &Slot) -> Fetched {
-        let mut damaged = 0;
+        let mut corrupt = 0;
         let request =
             v1::FetchValue { shard: self.shard.0, key: Bytes::copy_from_slice(key), version: slot.version.0 };
         let others = self.others.borrow().clone();
@@ -187,14 +188,14 @@ impl<R: Runtime> Source<R> {
             let reply = self.peers.request(*node, self.shard.0, &request, FETCH_TIMEOUT).await;
             match reply {
                 Ok(reply) if reply.found && value_checksum(key, &reply.value) == slot.checksum => {
-                    // A slice of the frame would keep all of it.
+                    // Copy it, because a slice would keep the whole frame in memory.
                     return Fetched::Value(Bytes::copy_from_slice(&reply.value));
                 }
-                Ok(reply) => damaged += usize::from(reply.damaged),
+                Ok(reply) => corrupt += usize::from(reply.damaged),
                 Err(error) => tracing::debug!(node, %error, "cannot fetch a value from another replica"),
             }
         }
-        if damaged == others.len() { Fetched::Nowhere } else { Fetched::NotNow }
+        if corrupt == others.len() { Fetched::Nowhere } else { Fetched::NotNow }
     }
 
     async fn repair(&self, key: &[u8], slot: &Slot, value: Bytes) {
@@ -212,8 +213,8 @@ impl<R: Runtime> Source<R> {
         }
     }
 
-    /// Mends a value that scrubbing or a read found damaged.
-    pub(crate) async fn mend(&self, key: &[u8], slot: &Slot, corruption: &Corruption) {
+    /// Repairs a value that the scrubber or a read has found corrupt.
+    pub(crate) async fn repair_from_peers(&self, key: &[u8], slot: &Slot, corruption: &Corruption) {
         let fetched = self.fetch(key, slot).await;
         if let Fetched::Value(value) = fetched {
             return self.repair(key, slot, value).await;
@@ -222,21 +223,21 @@ impl<R: Runtime> Source<R> {
         let what = format!("the value of key {} (version {version}) in {}", shown(key), self.shard);
         if matches!(fetched, Fetched::Nowhere) {
             tracing::error!(%corruption, "{what} is lost: no other node has an intact copy");
-            // Who may only monitor reads that, and keys are not for them.
+            // The status needs only the monitoring permission, so it must not reveal the key.
             self.counters
-                .lose(format!("a value in {} is lost, see the node's log: {corruption}", self.shard));
+                .record_loss(format!("a value in {} is lost, see the node's log: {corruption}", self.shard));
         } else {
             tracing::warn!(%corruption, "{what} is corrupt, and no other replica can provide it right now");
         }
     }
 }
 
-/// What the peers answered for a damaged value.
+/// The result of requesting a corrupt value from the peers.
 enum Fetched {
     Value(Bytes),
-    /// Every other replica has it damaged too, or there is none.
+    /// Every other replica's copy is corrupt too, or there is no other replica.
     Nowhere,
-    /// Some replica was not reached, or does not have that version: it may be behind, or ahead.
+    /// Some replica was unreachable, or is behind or ahead of that version.
     NotNow,
 }
 
@@ -248,7 +249,7 @@ mod tests {
     fn losses_are_bounded() {
         let counters = Counters::default();
         for number in 0..100 {
-            counters.lose(format!("value {}", number % 50));
+            counters.record_loss(format!("value {}", number % 50));
         }
         assert_eq!(counters.losses.borrow().len(), LOSSES_MAX);
     }

@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn only_entries_of_the_last_term_on_disk_are_known_to_precede_the_start() {
+    fn only_the_last_term_on_disk_certainly_precedes_the_start() {
         let entries = [at(3, 100), at(3, 101), at(2, 90), at(4, 90)];
         assert_eq!(entries.map(|entry| startup().opened_after(entry).is_some()), [true, false, false, false]);
     }

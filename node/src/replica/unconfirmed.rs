@@ -17,12 +17,12 @@ use krita_runtime::{Instant, Runtime};
 use crate::replica::expiry::ReadTime;
 use crate::replica::group::Group;
 use crate::replica::lifecycle::ReplicaLifecycle;
-use crate::replica::reads::{self, BatchGets, Confirmed, Read, index_failure, moment_ended};
+use crate::replica::reads::{self, BatchGets, Confirmed, Read, index_failure, snapshot_ended};
 use crate::replica::source::ShardView;
 use crate::replica::state::ShardState;
 use crate::replica::views::ViewKind;
 
-/// How a request may be answered here without asking a quorum.
+/// How a request can be served without contacting a quorum.
 pub(crate) enum Unconfirmed {
     /// It needs a quorum.
     No(ShardRequest),
@@ -44,15 +44,15 @@ pub(crate) struct UnconfirmedReads<'a, R: Runtime> {
 }
 
 impl<R: Runtime> UnconfirmedReads<'_, R> {
-    /// How this replica may answer the request without asking a quorum.
+    /// Decides whether this replica can serve the request without a quorum. Performs a release immediately.
     pub(crate) fn classify(&self, request: ShardRequest) -> Unconfirmed {
-        let takes_any = request.consistency == v1::Consistency::Any && request.is_read();
+        let accepts_stale = request.consistency == v1::Consistency::Any && request.is_read();
         if let ShardOperation::Scan(scan) = &request.operation
             && (scan.scan_id != 0 || scan.release)
         {
             let is_here = self.state.source.views.shard_of(scan) == Some(request.shard);
             // A release needs no read permission, so it must never return a page.
-            let is_last = request.forwarded || scan.scan_id == 0 || (takes_any && scan.held_by == 0);
+            let is_last = request.forwarded || scan.scan_id == 0 || (accepts_stale && scan.held_by == 0);
             if scan.release && (is_here || self.group.is_leader() || is_last) {
                 self.state.source.views.release(request.shard, scan);
                 return Unconfirmed::Released;
@@ -60,20 +60,20 @@ impl<R: Runtime> UnconfirmedReads<'_, R> {
             // A resumed scan may have seen a newer state on the leader than the view that is pinned here.
             let is_known = scan.applied_index != RESUMED;
             let is_pinned = is_known && self.state.source.views.has(request.shard, scan, ViewKind::Confirmed);
-            if is_pinned && !takes_any && self.lifecycle.may_serve_views() {
+            if is_pinned && !accepts_stale && self.lifecycle.may_serve_views() {
                 return Unconfirmed::Pinned(scan.clone());
             }
             if scan.held_by == self.group.served_by().node_number {
                 return Unconfirmed::Ended;
             }
         }
-        match takes_any && self.unreadable().is_none() && self.owns_all_of(&request.operation) {
+        match accepts_stale && self.unreadable().is_none() && self.owns_all_of(&request.operation) {
             true => Unconfirmed::Any(request.operation),
             false => Unconfirmed::No(request),
         }
     }
 
-    /// Whether the applied state has everything that a read wants. If not, the leader's may.
+    /// Whether the applied state owns all keys of a read. If not, the leader's newer state may.
     fn owns_all_of(&self, read: &ShardOperation) -> bool {
         let ownership = self.state.source.owned.current();
         if let ShardOperation::Get { key } = read {
@@ -99,7 +99,7 @@ impl<R: Runtime> UnconfirmedReads<'_, R> {
 
     /// Answers a page of a scan from its pinned view.
     pub(crate) fn serve_pinned(&self, scan: Box<Scan>, responder: Responder) {
-        reads::serve_held(&self.state.source, self.group.served_by(), scan, responder);
+        reads::serve_pinned(&self.state.source, self.group.served_by(), scan, responder);
     }
 
     /// Answers a stale read from the applied state.
@@ -157,6 +157,6 @@ impl<R: Runtime> UnconfirmedReads<'_, R> {
         let scan = Scan { part, scan_id, applied_index: version, ..Scan::default() };
         let view = self.state.source.views.find(self.group.shard(), &scan, ViewKind::Confirmed, now);
         view.filter(|view| view.version == version && self.lifecycle.may_serve_views())
-            .ok_or_else(moment_ended)
+            .ok_or_else(snapshot_ended)
     }
 }

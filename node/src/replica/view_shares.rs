@@ -76,9 +76,9 @@ pub(super) fn to_evict<K: Copy + Ord, M: Copy + Ord>(mut pins: Vec<Pin<K, M>>, b
 
 /// The memory that a set of views keeps in use.
 struct Pinned<M> {
-    /// For each piece of memory: how many views share it, and its size.
+    /// For each shared allocation: the number of views that pin it, and its size.
     shared: BTreeMap<M, (usize, usize)>,
-    /// The sum of the sizes of those that have views.
+    /// The total size of the allocations that are still pinned.
     bytes: usize,
 }
 

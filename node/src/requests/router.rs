@@ -131,7 +131,7 @@ impl<R: Runtime> Core<R> {
                     return replica.unconfirmed_reads().serve_pinned(scan, responder);
                 }
                 Unconfirmed::Released => return responder.message(&v1::ScanReply::default()),
-                Unconfirmed::Ended => return responder.fail(&reads::moment_ended()),
+                Unconfirmed::Ended => return responder.fail(&reads::snapshot_ended()),
                 Unconfirmed::Any(operation) => {
                     return replica.unconfirmed_reads().serve_stale(operation, responder);
                 }
@@ -200,7 +200,7 @@ impl<R: Runtime> Core<R> {
                     return replica.unconfirmed_reads().serve_pinned(scan, responder);
                 }
                 Unconfirmed::Released => return responder.message(&v1::ScanReply::default()),
-                Unconfirmed::Ended | Unconfirmed::Any(_) => return responder.fail(&reads::moment_ended()),
+                Unconfirmed::Ended | Unconfirmed::Any(_) => return responder.fail(&reads::snapshot_ended()),
             },
         };
         drop(guard);
@@ -320,7 +320,7 @@ impl<R: Runtime> Core<R> {
             && !scan.release
         {
             // It went with the replica.
-            return responder.fail(&reads::moment_ended());
+            return responder.fail(&reads::snapshot_ended());
         }
         if request.forwarded {
             let failure = Failure::new(ErrorCode::NotLeader, "this node has no replica of the shard");

@@ -4,7 +4,7 @@ use krita_node_machine::versions::version_at;
 
 use super::*;
 use crate::replica::expiry::Basis;
-use crate::replica::pages::content_of;
+use crate::replica::pages::range_digest;
 use crate::replica::reads::AsOf;
 
 fn check(key: &'static str, version: u64) -> KeyOperation {
@@ -23,7 +23,7 @@ impl Fixture {
         let (range, basis) = (KeyRange::default(), Basis::Lock(transaction.number));
         let (source, time) =
             self.replica(|replica| (replica.source().clone(), replica.state().time_of_range(basis, &range)));
-        Ok(content_of(&source, AsOf::now(&source), &time, &range, None, 100).await?.keys)
+        Ok(range_digest(&source, AsOf::now(&source), &time, &range, None, 100).await?.keys)
     }
 }
 

@@ -14,7 +14,7 @@ use crate::replica::expiry::SWEEP_TIMEOUT;
 /// The most leases at a time. Further ones get their turn when these have ended.
 const LEASES_MAX: usize = 1_024;
 
-/// Each key has the time at which its entry lapses, unless another sweep lists it.
+/// Maps each key to the time at which its entry expires, unless another sweep lists the key.
 #[derive(Default)]
 pub(super) struct EndingLeases(BTreeMap<Bytes, Instant>);
 

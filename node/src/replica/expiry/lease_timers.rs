@@ -7,7 +7,7 @@
 use krita_engine::Deadline;
 use krita_runtime::Instant;
 
-/// The renewals of a segment have offsets within this many milliseconds, which is by how much it can extend a lease.
+/// The offsets within a segment differ by at most this many milliseconds, so a segment extends a lease by no more.
 const TOLERANCE_MS: i128 = 25;
 
 const SEGMENTS_MAX: usize = 256;
@@ -23,7 +23,7 @@ pub(super) struct LeaseTimers {
 #[derive(Clone, Copy, Debug)]
 struct Segment {
     through_log_ms: u64,
-    /// All were applied by then.
+    /// An upper bound on when the renewals were applied.
     applied_by_ms: i128,
     /// The bounds of the time of applying minus the log time.
     offset_min_ms: i128,
@@ -149,7 +149,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_lease_ends_early_whatever_log_time_does(
+        fn log_time_jumps_never_end_a_lease_early(
             steps in prop::collection::vec((prop_oneof![0..3_u64, 0..200_u64, Just(3_600_000)], 0..200_u64), 1..600),
         ) {
             let (mut timers, mut log_ms, mut now_ms) = (LeaseTimers::new(EPOCH_MS, at(0)), 0, 0);

@@ -1,4 +1,4 @@
-//! Knows how long the leases of one replica have left, and when its leader should propose a lease checkpoint.
+//! Tracks how long the leases of one replica have left, and when its leader should propose a lease checkpoint.
 //!
 //! There are two lower bounds on the age of a lease, and the greater one counts. The [`LeaseTimers`] are exact, but
 //! start when the replica is opened. The [`LeaseClock`] is coarser, but is replicated.
@@ -33,7 +33,7 @@ pub(crate) struct LeaseTracker {
     timers: LeaseTimers,
     /// A copy of the state machine's.
     clock: LeaseClock,
-    /// The clock's last checkpoint had been proposed by then.
+    /// An upper bound on when the clock's last checkpoint was proposed.
     checkpointed_by: Instant,
     proposed: Option<Proposed>,
     /// The current transfer may have imported a lease without its remaining TTL.

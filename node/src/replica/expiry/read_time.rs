@@ -81,7 +81,7 @@ impl ReadTime {
             .then(|| self.postponed(Obstacle::LogTime(since_ms)))
     }
 
-    /// The latest log time that the read knows to have come.
+    /// The latest log time that the read knows has been reached.
     pub(crate) fn reached_ms(&self) -> u64 {
         match self.basis {
             Basis::Since(since_ms) => since_ms.max(self.evaluated_ms),

@@ -113,7 +113,7 @@ fn corrupt(context: &TestContext, value: &[u8]) {
 }
 
 #[test]
-fn each_add_of_a_window_sees_its_predecessor_also_in_replay() {
+fn adds_in_a_window_accumulate_and_replay_equally() {
     testing::run(async |context| {
         let mut shard = Shard::with_cold_value(&context, "40").await;
         shard.append(vec![decrement(); 64]).await;
@@ -128,7 +128,7 @@ fn each_add_of_a_window_sees_its_predecessor_also_in_replay() {
 }
 
 #[test]
-fn a_put_or_delete_in_the_window_replaces_the_value_that_was_read_ahead() {
+fn write_in_the_window_invalidates_the_prefetched_value() {
     testing::run(async |context| {
         let mut shard = Shard::with_cold_value(&context, "40").await;
         let delete = Operation::delete("k".into(), Condition::None);
@@ -162,7 +162,7 @@ fn a_corrupt_counter_fails_the_read_and_applies_nothing() {
 }
 
 #[test]
-fn the_last_attempt_needs_nothing_from_the_caches_of_the_store() {
+fn last_attempt_does_not_depend_on_store_caches() {
     testing::run(async |context| {
         let mut shard = Shard::with_cold_value(&context, "40").await;
         let command = WriteCommand::new(0, RequestId::default(), vec![decrement()]).unwrap();

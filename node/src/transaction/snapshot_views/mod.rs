@@ -10,7 +10,7 @@ use krita_node_base::failure::Failure;
 use krita_runtime::{CoreId, Runtime};
 
 use crate::context::{Handles, ReplicaSet};
-use crate::replica::reads::moment_ended;
+use crate::replica::reads::snapshot_ended;
 use crate::replica::views::Views;
 
 #[cfg(test)]
@@ -54,7 +54,7 @@ impl<R: Runtime> ViewFinder<R> {
         if cluster.node_number == holder {
             Hop::Core(owner.unwrap_or(self.core))
         } else if !cluster.has_member(holder) {
-            Hop::Fail(moment_ended())
+            Hop::Fail(snapshot_ended())
         } else if request.forwarded {
             // A node of an earlier release forwards by shard if it has no replica.
             owner.map_or(Hop::AnyReplica, Hop::Core)
@@ -81,7 +81,7 @@ impl<R: Runtime> ViewFinder<R> {
         } else if scan.release {
             Hop::Released
         } else {
-            Hop::Fail(moment_ended())
+            Hop::Fail(snapshot_ended())
         })
     }
 }
