@@ -9,10 +9,11 @@ use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::Value;
 use serde_saphyr::{DuplicateKeyPolicy, Error, Spanned};
 
-/// The text of a file, as editors and shells of any system save it: in UTF-8 or UTF-16, with any ends of lines.
+/// Decodes a UTF-8 or UTF-16 file, and normalizes its line endings.
 ///
 /// # Errors
-/// What it is instead, and what to do, behind line and column: to go behind the file's name and a colon.
+/// The file is not text in either encoding. The message starts with `line:column:`, so that the caller can prefix the
+/// file's name.
 pub fn text_of(bytes: &[u8]) -> Result<String, String> {
     let text = match bytes {
         [0x1f, 0x8b, ..] => return Err("1:1: the file is compressed with gzip: decompress it".to_owned()),
@@ -78,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_read_as_people_save_it() {
+    fn common_encodings_and_line_endings_are_accepted() {
         let text = "cluster_name: \"Zürich\"\nport: 8080\n";
         let marked = format!("\u{feff}{text}");
         let wide = |text: &str, bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect();

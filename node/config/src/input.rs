@@ -1,4 +1,4 @@
-//! What a node is started with, the same for all of its cores.
+//! The inputs with which the program starts, reloads and stops a node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -9,7 +9,7 @@ use krita_node_base::descriptors::Descriptors;
 
 use crate::Config;
 
-/// What a node is started with: the same for all of its cores.
+/// The inputs of a node, which all of its cores share.
 #[derive(Debug)]
 pub struct NodeInput {
     /// The validated configuration.
@@ -18,15 +18,15 @@ pub struct NodeInput {
     pub certificates: Option<Certificates>,
     /// Random for each start of the process.
     pub boot_id: u64,
-    /// Set to end the node in an orderly way.
+    /// Requests a graceful shutdown.
     pub stop: StopSignal,
-    /// A command that a person may try next, for the log when the node first serves; empty: none.
+    /// A command for the operator to try, which is logged when the node first serves; empty = none.
     pub hint: String,
     /// The machine's host name, if it is known.
     pub host_name: Option<String>,
     /// Where the audit log is written.
     pub audit: AuditLog,
-    /// What is counted by the address of clients.
+    /// The counters for each client address.
     pub addresses: Addresses,
     /// The process's file descriptors.
     pub descriptors: Descriptors,
@@ -46,17 +46,17 @@ pub struct Build {
 /// The files of the admin console: each path, such as `lib/api.js`, with its content.
 pub type ConsoleFiles = &'static [(&'static str, &'static [u8])];
 
-/// What comes of changed files while the node runs.
+/// The result of reloading changed files while the node runs.
 #[derive(Clone, Debug)]
 pub enum Reload {
-    /// The configuration is good, and so are the certificates that it names.
+    /// The configuration and its certificates are valid.
     Accepted {
-        /// All of it, whether or not it can be taken up without a restart.
+        /// The whole configuration, including keys that require a restart.
         config: Box<Config>,
         /// As in [`NodeInput`].
         certificates: Option<Certificates>,
     },
-    /// The configuration or a certificate is not good, for this reason; the node goes on with what it has.
+    /// The configuration or a certificate is invalid, for this reason. The node keeps its current configuration.
     Refused(String),
 }
 
@@ -69,7 +69,7 @@ pub struct Certificates {
     pub certificate: Vec<u8>,
     /// `node.key`
     pub key: Vec<u8>,
-    /// When the node's certificate runs out, in seconds since 1970, if that is known.
+    /// When the node's certificate expires, in seconds since 1970, if that is known.
     pub expiry: Option<u64>,
 }
 
@@ -79,11 +79,11 @@ impl std::fmt::Debug for Certificates {
     }
 }
 
-/// Tells all cores of a node to hand off what they lead and end. May be set from any thread.
+/// Requests that all cores of a node hand over their leaderships and stop. Any thread may set it.
 #[derive(Clone, Default, Debug)]
 pub struct StopSignal(Arc<AtomicU8>);
 
-/// What a [`StopSignal`] says; the greater goes.
+/// The values of a [`StopSignal`]. A higher value overrides a lower one.
 const STOP: u8 = 1;
 
 const STOP_AFTER_FAILURE: u8 = 2;
@@ -91,22 +91,22 @@ const STOP_AFTER_FAILURE: u8 = 2;
 const STOP_AND_ERASE: u8 = 3;
 
 impl StopSignal {
-    /// Asks the node to end.
+    /// Requests a graceful shutdown.
     pub fn stop(&self) {
         self.0.fetch_max(STOP, Ordering::AcqRel);
     }
 
-    /// The same, and what it holds is to go for ever: whoever runs the node erases its data directory then.
+    /// Requests a graceful shutdown, after which the program erases the data directory.
     pub fn stop_and_erase(&self) {
         self.0.fetch_max(STOP_AND_ERASE, Ordering::AcqRel);
     }
 
-    /// Asks the node to end quickly, because one of its cores has failed.
+    /// Requests a fast shutdown, because a core has failed.
     pub fn stop_after_failure(&self) {
         self.0.fetch_max(STOP_AFTER_FAILURE, Ordering::AcqRel);
     }
 
-    /// Whether the node was asked to end without a failure, and keeps its data.
+    /// Whether a graceful shutdown was requested that keeps the data.
     pub fn is_clean(&self) -> bool {
         self.0.load(Ordering::Acquire) == STOP
     }
@@ -116,6 +116,7 @@ impl StopSignal {
         self.0.load(Ordering::Acquire) == STOP_AND_ERASE
     }
 
+    /// Whether any kind of shutdown has been requested.
     pub fn is_set(&self) -> bool {
         self.0.load(Ordering::Acquire) != 0
     }

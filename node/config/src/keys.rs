@@ -1,7 +1,7 @@
-//! The one table of all configuration keys: type, unit, bounds, default, and what each is for.
+//! The table of all configuration keys, with their types, units, bounds, defaults and descriptions.
 //!
-//! `krita.yaml`, `KRITA_*` variables and flags all bring texts; [`Key::check`] judges every one of them by
-//! this table, and `docs/reference/configuration.md` is made from it.
+//! `krita.yaml`, `KRITA_*` variables and flags all supply values as text. [`Key::check`] validates them against this
+//! table, and `docs/reference/configuration.md` is generated from it.
 
 use krita_node_base::auth::TokenDigest;
 use krita_node_meta::identity::MEMBERS_MAX;
@@ -16,32 +16,32 @@ use super::origins::{ORIGINS_MAX, is_origin};
 /// One configuration key.
 #[derive(Clone, Copy, Debug)]
 pub struct Key {
-    /// Its name in `krita.yaml`; in capitals behind `KRITA_` as a variable; with dashes as a flag.
+    /// Its name in `krita.yaml`. The variable is `KRITA_` plus the name in upper case, and the flag uses dashes.
     pub name: &'static str,
-    /// What its value looks like.
+    /// The type of its value.
     pub kind: Kind,
-    /// The value if nobody gives one; `None` = it must be given, or stays unset where `optional`.
+    /// The default value; `None` = the key is required, unless it is `optional`.
     pub default: Option<&'static str>,
-    /// Without default: may it stay unset?
+    /// Whether a key without a default may stay unset.
     pub optional: bool,
-    /// One line for people.
+    /// A one-line description for the manual.
     pub help: &'static str,
 }
 
-/// What a value looks like.
+/// The type of a value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     /// Letters, digits, `.`, `_` and `-`.
     Name,
-    /// What to log.
+    /// A log filter, in `RUST_LOG` syntax.
     LogLevel,
     /// One of these words.
     OneOf(&'static [&'static str]),
-    /// A text that is never shown.
+    /// A string that is never displayed.
     Secret,
     /// The SHA-256 digest of a token.
     Digest,
-    /// A file or folder; in `krita.yaml` relative to the folder of that file.
+    /// A file or directory. In `krita.yaml`, it is relative to the directory of that file.
     Path,
     /// `host:port`, or `auto`.
     AddressOrAuto,
@@ -55,34 +55,34 @@ pub enum Kind {
     Boolean,
     /// A whole number.
     Integer {
-        /// The least value.
+        /// The minimum.
         min: u64,
-        /// The greatest value.
+        /// The maximum.
         max: u64,
-        /// What is counted.
+        /// The unit.
         unit: &'static str,
     },
     /// A whole number, or `auto`.
     IntegerOrAuto {
-        /// The least value.
+        /// The minimum.
         min: u64,
-        /// The greatest value.
+        /// The maximum.
         max: u64,
-        /// What is counted.
+        /// The unit.
         unit: &'static str,
     },
-    /// A number of bytes, with KiB, MiB, GiB if wished.
+    /// A number of bytes, optionally with the unit KiB, MiB or GiB.
     Bytes {
-        /// The least value.
+        /// The minimum.
         min: u64,
-        /// The greatest value.
+        /// The maximum.
         max: u64,
     },
-    /// `auto`, or such a number.
+    /// A number of bytes, or `auto`.
     BytesOrAuto {
-        /// The least value.
+        /// The minimum.
         min: u64,
-        /// The greatest value.
+        /// The maximum.
         max: u64,
     },
 }
@@ -238,7 +238,7 @@ impl Key {
         KEYS.iter().find(|key| key.name == name)
     }
 
-    /// What its values look like, for people.
+    /// Describes the valid values, for the manual.
     pub fn form(&self) -> String {
         match self.kind {
             Kind::Name => {
@@ -263,7 +263,7 @@ impl Key {
         }
     }
 
-    /// The same behind "give", for somebody who gave something else.
+    /// Describes the valid values, to follow "expected" in an error message.
     pub(super) fn wanted(&self) -> String {
         let units = "in bytes or with the unit KiB, MiB or GiB";
         match self.kind {
@@ -285,7 +285,7 @@ impl Key {
         }
     }
 
-    /// Judges a text by the table; the error says what is wanted instead. An optional key may be empty.
+    /// Validates a value. The error describes what is expected. An optional key may be empty.
     pub(super) fn check(&self, text: &str) -> Result<(), String> {
         if self.optional && text.is_empty() {
             return Ok(());
@@ -331,10 +331,10 @@ impl Key {
     }
 }
 
-/// The key most like `name`, if one is like it at all.
+/// The key most similar to `name`, if any is similar enough.
 pub(super) fn nearest(name: &str) -> Option<&'static str> {
     let name: String = name.chars().take(64).collect::<String>().to_ascii_lowercase().replace('-', "_");
-    // As the variable is called.
+    // The user may have written the variable's name.
     let name = name.strip_prefix("krita_").unwrap_or(&name);
     let likely = |key: &&Key| {
         let distance = strsim::levenshtein(name, key.name);
@@ -347,7 +347,7 @@ pub(super) fn split_addresses(text: &str) -> Vec<String> {
     text.split(',').map(str::trim).filter(|address| !address.is_empty()).map(str::to_owned).collect()
 }
 
-/// `host:port`, the host a name, an IPv4 address or an IPv6 address in brackets.
+/// Parses `host:port`. The host is a name, an IPv4 address, or an IPv6 address in brackets.
 pub(super) fn split_address(text: &str) -> Option<(&str, u16)> {
     let (host, port) = text.rsplit_once(':')?;
     let port = port.parse::<u16>().ok().filter(|port| *port != 0 && !text.ends_with('+'))?;

@@ -1,8 +1,8 @@
-//! Configuration: `krita.yaml`, then `KRITA_*` variables, then flags, the later over the earlier.
+//! A node's configuration, from `krita.yaml`, `KRITA_*` variables and flags. Each source overrides the previous ones.
 //!
-//! Pure: the program reads the file and the environment and passes texts in. All keys stand in one table
-//! ([`KEYS`]), from which `docs/reference/configuration.md` is made ([`reference`]). A configuration is taken whole or
-//! refused whole, with everything that is wrong with it and what to do.
+//! This crate does no I/O: the program reads the file and the environment, and passes them in as text. All keys are
+//! defined in one table ([`KEYS`]), from which [`reference`] generates `docs/reference/configuration.md`. A
+//! configuration is accepted or rejected as a whole, and a rejection lists every error with its remedy.
 
 mod document;
 pub mod input;
@@ -32,9 +32,9 @@ pub use running::{Differences, RUNNING};
 use keys::{split_address, split_addresses};
 use krita_node_base::auth::TokenDigest;
 use krita_node_meta::FEATURE_MAX;
-use merge::{Given, Merged, merge};
+use merge::{Merged, RawValue, merge};
 
-/// A node's configuration, whole and checked.
+/// A node's complete, validated configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The cluster's name.
@@ -45,19 +45,20 @@ pub struct Config {
     pub peers: Vec<String>,
     /// Members of a cluster to join; empty = the node forms one, with `peers`.
     pub join: Vec<String>,
-    /// Where everything durable lives.
+    /// The directory for all persistent data.
     pub data_directory: PathBuf,
     /// The machine's memory, or the cgroup limit if that is lower. Detected, not configured.
     pub machine_memory_bytes: Option<u64>,
-    /// The one port.
+    /// The port for both client and node-to-node traffic.
     pub port: u16,
     /// The address to listen on.
     pub bind_address: SocketAddr,
-    /// Another one, if it can be had: a node that is known by a host name is looked for in both families.
+    /// An IPv6 address to listen on too, if possible, because a host name may resolve to either address family.
     pub bind_address_ipv6: Option<SocketAddr>,
-    /// By which others reach this node (`host:port`); one of `peers` unless that is empty.
+    /// The `host:port` at which others reach this node. It is one of `peers`, unless that is empty.
     pub advertised_address: String,
-    /// Where the node stands; replicas of a shard are spread over zones. Empty is a zone like any other.
+    /// The node's failure domain. A shard's replicas are spread over zones, and the empty name is a zone like any
+    /// other.
     pub zone: String,
     /// Its share of the data in proportion to the other nodes' capacity.
     pub capacity: u32,
@@ -65,33 +66,33 @@ pub struct Config {
     pub tls_cert_path: Option<PathBuf>,
     /// The admin token's digest; `None` = everyone may do everything (`insecure`).
     pub token_digest: Option<TokenDigest>,
-    /// Plain text allowed.
+    /// Whether TLS is disabled.
     pub insecure: bool,
     /// Whether the node serves the admin console.
     pub console: bool,
     /// The origins of the web pages that may call the REST API.
     pub cors_origins: Vec<String>,
-    /// Cores to use; `None` = as many as the machine gives.
+    /// The number of cores to use; `None` = all that are available.
     pub cores: Option<u16>,
     /// Data shards of a new cluster; `None` = it shards automatically.
     pub shards: Option<u32>,
-    /// Wished replicas of a cluster that is formed anew.
+    /// The replication factor of a new cluster.
     pub replication_factor: u32,
-    /// A follower that hears no leader for this long, up to twice as long, seeks election.
+    /// A follower starts an election after one to two times this long without a message from a leader.
     pub election_timeout: Duration,
-    /// How often a leader speaks when it has nothing to say; at most half of `election_timeout`.
+    /// The interval between a leader's heartbeats; at most half of `election_timeout`.
     pub heartbeat_interval: Duration,
-    /// Whether a leader may answer reads alone while a quorum has lately heard it; see [`Config::lease`].
+    /// Whether a leader may serve reads locally while it holds a lease; see [`Config::lease`].
     pub leader_lease: bool,
-    /// By how many percent two nodes' clocks may run apart; see [`Config::clock_drift_max`].
+    /// The maximum difference between two nodes' clock rates, in percent; see [`Config::clock_drift_max`].
     pub max_clock_drift_percent: u32,
-    /// `None` = the longest lease that leaves twice the drift.
+    /// `None` = `election_timeout` minus twice the drift.
     ///
     /// Invariant: `lease() + clock_drift_max() < election_timeout`.
     leader_lease_duration: Option<Duration>,
     /// Size of a log segment: a multiple of 1 MiB.
     pub segment_bytes: u64,
-    /// What the file system must keep free for new values to be taken.
+    /// The free disk space below which puts are rejected.
     pub disk_reserve_bytes: u64,
     /// Budget of all memtables, over all cores of the node.
     pub memtable_bytes: u64,
@@ -101,60 +102,60 @@ pub struct Config {
     pub filter_bytes: u64,
     /// Budget of the value cache, over all cores of the node.
     pub value_cache_bytes: u64,
-    /// A core makes checkpoints once its log has grown by this much.
+    /// A core writes checkpoints once its log has grown by this much.
     pub checkpoint_after_bytes: u64,
-    /// How fast everything stored is read and checked, over all cores of the node; 0 = only on demand.
+    /// The rate of the background scrub, over all cores of the node; 0 = only on request.
     pub scrub_bytes_per_second: u64,
-    /// A fresh node forms and joins nothing by itself.
+    /// Whether an empty node waits for an operator's command instead of forming or joining a cluster.
     pub wait_for_order: bool,
-    /// The newest feature version that this node takes part in.
+    /// The highest feature version that this node enables.
     pub feature_version_max: u32,
-    /// Deadline of a request that names none.
+    /// The timeout of a request that specifies none.
     pub request_timeout: Duration,
     /// The longest that a view of a shard stays pinned.
     pub snapshot_ttl: Duration,
-    /// Most connections, over all cores.
+    /// The maximum number of connections, over all cores.
     pub connections_max: u32,
-    /// Most connections of one client address; 0 = no limit.
+    /// The maximum number of connections from one client address; 0 = no limit.
     pub connections_per_address_max: u32,
-    /// Most connections that one address may begin each second; 0 = no limit.
+    /// The maximum number of new connections per second from one address; 0 = no limit.
     pub handshakes_per_address_max: u32,
     /// Where the log goes; `None` = standard error.
     pub log_file: Option<PathBuf>,
     /// Filter of the log, in the form of `RUST_LOG`.
     pub log_level: String,
-    /// What lines of the log look like.
+    /// The format of log lines.
     pub log_format: LogFormat,
     /// The audit log.
     pub audit: Audit,
 }
 
-/// What lines of the log look like.
+/// The format of log lines.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// A JSON object each.
+    /// One JSON object per line.
     Json,
 }
 
-/// What the audit log has, and where it goes.
+/// The settings of the audit log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Audit {
     /// The file that is being written; `None` = there is no audit log.
     pub file: Option<PathBuf>,
-    /// Every write is noted, too.
+    /// Whether writes are recorded too.
     pub writes: bool,
-    /// A file that would get longer is put aside.
+    /// The size at which the file is rotated.
     pub file_bytes: u64,
-    /// Files that are kept, the one being written included.
+    /// The number of files to retain, including the current one.
     pub files: u32,
 }
 
-/// Where configuration comes from, weakest first. Keys in `fallbacks` and `flags` are those of `krita.yaml`.
+/// The sources of a configuration, lowest precedence first. `fallbacks` and `flags` use the keys of `krita.yaml`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Sources<'a> {
-    /// Weaker than the file: what the program found lying about (such as the `admin.token` beside the file).
+    /// Values that the program discovered, such as the `admin.token` next to the file.
     pub fallbacks: &'a [(String, String)],
     /// `krita.yaml`: its path and its text.
     pub file: Option<(&'a Path, &'a str)>,
@@ -162,16 +163,16 @@ pub struct Sources<'a> {
     pub environment: &'a [(String, String)],
     /// Flags as (key, value); `-` in a key counts as `_`.
     pub flags: &'a [(String, String)],
-    /// The memory that the machine gives this process, in bytes: what budgets that are `auto` are shares of.
+    /// The memory available to this process, in bytes. Budgets that are `auto` are fractions of it.
     pub memory_bytes: Option<u64>,
-    /// The cores that it gives this process.
+    /// The number of cores available to this process.
     pub cores: u16,
-    /// Tells whether a host is this machine. It may ask for names, and is called only where much depends on it; `None`
-    /// = only loopback is.
+    /// Returns whether a host is this machine. It may resolve names, so it is called only when necessary. `None` = only
+    /// loopback addresses are.
     pub is_here: Option<fn(&str) -> bool>,
 }
 
-/// A configuration and what a person should hear about it.
+/// A configuration and its warnings.
 #[derive(Clone, Debug)]
 pub struct Loaded {
     /// The configuration.
@@ -180,7 +181,7 @@ pub struct Loaded {
     pub warnings: Vec<String>,
 }
 
-/// Everything that is wrong with a configuration; `Display` gives a line for each.
+/// All errors of a configuration. `Display` prints one per line.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConfigErrors(pub Vec<String>);
 
@@ -192,32 +193,32 @@ impl fmt::Display for ConfigErrors {
 
 impl std::error::Error for ConfigErrors {}
 
-/// Reads, merges and checks.
+/// Parses, merges and validates the sources.
 ///
 /// # Errors
-/// All that is wrong, each line saying where and what to do. Secrets are not shown.
+/// The configuration is invalid. Each error gives its location and a remedy, and never shows a secret.
 pub fn load(sources: Sources<'_>) -> Result<Loaded, ConfigErrors> {
     let Sources { memory_bytes, cores, is_here, .. } = sources;
-    let Merged { values, mut warnings, errors, faulty } = merge(sources).map_err(ConfigErrors)?;
-    let mut wrong = Wrong { texts: errors, given: &values, faulty };
+    let Merged { values, mut warnings, errors, invalid_keys } = merge(sources).map_err(ConfigErrors)?;
+    let mut errors = Errors { texts: errors, given: &values, invalid_keys };
     let values = Values { given: &values, memory_bytes, cores, is_here };
-    let config = assemble(&values, &mut wrong, &mut warnings);
-    let errors = wrong.texts;
+    let config = assemble(&values, &mut errors, &mut warnings);
+    let errors = errors.texts;
     if errors.is_empty() { Ok(Loaded { config, warnings }) } else { Err(ConfigErrors(errors)) }
 }
 
-/// What is wrong, as lines for people.
-struct Wrong<'a> {
+/// Collects the error messages.
+struct Errors<'a> {
     texts: Vec<String>,
-    given: &'a BTreeMap<&'static str, Given>,
-    /// Keys whose own values are wrong: what they are to each other cannot be judged.
-    faulty: BTreeSet<&'static str>,
+    given: &'a BTreeMap<&'static str, RawValue>,
+    /// The keys whose own values are invalid. Their relations to other keys are not checked.
+    invalid_keys: BTreeSet<&'static str>,
 }
 
-impl Wrong<'_> {
-    /// Says what is wrong between these keys, at the place of the first that was given.
-    fn between(&mut self, keys: &[&str], text: impl fmt::Display) {
-        if keys.iter().any(|key| self.faulty.contains(key)) {
+impl Errors<'_> {
+    /// Reports an error that involves these keys, at the location of the first one that was set explicitly.
+    fn report(&mut self, keys: &[&str], text: impl fmt::Display) {
+        if keys.iter().any(|key| self.invalid_keys.contains(key)) {
             return;
         }
         let place = keys.iter().filter_map(|key| self.given.get(key)).find(|given| !given.at.is_empty());
@@ -226,14 +227,14 @@ impl Wrong<'_> {
 }
 
 impl Config {
-    /// How long a quorum's confirmation lets a leader answer reads alone, counted from when it was asked for; `None` =
-    /// leases are off.
+    /// The duration of a leader's lease, measured from when it requested the quorum's confirmation; `None` = leases are
+    /// off.
     pub fn lease(&self) -> Option<Duration> {
         let longest = self.election_timeout - 2 * self.clock_drift_max();
         self.leader_lease.then(|| self.leader_lease_duration.unwrap_or(longest))
     }
 
-    /// The same where the other nodes support a leader for `promised` only after they have heard from it.
+    /// The lease if other nodes support a leader only for `promised` after they receive its message.
     pub fn lease_within(&self, promised: Duration) -> Option<Duration> {
         let lease = self.lease()?;
         if promised >= self.election_timeout {
@@ -248,9 +249,9 @@ impl Config {
     }
 }
 
-/// Values that the table has already checked, by key.
+/// The values by key, each already validated against the key table.
 struct Values<'a> {
-    given: &'a BTreeMap<&'static str, Given>,
+    given: &'a BTreeMap<&'static str, RawValue>,
     memory_bytes: Option<u64>,
     cores: u16,
     is_here: Option<fn(&str) -> bool>,
@@ -285,7 +286,7 @@ impl Values<'_> {
         parse_bytes(self.text(name)).expect("the table has checked it")
     }
 
-    /// Bytes of memory, or the share of the machine's that `auto` stands for.
+    /// A memory budget in bytes, with `auto` resolved.
     fn budget(&self, name: &str) -> u64 {
         match self.optional(name) {
             Some(text) => parse_bytes(text).expect("the table has checked it"),
@@ -299,8 +300,8 @@ impl Values<'_> {
         given.unwrap_or_else(|| krita_engine::reserve_bytes_for(cores, segment_bytes))
     }
 
-    /// Whether an address leads to this machine.
-    fn leads_here(&self, address: &str) -> bool {
+    /// Whether an address belongs to this machine.
+    fn is_local(&self, address: &str) -> bool {
         let host = split_address(address).map_or("", |(host, _)| host);
         is_loopback(host) || self.is_here.is_some_and(|is_here| is_here(host))
     }
@@ -314,20 +315,20 @@ impl Values<'_> {
     }
 }
 
-fn assemble(values: &Values<'_>, wrong: &mut Wrong<'_>, warnings: &mut Vec<String>) -> Config {
+fn assemble(values: &Values<'_>, errors: &mut Errors<'_>, warnings: &mut Vec<String>) -> Config {
     let port = u16::try_from(values.number("port")).expect("the table bounds it");
     let peers = split_addresses(values.text("peers"));
-    let advertised_address = advertised(values, &peers, port, wrong);
+    let advertised_address = advertised(values, &peers, port, errors);
     let join = split_addresses(values.text("join"));
-    check_join(&join, &peers, &advertised_address, wrong);
-    check_reach(values, &join, &peers, &advertised_address, wrong);
+    check_join(&join, &peers, &advertised_address, errors);
+    check_reachable(values, &join, &peers, &advertised_address, errors);
     let (bind_address, bind_address_ipv6) = bind(values, &advertised_address, port);
     let insecure = values.boolean("insecure");
-    check_election(values, wrong);
-    let token_digest = token(values, insecure, wrong);
+    check_election(values, errors);
+    let token_digest = token(values, insecure, errors);
     let segment_bytes = values.bytes("segment_bytes");
     if !segment_bytes.is_multiple_of(1024 * 1024) {
-        wrong.between(
+        errors.report(
             &["segment_bytes"],
             format!("segment_bytes is {segment_bytes}: expected a multiple of 1 MiB"),
         );
@@ -383,15 +384,15 @@ fn assemble(values: &Values<'_>, wrong: &mut Wrong<'_>, warnings: &mut Vec<Strin
         log_file: values.optional("log_file").map(|_| values.path("log_file")),
         log_level: log_level::filter(values.text("log_level")).unwrap_or_default(),
         log_format: if values.text("log_format") == "json" { LogFormat::Json } else { LogFormat::Text },
-        audit: audit(values, wrong),
+        audit: audit(values, errors),
     }
 }
 
-fn audit(values: &Values<'_>, wrong: &mut Wrong<'_>) -> Audit {
+fn audit(values: &Values<'_>, errors: &mut Errors<'_>) -> Audit {
     let file = |name| values.optional(name).map(|_| values.path(name));
     let audit_file = file("audit_file");
     if audit_file.is_some() && audit_file == file("log_file") {
-        wrong.between(&["audit_file", "log_file"], "audit_file and log_file must be different files");
+        errors.report(&["audit_file", "log_file"], "audit_file and log_file must be different files");
     }
     Audit {
         file: audit_file,
@@ -401,30 +402,36 @@ fn audit(values: &Values<'_>, wrong: &mut Wrong<'_>) -> Audit {
     }
 }
 
-fn check_join(join: &[String], peers: &[String], own: &str, wrong: &mut Wrong<'_>) {
+fn check_join(join: &[String], peers: &[String], own: &str, errors: &mut Errors<'_>) {
     if !join.is_empty() && !peers.is_empty() {
-        wrong.between(
+        errors.report(
             &["join", "peers"],
             "join and peers cannot both be set: use join to join an existing cluster, or peers to form a new one",
         );
     }
     if join.iter().any(|address| address == own) {
         let text = format!("join lists {own}, which is this node: list existing members of the cluster");
-        wrong.between(&["join"], text);
+        errors.report(&["join"], text);
     }
 }
 
-/// Nodes on other machines would look for one that is known as 127.0.0.1 on their own. Whoever wrote such an address
-/// means it.
-fn check_reach(values: &Values<'_>, join: &[String], peers: &[String], own: &str, wrong: &mut Wrong<'_>) {
+/// Rejects an implicit loopback address if other nodes are on other machines, where they could not reach it. A loopback
+/// address that is set explicitly is assumed to be intended.
+fn check_reachable(
+    values: &Values<'_>,
+    join: &[String],
+    peers: &[String],
+    own: &str,
+    errors: &mut Errors<'_>,
+) {
     let is_written = values.optional("advertised_address").is_some()
         || values.optional("bind_address").is_some_and(is_loopback)
         || values.boolean("wait_for_order");
     let Some((host, port)) = split_address(own).filter(|(host, _)| !is_written && is_loopback(host)) else {
         return;
     };
-    let is_elsewhere = |address: &String| !values.leads_here(address);
-    // One member is enough to join at, and others in that list may be out of date.
+    let is_elsewhere = |address: &String| !values.is_local(address);
+    // One local member is enough to join, and the other entries may be outdated.
     let member = join.first().filter(|_| join.iter().all(is_elsewhere)).map(|member| ("join", member));
     let peer = || peers.iter().find(|peer| is_elsewhere(peer)).map(|peer| ("peers", peer));
     let Some((key, other)) = member.or_else(peer) else { return };
@@ -442,25 +449,25 @@ fn check_reach(values: &Values<'_>, join: &[String], peers: &[String], own: &str
         "{key} lists {other}, which cannot reach this node at {host}: {advice}; if {other} is also on this machine, \
          set advertised_address to {own}"
     );
-    wrong.between(&[key, "advertised_address", "bind_address"], text);
+    errors.report(&[key, "advertised_address", "bind_address"], text);
 }
 
 fn is_loopback(host: &str) -> bool {
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|host| host.to_canonical().is_loopback())
 }
 
-/// Which of the peers this node is. Never a guess between two.
-fn advertised(values: &Values<'_>, peers: &[String], port: u16, wrong: &mut Wrong<'_>) -> String {
+/// Determines this node's advertised address. It is an error if several peers could be this node.
+fn advertised(values: &Values<'_>, peers: &[String], port: u16, errors: &mut Errors<'_>) -> String {
     let listed = peers.join(", ");
     for (position, peer) in peers.iter().enumerate() {
         if peers[..position].contains(peer) {
-            wrong.between(&["peers"], format!("peers lists {peer} twice: list each node once"));
+            errors.report(&["peers"], format!("peers lists {peer} twice: list each node once"));
         }
     }
     if let Some(address) = values.optional("advertised_address") {
         if !peers.is_empty() && !peers.iter().any(|peer| peer == address) {
             let advice = "spell it exactly as in peers, or add it to peers";
-            wrong.between(
+            errors.report(
                 &["advertised_address", "peers"],
                 format!("advertised_address {address} is not in peers ({listed}): {advice}"),
             );
@@ -478,7 +485,7 @@ fn advertised(values: &Values<'_>, peers: &[String], port: u16, wrong: &mut Wron
         (Some(only), None) => only.clone(),
         (Some(_), Some(_)) => {
             let advice = "set advertised_address to this node's entry";
-            wrong.between(
+            errors.report(
                 &["peers", "port", "advertised_address"],
                 format!("several entries in peers ({listed}) have port {port}: {advice}"),
             );
@@ -486,7 +493,7 @@ fn advertised(values: &Values<'_>, peers: &[String], port: u16, wrong: &mut Wron
         }
         (None, _) => {
             let advice = "set advertised_address to this node's entry, or correct port";
-            wrong.between(
+            errors.report(
                 &["peers", "port", "advertised_address"],
                 format!("no entry in peers ({listed}) has port {port}: {advice}"),
             );
@@ -495,7 +502,7 @@ fn advertised(values: &Values<'_>, peers: &[String], port: u16, wrong: &mut Wron
     }
 }
 
-/// Where to listen, and where else if that can be had.
+/// The address to listen on, and an optional second one for IPv6.
 fn bind(values: &Values<'_>, advertised_address: &str, port: u16) -> (SocketAddr, Option<SocketAddr>) {
     let configured = values.optional("bind_address").and_then(|text| text.parse::<IpAddr>().ok());
     let known_as = || match split_address(advertised_address)?.0 {
@@ -511,8 +518,8 @@ fn bind(values: &Values<'_>, advertised_address: &str, port: u16) -> (SocketAddr
     }
 }
 
-/// The relations between the times that leadership rests on.
-fn check_election(values: &Values<'_>, wrong: &mut Wrong<'_>) {
+/// Checks the relations between the election timeout, the heartbeat interval and the lease.
+fn check_election(values: &Values<'_>, errors: &mut Errors<'_>) {
     let election_ms = values.number("election_timeout_ms");
     let heartbeat_ms = values.number("heartbeat_interval_ms");
     let percent = values.number("max_clock_drift_percent");
@@ -521,9 +528,9 @@ fn check_election(values: &Values<'_>, wrong: &mut Wrong<'_>) {
             "heartbeat_interval_ms is {heartbeat_ms}, but must be at most half of election_timeout_ms ({election_ms}), \
              or one lost heartbeat could start an election: lower it or raise election_timeout_ms"
         );
-        wrong.between(&["heartbeat_interval_ms", "election_timeout_ms"], text);
+        errors.report(&["heartbeat_interval_ms", "election_timeout_ms"], text);
     }
-    // Without leader_lease_ms the lease is election_timeout less twice the drift, which is at least one percent.
+    // The default lease needs no check: it is the election timeout minus twice the drift, which is at least 1%.
     if let Some(lease_ms) = values.optional("leader_lease_ms").map(|_| values.number("leader_lease_ms"))
         && values.boolean("leader_lease")
         && lease_ms * 100 + election_ms * percent >= election_ms * 100
@@ -533,11 +540,11 @@ fn check_election(values: &Values<'_>, wrong: &mut Wrong<'_>) {
              % clock drift ({}), or two leaders could serve reads at the same time: lower it, or set it to auto",
             election_ms * (100 - percent) / 100,
         );
-        wrong.between(&["leader_lease_ms", "election_timeout_ms", "max_clock_drift_percent"], text);
+        errors.report(&["leader_lease_ms", "election_timeout_ms", "max_clock_drift_percent"], text);
     }
 }
 
-fn token(values: &Values<'_>, insecure: bool, wrong: &mut Wrong<'_>) -> Option<TokenDigest> {
+fn token(values: &Values<'_>, insecure: bool, errors: &mut Errors<'_>) -> Option<TokenDigest> {
     let of_token = values.optional("token").map(|token| TokenDigest::of(token.trim()));
     let of_hex = values.optional("token_sha256").and_then(|hex| TokenDigest::from_hex(hex).ok());
     match (of_token, of_hex) {
@@ -545,16 +552,16 @@ fn token(values: &Values<'_>, insecure: bool, wrong: &mut Wrong<'_>) -> Option<T
             let text = "token_sha256 is the digest of an empty string: admin.token was empty or missing when the \
                         digest was computed. Create a token as described in docs/operate/security.md \
                         and set its digest";
-            wrong.between(&["token_sha256"], text);
+            errors.report(&["token_sha256"], text);
             None
         }
         (Some(token), Some(digest)) if token != digest => {
             let text = "token and token_sha256 do not match: set only one of them";
-            wrong.between(&["token", "token_sha256"], text);
+            errors.report(&["token", "token_sha256"], text);
             None
         }
         (None, None) if !insecure => {
-            wrong.between(
+            errors.report(
                 &["token", "token_sha256", "insecure"],
                 "no token is configured: put admin.token next to the configuration file (`init` does this), or set \
                  KRITA_TOKEN or token_sha256; for testing on one machine, insecure: true needs no token",

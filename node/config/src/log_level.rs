@@ -1,9 +1,9 @@
-//! What to log, in the words of other programs too. The subscriber takes a word that it does not know for the name of a
-//! part of the program, and is silent about all others.
+//! Normalizes `log_level`, and accepts the level names of other programs. The tracing subscriber would treat an unknown
+//! word as a target name, and silently disable all other logging.
 
 use strsim::levenshtein;
 
-/// The levels, each with what else it is called.
+/// The levels, each with its aliases.
 const LEVELS: [(&str, &[&str]); 6] = [
     ("off", &["none"]),
     ("error", &["err", "critical", "crit", "fatal"]),
@@ -13,10 +13,10 @@ const LEVELS: [(&str, &[&str]); 6] = [
     ("trace", &["all"]),
 ];
 
-/// The text as the subscriber wants it; `None` if a level is meant and none is there.
+/// Converts a value to the subscriber's filter syntax; `None` if it is empty or has an invalid level.
 pub fn filter(text: &str) -> Option<String> {
     if text.contains('{') {
-        // Fields have commas and equals signs of their own; whoever writes them knows the form.
+        // Field filters contain their own commas and equals signs, so pass this advanced syntax through unchanged.
         return Some(text.to_owned());
     }
     let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
@@ -24,7 +24,7 @@ pub fn filter(text: &str) -> Option<String> {
     (!directives.is_empty()).then(|| directives.join(","))
 }
 
-/// A level, or a target with or without one.
+/// Normalizes one directive: a level, a target, or `target=level`.
 fn directive(text: &str) -> Option<String> {
     if let Some(level) = level(text) {
         return Some(level.to_owned());
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn levels_have_several_names_and_one_meaning() {
+    fn level_aliases_are_normalized() {
         for (text, wanted) in [
             ("warning", Some("warn")),
             ("WARN", Some("warn")),

@@ -1,12 +1,12 @@
-//! How a node's memory is divided where the configuration says `auto`: shares of what the machine has, within bounds.
+//! Computes the memory budgets that are set to `auto`, as bounded fractions of the machine's memory.
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
-/// What a machine is taken to have if nobody says.
+/// The assumed memory size if the actual one is unknown.
 const MACHINE_BYTES_DEFAULT: u64 = GIB;
 
-/// One budget: a share of the machine's memory, but not less or more than these.
+/// One budget: the machine's memory divided by `divisor`, clamped to `min..=max`.
 struct Share {
     name: &'static str,
     divisor: u64,
@@ -14,7 +14,7 @@ struct Share {
     max: u64,
 }
 
-/// Together at most three eighths; connections, Raft's entries and what is on its way need theirs.
+/// These add up to three eighths, which leaves memory for connections, Raft entries and requests in flight.
 const SHARES: [Share; 4] = [
     Share { name: "memtable_bytes", divisor: 16, min: 16 * MIB, max: 2 * GIB },
     Share { name: "block_cache_bytes", divisor: 8, min: 16 * MIB, max: 64 * GIB },
@@ -22,7 +22,7 @@ const SHARES: [Share; 4] = [
     Share { name: "value_cache_bytes", divisor: 8, min: 16 * MIB, max: 256 * GIB },
 ];
 
-/// The bytes that `auto` stands for in this key, on a machine with that much memory.
+/// The value of `auto` for a key, on a machine with the given memory.
 pub(super) fn automatic(name: &str, machine_bytes: Option<u64>) -> u64 {
     let share =
         SHARES.iter().find(|share| share.name == name).expect("every key with auto bytes has a share");
@@ -30,7 +30,7 @@ pub(super) fn automatic(name: &str, machine_bytes: Option<u64>) -> u64 {
     bytes.clamp(share.min, share.max) / MIB * MIB
 }
 
-/// The least that a core gets for requests and responses in flight.
+/// The minimum budget of a core for requests and responses in flight.
 const IN_FLIGHT_BYTES_MIN: u64 = 32 * MIB;
 
 impl super::Config {
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_share_follows_the_machine_between_its_bounds() {
+    fn budgets_scale_with_memory_within_their_bounds() {
         assert_eq!(automatic("memtable_bytes", Some(16 * GIB)), GIB);
         assert_eq!(automatic("block_cache_bytes", Some(16 * GIB)), 2 * GIB);
         assert_eq!(automatic("filter_bytes", Some(16 * GIB)), GIB);

@@ -1,5 +1,4 @@
-//! From texts to checked values: reads `krita.yaml`, lays variables and flags over it, and judges every value
-//! by the table of keys.
+//! Merges `krita.yaml`, variables and flags in order of precedence, and validates each value against the key table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -11,78 +10,78 @@ use super::document::entries;
 use super::keys::{KEYS, Key, Kind, nearest};
 use super::syntax::explained;
 
-/// Prefix of the variables.
+/// The prefix of the environment variables.
 const VARIABLE_PREFIX: &str = "KRITA_";
 
-/// Variables that are the client's and mean nothing to a node.
+/// Client variables, which a node ignores.
 const VARIABLES_OF_CLIENTS: [&str; 3] = ["KRITA_HOST", "KRITA_OUTPUT", "KRITA_TIMEOUT_MS"];
 
-/// Keys that an empty variable unsets. For all others it counts as not set, since compose files and units hand on what
-/// nobody typed: no node shall lose its peers or its token by that.
+/// The variables that unset their key if they are empty. Any other empty variable is ignored: Compose files and systemd
+/// units pass undefined variables as empty, and that must not clear a node's peers or token.
 const UNSET_BY_EMPTY_VARIABLES: [&str; 2] = ["KRITA_LOG_FILE", "KRITA_ZONE"];
 
-/// Larger files are no configuration.
+/// The maximum size of a configuration file.
 const FILE_BYTES_MAX: usize = 1024 * 1024;
 
-/// The text of a value, and what a path in it is relative to.
+/// A value as text, with the directory that a relative path in it refers to.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Given {
+pub(super) struct RawValue {
     pub(super) text: String,
     pub(super) relative_to: Option<PathBuf>,
-    /// The place in the file, the variable or the flag that it comes from; empty: a default.
+    /// Its origin: a position in the file, a variable or a flag. Empty for a default.
     pub(super) at: String,
 }
 
-/// Every key that has a value, checked by the table.
+/// The merged values, each validated against the key table.
 pub(super) struct Merged {
-    pub(super) values: BTreeMap<&'static str, Given>,
+    pub(super) values: BTreeMap<&'static str, RawValue>,
     pub(super) warnings: Vec<String>,
-    /// What is wrong so far.
+    /// The errors so far.
     pub(super) errors: Vec<String>,
-    /// The keys whose values are wrong or missing; what stands for them in `values` is a default, or empty.
-    pub(super) faulty: BTreeSet<&'static str>,
+    /// The keys whose values are invalid or missing. Their entries in `values` are placeholders.
+    pub(super) invalid_keys: BTreeSet<&'static str>,
 }
 
-/// Lays the sources over one another. Fails only if the file cannot be read at all.
+/// Merges the sources. Fails only if the file cannot be parsed at all.
 pub(super) fn merge(sources: Sources<'_>) -> Result<Merged, Vec<String>> {
     let folder = sources.file.and_then(|(path, _)| path.parent()).map(Path::to_owned);
     let mut values = BTreeMap::new();
     for key in &KEYS {
         if let Some(default) = key.default {
-            let given = Given { text: default.to_owned(), relative_to: folder.clone(), at: String::new() };
+            let given = RawValue { text: default.to_owned(), relative_to: folder.clone(), at: String::new() };
             values.insert(key.name, given);
         }
     }
     let mut merger = Merger { values, ..Merger::default() };
     for (name, text) in sources.fallbacks {
-        merger.give_by_name(name, text, &format!("{name} from admin.token"));
+        merger.set_by_name(name, text, &format!("{name} from admin.token"));
     }
     if let Some((path, text)) = sources.file {
-        merger.give_file(path, text, folder.as_deref())?;
+        merger.merge_file(path, text, folder.as_deref())?;
     }
-    merger.give_environment(sources.environment);
+    merger.merge_environment(sources.environment);
     for (flag, text) in sources.flags {
         let name = flag.trim_start_matches('-').replace('-', "_");
-        if let Some((key, error)) = merger.wrong_variables.remove_entry(name.as_str()) {
+        if let Some((key, error)) = merger.invalid_variables.remove_entry(name.as_str()) {
             merger.warnings.push(format!("{error}; ignored because --{} is set", key.replace('_', "-")));
         }
-        merger.give_by_name(&name, text, &format!("--{}", name.replace('_', "-")));
+        merger.set_by_name(&name, text, &format!("--{}", name.replace('_', "-")));
     }
     Ok(merger.finish(sources.file.map(|(path, _)| path)))
 }
 
 #[derive(Default)]
 struct Merger {
-    values: BTreeMap<&'static str, Given>,
+    values: BTreeMap<&'static str, RawValue>,
     errors: Vec<String>,
-    /// Of keys whose variable is wrong; a flag mends that.
-    wrong_variables: BTreeMap<&'static str, String>,
+    /// The errors of invalid variables, by key. A flag for the same key turns the error into a warning.
+    invalid_variables: BTreeMap<&'static str, String>,
     warnings: Vec<String>,
-    faulty: BTreeSet<&'static str>,
+    invalid_keys: BTreeSet<&'static str>,
 }
 
 impl Merger {
-    fn give_file(&mut self, path: &Path, text: &str, folder: Option<&Path>) -> Result<(), Vec<String>> {
+    fn merge_file(&mut self, path: &Path, text: &str, folder: Option<&Path>) -> Result<(), Vec<String>> {
         let shown = path.display();
         if text.len() > FILE_BYTES_MAX {
             return Err(vec![format!(
@@ -117,19 +116,17 @@ impl Merger {
                 continue;
             };
             match text_of(key, value) {
-                Ok(text) => {
-                    self.give(key, &text, &at, folder).unwrap_or_else(|error| self.errors.push(error))
-                }
+                Ok(text) => self.set(key, &text, &at, folder).unwrap_or_else(|error| self.errors.push(error)),
                 Err(wanted) => {
                     self.errors.push(format!("{at}: {name} has the wrong type: expected {wanted}"));
-                    self.spoil(key);
+                    self.mark_invalid(key);
                 }
             }
         }
         Ok(())
     }
 
-    fn give_environment(&mut self, environment: &[(String, String)]) {
+    fn merge_environment(&mut self, environment: &[(String, String)]) {
         let mut links = Vec::new();
         for (variable, text) in environment {
             let Some(name) = variable.strip_prefix(VARIABLE_PREFIX) else { continue };
@@ -142,11 +139,11 @@ impl Merger {
                 continue;
             }
             match Key::by_name(&name.to_ascii_lowercase()) {
-                Some(key) => match self.give(key, text, variable, None) {
+                Some(key) => match self.set(key, text, variable, None) {
                     Ok(()) => {}
-                    Err(error) => drop(self.wrong_variables.insert(key.name, error)),
+                    Err(error) => drop(self.invalid_variables.insert(key.name, error)),
                 },
-                // Other programs may have variables of this prefix, so this is no error.
+                // Other programs may use the same prefix, so this is only a warning.
                 None => self.warnings.push(format!(
                     "ignoring {variable}, which is not a Krita configuration key{}",
                     hint(name)
@@ -162,22 +159,22 @@ impl Merger {
         }
     }
 
-    fn give_by_name(&mut self, name: &str, text: &str, at: &str) {
+    fn set_by_name(&mut self, name: &str, text: &str, at: &str) {
         match Key::by_name(name) {
-            Some(key) => self.give(key, text, at, None).unwrap_or_else(|error| self.errors.push(error)),
+            Some(key) => self.set(key, text, at, None).unwrap_or_else(|error| self.errors.push(error)),
             None => self.errors.push(format!("{at}: unknown key {name}{}", hint(name))),
         }
     }
 
-    /// Takes a value in place of what was there. The error is for people.
-    fn give(&mut self, key: &'static Key, text: &str, at: &str, folder: Option<&Path>) -> Result<(), String> {
+    /// Validates a value and overrides the previous one. The error is a message for the operator.
+    fn set(&mut self, key: &'static Key, text: &str, at: &str, folder: Option<&Path>) -> Result<(), String> {
         let text = text.trim();
         match key.check(text) {
             Ok(()) => {
                 let relative_to = folder.map(Path::to_owned);
-                let given = Given { text: text.to_owned(), relative_to, at: at.to_owned() };
+                let given = RawValue { text: text.to_owned(), relative_to, at: at.to_owned() };
                 self.values.insert(key.name, given);
-                self.faulty.remove(key.name);
+                self.invalid_keys.remove(key.name);
                 Ok(())
             }
             Err(wanted) => {
@@ -185,20 +182,20 @@ impl Merger {
                     Kind::Secret | Kind::Digest => "malformed".to_owned(),
                     _ => format!("\"{}\"", text.escape_debug()),
                 };
-                self.spoil(key);
+                self.mark_invalid(key);
                 Err(format!("{at}: {} is {shown}: expected {wanted}", key.name))
             }
         }
     }
 
-    /// Notes that a key was given, though not in a way that counts: so it is not called missing too.
-    fn spoil(&mut self, key: &'static Key) {
-        self.faulty.insert(key.name);
+    /// Marks a key as invalid, so that it is not also reported as missing.
+    fn mark_invalid(&mut self, key: &'static Key) {
+        self.invalid_keys.insert(key.name);
         self.values.entry(key.name).or_default();
     }
 
     fn finish(mut self, file: Option<&Path>) -> Merged {
-        self.errors.extend(self.wrong_variables.into_values());
+        self.errors.extend(self.invalid_variables.into_values());
         for key in KEYS.iter().filter(|key| key.default.is_none() && !key.optional) {
             if !self.values.contains_key(key.name) {
                 let place = file.map_or("krita.yaml".to_owned(), |path| path.display().to_string());
@@ -207,17 +204,17 @@ impl Merger {
                     key.name,
                     key.name.to_ascii_uppercase()
                 ));
-                self.faulty.insert(key.name);
-                self.values.insert(key.name, Given::default());
+                self.invalid_keys.insert(key.name);
+                self.values.insert(key.name, RawValue::default());
             }
         }
-        let Self { values, errors, warnings, faulty, .. } = self;
-        Merged { values, warnings, errors, faulty }
+        let Self { values, errors, warnings, invalid_keys, .. } = self;
+        Merged { values, warnings, errors, invalid_keys }
     }
 }
 
-/// Whether Docker or Kubernetes has set a variable (here without its prefix), as both do beside a service whose name
-/// begins with `krita`: `KRITA_PORT=tcp://10.0.0.7:8080`, `KRITA_PORT_8080_TCP_ADDR`, `KRITA_SERVICE_HOST` and more.
+/// Whether Docker or Kubernetes set a variable (`name` lacks the prefix). Both do so if a service's name begins with
+/// `krita`: `KRITA_PORT=tcp://10.0.0.7:8080`, `KRITA_PORT_8080_TCP_ADDR`, `KRITA_SERVICE_HOST` and more.
 fn is_service_link(name: &str, text: &str) -> bool {
     let is_port = name.ends_with("PORT") && text.contains("://");
     let is_part_of_port =
@@ -232,7 +229,7 @@ fn hint(name: &str) -> String {
     }
 }
 
-/// What to do about keys that stand within another one, as other programs have them.
+/// A hint for known keys that are nested under another key, as is common in other programs.
 fn keys_within(value: &Value) -> Option<String> {
     let names = value.as_object()?.keys().map(String::as_str);
     let known: Vec<&str> = names.filter(|name| Key::by_name(name).is_some()).collect();
@@ -243,7 +240,7 @@ fn keys_within(value: &Value) -> Option<String> {
     }
 }
 
-/// A YAML value as the text that a variable would hold; the error is what is wanted.
+/// Converts a YAML value to the text that a variable would hold. The error describes what is expected.
 fn text_of(key: &Key, value: &Value) -> Result<String, String> {
     let quoted = |taken_for| format!("a string; quote the value, because YAML reads it as {taken_for}");
     let lines = || "a list with items of the form - address: \"host:port\"".to_owned();
@@ -260,7 +257,7 @@ fn text_of(key: &Key, value: &Value) -> Result<String, String> {
         }
         (Kind::Addresses | Kind::Origins, Value::Null) => Ok(String::new()),
         (_, Value::String(text)) => Ok(text.clone()),
-        // A name such as 1.10 or 007 would silently become another one.
+        // YAML would silently change a name such as 1.10 or 007.
         (Kind::Name | Kind::Secret | Kind::Digest | Kind::LogLevel | Kind::Path, Value::Number(number)) => {
             if number.is_u64() && matches!(key.kind, Kind::Name) {
                 Ok(number.to_string())
@@ -278,7 +275,7 @@ fn text_of(key: &Key, value: &Value) -> Result<String, String> {
     }
 }
 
-/// `address: "host:port"`, or the text alone.
+/// Accepts `address: "host:port"`, or a plain string.
 fn address_of(item: &Value) -> Option<&str> {
     match item {
         Value::String(text) => Some(text),
@@ -309,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_variable_unsets_what_a_node_can_do_without() {
+    fn empty_variable_unsets_only_log_file_and_zone() {
         let file =
             "log_file: krita.log\nzone: east\ntoken: krita_x\npeers: [\"a:1\"]\naudit_file: audit.log\n";
         let names = ["LOG_FILE", "ZONE", "TOKEN", "PEERS", "AUDIT_FILE"];

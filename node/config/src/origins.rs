@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn apps_and_extensions_have_schemes_of_their_own() {
+    fn app_and_extension_schemes_are_accepted() {
         for text in
             ["capacitor://localhost", "app://.", "tauri://localhost:80", "safari-web-extension://0A1B-2C"]
         {
@@ -47,7 +47,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_a_browser_sends_is_an_origin() {
+    fn only_canonical_origins_are_accepted() {
         for text in ["https://shop.example", "http://localhost:5173", "http://[::1]", "http://10.0.0.1:443"] {
             assert!(is_origin(text), "{text}");
         }

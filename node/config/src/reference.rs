@@ -1,4 +1,4 @@
-//! `docs/reference/configuration.md`, made from the table of keys. A test compares the file with this text.
+//! Generates `docs/reference/configuration.md` from the key table. A test compares the file with this text.
 
 use std::fmt::Write;
 

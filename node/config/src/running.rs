@@ -1,8 +1,8 @@
-//! What a running node takes up of a changed configuration, and what waits for its next start.
+//! Configuration reloads: which changed keys a running node applies, and which require a restart.
 
 use super::Config;
 
-/// Keys that count at once. `docs/reference/configuration.md` marks them.
+/// The keys that take effect without a restart. `docs/reference/configuration.md` marks them.
 pub const RUNNING: [&str; 25] = [
     "tls_cert_path",
     "token",
@@ -31,20 +31,20 @@ pub const RUNNING: [&str; 25] = [
     "audit_files",
 ];
 
-/// Which keys a newer configuration has otherwise.
+/// The keys that differ in a reloaded configuration.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Differences {
-    /// They count now.
+    /// The keys that have taken effect.
     pub taken: Vec<&'static str>,
-    /// They count from the next start on.
+    /// The keys that take effect at the next start.
     pub waiting: Vec<&'static str>,
 }
 
 impl Config {
-    /// This configuration with all that a running node can take from a newer one.
+    /// Returns this configuration with the reloadable keys of `newer`, and the keys that differ.
     #[must_use]
     pub fn with_running(&self, newer: &Self) -> (Self, Differences) {
-        // By name, so that a new key must find its place here.
+        // The pattern is exhaustive, so that every new key must be classified here.
         let Self {
             cluster_name,
             node_id,
@@ -91,11 +91,12 @@ impl Config {
             log_format,
             audit,
         } = newer;
-        // Between plain text and TLS, and between some token and none, nothing goes over while there are connections.
-        let stays_open = self.insecure == *insecure && self.token_digest.is_some() == token_digest.is_some();
+        // Turning TLS or authentication on or off requires a restart, because open connections cannot switch.
+        let same_security =
+            self.insecure == *insecure && self.token_digest.is_some() == token_digest.is_some();
         let running = [
-            ("tls_cert_path", stays_open && self.tls_cert_path != *tls_cert_path),
-            ("token_sha256", stays_open && self.token_digest != *token_digest),
+            ("tls_cert_path", same_security && self.tls_cert_path != *tls_cert_path),
+            ("token_sha256", same_security && self.token_digest != *token_digest),
             ("console", self.console != *console),
             ("cors_origins", self.cors_origins != *cors_origins),
             ("memtable_bytes", self.memtable_bytes != *memtable_bytes),
@@ -136,7 +137,7 @@ impl Config {
             ("feature_version_max", self.feature_version_max != *feature_version_max),
             ("checkpoint_after_bytes", self.checkpoint_after_bytes != *checkpoint_after_bytes),
             ("insecure", self.insecure != *insecure),
-            ("token_sha256", !stays_open && self.token_digest != *token_digest),
+            ("token_sha256", !same_security && self.token_digest != *token_digest),
             ("cores", self.cores != *cores),
             ("shards", self.shards != *shards),
             ("replication_factor", self.replication_factor != *replication_factor),
@@ -150,7 +151,7 @@ impl Config {
             keys.iter().filter(|(_, differs)| *differs).map(|(name, _)| *name).collect()
         };
         let differences = Differences { taken: names(&running), waiting: names(&waiting) };
-        let (tls_cert_path, token_digest) = match stays_open {
+        let (tls_cert_path, token_digest) = match same_security {
             true => (tls_cert_path.clone(), *token_digest),
             false => (self.tls_cert_path.clone(), self.token_digest),
         };

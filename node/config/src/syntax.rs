@@ -4,12 +4,12 @@ use serde_saphyr::granit_parser::ErrorKind;
 use serde_saphyr::{Error, ExternalMessageSource};
 
 /// A line and a column, from 1.
-type Place = (usize, usize);
+type LineColumn = (usize, usize);
 
 /// Returns the position of the mistake, if it has one, and an explanation.
-pub(super) fn explained(text: &str, error: &Error) -> (Option<Place>, String) {
-    let place = error.location().map(|at| (at.line() as usize, at.column() as usize));
-    if let Some((line, _)) = place
+pub(super) fn explained(text: &str, error: &Error) -> (Option<LineColumn>, String) {
+    let position = error.location().map(|at| (at.line() as usize, at.column() as usize));
+    if let Some((line, _)) = position
         && let Some(column) = tab_in_margin(text, line)
     {
         return (Some((line, column)), "tabs are not allowed for indentation: use spaces".to_owned());
@@ -26,7 +26,7 @@ pub(super) fn explained(text: &str, error: &Error) -> (Option<Place>, String) {
         },
         _ => None,
     };
-    (place, reason.map_or_else(|| error.to_string(), str::to_owned))
+    (position, reason.map_or_else(|| error.to_string(), str::to_owned))
 }
 
 fn explanation(kind: &ErrorKind) -> Option<&'static str> {
@@ -66,7 +66,7 @@ fn explanation(kind: &ErrorKind) -> Option<&'static str> {
 }
 
 /// Explains content after the end of the first document.
-fn second_document(text: &str) -> (Option<Place>, String) {
+fn second_document(text: &str) -> (Option<LineColumn>, String) {
     let last = |begins: &dyn Fn(&str) -> bool| {
         let lines = (1..).zip(text.lines()).filter(|(_, line)| begins(line));
         lines.last().map(|(line, _)| (line, 1))
@@ -92,8 +92,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mistake_is_named_where_it_is() {
-        for (text, place, part) in [
+    fn syntax_errors_are_located_and_explained() {
+        for (text, position, part) in [
             ("a: 1\nb:\n\tc: 2\n", (3, 1), "tabs"),
             ("a: [1, 2\nb: 3\n", (2, 2), "closing bracket"),
             ("a: \"b\nc: 3\n", (1, 4), "not closed"),
@@ -105,9 +105,9 @@ mod tests {
             ("a: @b\n", (1, 4), "must be quoted"),
         ] {
             let error = super::super::document::entries(text).unwrap_err();
-            let (found, said) = explained(text, &error);
-            assert!(said.contains(part), "{text:?}: {said}; the parser says {error}");
-            assert_eq!(found, Some(place), "{text:?}: {said}; the parser says {error}");
+            let (found, message) = explained(text, &error);
+            assert!(message.contains(part), "{text:?}: {message}; the parser says {error}");
+            assert_eq!(found, Some(position), "{text:?}: {message}; the parser says {error}");
         }
     }
 }

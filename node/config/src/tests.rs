@@ -1,4 +1,4 @@
-//! What users write, and what they are told.
+//! Tests of loading configurations, and of the errors and warnings.
 
 use proptest::prelude::*;
 
@@ -35,7 +35,7 @@ fn load_with(
     })
 }
 
-/// The example with lines added must be refused, with all of these in the text.
+/// Asserts that the example is rejected with `lines` added, and that the error contains every `expected` text.
 fn refused(lines: &str, expected: &[&str]) {
     let text = format!("{EXAMPLE}{lines}\n");
     let environment: &[_] = if lines.contains("insecure") { &[] } else { &[("KRITA_TOKEN", "krita_x")] };
@@ -84,7 +84,7 @@ fn variables_win_over_the_file_and_flags_over_variables() {
     assert!(loaded.warnings.is_empty(), "{:?}", loaded.warnings);
     let config = loaded.config;
     assert_eq!((config.cluster_name.as_str(), config.node_id.as_str(), config.port), ("other", "n3", 8082));
-    assert_eq!(config.data_directory, Path::new("data"), "counts from the working directory");
+    assert_eq!(config.data_directory, Path::new("data"), "relative to the working directory");
     assert_eq!(config.tls_cert_path.as_deref(), Some(Path::new("/c")));
     assert_eq!((config.segment_bytes, config.advertised_address.as_str()), (8 << 20, "127.0.0.1:8082"));
     let loaded = load_with(EXAMPLE, &[("KRITA_TOKEN", "x"), ("KRITA_PROT", "1")], &[]).expect("valid");
@@ -92,7 +92,7 @@ fn variables_win_over_the_file_and_flags_over_variables() {
 }
 
 #[test]
-fn what_the_program_found_is_weaker_than_the_file() {
+fn file_overrides_fallbacks() {
     let digest = TokenDigest::of("krita_y");
     let load = |text: &str| {
         let found = pairs(&[("token", "krita_x")]);
@@ -126,7 +126,7 @@ fn everything_may_come_from_the_environment() {
 }
 
 #[test]
-fn variables_that_nobody_typed_are_not_set() {
+fn empty_and_service_link_variables_are_ignored() {
     let text = format!("{EXAMPLE}token: krita_x\n");
     let alone = load_with(&text, &[], &[]).expect("valid");
     let idle = [
@@ -146,17 +146,17 @@ fn variables_that_nobody_typed_are_not_set() {
 }
 
 #[test]
-fn a_flag_wins_over_a_variable_that_is_wrong() {
+fn flag_overrides_an_invalid_variable() {
     let environment = [("KRITA_PORT", "many"), ("KRITA_TOKEN", "krita_x\n")];
     let error = load_with(EXAMPLE, &environment, &[]).expect_err("no port").to_string();
     assert_eq!(error, "KRITA_PORT: port is \"many\": expected 1 to 65535 (port)");
-    let loaded = load_with(EXAMPLE, &environment, &[("port", "8082")]).expect("the flag counts");
+    let loaded = load_with(EXAMPLE, &environment, &[("port", "8082")]).expect("the flag overrides it");
     assert_eq!((loaded.config.port, loaded.config.token_digest), (8082, Some(TokenDigest::of("krita_x"))));
     assert!(loaded.warnings[0].contains("ignored because --port is set"), "{:?}", loaded.warnings);
 }
 
 #[test]
-fn levels_of_the_log_have_their_usual_names() {
+fn log_level_and_format_are_validated() {
     assert_eq!(accepted("log_level: warning").log_level, "warn");
     assert_eq!(accepted("log_level: info,krita_node=DEBUG").log_level, "info,krita_node=debug");
     assert_eq!(accepted("").log_format, LogFormat::Text);
@@ -166,7 +166,7 @@ fn levels_of_the_log_have_their_usual_names() {
 }
 
 #[test]
-fn everything_that_is_wrong_is_said_at_once_with_its_place() {
+fn all_errors_are_reported_with_their_locations() {
     let text = "# A node.\ncluster_name: c\nnode-id: n\ndata_directory: d\nport: 80800\nshards: 64\n\
                 heartbeat_interval_ms: 700\nsegment_bytes: 4194305\nshards: 8\ninsecure: true\n";
     let error = load_with(text, &[], &[]).expect_err("six mistakes").to_string();
@@ -182,7 +182,7 @@ one lost heartbeat could start an election: lower it or raise election_timeout_m
 }
 
 #[test]
-fn mistakes_are_named_with_their_place_and_a_remedy() {
+fn errors_give_a_location_and_a_remedy() {
     refused("shards: [", &["/etc/krita/krita.yaml:9:9", "invalid YAML"]);
     refused("port: 8081", &["krita.yaml:9:1: duplicate key port, first set at /etc/krita/krita.yaml:8:1"]);
     refused("prot: 1", &["/etc/krita/krita.yaml:9:1", "unknown key prot", "did you mean port?"]);
@@ -215,7 +215,7 @@ fn mistakes_are_named_with_their_place_and_a_remedy() {
 }
 
 #[test]
-fn doubt_about_which_peer_one_is_is_an_error() {
+fn ambiguous_advertised_address_is_rejected() {
     let base = "cluster_name: c\nnode_id: n\ndata_directory: d\ntoken: t\n";
     let with = |lines: &str| load_with(&format!("{base}{lines}"), &[], &[]).map(|loaded| loaded.config);
     let same_port = "peers: [{address: \"a:8080\"}, {address: \"b:8080\"}]\n";
@@ -233,15 +233,17 @@ fn doubt_about_which_peer_one_is_is_an_error() {
     );
     let config = with("advertised_address: \"[::1]:8080\"").expect("valid");
     assert_eq!(config.bind_address.to_string(), "[::1]:8080");
-    assert_eq!(config.data_directory, Path::new("/etc/krita/d"), "counts from the file's folder");
+    assert_eq!(config.data_directory, Path::new("/etc/krita/d"), "relative to the file's directory");
 }
 
 #[test]
-fn a_node_with_members_on_other_machines_needs_an_address_that_they_can_reach() {
+fn remote_members_require_a_reachable_address() {
     let base = "cluster_name: c\nnode_id: n\ndata_directory: d\ntoken: t\nport: 8081\n";
     let with = |lines: &str| load_with(&format!("{base}{lines}"), &[], &[]).map(|loaded| loaded.config);
     let join = |members: &str, more: &str| with(&format!("join: {members}\n{more}"));
-    let text = join(r#"["other.example:8080"]"#, "").expect_err("nobody there reaches 127.0.0.1").to_string();
+    let text = join(r#"["other.example:8080"]"#, "")
+        .expect_err("a remote member cannot reach 127.0.0.1")
+        .to_string();
     for part in
         ["krita.yaml:6:1: join lists other.example:8080", "set advertised_address", "followed by :8081"]
     {
@@ -255,7 +257,7 @@ fn a_node_with_members_on_other_machines_needs_an_address_that_they_can_reach() 
         (r#"["localhost:8080", "other.example:8080"]"#, ""),
         (r#"["[::1]:8080"]"#, "bind_address: 0.0.0.0"),
         (r#"["this.example:8080"]"#, ""),
-        // Somebody has said where it is, or will say whom to join.
+        // The address is explicit, or an operator will name the cluster to join.
         (r#"["other.example:8080"]"#, "advertised_address: this.example:8081"),
         (r#"["other.example:8080"]"#, "advertised_address: 127.0.0.1:8081"),
         (r#"["other.example:8080"]"#, "bind_address: 192.0.2.1"),
@@ -268,7 +270,7 @@ fn a_node_with_members_on_other_machines_needs_an_address_that_they_can_reach() 
 }
 
 #[test]
-fn a_node_that_is_known_by_a_name_listens_on_both_families() {
+fn host_name_listens_on_ipv4_and_ipv6() {
     let base = "cluster_name: c\nnode_id: n\ndata_directory: d\ntoken: t\n";
     let listens = |lines: &str| {
         let config = load_with(&format!("{base}{lines}"), &[], &[]).expect(lines).config;
@@ -283,7 +285,7 @@ fn a_node_that_is_known_by_a_name_listens_on_both_families() {
 }
 
 #[test]
-fn insecure_needs_neither_certificates_nor_token_and_says_so() {
+fn insecure_needs_no_certificates_or_token_and_warns() {
     let loaded = load_with(&format!("{EXAMPLE}insecure: true"), &[], &[]).expect("valid");
     assert_eq!((loaded.config.tls_cert_path, loaded.config.token_digest), (None, None));
     assert!(loaded.warnings[0].contains("can read and change all data"), "{:?}", loaded.warnings);
@@ -291,7 +293,7 @@ fn insecure_needs_neither_certificates_nor_token_and_says_so() {
 }
 
 #[test]
-fn a_token_counts_in_plain_text_too() {
+fn token_is_enforced_without_tls() {
     let text = format!("{EXAMPLE}token: krita_x\n");
     let token = |flags: &[_]| load_with(&text, &[], flags).expect("valid").config.token_digest;
     assert!(token(&[]).is_some());
@@ -320,7 +322,7 @@ fn cors_origins_are_validated() {
 }
 
 #[test]
-fn defaults_stand_within_their_own_bounds() {
+fn defaults_are_valid() {
     for key in &KEYS {
         if let Some(default) = key.default {
             assert_eq!(key.check(default), Ok(()), "{}", key.name);
@@ -339,14 +341,14 @@ fn budgets_are_shares_of_the_machine_unless_given() {
 }
 
 #[test]
-fn the_reserve_has_a_segment_for_each_core_unless_given() {
+fn default_disk_reserve_has_one_segment_per_core() {
     let reserve = |lines: &str| accepted(lines).disk_reserve_bytes >> 20;
     assert_eq!((reserve(""), reserve("cores: 2"), reserve("segment_bytes: 128MiB")), (512, 256, 1024));
     assert_eq!((reserve("disk_reserve_bytes: 3MiB"), reserve("disk_reserve_bytes: auto")), (3, 512));
 }
 
 #[test]
-fn a_lease_always_leaves_room_for_drift() {
+fn lease_always_allows_for_clock_drift() {
     for (timeout, drift) in [(100, 1), (100, 40), (1000, 10), (60_000, 1)] {
         let config = accepted(&format!(
             "election_timeout_ms: {timeout}\nmax_clock_drift_percent: {drift}\nheartbeat_interval_ms: 10"
@@ -369,7 +371,7 @@ fn a_lease_ends_before_the_shortest_promise_of_another_node() {
 
 #[test]
 #[allow(clippy::disallowed_methods, reason = "a test reads the documentation")]
-fn configuration_reference_is_that_of_the_table() {
+fn configuration_reference_is_up_to_date() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/configuration.md");
     if std::env::var_os("KRITA_BLESS").is_some() {
         std::fs::write(&path, reference()).expect("docs can be written");
@@ -385,14 +387,17 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
     #[test]
-    fn no_text_makes_it_panic(text in "\\PC{0,80}", lines in "([a-z_]{1,20}: ?[\\[\\]{}a-z0-9\":,-]{0,12}\n){0,5}") {
+    fn arbitrary_file_never_panics(
+        text in "\\PC{0,80}",
+        lines in "([a-z_]{1,20}: ?[\\[\\]{}a-z0-9\":,-]{0,12}\n){0,5}",
+    ) {
         for text in [&text, &lines, &format!("{EXAMPLE}{lines}"), &format!("{EXAMPLE}{text}")] {
             let _ = load_with(text, &[], &[]);
         }
     }
 
     #[test]
-    fn no_value_of_any_key_makes_it_panic(at in 0..KEYS.len(), value in "\\PC{0,24}") {
+    fn arbitrary_value_never_panics(at in 0..KEYS.len(), value in "\\PC{0,24}") {
         let _ = load_with(EXAMPLE, &[("KRITA_TOKEN", "x")], &[(KEYS[at].name, value.as_str())]);
     }
 }

@@ -1,114 +1,115 @@
-//! Roles and tokens: who may do what, as shard 0 replicates it. [`super::permissions`] judges by it.
+//! Roles and tokens, as shard 0 replicates them. [`super::permissions`] authorizes requests against them.
 
 use bytes::Bytes;
 
 use crate::refusal::Refusal;
 use crate::types::{NAME_BYTES_MAX, Version};
 
-/// Most roles of a cluster.
+/// The maximum number of roles in a cluster.
 pub(crate) const ROLES_MAX: usize = 256;
-/// Most tokens of a cluster.
+/// The maximum number of tokens in a cluster.
 pub(crate) const TOKENS_MAX: usize = 4096;
-/// Most grants of a role.
+/// The maximum number of grants in a role.
 pub const GRANTS_MAX: usize = 64;
-/// Most roles of a token.
+/// The maximum number of roles that a token has.
 pub const TOKEN_ROLES_MAX: usize = 16;
-/// Most grants that a token has beside its roles: with more, a state would not fit its bound.
+/// The maximum number of direct grants of a token. With more, a snapshot could exceed its size limit.
 pub const TOKEN_GRANTS_MAX: usize = 8;
-/// Longest key prefix of a grant, in bytes.
+/// The maximum length of a grant's key prefix, in bytes.
 pub(crate) const PREFIX_BYTES_MAX: usize = 256;
 
-/// What a grant allows, as bits.
+/// A bit set of permissions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Rights(u32);
 
 impl Rights {
-    /// To read keys.
+    /// Read keys.
     pub const READ: Self = Self(1);
-    /// To write and delete keys.
+    /// Write and delete keys.
     pub const WRITE: Self = Self(2);
-    /// All of that, and to manage roles and tokens that go no further. On all keys: to change the cluster, too.
+    /// Implies all other permissions, and allows managing roles and tokens within the prefix. If granted on all keys,
+    /// it also allows changing the cluster.
     pub const ADMINISTER: Self = Self(4);
-    /// To see how the cluster is: status, health, metrics. No keys, so it is granted on all of them alone.
+    /// Read the cluster's status, health and metrics. It concerns no keys, so it is granted only with the empty prefix.
     pub const MONITOR: Self = Self(8);
 
     const ALL: u32 = 15;
 
-    /// Reads them from their bits; `None` for no right or an unknown one.
+    /// Decodes a bit set; `None` if it is empty or has an unknown bit.
     pub fn from_bits(bits: u32) -> Option<Self> {
         (1..=Self::ALL).contains(&bits).then_some(Self(bits))
     }
 
-    /// For a message.
+    /// The wire form.
     pub fn bits(self) -> u32 {
         self.0
     }
 
-    /// Both.
+    /// The union of the two sets.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
-    /// These without those of `other`; `None`: none is left.
+    /// Removes the permissions in `other`; `None` if none is left.
     #[must_use]
     pub fn without(self, other: Self) -> Option<Self> {
         Self::from_bits(self.0 & !other.0)
     }
 
-    /// Whether all of `other` is granted. Who administers may do the rest, too.
+    /// Whether all permissions in `other` are granted. The admin permission implies the others.
     pub fn include(self, other: Self) -> bool {
         self.0 & other.0 == other.0 || self.0 & Self::ADMINISTER.0 != 0
     }
 }
 
-/// Rights on all keys that begin with a prefix.
+/// Permissions on all keys that begin with a prefix.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Grant {
     /// Empty = every key.
     pub key_prefix: Bytes,
-    /// What is granted.
+    /// The granted permissions.
     pub rights: Rights,
 }
 
-/// What a token may do. Sorted by prefix; each prefix once.
+/// A named set of grants that tokens can share.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AccessRole {
     /// When it last changed.
     pub version: Version,
-    /// What it grants.
+    /// Sorted by prefix, without duplicates.
     pub grants: Vec<Grant>,
 }
 
-/// Who a client is. The secret itself is never here.
+/// A client's credential. Only the digest of its secret is stored.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Token {
     /// When it last changed.
     pub version: Version,
-    /// When it was last used, to the hour, in log time; 0 = never, as far as is known.
+    /// The log time of its last use, accurate to an hour; 0 = no use has been recorded.
     pub last_used_ms: u64,
-    /// What whoever made it said.
+    /// Its secrets, permissions and expiry.
     pub terms: TokenTerms,
 }
 
-/// What is said of a token when it is made or changed. Times are log times in milliseconds since 1970.
+/// The attributes that are set when a token is created or rotated. Times are log times, in milliseconds since 1970.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TokenTerms {
     /// SHA-256 of the secret.
     pub digest: [u8; 32],
     /// Names of roles, sorted, each once.
     pub roles: Vec<String>,
-    /// What it may do beside its roles; as in a role.
+    /// Direct grants, in addition to those of its roles. Sorted by prefix, without duplicates.
     pub grants: Vec<Grant>,
-    /// When it was made.
+    /// When it was created.
     pub created_ms: u64,
-    /// From when on it is good for nothing; 0 = never.
+    /// When it expires; 0 = never.
     pub expires_ms: u64,
-    /// Secrets before this one that are good, too: the newest first, a few at most.
+    /// Replaced secrets that may still be valid, newest first.
     pub previous: Vec<PreviousSecret>,
 }
 
-/// So many secrets of a token that have been replaced may be good at a time.
+/// The maximum number of a token's replaced secrets that are valid at the same time.
 pub(crate) const PREVIOUS_MAX: usize = 4;
 
 /// A secret that has been replaced.
@@ -116,18 +117,18 @@ pub(crate) const PREVIOUS_MAX: usize = 4;
 pub struct PreviousSecret {
     /// Its SHA-256.
     pub digest: [u8; 32],
-    /// Until when it is good.
+    /// When it expires.
     pub until_ms: u64,
 }
 
 impl TokenTerms {
-    /// Whether they are what feature version 2 could say.
+    /// Whether feature version 2 can express these terms.
     pub(crate) fn are_plain(&self) -> bool {
         let Self { digest: _, roles: _, grants, created_ms, expires_ms, previous } = self;
         grants.is_empty() && *created_ms == 0 && *expires_ms == 0 && previous.is_empty()
     }
 
-    /// The digests by which it is known.
+    /// The digests of the current and previous secrets.
     pub(crate) fn digests(&self) -> impl Iterator<Item = [u8; 32]> {
         std::iter::once(self.digest).chain(self.previous.iter().map(|previous| previous.digest))
     }

@@ -1,4 +1,4 @@
-//! Applying what concerns roles and tokens.
+//! Applies the commands that change roles and tokens.
 
 use crate::access::{
     AccessRole, Grant, ROLES_MAX, TOKENS_MAX, Token, TokenTerms, check_grants, check_name, check_terms,
@@ -25,6 +25,7 @@ impl MetaState {
         Ok(Effect::Changed)
     }
 
+    /// Applies [`crate::Command::DeleteRole`].
     pub fn delete_role(&mut self, name: &str, expected: Version) -> Outcome {
         let role = self.roles.get(name).ok_or(Refusal::UnknownName("role"))?;
         check_version(expected, role.version)?;

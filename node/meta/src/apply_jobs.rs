@@ -1,4 +1,4 @@
-//! Applying what concerns jobs: progress, cancelling, ending.
+//! Applies the commands that report a job's progress, cancel it or finish it.
 
 use krita_proto::feature::Feature;
 
@@ -11,6 +11,7 @@ use crate::transfer::{Transfer, TransferPhase};
 use crate::types::{FAILURE_BYTES_MAX, JobNumber, NodeNumber, Version, node_of};
 
 impl MetaState {
+    /// Applies [`crate::Command::ReportProgress`].
     pub fn report_progress(
         &mut self,
         at: Version,
@@ -29,7 +30,8 @@ impl MetaState {
         Ok(Effect::Changed)
     }
 
-    /// A change or transfer is undone by its driver; a node that is being emptied is called back at once.
+    /// Cancelling a change or a transfer leaves the rollback to its driver. Cancelling a drain or a decommission
+    /// recommissions the node immediately.
     pub(crate) fn cancel_job(&mut self, at: Version, number: JobNumber, expected: Version) -> Outcome {
         let job = self.expect_running(number, expected)?;
         match job.kind {
@@ -44,7 +46,7 @@ impl MetaState {
                 job.state = JobState::Cancelling;
                 job.version = at;
             }
-            JobKind::Drain(node) | JobKind::Decommission(node) => self.call_back(at, number, node)?,
+            JobKind::Drain(node) | JobKind::Decommission(node) => self.recommission(at, number, node)?,
         }
         Ok(Effect::Changed)
     }
@@ -69,7 +71,7 @@ impl MetaState {
         Ok(effect)
     }
 
-    fn call_back(&mut self, at: Version, job: JobNumber, node: NodeNumber) -> Result<(), Refusal> {
+    fn recommission(&mut self, at: Version, job: JobNumber, node: NodeNumber) -> Result<(), Refusal> {
         let follows = self.map.meta_group().replica_on(node).is_some();
         let member = self.members.get_mut(&node).ok_or(Refusal::UnknownMember(node))?;
         if member.state == MemberState::Retired {
@@ -125,7 +127,7 @@ impl MetaState {
         self.forget_old_jobs();
     }
 
-    /// Why a job cannot end so; `None`: it can.
+    /// Why the job cannot end in `state`, or `None` if it can.
     fn cannot_end(&self, job: &Job, state: JobState) -> Option<&'static str> {
         match (job.kind, state) {
             (_, JobState::Running | JobState::Cancelling) => Some("the requested state is not a final state"),
@@ -164,12 +166,11 @@ impl MetaState {
         }
     }
 
-    /// Whether a change waits for an order that nobody carries out: the replica that enters was never in the shard, and
-    /// its node has lost its disk for ever, so that no shard takes it in any more. Adding it in order to take it away
-    /// again, as [`not_undone`] wants, cannot be had either.
+    /// Whether the change's new replica can never be added: it was never in the shard, and its node is retired or
+    /// removed, so shard leaders refuse to add it. The job then cannot add and remove it, as [`not_undone`] requires.
     ///
-    /// A leader that has not heard of the loss could still do so by an old order. The change of members that the shard
-    /// needs next makes that one void.
+    /// A leader that does not yet know of the retirement could still execute a delayed command to add the replica. The
+    /// shard's next membership change invalidates that command.
     pub(crate) fn will_never_enter(&self, change: &Change, shard: &Shard) -> bool {
         let is_gone = |id| {
             let member = self.member(node_of(id));
@@ -191,12 +192,12 @@ impl MetaState {
     }
 }
 
-/// Why a change cannot count as undone; `None`: the shard is as if it had never begun.
+/// Why a change does not yet count as rolled back, or `None` if it does.
 ///
-/// Where a new replica was made, an order to add it may be on its way until the configuration has changed, since orders
-/// name the configuration that they change. Until then the job may not end: the replica could appear on a node that
-/// has been removed meanwhile. Other orders name replicas that are there, and come to nothing worse than a
-/// configuration that the planner will change again.
+/// If the job created a replica, a command to add it may be in flight. That command stays valid until the configuration
+/// changes, because it names a configuration index. The job must not end before then, or the replica could appear on a
+/// node that has since been removed. Other commands name existing replicas, and at worst produce a configuration that
+/// the planner changes again.
 fn not_undone(change: &Change, shard: &Shard) -> Option<&'static str> {
     if change.enters_new && shard.configuration_index <= change.base_index {
         return Some(

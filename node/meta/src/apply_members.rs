@@ -1,4 +1,4 @@
-//! Applying what concerns members: joining, states, removal.
+//! Applies the commands that add members, change their states and remove them.
 
 use crate::command::Join;
 use crate::job::{JobKind, JobState};
@@ -9,6 +9,7 @@ use crate::state::{MetaState, check_version, new_job};
 use crate::types::{JOBS_RUNNING_MAX, JobNumber, MEMBERS_MAX, META_SHARD, NodeNumber, Version, node_of};
 
 impl MetaState {
+    /// Applies [`crate::Command::Join`].
     pub fn join(&mut self, at: Version, join: &Join) -> Outcome {
         let node = &join.node;
         if join.cluster_name != self.cluster_name {
@@ -23,7 +24,7 @@ impl MetaState {
             return Ok(Effect::AlreadyMember { number });
         }
         self.check_features(node)?;
-        let retired = self.old_self(node)?;
+        let retired = self.replaced_member(node)?;
         self.check_address(node, retired)?;
         if self.members.len() >= MEMBERS_MAX {
             return Err(Refusal::Full("members"));
@@ -42,7 +43,7 @@ impl MetaState {
         Ok(Effect::Joined { number, retired })
     }
 
-    /// The member whose data directory this is, or why it can be none any more.
+    /// The member that owns the node's data directory, if any. Fails if the directory was removed, retired or renamed.
     fn known_directory(&self, node: &NodeDescription) -> Result<Option<NodeNumber>, Refusal> {
         if let Some(number) = self.removed_uuids.get(&node.node_uuid) {
             return Err(Refusal::DirectoryRemoved(*number));
@@ -69,9 +70,10 @@ impl MetaState {
         Err(Refusal::VersionOutOfBounds { lowest, highest, active })
     }
 
-    /// The member whose name the node has and whose data directory it has lost: it is at the same address, where no
-    /// two processes can be, or has been seen to be down. Otherwise two nodes were given one name.
-    pub fn old_self(&self, node: &NodeDescription) -> Result<Option<NodeNumber>, Refusal> {
+    /// The member that this node replaces after losing its data directory. That member has the node's name, and either
+    /// has the same address, which two processes cannot share, or is known to be down. Otherwise the name is a
+    /// duplicate.
+    pub fn replaced_member(&self, node: &NodeDescription) -> Result<Option<NodeNumber>, Refusal> {
         let holds_name =
             |member: &&Member| member.state != MemberState::Retired && member.node.node_id == node.node_id;
         let Some(old) = self.members.values().find(holds_name) else { return Ok(None) };
@@ -98,7 +100,7 @@ impl MetaState {
         let member = self.members.get_mut(&number).expect("it was found by its name");
         member.state = MemberState::Retired;
         member.version = at;
-        // A node that is to be emptied in order cannot be any more; a removal goes on.
+        // A retired node can no longer be drained, but its decommission continues.
         self.end_node_jobs(at, number, |kind| match kind {
             // The reason is replicated state: every release must write the same text.
             JobKind::Drain(_) => Some((JobState::Failed, "its data directory is gone")),
@@ -215,7 +217,7 @@ impl MetaState {
         Effect::JobStarted { job, enters: None }
     }
 
-    /// Refused if fewer than `needed` other members would hold data.
+    /// Fails if fewer than `needed` other members are active.
     fn check_left(&self, without: NodeNumber, needed: u64) -> Result<(), Refusal> {
         let others = |member: &&Member| member.number != without && member.state == MemberState::Active;
         let left = self.members.values().filter(others).count() as u64;
@@ -252,7 +254,7 @@ impl MetaState {
         Ok(Effect::Changed)
     }
 
-    /// Ends the running jobs that empty a node, as `how` says.
+    /// Ends the running drain and decommission jobs of a node. `how` returns each job's final state and failure reason.
     pub(crate) fn end_node_jobs(
         &mut self,
         at: Version,

@@ -1,4 +1,4 @@
-//! Applying what concerns shards: changes begin, configurations are followed, leaders are preferred.
+//! Applies the commands that start a replica change, record a shard's configuration or set its preferred leader.
 
 use krita_raft::ReplicaId;
 
@@ -36,7 +36,7 @@ impl MetaState {
         Ok(Effect::JobStarted { job, enters: change.enters })
     }
 
-    /// What the job will aim at, if that fits the shard as it is.
+    /// Validates a requested change against the shard's configuration, and returns the job's goal.
     fn change(&self, shard: &Shard, start: &StartChange) -> Result<Change, Refusal> {
         let refused = |what| Err(Refusal::Configuration { shard: start.shard, what });
         if shard.is_joint() {
@@ -106,7 +106,7 @@ impl MetaState {
         Ok(replica_id(number, node, shard.generation_given + 1))
     }
 
-    /// Whether a member may be given a replica, or a vote.
+    /// Checks that a member may receive a replica or become a voter.
     pub(super) fn check_receiver(&self, shard: ShardNumber, node: NodeNumber) -> Result<(), Refusal> {
         let member = self.member(node).ok_or(Refusal::UnknownMember(node))?;
         let may = match member.state {
@@ -126,7 +126,7 @@ impl MetaState {
         Ok(())
     }
 
-    /// Before and after the change, a majority of the voters is not known to be down.
+    /// Checks that a majority of the voters is up, both before and after the change.
     fn check_quorum(&self, shard: &Shard, change: &Change) -> Result<(), Refusal> {
         let target = change.target(&shard.replicas);
         for replicas in [&shard.replicas, &target] {
@@ -188,8 +188,8 @@ impl MetaState {
         Ok(Effect::Changed)
     }
 
-    /// Who should lead with these replicas: who should before; if that one has left, who took its place; otherwise
-    /// the first that votes.
+    /// The preferred leader for a new configuration: the current one if it still votes, otherwise its replacement,
+    /// otherwise the first voter.
     fn preferred_after(&self, shard: &Shard, replicas: &[Replica]) -> ReplicaId {
         let votes =
             |id: &ReplicaId| replicas.iter().any(|replica| replica.id == *id && replica.role.votes_next());
@@ -202,7 +202,7 @@ impl MetaState {
             JobKind::Change(_) | JobKind::Drain(_) | JobKind::Decommission(_) | JobKind::Transfer(_) => None,
         });
         let first = || replicas.iter().find(|replica| replica.role.votes_next()).map(|replica| replica.id);
-        successor.filter(votes).or_else(first).expect("a configuration without fault has voters")
+        successor.filter(votes).or_else(first).expect("a valid configuration has voters")
     }
 
     pub(crate) fn prefer_leader(

@@ -1,4 +1,4 @@
-//! Changes that an admin or a node asks for, and the commands that make them.
+//! The cluster changes that an admin or a node can request, and their translation into commands.
 
 use krita_node_base::failure::Failure;
 use krita_node_machine::versions::CLOCK_MAX;
@@ -20,40 +20,40 @@ use crate::{
     Reason, Setting, Shard, ShardNumber, StartChange, Version,
 };
 
-/// A checked change.
+/// A validated change request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MetaChange {
     /// Sets a setting.
     Setting(Setting, u64),
     /// Moves, adds or removes a replica.
     Move {
-        /// Which shard.
+        /// The shard.
         shard: ShardNumber,
-        /// Who gives one up.
+        /// The node that loses a replica.
         from: Option<NodeNumber>,
-        /// Who takes one.
+        /// The node that gains a replica.
         to: Option<NodeNumber>,
     },
-    /// Drains, decommissions, calls back or retires a member.
+    /// Drains, decommissions, recommissions or retires a member.
     Member(NodeNumber, MemberState),
     /// A dry run: fails as the change would, and changes nothing.
     Trial(Box<Self>),
     /// Cancels a job.
     Cancel(JobNumber),
-    /// Has the replica on the node lead.
+    /// Makes the replica on the node the shard's preferred leader.
     Lead(ShardNumber, NodeNumber),
-    /// Plans, and begins what is planned unless this says not to.
+    /// Runs the planner and starts the planned steps.
     Rebalance {
-        /// Only tell.
+        /// Return the plan without starting it.
         dry_run: bool,
     },
-    /// A member is as it says now.
+    /// Updates a member's description.
     Describe(NodeDescription),
-    /// A node wants to be a member.
+    /// Admits a node as a member.
     Join(Join),
-    /// Who may do what is another.
+    /// Changes a role or a token.
     Access(AccessChange),
-    /// Creates a token as a backup has it.
+    /// Creates a token from a backup.
     RestoreToken(String, TokenTerms),
     /// Makes every later version of a key greater than this. It changes the data shards, not shard 0.
     AdvanceVersions(u64),
@@ -68,7 +68,7 @@ pub enum MetaChange {
 }
 
 impl MetaChange {
-    /// Checks what came over the wire.
+    /// Decodes and validates a request.
     pub fn from_wire(wire: v1::ClusterChange) -> Result<Self, Failure> {
         let node = |number: u32| (number != 0).then_some(NodeNumber(number));
         let unknown = |_| Failure::invalid("the node description is not supported by this version");
@@ -131,7 +131,7 @@ impl MetaChange {
         }
     }
 
-    /// Whether only nodes may ask for it.
+    /// Whether only nodes may request the change.
     pub fn is_between_nodes(&self) -> bool {
         match self {
             Self::Describe(_) | Self::Join(_) => true,
@@ -152,7 +152,7 @@ impl MetaChange {
         }
     }
 
-    /// The command by which this state becomes as wished; `None`: it is. `now_ms` is log time.
+    /// The command that makes the change, or `None` if there is nothing to change. `now_ms` is log time.
     pub fn command(&self, state: &MetaState, now_ms: u64) -> Result<Option<Command>, Failure> {
         let no_member =
             |number: &NodeNumber| Failure::invalid(format!("there is no member with node number {number}"));
@@ -176,7 +176,8 @@ impl MetaChange {
                 }
             },
             Self::AdvanceVersions(_) => Ok(None),
-            // During an upgrade the backup is complete all the same, and the response says that nothing changed.
+            // Below this feature version the time is not recorded. The backup is still complete, and the response
+            // reports no change.
             Self::RecordBackup => Ok((state.feature().0 >= Feature::BackupTime.version())
                 .then_some(Command::RecordBackup { at_ms: now_ms })),
             Self::Move { shard, from, to } => move_command(state, *shard, *from, *to),
@@ -275,7 +276,7 @@ fn move_command(
         enters,
         enters_as_learner: false,
         leaves,
-        // Everybody follows the meta group.
+        // Every member keeps a replica of the meta group.
         leaves_to_learner: number == META_SHARD,
         reason: Reason::Operator,
     })))
@@ -298,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused_before_it_is_proposed() {
+    fn invalid_changes_are_rejected_before_proposal() {
         let refused = |change: Wire| MetaChange::from_wire(wire(change)).expect_err("refused").code;
         let setting = v1::ClusterSetting { setting: 999, value: 1 };
         assert_eq!(refused(Wire::Setting(setting)), ErrorCode::InvalidArgument);
@@ -312,19 +313,22 @@ mod tests {
     }
 
     #[test]
-    fn a_move_names_the_replicas_that_the_map_has_now() {
+    fn move_is_validated_against_the_current_map() {
         let mut state = formed(4, 8, 3);
         let shard = state.map().shard(ShardNumber(1)).expect("shard 1").clone();
         let from = shard.replicas[0].node();
-        let to =
-            (1..=4).map(NodeNumber).find(|node| shard.replica_on(*node).is_none()).expect("one has none");
+        let to = (1..=4)
+            .map(NodeNumber)
+            .find(|node| shard.replica_on(*node).is_none())
+            .expect("a node without a replica");
         let moved = checked(Wire::Move(v1::ClusterMove { shard: 1, from_node: from.0, to_node: to.0 }));
-        let command = moved.command(&state, 0).expect("it can be").expect("it is to be done");
+        let command = moved.command(&state, 0).expect("a valid change").expect("a command");
         let effect = apply(&mut state, &command).expect("accepted");
         assert!(matches!(effect, Effect::JobStarted { job: JobNumber(1), .. }), "{effect:?}");
         let back = checked(Wire::Move(v1::ClusterMove { shard: 1, from_node: to.0, to_node: 0 }));
         assert!(back.command(&state, 0).is_err(), "the map does not have it yet");
-        let cancel = checked(Wire::CancelJob(1)).command(&state, 0).expect("it runs").expect("to be done");
+        let cancel =
+            checked(Wire::CancelJob(1)).command(&state, 0).expect("a running job").expect("a command");
         assert!(apply(&mut state, &cancel).is_ok());
     }
 
@@ -337,18 +341,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_so_already_needs_no_command() {
+    fn no_op_change_needs_no_command() {
         let mut state = formed(3, 8, 3);
         let node = state.member(NodeNumber(2)).expect("a member").node.clone();
         assert_eq!(MetaChange::Describe(node.clone()).command(&state, 0).expect("a member"), None);
         let newer = MetaChange::Describe(NodeDescription { cores: 7, ..node });
-        let command = newer.command(&state, 0).expect("a member").expect("to be done");
+        let command = newer.command(&state, 0).expect("a member").expect("a command");
         assert!(apply(&mut state, &command).is_ok());
         assert_eq!(newer.command(&state, 0).expect("a member"), None);
         let drain = checked(Wire::Drain(2));
-        let command = drain.command(&state, 0).expect("a member").expect("to be done");
+        let command = drain.command(&state, 0).expect("a member").expect("a command");
         assert!(apply(&mut state, &command).is_ok());
-        assert_eq!(drain.command(&state, 0).expect("a member"), None, "it drains");
+        assert_eq!(drain.command(&state, 0).expect("a member"), None, "already draining");
         let leader = state.map().shard(ShardNumber(1)).expect("shard 1").preferred_leader;
         let lead = v1::ClusterLead { shard: 1, node: crate::node_of(leader).0 };
         assert_eq!(checked(Wire::Lead(lead)).command(&state, 0).expect("a replica"), None);

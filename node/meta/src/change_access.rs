@@ -1,4 +1,4 @@
-//! Changes to roles and tokens that an admin asks for, and the commands that make them.
+//! The changes to roles and tokens that an admin can request, and their translation into commands.
 
 use krita_node_base::failure::Failure;
 use krita_proto::admin::RIGHTS;
@@ -13,38 +13,40 @@ use crate::state::MetaState;
 use crate::types::Version;
 use crate::wire::{digest_from_wire, grant_from_wire};
 
-/// A token's use is written down again after so long.
-pub const USE_NOTED_EVERY_MS: u64 = 3_600_000;
+/// The minimum interval between updates of a token's last-use time.
+pub const USE_RECORD_INTERVAL_MS: u64 = 3_600_000;
 
-/// Stands for a digest that is still to be made.
+/// A placeholder for the digest of a secret that has not been generated yet.
 const NO_DIGEST: [u8; 32] = [0; 32];
 
-/// A checked change.
+/// A validated change to a role or a token.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AccessChange {
-    /// Makes a role.
+    /// Creates a role.
     CreateRole(String, Vec<Grant>),
-    /// Has a role grant this as well.
+    /// Adds grants to a role.
     Grant(String, Vec<Grant>),
-    /// Has a role grant this no longer.
+    /// Removes grants from a role.
     Revoke(String, Vec<Grant>),
     /// Removes a role.
     DeleteRole(String),
-    /// Makes a token. The time is how long it is good; 0 = until it is revoked.
+    /// Creates a token with a lifetime in milliseconds; 0 = no expiry.
     CreateToken(String, TokenTerms, u64),
-    /// Gives a token a new secret. The one before stays good for so many milliseconds.
+    /// Gives a token a new secret. The previous secret stays valid for the given number of milliseconds.
     Rotate(String, [u8; 32], u64),
     /// Removes a token.
     RevokeToken(String),
-    /// A token was used.
+    /// Records that a token was used.
     Used(String),
 }
 
 impl AccessChange {
+    /// Decodes a request to create a role.
     pub fn create_role(wire: v1::ClusterRole) -> Result<Self, Failure> {
         Ok(Self::CreateRole(wire.name, grants_from_wire(wire.grants)?))
     }
 
+    /// Decodes a request to add grants to a role.
     pub fn grant(wire: v1::ClusterRole) -> Result<Self, Failure> {
         Ok(Self::Grant(wire.name, grants_from_wire(wire.grants)?))
     }
@@ -53,6 +55,7 @@ impl AccessChange {
         Ok(Self::Revoke(wire.name, grants_from_wire(wire.grants)?))
     }
 
+    /// Decodes a request to create a token, and sorts and deduplicates its roles.
     pub fn create_token(wire: v1::ClusterToken) -> Result<Self, Failure> {
         let v1::ClusterToken { name, digest, mut roles, grants, lifetime_ms } = wire;
         roles.sort();
@@ -66,7 +69,7 @@ impl AccessChange {
         Ok(Self::Rotate(wire.name, digest_or_none(&wire.digest)?, wire.keep_ms))
     }
 
-    /// Where the digest of a secret is to stand that whoever asks has not made.
+    /// The digest to fill in, if the client left it to the server to generate the secret.
     pub fn missing_digest(&mut self) -> Option<&mut [u8; 32]> {
         let digest = match self {
             Self::CreateToken(_, terms, _) => &mut terms.digest,
@@ -76,14 +79,15 @@ impl AccessChange {
         (*digest == NO_DIGEST).then_some(digest)
     }
 
-    /// Whether only nodes may ask for it.
+    /// Whether only nodes may request the change.
     pub fn is_between_nodes(&self) -> bool {
         matches!(self, Self::Used(_))
     }
 
-    /// Everything that the role or token grants before or after the change: whoever makes it must administer that.
-    /// `None`: it names what this state does not know. The leader's may, so nobody can say then what is at stake.
-    pub fn grants_at_stake(&self, state: &MetaState) -> Option<Vec<Grant>> {
+    /// All grants of the role or token, before and after the change. The caller must be an admin of each of them.
+    /// `None` if the change names a role or token that this state lacks: the leader may have it, so its grants are
+    /// unknown.
+    pub fn affected_grants(&self, state: &MetaState) -> Option<Vec<Grant>> {
         let (roles, mut grants) = match self {
             Self::CreateRole(_, grants) => (Vec::new(), grants.clone()),
             Self::Grant(name, grants) | Self::Revoke(name, grants) => (vec![name.clone()], grants.clone()),
@@ -100,7 +104,7 @@ impl AccessChange {
         Some(grants)
     }
 
-    /// The command by which this state becomes as wished; `None`: it is. `now_ms` is log time.
+    /// The command that makes the change, or `None` if there is nothing to change. `now_ms` is log time.
     pub fn command(&self, state: &MetaState, now_ms: u64) -> Result<Option<Command>, Failure> {
         match self {
             Self::CreateRole(name, grants) => match state.role(name) {
@@ -130,7 +134,7 @@ impl AccessChange {
             }
             Self::CreateToken(name, terms, lifetime_ms) => {
                 if let Some(token) = state.token(name) {
-                    // The answer to the first request was lost.
+                    // The same digest means that this is a retry after a lost response.
                     return match token.terms.digest == terms.digest {
                         true => Ok(None),
                         false => Err(taken("token", name)),
@@ -159,7 +163,8 @@ impl AccessChange {
                 }
                 let until_ms = now_ms.saturating_add(*keep_ms);
                 let latest = PreviousSecret { digest: token.terms.digest, until_ms };
-                // Whoever asks again, since the new secret was lost, has not broken what was promised to the old ones.
+                // Earlier secrets keep their grace periods, in case a client rotates again because it lost the new
+                // secret.
                 let good = token.terms.previous.iter().copied().filter(|secret| secret.until_ms > now_ms);
                 let most = if state.feature().0 >= Feature::SeveralPreviousSecrets.version() {
                     PREVIOUS_MAX
@@ -178,9 +183,10 @@ impl AccessChange {
                 Ok(Some(Command::DeleteToken { name: name.clone(), expected }))
             }
             Self::Used(name) => {
-                let unnoted =
-                    |token: &&crate::Token| now_ms >= token.last_used_ms.saturating_add(USE_NOTED_EVERY_MS);
-                let token = state.token(name).filter(unnoted);
+                let is_due = |token: &&crate::Token| {
+                    now_ms >= token.last_used_ms.saturating_add(USE_RECORD_INTERVAL_MS)
+                };
+                let token = state.token(name).filter(is_due);
                 Ok(token.map(|token| Command::UseToken {
                     name: name.clone(),
                     expected: token.version,
@@ -198,7 +204,7 @@ fn digest_or_none(digest: &[u8]) -> Result<[u8; 32], Failure> {
     }
 }
 
-/// Puts together what is granted twice.
+/// Decodes grants, and merges those with the same prefix.
 fn grants_from_wire(grants: Vec<v1::MetaGrant>) -> Result<Vec<Grant>, Failure> {
     let grants: Result<Vec<Grant>, _> = grants.into_iter().map(grant_from_wire).collect();
     let unknown = |_| Failure::invalid("permissions must be one or more of read, write, admin and monitor");
@@ -279,19 +285,19 @@ mod tests {
 
     const HOUR_MS: u64 = 3_600_000;
 
-    /// A state that takes part in the newest feature version.
+    /// A state at the newest feature version.
     fn state() -> MetaState {
         let mut state = formed(1, 1, 1);
         raise_feature(&mut state);
         state
     }
 
-    fn carry_out(state: &mut MetaState, change: &AccessChange, now_ms: u64) -> Result<bool, String> {
+    fn execute(state: &mut MetaState, change: &AccessChange, now_ms: u64) -> Result<bool, String> {
         let command = change.command(state, now_ms).map_err(|failure| failure.message)?;
         let Some(command) = command else { return Ok(false) };
         let bytes = command.encode();
         assert_eq!(Command::decode(&bytes).as_ref(), Ok(&command));
-        apply(state, &command).expect("what is proposed is accepted");
+        apply(state, &command).expect("the command is accepted");
         assert_eq!(MetaState::decode(&state.encode()).as_ref(), Ok(&*state));
         Ok(true)
     }
@@ -311,39 +317,39 @@ mod tests {
     }
 
     #[test]
-    fn a_role_grants_more_and_less() {
+    fn role_grants_can_be_added_and_revoked() {
         let mut state = state();
         let role = |grants: &[Grant]| ("shop".to_owned(), grants.to_vec());
         let read = grant("a/", Rights::READ);
         let create = |grants: &[Grant]| AccessChange::CreateRole("shop".to_owned(), grants.to_vec());
-        assert_eq!(carry_out(&mut state, &create(std::slice::from_ref(&read)), 0), Ok(true));
+        assert_eq!(execute(&mut state, &create(std::slice::from_ref(&read)), 0), Ok(true));
         assert_eq!(
-            carry_out(&mut state, &create(std::slice::from_ref(&read)), 0),
+            execute(&mut state, &create(std::slice::from_ref(&read)), 0),
             Ok(false),
-            "it was made already"
+            "the role already exists"
         );
-        assert!(carry_out(&mut state, &create(&[grant("b/", Rights::READ)]), 0).is_err());
+        assert!(execute(&mut state, &create(&[grant("b/", Rights::READ)]), 0).is_err());
         let (name, more) = role(&[grant("a/", Rights::WRITE), grant("", Rights::MONITOR)]);
-        assert_eq!(carry_out(&mut state, &AccessChange::Grant(name.clone(), more.clone()), 0), Ok(true));
+        assert_eq!(execute(&mut state, &AccessChange::Grant(name.clone(), more.clone()), 0), Ok(true));
         let both = grant("a/", Rights::READ.and(Rights::WRITE));
         let grants = |state: &MetaState| state.role("shop").map(|role| role.grants.clone());
         assert_eq!(grants(&state), Some(vec![grant("", Rights::MONITOR), both]));
-        assert_eq!(carry_out(&mut state, &AccessChange::Revoke(name.clone(), more), 0), Ok(true));
+        assert_eq!(execute(&mut state, &AccessChange::Revoke(name.clone(), more), 0), Ok(true));
         assert_eq!(grants(&state), Some(vec![read.clone()]));
         assert!(
-            carry_out(&mut state, &AccessChange::Revoke(name.clone(), vec![read]), 0).is_err(),
+            execute(&mut state, &AccessChange::Revoke(name.clone(), vec![read]), 0).is_err(),
             "nothing is left"
         );
-        assert_eq!(carry_out(&mut state, &AccessChange::DeleteRole(name.clone()), 0), Ok(true));
-        assert!(carry_out(&mut state, &AccessChange::DeleteRole(name), 0).is_err());
+        assert_eq!(execute(&mut state, &AccessChange::DeleteRole(name.clone()), 0), Ok(true));
+        assert!(execute(&mut state, &AccessChange::DeleteRole(name), 0).is_err());
     }
 
     /// Revokes from a role that has `granted` and an unrelated grant.
     fn revoke(granted: &[Grant], revoked: &[Grant]) -> Result<bool, String> {
         let mut state = state();
         let granted = Permissions::of(granted.iter().chain([&grant("z/", Rights::WRITE)])).grants();
-        carry_out(&mut state, &AccessChange::CreateRole("shop".to_owned(), granted), 0).expect("created");
-        carry_out(&mut state, &AccessChange::Revoke("shop".to_owned(), revoked.to_vec()), 0)
+        execute(&mut state, &AccessChange::CreateRole("shop".to_owned(), granted), 0).expect("created");
+        execute(&mut state, &AccessChange::Revoke("shop".to_owned(), revoked.to_vec()), 0)
     }
 
     #[test]
@@ -377,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_made_used_changed_and_revoked() {
+    fn token_is_created_used_rotated_and_revoked() {
         let mut state = state();
         let terms = |digest: u8| TokenTerms {
             digest: [digest; 32],
@@ -385,38 +391,34 @@ mod tests {
             ..TokenTerms::default()
         };
         let create = |digest| AccessChange::CreateToken("till".to_owned(), terms(digest), HOUR_MS);
-        assert_eq!(carry_out(&mut state, &create(1), 7), Ok(true));
-        assert_eq!(
-            carry_out(&mut state, &create(1), 8),
-            Ok(false),
-            "the answer was lost, and it was asked again"
-        );
-        assert!(carry_out(&mut state, &create(2), 8).is_err());
+        assert_eq!(execute(&mut state, &create(1), 7), Ok(true));
+        assert_eq!(execute(&mut state, &create(1), 8), Ok(false), "a retry after a lost response");
+        assert!(execute(&mut state, &create(2), 8).is_err());
         let token = |state: &MetaState| state.token("till").cloned().expect("a token");
         assert_eq!((token(&state).terms.created_ms, token(&state).terms.expires_ms), (7, HOUR_MS + 7));
         let used = AccessChange::Used("till".to_owned());
-        assert_eq!(carry_out(&mut state, &used, 2 * HOUR_MS), Ok(true));
-        assert_eq!(carry_out(&mut state, &used, 3 * HOUR_MS - 1), Ok(false), "known to the hour");
+        assert_eq!(execute(&mut state, &used, 2 * HOUR_MS), Ok(true));
+        assert_eq!(execute(&mut state, &used, 3 * HOUR_MS - 1), Ok(false), "recorded at most once an hour");
         let rotate = |digest, keep_ms| AccessChange::Rotate("till".to_owned(), [digest; 32], keep_ms);
-        assert_eq!(carry_out(&mut state, &rotate(3, 50), 100), Ok(true));
+        assert_eq!(execute(&mut state, &rotate(3, 50), 100), Ok(true));
         let first = PreviousSecret { digest: [1; 32], until_ms: 150 };
         assert_eq!(token(&state).terms.previous, [first]);
         assert_eq!(token(&state).last_used_ms, 2 * HOUR_MS);
-        // The new secret was lost on its way: the old one is good for as long as was said.
-        assert_eq!(carry_out(&mut state, &rotate(5, 60), 110), Ok(true));
+        // The client lost the new secret and rotates again. The first secret keeps its grace period.
+        assert_eq!(execute(&mut state, &rotate(5, 60), 110), Ok(true));
         assert_eq!(token(&state).terms.previous, [PreviousSecret { digest: [3; 32], until_ms: 170 }, first]);
-        assert_eq!(carry_out(&mut state, &rotate(6, 60), 150), Ok(true));
-        assert!(!token(&state).terms.previous.contains(&first), "no longer than that");
-        assert_eq!(carry_out(&mut state, &rotate(4, 0), 150), Ok(true));
+        assert_eq!(execute(&mut state, &rotate(6, 60), 150), Ok(true));
+        assert!(!token(&state).terms.previous.contains(&first), "its grace period has ended");
+        assert_eq!(execute(&mut state, &rotate(4, 0), 150), Ok(true));
         assert_eq!(token(&state).terms.previous, []);
-        let late = carry_out(&mut state, &rotate(7, 60), 3 * HOUR_MS);
+        let late = execute(&mut state, &rotate(7, 60), 3 * HOUR_MS);
         assert!(late.is_err_and(|reason| reason.contains("has expired")));
-        assert_eq!(carry_out(&mut state, &AccessChange::RevokeToken("till".to_owned()), 0), Ok(true));
-        assert!(carry_out(&mut state, &AccessChange::RevokeToken("till".to_owned()), 0).is_err());
+        assert_eq!(execute(&mut state, &AccessChange::RevokeToken("till".to_owned()), 0), Ok(true));
+        assert!(execute(&mut state, &AccessChange::RevokeToken("till".to_owned()), 0).is_err());
     }
 
     #[test]
-    fn what_a_state_does_not_know_is_nobodys_to_manage() {
+    fn affected_grants_are_unknown_for_a_missing_role_or_token() {
         let mut state = state();
         let terms = |roles: &[&str]| TokenTerms {
             roles: roles.iter().map(|name| (*name).to_owned()).collect(),
@@ -424,15 +426,11 @@ mod tests {
             ..TokenTerms::default()
         };
         let create = |roles| AccessChange::CreateToken("till".to_owned(), terms(roles), 0);
-        assert_eq!(
-            create(&["chief"]).grants_at_stake(&state),
-            None,
-            "it may be a role that was made just now"
-        );
-        assert_eq!(AccessChange::Rotate("till".to_owned(), [1; 32], 0).grants_at_stake(&state), None);
-        assert_eq!(create(&[]).grants_at_stake(&state), Some(vec![grant("a/", Rights::READ)]));
+        assert_eq!(create(&["chief"]).affected_grants(&state), None, "the role may have just been created");
+        assert_eq!(AccessChange::Rotate("till".to_owned(), [1; 32], 0).affected_grants(&state), None);
+        assert_eq!(create(&[]).affected_grants(&state), Some(vec![grant("a/", Rights::READ)]));
         let chief = vec![grant("", Rights::ADMINISTER)];
-        carry_out(&mut state, &AccessChange::CreateRole("chief".to_owned(), chief), 0).expect("accepted");
-        assert_eq!(create(&["chief"]).grants_at_stake(&state).map(|grants| grants.len()), Some(2));
+        execute(&mut state, &AccessChange::CreateRole("chief".to_owned(), chief), 0).expect("accepted");
+        assert_eq!(create(&["chief"]).affected_grants(&state).map(|grants| grants.len()), Some(2));
     }
 }

@@ -1,8 +1,8 @@
-//! What the log of shard 0 can carry: every way in which the cluster's state changes.
+//! The commands in shard 0's log, which are the only way to change the cluster's metadata.
 //!
-//! Each command that changes an object names the version that it expects the object to have, so that whoever decided on
-//! an older view changes nothing. Commands are plain data, their bytes are in [`super::wire`], what they do in
-//! [`super::state`].
+//! A command that changes an object names the object's expected version, so a decision based on stale state has no
+//! effect. Commands are plain data: [`super::wire`] encodes them, and [`MetaState::apply`](super::MetaState::apply)
+//! applies them.
 
 use bytes::Bytes;
 use krita_node_machine::indexes::IndexId;
@@ -23,115 +23,115 @@ use crate::types::{JobNumber, NodeNumber, ShardNumber, Version};
 /// One command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Command {
-    /// A node asks to become a member. Needs no version: joining twice is joining once.
+    /// Admits a node as a member. It needs no version, because joining is idempotent.
     Join(Join),
-    /// A member has another address, zone, weight, number of cores or version of software.
+    /// Updates a member's address, zone, weight, core count or supported feature versions.
     UpdateMember {
-        /// Who.
+        /// The member.
         number: NodeNumber,
         /// Its version.
         expected: Version,
-        /// What it says of itself now; the same name and data directory.
+        /// The new description. The name and the UUID must not change.
         node: NodeDescription,
     },
-    /// Activates, drains, decommissions, calls back or retires a member.
+    /// Activates, drains, decommissions, recommissions or retires a member.
     SetMemberState {
-        /// Who.
+        /// The member.
         number: NodeNumber,
         /// Its version.
         expected: Version,
-        /// The state to be.
+        /// The new state.
         to: MemberState,
     },
     /// Gossip has declared a member dead, or alive again.
     ReportDown {
-        /// Who.
+        /// The member.
         number: NodeNumber,
         /// Its version.
         expected: Version,
         /// The leader's log time, in milliseconds since 1970; 0 = it is up.
         down_since_ms: u64,
     },
-    /// Makes a tombstone of a leaving member that holds nothing any more.
+    /// Replaces a leaving member that has no replicas with a tombstone.
     RemoveMember {
-        /// Who.
+        /// The member.
         number: NodeNumber,
         /// Its version.
         expected: Version,
     },
     /// Sets a setting.
     SetSetting {
-        /// Which.
+        /// The setting.
         setting: Setting,
-        /// The value to be.
+        /// The new value.
         value: u64,
         /// The setting's version.
         expected: Version,
     },
-    /// Has the cluster take part in a newer feature version.
+    /// Raises the cluster's feature version.
     RaiseFeature {
-        /// Which.
+        /// The new feature version.
         to: u32,
-        /// The feature version's version.
+        /// The [`Version`] at which the feature version was last raised.
         expected: Version,
     },
-    /// Begins to change a shard's replicas.
+    /// Starts a job that changes a shard's replicas.
     StartChange(StartChange),
-    /// A shard's leader has told the shard's configuration. The index is its version.
+    /// Records the configuration that a shard's leader has reported. The configuration index serves as its version.
     RecordConfiguration {
-        /// Which shard.
+        /// The shard.
         shard: ShardNumber,
-        /// Where the configuration stands in the shard's own log.
+        /// The index of the configuration in the shard's own log.
         configuration_index: u64,
         /// All replicas, sorted by id.
         replicas: Vec<Replica>,
     },
-    /// Says which replica should lead.
+    /// Sets a shard's preferred leader.
     PreferLeader {
-        /// Which shard.
+        /// The shard.
         shard: ShardNumber,
         /// Its version.
         expected: Version,
         /// A replica that votes.
         replica: ReplicaId,
     },
-    /// Tells how far a job is.
+    /// Records a job's progress.
     ReportProgress {
-        /// Which job.
+        /// The job.
         job: JobNumber,
         /// Its version.
         expected: Version,
         /// Bytes or replicas.
         done: u64,
     },
-    /// Asks a job to stop.
+    /// Requests the cancellation of a job.
     CancelJob {
-        /// Which job.
+        /// The job.
         job: JobNumber,
         /// Its version.
         expected: Version,
     },
     /// Cancels a split or merge that cannot continue, and records why, so that any leader ends it as failed.
     FailTransfer {
-        /// Which job.
+        /// The job.
         job: JobNumber,
         /// Its version.
         expected: Version,
         /// The reason; not empty.
         failure: String,
     },
-    /// Ends a job. That it really has ended is checked against the map.
+    /// Ends a job. The command is refused unless the map confirms that the job has ended.
     FinishJob {
-        /// Which job.
+        /// The job.
         job: JobNumber,
         /// Its version.
         expected: Version,
         /// Done, cancelled or failed.
         state: JobState,
-        /// Failed: why.
+        /// The reason if the job failed; otherwise empty.
         failure: String,
     },
-    /// Makes or replaces a role.
+    /// Creates or replaces a role.
     PutRole {
         /// Its name.
         name: String,
@@ -147,13 +147,13 @@ pub enum Command {
         /// Its version.
         expected: Version,
     },
-    /// Makes or replaces a token.
+    /// Creates or replaces a token.
     PutToken {
         /// Its name.
         name: String,
         /// Its version; 0 = it must be new.
         expected: Version,
-        /// What it is to be.
+        /// Its new terms.
         terms: TokenTerms,
     },
     /// Revokes a token.
@@ -201,57 +201,57 @@ pub enum Command {
     },
     /// Removes a shard that owns nothing and is in no transfer, and cancels the change of its replicas, if any.
     RemoveShard {
-        /// Which shard.
+        /// The shard.
         shard: ShardNumber,
         /// Its version.
         expected: Version,
     },
 }
 
-/// What a node that wants to join says.
+/// A node's request to join the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Join {
-    /// The cluster that it means.
+    /// The name of the cluster to join.
     pub cluster_name: String,
     /// The cluster that its data directory belongs to, if any.
     pub cluster_id: Option<ClusterId>,
-    /// Who it is.
+    /// The node's description.
     pub node: NodeDescription,
 }
 
 /// The replica that a change adds or promotes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Enters {
-    /// None.
+    /// No replica is added or promoted.
     Nobody,
     /// A new one, on this node. Applying the command gives it its id.
     NewOn(NodeNumber),
-    /// A learner that is there.
+    /// An existing learner.
     Existing(ReplicaId),
 }
 
-/// Begins to change a shard's replicas.
+/// The command that starts to change a shard's replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StartChange {
-    /// Which shard.
+    /// The shard.
     pub shard: ShardNumber,
     /// Its version.
     pub expected: Version,
-    /// What is added or promoted.
+    /// The replica to add or promote.
     pub enters: Enters,
-    /// It remains a learner.
+    /// Whether the added replica stays a learner.
     pub enters_as_learner: bool,
-    /// What is demoted or removed.
+    /// The replica to demote or remove.
     pub leaves: Option<ReplicaId>,
-    /// It remains, as a learner.
+    /// Whether the leaving replica stays as a learner.
     pub leaves_to_learner: bool,
-    /// Why.
+    /// The reason for the change.
     pub reason: Reason,
 }
 
 impl Command {
-    /// The feature version that the kind came with: it is refused until the cluster takes part in it, so no node
-    /// ever meets a kind that it does not know.
+    /// The feature version that introduced this command. It is refused until the cluster has reached that version, so
+    /// no node receives a command that it cannot decode.
     pub fn feature(&self) -> u32 {
         match self {
             Self::SetSetting { setting, value, .. } => setting.feature(*value),
@@ -288,7 +288,7 @@ impl Command {
     }
 }
 
-/// Whether they hold what feature version 2 did not have.
+/// Whether the grants use a permission that feature version 2 lacks.
 fn has_new_rights(grants: &[Grant]) -> bool {
     grants.iter().any(|grant| grant.rights.bits() & Rights::MONITOR.bits() != 0)
 }

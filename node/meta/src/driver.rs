@@ -1,17 +1,17 @@
-//! What comes next for a job: a pure function of the job, the map and what the shard's leader says.
+//! Decides the next step of a job: a pure function of the job, the map and the shard leader's report.
 //!
-//! Whoever leads the meta group asks this for every job that runs, whenever it has news of the shard, and sends on what
-//! it says. Nothing about a job's progress is kept anywhere but in the state and in the shard's own configuration, so a
-//! new leader of the meta group goes on where the last one was; asking twice, or acting twice, does no harm:
+//! The meta leader calls this for each running job whenever it has a new report of the shard, and executes the result.
+//! A job's progress is stored only in the metadata and in the shard's own configuration, so a new meta leader resumes
+//! where the previous one stopped. Repeating a step is harmless:
 //!
-//! - Every order to a shard names the configuration that it changes, by its index: the shard's leader refuses it once
-//!   the configuration is another (`docs/internals/membership.md`, "The meta group").
-//! - The map is brought up to date first: nothing is ordered on top of a configuration that it does not know.
+//! - Each command to a shard names the index of the configuration that it changes. The shard's leader rejects it once
+//!   the configuration has changed (`docs/internals/membership.md`, "The meta group").
+//! - The map is updated first, so no command builds on a configuration that the map lacks.
 //!
-//! The way of a change: the new replica is added as a learner; catches up; is promoted, and the old one demoted, in
-//! one joint change, which the shard leaves by itself; the old one is removed. Where the old one leads, the leadership
-//! moves first. Where it is the only voter, the new one is promoted beside it, takes the leadership, and then the old
-//! one is demoted.
+//! A replica moves in four steps. The new replica is added as a learner. It catches up. One joint configuration, which
+//! the shard leaves automatically, promotes it and demotes the old replica. Finally the old replica is removed. If the
+//! old replica is the leader, it first transfers leadership. If it is the only voter, the new replica is promoted first
+//! and takes over leadership, and then the old one is demoted.
 
 use krita_raft::ReplicaId;
 
@@ -21,54 +21,54 @@ use crate::map::{Replica, Role};
 use crate::state::MetaState;
 use crate::types::{NodeNumber, ShardNumber, generation_of, node_of};
 
-/// What the leader of a shard says of it.
+/// A shard leader's report of its Raft group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ShardView {
-    /// Where the configuration stands in the shard's own log. It is committed.
+    /// The index of the configuration in the shard's own log. It is committed.
     pub configuration_index: u64,
     /// The configuration, sorted by id.
     pub replicas: Vec<Replica>,
-    /// Who leads.
+    /// The leader.
     pub leader: ReplicaId,
-    /// The members whose logs have kept up with the leader's for a round of catching up.
+    /// The replicas that have kept up with the leader's log for one catch-up round.
     pub caught_up: Vec<ReplicaId>,
-    /// The learners that may have forgotten what they had.
+    /// The learners that may have lost acknowledged data.
     pub suspect: Vec<ReplicaId>,
 }
 
-/// What a shard's leader is to do. It does so only while the shard's configuration is the one with this index.
+/// A command for a shard's leader, which executes it only while the shard's configuration has the given index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ShardOrder {
-    /// Which shard.
+    /// The shard.
     pub shard: ShardNumber,
-    /// The configuration that this changes.
+    /// The index of the configuration that the command changes.
     pub configuration_index: u64,
     /// What to do.
     pub action: ShardAction,
 }
 
-/// What a shard's leader can be told to do.
+/// A membership change or leadership transfer that a shard's leader executes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ShardAction {
     /// Adds a new replica as a learner.
     AddLearner(ReplicaId),
-    /// Makes a learner a voter and a voter a learner, both at once where both are given.
+    /// Promotes a learner, demotes a voter, or does both atomically.
     Swap {
         /// A learner that has caught up.
         promote: Option<ReplicaId>,
         /// A voter that does not lead.
         demote: Option<ReplicaId>,
     },
-    /// Takes a learner out of the group.
+    /// Removes a learner from the group.
     RemoveLearner(ReplicaId),
-    /// Hands the leadership to a voter.
+    /// Transfers leadership to a voter.
     TransferLeader(ReplicaId),
 }
 
-/// What comes next.
+/// The next step of a job.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Next {
-    /// Nothing, until something has changed.
+    /// Do nothing until the situation changes.
     Wait(Waiting),
     /// Propose this in shard 0.
     Propose(Command),
@@ -79,21 +79,21 @@ pub enum Next {
 /// What a job waits for.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Waiting {
-    /// The shard's leader, which has not been heard.
+    /// A current report from the shard's leader.
     ForLeader,
-    /// The new replica, which catches up.
+    /// The new replica to catch up.
     ForCatchUp,
-    /// The shard, which leaves its joint configuration by itself.
+    /// The shard to leave its joint configuration, which it does automatically.
     ForJointEnd,
     /// A voter that can take the leadership, or more live voters.
     ForVoters,
     /// Other jobs, which empty the node.
     ForOthers,
-    /// Nothing: it has ended.
+    /// Nothing: the job has ended.
     HasEnded,
 }
 
-/// The command by which the map follows a shard's configuration, if it does not yet.
+/// The command that records a shard's configuration in the map, if it is newer than the recorded one.
 pub fn follow(state: &MetaState, shard: ShardNumber, view: &ShardView) -> Option<Command> {
     let known = state.map().shard(shard)?;
     (view.configuration_index > known.configuration_index).then(|| Command::RecordConfiguration {
@@ -103,8 +103,8 @@ pub fn follow(state: &MetaState, shard: ShardNumber, view: &ShardView) -> Option
     })
 }
 
-/// What comes next for `job`. `view` is the newest that the shard's leader has said; `is_live` says which nodes answer
-/// at this moment.
+/// Returns the next step of `job`. `view` is the latest report from the shard's leader, and `is_live` returns whether a
+/// node is currently reachable.
 pub fn next(
     state: &MetaState,
     job: &Job,
@@ -122,7 +122,7 @@ pub fn next(
             }
             let shard = state.map().shard(change.shard).expect("a job's shard is in the map");
             if view.configuration_index < shard.configuration_index {
-                // An older leader has spoken.
+                // The report is stale.
                 return Next::Wait(Waiting::ForLeader);
             }
             ChangeDriver { state, job, change, view, is_live }.next()
@@ -140,7 +140,7 @@ pub fn next(
     }
 }
 
-/// Tells how empty the node is; a drain ends when it is.
+/// Reports the progress of emptying a node. A drain finishes once the node has no data replicas.
 fn node_job_next(job: &Job, held: u64, ends: bool) -> Next {
     let done = job.total.saturating_sub(held);
     if held == 0 && ends {
@@ -174,19 +174,19 @@ impl<IsLive: Fn(NodeNumber) -> bool> ChangeDriver<'_, IsLive> {
             return self.finish(JobState::Done, "");
         }
         let enters = self.change.enters.map(|id| (id, self.role(id)));
-        // Once the new replica votes, going on is the shortest way to a good configuration.
+        // Once the new replica votes, finishing the change is the fastest way to a healthy configuration.
         let is_committed = matches!(enters, Some((_, Some(Role::Voter))));
         if self.job.state == JobState::Cancelling && !is_committed {
             return self.undo();
         }
         match enters {
-            Some((id, _)) if !is_committed && (self.cannot_take(id) || self.cannot_heal(id)) => {
+            Some((id, _)) if !is_committed && (self.cannot_take(id) || self.cannot_repair(id)) => {
                 Next::Propose(Command::CancelJob { job: self.job.number, expected: self.job.version })
             }
-            Some((id, None)) if self.change.enters_new && !self.has_been_there(id) => {
+            Some((id, None)) if self.change.enters_new && !self.was_in_group(id) => {
                 self.order(ShardAction::AddLearner(id))
             }
-            // It was there, and somebody has removed it, or the group has lost it: an id never comes back.
+            // The replica was in the group, but has been removed or lost. Replica ids are never reused.
             Some((_, None)) => {
                 Next::Propose(Command::CancelJob { job: self.job.number, expected: self.job.version })
             }
@@ -197,7 +197,7 @@ impl<IsLive: Fn(NodeNumber) -> bool> ChangeDriver<'_, IsLive> {
         }
     }
 
-    fn has_been_there(&self, id: ReplicaId) -> bool {
+    fn was_in_group(&self, id: ReplicaId) -> bool {
         let shard = self.state.map().shard(self.change.shard);
         shard.is_some_and(|shard| generation_of(id) <= shard.generation_seen)
     }
@@ -213,9 +213,9 @@ impl<IsLive: Fn(NodeNumber) -> bool> ChangeDriver<'_, IsLive> {
         if self.view.leader != leaves {
             return self.swap(Some(enters), Some(leaves));
         }
-        match self.heir(leaves) {
-            Some(heir) => self.order(ShardAction::TransferLeader(heir)),
-            // It is the only voter that lives: the new one takes its place beside it first.
+        match self.successor(leaves) {
+            Some(successor) => self.order(ShardAction::TransferLeader(successor)),
+            // The leaving replica is the only live voter, so promote the new one first.
             None => self.swap(Some(enters), None),
         }
     }
@@ -224,8 +224,8 @@ impl<IsLive: Fn(NodeNumber) -> bool> ChangeDriver<'_, IsLive> {
         let Some(leaves) = self.change.leaves else { return Next::Wait(Waiting::ForVoters) };
         match self.role(leaves) {
             Some(Role::Learner) => self.order(ShardAction::RemoveLearner(leaves)),
-            Some(Role::Voter) if self.view.leader == leaves => match self.heir(leaves) {
-                Some(heir) => self.order(ShardAction::TransferLeader(heir)),
+            Some(Role::Voter) if self.view.leader == leaves => match self.successor(leaves) {
+                Some(successor) => self.order(ShardAction::TransferLeader(successor)),
                 None => Next::Wait(Waiting::ForVoters),
             },
             Some(Role::Voter) => self.swap(None, Some(leaves)),
@@ -233,7 +233,7 @@ impl<IsLive: Fn(NodeNumber) -> bool> ChangeDriver<'_, IsLive> {
         }
     }
 
-    /// Changes who votes, unless that would leave fewer live voters than a majority.
+    /// Changes the voters, unless fewer than a majority of the resulting voters would be live.
     fn swap(&self, promote: Option<ReplicaId>, demote: Option<ReplicaId>) -> Next {
         let votes = |replica: &&Replica| match replica.role {
             Role::Voter => Some(replica.id) != demote,
@@ -253,7 +253,7 @@ impl<IsLive: Fn(NodeNumber) -> bool> ChangeDriver<'_, IsLive> {
             Some(enters) if self.change.enters_new && self.role(enters).is_some() => {
                 self.order(ShardAction::RemoveLearner(enters))
             }
-            // The order to add it may still be on its way. Adding it and taking it away makes that one void.
+            // A command to add the replica may still be in flight. Adding and removing the replica invalidates it.
             Some(enters)
                 if self.change.enters_new
                     && self.view.configuration_index <= self.change.base_index
@@ -261,17 +261,17 @@ impl<IsLive: Fn(NodeNumber) -> bool> ChangeDriver<'_, IsLive> {
             {
                 self.order(ShardAction::AddLearner(enters))
             }
-            // What leaves has left the voters already: that is not undone but finished.
+            // If the leaving replica is already demoted, finish the removal instead of rolling it back.
             Some(_) | None => match self.change.leaves {
                 Some(leaves) if self.change.enters.is_none() && self.role(leaves) == Some(Role::Learner) => {
                     self.leave()
                 }
-                Some(_) | None => self.give_up(),
+                Some(_) | None => self.abort(),
             },
         }
     }
 
-    fn give_up(&self) -> Next {
+    fn abort(&self) -> Next {
         match self.change.enters {
             Some(enters) if self.cannot_take(enters) => {
                 self.finish(JobState::Failed, "the target node cannot take the replica")
@@ -280,15 +280,15 @@ impl<IsLive: Fn(NodeNumber) -> bool> ChangeDriver<'_, IsLive> {
         }
     }
 
-    /// The node of the replica that enters has been declared down, or is on its way out itself.
+    /// Whether the node of the entering replica is down or is leaving the cluster.
     fn cannot_take(&self, enters: ReplicaId) -> bool {
         let member = self.state.member(node_of(enters));
         member.is_none_or(|member| member.is_down() || member.state.is_leaving())
     }
 
-    /// The replica that enters has lost what it had. It is filled again only once every voter has answered, and one of
-    /// them does not, maybe the very one that is to be replaced. An empty one needs nobody's answer.
-    fn cannot_heal(&self, enters: ReplicaId) -> bool {
+    /// Whether the entering replica is suspect and cannot be repaired. Its repair needs a response from every voter,
+    /// and one is unreachable, possibly the one being replaced. A new, empty replica needs no such responses.
+    fn cannot_repair(&self, enters: ReplicaId) -> bool {
         let is_silent = |replica: &Replica| replica.role == Role::Voter && !(self.is_live)(replica.node());
         self.view.suspect.contains(&enters) && self.view.replicas.iter().any(is_silent)
     }
@@ -298,9 +298,9 @@ impl<IsLive: Fn(NodeNumber) -> bool> ChangeDriver<'_, IsLive> {
         shard.is_some_and(|shard| self.state.will_never_enter(&self.change, shard))
     }
 
-    /// A live voter other than `leaves` that can lead: one that has caught up before others, the preferred one before
-    /// its equals.
-    fn heir(&self, leaves: ReplicaId) -> Option<ReplicaId> {
+    /// A live voter other than `leaves` to take over leadership. Caught-up voters rank first, then the preferred
+    /// leader.
+    fn successor(&self, leaves: ReplicaId) -> Option<ReplicaId> {
         let preferred = self.state.map().shard(self.change.shard).map(|shard| shard.preferred_leader);
         let can = |replica: &&Replica| {
             replica.role == Role::Voter && replica.id != leaves && (self.is_live)(replica.node())

@@ -27,11 +27,13 @@ pub struct Feed {
 }
 
 impl Feed {
+    /// Decodes a feed. Its limits are checked when it is stored.
     pub fn from_wire(wire: v1::MetaFeed) -> Self {
         // A copy, so that the state pins no frame in memory.
         Self { prefix: Bytes::copy_from_slice(&wire.prefix), retain_ms: wire.retain_ms }
     }
 
+    /// The wire form.
     pub fn to_wire(&self) -> v1::MetaFeed {
         v1::MetaFeed { prefix: self.prefix.clone(), retain_ms: self.retain_ms }
     }

@@ -39,6 +39,7 @@ impl NamedIndex {
         Ok(Self { name: wire.name, definition: Definition { id: IndexId(wire.id), prefix, field } })
     }
 
+    /// The wire form.
     pub fn to_wire(&self) -> v1::MetaIndex {
         let Definition { id, prefix, field } = &self.definition;
         v1::MetaIndex {
@@ -143,6 +144,7 @@ impl IndexCatalog {
         Ok(Effect::Changed)
     }
 
+    /// Drops an index. Its id is never reused.
     pub fn drop_index(&mut self, id: IndexId) -> Outcome {
         self.get(id).ok_or(Refusal::Invalid(NO_SUCH_INDEX))?;
         self.indexes.retain(|index| index.definition.id != id);
@@ -153,11 +155,19 @@ impl IndexCatalog {
 /// An admin's request to change an index.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum IndexChange {
+    /// Creates an index.
     Create(NamedIndex),
-    Drop { name: String, prefix: Bytes },
+    /// Drops an index.
+    Drop {
+        /// The index's name.
+        name: String,
+        /// The prefix that the request was authorized for. It must be the index's own.
+        prefix: Bytes,
+    },
 }
 
 impl IndexChange {
+    /// Decodes a request to create an index.
     pub fn create(wire: v1::MetaIndex) -> Result<Self, Failure> {
         NamedIndex::from_wire(wire).map(Self::Create)
     }

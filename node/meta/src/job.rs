@@ -1,7 +1,7 @@
-//! Jobs: what is under way, such that whoever leads the meta group next can go on with it.
+//! Jobs: background changes, which are stored in the metadata so that a new meta leader can resume them.
 //!
-//! A job holds its aim, never how far it has come: that shows in the shard's configuration. [`super::driver`] says
-//! what comes next.
+//! A job stores its goal but not its current step, which follows from the shard's configuration. [`super::driver`]
+//! decides the next step.
 
 use krita_raft::ReplicaId;
 
@@ -9,24 +9,24 @@ use crate::map::{Replica, Role};
 use crate::transfer::Transfer;
 use crate::types::{JobNumber, NodeNumber, ShardNumber, Version};
 
-/// Why a shard is changed. Stable numbers.
+/// The reason for changing a shard's replicas. The numbers are stable.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Reason {
     /// A replica is lost, or its node has been down for too long.
     Repair,
-    /// Its node gives away what it holds.
+    /// The replica's node is being drained or decommissioned.
     Leaving,
-    /// More or fewer replicas are wanted.
+    /// The shard has too few or too many replicas.
     ReplicationFactor,
-    /// Two replicas are in one zone needlessly.
+    /// Two replicas share a zone although they could be in different zones.
     Zones,
-    /// Some nodes hold too much and others too little.
+    /// Replicas are distributed unevenly over the nodes.
     Balance,
     /// The meta group needs a replica on every node and a few voters.
     MetaGroup,
-    /// A learner that no job wants is left.
+    /// A learner was left behind, and no job needs it.
     Leftover,
-    /// A person asked.
+    /// An operator requested it.
     Operator,
 }
 
@@ -42,6 +42,7 @@ impl Reason {
         Self::Operator,
     ];
 
+    /// The reason's number in commands and snapshots.
     pub fn number(self) -> u32 {
         match self {
             Self::Repair => 1,
@@ -55,35 +56,36 @@ impl Reason {
         }
     }
 
+    /// The reason with this number, if this version knows it.
     pub fn from_number(number: u32) -> Option<Self> {
         Self::ALL.into_iter().find(|reason| reason.number() == number)
     }
 }
 
-/// What a change of a shard aims at. At least one replica enters or leaves.
+/// The goal of a replica change. At least one replica enters or leaves.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Change {
-    /// Which shard.
+    /// The shard.
     pub shard: ShardNumber,
     /// The replica to add or to promote.
     pub enters: Option<ReplicaId>,
-    /// It was made for this job, and goes again if the job is cancelled.
+    /// Whether this job created the entering replica. If so, cancelling the job removes it.
     pub enters_new: bool,
-    /// It remains a learner.
+    /// Whether the entering replica stays a learner.
     pub enters_as_learner: bool,
     /// The replica to demote or to remove.
     pub leaves: Option<ReplicaId>,
-    /// It remains, as a learner.
+    /// Whether the leaving replica stays as a learner.
     pub leaves_to_learner: bool,
-    /// Why.
+    /// The reason for the change.
     pub reason: Reason,
-    /// The shard's configuration index when the job began: orders for it may still be under way until the
-    /// configuration has changed, since each order names the configuration that it changes.
+    /// The shard's configuration index when the job started. Commands that name this index may be in flight, and stay
+    /// valid until the configuration changes.
     pub base_index: u64,
 }
 
 impl Change {
-    /// The shard's replicas once the aim is reached, from what they are now.
+    /// The shard's replicas after the change, given the current ones.
     pub fn target(&self, replicas: &[Replica]) -> Vec<Replica> {
         let mut target: Vec<Replica> = Vec::with_capacity(replicas.len() + 1);
         for replica in replicas {
@@ -102,7 +104,7 @@ impl Change {
         target
     }
 
-    /// Whether the configuration is what the job wants.
+    /// Whether the configuration meets the job's goal.
     pub fn is_reached(&self, replicas: &[Replica]) -> bool {
         let role_of =
             |id: ReplicaId| replicas.iter().find(|replica| replica.id == id).map(|replica| replica.role);
@@ -133,24 +135,25 @@ pub enum JobKind {
     Transfer(Transfer),
 }
 
-/// Where a job stands.
+/// The state of a job.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum JobState {
-    /// On its way.
+    /// In progress.
     Running,
-    /// To be undone, or finished if it is too late for that.
+    /// Being rolled back, or completed if it is too late for a rollback.
     Cancelling,
-    /// Its aim is reached.
+    /// Completed.
     Done,
-    /// Undone.
+    /// Rolled back after a cancellation.
     Cancelled,
-    /// Undone, since it could not reach its aim.
+    /// Rolled back because it could not complete.
     Failed,
 }
 
 impl JobState {
     const ALL: [Self; 5] = [Self::Running, Self::Cancelling, Self::Done, Self::Cancelled, Self::Failed];
 
+    /// The state's number in commands and snapshots.
     pub fn number(self) -> u32 {
         match self {
             Self::Running => 1,
@@ -161,11 +164,12 @@ impl JobState {
         }
     }
 
+    /// The state with this number, if this version knows it.
     pub fn from_number(number: u32) -> Option<Self> {
         Self::ALL.into_iter().find(|state| state.number() == number)
     }
 
-    /// Whether nothing more will happen.
+    /// Whether the state is final.
     pub fn has_ended(self) -> bool {
         match self {
             Self::Done | Self::Cancelled | Self::Failed => true,
@@ -177,13 +181,13 @@ impl JobState {
 /// One job.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Job {
-    /// Never given again.
+    /// Never reused.
     pub number: JobNumber,
     /// When it last changed.
     pub version: Version,
     /// What it does.
     pub kind: JobKind,
-    /// Where it stands.
+    /// Its state.
     pub state: JobState,
     /// Progress: bytes of a change or transfer, replicas of a drain. `done <= total`.
     pub done: u64,

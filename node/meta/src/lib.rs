@@ -1,32 +1,38 @@
-//! The meta group: what shard 0 replicates, as a pure value, and what its leader does next.
+//! The cluster's metadata, and the logic that creates and changes it.
 //!
-//! Members, the shard map, settings, jobs, roles and tokens, and the feature version of the cluster are one
-//! [`MetaState`]. It changes by [`Command`]s alone, which are entries of shard 0's log:
+//! The meta group (shard 0) replicates one [`MetaState`]: the members, shard map, settings, jobs, roles, tokens and
+//! feature version. Only [`Command`]s, the entries of shard 0's log, change it:
 //!
-//! - **Optimistic.** Every object has a [`Version`], the index of the command that changed it last. A command names
-//!   the version that it expects and changes nothing if it is another. There are no locks and no sessions: a command
-//!   that was applied twice is refused the second time.
-//! - **Deterministic.** Applying knows no clock, no chance and no hash order, so replicas that applied the same
-//!   entries hold the same bytes. Times in commands are log times.
-//! - **Closed.** A command of a kind that this version does not know is not skipped: the replica stops ([`wire`]). New
-//!   kinds wait for the cluster's feature version, which rises only once every member knows them.
+//! - **Optimistic.** Every object has a [`Version`], the index of the command that last changed it. A command names the
+//!   version that it expects, and has no effect if that differs. There are no locks or sessions: a duplicate command is
+//!   refused.
+//! - **Deterministic.** Applying a command uses no clock, randomness or hash order, so replicas that have applied the
+//!   same entries have the same state. Times in commands are log times.
+//! - **Strict.** A replica stops at a command that it does not understand, instead of skipping it ([`wire`]). A new
+//!   kind of command requires a feature version, which the cluster enables only once every member supports it.
 //!
-//! Gossip proposes and Raft decides: that a node is down, or what configuration a shard has, becomes true here only
-//! as a command. A shard's own Raft configuration rules and the map follows it, ordered by the index that the
-//! configuration has in the shard's log.
+//! Gossip only supplies evidence. A node's failure or a shard's new configuration takes effect here only when a command
+//! records it. A shard's own Raft configuration is authoritative, and the map records it in the order of the shard's
+//! log.
 //!
 //! ```text
-//! planner(state, health) ──► StartChange ──► job in the state ──► driver(job, configuration seen) ──► order to the
-//!      ▲                                                                   │                          shard's leader
-//!      └────────────── the map, followed by RecordConfiguration ◄──────────┴──────────────────────────────┘
+//! planner ──► StartChange ──► job ──► driver ──► command to the shard's leader
+//!    ▲                                                        ▼
+//!    └─────────────── map ◄── RecordConfiguration ◄── new configuration
 //! ```
 //!
-//! Replica ids tell their shard, node and generation ([`replica_id`]). A shard gives every generation once, and a
-//! configuration is taken over only if what is new in it is of a generation never seen in the shard before: no id
-//! lives twice.
+//! A replica id encodes its shard, node and generation ([`replica_id`]). A shard assigns each generation once, and a
+//! configuration is recorded only if its new replicas have generations that the shard has not seen. So no id is reused.
 //!
-//! What is deliberately absent: I/O, time, and knowledge of who leads. [`replicated`] is the seam to the group
-//! that replicates it.
+//! The other parts of the crate are:
+//!
+//! - [`identity`] stores a node's UUID and its cluster record in the data directory, and has the protocol by which new
+//!   nodes form a cluster. The first [`MetaState`] is derived from that record.
+//! - [`planner`] compares the state with the nodes' health and load, and decides which replicas and leaderships to move
+//!   and which shards to split or merge. [`driver`] then advances each replica change step by step.
+//! - [`replicated`] adapts the state to the Raft group that replicates it.
+//!
+//! Apart from the files of [`identity`], the crate does no I/O. It reads no clock and does not know which node leads.
 
 pub mod access;
 mod apply_access;

@@ -1,5 +1,4 @@
-//! What would be lost with a node's data directory: a shard whose replicas are gone on most of their nodes cannot go
-//! on.
+//! Computes which shards would lose their quorum if a node's data directory were lost.
 
 use std::collections::BTreeSet;
 
@@ -8,18 +7,18 @@ use crate::member::Member;
 use crate::state::MetaState;
 use crate::types::{NodeNumber, ShardNumber};
 
-/// Shards that would have no majority, and the nodes that it lacks.
+/// The shards that would lose their quorum, and the nodes that they would be missing.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Loss {
     /// In ascending order.
     pub shards: Vec<ShardNumber>,
-    /// The node in question, and those that were gone before.
+    /// The node in question, and the nodes that were already lost.
     pub nodes: BTreeSet<NodeNumber>,
 }
 
 impl MetaState {
-    /// What is lost if nothing of a node comes back, nor of the members that are `gone`, be it one of them or not.
-    /// Shards that have no majority as it is do not count.
+    /// The loss if neither `node` nor the members that match `gone` ever return. `node` may match `gone` too. Shards
+    /// that lack a quorum even with `node` are not included.
     pub fn loss_with(&self, node: NodeNumber, gone: impl Fn(&Member) -> bool) -> Loss {
         let is_gone = |number: NodeNumber| self.member(number).is_none_or(&gone);
         let mut loss = Loss::default();
@@ -35,7 +34,7 @@ impl MetaState {
     }
 }
 
-/// Whether more than half are left, in each half of a joint configuration.
+/// Whether a majority of the voters remains, in each half of a joint configuration.
 fn has_majority(shard: &Shard, is_gone: impl Fn(NodeNumber) -> bool) -> bool {
     [Role::votes_next, Role::voted_before].into_iter().all(|votes| {
         let voters = || shard.replicas.iter().filter(|replica| votes(replica.role));
@@ -49,7 +48,7 @@ mod tests {
     use crate::testing::formed;
 
     #[test]
-    fn a_majority_is_lost_with_the_second_of_three() {
+    fn losing_two_of_three_nodes_loses_the_quorum() {
         let state = formed(3, 4, 3);
         let gone = |numbers: &'static [u32]| move |member: &Member| numbers.contains(&member.number.0);
         assert_eq!(state.loss_with(NodeNumber(2), gone(&[])), Loss::default());

@@ -1,7 +1,7 @@
 //! The shard map: which shard owns which hash range, and which replicas a shard has.
 //!
-//! A shard's own Raft configuration rules; the map follows it, by the index that the configuration has in the shard's
-//! log. What the map adds is the epoch, which grows with every change, and the replica that should lead.
+//! A shard's own Raft configuration is authoritative. The map records it, ordered by its index in the shard's log. The
+//! map adds the preferred leader, and an epoch that increases with every change that clients can see.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,18 +15,18 @@ use crate::types::{
     generation_of, node_of, replica_id, shard_of,
 };
 
-/// Most replicas of a data shard: seven voters, all of them being replaced at once.
+/// The maximum number of replicas of a data shard: seven voters and a replacement for each.
 pub(crate) const REPLICAS_MAX: usize = 14;
 
-/// Most replicas of the meta group: every member holds one, and a few come and go.
+/// The maximum number of replicas of the meta group: one per member, plus a few that are being replaced.
 pub(crate) const META_REPLICAS_MAX: usize = MEMBERS_MAX + REPLICAS_MAX;
 
-/// What a replica counts for.
+/// A replica's role in its Raft group.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Role {
     /// Counts for every quorum.
     Voter,
-    /// Receives the log and counts for none.
+    /// Receives the log but does not vote.
     Learner,
     /// In a joint configuration: counts in the new half only.
     Incoming,
@@ -35,6 +35,7 @@ pub enum Role {
 }
 
 impl Role {
+    /// The role's number in commands and snapshots.
     pub fn number(self) -> u8 {
         match self {
             Self::Voter => 1,
@@ -44,13 +45,14 @@ impl Role {
         }
     }
 
+    /// The role with this number, if this version knows it.
     pub fn from_number(number: u8) -> Option<Self> {
         [Self::Voter, Self::Learner, Self::Incoming, Self::Outgoing]
             .into_iter()
             .find(|role| role.number() == number)
     }
 
-    /// Whether it counts for the quorum that will be, once a joint configuration is left.
+    /// Whether it votes in the new half of a joint configuration, or in a simple one.
     pub fn votes_next(self) -> bool {
         match self {
             Self::Voter | Self::Incoming => true,
@@ -58,7 +60,7 @@ impl Role {
         }
     }
 
-    /// Whether it counts for the quorum that was, before a joint configuration was entered.
+    /// Whether it votes in the old half of a joint configuration, or in a simple one.
     pub fn voted_before(self) -> bool {
         match self {
             Self::Voter | Self::Outgoing => true,
@@ -66,7 +68,7 @@ impl Role {
         }
     }
 
-    /// Whether it belongs to one half of a joint configuration alone.
+    /// Whether it votes in only one half of a joint configuration.
     pub fn is_half(self) -> bool {
         match self {
             Self::Incoming | Self::Outgoing => true,
@@ -78,9 +80,9 @@ impl Role {
 /// One replica of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Replica {
-    /// Never given again; tells the node.
+    /// Never reused. It encodes the node.
     pub id: ReplicaId,
-    /// What it counts for.
+    /// Its role.
     pub role: Role,
 }
 
@@ -91,18 +93,18 @@ impl Replica {
     }
 }
 
-/// One shard, as the map knows it.
+/// A shard's entry in the map.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Shard {
     /// When it last changed.
     pub version: Version,
-    /// Where, in the shard's own log, the configuration stands that `replicas` follows.
+    /// The index, in the shard's own log, of the configuration that `replicas` records.
     pub configuration_index: u64,
     /// Where its hash range begins; it ends where another begins. `None`: it owns nothing, like the meta group.
     pub arc_start: Option<u64>,
     /// The last generation given to a replica. `generation_seen <= generation_given`.
     pub generation_given: u32,
-    /// The highest generation that the configuration ever had: none at or below it can come back.
+    /// The highest generation that has been in the configuration. A new replica must have a higher one.
     pub generation_seen: u32,
     /// Sorted by id, on distinct nodes; at least one votes in each half.
     pub replicas: Vec<Replica>,
@@ -117,7 +119,7 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// A group that has never changed. `replicas` must be sorted.
+    /// A shard in its initial configuration. `replicas` must be sorted.
     pub fn new(arc_start: Option<u64>, replicas: Vec<Replica>, preferred_leader: ReplicaId) -> Self {
         Self {
             version: Version(0),
@@ -143,18 +145,18 @@ impl Shard {
         self.replicas.iter().copied().find(|replica| replica.id == id)
     }
 
-    /// Whether two majorities are needed now.
+    /// Whether the shard is in a joint configuration.
     pub fn is_joint(&self) -> bool {
         self.replicas.iter().any(|replica| replica.role.is_half())
     }
 
-    /// Those that vote once a joint configuration is left.
+    /// The voters, or those of the new half of a joint configuration.
     pub fn voters(&self) -> impl Iterator<Item = Replica> + '_ {
         self.replicas.iter().copied().filter(|replica| replica.role.votes_next())
     }
 }
 
-/// What is wrong with a configuration as such; `None` if nothing is.
+/// Why a configuration is invalid, or `None` if it is valid.
 pub(crate) fn configuration_fault(shard: ShardNumber, replicas: &[Replica]) -> Option<&'static str> {
     let replicas_max = if shard == META_SHARD { META_REPLICAS_MAX } else { REPLICAS_MAX };
     if replicas.len() > replicas_max {
@@ -182,7 +184,7 @@ pub(crate) fn configuration_fault(shard: ShardNumber, replicas: &[Replica]) -> O
 /// All shards and the ring that they share.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ShardMap {
-    /// Grows with every change of what clients see: replicas, roles, preferred leaders.
+    /// Increases with every change that clients can see, such as replicas, roles and preferred leaders.
     pub epoch: u64,
     /// Includes the meta group. All numbers are below `next_number`.
     shards: BTreeMap<ShardNumber, Shard>,
@@ -217,7 +219,7 @@ impl ShardMap {
         self.shards().find_map(|(number, shard)| check_shard(number, shard).err())
     }
 
-    /// Grows with every change of what clients see.
+    /// The map's version. It increases with every change that clients can see.
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
@@ -307,7 +309,7 @@ impl ShardMap {
         self.epoch += 1;
     }
 
-    /// The data shard whose arc holds a position of the ring.
+    /// The data shard whose hash range contains a ring position.
     pub fn shard_at(&self, position: u64) -> ShardNumber {
         ShardNumber(self.ring.shard_at(position))
     }

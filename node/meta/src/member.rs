@@ -1,50 +1,49 @@
-//! Members: who belongs to the cluster, in which state, and who no longer does.
+//! The cluster's members, their states, and the tombstones of removed members.
 
 use crate::identity::NodeUuid;
 use crate::refusal::Refusal;
 use crate::types::{ADDRESS_BYTES_MAX, NAME_BYTES_MAX, NodeNumber, Version};
 
-/// Largest weight of a member.
+/// The maximum weight of a member.
 pub(crate) const WEIGHT_MAX: u32 = 1 << 20;
 
-/// What a founder counts for until it says what it does: the default of the setting `capacity`, so that nothing moves
-/// when it says so.
+/// A founding member's weight until it reports its own. It equals the default `capacity`, so that reporting the default
+/// moves no replicas.
 pub(crate) const WEIGHT_DEFAULT: u32 = 100;
 
-/// What a node says of itself when it joins or starts.
+/// The description that a node reports when it joins or starts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeDescription {
     /// Its name.
     pub node_id: String,
-    /// Its data directory.
+    /// The UUID of its data directory.
     pub node_uuid: NodeUuid,
-    /// Where others reach it.
+    /// Its advertised address.
     pub address: String,
     /// Replicas of a shard are spread over zones; the empty name is a zone like any other.
     pub zone: String,
-    /// Its share of replicas against the others'; `1..=WEIGHT_MAX`.
+    /// Its relative share of the replicas, in `1..=WEIGHT_MAX`.
     pub weight: u32,
     /// How many cores it runs on; at least 1.
     pub cores: u32,
-    /// The feature versions that its software can take part in: `1 <= feature_min <= feature_max`.
+    /// The feature versions that its software supports: `1 <= feature_min <= feature_max`.
     pub feature_min: u32,
     /// See `feature_min`.
     pub feature_max: u32,
 }
 
-/// Where a member stands between joining and removal.
+/// A member's lifecycle state.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum MemberState {
-    /// Admitted; it follows the meta group soon, and holds no data yet.
+    /// Admitted, but not yet caught up with the meta group. It holds no data.
     Joining,
-    /// It holds its share.
+    /// In service: it holds its share of the replicas.
     Active,
-    /// It gives its leaderships and replicas away and stays a member. Can be called back.
+    /// Its leaderships and replicas move to other nodes, but it stays a member. It can be recommissioned.
     Draining,
-    /// It gives its leaderships and replicas away and is then removed. Can be called back until then.
+    /// Its leaderships and replicas move to other nodes, and then it is removed. Until then it can be recommissioned.
     Decommissioning,
-    /// Its data directory is gone: what it held is lost, it is removed once replicas elsewhere have taken over, and
-    /// nothing brings it back.
+    /// Its data directory is permanently lost. It is removed once its replicas have been replaced, and cannot return.
     Retired,
 }
 
@@ -60,13 +59,14 @@ impl MemberState {
         }
     }
 
+    /// The state with this number, if this version knows it.
     pub fn from_number(number: u32) -> Option<Self> {
         [Self::Joining, Self::Active, Self::Draining, Self::Decommissioning, Self::Retired]
             .into_iter()
             .find(|state| state.number() == number)
     }
 
-    /// Whether the member is on its way out of the cluster.
+    /// Whether the member is being removed from the cluster.
     pub fn is_leaving(self) -> bool {
         match self {
             Self::Decommissioning | Self::Retired => true,
@@ -74,7 +74,7 @@ impl MemberState {
         }
     }
 
-    /// Whether a member may be put from this state into `to` by command.
+    /// Whether a command may change a member from this state to `to`.
     pub(crate) fn may_become(self, to: Self) -> bool {
         match (self, to) {
             (Self::Joining | Self::Draining | Self::Decommissioning, Self::Active)
@@ -91,39 +91,39 @@ impl MemberState {
 /// One member.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Member {
-    /// Given once, never again.
+    /// Never reused.
     pub number: NodeNumber,
     /// When it last changed.
     pub version: Version,
     /// See [`MemberState`].
     pub state: MemberState,
-    /// Since when it has been seen to be down, in log time (milliseconds since 1970); 0 = it is up.
+    /// When it was reported down, in log time (milliseconds since 1970); 0 = it is up.
     pub down_since_ms: u64,
-    /// Who it is.
+    /// Its description.
     pub node: NodeDescription,
 }
 
 impl Member {
-    /// Whether it counts as unable to vote now: seen to be down, or gone for good.
+    /// Whether it is reported down or is retired, and so cannot vote.
     pub fn is_down(&self) -> bool {
         self.down_since_ms != 0 || self.state == MemberState::Retired
     }
 }
 
-/// What is kept of a removed member, for ever: its number and its uuid are never admitted again.
+/// The permanent record of a removed member. Its number and its UUID are never admitted again.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Tombstone {
     /// The number it had.
     pub number: NodeNumber,
-    /// The name it had; free for others.
+    /// Its name, which another node may reuse.
     pub node_id: String,
-    /// Its data directory.
+    /// The UUID of its data directory.
     pub node_uuid: NodeUuid,
     /// When it was removed.
     pub removed_at: Version,
 }
 
-/// Checks what a node says of itself, apart from who else is there.
+/// Validates the fields of a description. It does not check for conflicts with other members.
 pub(crate) fn check_description(node: &NodeDescription) -> Result<(), Refusal> {
     let invalid = |what| Err(Refusal::Invalid(what));
     if node.node_id.is_empty() || node.node_id.len() > NAME_BYTES_MAX {

@@ -1,4 +1,4 @@
-//! Orders to a shard's leader, as they go over the wire.
+//! Commands to a shard's leader, and their wire forms.
 
 use std::time::Duration;
 
@@ -10,17 +10,22 @@ use krita_raft::ReplicaId;
 use crate::driver::{ShardAction, ShardView};
 use crate::{Replica as Member, Role, ShardNumber, node_of, shard_of};
 
-/// A checked order for one shard.
+/// A validated command for one shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Order {
-    /// Only say who is there.
+    /// Report the group's members, and change nothing.
     Look,
-    /// Act on the configuration with this index.
-    Act { configuration_index: u64, action: ShardAction },
+    /// Change the group's membership or leader.
+    Act {
+        /// The index of the configuration that the action applies to. The leader rejects the action for any other.
+        configuration_index: u64,
+        /// The change.
+        action: ShardAction,
+    },
 }
 
 impl Order {
-    /// Checks what came over the wire.
+    /// Decodes and validates a command.
     pub fn from_wire(wire: &v1::ShardOrder) -> Result<Self, Failure> {
         use v1::shard_order::Action;
         let id = |number: u64| match shard_of(ReplicaId(number)) == ShardNumber(wire.shard)
@@ -55,7 +60,7 @@ impl Order {
     }
 }
 
-/// A look, or an order, as it goes over the wire.
+/// Encodes a command.
 pub fn to_wire(shard: ShardNumber, order: Order, timeout: Duration) -> v1::ShardOrder {
     use v1::shard_order::Action;
     let number = |id: Option<ReplicaId>| id.map_or(0, |id| id.0);
@@ -77,7 +82,7 @@ pub fn to_wire(shard: ShardNumber, order: Order, timeout: Duration) -> v1::Shard
     v1::ShardOrder { shard: shard.0, configuration_index, action: Some(action), timeout_ms }
 }
 
-/// What the meta group takes from an answer; `None` if a role is unknown to this version.
+/// Decodes a shard leader's report; `None` if a role is unknown to this version.
 pub fn view_of(wire: &v1::ShardView) -> Option<ShardView> {
     let member = |member: &v1::ShardMember| {
         let role = match member.role() {
@@ -89,15 +94,15 @@ pub fn view_of(wire: &v1::ShardView) -> Option<ShardView> {
         };
         Some(Member { id: ReplicaId(member.replica_id), role })
     };
-    let those = |which: fn(&&v1::ShardMember) -> bool| -> Vec<ReplicaId> {
+    let ids_where = |which: fn(&&v1::ShardMember) -> bool| -> Vec<ReplicaId> {
         wire.members.iter().filter(which).map(|member| ReplicaId(member.replica_id)).collect()
     };
     Some(ShardView {
         configuration_index: wire.configuration_index,
         replicas: wire.members.iter().map(member).collect::<Option<_>>()?,
         leader: ReplicaId(wire.leader),
-        caught_up: those(|member| member.caught_up && !member.suspect),
-        suspect: those(|member| member.suspect && member.role() == v1::MemberRole::Learner),
+        caught_up: ids_where(|member| member.caught_up && !member.suspect),
+        suspect: ids_where(|member| member.suspect && member.role() == v1::MemberRole::Learner),
     })
 }
 
@@ -111,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn orders_and_views_survive_the_wire() {
+    fn commands_round_trip() {
         for action in [
             ShardAction::AddLearner(id(4, 1)),
             ShardAction::Swap { promote: Some(id(4, 1)), demote: Some(id(1, 0)) },
@@ -125,9 +130,9 @@ mod tests {
             let elsewhere = v1::ShardOrder { shard: 6, ..wire };
             assert!(Order::from_wire(&elsewhere).is_err(), "an id of another shard");
         }
-        let nobody =
+        let empty_swap =
             Order::Act { configuration_index: 9, action: ShardAction::Swap { promote: None, demote: None } };
-        assert!(Order::from_wire(&to_wire(ShardNumber(5), nobody, Duration::ZERO)).is_err());
+        assert!(Order::from_wire(&to_wire(ShardNumber(5), empty_swap, Duration::ZERO)).is_err());
         assert!(Order::from_wire(&v1::ShardOrder { shard: 5, ..Default::default() }).is_err());
         let look = to_wire(ShardNumber(5), Order::Look, Duration::ZERO);
         assert_eq!(Order::from_wire(&look).expect("valid"), Order::Look);

@@ -1,4 +1,4 @@
-//! What the holder of a token may do, worked out from the roles and tokens of the cluster's state.
+//! Derives each token's permissions from the roles and tokens in the metadata.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -10,17 +10,17 @@ use krita_proto::keys::prefix_end;
 use crate::access::{Grant, Rights, TokenTerms};
 use crate::state::MetaState;
 
-/// Prefixes that a refusal names.
+/// The maximum number of prefixes that an error message lists.
 const NAMED_MAX: usize = 3;
 
-/// Grants of several roles, put together.
+/// The union of a set of grants.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Permissions {
     rights: BTreeMap<Bytes, Rights>,
 }
 
 impl Permissions {
-    /// What these grant together.
+    /// Merges the grants.
     pub fn of<'a>(grants: impl IntoIterator<Item = &'a Grant>) -> Self {
         let mut rights: BTreeMap<Bytes, Rights> = BTreeMap::new();
         for Grant { key_prefix, rights: granted } in grants {
@@ -48,17 +48,17 @@ impl Permissions {
         self.rights.iter().map(|(prefix, rights)| (&prefix[..], *rights))
     }
 
-    /// Whether the right is granted on the key.
+    /// Whether the permission is granted on the key.
     pub fn may(&self, wanted: Rights, key: &[u8]) -> bool {
         self.with(wanted).any(|prefix| key.starts_with(prefix))
     }
 
-    /// Whether the right is granted on all keys.
+    /// Whether the permission is granted on all keys.
     pub fn may_everywhere(&self, wanted: Rights) -> bool {
         self.rights.get(&b""[..]).is_some_and(|rights| rights.include(wanted))
     }
 
-    /// Whether the right is granted on every key from `start` up to but without `end`; an empty `end` is none.
+    /// Whether the permission is granted on every key in `start..end`. An empty `end` is unbounded.
     pub fn may_range(&self, wanted: Rights, start: &[u8], end: &[u8]) -> bool {
         let mut from = start.to_vec();
         loop {
@@ -76,17 +76,17 @@ impl Permissions {
         }
     }
 
-    /// Whether everything that is granted here lies below prefixes that these permissions administer.
+    /// Whether these permissions include admin on the prefix of every given grant.
     pub fn govern<'a>(&self, mut grants: impl Iterator<Item = &'a Grant>) -> bool {
         grants.all(|grant| self.may(Rights::ADMINISTER, &grant.key_prefix))
     }
 
-    /// The prefixes on which a right is granted.
+    /// The prefixes on which a permission is granted.
     pub fn with(&self, wanted: Rights) -> impl Iterator<Item = &Bytes> {
         self.rights.iter().filter(move |(_, rights)| rights.include(wanted)).map(|(prefix, _)| prefix)
     }
 
-    /// Where the right is granted, for people.
+    /// Describes the keys on which a permission is granted, for an error message.
     pub fn describe(&self, wanted: Rights) -> String {
         let prefixes: Vec<String> =
             self.with(wanted).map(|prefix| format!("{:?}", String::from_utf8_lossy(prefix))).collect();
@@ -104,23 +104,25 @@ impl Permissions {
     }
 }
 
-/// A secret that is good, and for what.
+/// A token's secret, with its permissions.
 #[derive(Clone, Debug)]
 pub struct KnownSecret {
+    /// The token's name.
     pub token: Rc<str>,
+    /// The union of the token's direct grants and those of its roles.
     pub permissions: Rc<Permissions>,
-    /// When the cluster believes that the token was last used.
+    /// The token's last use, as recorded in the metadata.
     pub last_used_ms: u64,
     digest: TokenDigest,
     /// When the secret expires; 0 = never.
     pub until_ms: u64,
 }
 
-/// Every token of a state, found by the digest of its secret.
+/// An index of all tokens by the digests of their secrets.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
-    /// By the first bytes of the digest. How long a search takes tells something of those at most, and they are a hash:
-    /// whoever knew them would know nothing of the secret.
+    /// Keyed by the first bytes of the digest. Lookup timing can leak at most those bytes, which are part of a hash and
+    /// reveal nothing about the secret.
     known: BTreeMap<[u8; 8], Vec<KnownSecret>>,
 }
 
@@ -150,7 +152,7 @@ impl Access {
         access
     }
 
-    /// What is known of a secret, if it is good now.
+    /// Looks up a secret; `None` if it is unknown or has expired.
     pub fn find(&self, digest: &TokenDigest, now_ms: u64) -> Option<&KnownSecret> {
         let alike = self.known.get(&digest.first_bytes())?;
         alike.iter().find(|known| known.digest == *digest && (known.until_ms == 0 || now_ms < known.until_ms))
@@ -170,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_right_reaches_as_far_as_its_prefix() {
+    fn permission_applies_only_under_its_prefix() {
         let some = permissions(&[(b"a/", Rights::READ), (b"a/b", Rights::WRITE), (b"c", Rights::ADMINISTER)]);
         for (wanted, key, is_granted) in [
             (Rights::READ, "a/x", true),
@@ -191,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_may_lie_over_several_prefixes_without_a_gap() {
+    fn range_may_span_adjacent_prefixes() {
         let some = permissions(&[(b"a", Rights::READ), (b"b", Rights::READ), (b"d\xff", Rights::READ)]);
         for (start, end, is_granted) in [
             (&b"a"[..], &b"b"[..], true),

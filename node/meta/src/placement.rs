@@ -1,20 +1,19 @@
-//! Which nodes hold which shard: the static placement of a cluster, as a pure function.
+//! The initial placement of a cluster's replicas on its nodes, as a pure function.
 //!
-//! A cluster starts with `shard_count` data shards, numbered from 1; shard 0 is the meta group and is not
-//! placed here. Each shard's replicas
-//! go to the members that score highest for it in rendezvous hashing (Thaler and Ravishankar, "Using
-//! name-based mappings to increase hit rates", 1998), so that a new node takes only its fair share. Chance
-//! alone would leave some nodes a quarter fuller than others; a second pass moves the few replicas that bring
-//! every load within a tenth of the average, or within one replica of it, each to where it scores best.
+//! A cluster starts with `shard_count` data shards, numbered from 1. Shard 0, the meta group, is not placed here. Each
+//! shard's replicas go to the members with the highest rendezvous-hashing scores for it (Thaler and Ravishankar, "Using
+//! name-based mappings to increase hit rates", 1998), so a new node takes only its fair share. Hashing alone would
+//! leave some nodes a quarter fuller than others. A second pass therefore moves a few replicas, each to a node where it
+//! scores well, until every node is within 10% or one replica of the average.
 //!
-//! Every node computes the same answer from the same cluster record: nothing here depends on the order of the
+//! Every node computes the same placement from the same cluster record: the result does not depend on the order of the
 //! input, and all arithmetic is on integers.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use twox_hash::XxHash3_64;
 
-/// A node that may hold replicas. Weight and zone join here later.
+/// A node that may hold replicas. The initial placement ignores weights and zones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Candidate {
     /// The number that the cluster gave the node, from 1.
@@ -23,7 +22,7 @@ pub struct Candidate {
     pub node_uuid: [u8; 16],
 }
 
-/// Where one shard lives.
+/// The initial replicas of one shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ShardPlacement {
     /// The shard, from 1.
@@ -41,16 +40,14 @@ pub struct PlacedReplica {
     pub replica_id: u64,
 }
 
-/// The id of the replica of `shard` that the static placement puts on a node: the shard shifted left by 16
-/// bits, or'ed with the node's number. Unique for ever, since the static placement gives a node at most one
-/// replica of a shard, once. They are generation 0 of the ids that the meta group gives to replicas made later
-/// ([`crate::replica_id`]).
+/// The id of the initial replica of `shard` on a node: `shard << 16 | node_number`. It is unique, because the initial
+/// placement gives a node at most one replica of a shard. These ids are generation 0 of [`crate::replica_id`].
 pub fn static_replica_id(shard: u32, node_number: u32) -> u64 {
     assert!((1..=NODE_NUMBER_MAX).contains(&node_number), "node numbers fit 16 bits");
     u64::from(shard) << 16 | u64::from(node_number)
 }
 
-/// The highest node number that a replica id has room for.
+/// The highest node number that fits in a replica id.
 pub const NODE_NUMBER_MAX: u32 = u16::MAX as u32;
 
 /// Places every shard on `min(replication_factor, members)` distinct members, the preferred leader first.
@@ -59,8 +56,8 @@ pub const NODE_NUMBER_MAX: u32 = u16::MAX as u32;
 /// evenly as the replicas allow.
 ///
 /// # Panics
-/// Without members, without a replication factor, or with a node number given twice: the cluster record has
-/// been checked before.
+/// If there are no members, the replication factor is 0, or a node number is duplicated. A validated cluster record has
+/// none of these.
 pub fn place(members: &[Candidate], shard_count: u32, replication_factor: u32) -> Vec<ShardPlacement> {
     assert!(!members.is_empty() && replication_factor > 0, "a cluster has members and replicas");
     let mut members = members.to_vec();
@@ -74,7 +71,7 @@ pub fn place(members: &[Candidate], shard_count: u32, replication_factor: u32) -
     table.into_placements(&members)
 }
 
-/// Positions in the sorted members, and shards as positions from 0.
+/// A placement in progress. Members and shards are identified by their zero-based positions in sorted order.
 struct Table {
     /// scores[shard][member]
     scores: Vec<Vec<u64>>,
@@ -253,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_node_holds_and_leads_all() {
+    fn single_node_holds_and_leads_every_shard() {
         let placements = place(&candidates(1, 1), 5, 3);
         let expected = |shard: u32| ShardPlacement {
             shard,
@@ -263,8 +260,8 @@ mod tests {
     }
 
     #[test]
-    fn the_answer_never_changes() {
-        // Running clusters stand on this placement: another answer would be another place for their data.
+    fn placement_is_stable_across_releases() {
+        // Existing clusters depend on this placement. If it changed, they would look for their data on the wrong nodes.
         let text: Vec<String> = place(&candidates(1, 5), 4, 3)
             .iter()
             .map(|placement| {
@@ -280,7 +277,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(96))]
 
         #[test]
-        fn replicas_are_distinct_loads_and_leaders_even(
+        fn replicas_are_distinct_and_evenly_spread(
             seed in any::<u64>(), nodes in 1..20u32, shards in 1..200u32, factor in 1..8u32,
         ) {
             let members = candidates(seed, nodes);
@@ -299,7 +296,7 @@ mod tests {
             ids.sort_unstable();
             ids.dedup();
             prop_assert_eq!(ids.len(), shards as usize * replicas);
-            // Whole numbers throughout: a load of exactly nine tenths is allowed. All are multiplied by `nodes`.
+            // Everything is multiplied by `nodes` to stay in integers, because a load of exactly 90% is allowed.
             let nodes_count = nodes as usize;
             let (total, total_led) = (shards as usize * replicas, shards as usize);
             for node in 1..=nodes {
@@ -315,7 +312,7 @@ mod tests {
             prop_assert_eq!(place(&shuffled, shards, factor), placements);
         }
 
-        /// Consistent hashing: what moves when a node joins is little more than what the node takes.
+        /// As with consistent hashing, a join moves few replicas beyond those that the new node takes.
         #[test]
         fn a_new_node_moves_about_its_fair_share(seed in any::<u64>(), nodes in 3..12u32) {
             let (shards, factor) = (256, 3);

@@ -1,4 +1,4 @@
-//! The order that a shard goes on with one of its replicas, checked.
+//! The command that forces a shard to recover from a single surviving replica.
 
 use krita_node_base::failure::Failure;
 use krita_proto::v1;
@@ -6,18 +6,19 @@ use krita_raft::{Index, ReplicaId};
 
 use crate::{META_SHARD, MemberState, MetaState, NodeNumber, ShardNumber, node_of, shard_of};
 
-/// The order, checked.
+/// A validated forced-recovery command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Recovery {
-    /// Who is to be the group.
+    /// The survivor, which becomes the group's only voter.
     pub replica: ReplicaId,
-    /// Where its log ended when the operator looked.
+    /// The survivor's last log index when the operator inspected it.
     pub last_index: Index,
+    /// The nodes that the operator declares lost. Empty except for shard 0.
     pub lost_nodes: Vec<NodeNumber>,
 }
 
 impl Recovery {
-    /// Checks what came over the wire.
+    /// Decodes and validates a command.
     pub fn from_wire(shard: u32, wire: &v1::ShardRecovery) -> Result<Self, Failure> {
         let replica = ReplicaId(wire.replica_id);
         if shard_of(replica) != ShardNumber(shard) || node_of(replica).0 == 0 {
@@ -30,7 +31,7 @@ impl Recovery {
         Ok(Self { replica, last_index: Index(wire.last_index), lost_nodes })
     }
 
-    /// Whether a node is gone for ever. One that the state does not know is not: the state may be an old one.
+    /// Whether a node is permanently lost. A node that the state does not list is not, because the state may be stale.
     pub fn is_lost(&self, state: &MetaState, node: NodeNumber) -> bool {
         let is_retired = match state.member(node) {
             Some(member) => member.state == MemberState::Retired,
@@ -47,7 +48,7 @@ mod tests {
     use crate::testing::formed;
 
     #[test]
-    fn who_is_lost_is_said_by_the_cluster_or_to_shard_0() {
+    fn only_shard_0_accepts_a_list_of_lost_nodes() {
         let id = |shard: u32| replica_id(ShardNumber(shard), NodeNumber(1), 0).0;
         let wire = |replica_id, lost_nodes: &[u32]| v1::ShardRecovery {
             replica_id,

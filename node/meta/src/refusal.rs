@@ -1,4 +1,4 @@
-//! How a command ends: what it did, or why it did nothing.
+//! The outcome of a command: its effect, or the reason why it was refused.
 
 use krita_raft::ReplicaId;
 
@@ -10,26 +10,26 @@ use crate::wire::CommandError;
 /// What applying a command did. A refused command changed nothing but the applied index.
 pub type Outcome = Result<Effect, Refusal>;
 
-/// What a command that was not refused did.
+/// The effect of an accepted command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Effect {
     /// The object has the command's index as its version now.
     Changed,
-    /// All was so already.
+    /// There was nothing to change.
     Unchanged,
-    /// A node is a member now.
+    /// A node became a member.
     Joined {
         /// Its number.
         number: NodeNumber,
-        /// The member of the same name whose data directory this node no longer has.
+        /// The member with the same name that this node replaces, after losing its data directory.
         retired: Option<NodeNumber>,
     },
-    /// The node was a member before.
+    /// The node was already a member.
     AlreadyMember {
         /// Its number.
         number: NodeNumber,
     },
-    /// A job is under way.
+    /// A job was started.
     JobStarted {
         /// Its number.
         job: JobNumber,
@@ -38,43 +38,43 @@ pub enum Effect {
     },
 }
 
-/// Why a command did nothing.
+/// Why a command was refused.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Refusal {
-    /// The object changed since the sender looked: look again.
+    /// The object has changed since the sender read it. The sender should read it again.
     #[error("the object was changed concurrently: its version is {current}, not {expected}")]
     Version {
-        /// What the sender expected.
+        /// The version that the sender expected.
         expected: Version,
-        /// What it is; 0 = absent, or never changed.
+        /// The current version; 0 = absent, or never changed.
         current: Version,
     },
-    /// The cluster does not take part in the feature yet.
+    /// The cluster has not enabled the feature yet.
     #[error(
         "this requires feature version {needed}, but the cluster is at {active}: upgrade every node and check \
          feature_version_max"
     )]
     Feature {
-        /// What the command needs.
+        /// The feature version that the command requires.
         needed: u32,
-        /// What is in force.
+        /// The cluster's feature version.
         active: u32,
     },
     /// A field breaks a limit.
     #[error("{0}")]
     Invalid(&'static str),
-    /// It could not be read again.
+    /// The command's own encoding cannot be decoded.
     #[error("{0}")]
     Unreadable(CommandError),
-    /// As many as there may be.
+    /// The limit on objects of this kind has been reached.
     #[error("the cluster has reached its limit of {0}")]
     Full(&'static str),
-    /// The node means another cluster.
+    /// The node is configured for another cluster.
     #[error("the node is configured for cluster \"{wanted}\", but this is cluster \"{own}\"")]
     WrongClusterName {
-        /// What the node wants to join.
+        /// The cluster name that the node is configured with.
         wanted: String,
-        /// This cluster.
+        /// This cluster's name.
         own: String,
     },
     /// The node belongs to a cluster of the same name that is not this one.
@@ -85,7 +85,7 @@ pub enum Refusal {
     DuplicateNodeId {
         /// The name.
         node_id: String,
-        /// Who has it.
+        /// The member that has it.
         holder: NodeNumber,
     },
     /// Another member is at this address.
@@ -93,19 +93,19 @@ pub enum Refusal {
     AddressInUse {
         /// The address.
         address: String,
-        /// Who is there.
+        /// The member that has it.
         holder: NodeNumber,
     },
-    /// The data directory belongs to a member of another name or was removed.
+    /// The data directory belonged to a member that was removed or retired.
     #[error(
         "this data directory belonged to node {0}, which was removed or retired and cannot rejoin: start the node with \
          an empty data directory"
     )]
     DirectoryRemoved(NodeNumber),
-    /// A data directory does not change its name.
+    /// The data directory belongs to a member with another name.
     #[error("this data directory belongs to node {number}, \"{node_id}\"")]
     DirectoryRenamed {
-        /// Whose it is.
+        /// The member that owns it.
         number: NodeNumber,
         /// Its name.
         node_id: String,
@@ -123,17 +123,17 @@ pub enum Refusal {
     /// No member has this number.
     #[error("there is no node {0}")]
     UnknownMember(NodeNumber),
-    /// A member that is up has its data directory.
+    /// Only a member that is down can be retired.
     #[error("cannot retire node {0}: it is up, and only a node that is known to be down can be retired")]
     NotDown(NodeNumber),
-    /// The state cannot follow the state that is.
+    /// The member's state does not allow this transition.
     #[error("node {number} is {from:?} and cannot become {to:?}")]
     Transition {
         /// The member.
         number: NodeNumber,
-        /// What it is.
+        /// Its current state.
         from: MemberState,
-        /// What was asked.
+        /// The requested state.
         to: MemberState,
     },
     /// The member still holds replicas.
@@ -152,24 +152,24 @@ pub enum Refusal {
         /// What the replication factor needs.
         needed: u64,
     },
-    /// No setting has this number, or not this value.
+    /// The setting does not allow this value.
     #[error("{} must be {}, not {value}", .setting.name(), .setting.allowed_values())]
     SettingValue {
-        /// Which.
+        /// The setting.
         setting: Setting,
-        /// What was asked.
+        /// The requested value.
         value: u64,
     },
     /// No shard has this number.
     #[error("there is no shard {0}")]
     UnknownShard(ShardNumber),
-    /// One change at a time.
+    /// A shard allows one replica change at a time.
     #[error("job {0} is already changing this shard")]
     ShardBusy(JobNumber),
     /// A shard takes part in one transfer at a time.
     #[error("job {job} is already splitting or merging shard {shard}: wait for it, or cancel it")]
     Transferring {
-        /// Which shard.
+        /// The shard.
         shard: ShardNumber,
         /// The transfer.
         job: JobNumber,
@@ -180,7 +180,7 @@ pub enum Refusal {
     /// The change does not fit the shard's configuration.
     #[error("shard {shard}: {what}")]
     Configuration {
-        /// Which shard.
+        /// The shard.
         shard: ShardNumber,
         /// What does not fit.
         what: &'static str,
@@ -188,7 +188,7 @@ pub enum Refusal {
     /// Too few live voters before or after the change.
     #[error("shard {shard} would have {live} live voters, but needs {quorum} for a quorum")]
     QuorumAtRisk {
-        /// Which shard.
+        /// The shard.
         shard: ShardNumber,
         /// Voters that are not known to be down.
         live: u64,
@@ -198,20 +198,20 @@ pub enum Refusal {
     /// The map knows a newer configuration of the shard.
     #[error("shard {shard} already has a newer configuration, from log index {known}")]
     Stale {
-        /// Which shard.
+        /// The shard.
         shard: ShardNumber,
-        /// The configuration index that the map follows.
+        /// The index of the configuration in the map.
         known: u64,
     },
-    /// No job has this number, or none any more.
+    /// No running job has this number.
     #[error("there is no job {0}")]
     UnknownJob(JobNumber),
-    /// The job cannot end like this now.
+    /// The job's state does not allow the command.
     #[error("job {job} does not allow this now: {why}")]
     Job {
-        /// Which job.
+        /// The job.
         job: JobNumber,
-        /// Why not.
+        /// The reason.
         why: &'static str,
     },
     /// No role or token has this name.

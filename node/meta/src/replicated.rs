@@ -1,5 +1,5 @@
-//! The meta group's state as a replicated machine: what an entry of shard 0 holds, how it is applied, and what of it a
-//! checkpoint and a snapshot carry.
+//! The meta group's replicated state machine: the format of shard 0's entries, how they are applied, and how the state
+//! is stored in checkpoints and snapshots.
 //!
 //! ```text
 //! payload of a command entry of shard 0, little-endian
@@ -15,7 +15,7 @@
 //!      9        the state (`super::snapshot`)
 //! ```
 //!
-//! The state is shared: what was handed out to the cores stays as it was, and the next command changes a copy.
+//! The state is copy-on-write. The cores keep the version that they were given, and the next command changes a copy.
 
 use std::sync::Arc;
 
@@ -35,14 +35,14 @@ const ENTRY_HEADER_BYTES: usize = 6;
 const MACHINE_FORMAT: u8 = 1;
 const MACHINE_HEADER_BYTES: usize = 9;
 
-/// Most bytes that an encoded machine takes.
+/// The maximum size of an encoded machine.
 pub const META_MACHINE_BYTES_MAX: usize = MACHINE_HEADER_BYTES + META_BYTES_MAX;
 
 /// The machine of shard 0.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MetaMachine {
     state: Arc<MetaState>,
-    /// Equal on equal replicas at the same index.
+    /// Equal on all replicas that have applied the same entries.
     state_hash: u64,
 }
 
@@ -78,7 +78,7 @@ impl MetaMachine {
         outcome
     }
 
-    /// An entry that carries no command.
+    /// Applies an entry that carries no command.
     pub fn pass(&mut self, index: u64) {
         Arc::make_mut(&mut self.state).pass(index);
     }
@@ -106,7 +106,7 @@ impl MetaMachine {
     /// Reads what [`MetaMachine::encode`] wrote.
     ///
     /// # Errors
-    /// Anything else.
+    /// The bytes are corrupt or have an unknown format.
     pub fn decode(bytes: &[u8]) -> Result<Self, SnapshotError> {
         let (header, state) = bytes
             .split_first_chunk::<MACHINE_HEADER_BYTES>()
@@ -133,7 +133,7 @@ pub fn entry_of(command: &Command) -> Bytes {
 /// The command's bytes in an entry's payload.
 ///
 /// # Errors
-/// It was damaged since it was made, or is of another version.
+/// The payload is corrupt or has an unknown format.
 pub fn command_bytes(payload: &[u8]) -> Result<&[u8], CommandError> {
     let (header, command) = payload
         .split_first_chunk::<ENTRY_HEADER_BYTES>()
@@ -151,7 +151,7 @@ pub fn command_bytes(payload: &[u8]) -> Result<&[u8], CommandError> {
 /// The command in an entry's payload.
 ///
 /// # Errors
-/// This version would not have written it. A replica that meets such an entry stops.
+/// This version would not have written the payload. A replica stops at such an entry.
 pub fn command_of(payload: &[u8]) -> Result<Command, CommandError> {
     Command::decode(command_bytes(payload)?)
 }
@@ -170,20 +170,20 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_survives_its_bytes_and_damage_is_seen() {
+    fn entry_round_trips_and_corruption_is_detected() {
         let payload = entry_of(&set(7, 0));
         assert_eq!(command_of(&payload), Ok(set(7, 0)));
         assert!(regions_of(&payload).is_empty(), "the log finds no values in it");
         for position in 0..payload.len() {
-            let mut damaged = payload.to_vec();
-            damaged[position] ^= 1;
-            assert!(command_of(&damaged).is_err(), "byte {position}");
+            let mut corrupt = payload.to_vec();
+            corrupt[position] ^= 1;
+            assert!(command_of(&corrupt).is_err(), "byte {position}");
             assert!(command_of(&payload[..position]).is_err(), "cut at {position}");
         }
     }
 
     #[test]
-    fn a_machine_goes_on_from_its_bytes_as_it_would_have() {
+    fn restored_machine_behaves_like_the_original() {
         let mut machine = MetaMachine::new(Arc::new(formed(3, 8, 3)));
         machine.pass(1);
         assert!(machine.apply(2, &set(7, 0)).is_ok());
@@ -191,16 +191,16 @@ mod tests {
         let mut restored = MetaMachine::decode(&machine.encode()).expect("its own bytes");
         assert_eq!(restored, machine);
         for machine in [&mut machine, &mut restored] {
-            assert!(machine.apply(3, &set(8, 0)).is_err(), "it has changed meanwhile");
+            assert!(machine.apply(3, &set(8, 0)).is_err(), "the version is stale");
             assert!(machine.apply(4, &set(8, 2)).is_ok());
         }
         assert_eq!(restored, machine);
-        assert_eq!(handed_out.settings().get(Setting::MovesMax), 7, "what was handed out stays");
+        assert_eq!(handed_out.settings().get(Setting::MovesMax), 7, "a shared state is immutable");
         assert!(MetaMachine::decode(&machine.encode()[..20]).is_err());
     }
 
     #[test]
-    fn the_hash_tells_what_was_applied() {
+    fn state_hash_depends_on_commands_and_outcomes() {
         let hash = |value: u64, refused: bool| {
             let mut machine = MetaMachine::new(Arc::new(formed(3, 8, 3)));
             let _ = machine.apply(1, &set(value, u64::from(refused)));

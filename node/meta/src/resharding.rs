@@ -12,8 +12,20 @@ use crate::{
 /// A request to split or merge a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Resharding {
-    Split { shard: ShardNumber, position: Option<u64> },
-    Merge { shard: ShardNumber, neighbour: Option<ShardNumber> },
+    /// Moves the upper part of a shard's range to a new shard.
+    Split {
+        /// The shard to split.
+        shard: ShardNumber,
+        /// The first position of the new shard; `None` = see [`split_position`].
+        position: Option<u64>,
+    },
+    /// Moves a shard's whole range to an adjacent shard.
+    Merge {
+        /// The shard to empty.
+        shard: ShardNumber,
+        /// The shard that receives the range; `None` = the narrower neighbour.
+        neighbour: Option<ShardNumber>,
+    },
 }
 
 impl From<v1::ClusterSplit> for Resharding {

@@ -17,17 +17,17 @@ pub enum Setting {
     ReplicationFactor,
     /// A node that has been down for this long has its replicas rebuilt elsewhere, in milliseconds.
     ReplaceAfterMs,
-    /// A voter of the meta group that has been down for this long gives its vote to another, in milliseconds.
+    /// A meta group voter that has been down for this long is replaced, in milliseconds.
     MetaReplaceAfterMs,
     /// Voters of the meta group; odd.
     MetaVoters,
-    /// Changes of shards under way at one time in the whole cluster.
+    /// The maximum number of concurrent replica changes in the cluster.
     MovesMax,
-    /// The same on one node, as source or target.
+    /// The maximum number of concurrent replica changes on one node, as source or target.
     MovesPerNodeMax,
-    /// Bytes a second that a node sends for moves; 0 = no limit.
+    /// The rate at which a node sends data for moves, in bytes per second; 0 = no limit.
     MoveBytesPerSecondMax,
-    /// 0: a read without a quorum is an error; 1: it may be answered stale, and marked.
+    /// 0: a read without a quorum fails; 1: it may return a stale value, marked as stale.
     ReadFallback,
     /// 0: replicas move for repair and on request only; 1: also to balance.
     Balance,
@@ -74,7 +74,7 @@ impl Setting {
         Self::IdempotencyRecordsMax,
     ];
 
-    /// Stable for ever.
+    /// The setting's number in commands and snapshots. It never changes.
     pub fn number(self) -> u32 {
         match self {
             Self::ReplicationFactor => 1,
@@ -134,7 +134,7 @@ impl Setting {
         row.expect("every setting has its row")
     }
 
-    /// The name that people use.
+    /// The name that operators use.
     pub fn name(self) -> &'static str {
         self.row().name
     }
@@ -179,7 +179,7 @@ impl Setting {
         }
     }
 
-    /// The lowest value, the value of a cluster that has set none, and the highest value.
+    /// The minimum, default and maximum values.
     pub fn bounds(self) -> (u64, u64, u64) {
         let row = self.row();
         (row.least, row.default, row.most)
@@ -207,12 +207,12 @@ impl Setting {
 /// The values of all settings.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Settings {
-    /// Only what was ever set.
+    /// Only the settings that have been set explicitly.
     pub set: BTreeMap<Setting, (u64, Version)>,
 }
 
 impl Settings {
-    /// The value in force.
+    /// The current value, or the default.
     pub fn get(&self, setting: Setting) -> u64 {
         let (_, default, _) = setting.bounds();
         self.set.get(&setting).map_or(default, |(value, _)| *value)

@@ -1,7 +1,7 @@
-//! The whole state as bytes, for checkpoints and snapshots.
+//! Encodes the whole state, for checkpoints and snapshots.
 //!
-//! Equal states are equal bytes, and bytes count only if this version would have written them: a snapshot from a newer
-//! version stops the replica rather than lose what this one does not know.
+//! The encoding is canonical, and decoding accepts only bytes that this version would have written. So a snapshot from
+//! a newer version stops the replica, instead of silently losing unknown fields.
 
 use std::collections::BTreeMap;
 
@@ -27,15 +27,15 @@ use crate::wire::{
     replica_or_none_to_wire, terms_from_wire, terms_to_wire,
 };
 
-/// Most bytes of an encoded state. A map of 131,072 shards of 14 replicas takes 24 MB, all tombstones, roles, tokens
-/// and jobs that there may be 30 MB.
+/// The maximum size of an encoded state. A map of 131,072 shards with 14 replicas each takes 24 MB, and the maximum
+/// numbers of tombstones, roles, tokens and jobs take 30 MB.
 pub const META_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 const FORMAT: u32 = 1;
 
 const INVALID_TRANSFER: SnapshotError = SnapshotError("a transfer is invalid");
 
-/// Why bytes are no state.
+/// Why a snapshot cannot be decoded.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("cluster metadata snapshot: {0}")]
 pub struct SnapshotError(pub &'static str);
@@ -77,7 +77,7 @@ impl MetaState {
     /// Reads what [`MetaState::encode`] wrote.
     ///
     /// # Errors
-    /// Anything else, a state that breaks an invariant included.
+    /// This version would not have written the bytes, or the state breaks an invariant.
     pub fn decode(bytes: &[u8]) -> Result<Self, SnapshotError> {
         if bytes.len() > META_BYTES_MAX {
             return Err(SnapshotError("it is too large"));

@@ -1,4 +1,4 @@
-//! The state of the cluster as one value, and how commands find the code that applies them.
+//! The cluster's metadata as one value, and the dispatch of commands to the code that applies them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,15 +20,18 @@ use crate::settings::{Setting, Settings};
 use crate::transfer::PastTransfer;
 use crate::types::{FEATURE_MIN, JOBS_ENDED_MAX, JobNumber, META_SHARD, NodeNumber, Version, replica_id};
 
-/// What shard 0 replicates.
+/// The state that shard 0 replicates.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MetaState {
+    /// The name that every node and client must be configured with.
     pub cluster_name: String,
+    /// Distinguishes this cluster from others with the same name.
     pub cluster_id: ClusterId,
     /// The index of the last command applied; it only rises, and no version is above it.
     pub applied_index: u64,
-    /// Every member takes part in it.
+    /// The cluster's feature version. Every member that is not retired supports it.
     pub feature: u32,
+    /// When `feature` was last raised.
     pub feature_version: Version,
     /// The last number given to a member; numbers of members and tombstones are at most this.
     pub(crate) nodes_numbered: u32,
@@ -40,25 +43,29 @@ pub struct MetaState {
     pub tombstones: BTreeMap<NodeNumber, Tombstone>,
     /// The uuids of `tombstones`.
     pub(crate) removed_uuids: BTreeMap<NodeUuid, NodeNumber>,
-    /// Names members only.
+    /// Refers only to members.
     pub map: ShardMap,
+    /// The cluster-wide settings.
     pub settings: Settings,
     /// At most JOBS_RUNNING_MAX that have not ended, and the last JOBS_ENDED_MAX that have.
     pub jobs: BTreeMap<JobNumber, Job>,
+    /// The access roles, by name.
     pub roles: BTreeMap<String, AccessRole>,
-    /// Refer to roles that exist.
+    /// Their roles all exist.
     pub tokens: BTreeMap<String, Token>,
     /// When the last backup completed, in log time; 0 = none has been recorded.
     pub last_backup_ms: u64,
+    /// The prefixes whose changes are always recorded.
     pub feeds: Feeds,
+    /// The declarations of the secondary indexes.
     pub indexes: IndexCatalog,
     /// Oldest first; at most RECENT_TRANSFERS_MAX.
     pub recent_transfers: Vec<PastTransfer>,
 }
 
 impl MetaState {
-    /// The state of a cluster that has just been formed: the same on every node, from the same record. Members are
-    /// active; zones, weights and versions of software follow by command.
+    /// The initial state of a cluster. Every node derives the same state from the cluster record. All members are
+    /// active, and report their zones, weights and feature versions later, by command.
     ///
     /// # Panics
     /// If the placements are not those of the record.
@@ -77,7 +84,7 @@ impl MetaState {
         let map = ShardMap::new(1, record.shard_count, shards.into_iter().map(Some).collect())
             .expect("equal arcs and a static placement are a map");
         let mut settings = Settings::default();
-        // A small cluster's record holds no more replicas than it has members; the wish may have been for more.
+        // The record caps the factor at the number of members, so the configured factor may have been higher.
         let factor = u64::from(record.replication_factor);
         let (_, default, _) = Setting::ReplicationFactor.bounds();
         if record.replication_factor < members.len() as u32 || factor > default {
@@ -109,7 +116,7 @@ impl MetaState {
         }
     }
 
-    /// What must hold before a command becomes an entry: every replica can read it, since one that cannot stops.
+    /// Checks that every replica can decode a command before it is proposed, because a replica that cannot would stop.
     ///
     /// # Errors
     /// A member may not know the command yet, or it is too long.
@@ -185,7 +192,7 @@ impl MetaState {
         }
     }
 
-    /// An entry of shard 0 that carries no command (the start of a term, a configuration).
+    /// Applies an entry that carries no command, such as a new leader's empty entry or a configuration.
     ///
     /// # Panics
     /// If `index` does not rise.
@@ -231,7 +238,7 @@ impl MetaState {
         &self.cluster_name
     }
 
-    /// Tells this cluster from every other of its name.
+    /// Distinguishes this cluster from others with the same name.
     pub fn cluster_id(&self) -> ClusterId {
         self.cluster_id
     }
@@ -241,7 +248,7 @@ impl MetaState {
         self.applied_index
     }
 
-    /// The feature version in force, and when it was raised.
+    /// The cluster's feature version, and when it was raised.
     pub fn feature(&self) -> (u32, Version) {
         (self.feature, self.feature_version)
     }
@@ -256,14 +263,14 @@ impl MetaState {
         self.members.get(&number)
     }
 
-    /// Whether a data directory was a member's and can be none any more: it was removed, or retired.
+    /// Whether a data directory belonged to a member that was removed or retired.
     pub fn has_left(&self, node: NodeUuid) -> bool {
         let is_retired =
             |member: &Member| member.node.node_uuid == node && member.state == MemberState::Retired;
         self.removed_uuids.contains_key(&node) || self.members.values().any(is_retired)
     }
 
-    /// All that were members once, by number.
+    /// The removed members, by number.
     pub fn tombstones(&self) -> impl Iterator<Item = &Tombstone> {
         self.tombstones.values()
     }
@@ -288,7 +295,7 @@ impl MetaState {
         &self.indexes
     }
 
-    /// Jobs under way, and the last that ended, by number.
+    /// The running jobs and the most recently ended ones, by number.
     pub fn jobs(&self) -> impl Iterator<Item = &Job> {
         self.jobs.values()
     }
@@ -337,7 +344,7 @@ impl MetaState {
         self.jobs.values().filter(|job| !job.state.has_ended()).count()
     }
 
-    /// Forgets the oldest of the ended jobs beyond what is kept.
+    /// Drops the oldest ended jobs, so that at most `JOBS_ENDED_MAX` remain.
     pub(crate) fn forget_old_jobs(&mut self) {
         let ended: Vec<JobNumber> =
             self.jobs.values().filter(|job| job.state.has_ended()).map(|job| job.number).collect();
@@ -346,7 +353,7 @@ impl MetaState {
         }
     }
 
-    /// What breaks an invariant, if anything does. A state that came from commands alone breaks none.
+    /// The invariant that the state breaks, if any. Commands never break one.
     pub fn fault(&self) -> Option<&'static str> {
         if let Some(fault) = self.map.fault().or_else(|| self.transfers_fault()) {
             return Some(fault);
@@ -418,7 +425,7 @@ impl MetaState {
     }
 }
 
-/// Compare-and-set: refused unless the sender saw the object as it is.
+/// The compare step of a compare-and-set: fails unless the sender saw the object's current version.
 pub(crate) fn check_version(expected: Version, current: Version) -> Result<(), Refusal> {
     if expected == current { Ok(()) } else { Err(Refusal::Version { expected, current }) }
 }
@@ -447,7 +454,7 @@ fn first_member(member: &crate::identity::Member, feature: u32) -> Member {
     }
 }
 
-/// Every member follows the meta group; the first three (or the first, of two) vote.
+/// Every member has a replica of the meta group. The first three vote, or only the first if there are fewer.
 fn first_meta_shard(members: impl Iterator<Item = NodeNumber> + Clone) -> Shard {
     let voters = if members.clone().count() >= 3 { 3 } else { 1 };
     let replicas: Vec<Replica> = members

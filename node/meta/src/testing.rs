@@ -11,7 +11,7 @@ use crate::{
     StartTransfer, TransferPlan, TransferReason, Version,
 };
 
-/// Small, seeded, good enough to choose test cases.
+/// A small seeded random number generator for choosing test cases.
 pub struct Dice(u64);
 
 impl Dice {
@@ -67,7 +67,7 @@ pub fn record(nodes: u32, shards: u32, replication_factor: u32) -> ClusterRecord
     }
 }
 
-/// A cluster just formed.
+/// The state of a newly formed cluster.
 pub fn formed(nodes: u32, shards: u32, replication_factor: u32) -> MetaState {
     let record = record(nodes, shards, replication_factor);
     let candidates: Vec<Candidate> = record
@@ -95,15 +95,15 @@ pub fn join(node: NodeDescription) -> Command {
     Command::Join(Join { cluster_name: "colours".to_owned(), cluster_id: None, node })
 }
 
-/// Applies a command at the next index, through its bytes.
+/// Encodes and decodes a command, applies it at the next index, and checks the invariants.
 pub fn apply(state: &mut MetaState, command: &Command) -> Outcome {
-    let command = Command::decode(&command.encode()).expect("what is written can be read");
+    let command = Command::decode(&command.encode()).expect("the encoding round-trips");
     let outcome = state.apply(state.applied_index() + 1, &command);
     assert_eq!(state.fault(), None, "after {command:?}");
     outcome
 }
 
-/// Has a state whose members all know the newest feature version take part in it.
+/// Upgrades all members, and raises the cluster to the newest feature version.
 pub fn raise_feature(state: &mut MetaState) {
     let members: Vec<_> =
         state.members().map(|member| (member.number, member.version, member.node.clone())).collect();

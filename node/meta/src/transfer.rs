@@ -19,13 +19,13 @@ pub const RECENT_TRANSFERS_MAX: usize = 256;
 pub struct Transfer {
     /// Which of the three.
     pub kind: TransferKind,
-    /// The shard that gives up the range.
+    /// The shard that loses the range.
     pub source: ShardNumber,
     /// The shard that receives it.
     pub target: ShardNumber,
     /// The range that moves.
     pub range: HashRange,
-    /// Why.
+    /// Why it was started.
     pub reason: TransferReason,
     /// Whether the map has changed yet.
     pub phase: TransferPhase,
@@ -91,13 +91,13 @@ pub struct PastTransfer {
 /// The command that starts a transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StartTransfer {
-    /// The shard that gives up a range.
+    /// The shard that loses a range.
     pub source: ShardNumber,
     /// Its version.
     pub expected: Version,
     /// Where the range goes.
     pub plan: TransferPlan,
-    /// Why.
+    /// Why the transfer is started.
     pub reason: TransferReason,
 }
 
@@ -130,6 +130,7 @@ pub enum TransferPlan {
 }
 
 impl Transfer {
+    /// The wire form.
     pub fn to_wire(self) -> v1::MetaTransfer {
         v1::MetaTransfer {
             kind: self.kind as u32,
@@ -142,6 +143,7 @@ impl Transfer {
         }
     }
 
+    /// Decodes the wire form; `None` if it is invalid.
     pub fn from_wire(wire: &v1::MetaTransfer) -> Option<Self> {
         let kinds = [TransferKind::Split, TransferKind::Merge, TransferKind::Shift];
         let phases = [TransferPhase::Copying, TransferPhase::Switched];
@@ -185,16 +187,19 @@ impl TransferReason {
 }
 
 impl PastTransfer {
+    /// The wire form.
     pub fn to_wire(self) -> v1::MetaPastTransfer {
         v1::MetaPastTransfer { transfer: Some(self.transfer.to_wire()), at_ms: self.at_ms }
     }
 
+    /// Decodes the wire form; `None` if it is invalid.
     pub fn from_wire(wire: &v1::MetaPastTransfer) -> Option<Self> {
         Some(Self { transfer: Transfer::from_wire(wire.transfer.as_ref()?)?, at_ms: wire.at_ms })
     }
 }
 
 impl StartTransfer {
+    /// The wire form.
     pub fn to_wire(self) -> v1::MetaStartTransfer {
         let plan = match self.plan {
             TransferPlan::Split { position, node } => {
@@ -215,6 +220,7 @@ impl StartTransfer {
         }
     }
 
+    /// Decodes the wire form; `None` if it is invalid.
     pub fn from_wire(wire: &v1::MetaStartTransfer) -> Option<Self> {
         let plan = match wire.plan.as_ref()? {
             WirePlan::Split(split) => {

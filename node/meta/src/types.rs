@@ -7,25 +7,25 @@ use krita_raft::ReplicaId;
 
 use crate::placement::NODE_NUMBER_MAX;
 
-/// Most members at one time; the cluster record has the same bound.
+/// The maximum number of members. The cluster record has the same limit.
 pub(crate) const MEMBERS_MAX: usize = crate::identity::MEMBERS_MAX;
 
-/// Most shard numbers that a cluster ever assigns, including shard 0 and removed shards.
+/// The maximum number of shard numbers that a cluster assigns, including shard 0 and removed shards.
 pub const MAP_SHARDS_MAX: usize = 1 << 17;
 
-/// Most jobs under way at one time.
+/// The maximum number of running jobs.
 pub(crate) const JOBS_RUNNING_MAX: usize = 2048;
 
 /// How many ended jobs are remembered.
 pub(crate) const JOBS_ENDED_MAX: usize = 256;
 
-/// Longest name of a node, zone, role or token, in bytes.
+/// The maximum length of the name of a node, zone, role or token, in bytes.
 pub(crate) const NAME_BYTES_MAX: usize = krita_proto::routing::NAME_BYTES_MAX;
 
-/// Longest address, in bytes: a DNS name and a port.
+/// The maximum length of an address, a DNS name and a port, in bytes.
 pub(crate) const ADDRESS_BYTES_MAX: usize = 262;
 
-/// Longest text of why a job failed, in bytes.
+/// The maximum length of a job's failure reason, in bytes.
 pub(crate) const FAILURE_BYTES_MAX: usize = 256;
 
 macro_rules! number {
@@ -43,7 +43,7 @@ macro_rules! number {
 }
 
 number! {
-    /// A member's number, from 1. Never given twice.
+    /// A member's number, from 1. Never reused.
     NodeNumber(u32)
 }
 number! {
@@ -51,12 +51,12 @@ number! {
     ShardNumber(u32)
 }
 number! {
-    /// A job's number, from 1. Never given twice.
+    /// A job's number, from 1. Never reused.
     JobNumber(u64)
 }
 number! {
-    /// The index, in shard 0's log, of the command that last changed an object. 0: the object is absent, or has been
-    /// as it is since the cluster was formed.
+    /// The index, in shard 0's log, of the command that last changed an object. 0 means that the object does not exist,
+    /// or has not changed since the cluster was formed.
     Version(u64)
 }
 
@@ -67,7 +67,7 @@ const NODE_BITS: u32 = 16;
 const SHARD_BITS: u32 = 20;
 const GENERATION_BITS: u32 = 28;
 
-/// The last generation of replicas that a shard can have. A change a second would reach it after eight years.
+/// The highest replica generation of a shard. At one change per second, it is reached after eight years.
 pub(crate) const GENERATION_MAX: u32 = (1 << GENERATION_BITS) - 1;
 
 const _: () = {
@@ -75,9 +75,8 @@ const _: () = {
     assert!(NODE_NUMBER_MAX < 1 << NODE_BITS && MAP_SHARDS_MAX <= 1 << SHARD_BITS);
 };
 
-/// The id of a replica: its shard's generation, its shard and its node. Every replica that the meta group makes has a
-/// generation of its own, from 1, so no id is ever given twice; the ids of the static placement are those of
-/// generation 0.
+/// Packs a generation, a shard and a node into a replica id. The initial placement uses generation 0. Each later
+/// replica gets the shard's next generation, so ids are never reused.
 pub fn replica_id(shard: ShardNumber, node: NodeNumber, generation: u32) -> ReplicaId {
     assert!((1..=NODE_NUMBER_MAX).contains(&node.0), "node numbers fit 16 bits");
     assert!((shard.0 as usize) < MAP_SHARDS_MAX && generation <= GENERATION_MAX, "both are bounded");
@@ -85,12 +84,12 @@ pub fn replica_id(shard: ShardNumber, node: NodeNumber, generation: u32) -> Repl
     ReplicaId(generation << (SHARD_BITS + NODE_BITS) | shard << NODE_BITS | node)
 }
 
-/// The node that a replica lives on.
+/// The node that holds a replica.
 pub fn node_of(replica: ReplicaId) -> NodeNumber {
     NodeNumber((replica.0 & ((1 << NODE_BITS) - 1)) as u32)
 }
 
-/// The shard that a replica is of.
+/// The shard that a replica belongs to.
 pub fn shard_of(replica: ReplicaId) -> ShardNumber {
     ShardNumber((replica.0 >> NODE_BITS & ((1 << SHARD_BITS) - 1)) as u32)
 }
@@ -106,7 +105,7 @@ mod tests {
     use crate::placement::static_replica_id;
 
     #[test]
-    fn a_replica_id_tells_shard_node_and_generation() {
+    fn replica_id_encodes_shard_node_and_generation() {
         for (shard, node, generation) in [(0, 1, 0), (1, 65_535, 1), (131_071, 7, GENERATION_MAX)] {
             let id = replica_id(ShardNumber(shard), NodeNumber(node), generation);
             assert_eq!((shard_of(id).0, node_of(id).0, generation_of(id)), (shard, node, generation));

@@ -1,8 +1,8 @@
-//! The bytes of commands.
+//! Encodes and decodes commands.
 //!
-//! Protobuf skips what it does not know, which in a replicated log would let replicas of two versions apply one
-//! command in two ways. So a command counts only if this version would have written the very same bytes: an unknown
-//! kind, an unknown field, an unknown number and a second spelling of the same command all stop the replica.
+//! Protobuf skips unknown fields, so replicas of two versions could apply the same command differently. A command is
+//! therefore valid only if this version would encode it to exactly the same bytes. An unknown kind, field or enum
+//! number, or a non-canonical encoding, stops the replica.
 
 use bytes::Bytes;
 use krita_node_machine::indexes::IndexId;
@@ -24,13 +24,13 @@ use crate::settings::Setting;
 use crate::transfer::StartTransfer;
 use crate::types::{FEATURE_MAX, JobNumber, NodeNumber, ShardNumber, Version};
 
-/// Longest encoding of a command: a configuration of the meta group with all replicas that it may have.
+/// The maximum size of an encoded command. The largest is a meta group configuration with the maximum of replicas.
 pub const COMMAND_BYTES_MAX: usize = 64 * 1024;
 
 // A replica takes 9 bytes for its id, 2 for its role and 2 around both.
 const _: () = assert!(META_REPLICAS_MAX * 13 + 1024 < COMMAND_BYTES_MAX);
 
-/// Why bytes are no command that this version can apply. In a committed entry each of them stops the replica.
+/// Why a command cannot be decoded. In a committed entry, any of these stops the replica.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CommandError {
     /// A newer version of Krita wrote this.
@@ -38,10 +38,10 @@ pub enum CommandError {
         "the command requires feature version {0}, but this version of Krita supports up to {FEATURE_MAX}"
     )]
     Newer(u32),
-    /// More bytes than a command takes.
+    /// The command exceeds [`COMMAND_BYTES_MAX`].
     #[error("the command is {0} bytes; a command must be at most {COMMAND_BYTES_MAX} bytes")]
     Length(usize),
-    /// No protobuf message, or fields, kinds or numbers that this version does not know.
+    /// The bytes are not valid protobuf, or have fields, kinds or numbers that this version does not know.
     #[error("the command is corrupt or from an incompatible version: {0}")]
     Unknown(&'static str),
 }
@@ -322,6 +322,7 @@ fn start_from_wire(m: v1::MetaStartChange) -> Result<StartChange, CommandError> 
     })
 }
 
+/// Encodes a node's description.
 pub fn node_to_wire(node: &NodeDescription) -> v1::MetaNode {
     v1::MetaNode {
         node_id: node.node_id.clone(),
@@ -335,7 +336,7 @@ pub fn node_to_wire(node: &NodeDescription) -> v1::MetaNode {
     }
 }
 
-/// What a node that wants to join says.
+/// Decodes a join request.
 pub fn join_from_wire(join: v1::MetaJoin) -> Result<Join, CommandError> {
     match from_wire(Wire::Join(join))? {
         Command::Join(join) => Ok(join),
@@ -387,11 +388,11 @@ pub(crate) fn grant_to_wire(grant: &Grant) -> v1::MetaGrant {
 
 pub(crate) fn grant_from_wire(grant: v1::MetaGrant) -> Result<Grant, CommandError> {
     let rights = Rights::from_bits(grant.rights).ok_or(Unknown("rights"))?;
-    // A copy of its own: a slice would keep the whole frame in memory.
+    // A copy, so that the state pins no frame in memory.
     Ok(Grant { key_prefix: Bytes::copy_from_slice(&grant.key_prefix), rights })
 }
 
-/// The fields of a token that its terms are.
+/// Encodes a token's terms. The other fields of the message keep their defaults.
 pub(crate) fn terms_to_wire(terms: &TokenTerms) -> v1::MetaToken {
     let mut previous = terms.previous.iter().map(|previous| v1::MetaPreviousSecret {
         digest: Bytes::copy_from_slice(&previous.digest),

@@ -1,8 +1,8 @@
 //! The server side of `Join`. Runs on core 0 of any member.
 //!
 //! The member validates the request and forwards it to the leader of shard 0, whose state machine decides
-//! (`meta/apply_members.rs`). If the node was wiped, the same command retires its old identity, whose votes it has
-//! forgotten. A node that is or was a member receives this member's copy of the metadata instead; see `refresh`.
+//! (`node/meta/src/apply_members.rs`). If the node was wiped, the same command retires its old identity, whose votes it
+//! has forgotten. A node that is or was a member receives this member's copy of the metadata instead; see `refresh`.
 
 use std::rc::Rc;
 use std::time::Duration;

@@ -53,7 +53,7 @@ impl<R: Runtime> Compactor<R> {
         Ok(total)
     }
 
-    /// The same for this core's logs.
+    /// Like [`Self::on_node`], for this core's logs only.
     pub(crate) fn on_core(
         self: &Rc<Self>,
         checkpoints: &(impl Checkpoints<R> + Clone + 'static),

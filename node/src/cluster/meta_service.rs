@@ -251,7 +251,7 @@ fn visible_state(state: &MetaState, read: v1::ClusterRead) -> v1::MetaSnapshot {
             administered.map(|key_prefix| Grant { key_prefix, rights: Rights::ADMINISTER }).collect();
         let viewer = Permissions::of(&administered);
         let is_visible = |change: AccessChange| {
-            change.grants_at_stake(state).is_some_and(|grants| viewer.govern(grants.iter()))
+            change.affected_grants(state).is_some_and(|grants| viewer.govern(grants.iter()))
         };
         message.roles.retain(|role| is_visible(AccessChange::DeleteRole(role.name.clone())));
         message.tokens.retain(|token| is_visible(AccessChange::RevokeToken(token.name.clone())));
@@ -302,7 +302,7 @@ fn check_no_quorum_loss(state: &MetaState, node: &NodeDescription) -> Result<(),
     let is_itself = |number: NodeNumber| {
         state.member(number).is_none_or(|member| member.node.node_uuid == node.node_uuid)
     };
-    let old = match state.old_self(node) {
+    let old = match state.replaced_member(node) {
         Ok(Some(old)) if !is_itself(old) => old,
         // Rejected here, not when the command is applied: by then the holder of the name may have been reported as
         // down, and would be mistaken for the old identity.

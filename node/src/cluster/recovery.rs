@@ -18,7 +18,7 @@ use krita_raft::{Configuration, Index, ReplicaId};
 use krita_runtime::{Instant, Runtime};
 
 use crate::cluster::host::MetaGroup;
-use crate::cluster::meta_leader::health::is_heard;
+use crate::cluster::meta_leader::health::is_in_contact;
 use crate::cluster::meta_service::MetaService;
 use crate::context::{Handles, LogClock, ReplicaSet};
 use crate::peers::Peers;
@@ -61,7 +61,7 @@ impl<R: Runtime> ShardRecovery<R> {
         let state = self.replicas.cluster().ok_or_else(closed)?.state.clone();
         // Gossip is slow to declare a node dead when no other node can confirm it, so the connections decide.
         let now = self.runtime.now();
-        if let Some(up) = recovery.lost_nodes.iter().find(|node| is_heard(&self.peers, **node, now)) {
+        if let Some(up) = recovery.lost_nodes.iter().find(|node| is_in_contact(&self.peers, **node, now)) {
             return Err(Failure::invalid(format!("cannot declare node {up} lost: it is still up")));
         }
         let forced = self.replicas.with_replica(shard, |replica| force_group(replica, now, recovery, &state));

@@ -17,7 +17,7 @@ use crate::context::{Handles, ReplicaSet};
 /// How often the node compares its description with the metadata.
 const DESCRIBE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The same in a new cluster, which is not ready until all members have described themselves.
+/// The shorter interval for a new cluster, which is not ready until all members have described themselves.
 const FIRST_DESCRIBE_INTERVAL: Duration = Duration::from_millis(100);
 
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -304,7 +304,8 @@ impl<R: Runtime> StatusReporter<R> {
     }
 }
 
-/// The place of each slice, and of each shard unless the ring is plain. Released clients count the former to hash keys.
+/// The placement of each slice and, unless the ring is plain, of each shard. Released clients use the number of slices
+/// to hash keys.
 fn places(
     ring: &Ring,
     place_of: impl Fn(u32) -> v1::ShardPlace,

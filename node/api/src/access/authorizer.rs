@@ -15,7 +15,7 @@ use krita_node_base::auth::{TOKEN_BYTES_MAX, TokenDigest};
 use krita_node_base::failure::Failure;
 use krita_node_machine::versions::is_far_ahead;
 use krita_node_meta::change::MetaChange;
-use krita_node_meta::change_access::USE_NOTED_EVERY_MS;
+use krita_node_meta::change_access::USE_RECORD_INTERVAL_MS;
 use krita_node_meta::permissions::{Access, KnownSecret, Permissions};
 use krita_node_meta::{MetaState, Rights};
 use krita_proto::error::ErrorCode;
@@ -247,7 +247,7 @@ impl Authorizer {
         let Some(known) = tokens.find(digest, now_ms) else {
             return Err(unauthenticated("the token has been revoked, or has expired"));
         };
-        if now_ms >= known.last_used_ms.saturating_add(USE_NOTED_EVERY_MS)
+        if now_ms >= known.last_used_ms.saturating_add(USE_RECORD_INTERVAL_MS)
             && !self.used.borrow().contains(&known.token)
         {
             self.used.borrow_mut().insert(known.token.clone());
@@ -332,7 +332,7 @@ impl Authorizer {
     fn check_meta_change(&self, permissions: &Permissions, change: &MetaChange) -> Result<(), Failure> {
         match change {
             MetaChange::Access(change) => {
-                let affected = self.state.borrow().as_ref().and_then(|state| change.grants_at_stake(state));
+                let affected = self.state.borrow().as_ref().and_then(|state| change.affected_grants(state));
                 let is_admin_somewhere = permissions.with(Rights::ADMINISTER).next().is_some();
                 let is_admin_of_affected = affected.is_some_and(|grants| permissions.govern(grants.iter()));
                 match is_admin_somewhere
@@ -457,7 +457,7 @@ mod tests {
     const DENIED: Result<(), ErrorCode> = Err(ErrorCode::PermissionDenied);
 
     fn authorizer() -> Authorizer {
-        let authorizer = Authorizer::new(Some(TokenDigest::of("admin")), || USE_NOTED_EVERY_MS * 2);
+        let authorizer = Authorizer::new(Some(TokenDigest::of("admin")), || USE_RECORD_INTERVAL_MS * 2);
         authorizer.follow(&state_with_tokens(&[
             ("reader", "shop/", Rights::READ),
             ("writer", "shop/", Rights::WRITE),

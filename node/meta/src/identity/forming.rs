@@ -1,26 +1,26 @@
-//! Forming: how fresh nodes that name the same initial peers become one cluster, once.
+//! The protocol by which new nodes with the same initial peers form exactly one cluster.
 //!
-//! Pure: the driver carries messages and persists what it is told to (see [`Step`]). The protocol is a
-//! unanimous vote with durable promises:
+//! This module does no I/O: its caller sends the messages and persists the state that each [`Step`] specifies. The
+//! protocol is a unanimous vote with durable promises:
 //!
-//! 1. Every node asks all initial peers who they are (`Identify`) until all answer.
-//! 2. The node whose address sorts first proposes, if *all* peers are empty, name the same peers, and have
-//!    distinct names and uuids. It writes the record, with a random cluster id and everybody's uuid, to its
-//!    own disk first, then sends it to all (`Form`).
-//! 3. A node accepts, durably, only the first record that it is offered: from the expected proposer, naming
-//!    this node's own uuid and every member as this node itself saw it.
-//! 4. Once all have accepted, the record is final (`formed`). The proposer says so, and whoever asks a node
-//!    that knows it learns it.
+//! 1. Every node sends `Identify` to all initial peers until all have responded.
+//! 2. The node whose address sorts first is the proposer. It proposes if *all* peers are empty, list the same peers,
+//!    and have distinct names and UUIDs. It first persists the record, which has a random cluster id and every node's
+//!    UUID, and then sends it to all peers (`Form`).
+//! 3. A node durably accepts only the first valid record that it is offered. The record must come from the expected
+//!    proposer, and must identify this node and every other member as this node saw them.
+//! 4. Once all nodes have accepted it, the record is final (`formed`). The proposer announces this, and a node also
+//!    learns it from the `Identify` response of any peer that knows.
 //!
-//! # Why no split of the network yields two clusters
+//! # Why a network partition cannot produce two clusters
 //!
-//! A final record was accepted by every one of its members. A data directory (a uuid) accepts one record in its
-//! life. Two final records over the same initial peers would need each of these nodes to have accepted both,
-//! so every single one would have had to be wiped in between. A wiped node has a new uuid that no record
-//! names, and as long as one of the others holds a record not all are empty, so nobody proposes: it waits, and says so.
+//! Every member of a final record has accepted it, and a data directory (a UUID) accepts only one record. For two final
+//! records with the same initial peers, every node would have to accept both, and so be wiped in between. A wiped node
+//! has a new UUID that no record names. While any other node holds a record, the peers are not all empty, so no node
+//! proposes. The wiped node waits, and reports why.
 //!
-//! What this protocol gives up is progress when a data directory is lost half-way: the record that names it
-//! can neither become final nor be replaced. The text says so; the directories hold nothing yet.
+//! The price is liveness if a data directory is lost during forming: the record that names it can neither become final
+//! nor be replaced. The status explains this, and the directories hold no data yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
@@ -29,51 +29,51 @@ use krita_proto::v1;
 
 use crate::identity::{ClusterId, ClusterRecord, ClusterState, Identity, MEMBERS_MAX, Member, NodeUuid};
 
-/// What forming needs to know of the configuration.
+/// The part of the configuration that forming uses.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FormingOptions {
-    /// The cluster to be.
+    /// The name of the new cluster.
     pub cluster_name: String,
-    /// By which others reach this node; must be one of `initial_peers`, unless that is empty.
+    /// The address at which other nodes reach this one. It must be in `initial_peers`, unless that is empty.
     pub advertised_address: String,
-    /// All nodes of the cluster to be, this one included; empty = this node alone.
+    /// All founding nodes, including this one; empty = only this node.
     pub initial_peers: Vec<String>,
     /// The number of slices.
     pub shard_count: u32,
     /// This node's cores, if it is willing and able to form a cluster that shards automatically. All nodes must be.
     pub auto_shard_cores: Option<NonZeroU32>,
-    /// Wished replicas; a smaller cluster gets fewer.
+    /// The configured replication factor. It is capped at the number of nodes.
     pub replication_factor: u32,
 }
 
-/// What to do next, in this order: persist, tell [`Forming::persisted`], then send.
+/// What the caller must do next, in this order: persist, call [`Forming::persisted`], then send.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Step {
     /// Store this durably before anything else, then call [`Forming::persisted`].
     pub persist: Option<ClusterState>,
-    /// Then send these; answers come back by `on_identify_reply` and `on_form_reply`.
+    /// Then send these, and pass the responses to `on_identify_reply` and `on_form_reply`.
     pub requests: Vec<Request>,
 }
 
 /// A request to another node.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Request {
-    /// To whom.
+    /// The recipient.
     pub address: String,
-    /// What.
+    /// The message.
     pub body: RequestBody,
 }
 
-/// What to ask.
+/// The kinds of request.
 #[derive(Clone, PartialEq, Debug)]
 pub enum RequestBody {
-    /// Who are you, and are you empty?
+    /// Requests the peer's identity and its cluster record, if any.
     Identify,
-    /// Accept this record, or learn that it is final.
+    /// Proposes a record, or announces that it is final.
     Form(v1::Form),
 }
 
-/// The answer to a `Form`: persist first, call [`Forming::persisted`], then reply.
+/// The result of handling a `Form`: persist first, call [`Forming::persisted`], then reply.
 #[derive(Clone, PartialEq, Debug)]
 pub struct FormAnswer {
     /// Store this durably before the reply goes out. If that fails, reply nothing and stop.
@@ -82,33 +82,33 @@ pub struct FormAnswer {
     pub reply: v1::FormReply,
 }
 
-/// Where forming stands.
+/// The progress of forming.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FormingStatus {
-    /// One line for people, such as "waiting for quorum 1/3 ...".
+    /// A one-line summary for operators, such as "waiting for quorum 1/3 ...".
     pub text: String,
-    /// With whom this node cannot talk or agree, and why; sorted by address.
+    /// The peers that are unreachable or disagree, with the reasons, sorted by address.
     pub problems: Vec<String>,
 }
 
-/// Why forming cannot even begin: the configuration is to be corrected.
+/// A configuration error that prevents forming from starting.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct FormingError(pub String);
 
-/// The forming of one cluster, as one node sees it. Kept for the life of the process: it goes on answering.
+/// One node's state in the forming protocol. It lives as long as the process, because peers may still send requests.
 #[derive(Clone, Debug)]
 pub struct Forming {
     options: FormingOptions,
     identity: Identity,
     /// All initial peers, this node included, sorted.
     peers: Vec<String>,
-    /// What is durable here.
+    /// The persisted state.
     stored: Option<ClusterState>,
-    /// Handed out to be persisted; nothing may rest on it yet.
+    /// The state that the caller is persisting. Nothing may depend on it yet.
     pending: Option<ClusterState>,
-    /// The last answer of each other peer.
-    seen: BTreeMap<String, Seen>,
+    /// The latest response from each other peer.
+    seen: BTreeMap<String, PeerStatus>,
     /// Proposer only: the other members that have accepted the stored record since this process started.
     accepted: BTreeSet<String>,
     /// Proposer only: why a peer did not accept the record.
@@ -117,15 +117,15 @@ pub struct Forming {
 
 /// What is known of another peer.
 #[derive(Clone, Debug)]
-enum Seen {
-    /// No answer to go by, and why.
-    Silent(String),
-    /// It answered.
-    Node(SeenNode),
+enum PeerStatus {
+    /// The peer sent no usable response, for this reason.
+    Unavailable(String),
+    /// The peer identified itself.
+    Node(IdentifiedPeer),
 }
 
 #[derive(Clone, Debug)]
-struct SeenNode {
+struct IdentifiedPeer {
     node_id: String,
     node_uuid: NodeUuid,
     initial_peers: Vec<String>,
@@ -135,10 +135,10 @@ struct SeenNode {
 }
 
 impl Forming {
-    /// Begins, or goes on with what the data directory knows (`stored`).
+    /// Starts forming, or resumes from the state in the data directory (`stored`).
     ///
     /// # Errors
-    /// The configuration contradicts itself or what is stored; the text says what to correct.
+    /// The configuration is inconsistent, or conflicts with the stored state. The message explains what to correct.
     pub fn new(
         options: FormingOptions,
         identity: Identity,
@@ -160,17 +160,17 @@ impl Forming {
         })
     }
 
-    /// One round: call it at the start, after answers have come in, and about twice a second until
-    /// [`Forming::formed`]. `fresh_cluster_id` is random; only a node that proposes uses it.
+    /// Runs one round. Call it at the start, after responses arrive, and about twice a second until [`Forming::formed`]
+    /// returns the record. `fresh_cluster_id` is random, and only the proposer uses it.
     ///
-    /// Gives nothing to do while something is being persisted.
+    /// Returns an empty step while a state is being persisted.
     pub fn step(&mut self, fresh_cluster_id: ClusterId) -> Step {
         if self.pending.is_some() {
             return Step::default();
         }
         let next = match &self.stored {
             Some(state) if state.formed => return Step::default(),
-            Some(state) if self.all_accepted(&state.record) || self.someone_knows_it_final(&state.record) => {
+            Some(state) if self.all_accepted(&state.record) || self.peer_reports_final(&state.record) => {
                 Some(ClusterState { record: state.record.clone(), formed: true })
             }
             Some(_) => None,
@@ -198,14 +198,14 @@ impl Forming {
         Step { persist: next, requests }
     }
 
-    /// What [`Forming::step`] or [`Forming::on_form`] asked to persist is durable now.
+    /// Records that the state from [`Forming::step`] or [`Forming::on_form`] is now durable.
     ///
     /// # Panics
-    /// If nothing was asked.
+    /// If no state was pending.
     pub fn persisted(&mut self) {
-        let state = self.pending.take().expect("only what was asked for is persisted");
+        let state = self.pending.take().expect("a state is pending");
         if let Some(before) = &self.stored {
-            assert_eq!(before.record, state.record, "a data directory accepts one record in its life");
+            assert_eq!(before.record, state.record, "a data directory accepts only one record");
         }
         self.stored = Some(state);
     }
@@ -215,35 +215,35 @@ impl Forming {
         self.stored.as_ref().filter(|state| state.formed).map(|state| &state.record)
     }
 
-    /// Peers that say that the cluster is formed, without this data directory: it is too late to form it with them.
-    /// Empty as long as this node has accepted a record itself, or may have.
+    /// The peers that report a formed cluster that does not include this data directory, so that this node must join
+    /// instead. Empty if this node has accepted a record or is persisting one.
     pub fn formed_without_this_node(&self) -> Vec<String> {
         if self.stored.is_some() || self.pending.is_some() {
             return Vec::new();
         }
-        let is_without = |seen: &Seen| match seen {
-            Seen::Node(SeenNode { record: Some(record), formed: true, .. }) => {
+        let is_without = |seen: &PeerStatus| match seen {
+            PeerStatus::Node(IdentifiedPeer { record: Some(record), formed: true, .. }) => {
                 record.cluster_name == self.options.cluster_name
                     && record.member_by_uuid(self.identity.node_uuid).is_none()
             }
-            Seen::Node(_) | Seen::Silent(_) => false,
+            PeerStatus::Node(_) | PeerStatus::Unavailable(_) => false,
         };
         self.seen.iter().filter(|(_, seen)| is_without(seen)).map(|(address, _)| address.clone()).collect()
     }
 
-    /// An answer to Identify, or why there is none.
+    /// Handles the response to an `Identify`, or the error.
     pub fn on_identify_reply(&mut self, address: &str, reply: Result<&v1::IdentifyReply, String>) {
         if !self.others().any(|other| other == address) {
             return;
         }
         let seen = match reply.and_then(|reply| self.read_identity(address, reply)) {
-            Ok(node) => Seen::Node(node),
-            Err(reason) => Seen::Silent(reason),
+            Ok(node) => PeerStatus::Node(node),
+            Err(reason) => PeerStatus::Unavailable(reason),
         };
         self.seen.insert(address.to_owned(), seen);
     }
 
-    /// An answer to Form, or why there is none.
+    /// Handles the response to a `Form`, or the error.
     pub fn on_form_reply(&mut self, address: &str, reply: Result<&v1::FormReply, String>) {
         let Some(state) = &self.stored else { return };
         if state.formed || !self.proposes(&state.record) || !self.others().any(|other| other == address) {
@@ -257,12 +257,12 @@ impl Forming {
             Ok(reply) => {
                 self.refusals.insert(address.to_owned(), reply.reason.clone());
             }
-            // Why it cannot be reached is known from Identify.
+            // `Identify` already records why a peer is unreachable.
             Err(_) => {}
         }
     }
 
-    /// Answers another node's Identify: what is durable here, nothing else. `boot_id` is this process's.
+    /// Responds to a peer's `Identify`, using only durable state. `boot_id` identifies this process.
     pub fn on_identify(&self, boot_id: u64) -> v1::IdentifyReply {
         v1::IdentifyReply {
             node: Some(self.node_identity(boot_id)),
@@ -273,7 +273,7 @@ impl Forming {
         }
     }
 
-    /// Who this node is, for a hello. Cluster id and number are set once the cluster is formed.
+    /// This node's identity, for a handshake. The cluster id and the node number are set once the cluster is formed.
     pub fn node_identity(&self, boot_id: u64) -> v1::NodeIdentity {
         let member = self.formed().and_then(|record| record.member_by_uuid(self.identity.node_uuid));
         v1::NodeIdentity {
@@ -286,9 +286,9 @@ impl Forming {
         }
     }
 
-    /// Answers another node's Form; `from` is who its hello said it is.
+    /// Handles a peer's `Form`. `from` is the identity from the peer's handshake.
     pub fn on_form(&mut self, from: &v1::NodeIdentity, form: &v1::Form) -> FormAnswer {
-        match self.judge(from, form) {
+        match self.validate_proposal(from, form) {
             Ok(persist) => {
                 self.pending.clone_from(&persist);
                 FormAnswer { persist, reply: v1::FormReply { accepted: true, reason: String::new() } }
@@ -297,14 +297,14 @@ impl Forming {
         }
     }
 
-    /// Where it stands, for people.
+    /// The progress of forming, for operators.
     pub fn status(&self) -> FormingStatus {
         if let Some(record) = self.formed() {
             let text =
                 format!("cluster \"{}\" is formed with {} nodes", record.cluster_name, record.members.len());
             return FormingStatus { text, problems: Vec::new() };
         }
-        if let Some(problem) = self.own_loss() {
+        if let Some(problem) = self.lost_own_directory() {
             return FormingStatus { text: problem.clone(), problems: vec![problem] };
         }
         let mut problems = Vec::new();
@@ -334,14 +334,14 @@ impl Forming {
         self.proposes(record) && self.others().all(|address| self.accepted.contains(address))
     }
 
-    fn someone_knows_it_final(&self, record: &ClusterRecord) -> bool {
+    fn peer_reports_final(&self, record: &ClusterRecord) -> bool {
         self.seen.values().any(|seen| match seen {
-            Seen::Node(node) => node.formed && node.record.as_ref() == Some(record),
-            Seen::Silent(_) => false,
+            PeerStatus::Node(node) => node.formed && node.record.as_ref() == Some(record),
+            PeerStatus::Unavailable(_) => false,
         })
     }
 
-    /// The record that this node proposes, if it is the one to propose and nothing stands in the way.
+    /// The record to propose, if this node is the proposer and no peer has an obstacle.
     fn proposal(&self, cluster_id: ClusterId) -> Option<ClusterState> {
         let proposes = self.peers.first() == Some(&self.options.advertised_address);
         if !proposes || self.others().any(|address| self.obstacle(address).is_some()) {
@@ -358,15 +358,15 @@ impl Forming {
             auto_shards: self.auto_shards(),
             replication_factor,
         };
-        // Alone there is nobody to wait for.
+        // A single node needs no other acceptance.
         Some(ClusterState { record, formed: self.peers.len() == 1 })
     }
 
     /// One shard per core of the cluster, if every node can shard automatically.
     fn auto_shards(&self) -> Option<u32> {
         let others = self.others().map(|address| match self.seen.get(address)? {
-            Seen::Node(node) => node.auto_shard_cores,
-            Seen::Silent(_) => None,
+            PeerStatus::Node(node) => node.auto_shard_cores,
+            PeerStatus::Unavailable(_) => None,
         });
         let mut nodes = others.chain([self.options.auto_shard_cores]);
         let cores = nodes.try_fold(0, |sum: u32, cores| Some(sum.saturating_add(cores?.get())))?;
@@ -375,8 +375,8 @@ impl Forming {
 
     fn member(&self, number: u32, address: &str) -> Member {
         let (node_id, node_uuid) = match self.seen.get(address) {
-            Some(Seen::Node(node)) => (node.node_id.clone(), node.node_uuid),
-            Some(Seen::Silent(_)) | None => {
+            Some(PeerStatus::Node(node)) => (node.node_id.clone(), node.node_uuid),
+            Some(PeerStatus::Unavailable(_)) | None => {
                 assert_eq!(address, self.options.advertised_address, "all others have been seen");
                 (self.identity.node_id.clone(), self.identity.node_uuid)
             }
@@ -388,8 +388,12 @@ impl Forming {
         replication_factor(&self.options, &self.peers)
     }
 
-    /// Whether to accept a record: what to persist first, if anything, or why not.
-    fn judge(&self, from: &v1::NodeIdentity, form: &v1::Form) -> Result<Option<ClusterState>, String> {
+    /// Validates a proposal. Returns the state to persist before accepting it, if any, or the reason for rejecting it.
+    fn validate_proposal(
+        &self,
+        from: &v1::NodeIdentity,
+        form: &v1::Form,
+    ) -> Result<Option<ClusterState>, String> {
         if self.pending.is_some() {
             return Err("is busy storing a cluster record: retry".to_owned());
         }
@@ -409,14 +413,14 @@ impl Forming {
                 Err("has never accepted this cluster record: its data directory has been replaced".to_owned())
             }
             None => {
-                self.judge_new(&record)?;
+                self.validate_new_record(&record)?;
                 Ok(Some(ClusterState { record, formed: false }))
             }
         }
     }
 
-    /// A record must be the very one that this node would have proposed in the proposer's place.
-    fn judge_new(&self, record: &ClusterRecord) -> Result<(), String> {
+    /// Checks that the record is the one that this node would have proposed.
+    fn validate_new_record(&self, record: &ClusterRecord) -> Result<(), String> {
         let options = &self.options;
         if record.cluster_name != options.cluster_name {
             return Err(format!("is configured for cluster \"{}\"", options.cluster_name));
@@ -441,16 +445,18 @@ impl Forming {
                 (&self.identity.node_id, self.identity.node_uuid)
             } else {
                 match self.seen.get(&member.address) {
-                    Some(Seen::Node(node)) if node.record.as_ref().is_none_or(|held| held == record) => {
+                    Some(PeerStatus::Node(node))
+                        if node.record.as_ref().is_none_or(|held| held == record) =>
+                    {
                         (&node.node_id, node.node_uuid)
                     }
-                    Some(Seen::Node(_)) => {
+                    Some(PeerStatus::Node(_)) => {
                         return Err(format!(
                             "reports that {} holds a different cluster record",
                             member.address
                         ));
                     }
-                    Some(Seen::Silent(reason)) => {
+                    Some(PeerStatus::Unavailable(reason)) => {
                         return Err(format!("cannot reach {}: {reason}", member.address));
                     }
                     None => return Err(format!("has not reached {} yet", member.address)),
@@ -466,7 +472,7 @@ impl Forming {
         Ok(())
     }
 
-    fn read_identity(&self, address: &str, reply: &v1::IdentifyReply) -> Result<SeenNode, String> {
+    fn read_identity(&self, address: &str, reply: &v1::IdentifyReply) -> Result<IdentifiedPeer, String> {
         let node = reply.node.as_ref().ok_or("its response does not identify the node")?;
         let node_uuid = NodeUuid::from_bytes(&node.node_uuid).ok_or("its response has no node UUID")?;
         if node_uuid == self.identity.node_uuid {
@@ -483,7 +489,7 @@ impl Forming {
         if reply.initial_peers.len() > MEMBERS_MAX {
             return Err("its response lists too many peers".to_owned());
         }
-        Ok(SeenNode {
+        Ok(IdentifiedPeer {
             node_id: node.node_id.clone(),
             node_uuid,
             initial_peers: reply.initial_peers.clone(),
@@ -493,12 +499,12 @@ impl Forming {
         })
     }
 
-    /// Why the cluster cannot form with this peer as it was seen last; `None` if nothing stands in the way.
+    /// Why the peer's latest response prevents forming, or `None` if it does not.
     fn obstacle(&self, address: &str) -> Option<String> {
         let node = match self.seen.get(address) {
             None => return Some("has not answered yet".to_owned()),
-            Some(Seen::Silent(reason)) => return Some(reason.clone()),
-            Some(Seen::Node(node)) => node,
+            Some(PeerStatus::Unavailable(reason)) => return Some(reason.clone()),
+            Some(PeerStatus::Node(node)) => node,
         };
         match (&self.stored, &node.record) {
             (Some(own), held) => {
@@ -516,12 +522,12 @@ impl Forming {
             (None, None) if node.initial_peers != self.peers => {
                 Some(format!("is configured with different initial peers: {}", node.initial_peers.join(", ")))
             }
-            (None, None) => self.twin_of(address, node),
+            (None, None) => self.duplicate_of(address, node),
         }
     }
 
-    /// Two peers with one name or one uuid cannot be told apart later.
-    fn twin_of(&self, address: &str, node: &SeenNode) -> Option<String> {
+    /// Reports a peer whose name or UUID duplicates another node's, since the two could not be distinguished later.
+    fn duplicate_of(&self, address: &str, node: &IdentifiedPeer) -> Option<String> {
         if node.node_id == self.identity.node_id {
             return Some(format!(
                 "has the same node_id as this node, \"{}\": each node needs its own",
@@ -529,7 +535,7 @@ impl Forming {
             ));
         }
         self.seen.iter().find_map(|(other, seen)| match seen {
-            Seen::Node(twin) if other != address => {
+            PeerStatus::Node(twin) if other != address => {
                 let one = if twin.node_uuid == node.node_uuid {
                     "data directory (copied?)"
                 } else if twin.node_id == node.node_id {
@@ -539,18 +545,20 @@ impl Forming {
                 };
                 Some(format!("has the same {one} as {other}: each node needs its own"))
             }
-            Seen::Node(_) | Seen::Silent(_) => None,
+            PeerStatus::Node(_) | PeerStatus::Unavailable(_) => None,
         })
     }
 
-    /// Whether a peer's record knows this node's address under another uuid, or this uuid, of which this data
-    /// directory knows nothing.
-    fn own_loss(&self) -> Option<String> {
+    /// Detects that this node has lost its data directory. It stores no record, yet a peer's record lists its address,
+    /// either with another UUID or in a formed cluster.
+    fn lost_own_directory(&self) -> Option<String> {
         if self.stored.is_some() || self.pending.is_some() {
             return None;
         }
         self.seen.values().find_map(|seen| {
-            let Seen::Node(SeenNode { record: Some(record), formed, .. }) = seen else { return None };
+            let PeerStatus::Node(IdentifiedPeer { record: Some(record), formed, .. }) = seen else {
+                return None;
+            };
             let member = record.member_by_address(&self.options.advertised_address)?;
             let lost = member.node_uuid != self.identity.node_uuid || *formed;
             lost.then(|| format!("this node, {}", lost_directory(&member.node_id)))
@@ -558,8 +566,8 @@ impl Forming {
     }
 }
 
-/// "waiting for quorum 1/3", with whom this node cannot talk, and why. For a cluster that is forming and for one
-/// that has formed.
+/// Formats "waiting for quorum 1/3", followed by the problem with each unreachable peer. Used both during and after
+/// forming.
 pub fn waiting_for_quorum(reachable: usize, total: usize, problems: &[String]) -> String {
     let mut text = format!("waiting for quorum {reachable}/{total}");
     for (position, problem) in problems.iter().enumerate() {
@@ -645,7 +653,7 @@ fn check_stored(
     Ok(())
 }
 
-/// As many copies as are wanted, or as there are nodes.
+/// The configured factor, capped at the number of nodes.
 fn replication_factor(options: &FormingOptions, peers: &[String]) -> u32 {
     // At most MEMBERS_MAX peers.
     options.replication_factor.min(peers.len() as u32)

@@ -1,8 +1,8 @@
-//! Who a node is and which cluster it belongs to: two small files at the top of the data directory.
+//! A node's identity and its cluster record: two small files at the top of the data directory.
 //!
-//! `identity` is created when the data directory is first used; its random uuid tells a node from a
-//! wiped one with the same name. `cluster` holds the record of the cluster, from the moment the node accepted
-//! it (see [`crate::identity::forming`]). Both are replaced whole and durably, or not at all.
+//! `identity` is created when the data directory is first used. Its random UUID distinguishes a node from a wiped one
+//! with the same name. `cluster` holds the cluster record once the node has accepted it (see [`forming`]). Each file is
+//! replaced atomically and durably.
 //!
 //! ```text
 //! offset  size  field, little-endian
@@ -17,9 +17,9 @@
 //!                   1: 2 (joined), the node's number (4), then the krita.v1.ClusterRecord that others formed
 //! ```
 //!
-//! Each stands twice ([`krita_node_base::twin_files`]), so that a damaged one is written again from the other. Where
-//! neither is whole, foreign, newer or damaged, that is an error that names the file, and nothing here repairs,
-//! replaces or removes it: it may be the only trace of what the node promised.
+//! Each file is stored twice ([`krita_node_base::twin_files`]), and a corrupt copy is restored from the other. If
+//! neither copy is usable, because it is foreign, newer or corrupt, the error names the file. This module never
+//! repairs, replaces or removes such a file: it may be the only evidence of what the node has promised.
 
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
@@ -33,13 +33,13 @@ use prost::Message;
 
 pub mod forming;
 
-/// The file that says who the node is.
+/// The file with the node's name and UUID.
 pub const IDENTITY_FILE: &str = "identity";
 
-/// The file that says which cluster it belongs to.
+/// The file with the cluster record.
 pub const CLUSTER_FILE: &str = "cluster";
 
-/// Most members of a cluster record.
+/// The maximum number of members in a cluster record.
 pub const MEMBERS_MAX: usize = 1024;
 
 const FORMAT_VERSION: u32 = 1;
@@ -58,7 +58,7 @@ pub enum FormatMark {
     HashRanges = 4,
 }
 
-/// How the body of the cluster file of a node that joined begins.
+/// The first byte of the cluster file's body on a node that joined an existing cluster.
 const JOINED: u8 = 2;
 
 const HEADER_BYTES: usize = 20;
@@ -66,21 +66,21 @@ const FILE_BYTES_MAX: usize = 1024 * 1024;
 const IDENTITY_MAGIC: [u8; 8] = *b"KRITAIDN";
 const CLUSTER_MAGIC: [u8; 8] = *b"KRITACLU";
 
-/// 16 random bytes that name one data directory, for ever.
+/// 16 random bytes that permanently identify a data directory.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeUuid(pub [u8; 16]);
 
-/// 16 random bytes that name one cluster, for ever.
+/// 16 random bytes that permanently identify a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub [u8; 16]);
 
 impl NodeUuid {
-    /// Reads it from a message.
+    /// Decodes the wire form; `None` unless it has 16 bytes.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         bytes.try_into().ok().map(Self)
     }
 
-    /// For a message.
+    /// The wire form.
     pub fn to_bytes(self) -> Bytes {
         Bytes::copy_from_slice(&self.0)
     }
@@ -92,12 +92,12 @@ impl NodeUuid {
 }
 
 impl ClusterId {
-    /// Reads it from a message.
+    /// Decodes the wire form; `None` unless it has 16 bytes.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         bytes.try_into().ok().map(Self)
     }
 
-    /// For a message.
+    /// The wire form.
     pub fn to_bytes(self) -> Bytes {
         Bytes::copy_from_slice(&self.0)
     }
@@ -153,12 +153,12 @@ fn write_uuid(bytes: &[u8; 16], f: &mut fmt::Formatter<'_>) -> fmt::Result {
     Ok(())
 }
 
-/// Who a node is. Made once, with its data directory.
+/// A node's identity. It is created once, with the data directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Identity {
-    /// The node's name, as configured when the directory was made.
+    /// The node's name, as configured when the directory was created.
     pub node_id: String,
-    /// Tells this data directory from every other.
+    /// Identifies this data directory.
     pub node_uuid: NodeUuid,
 }
 
@@ -171,11 +171,11 @@ pub struct Member {
     pub node_id: String,
     /// The data directory that may vote under this number; no other may.
     pub node_uuid: NodeUuid,
-    /// Where others reach it.
+    /// Its advertised address.
     pub address: String,
 }
 
-/// What is fixed when a cluster is formed.
+/// The facts that are fixed when a cluster is formed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterRecord {
     /// Guards against talking to the wrong cluster.
@@ -215,7 +215,7 @@ impl ClusterRecord {
     }
 }
 
-/// A message holds no valid cluster record; says why.
+/// Why a message is not a valid cluster record.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("cluster record: {0}")]
 pub struct InvalidRecord(pub &'static str);
@@ -295,7 +295,7 @@ impl TryFrom<&v1::ClusterRecord> for ClusterRecord {
     }
 }
 
-/// What a node durably knows of its cluster.
+/// A founding node's durable state in the forming protocol.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterState {
     /// The only record that this data directory will ever accept.
@@ -304,7 +304,7 @@ pub struct ClusterState {
     pub formed: bool,
 }
 
-/// A cluster that others have formed, and that this node has joined.
+/// The durable state of a node that joined an existing cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Joined {
     /// This node's number in it; greater than any in the record.
@@ -313,24 +313,24 @@ pub struct Joined {
     pub record: ClusterRecord,
 }
 
-/// What the file of the cluster holds.
+/// The content of the cluster file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Origin {
-    /// The node is one of those that form the cluster.
+    /// The node is a founding member.
     Founder(ClusterState),
-    /// It came later.
+    /// The node joined later.
     Joined(Joined),
 }
 
 /// Why the data directory cannot be used. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The disk failed, or refused.
+    /// A disk operation failed.
     #[error("{}: {source}", path.display())]
     Io {
         /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
     /// The file is not one of Krita's.
@@ -356,7 +356,7 @@ pub enum IdentityError {
     Corrupt {
         /// The file.
         path: PathBuf,
-        /// What does not fit.
+        /// The check that failed.
         reason: &'static str,
     },
     /// The directory belongs to another node.
@@ -367,12 +367,12 @@ pub enum IdentityError {
     OtherNode {
         /// The identity file.
         path: PathBuf,
-        /// Whose it is.
+        /// The node id in the file.
         recorded: String,
-        /// Who asks.
+        /// The configured node id.
         configured: String,
     },
-    /// Not a fresh directory, but without identity.
+    /// The directory contains data but no identity file.
     #[error(
         "{} contains \"{found}\" but no identity file, so it is not a new data directory: restore its identity file, \
          or choose an empty directory",
@@ -381,13 +381,13 @@ pub enum IdentityError {
     NotFresh {
         /// The data directory.
         directory: PathBuf,
-        /// One thing that it holds.
+        /// The name of one of its entries.
         found: String,
     },
 }
 
-/// Reads the directory's identity; `None` if the directory is fresh. Changes nothing, so that it may be asked before
-/// the lock is taken, which leaves a file behind. `logs` are files that the node writes besides, wherever they are.
+/// Reads the directory's identity; `None` if the directory is new. It changes nothing, so the caller can use it before
+/// taking the directory's lock, which creates a file. `logs` are the node's log files, which may be in the directory.
 ///
 /// # Errors
 /// The directory is not this node's, or cannot be used.
@@ -418,8 +418,8 @@ async fn find_identity<R: Disk>(
     Ok(Some(found))
 }
 
-/// Reads the directory's identity, or makes it if the directory is fresh; durable on return. The caller holds
-/// the directory's lock.
+/// Reads the directory's identity, or creates it if the directory is new; durable on return. The caller holds the
+/// directory's lock.
 ///
 /// # Errors
 /// The directory is not this node's, or cannot be used; then nothing was written.
@@ -458,7 +458,7 @@ pub async fn exclude_older_releases<R: Disk>(
     twin_files::replace(runtime, &path, &content).await.map_err(|source| IdentityError::Io { path, source })
 }
 
-/// Reads what the directory knows of its cluster; `None` before it accepted a record or joined. The caller holds the
+/// Reads the cluster file; `None` if the node has neither accepted a record nor joined. The caller holds the
 /// directory's lock.
 ///
 /// # Errors
@@ -470,10 +470,10 @@ pub async fn load_cluster<R: Disk>(runtime: &R, directory: &Path) -> Result<Opti
     found.mend(runtime).await.map(Some).map_err(|source| IdentityError::Io { path, source })
 }
 
-/// Replaces what the directory knows of its cluster; durable on return.
+/// Replaces the cluster file; durable on return.
 ///
 /// # Errors
-/// The disk failed: the old or the new state is there, whole.
+/// The disk failed. The file holds either the old or the new state, intact.
 pub async fn store_cluster<R: Disk>(
     runtime: &R,
     directory: &Path,
@@ -482,10 +482,10 @@ pub async fn store_cluster<R: Disk>(
     write_checked(runtime, &directory.join(CLUSTER_FILE), &CLUSTER_MAGIC, &encode_cluster(state)).await
 }
 
-/// Notes that this node has joined a cluster; durable on return. The directory knows of no other.
+/// Records that this node has joined a cluster; durable on return. The directory must not belong to another cluster.
 ///
 /// # Errors
-/// The disk failed: it is noted or it is not.
+/// The disk failed. The record may or may not have been stored.
 pub async fn store_joined<R: Disk>(
     runtime: &R,
     directory: &Path,
@@ -494,13 +494,13 @@ pub async fn store_joined<R: Disk>(
     write_checked(runtime, &directory.join(CLUSTER_FILE), &CLUSTER_MAGIC, &encode_joined(joined)).await
 }
 
-/// A new identity in a directory with data would give old logs a new owner.
+/// Fails unless the directory is new. A new identity in a directory with data would give old logs a new owner.
 async fn refuse_unless_fresh<R: Disk>(
     runtime: &R,
     directory: &Path,
     logs: &[&Path],
 ) -> Result<(), IdentityError> {
-    // Also those that were put aside, as `krita.log.1`.
+    // This includes rotated logs, such as `krita.log.1`.
     let is_log = |name: &str| {
         logs.iter().any(|log| {
             let is_here = log.parent().is_some_and(|folder| is_same(folder, directory));
@@ -512,7 +512,7 @@ async fn refuse_unless_fresh<R: Disk>(
     let names = names.map_err(|source| IdentityError::Io { path: directory.to_owned(), source })?;
     for name in names {
         let name = name.file_name().unwrap_or(name.as_os_str()).to_string_lossy().into_owned();
-        // What a first start that was killed early, the lock, or a new file system leaves behind.
+        // These are left by an interrupted first start, the lock, or a new file system.
         let harmless = name.starts_with(IDENTITY_FILE)
             || name.trim_start_matches('.').to_ascii_lowercase().starts_with("lock")
             || name == "lost+found"
@@ -541,6 +541,7 @@ fn encode_identity(identity: &Identity) -> Vec<u8> {
     body
 }
 
+/// Decodes the body of the identity file. The error describes the corruption.
 pub fn decode_identity(body: &[u8]) -> Result<Identity, &'static str> {
     let (uuid, node_id) = body.split_first_chunk::<16>().ok_or("the node UUID is truncated")?;
     let node_id = std::str::from_utf8(node_id).map_err(|_| "the node id is not UTF-8")?;
@@ -560,6 +561,7 @@ fn encode_joined(joined: &Joined) -> Vec<u8> {
     body
 }
 
+/// Decodes the body of the cluster file. The error describes the corruption.
 pub fn decode_cluster(body: &[u8]) -> Result<Origin, &'static str> {
     match body {
         [formed @ (0 | 1), record @ ..] => {
@@ -633,7 +635,7 @@ fn unseal<'a>(path: &Path, magic: &[u8; 8], content: &'a [u8]) -> Result<&'a [u8
         return Err(IdentityError::Foreign(path.to_owned()));
     }
     let field = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
-    // The format comes before the checksum, since a newer format may check itself otherwise.
+    // Check the format before the checksum, because a newer format may use another checksum.
     let format = field(8);
     if !(FORMAT_VERSION..=FORMAT_MAX).contains(&format) {
         return Err(IdentityError::Newer { path: path.to_owned(), format });

@@ -1,4 +1,4 @@
-//! The two files: what is written is read again, and nothing foreign, newer or damaged is ever touched.
+//! Tests of the identity and cluster files: they round-trip, and a foreign, newer or corrupt file is never modified.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Small files in memory. The rest of a disk is not used here.
+/// An in-memory disk that supports only small files.
 #[derive(Default)]
 struct SmallFiles {
     files: RefCell<BTreeMap<PathBuf, Vec<u8>>>,
@@ -99,7 +99,7 @@ impl Disk for SmallFiles {
     }
 }
 
-/// Nothing here ever waits.
+/// Runs a future that completes immediately.
 fn now<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => value,
@@ -134,7 +134,7 @@ fn state() -> ClusterState {
 }
 
 #[test]
-fn an_identity_is_made_once() {
+fn identity_is_created_once() {
     let disk = SmallFiles::default();
     let made = load(&disk, "node1").expect("fresh");
     assert_eq!(load(&disk, "node1").expect("again"), made);
@@ -144,7 +144,7 @@ fn an_identity_is_made_once() {
     );
     let shown = made.node_uuid.to_string();
     assert_eq!((shown.len(), &shown[14..15]), (36, "4"), "{shown}");
-    let error = load(&disk, "node2").expect_err("another's").to_string();
+    let error = load(&disk, "node2").expect_err("another node's directory").to_string();
     assert!(error.contains("/data/identity was created for node_id \"node1\""), "{error}");
 }
 
@@ -174,7 +174,7 @@ fn a_directory_with_data_but_without_identity_is_left_alone() {
 }
 
 #[test]
-fn the_cluster_record_survives_and_its_change_to_formed_too() {
+fn cluster_state_round_trips() {
     let disk = SmallFiles::default();
     assert!(matches!(now(load_cluster(&disk, &directory())), Ok(None)));
     for formed in [false, true] {
@@ -186,42 +186,42 @@ fn the_cluster_record_survives_and_its_change_to_formed_too() {
 }
 
 #[test]
-fn a_damaged_file_is_written_again_from_its_twin() {
+fn corrupt_file_is_restored_from_its_copy() {
     let disk = SmallFiles::default();
     let made = load(&disk, "node1").expect("fresh");
     now(store_cluster(&disk, &directory(), &state())).expect("stored");
-    let whole = disk.files.borrow().clone();
-    assert_eq!(whole.len(), 4, "two files, each twice");
-    let damages: [fn(&mut Vec<u8>); 4] =
+    let intact = disk.files.borrow().clone();
+    assert_eq!(intact.len(), 4, "two files, each twice");
+    let corruptions: [fn(&mut Vec<u8>); 4] =
         [|file| file.clear(), |file| file[30] ^= 1, |file| file[8] = 9, |file| file.truncate(25)];
-    for path in whole.keys() {
-        for damage in damages {
-            damage(disk.files.borrow_mut().get_mut(path).expect("it is there"));
-            assert_eq!(load(&disk, "node1").expect("one of them is whole"), made);
-            let cluster = now(load_cluster(&disk, &directory())).expect("one of them is whole");
+    for path in intact.keys() {
+        for corrupt_file in corruptions {
+            corrupt_file(disk.files.borrow_mut().get_mut(path).expect("it is there"));
+            assert_eq!(load(&disk, "node1").expect("one copy is intact"), made);
+            let cluster = now(load_cluster(&disk, &directory())).expect("one copy is intact");
             assert_eq!(cluster, Some(Origin::Founder(state())));
-            assert_eq!(*disk.files.borrow(), whole);
+            assert_eq!(*disk.files.borrow(), intact);
         }
         disk.files.borrow_mut().remove(path);
         assert_eq!(load(&disk, "node1").expect("the other is there"), made);
         now(load_cluster(&disk, &directory())).expect("the other is there");
-        assert_eq!(*disk.files.borrow(), whole);
+        assert_eq!(*disk.files.borrow(), intact);
     }
-    // A crash between the two: the first is the newer.
+    // After a crash between the two writes, the first copy is the newer one.
     let formed = ClusterState { formed: true, ..state() };
     let newer = seal(&CLUSTER_MAGIC, &encode_cluster(&formed));
     disk.files.borrow_mut().insert(directory().join(CLUSTER_FILE), newer);
-    assert_eq!(now(load_cluster(&disk, &directory())).expect("whole"), Some(Origin::Founder(formed)));
-    // Both damaged: nobody makes up who the node is.
+    assert_eq!(now(load_cluster(&disk, &directory())).expect("intact"), Some(Origin::Founder(formed)));
+    // If both copies are corrupt, loading fails instead of creating a new identity.
     disk.files.borrow_mut().values_mut().for_each(|file| file[30] ^= 1);
-    let damaged = disk.files.borrow().clone();
+    let corrupted = disk.files.borrow().clone();
     assert!(matches!(load(&disk, "node1"), Err(IdentityError::Corrupt { .. })));
     assert!(matches!(now(load_cluster(&disk, &directory())), Err(IdentityError::Corrupt { .. })));
-    assert_eq!(*disk.files.borrow(), damaged);
+    assert_eq!(*disk.files.borrow(), corrupted);
 }
 
 #[test]
-fn newer_and_foreign_files_are_told_apart_and_not_touched() {
+fn unusable_files_are_classified_and_left_unchanged() {
     let read = |content: &[u8]| {
         let disk = SmallFiles::default();
         disk.files.borrow_mut().insert(directory().join(IDENTITY_FILE), content.to_vec());
@@ -269,12 +269,12 @@ fn records_from_messages_are_checked() {
 proptest! {
     /// A flipped byte anywhere in either file is an error, and never a panic or another identity.
     #[test]
-    fn damage_is_always_seen(at in any::<prop::sample::Index>(), change in 1..=255u8, cut in any::<bool>()) {
+    fn corruption_is_always_detected(at in any::<prop::sample::Index>(), change in 1..=255u8, cut in any::<bool>()) {
         let path = PathBuf::from("x");
         let identity = Identity { node_id: "node1".to_owned(), node_uuid: NodeUuid([3; 16]) };
         for (magic, body) in [(IDENTITY_MAGIC, encode_identity(&identity)), (CLUSTER_MAGIC, encode_cluster(&state()))] {
             let mut content = seal(&magic, &body);
-            prop_assert_eq!(unseal(&path, &magic, &content).expect("whole"), &body[..]);
+            prop_assert_eq!(unseal(&path, &magic, &content).expect("intact"), &body[..]);
             let position = at.index(content.len());
             if cut {
                 content.truncate(position);
@@ -293,7 +293,7 @@ proptest! {
 }
 
 #[test]
-fn what_a_node_joined_survives_and_is_no_founders() {
+fn joined_state_round_trips_and_rejects_founder_numbers() {
     let disk = SmallFiles::default();
     let record = state().record;
     let founders = u32::try_from(record.members.len()).expect("few");

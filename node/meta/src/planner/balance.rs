@@ -1,4 +1,4 @@
-//! Uneven loads: single replicas go from the fullest node to the emptiest, until all are within their bounds.
+//! Balances replicas: moves them one at a time from the fullest node to the emptiest, until all are within bounds.
 
 use std::ops::RangeInclusive;
 
@@ -8,65 +8,64 @@ use crate::planner::quota::SCALE;
 use crate::planner::score::{mix, score};
 use crate::planner::table::Table;
 
-/// Of how many shards that could move the best one is chosen.
+/// The maximum number of movable shards that are compared for one move.
 const CANDIDATES_MAX: usize = 64;
 
-/// How many shards of a node are looked at for one move.
+/// The maximum number of a node's shards that are examined for one move.
 const SHARDS_TRIED_MAX: usize = 4096;
 
-/// How many other nodes are tried when the fullest and the emptiest cannot help each other.
+/// The maximum number of partner nodes that are tried for one unbalanced node.
 const PARTNERS_MAX: usize = 64;
 
-/// The same where a third node takes part.
+/// The maximum number of partners that are tried for a move via a third node.
 const DETOURS_MAX: usize = 4;
 
-/// See the module. Every move is between nodes whose surpluses differ by more than the shard's size, so that the
-/// sum of their squares falls.
+/// Plans balancing moves. Each move is between nodes whose surpluses differ by more than the shard's size, so the sum
+/// of the squared surpluses decreases.
 pub(super) fn balance(table: &mut Table<'_>) {
     let mut is_stuck = vec![false; table.nodes.len()];
-    while !table.is_spent() {
-        let Some((at, is_above)) = worst(table, &is_stuck) else { break };
+    while !table.is_limit_reached() {
+        let Some((at, is_above)) = most_unbalanced(table, &is_stuck) else { break };
         let moved = if is_above { relieve(table, at) } else { fill(table, at) };
         is_stuck[at as usize] = !moved;
     }
     let nodes = is_stuck.iter().filter(|stuck| **stuck).count() as u64;
-    // While changes are under way, that some wait is no news.
-    // Unequal shards leave a remainder by design.
+    // An imbalance is expected while moves are running, and among shards of unequal size.
     if nodes > 0 && !table.is_weighted && table.nodes.iter().all(|node| node.moves == 0) {
         table.findings.push(Finding::Uneven { nodes });
     }
 }
 
 /// The node that is the furthest out of its bounds, and whether above them.
-fn worst(table: &Table<'_>, is_stuck: &[bool]) -> Option<(u32, bool)> {
-    let mut worst = None;
+fn most_unbalanced(table: &Table<'_>, is_stuck: &[bool]) -> Option<(u32, bool)> {
+    let mut most_unbalanced = None;
     let mut excess_max = 0;
     for (at, node) in (0..).zip(&table.nodes) {
         let surplus = node.surplus();
         let excess = surplus.abs() - table.data_band(node.share);
         let is_above = surplus > 0;
-        let can = if is_above { gives(table, at) } else { takes(table, at) };
+        let can = if is_above { can_give(table, at) } else { can_take(table, at) };
         if excess > excess_max && can && !is_stuck[at as usize] {
             excess_max = excess;
-            worst = Some((at, is_above));
+            most_unbalanced = Some((at, is_above));
         }
     }
-    worst
+    most_unbalanced
 }
 
-/// Its replicas may move to balance: it is neither leaving (that is repair) nor silent, nor part of as many changes as
-/// it may be.
-fn gives(table: &Table<'_>, at: u32) -> bool {
+/// Whether balancing may move replicas off the node. It must be live, not leaving (repair handles that), and below its
+/// limit of concurrent moves.
+fn can_give(table: &Table<'_>, at: u32) -> bool {
     let node = &table.nodes[at as usize];
     node.holds && node.live && !table.is_saturated(at)
 }
 
-fn takes(table: &Table<'_>, at: u32) -> bool {
+fn can_take(table: &Table<'_>, at: u32) -> bool {
     table.nodes[at as usize].receives && !table.is_saturated(at)
 }
 
-/// From above a share to below one. Two nodes on the same side must not help each other while those on the other side
-/// are only busy: the replica would have to move twice.
+/// Whether a move improves the balance. It must go from a node above its share to one below. A move between two nodes
+/// on the same side, while those on the other side are merely busy, would make the replica move twice.
 fn helps(table: &Table<'_>, from: u32, to: u32) -> bool {
     let is_across = table.nodes[from as usize].surplus() > 0 && table.nodes[to as usize].surplus() < 0;
     is_across && (table.is_weighted || size_max(table, from, to) >= SCALE as i64)
@@ -84,15 +83,15 @@ fn relieve(table: &mut Table<'_>, from: u32) -> bool {
             .then(|| table.nodes[to as usize].surplus())
     });
     partners.iter().any(|to| move_one(table, from, *to))
-        || partners.iter().take(DETOURS_MAX).any(|to| move_by_way(table, from, *to))
+        || partners.iter().take(DETOURS_MAX).any(|to| move_via_third_node(table, from, *to))
 }
 
 fn fill(table: &mut Table<'_>, to: u32) -> bool {
     let partners = partners(table, to, |table, from| {
-        (gives(table, from) && helps(table, from, to)).then(|| -table.nodes[from as usize].surplus())
+        (can_give(table, from) && helps(table, from, to)).then(|| -table.nodes[from as usize].surplus())
     });
     partners.iter().any(|from| move_one(table, *from, to))
-        || partners.iter().take(DETOURS_MAX).any(|from| move_by_way(table, *from, to))
+        || partners.iter().take(DETOURS_MAX).any(|from| move_via_third_node(table, *from, to))
 }
 
 /// The nodes that can help, the best first.
@@ -113,35 +112,35 @@ fn partners(table: &mut Table<'_>, of: u32, key: impl Fn(&Table<'_>, u32) -> Opt
 fn move_one(table: &mut Table<'_>, from: u32, to: u32) -> bool {
     let sizes = 1..=size_max(table, from, to);
     match movable(table, (from, to), &sizes, None) {
-        Some(place) => {
-            table.change(place, Some(from), Some(to), Reason::Balance);
+        Some(row) => {
+            table.change(row, Some(from), Some(to), Reason::Balance);
             true
         }
         None => false,
     }
 }
 
-/// Where no shard of `from` can go to `to`: one of `from` goes to a third node, and one of that node to `to`.
-fn move_by_way(table: &mut Table<'_>, from: u32, to: u32) -> bool {
+/// Moves a replica from `from` to a third node, and one from that node to `to`. Used if no direct move is possible.
+fn move_via_third_node(table: &mut Table<'_>, from: u32, to: u32) -> bool {
     let is_third =
-        |table: &Table<'_>, at: u32| at != from && at != to && gives(table, at) && takes(table, at);
+        |table: &Table<'_>, at: u32| at != from && at != to && can_give(table, at) && can_take(table, at);
     let thirds: Vec<u32> =
         (0..table.nodes.len() as u32).filter(|at| is_third(table, *at)).take(PARTNERS_MAX).collect();
     let sizes = 1..=size_max(table, from, to);
-    for by_way in thirds {
-        let Some(second) = movable(table, (by_way, to), &sizes, None) else { continue };
+    for via in thirds {
+        let Some(second) = movable(table, (via, to), &sizes, None) else { continue };
         // The third node must end up with as much as before.
-        let size = table.places[second].footprint.size;
-        let Some(first) = movable(table, (from, by_way), &(size..=size), Some(second)) else { continue };
-        table.change(second, Some(by_way), Some(to), Reason::Balance);
-        table.change(first, Some(from), Some(by_way), Reason::Balance);
+        let size = table.rows[second].footprint.size;
+        let Some(first) = movable(table, (from, via), &(size..=size), Some(second)) else { continue };
+        table.change(second, Some(via), Some(to), Reason::Balance);
+        table.change(first, Some(from), Some(via), Reason::Balance);
         return true;
     }
     false
 }
 
-/// A shard whose replica on `from` may move to `to`. Begins at a place of its own for each pair, so that the replicas
-/// of two nodes do not end up together more often than chance has it.
+/// Finds a shard whose replica on `from` may move to `to`. The search starts at a different offset for each pair of
+/// nodes, so that two nodes do not share more shards than they would by chance.
 fn movable(
     table: &mut Table<'_>,
     (from, to): (u32, u32),
@@ -158,15 +157,15 @@ fn movable(
     let mut candidates = 0;
     let mut operations = 0;
     for step in 0..held.len().min(SHARDS_TRIED_MAX) {
-        let place = held[(start + step) % held.len()] as usize;
+        let row = held[(start + step) % held.len()] as usize;
         operations += 1;
-        let shard = &table.places[place];
-        let is_free = table.may_move(place) && Some(place) != except;
-        if !is_free || !sizes.contains(&shard.footprint.size) || !table.fits(place, Some(from), to) {
+        let shard = &table.rows[row];
+        let is_free = table.may_move(row) && Some(row) != except;
+        if !is_free || !sizes.contains(&shard.footprint.size) || !table.fits(row, Some(from), to) {
             continue;
         }
         candidates += 1;
-        let key = (score(shard.seed, node.seed, node.weight), place);
+        let key = (score(shard.seed, node.seed, node.weight), row);
         if best.is_none_or(|best| key < best) {
             best = Some(key);
         }
@@ -175,5 +174,5 @@ fn movable(
         }
     }
     table.operations += operations;
-    best.map(|(_, place)| place)
+    best.map(|(_, row)| row)
 }

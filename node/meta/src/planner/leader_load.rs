@@ -6,7 +6,7 @@
 
 use std::cmp::Reverse;
 
-use crate::planner::leaders::{CoreCounts, core_counts, leads_well};
+use crate::planner::leaders::{CoreCounts, can_lead, core_counts};
 use crate::planner::quota::SCALE;
 use crate::planner::table::{Table, band};
 
@@ -19,11 +19,11 @@ const TOLERANCE_PERCENT: i64 = 10;
 /// Plans at most one handover or exchange of leaderships for each overloaded node.
 pub(super) fn balance(table: &mut Table<'_>) {
     let mut excess: Vec<i64> = table.nodes.iter().map(|node| -node.leader_share).collect();
-    for place in &table.places {
-        excess[place.leader as usize] += place.footprint.load;
+    for row in &table.rows {
+        excess[row.leader as usize] += row.footprint.load;
     }
     let is_overloaded = |at: &u32| {
-        leads_well(table, *at)
+        can_lead(table, *at)
             && 100 * excess[*at as usize] > TOLERANCE_PERCENT * table.nodes[*at as usize].leader_share
     };
     let mut overloaded: Vec<u32> = (0..table.nodes.len() as u32).filter(is_overloaded).collect();
@@ -37,16 +37,16 @@ pub(super) fn balance(table: &mut Table<'_>) {
         let options = options(table, from, tries_left);
         tries_left -= options.len();
         let gains = options.into_iter().filter_map(|it| Some((gain(table, &excess, &cores, from, it)?, it)));
-        let Some((_, (place, to, returned))) = gains.max() else { continue };
-        for (place, from, to) in [(place, from, to)].into_iter().chain(returned.map(|it| (it, to, from))) {
-            excess[from as usize] -= table.places[place].footprint.load;
-            excess[to as usize] += table.places[place].footprint.load;
+        let Some((_, (row, to, returned))) = gains.max() else { continue };
+        for (row, from, to) in [(row, from, to)].into_iter().chain(returned.map(|it| (it, to, from))) {
+            excess[from as usize] -= table.rows[row].footprint.load;
+            excess[to as usize] += table.rows[row].footprint.load;
             for (at, change) in [(from, -1), (to, 1)] {
-                if let Some(core) = table.core_of(place, at) {
+                if let Some(core) = table.core_of(row, at) {
                     *cores.entry((at, core)).or_default() += change;
                 }
             }
-            table.lead(place, to);
+            table.lead(row, to);
         }
     }
 }
@@ -55,15 +55,15 @@ pub(super) fn balance(table: &mut Table<'_>) {
 type Handover = (usize, u32, Option<usize>);
 
 fn options(table: &Table<'_>, from: u32, limit: usize) -> Vec<Handover> {
-    let held = table.held[from as usize].iter().map(|place| *place as usize);
+    let held = table.held[from as usize].iter().map(|row| *row as usize);
     let (led, followed): (Vec<usize>, Vec<usize>) =
-        held.filter(|place| table.may_move(*place)).partition(|place| table.places[*place].leader == from);
+        held.filter(|row| table.may_move(*row)).partition(|row| table.rows[*row].leader == from);
     let followed = &followed;
-    let options = led.into_iter().flat_map(|place| {
-        let others = table.places[place].holders.iter().copied();
-        others.filter(move |to| *to != from && leads_well(table, *to)).flat_map(move |to| {
-            let returned = followed.iter().copied().filter(move |other| table.places[*other].leader == to);
-            returned.map(Some).chain([None]).map(move |returned| (place, to, returned))
+    let options = led.into_iter().flat_map(|row| {
+        let others = table.rows[row].holders.iter().copied();
+        others.filter(move |to| *to != from && can_lead(table, *to)).flat_map(move |to| {
+            let returned = followed.iter().copied().filter(move |other| table.rows[*other].leader == to);
+            returned.map(Some).chain([None]).map(move |returned| (row, to, returned))
         })
     });
     options.take(limit).collect()
@@ -71,10 +71,9 @@ fn options(table: &Table<'_>, from: u32, limit: usize) -> Vec<Handover> {
 
 /// By how much a handover lowers the sum of the squared loads; `None` if it is not allowed or hardly helps.
 fn gain(table: &Table<'_>, excess: &[i64], cores: &CoreCounts, from: u32, handover: Handover) -> Option<i64> {
-    let (place, to, returned) = handover;
+    let (row, to, returned) = handover;
     let (giver, taker) = (&table.nodes[from as usize], &table.nodes[to as usize]);
-    let amount =
-        table.places[place].footprint.load - returned.map_or(0, |it| table.places[it].footprint.load);
+    let amount = table.rows[row].footprint.load - returned.map_or(0, |it| table.rows[it].footprint.load);
     let difference = excess[from as usize] - excess[to as usize];
     let helps = amount > giver.leader_share / 20 && amount + amount / 8 < difference;
     let keeps_counts = returned.is_some()
@@ -82,12 +81,12 @@ fn gain(table: &Table<'_>, excess: &[i64], cores: &CoreCounts, from: u32, handov
             && taker.leader_surplus() + SCALE as i64 <= band(taker.leader_share));
     // How the sum of the squared counts of a node's cores changes if it gains and loses these leaderships.
     let crowding = |at: u32, gained: Option<usize>, lost: Option<usize>| {
-        let [gained, lost] = [gained, lost].map(|place| table.core_of(place?, at));
+        let [gained, lost] = [gained, lost].map(|row| table.core_of(row?, at));
         let count = |core: u16| cores.get(&(at, core)).copied().unwrap_or(0);
         let change =
             gained.map_or(0, |core| 2 * count(core) + 1) + lost.map_or(0, |core| 1 - 2 * count(core));
         if gained == lost { 0 } else { change }
     };
-    let crowds = crowding(from, returned, Some(place)) + crowding(to, Some(place), returned) > 0;
+    let crowds = crowding(from, returned, Some(row)) + crowding(to, Some(row), returned) > 0;
     (helps && keeps_counts && !crowds).then_some(amount * (difference - amount))
 }

@@ -1,6 +1,7 @@
-//! Who should lead: every node its share of leaderships, and every core of a node the same.
+//! Balances leaderships: each node leads its share of the shards, spread evenly over its cores.
 //!
-//! What is planned is the preferred leader of the map; the shard's replicas see to it that it leads while it is well.
+//! The planner only sets the preferred leader in the map. A shard's replicas transfer leadership to it while it is
+//! healthy.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,25 +13,24 @@ use crate::planner::table::{Table, band};
 /// How many pairs of shards are tried to even out the cores of one node.
 const CORE_SWAPS_TRIED_MAX: usize = 4096;
 
-/// Most (shard, node) pairs looked at to even out leaderships in one plan.
+/// The maximum number of (shard, node) pairs that one plan examines to balance leaderships.
 const OPERATIONS_MAX: u64 = 20_000_000;
 
 /// The number of leaderships of each core that has a replica, by the node's position and the core.
 pub(super) type CoreCounts = BTreeMap<(u32, u16), i64>;
 
-/// Nodes that leave hand off their leaderships at once.
-pub(super) fn leave_leaving_nodes(table: &mut Table<'_>) {
+/// Moves leaderships off the nodes that are leaving or draining.
+pub(super) fn move_off_leaving_nodes(table: &mut Table<'_>) {
     set_shares(table);
-    for place in 0..table.places.len() {
-        let leader = table.places[place].leader;
-        if !is_free(table, place) || !is_leaving(table, leader) {
+    for row in 0..table.rows.len() {
+        let leader = table.rows[row].leader;
+        if !is_free(table, row) || !is_leaving(table, leader) {
             continue;
         }
-        let others =
-            voters_now(table, place).into_iter().filter(|at| *at != leader && leads_well(table, *at));
+        let others = voters_now(table, row).into_iter().filter(|at| *at != leader && can_lead(table, *at));
         let least = others.min_by_key(|at| (table.nodes[*at as usize].leader_surplus(), *at));
         if let Some(to) = least {
-            table.lead(place, to);
+            table.lead(row, to);
         }
     }
 }
@@ -40,14 +40,14 @@ pub(super) fn balance(table: &mut Table<'_>) {
     set_shares(table);
     let mut is_stuck = vec![false; table.nodes.len()];
     let operations_max = table.operations + OPERATIONS_MAX;
-    while let Some((at, is_above)) = worst(table, &is_stuck) {
-        if table.leads_enough() || table.operations > operations_max {
+    while let Some((at, is_above)) = most_unbalanced(table, &is_stuck) {
+        if table.is_leader_limit_reached() || table.operations > operations_max {
             return;
         }
         match chain(table, at, is_above) {
             Some(chain) => {
-                for (place, to) in chain {
-                    table.lead(place, to);
+                for (row, to) in chain {
+                    table.lead(row, to);
                 }
             }
             None => is_stuck[at as usize] = true,
@@ -59,19 +59,19 @@ pub(super) fn balance(table: &mut Table<'_>) {
     }
 }
 
-/// Shares of leaderships by weight; nobody leads what it does not hold.
+/// Computes each node's share of leaderships by weight, capped at the number of its replicas.
 fn set_shares(table: &mut Table<'_>) {
     let weights: Vec<u64> = (0..table.nodes.len() as u32)
-        .map(|at| if leads_well(table, at) { u64::from(table.nodes[at as usize].weight) } else { 0 })
+        .map(|at| if can_lead(table, at) { u64::from(table.nodes[at as usize].weight) } else { 0 })
         .collect();
-    let room: Vec<u64> = table.nodes.iter().map(|node| node.replicas * SCALE).collect();
-    let shares = divide(table.owner_count() * SCALE, &weights, &room);
+    let limits: Vec<u64> = table.nodes.iter().map(|node| node.replicas * SCALE).collect();
+    let shares = divide(table.owner_count() * SCALE, &weights, &limits);
     for (node, share) in table.nodes.iter_mut().zip(shares) {
         node.leader_share = share as i64;
     }
 }
 
-pub(super) fn leads_well(table: &Table<'_>, at: u32) -> bool {
+pub(super) fn can_lead(table: &Table<'_>, at: u32) -> bool {
     let node = &table.nodes[at as usize];
     node.holds && node.live
 }
@@ -84,43 +84,43 @@ fn is_leaving(table: &Table<'_>, at: u32) -> bool {
     })
 }
 
-/// Nothing changes the shard and a majority lives.
-fn is_free(table: &Table<'_>, place: usize) -> bool {
-    !table.places[place].is_busy && table.places[place].has_quorum
+/// Whether the shard has a quorum and no change in progress.
+fn is_free(table: &Table<'_>, row: usize) -> bool {
+    !table.rows[row].is_busy && table.rows[row].has_quorum
 }
 
-/// The voters that the shard has now; while nothing changes it these are its holders.
-fn voters_now(table: &Table<'_>, place: usize) -> Vec<u32> {
-    table.places[place].holders.clone()
+/// The shard's current voters. They equal its holders while no change is in progress.
+fn voters_now(table: &Table<'_>, row: usize) -> Vec<u32> {
+    table.rows[row].holders.clone()
 }
 
-fn worst(table: &Table<'_>, is_stuck: &[bool]) -> Option<(u32, bool)> {
-    let mut worst = None;
+fn most_unbalanced(table: &Table<'_>, is_stuck: &[bool]) -> Option<(u32, bool)> {
+    let mut most_unbalanced = None;
     let mut excess_max = 0;
     for (at, node) in (0..).zip(&table.nodes) {
         let surplus = node.leader_surplus();
         let excess = surplus.abs() - band(node.leader_share);
-        if excess > excess_max && leads_well(table, at) && !is_stuck[at as usize] {
+        if excess > excess_max && can_lead(table, at) && !is_stuck[at as usize] {
             excess_max = excess;
-            worst = Some((at, surplus > 0));
+            most_unbalanced = Some((at, surplus > 0));
         }
     }
-    worst
+    most_unbalanced
 }
 
-/// The shortest chain of (shard, new leader) by which leaderships pass from `start` to a node with fewer, or to
-/// `start` from one with more; in the order in which each shard is led by who passes it on.
+/// The shortest chain of (shard, new leader) that passes a leadership from `start` to a node with fewer or, unless
+/// `is_above`, to `start` from a node with more.
 fn chain(table: &mut Table<'_>, start: u32, is_above: bool) -> Option<Vec<(usize, u32)>> {
     // reached[node] = (shard that moves, the node before it on the way from `start`)
     let mut reached: BTreeMap<u32, (usize, u32)> = BTreeMap::new();
     let mut queue = VecDeque::from([start]);
     while let Some(at) = queue.pop_front() {
         let mut ends: Vec<(i64, u32)> = Vec::new();
-        for (place, next) in neighbours(table, at, is_above) {
+        for (row, next) in neighbours(table, at, is_above) {
             if next == start || reached.contains_key(&next) {
                 continue;
             }
-            reached.insert(next, (place, at));
+            reached.insert(next, (row, at));
             queue.push_back(next);
             let difference =
                 table.nodes[start as usize].leader_surplus() - table.nodes[next as usize].leader_surplus();
@@ -136,21 +136,20 @@ fn chain(table: &mut Table<'_>, start: u32, is_above: bool) -> Option<Vec<(usize
     None
 }
 
-/// Where leaderships of `at` can go (or, if not `is_above`, whence they can come), with the shard that goes.
+/// The nodes that can take a leadership from `at` or, unless `is_above`, give one to it, each with the shard.
 fn neighbours(table: &mut Table<'_>, at: u32, is_above: bool) -> Vec<(usize, u32)> {
     let mut found = Vec::new();
-    let places = &table.held[at as usize];
-    for place in places.iter().map(|place| *place as usize).filter(|place| table.may_move(*place)) {
-        let leader = table.places[place].leader;
+    let rows = &table.held[at as usize];
+    for row in rows.iter().map(|row| *row as usize).filter(|row| table.may_move(*row)) {
+        let leader = table.rows[row].leader;
         if is_above && leader == at {
-            let others =
-                table.places[place].holders.iter().filter(|to| **to != at && leads_well(table, **to));
-            found.extend(others.map(|to| (place, *to)));
+            let others = table.rows[row].holders.iter().filter(|to| **to != at && can_lead(table, **to));
+            found.extend(others.map(|to| (row, *to)));
         } else if !is_above && leader != at {
-            found.push((place, leader));
+            found.push((row, leader));
         }
     }
-    table.operations += places.len() as u64;
+    table.operations += rows.len() as u64;
     found
 }
 
@@ -158,8 +157,8 @@ fn trace(reached: &BTreeMap<u32, (usize, u32)>, start: u32, end: u32, is_above: 
     let mut chain = Vec::new();
     let mut at = end;
     while at != start {
-        let (place, before) = reached[&at];
-        chain.push((place, if is_above { at } else { before }));
+        let (row, before) = reached[&at];
+        chain.push((row, if is_above { at } else { before }));
         at = before;
     }
     chain
@@ -167,9 +166,9 @@ fn trace(reached: &BTreeMap<u32, (usize, u32)>, start: u32, end: u32, is_above: 
 
 pub(super) fn core_counts(table: &Table<'_>) -> CoreCounts {
     let mut led = CoreCounts::new();
-    for (place, shard) in table.places.iter().enumerate().filter(|(_, it)| it.footprint.range.is_some()) {
+    for (row, shard) in table.rows.iter().enumerate().filter(|(_, it)| it.footprint.range.is_some()) {
         for at in shard.holders.iter().copied() {
-            if let Some(core) = table.core_of(place, at) {
+            if let Some(core) = table.core_of(row, at) {
                 *led.entry((at, core)).or_default() += i64::from(shard.leader == at);
             }
         }
@@ -177,33 +176,29 @@ pub(super) fn core_counts(table: &Table<'_>) -> CoreCounts {
     led
 }
 
-/// Exchanges leaderships between nodes, one for one, where that evens out cores: each exchange lessens the sum of the
-/// squares of what the cores lead.
+/// Swaps leaderships between nodes to balance their cores. Each swap lowers the sum of the squared leadership counts of
+/// the cores.
 fn balance_cores(table: &mut Table<'_>) {
     let mut led = core_counts(table);
     let mut tried = 0;
     for at in 0..table.nodes.len() as u32 {
-        while tried < CORE_SWAPS_TRIED_MAX && !table.leads_enough() {
+        while tried < CORE_SWAPS_TRIED_MAX && !table.is_leader_limit_reached() {
             let of_node = || led.range((at, 0)..=(at, u16::MAX)).map(|((_, core), count)| (*count, *core));
             let (Some((most, full)), Some((least, idle))) = (of_node().max(), of_node().min()) else { break };
             if most - least < 2 {
                 break;
             }
-            let gives = |table: &Table<'_>, place: usize| {
-                table.may_move(place)
-                    && table.places[place].leader == at
-                    && table.core_of(place, at) == Some(full)
+            let gives = |table: &Table<'_>, row: usize| {
+                table.may_move(row) && table.rows[row].leader == at && table.core_of(row, at) == Some(full)
             };
-            let takes = |table: &Table<'_>, place: usize| {
-                table.may_move(place)
-                    && table.places[place].leader != at
-                    && table.core_of(place, at) == Some(idle)
+            let takes = |table: &Table<'_>, row: usize| {
+                table.may_move(row) && table.rows[row].leader != at && table.core_of(row, at) == Some(idle)
             };
             let of = |table: &Table<'_>, may: &dyn Fn(&Table<'_>, usize) -> bool| -> Vec<usize> {
                 table.held[at as usize]
                     .iter()
-                    .map(|place| *place as usize)
-                    .filter(|place| may(table, *place))
+                    .map(|row| *row as usize)
+                    .filter(|row| may(table, *row))
                     .collect()
             };
             let (giving, taking) = (of(table, &gives), of(table, &takes));
@@ -211,14 +206,14 @@ fn balance_cores(table: &mut Table<'_>) {
             'search: for first in &giving {
                 for second in &taking {
                     tried += 1;
-                    let other = table.places[*second].leader;
-                    let holds = table.places[*first].holders.contains(&other) && leads_well(table, other);
+                    let other = table.rows[*second].leader;
+                    let holds = table.rows[*first].holders.contains(&other) && can_lead(table, other);
                     let (Some(gains), Some(loses)) =
                         (table.core_of(*first, other), table.core_of(*second, other))
                     else {
                         continue;
                     };
-                    // It may hold nothing that belongs to the one or the other.
+                    // A core without replicas has no entry.
                     let of_core = |core: u16| led.get(&(other, core)).copied().unwrap_or(0);
                     let there = of_core(gains) - of_core(loses);
                     if holds && (gains == loses || there < most - least - 2) {

@@ -1,4 +1,5 @@
-//! The meta group itself: every member follows it, a few vote, over zones; and who joins or leaves goes on.
+//! Plans the meta group itself. Every member has a replica, and a few of those, spread over zones, are voters. This
+//! module also activates members that have joined, and removes those that have finished leaving.
 
 use krita_raft::ReplicaId;
 
@@ -10,7 +11,7 @@ use crate::{
     StartChange, node_of,
 };
 
-/// What shard 0 and the members need: at most one change of shard 0, and any number of members' states.
+/// Plans at most one change to shard 0, and any number of changes to members' states.
 pub(super) fn steps(input: &Input<'_>) -> Vec<Step> {
     let group = Group { input, shard: input.state.map().shard(META_SHARD).expect("shard 0 is always there") };
     let mut steps: Vec<Step> = input.state.members().filter_map(|member| group.member_step(member)).collect();
@@ -56,19 +57,19 @@ impl<'a> Group<'a> {
     }
 
     /// Whether a voter is to be replaced.
-    fn is_bad(&self, replica: &Replica) -> bool {
+    fn needs_replacement(&self, replica: &Replica) -> bool {
         let member = self.member(replica);
         let after_ms = self.input.state.settings().get(Setting::MetaReplaceAfterMs);
         member.state.is_leaving() || is_lost(self.input, member, after_ms)
     }
 
-    /// Learners that could vote: the best first, by how few voters their zone has and then by rendezvous.
+    /// The learners that could be promoted, best first: by the fewest voters in their zone, then by rendezvous score.
     fn candidates(&self, without: Option<ReplicaId>) -> Vec<&'a Replica> {
         let may = |replica: &&Replica| {
             let member = self.member(replica);
             let view = self.input.nodes.get(&member.number).copied().unwrap_or_default();
-            let is_well = view.alive && view.follows_meta && !member.is_down();
-            replica.role == Role::Learner && member.state == MemberState::Active && is_well
+            let is_healthy = view.alive && view.follows_meta && !member.is_down();
+            replica.role == Role::Learner && member.state == MemberState::Active && is_healthy
         };
         let mut candidates: Vec<&Replica> = self.shard.replicas.iter().filter(may).collect();
         candidates.sort_by_key(|replica| {
@@ -87,12 +88,12 @@ impl<'a> Group<'a> {
 
     fn lead(&self) -> Option<Step> {
         let preferred = self.shard.replica(self.shard.preferred_leader)?;
-        let leads_well = |replica: &Replica| self.member(replica).state == MemberState::Active;
-        if leads_well(&preferred) {
+        let can_lead = |replica: &Replica| self.member(replica).state == MemberState::Active;
+        if can_lead(&preferred) {
             return None;
         }
-        let heir = self.voters().find(|replica| leads_well(replica) && self.is_live(replica.node()))?;
-        Some(Step::PreferLeader { shard: META_SHARD, expected: self.shard.version, replica: heir.id })
+        let successor = self.voters().find(|replica| can_lead(replica) && self.is_live(replica.node()))?;
+        Some(Step::PreferLeader { shard: META_SHARD, expected: self.shard.version, replica: successor.id })
     }
 
     fn change(&self) -> Option<StartChange> {
@@ -109,19 +110,19 @@ impl<'a> Group<'a> {
     }
 
     fn replace_voter(&self) -> Option<StartChange> {
-        let bad = self.voters().find(|replica| self.is_bad(replica))?;
+        let bad = self.voters().find(|replica| self.needs_replacement(replica))?;
         let stays = !self.member(bad).state.is_leaving();
         if let Some(next) = self.candidates(Some(bad.id)).first() {
             return Some(self.swap(Some(next.id), Some(bad.id), stays));
         }
-        // Nobody can take the vote: it goes all the same, if those who are left can do without.
+        // No learner can replace the voter. Remove it anyway if it is leaving and the remaining voters have a quorum.
         let left: Vec<&Replica> = self.voters().filter(|replica| replica.id != bad.id).collect();
         let live = left.iter().filter(|replica| self.is_live(replica.node())).count();
         let may = self.member(bad).state.is_leaving() && live > left.len() / 2;
         may.then(|| self.swap(None, Some(bad.id), false))
     }
 
-    /// Every member has a replica.
+    /// Adds a learner on a live member that has no replica.
     fn follow(&self) -> Option<StartChange> {
         let lacks = |member: &&Member| {
             let stays = !member.state.is_leaving() && !member.is_down();
@@ -139,7 +140,7 @@ impl<'a> Group<'a> {
         })
     }
 
-    /// As many voters as are wanted, or the largest odd number of members that are well.
+    /// Moves the number of voters toward the configured number, capped at the largest odd number of healthy members.
     fn count_voters(&self, voters: usize, live: usize) -> Option<StartChange> {
         let settings = self.input.state.settings();
         let well = |member: &&Member| {
@@ -160,10 +161,12 @@ impl<'a> Group<'a> {
                 (!self.is_live(replica.node()), !leads, self.voters_in(zone, None), replica.id)
             })?;
             let left = live - usize::from(self.is_live(spare.node()));
-            // Of three, two are needed whether or not the dead one counts; and it may come back when another is gone.
-            let bad = self.voters().filter(|replica| self.is_bad(replica)).count();
+            // With three voters the quorum is two, with or without the dead one. Keep it: it may return when another
+            // fails.
+            let bad = self.voters().filter(|replica| self.needs_replacement(replica)).count();
             let needs_fewer = voters.is_multiple_of(2) || bad > 1 || self.member(spare).state.is_leaving();
-            let may_fall = (self.is_bad(spare) && needs_fewer) || voters > factor::meta_voters(settings);
+            let may_fall =
+                (self.needs_replacement(spare) && needs_fewer) || voters > factor::meta_voters(settings);
             return (may_fall && left > (voters - 1) / 2).then(|| self.swap(None, Some(spare.id), true));
         }
         None

@@ -1,29 +1,29 @@
-//! The planner: what to do next so that every shard has its replicas where they belong.
+//! The planner: decides which replicas and leaderships to move, and which shards to split or merge.
 //!
-//! A pure function of the meta group's state and of what is known of the nodes' health to a few bounded [`Step`]s. The
-//! leader of the meta group calls it now and then and proposes the steps as commands; nothing is remembered between two
-//! calls. Jobs that run already count as done, and a shard that one of them changes is left alone.
+//! It is a pure function from the metadata and the nodes' health to a bounded number of [`Step`]s. The meta leader
+//! calls it periodically and proposes the steps as commands. It keeps no state between calls. It treats running jobs as
+//! completed, and leaves their shards alone.
 //!
-//! The plan starts from where replicas are and changes what is wrong, in this order: shards that lost replicas, nodes
-//! that leave, the number of replicas ([`factor`]), zones, splits and merges ([`sharding`]), uneven loads, uneven
-//! leaderships. So nothing moves that need not:
+//! A plan starts from the current placement and fixes problems in this order: lost replicas, leaving nodes, the number
+//! of replicas ([`factor`]), zones, splits and merges ([`sharding`]), uneven data, uneven leaderships. It avoids
+//! needless moves:
 //!
-//! - A new place is chosen by weighted rendezvous hashing with bounded load: among the nodes that hold less than their
-//!   share, in zones with room, the one that scores best for the shard (Thaler and Ravishankar, "Using name-based
+//! - A new replica's node is chosen by weighted rendezvous hashing with bounded load: the best-scoring node for the
+//!   shard among those that are below their share and whose zone can take it (Thaler and Ravishankar, "Using name-based
 //!   mappings to increase hit rates", 1998; weights by the logarithm of the hash, as in Schindelhauer and Schomaker,
 //!   "Weighted distributed hash tables", 2005; the bound as in Mirrokni, Thorup and Zadimoghaddam, "Consistent hashing
 //!   with bounded loads", 2018).
-//! - Loads may differ from their shares by a twentieth, or by one. Where one differs by more, single replicas go from
-//!   the fullest to the emptiest. Each such move brings the sum of the squared differences down, so the plan comes to
-//!   an end, and then says nothing more.
+//! - A node may differ from its share by 5% or by one replica. Beyond that, single replicas move from the fullest node
+//!   to the emptiest. Each move lowers the sum of the squared differences, so balancing terminates.
 //!
-//! A share is a node's part of all replicas by its weight, as far as zones and the number of shards allow ([`quota`]).
-//! Where shards differ, a replica counts by its size ([`statistics`]), and ranges shift if moves are too coarse.
+//! A node's share of the replicas is proportional to its weight, within the limits of zones and of the number of shards
+//! ([`quota`]). If shards differ, a replica is weighted by its size ([`statistics`]), and range boundaries shift if
+//! replica moves are too coarse.
 //!
-//! A step never leaves a shard with fewer live voters than a majority, and never changes a shard twice at once. The
-//! state machine checks the same again when the command is applied, since the plan may be old by then.
+//! A step never leaves a shard with fewer live voters than a majority, and never starts a second change of a shard. The
+//! state machine checks both again when it applies the command, because the plan may be stale by then.
 //!
-//! What is deliberately absent: time (an argument), I/O, chance. Equal input gives an equal plan.
+//! The planner does no I/O and uses no randomness, and the time is an argument. The same input gives the same plan.
 
 pub mod admission;
 mod balance;
@@ -51,12 +51,12 @@ use crate::{
     Version,
 };
 
-/// What is known of a node at this moment, from gossip.
+/// A node's current health, as the meta leader sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct NodeView {
-    /// It answers.
+    /// It is reachable.
     pub alive: bool,
-    /// Its disk has no room for more replicas.
+    /// Its disk has no space for more replicas.
     pub full: bool,
     /// Its replica of the meta group has caught up.
     pub follows_meta: bool,
@@ -73,50 +73,50 @@ pub struct Observed {
     pub recovering: BTreeSet<NodeNumber>,
 }
 
-/// What a plan follows from.
+/// The input of the planner.
 pub struct Input<'a> {
     /// Members, map, settings and jobs.
     pub state: &'a MetaState,
-    /// By node; one that is missing is not alive.
+    /// The health of each node. A missing node counts as not alive.
     pub nodes: &'a BTreeMap<NodeNumber, NodeView>,
     /// Measurements.
     pub observed: &'a Observed,
     /// Log time, in milliseconds since 1970.
     pub now_ms: u64,
-    /// How long it has been watched who is up.
+    /// How long the meta leader has been monitoring the nodes' health.
     pub watched_ms: u64,
-    /// Most steps of the plan.
+    /// The maximum number of steps in the plan.
     pub steps_max: usize,
-    /// Which core of a node owns a shard, where that is known: leaderships are spread over cores, too.
+    /// The core that owns a shard on a node, if known. It is used to spread leaderships over cores.
     pub core_of: Option<&'a dyn Fn(ShardNumber, NodeNumber) -> Option<u16>>,
 }
 
 /// One bounded change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Step {
-    /// Changes a shard's replicas: a job (`krita_node::meta::driver`).
+    /// Starts a job that changes a shard's replicas; see [`crate::driver`].
     Change(StartChange),
-    /// Moves a hash range to another shard: a job.
+    /// Starts a job that moves a hash range to another shard.
     Transfer(StartTransfer),
-    /// Has another replica of the shard lead.
+    /// Changes a shard's preferred leader.
     PreferLeader {
-        /// Which shard.
+        /// The shard.
         shard: ShardNumber,
         /// Its version.
         expected: Version,
-        /// Who should lead.
+        /// The new preferred leader.
         replica: ReplicaId,
     },
-    /// A member that joined follows the meta group now: it takes its share.
+    /// Activates a joining member that has caught up with the meta group, so that it receives data.
     Activate {
-        /// Who.
+        /// The member.
         number: NodeNumber,
         /// Its version.
         expected: Version,
     },
-    /// A member that leaves holds nothing any more.
+    /// Removes a leaving member that has no replicas left.
     Remove {
-        /// Who.
+        /// The member.
         number: NodeNumber,
         /// Its version.
         expected: Version,
@@ -124,7 +124,7 @@ pub enum Step {
 }
 
 impl Step {
-    /// The command that carries the step out, or begins it.
+    /// The command that executes or starts the step.
     pub fn command(&self) -> Command {
         match *self {
             Self::Change(start) => Command::StartChange(start),
@@ -140,17 +140,17 @@ impl Step {
     }
 }
 
-/// What the planner would like to do and cannot.
+/// A problem that the planner cannot fix.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Finding {
-    /// Shards without a live majority: nothing can be done for them until nodes come back.
+    /// Shards without a quorum. They cannot be changed until nodes return.
     WithoutQuorum {
         /// How many.
         shards: u64,
         /// One of them.
         first: ShardNumber,
     },
-    /// Shards with a replica that is lost or leaving and that no node can take.
+    /// Shards that need a new replica which no node can take.
     NoRoom {
         /// How many.
         shards: u64,
@@ -164,14 +164,14 @@ pub enum Finding {
         /// The replication factor.
         wanted: u64,
     },
-    /// Nodes whose load stays off their share since no single move helps.
+    /// Nodes that stay unbalanced because no single move helps.
     Uneven {
         /// How many.
         nodes: u64,
     },
     /// A shard should be divided inside a slice, which `client_level_min` does not allow.
     WaitsForClientLevel {
-        /// Which shard.
+        /// The shard.
         shard: ShardNumber,
     },
     /// A shard's range should move, but the replicas that would receive it lack the disk space.
@@ -195,31 +195,31 @@ impl Finding {
     }
 }
 
-/// What to do next.
+/// The output of the planner.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Plan {
     /// In the order in which to propose them.
     pub steps: Vec<Step>,
-    /// For people.
+    /// The remaining problems, for operators.
     pub findings: Vec<Finding>,
-    /// How many (shard, node) pairs were looked at: the work that the plan took, whatever the machine.
+    /// The number of (shard, node) pairs examined: a machine-independent measure of the planning work.
     pub operations: u64,
 }
 
-/// Plans.
+/// Plans the next steps.
 pub fn plan(input: &Input<'_>) -> Plan {
     let mut steps = meta_group::steps(input);
     steps.truncate(input.steps_max);
     let mut table = Table::new(input, steps.len());
-    leaders::leave_leaving_nodes(&mut table);
+    leaders::move_off_leaving_nodes(&mut table);
     repair::repair(&mut table);
     let is_resharding = sharding::split_and_merge(&mut table);
     let balances = input.state.settings().get(Setting::Balance) == 1 && table.has_statistics;
-    if balances && !is_resharding && !table.is_spent() {
+    if balances && !is_resharding && !table.is_limit_reached() {
         balance::balance(&mut table);
         shift::shift(&mut table);
     }
-    if !table.is_spent() {
+    if !table.is_limit_reached() {
         leaders::balance(&mut table);
     }
     let Table { steps: more, findings, operations, .. } = table;
@@ -227,7 +227,7 @@ pub fn plan(input: &Input<'_>) -> Plan {
     Plan { steps, findings, operations }
 }
 
-/// How many changes of data shards are under way.
+/// The number of running replica changes of data shards.
 fn changes_running(state: &MetaState) -> usize {
     let is_change = |kind: &JobKind| match kind {
         JobKind::Change(change) => change.shard != crate::META_SHARD,

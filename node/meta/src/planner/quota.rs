@@ -1,26 +1,26 @@
-//! Shares: how many replicas each node should hold, by weight, as far as zones and the number of shards allow.
+//! Computes each node's share of the replicas by weight, within the limits of zones and of the number of shards.
 //!
-//! A shard has at most one replica on a node, and no more in a zone than it must ([`zone_replicas_max`]). A node or
-//! zone whose part by weight is above what it can hold gets what it can hold, and the others share the rest.
+//! A shard has at most one replica on a node, and no more in a zone than necessary ([`zone_replicas_max`]). A node or
+//! zone whose weighted share exceeds its limit is capped, and the others divide the rest.
 
-/// Shares are counted in parts of a replica.
+/// The fixed-point scale of shares: one replica is this many units.
 pub(super) const SCALE: u64 = 1024;
 
-/// A node, as far as shares go.
+/// A node's zone and weight.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Holder {
     pub(super) zone: usize,
     pub(super) weight: u64,
 }
 
-/// The most replicas of a shard that one zone must take: the least number with which all zones together hold
-/// `replicas`. `zone_nodes`: how many nodes each zone has.
+/// The lowest limit of replicas per zone with which the zones can hold all `replicas` of a shard. `zone_nodes` is the
+/// number of nodes in each zone.
 pub(super) fn zone_replicas_max(zone_nodes: &[u64], replicas: u64) -> u64 {
-    let room = |most: u64| zone_nodes.iter().map(|nodes| most.min(*nodes)).sum::<u64>();
-    (1..=replicas).find(|most| room(*most) >= replicas).unwrap_or(replicas.max(1))
+    let capacity = |most: u64| zone_nodes.iter().map(|nodes| most.min(*nodes)).sum::<u64>();
+    (1..=replicas).find(|most| capacity(*most) >= replicas).unwrap_or(replicas.max(1))
 }
 
-/// The share of each node, times [`SCALE`], where every one of `shards` shards has `replicas` replicas.
+/// Each node's share, times [`SCALE`], of `shards` shards with `replicas` replicas each.
 pub(super) fn shares(holders: &[Holder], shards: u64, replicas: u64) -> Vec<u64> {
     let zones = holders.iter().map(|holder| holder.zone + 1).max().unwrap_or(0);
     let mut zone_nodes = vec![0u64; zones];
@@ -30,22 +30,22 @@ pub(super) fn shares(holders: &[Holder], shards: u64, replicas: u64) -> Vec<u64>
         zone_weights[holder.zone] += holder.weight;
     }
     let most = zone_replicas_max(&zone_nodes, replicas);
-    let zone_room: Vec<u64> = zone_nodes.iter().map(|nodes| most.min(*nodes) * shards * SCALE).collect();
-    let of_zone = divide(replicas * shards * SCALE, &zone_weights, &zone_room);
+    let zone_limits: Vec<u64> = zone_nodes.iter().map(|nodes| most.min(*nodes) * shards * SCALE).collect();
+    let of_zone = divide(replicas * shards * SCALE, &zone_weights, &zone_limits);
     let mut shares = vec![0; holders.len()];
     for (zone, total) in of_zone.into_iter().enumerate() {
         let members: Vec<usize> = (0..holders.len()).filter(|node| holders[*node].zone == zone).collect();
         let weights: Vec<u64> = members.iter().map(|node| holders[*node].weight).collect();
-        let room = vec![shards * SCALE; members.len()];
-        for (node, share) in members.into_iter().zip(divide(total, &weights, &room)) {
+        let limits = vec![shards * SCALE; members.len()];
+        for (node, share) in members.into_iter().zip(divide(total, &weights, &limits)) {
             shares[node] = share;
         }
     }
     shares
 }
 
-/// Divides `total` by weight, none getting more than its room; what does not fit is left over.
-pub(super) fn divide(total: u64, weights: &[u64], room: &[u64]) -> Vec<u64> {
+/// Divides `total` by weight, capping each part at its limit. Any excess over all limits stays unassigned.
+pub(super) fn divide(total: u64, weights: &[u64], limits: &[u64]) -> Vec<u64> {
     let mut parts = vec![0; weights.len()];
     let mut is_fixed: Vec<bool> = weights.iter().map(|weight| *weight == 0).collect();
     let mut rest = total;
@@ -59,7 +59,7 @@ pub(super) fn divide(total: u64, weights: &[u64], room: &[u64]) -> Vec<u64> {
             let part = u128::from(rest) * u128::from(weights[at]) / u128::from(weight_sum);
             u64::try_from(part).expect("a part is at most the whole")
         };
-        let too_much: Vec<usize> = open.iter().copied().filter(|at| part(*at) > room[*at]).collect();
+        let too_much: Vec<usize> = open.iter().copied().filter(|at| part(*at) > limits[*at]).collect();
         if too_much.is_empty() {
             for at in open {
                 parts[at] = part(at);
@@ -67,9 +67,9 @@ pub(super) fn divide(total: u64, weights: &[u64], room: &[u64]) -> Vec<u64> {
             return parts;
         }
         for at in too_much {
-            parts[at] = room[at];
+            parts[at] = limits[at];
             is_fixed[at] = true;
-            rest -= room[at];
+            rest -= limits[at];
         }
     }
 }
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn every_zone_holds_one_replica_where_there_are_as_many() {
+    fn three_zones_hold_one_replica_each() {
         assert_eq!(replicas(&[(0, 1), (1, 1), (1, 1), (2, 3), (2, 1)], 100, 3), [100, 50, 50, 75, 25]);
     }
 

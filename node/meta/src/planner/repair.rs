@@ -1,4 +1,4 @@
-//! What is wrong with single shards: lost replicas, leaving nodes, too few or too many replicas, zones.
+//! Repairs single shards: lost replicas, replicas on leaving nodes, too few or too many replicas, and crowded zones.
 
 use std::cmp::Reverse;
 
@@ -7,7 +7,7 @@ use crate::planner::score::score;
 use crate::planner::table::{Table, leftover};
 use crate::{MemberState, Reason, ShardNumber};
 
-/// What a shard needs first, most urgent first.
+/// A repair that a shard needs, most urgent first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Need {
     ReplaceLost,
@@ -15,39 +15,39 @@ enum Need {
     Add,
     Remove,
     SpreadZones,
-    Tidy,
+    RemoveLeftover,
 }
 
 /// Plans at most one change for each shard that needs one.
 pub(super) fn repair(table: &mut Table<'_>) {
     let mut without_quorum = Count::default();
-    let mut no_room = Count::default();
+    let mut unplaced = Count::default();
     let mut needs: Vec<(Need, usize, usize)> = Vec::new();
-    for place in 0..table.places.len() {
-        if table.places[place].is_busy {
+    for row in 0..table.rows.len() {
+        if table.rows[row].is_busy {
             continue;
         }
-        let Some(need) = need(table, place) else { continue };
-        if table.places[place].has_quorum {
-            needs.push((need, live_margin(table, place), place));
+        let Some(need) = need(table, row) else { continue };
+        if table.rows[row].has_quorum {
+            needs.push((need, live_margin(table, row), row));
         } else {
-            without_quorum.add(table.shard_number(place));
+            without_quorum.add(table.shard_number(row));
         }
     }
     needs.sort_unstable();
-    for (need, _, place) in needs {
-        if table.is_spent() {
+    for (need, _, row) in needs {
+        if table.is_limit_reached() {
             break;
         }
-        if !meet(table, need, place) {
-            no_room.add(table.shard_number(place));
+        if !plan_repair(table, need, row) {
+            unplaced.add(table.shard_number(row));
         }
     }
     let found = |count: Count| count.first.map(|first| (count.shards, first));
     table
         .findings
         .extend(found(without_quorum).map(|(shards, first)| Finding::WithoutQuorum { shards, first }));
-    table.findings.extend(found(no_room).map(|(shards, first)| Finding::NoRoom { shards, first }));
+    table.findings.extend(found(unplaced).map(|(shards, first)| Finding::NoRoom { shards, first }));
 }
 
 #[derive(Default)]
@@ -63,8 +63,8 @@ impl Count {
     }
 }
 
-fn need(table: &Table<'_>, place: usize) -> Option<Need> {
-    let holders = &table.places[place].holders;
+fn need(table: &Table<'_>, row: usize) -> Option<Need> {
+    let holders = &table.rows[row].holders;
     let node = |holder: &u32| &table.nodes[*holder as usize];
     if holders.iter().any(|holder| node(holder).lost) {
         return Some(Need::ReplaceLost);
@@ -73,85 +73,85 @@ fn need(table: &Table<'_>, place: usize) -> Option<Need> {
         return Some(Need::ReplaceLeaving);
     }
     // An emptied shard only waits for its removal.
-    let is_emptied = table.places[place].footprint.range.is_none() && table.shard(place).arc_start.is_none();
+    let is_emptied = table.rows[row].footprint.range.is_none() && table.shard(row).arc_start.is_none();
     if is_emptied {
         return None;
     }
-    if holders.len() < table.wanted.max(source_replicas(table, place)) {
+    if holders.len() < table.wanted.max(source_replicas(table, row)) {
         return Some(Need::Add);
     }
     if holders.len() > table.floor.map_or(table.wanted, |_| factor(table)) {
         return Some(Need::Remove);
     }
-    if !table.places[place].is_transferring && crowded_zone(table, place).is_some() {
+    if !table.rows[row].is_transferring && crowded_zone(table, row).is_some() {
         return Some(Need::SpreadZones);
     }
-    leftover(table.state, table.shard_number(place)).map(|_| Need::Tidy)
+    leftover(table.state, table.shard_number(row)).map(|_| Need::RemoveLeftover)
 }
 
 /// For the target of a transfer, the voters of its source. The transfer waits until the target has as many, and under a
 /// floating factor, the source may have more than a shard would gain now.
-fn source_replicas(table: &Table<'_>, place: usize) -> usize {
-    if table.floor.is_none() || !table.places[place].is_transferring {
+fn source_replicas(table: &Table<'_>, row: usize) -> usize {
+    if table.floor.is_none() || !table.rows[row].is_transferring {
         return 0;
     }
-    let incoming = table.state.transfers().find(|(_, it)| it.target == table.shard_number(place));
+    let incoming = table.state.transfers().find(|(_, it)| it.target == table.shard_number(row));
     let source = incoming.and_then(|(_, transfer)| table.state.map().shard(transfer.source));
     source.map_or(0, |source| source.voters().count().min(factor(table)))
 }
 
-/// Live voters beyond a majority.
-fn live_margin(table: &Table<'_>, place: usize) -> usize {
-    let holders = &table.places[place].holders;
+/// The number of live voters beyond a majority.
+fn live_margin(table: &Table<'_>, row: usize) -> usize {
+    let holders = &table.rows[row].holders;
     let live = holders.iter().filter(|holder| table.nodes[**holder as usize].live).count();
     live.saturating_sub(holders.len() / 2 + 1)
 }
 
-/// Plans what the shard needs; `false`: no node can take a replica.
-fn meet(table: &mut Table<'_>, need: Need, place: usize) -> bool {
+/// Plans the repair. Returns `false` if no node can take a replica.
+fn plan_repair(table: &mut Table<'_>, need: Need, row: usize) -> bool {
     match need {
         Need::ReplaceLost | Need::ReplaceLeaving => {
             let is_bad = |holder: &&u32| {
                 let node = &table.nodes[**holder as usize];
                 if need == Need::ReplaceLost { node.lost } else { !node.holds }
             };
-            let bad = *table.places[place].holders.iter().find(is_bad).expect("it needs this");
+            let bad = *table.rows[row].holders.iter().find(is_bad).expect("`need` found it");
             let reason = if need == Need::ReplaceLost { Reason::Repair } else { Reason::Leaving };
-            if table.places[place].holders.len() > factor(table) && may_remove(table, place, bad) {
-                table.change(place, Some(bad), None, reason);
+            if table.rows[row].holders.len() > factor(table) && may_remove(table, row, bad) {
+                table.change(row, Some(bad), None, reason);
                 return true;
             }
-            match choose(table, place, Some(bad)) {
-                Some(to) => table.change(place, Some(bad), Some(to), reason),
-                None if may_shrink(table, place, bad) => table.change(place, Some(bad), None, reason),
+            match choose(table, row, Some(bad)) {
+                Some(to) => table.change(row, Some(bad), Some(to), reason),
+                None if may_shrink(table, row, bad) => table.change(row, Some(bad), None, reason),
                 None => return false,
             }
         }
-        Need::Add => match choose(table, place, None) {
-            Some(to) => table.change(place, None, Some(to), Reason::ReplicationFactor),
+        Need::Add => match choose(table, row, None) {
+            Some(to) => table.change(row, None, Some(to), Reason::ReplicationFactor),
             None => return false,
         },
         Need::Remove => {
-            // Nodes that may come back are not reason enough to give replicas up.
-            let surplus = table.places[place].holders.len() > factor(table);
-            if let Some(from) = least_needed(table, place).filter(|_| surplus) {
-                table.change(place, Some(from), None, Reason::ReplicationFactor);
+            // Remove a replica only above the configured factor, not because some nodes are temporarily unavailable.
+            let surplus = table.rows[row].holders.len() > factor(table);
+            if let Some(from) = least_needed(table, row).filter(|_| surplus) {
+                table.change(row, Some(from), None, Reason::ReplicationFactor);
             }
         }
         Need::SpreadZones => {
-            let zone = crowded_zone(table, place).expect("it needs this");
+            let zone = crowded_zone(table, row).expect("`need` found it");
             let in_zone = |holder: &&u32| table.nodes[**holder as usize].zone == zone;
-            let holders = table.places[place].holders.iter().filter(in_zone);
+            let holders = table.rows[row].holders.iter().filter(in_zone);
             let fullest = holders.max_by_key(|holder| (table.nodes[**holder as usize].surplus(), **holder));
             let from = *fullest.expect("a crowded zone has holders");
-            match choose_outside(table, place, from) {
-                Some(to) => table.change(place, Some(from), Some(to), Reason::Zones),
+            match choose_outside(table, row, from) {
+                Some(to) => table.change(row, Some(from), Some(to), Reason::Zones),
                 None => return false,
             }
         }
-        Need::Tidy => {
-            let learner = leftover(table.state, table.shard_number(place)).expect("it needs this");
-            table.remove_leftover(place, learner);
+        Need::RemoveLeftover => {
+            let learner = leftover(table.state, table.shard_number(row)).expect("`need` found it");
+            table.remove_leftover(row, learner);
         }
     }
     true
@@ -162,56 +162,56 @@ fn factor(table: &Table<'_>) -> usize {
 }
 
 /// Whether a floating replication factor lets a shard drop a replica that is lost or leaving, without a replacement.
-fn may_shrink(table: &Table<'_>, place: usize, bad: u32) -> bool {
+fn may_shrink(table: &Table<'_>, row: usize, bad: u32) -> bool {
     let Some(floor) = table.floor else { return false };
     let member = table.state.member(table.nodes[bad as usize].number);
     let may_return = member.is_some_and(|member| member.state == MemberState::Active);
     // Four of five replicas survive as many failures as four of four, and the fifth may return.
-    let kept = if may_return { floor.max(table.staying(place) | 1) } else { floor };
-    table.places[place].holders.len() > kept && may_remove(table, place, bad)
+    let kept = if may_return { floor.max(table.staying(row) | 1) } else { floor };
+    table.rows[row].holders.len() > kept && may_remove(table, row, bad)
 }
 
-/// A zone with more replicas of the shard than any zone must have, if another has room.
-fn crowded_zone(table: &Table<'_>, place: usize) -> Option<usize> {
-    let holders = &table.places[place].holders;
+/// A zone with more replicas of the shard than necessary, if a node in another zone can take one.
+fn crowded_zone(table: &Table<'_>, row: usize) -> Option<usize> {
+    let holders = &table.rows[row].holders;
     let zone_of = |holder: &u32| table.nodes[*holder as usize].zone;
     let (count, zone) = holders
         .iter()
-        .map(|holder| (table.in_zone(place, zone_of(holder), None), zone_of(holder)))
+        .map(|holder| (table.in_zone(row, zone_of(holder), None), zone_of(holder)))
         .max_by_key(|(count, zone)| (*count, Reverse(*zone)))?;
-    let elsewhere = |to: u32| table.nodes[to as usize].zone != zone && table.fits(place, None, to);
-    (count > table.zone_max(place) && (0..table.nodes.len() as u32).any(elsewhere)).then_some(zone)
+    let elsewhere = |to: u32| table.nodes[to as usize].zone != zone && table.fits(row, None, to);
+    (count > table.zone_max(row) && (0..table.nodes.len() as u32).any(elsewhere)).then_some(zone)
 }
 
-/// Who should take a replica of the shard, in place of the one on `leaves` or as one more.
+/// Chooses the node for a new replica of the shard, which replaces the one on `leaves` or is an additional one.
 ///
-/// Among those below their share the one that scores best; failing these, among those within their bounds; failing
-/// these, who is the least above. A node in a crowded zone comes last.
-fn choose(table: &mut Table<'_>, place: usize, leaves: Option<u32>) -> Option<u32> {
-    best(table, place, |table, to| table.fits(place, leaves, to)).or_else(|| {
-        // No zone has room: better two in one zone than one too few.
-        best(table, place, |table, to| table.may_receive(place, to))
+/// It prefers the best-scoring node that stays within its share, then the best-scoring one that stays within its
+/// bounds, then the one that exceeds them least. Nodes in crowded zones come last.
+fn choose(table: &mut Table<'_>, row: usize, leaves: Option<u32>) -> Option<u32> {
+    best(table, row, |table, to| table.fits(row, leaves, to)).or_else(|| {
+        // No zone has capacity. Two replicas in one zone are better than a missing replica.
+        best(table, row, |table, to| table.may_receive(row, to))
     })
 }
 
-fn choose_outside(table: &mut Table<'_>, place: usize, from: u32) -> Option<u32> {
+fn choose_outside(table: &mut Table<'_>, row: usize, from: u32) -> Option<u32> {
     let zone = table.nodes[from as usize].zone;
-    best(table, place, |table, to| table.nodes[to as usize].zone != zone && table.fits(place, Some(from), to))
+    best(table, row, |table, to| table.nodes[to as usize].zone != zone && table.fits(row, Some(from), to))
 }
 
-fn best(table: &mut Table<'_>, place: usize, may: impl Fn(&Table<'_>, u32) -> bool) -> Option<u32> {
-    let shard_seed = table.places[place].seed;
+fn best(table: &mut Table<'_>, row: usize, may: impl Fn(&Table<'_>, u32) -> bool) -> Option<u32> {
+    let shard_seed = table.rows[row].seed;
     let mut best: Option<((u8, i64, u64, u32), u32)> = None;
     for to in 0..table.nodes.len() as u32 {
         let node = &table.nodes[to as usize];
-        let after = node.surplus() + table.places[place].footprint.size;
+        let after = node.surplus() + table.rows[row].footprint.size;
         let tier = if after <= 0 { 0 } else { 1 + u8::from(after > table.data_band(node.share)) };
         if !node.receives || best.is_some_and(|((best_tier, ..), _)| best_tier < tier) {
             continue;
         }
         let above = if tier == 2 { after } else { 0 };
         let key = (tier, above, score(shard_seed, node.seed, node.weight), to);
-        // Asked last, since it costs the most.
+        // `may` is evaluated last, because it is the most expensive.
         if best.is_none_or(|(best_key, _)| key < best_key) && may(table, to) {
             best = Some((key, to));
         }
@@ -220,20 +220,20 @@ fn best(table: &mut Table<'_>, place: usize, may: impl Fn(&Table<'_>, u32) -> bo
     best.map(|(_, to)| to)
 }
 
-/// The replica that the shard can best do without: in the zone with the most, on the node that is the most above its
-/// share, not the leader's if another will do; and only if a live majority is left.
-fn least_needed(table: &Table<'_>, place: usize) -> Option<u32> {
+/// Chooses a replica to remove, such that a live majority remains. It prefers a node that is down, then the zone with
+/// the most replicas, then the node furthest above its share, then a follower.
+fn least_needed(table: &Table<'_>, row: usize) -> Option<u32> {
     let key = |holder: &u32| {
         let node = &table.nodes[*holder as usize];
-        let leads = table.places[place].leader == *holder;
-        (!node.live, table.in_zone(place, node.zone, None), node.surplus() - i64::from(leads), *holder)
+        let leads = table.rows[row].leader == *holder;
+        (!node.live, table.in_zone(row, node.zone, None), node.surplus() - i64::from(leads), *holder)
     };
-    let holders = table.places[place].holders.iter().copied();
-    holders.filter(|holder| may_remove(table, place, *holder)).max_by_key(key)
+    let holders = table.rows[row].holders.iter().copied();
+    holders.filter(|holder| may_remove(table, row, *holder)).max_by_key(key)
 }
 
-fn may_remove(table: &Table<'_>, place: usize, holder: u32) -> bool {
-    let others = || table.places[place].holders.iter().filter(|other| **other != holder);
+fn may_remove(table: &Table<'_>, row: usize, holder: u32) -> bool {
+    let others = || table.rows[row].holders.iter().filter(|other| **other != holder);
     let live = others().filter(|other| table.nodes[**other as usize].live).count();
     others().count() > 0 && live > others().count() / 2
 }

@@ -1,19 +1,19 @@
-//! Weighted rendezvous scores, in whole numbers.
+//! Weighted rendezvous scores, in integer arithmetic.
 //!
-//! With u a hash of (shard, node) read as a fraction, the node with the least -log(u) / weight wins in proportion to
-//! its weight, and a change of one node's weight moves shards to or from that node alone.
+//! Let u be a hash of (shard, node), read as a fraction. The node with the lowest -log(u) / weight wins. Each node wins
+//! in proportion to its weight, and changing one node's weight moves shards only to or from that node.
 
 use twox_hash::XxHash3_64;
 
-/// Bits behind the point of a logarithm.
+/// The number of fractional bits of a logarithm.
 const FRACTION_BITS: u32 = 26;
 
-/// What a shard or a node contributes to the hash of a pair.
+/// A shard's or a node's input to the hash of a pair.
 pub(super) fn seed(bytes: &[u8]) -> u64 {
     XxHash3_64::oneshot(bytes)
 }
 
-/// The least score wins.
+/// The lowest score wins.
 pub(super) fn score(shard_seed: u64, node_seed: u64, weight: u32) -> u64 {
     let negative_log = (64 << FRACTION_BITS) - log2(mix(shard_seed ^ node_seed.rotate_left(32)));
     (negative_log << 20) / u64::from(weight)
@@ -26,7 +26,7 @@ pub(super) fn mix(mut z: u64) -> u64 {
     z ^ z >> 31
 }
 
-/// log2(x) with [`FRACTION_BITS`] behind the point, to within a hundredth; rises with x. 0 for 0.
+/// Approximates log2(x) to within 0.01, with [`FRACTION_BITS`] fractional bits. It is monotonic, and 0 for 0.
 fn log2(x: u64) -> u64 {
     if x == 0 {
         return 0;
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_logarithm_is_near_and_rises() {
+    fn logarithm_is_accurate_and_monotonic() {
         for x in (1..100_000u64).chain((1..64).map(|bit| 1 << bit)).chain([u64::MAX]) {
             let near = log2(x) as f64 / (1u64 << FRACTION_BITS) as f64;
             assert!((near - (x as f64).log2()).abs() < 0.01, "{x}: {near}");
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn weights_are_shares_of_wins() {
+    fn wins_are_proportional_to_weights() {
         let weights = [1u32, 1, 2, 4];
         let mut wins = [0u32; 4];
         for shard in 0..80_000u32 {

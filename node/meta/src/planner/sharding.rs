@@ -66,9 +66,9 @@ pub(super) fn may_transfer(table: &Table<'_>) -> bool {
         && !table.has_pending_repairs
 }
 
-/// The places that will own a range, with that range, in the order of the ring.
+/// The rows of the shards that will own a range, with that range, in the order of the ring.
 pub(super) fn owners(table: &Table<'_>) -> Vec<(usize, HashRange)> {
-    let ranges = table.places.iter().enumerate().filter_map(|(place, it)| Some((place, it.footprint.range?)));
+    let ranges = table.rows.iter().enumerate().filter_map(|(row, it)| Some((row, it.footprint.range?)));
     let mut owners: Vec<(usize, HashRange)> = ranges.collect();
     owners.sort_unstable_by_key(|(_, range)| *range);
     owners
@@ -88,8 +88,8 @@ pub(super) fn portion(figure: u64, part: HashRange, range: HashRange) -> u64 {
 }
 
 /// Reports that a shard could be divided if `client_level_min` were 2.
-pub(super) fn report_waiting(table: &mut Table<'_>, place: usize) {
-    let finding = Finding::WaitsForClientLevel { shard: table.shard_number(place) };
+pub(super) fn report_waiting(table: &mut Table<'_>, row: usize) {
+    let finding = Finding::WaitsForClientLevel { shard: table.shard_number(row) };
     let waiting = table.findings.iter().filter_map(Finding::waiting_shard);
     if waiting.count() < WAITING_MAX && !table.findings.contains(&finding) {
         table.findings.push(finding);
@@ -113,8 +113,8 @@ impl<'a> Policy<'_, 'a> {
         large.sort_by_key(|(_, _, known)| Reverse(known.bytes));
         // Halving never shrinks a shard that holds one huge value, so this ends far below the average width.
         let width_min = HashRange::ALL.width() / (NARROWEST_DIVISOR * owners.len() as u128);
-        for (place, range, _) in large.into_iter().filter(|(_, range, _)| range.width() >= width_min) {
-            self.split_in_half(place, range, TransferCause::Size);
+        for (row, range, _) in large.into_iter().filter(|(_, range, _)| range.width() >= width_min) {
+            self.split_in_half(row, range, TransferCause::Size);
         }
     }
 
@@ -130,13 +130,13 @@ impl<'a> Policy<'_, 'a> {
         let mut idle_cores = cores.sum::<u64>().saturating_sub(used.div_ceil(load_max));
         shards.retain(|(_, _, known)| known.overloaded_ms() >= OVERLOADED_MS);
         shards.sort_by_key(|(_, _, known)| Reverse(known.load));
-        for (place, range, known) in shards {
+        for (row, range, known) in shards {
             let Some(median) = dividing_position(known, load_max).filter(|_| idle_cores > 0) else {
                 continue;
             };
             let cuts = slice_cuts(self.table, range, median).into_iter().filter(|cut| divides(known, *cut));
             let cut = cuts.min_by_key(|cut| cut.abs_diff(median)).unwrap_or(median);
-            idle_cores -= u64::from(self.split(place, range, cut, TransferCause::Load));
+            idle_cores -= u64::from(self.split(row, range, cut, TransferCause::Load));
         }
     }
 
@@ -145,11 +145,11 @@ impl<'a> Policy<'_, 'a> {
         owners.sort_by_key(|(_, range)| Reverse(range.width()));
         let widest = owners[0].1.width();
         // If the widest are busy, splitting much narrower ones instead would leave the widths uneven.
-        for (place, range) in owners.into_iter().filter(|(_, range)| 3 * range.width() > 2 * widest) {
+        for (row, range) in owners.into_iter().filter(|(_, range)| 3 * range.width() > 2 * widest) {
             if self.count >= self.wanted {
                 break;
             }
-            self.split_in_half(place, range, TransferCause::Cores);
+            self.split_in_half(row, range, TransferCause::Cores);
         }
     }
 
@@ -160,8 +160,8 @@ impl<'a> Policy<'_, 'a> {
         let (narrowest, mut emptied) = (pairs.first().map_or(0, |pair| width(pair)), Vec::new());
         // As in `split_widest`, a much wider pair does not overtake one that has to wait.
         for pair in pairs.into_iter().filter(|pair| 2 * width(pair) <= 3 * narrowest) {
-            let ready = |place: usize| {
-                let known = self.table.statistics(place).filter(|_| self.table.may_move(place));
+            let ready = |row: usize| {
+                let known = self.table.statistics(row).filter(|_| self.table.may_move(row));
                 known.filter(|known| known.measured_ms() >= MERGE_MEASURED_MS)
             };
             let (Some(lower), Some(upper)) = (ready(pair[0].0), ready(pair[1].0)) else { continue };
@@ -169,8 +169,8 @@ impl<'a> Policy<'_, 'a> {
                 break;
             }
             // Replicas do not change cores, so the shard on the emptier cores stays. Otherwise the wider one does.
-            let rank = |(place, range): (usize, HashRange)| {
-                (Reverse(self.sharing_cores(place, &emptied)), range.width())
+            let rank = |(row, range): (usize, HashRange)| {
+                (Reverse(self.sharing_cores(row, &emptied)), range.width())
             };
             let (source, target, known) = match rank(pair[0]) < rank(pair[1]) {
                 true => (pair[0].0, pair[1].0, lower),
@@ -186,53 +186,49 @@ impl<'a> Policy<'_, 'a> {
     }
 
     /// How many replicas will share a core with those of a shard, once the `emptied` shards are gone.
-    fn sharing_cores(&self, place: usize, emptied: &[usize]) -> usize {
+    fn sharing_cores(&self, row: usize, emptied: &[usize]) -> usize {
         let table = &*self.table;
-        let stays =
-            |other: &usize| table.places[*other].footprint.range.is_some() && !emptied.contains(other);
+        let stays = |other: &usize| table.rows[*other].footprint.range.is_some() && !emptied.contains(other);
         let on_node = |at: &u32| {
-            let Some(core) = table.core_of(place, *at) else { return 0 };
+            let Some(core) = table.core_of(row, *at) else { return 0 };
             let held = table.held[*at as usize].iter().map(|other| *other as usize);
             held.filter(stays).filter(|other| table.core_of(*other, *at) == Some(core)).count()
         };
-        table.places[place].holders.iter().map(on_node).sum()
+        table.rows[row].holders.iter().map(on_node).sum()
     }
 
     /// Whether the shards together are below a quarter of both limits, as far as they are measured.
     fn is_small(&self, shards: &[(usize, HashRange)]) -> bool {
-        let known = || shards.iter().filter_map(|(place, _)| self.table.statistics(*place));
+        let known = || shards.iter().filter_map(|(row, _)| self.table.statistics(*row));
         let settings = self.table.state.settings();
         4 * known().map(|known| known.bytes).sum::<u64>() < settings.get(Setting::ShardBytesMax)
             && 4 * known().map(|known| known.peak_load).sum::<u64>() < settings.get(Setting::ShardLoadMax)
     }
 
     fn measured(&self, owners: &[(usize, HashRange)]) -> Vec<(usize, HashRange, &'a ShardStatistics)> {
-        owners
-            .iter()
-            .filter_map(|(place, range)| Some((*place, *range, self.table.statistics(*place)?)))
-            .collect()
+        owners.iter().filter_map(|(row, range)| Some((*row, *range, self.table.statistics(*row)?))).collect()
     }
 
-    fn split_in_half(&mut self, place: usize, range: HashRange, cause: TransferCause) {
+    fn split_in_half(&mut self, row: usize, range: HashRange, cause: TransferCause) {
         let position = split_position(range, self.table.state.map().ring().slice_count());
         // At most 2^63.
         let middle = range.first() + (range.width() / 2) as u64;
         let is_lopsided = u128::from(position.abs_diff(middle)) * 5 > range.width();
         let position = if is_lopsided && self.table.state.may_divide_slices() { middle } else { position };
-        self.split(place, range, position, cause);
+        self.split(row, range, position, cause);
     }
 
     /// Returns whether the split was planned.
-    fn split(&mut self, place: usize, range: HashRange, position: u64, cause: TransferCause) -> bool {
-        let (Some(known), Some((_, upper))) = (self.table.statistics(place), range.split_at(position)) else {
+    fn split(&mut self, row: usize, range: HashRange, position: u64, cause: TransferCause) -> bool {
+        let (Some(known), Some((_, upper))) = (self.table.statistics(row), range.split_at(position)) else {
             return false;
         };
         let state = self.table.state;
         if !state.may_divide_slices() && !upper.is_whole_slices(state.map().ring().slice_count()) {
-            report_waiting(self.table, place);
+            report_waiting(self.table, row);
             return false;
         }
-        if self.slots == 0 || !self.table.may_move(place) {
+        if self.slots == 0 || !self.table.may_move(row) {
             return false;
         }
         let takers = self.table.nodes.iter().filter(|node| node.receives);
@@ -240,7 +236,7 @@ impl<'a> Policy<'_, 'a> {
         let first =
             takers.min_by_key(|node| (!node.has_space_for(bytes), node.is_recovering, node.surplus()));
         let Some(node) = first.map(|node| node.number) else { return false };
-        let is_planned = self.table.transfer(place, TransferPlan::Split { position, node }, cause, bytes);
+        let is_planned = self.table.transfer(row, TransferPlan::Split { position, node }, cause, bytes);
         if is_planned {
             (self.count, self.slots) = (self.count + 1, self.slots - 1);
         }

@@ -33,7 +33,7 @@ struct Shift {
 pub(super) fn shift(table: &mut Table<'_>) {
     let is_uneven = |share: i64, surplus: i64| 100 * surplus.abs() > TOLERANCE_PERCENT * share;
     let is_quiet = table.steps.is_empty()
-        && table.places.iter().all(|place| !place.is_busy && !place.is_transferring)
+        && table.rows.iter().all(|row| !row.is_busy && !row.is_transferring)
         && table.nodes.iter().all(|node| !node.holds || (node.live && !node.is_recovering));
     if !may_transfer(table) || !is_quiet || !table.nodes.iter().any(|it| is_uneven(it.share, it.surplus())) {
         return;
@@ -60,12 +60,12 @@ fn candidates(
     (target, target_range): (usize, HashRange),
 ) -> Vec<Shift> {
     // The data of a skewed shard is not spread evenly, so the effect would be unknown.
-    let even = |place: usize| table.statistics(place).filter(|known| known.byte_skew == NO_SKEW);
+    let even = |row: usize| table.statistics(row).filter(|known| known.byte_skew == NO_SKEW);
     let (Some(giver), Some(taker)) = (even(source), even(target)) else { return Vec::new() };
     let only_in = |one: usize, other: usize| {
-        let holders = table.places[one].holders.iter();
+        let holders = table.rows[one].holders.iter();
         holders
-            .filter(move |at| !table.places[other].holders.contains(*at))
+            .filter(move |at| !table.rows[other].holders.contains(*at))
             .map(|at| &table.nodes[*at as usize])
     };
     let surplus = |one: usize, other: usize| only_in(one, other).map(|node| node.surplus()).sum::<i64>();
@@ -75,7 +75,7 @@ fn candidates(
         return Vec::new();
     };
     // Moving `amount` lowers the sum of squares by `amount * (2 * slope - nodes * amount)`.
-    let size = table.places[source].footprint.size;
+    let size = table.rows[source].footprint.size;
     let ideal_width = (range.width() * (slope / nodes).min(size / 2) as u128 / size as u128) as u64;
     let is_upward = range < target_range;
     let ideal = if is_upward { range.last() - ideal_width } else { range.first() + ideal_width };

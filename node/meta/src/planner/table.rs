@@ -1,5 +1,5 @@
-//! The plan's own picture of the cluster: where replicas will be once all that runs and all that has been planned is
-//! done, and how full each node then is.
+//! The planner's working model of the cluster: where replicas will be once all running and planned changes are done,
+//! and how full each node will be.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use crate::{
     ShardNumber, StartChange, StartTransfer, TransferCause, TransferPlan, TransferReason, node_of,
 };
 
-/// Most changes of preferred leaders in one plan: they cost little, but not nothing.
+/// The maximum number of preferred-leader changes in one plan. They are cheap, but not free.
 const LEADER_STEPS_MAX: usize = 256;
 
 /// A copy needs this many times its size in free disk space: it passes through the log, and is then compacted.
@@ -27,13 +27,13 @@ pub(super) struct Node {
     pub(super) weight: u32,
     pub(super) cores: u64,
     pub(super) seed: u64,
-    /// It answers.
+    /// It is reachable and not reported down.
     pub(super) live: bool,
-    /// What it holds may stay there.
+    /// Its replicas may stay on it.
     pub(super) holds: bool,
-    /// It may be given more.
+    /// It may receive new replicas.
     pub(super) receives: bool,
-    /// What it holds is lost, or counts as lost.
+    /// Its replicas are lost, or are treated as lost.
     pub(super) lost: bool,
     /// It was lost recently, and the replication factor floats.
     pub(super) is_recovering: bool,
@@ -46,12 +46,12 @@ pub(super) struct Node {
     /// Its share of leaderships, times SCALE.
     pub(super) leader_share: i64,
     pub(super) leaders: u64,
-    /// Jobs under way that it is part of, as source or target.
+    /// The number of running jobs in which it is the source or the target.
     pub(super) moves: u64,
 }
 
 impl Node {
-    /// How far above its share it is, times SCALE.
+    /// How far the node is above its share, times [`SCALE`].
     pub(super) fn surplus(&self) -> i64 {
         self.stored - self.share
     }
@@ -65,13 +65,13 @@ impl Node {
     }
 }
 
-/// How far a load may be from its share: a twentieth, or one.
+/// The tolerated deviation from a share: 5%, or one replica if that is more.
 pub(super) fn band(share: i64) -> i64 {
     (SCALE as i64).max(share / 20)
 }
 
 /// One data shard.
-pub(super) struct Place {
+pub(super) struct ShardRow {
     number: ShardNumber,
     pub(super) footprint: Footprint,
     /// The size of a new replica, as far as it is known.
@@ -79,31 +79,31 @@ pub(super) struct Place {
     /// It is the source or the target of a running or planned transfer.
     pub(super) is_transferring: bool,
     pub(super) seed: u64,
-    /// Positions of the nodes that will hold a voter.
+    /// The indexes of the nodes that will hold a voter.
     pub(super) holders: Vec<u32>,
-    /// The position in the nodes of who should lead.
+    /// The index of the preferred leader's node.
     pub(super) leader: u32,
-    /// Something changes it: a job, its own configuration, or this plan.
+    /// It has a running job, a joint configuration, or a step in this plan.
     pub(super) is_busy: bool,
-    /// A majority of the voters that it has now is live.
+    /// A majority of its current voters is live.
     pub(super) has_quorum: bool,
 }
 
-impl Place {
+impl ShardRow {
     /// 1 if the shard counts as a replica or a leadership, else 0.
     fn count(&self) -> u64 {
         u64::from(self.footprint.range.is_some())
     }
 }
 
-/// See the module.
+/// The working model, with the steps planned so far. A parameter `row` indexes `rows`, and `at` indexes `nodes`.
 pub(super) struct Table<'a> {
     pub(super) input: &'a Input<'a>,
     pub(super) state: &'a MetaState,
     pub(super) nodes: Vec<Node>,
     /// The data shards, by ascending number.
-    pub(super) places: Vec<Place>,
-    /// For each node the places that it held when the plan began: who has been moved since is busy.
+    pub(super) rows: Vec<ShardRow>,
+    /// For each node, the rows of the shards that it held when planning began. A shard that has moved since is busy.
     pub(super) held: Vec<Vec<u32>>,
     /// A shard with fewer replicas gains one.
     pub(super) wanted: usize,
@@ -153,7 +153,7 @@ impl<'a> Table<'a> {
             state,
             held: vec![Vec::new(); nodes.len()],
             nodes,
-            places: Vec::new(),
+            rows: Vec::new(),
             wanted,
             floor: factor::is_floating(settings).then_some(floor),
             zone_nodes,
@@ -169,13 +169,13 @@ impl<'a> Table<'a> {
             steps_left,
             moves_per_node_max: settings.get(Setting::MovesPerNodeMax),
         };
-        table.place_shards();
+        table.add_shard_rows();
         table.set_shares();
         table.check_shards();
         table
     }
 
-    fn place_shards(&mut self) {
+    fn add_shard_rows(&mut self) {
         let position: BTreeMap<NodeNumber, u32> =
             (0..).zip(&self.nodes).map(|(at, node)| (node.number, at)).collect();
         let footprints = footprints(self.input);
@@ -193,12 +193,12 @@ impl<'a> Table<'a> {
             for holder in &holders {
                 self.nodes[*holder as usize].replicas += count;
                 self.nodes[*holder as usize].stored += footprint.size;
-                self.held[*holder as usize].push(self.places.len() as u32);
+                self.held[*holder as usize].push(self.rows.len() as u32);
             }
             let mut leader = shard.preferred_leader;
             if let Some(change) = change {
                 for replica in change.enters.iter().chain(&change.leaves) {
-                    // What leaves may be gone already, and its node no member any more.
+                    // The leaving replica may already be gone, and its node may no longer be a member.
                     if let Some(at) = position.get(&node_of(*replica)) {
                         self.nodes[*at as usize].moves += 1;
                     }
@@ -216,7 +216,7 @@ impl<'a> Table<'a> {
             let seed = score::seed(&number.0.to_le_bytes());
             let is_transferring = shard.transfer.is_some();
             let bytes = self.replica_bytes(number, shard);
-            self.places.push(Place {
+            self.rows.push(ShardRow {
                 number,
                 footprint,
                 bytes,
@@ -246,11 +246,11 @@ impl<'a> Table<'a> {
         }
         let healthy: BTreeSet<NodeNumber> =
             self.nodes.iter().filter(|node| node.holds && node.live).map(|node| node.number).collect();
-        for place in 0..self.places.len() {
-            let shard = self.shard(place);
+        for row in 0..self.rows.len() {
+            let shard = self.shard(row);
             if shard.arc_start.is_some() {
-                let is_measurable = shard.transfer.is_none() && self.places[place].has_quorum;
-                self.has_statistics &= !is_measurable || self.statistics(place).is_some();
+                let is_measurable = shard.transfer.is_none() && self.rows[row].has_quorum;
+                self.has_statistics &= !is_measurable || self.statistics(row).is_some();
                 self.has_pending_repairs |= shard.voters().count() < self.wanted
                     || shard.voters().any(|voter| !healthy.contains(&voter.node()));
             }
@@ -259,13 +259,13 @@ impl<'a> Table<'a> {
 
     /// The number of shards that will own a range.
     pub(super) fn owner_count(&self) -> u64 {
-        self.places.iter().map(Place::count).sum()
+        self.rows.iter().map(ShardRow::count).sum()
     }
 
     fn set_shares(&mut self) {
         let shards = self.owner_count();
         // Shards keep the replicas that they have gained, even while they would not gain them now.
-        let kept = self.floor.and_then(|_| (0..self.places.len()).map(|place| self.staying(place)).max());
+        let kept = self.floor.and_then(|_| (0..self.rows.len()).map(|row| self.staying(row)).max());
         let replicas = self.wanted.max(kept.unwrap_or(0));
         let holding: Vec<usize> = (0..self.nodes.len()).filter(|at| self.nodes[*at].holds).collect();
         let holders: Vec<Holder> = holding
@@ -277,18 +277,18 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// Whether the plan has as many steps as it may have.
-    pub(super) fn is_spent(&self) -> bool {
+    /// Whether the plan has reached its limit of steps or of replica changes.
+    pub(super) fn is_limit_reached(&self) -> bool {
         self.steps_left == 0 || self.changes_left == 0
     }
 
-    /// Whether a node takes part in as many changes as it may.
+    /// Whether a node has reached its limit of concurrent moves.
     pub(super) fn is_saturated(&self, at: u32) -> bool {
         self.nodes[at as usize].moves >= self.moves_per_node_max
     }
 
-    /// Whether the plan has as many changes of leaders as it may have.
-    pub(super) fn leads_enough(&self) -> bool {
+    /// Whether the plan has reached its limit of steps or of leader changes.
+    pub(super) fn is_leader_limit_reached(&self) -> bool {
         self.leader_steps_left == 0 || self.steps_left == 0
     }
 
@@ -296,29 +296,29 @@ impl<'a> Table<'a> {
         self.leader_steps_left.min(self.steps_left)
     }
 
-    pub(super) fn shard_number(&self, place: usize) -> ShardNumber {
-        self.places[place].number
+    pub(super) fn shard_number(&self, row: usize) -> ShardNumber {
+        self.rows[row].number
     }
 
-    pub(super) fn shard(&self, place: usize) -> &'a Shard {
-        self.state.map().shard(self.shard_number(place)).expect("a place is a shard's")
+    pub(super) fn shard(&self, row: usize) -> &'a Shard {
+        self.state.map().shard(self.shard_number(row)).expect("every row has a shard")
     }
 
     /// The statistics of a shard that owns a range and is in no running transfer.
-    pub(super) fn statistics(&self, place: usize) -> Option<&'a ShardStatistics> {
-        let range = self.places[place].footprint.range.filter(|_| self.shard(place).transfer.is_none())?;
-        self.input.observed.statistics.get(self.shard_number(place), range)
+    pub(super) fn statistics(&self, row: usize) -> Option<&'a ShardStatistics> {
+        let range = self.rows[row].footprint.range.filter(|_| self.shard(row).transfer.is_none())?;
+        self.input.observed.statistics.get(self.shard_number(row), range)
     }
 
     /// The core of a node that owns a shard, if that is known.
-    pub(super) fn core_of(&self, place: usize, at: u32) -> Option<u16> {
-        (self.input.core_of?)(self.shard_number(place), self.nodes[at as usize].number)
+    pub(super) fn core_of(&self, row: usize, at: u32) -> Option<u16> {
+        (self.input.core_of?)(self.shard_number(row), self.nodes[at as usize].number)
     }
 
     /// Whether a shard's replicas, leadership or range may move for a reason other than repair.
-    pub(super) fn may_move(&self, place: usize) -> bool {
-        let place = &self.places[place];
-        !place.is_busy && place.has_quorum && !place.is_transferring && place.footprint.range.is_some()
+    pub(super) fn may_move(&self, row: usize) -> bool {
+        let row = &self.rows[row];
+        !row.is_busy && row.has_quorum && !row.is_transferring && row.footprint.range.is_some()
     }
 
     /// How far a node's data may be from its share. Equal shards cannot be divided more finely than by one.
@@ -327,46 +327,46 @@ impl<'a> Table<'a> {
     }
 
     /// How many of a shard's replicas are on nodes where they may stay.
-    pub(super) fn staying(&self, place: usize) -> usize {
-        self.places[place].holders.iter().filter(|at| self.nodes[**at as usize].holds).count()
+    pub(super) fn staying(&self, row: usize) -> usize {
+        self.rows[row].holders.iter().filter(|at| self.nodes[**at as usize].holds).count()
     }
 
     /// How many replicas of a shard one zone may have.
-    pub(super) fn zone_max(&self, place: usize) -> usize {
-        let replicas = self.floor.map_or(0, |_| self.places[place].holders.len()).max(self.wanted);
+    pub(super) fn zone_max(&self, row: usize) -> usize {
+        let replicas = self.floor.map_or(0, |_| self.rows[row].holders.len()).max(self.wanted);
         zone_replicas_max(&self.zone_nodes, replicas as u64) as usize
     }
 
     /// Whether a node may get a new replica of a shard, whatever its zone.
-    pub(super) fn may_receive(&self, place: usize, to: u32) -> bool {
-        let (node, shard) = (&self.nodes[to as usize], self.shard(place));
-        let is_needed = || self.staying(place) < self.floor.unwrap_or(self.wanted);
+    pub(super) fn may_receive(&self, row: usize, to: u32) -> bool {
+        let (node, shard) = (&self.nodes[to as usize], self.shard(row));
+        let is_needed = || self.staying(row) < self.floor.unwrap_or(self.wanted);
         node.receives
-            && !self.places[place].holders.contains(&to)
+            && !self.rows[row].holders.contains(&to)
             && shard.replica_on(node.number).is_none()
             // Otherwise a node that keeps failing would be filled again and again.
             && (!node.is_recovering || is_needed())
             // A repair is attempted whatever the estimate says.
-            && (node.has_space_for(self.places[place].bytes) || (shard.arc_start.is_some() && is_needed()))
+            && (node.has_space_for(self.rows[row].bytes) || (shard.arc_start.is_some() && is_needed()))
     }
 
     /// How many replicas of a shard a zone will have, without the one on `except`.
-    pub(super) fn in_zone(&self, place: usize, zone: usize, except: Option<u32>) -> usize {
-        let holders = self.places[place].holders.iter().filter(|holder| Some(**holder) != except);
+    pub(super) fn in_zone(&self, row: usize, zone: usize, except: Option<u32>) -> usize {
+        let holders = self.rows[row].holders.iter().filter(|holder| Some(**holder) != except);
         holders.filter(|holder| self.nodes[**holder as usize].zone == zone).count()
     }
 
-    /// Whether a shard's replica on `from` (or one more) may go to `to`, as far as nodes and zones go.
-    pub(super) fn fits(&self, place: usize, from: Option<u32>, to: u32) -> bool {
+    /// Whether nodes and zones allow a new replica on `to`, which replaces the one on `from` or is an additional one.
+    pub(super) fn fits(&self, row: usize, from: Option<u32>, to: u32) -> bool {
         let zone = self.nodes[to as usize].zone;
-        self.may_receive(place, to)
+        self.may_receive(row, to)
             && (from.is_some_and(|from| self.nodes[from as usize].zone == zone)
-                || self.in_zone(place, zone, from) < self.zone_max(place))
+                || self.in_zone(row, zone, from) < self.zone_max(row))
     }
 
-    /// Plans a change: the picture shows it as done; the step is given if the limits allow.
-    pub(super) fn change(&mut self, place: usize, leaves: Option<u32>, enters: Option<u32>, reason: Reason) {
-        let (number, shard) = (self.shard_number(place), self.shard(place));
+    /// Plans a replica change. The model always shows it as done, but the step is emitted only if the limits allow it.
+    pub(super) fn change(&mut self, row: usize, leaves: Option<u32>, enters: Option<u32>, reason: Reason) {
+        let (number, shard) = (self.shard_number(row), self.shard(row));
         let on = |at: u32| shard.replica_on(self.nodes[at as usize].number).map(|replica| replica.id);
         let start = StartChange {
             shard: number,
@@ -377,32 +377,32 @@ impl<'a> Table<'a> {
             leaves_to_learner: false,
             reason,
         };
-        self.give_change(start, &leaves.into_iter().chain(enters).collect::<Vec<u32>>());
-        self.places[place].is_busy = true;
-        let (count, size) = (self.places[place].count(), self.places[place].footprint.size);
+        self.emit_change(start, &leaves.into_iter().chain(enters).collect::<Vec<u32>>());
+        self.rows[row].is_busy = true;
+        let (count, size) = (self.rows[row].count(), self.rows[row].footprint.size);
         if let Some(at) = leaves {
             self.nodes[at as usize].replicas -= count;
             self.nodes[at as usize].stored -= size;
-            self.places[place].holders.retain(|holder| *holder != at);
+            self.rows[row].holders.retain(|holder| *holder != at);
         }
         if let Some(at) = enters {
             self.nodes[at as usize].replicas += count;
             self.nodes[at as usize].stored += size;
-            self.places[place].holders.push(at);
+            self.rows[row].holders.push(at);
         }
-        let leader = self.places[place].leader;
-        if !self.places[place].holders.contains(&leader) {
-            let next = enters.unwrap_or(self.places[place].holders[0]);
+        let leader = self.rows[row].leader;
+        if !self.rows[row].holders.contains(&leader) {
+            let next = enters.unwrap_or(self.rows[row].holders[0]);
             self.nodes[leader as usize].leaders -= count;
             self.nodes[next as usize].leaders += count;
-            self.places[place].leader = next;
+            self.rows[row].leader = next;
         }
     }
 
-    /// Plans to take a learner away that no job wants.
-    pub(super) fn remove_leftover(&mut self, place: usize, learner: ReplicaId) {
-        let number = self.shard_number(place);
-        let expected = self.shard(place).version;
+    /// Plans to remove a learner that no job needs.
+    pub(super) fn remove_leftover(&mut self, row: usize, learner: ReplicaId) {
+        let number = self.shard_number(row);
+        let expected = self.shard(row).version;
         let start = StartChange {
             shard: number,
             expected,
@@ -412,16 +412,16 @@ impl<'a> Table<'a> {
             leaves_to_learner: false,
             reason: Reason::Leftover,
         };
-        self.give_change(start, &[]);
-        self.places[place].is_busy = true;
+        self.emit_change(start, &[]);
+        self.rows[row].is_busy = true;
     }
 
-    fn give_change(&mut self, start: StartChange, nodes: &[u32]) {
-        // A lost node has nothing to do in its own replacement.
+    fn emit_change(&mut self, start: StartChange, nodes: &[u32]) {
+        // A lost node does no work in its own replacement.
         let is_counted = |at: &&u32| !self.nodes[**at as usize].lost;
         let counted: Vec<usize> = nodes.iter().filter(is_counted).map(|at| *at as usize).collect();
-        let has_room = counted.iter().all(|at| self.nodes[*at].moves < self.moves_per_node_max);
-        if self.is_spent() || !has_room {
+        let is_within_limits = counted.iter().all(|at| self.nodes[*at].moves < self.moves_per_node_max);
+        if self.is_limit_reached() || !is_within_limits {
             return;
         }
         for at in counted {
@@ -432,11 +432,11 @@ impl<'a> Table<'a> {
         self.steps.push(Step::Change(start));
     }
 
-    /// Plans to transfer about `bytes` from a shard, if the target's replicas have the disk space. The picture does not
+    /// Plans to transfer about `bytes` from a shard, if the target's replicas have the disk space. The model does not
     /// show the result, so no balancing may follow in this plan.
     pub(super) fn transfer(
         &mut self,
-        place: usize,
+        row: usize,
         plan: TransferPlan,
         cause: TransferCause,
         bytes: u64,
@@ -444,56 +444,56 @@ impl<'a> Table<'a> {
         let target = match plan {
             TransferPlan::Split { .. } => None,
             TransferPlan::Merge { target, .. } | TransferPlan::Shift { target, .. } => {
-                self.places.binary_search_by_key(&target, |place| place.number).ok()
+                self.rows.binary_search_by_key(&target, |row| row.number).ok()
             }
         };
         // Concurrent transfers may all fill the same disk.
         let all_bytes = self.transfer_bytes.saturating_add(bytes);
         let has_space = |node: &Node| node.receives && node.has_space_for(all_bytes);
         let fits = match target {
-            Some(target) => self.places[target].holders.iter().all(|at| has_space(&self.nodes[*at as usize])),
+            Some(target) => self.rows[target].holders.iter().all(|at| has_space(&self.nodes[*at as usize])),
             None => self.nodes.iter().filter(|node| has_space(node)).count() >= self.wanted,
         };
-        let source = self.shard_number(place);
+        let source = self.shard_number(row);
         if !fits && !self.findings.iter().any(|it| matches!(it, Finding::NoSpaceForTransfer { .. })) {
             self.findings.push(Finding::NoSpaceForTransfer { shard: source });
         }
-        let Some(known) = self.statistics(place).filter(|_| fits && self.steps_left > 0) else {
+        let Some(known) = self.statistics(row).filter(|_| fits && self.steps_left > 0) else {
             return false;
         };
         let reason = TransferReason { cause, bytes: known.bytes, load: known.load };
         self.steps.push(Step::Transfer(StartTransfer {
             source,
-            expected: self.shard(place).version,
+            expected: self.shard(row).version,
             plan,
             reason,
         }));
         (self.steps_left, self.transfer_bytes) = (self.steps_left - 1, all_bytes);
-        for place in target.into_iter().chain([place]) {
-            self.places[place].is_transferring = true;
+        for row in target.into_iter().chain([row]) {
+            self.rows[row].is_transferring = true;
         }
         true
     }
 
-    /// Plans that another voter should lead.
-    pub(super) fn lead(&mut self, place: usize, to: u32) {
-        let (number, shard) = (self.shard_number(place), self.shard(place));
+    /// Plans to make another voter the preferred leader.
+    pub(super) fn lead(&mut self, row: usize, to: u32) {
+        let (number, shard) = (self.shard_number(row), self.shard(row));
         let replica = shard.replica_on(self.nodes[to as usize].number);
-        let replica = replica.expect("only who holds a voter now is to lead").id;
+        let replica = replica.expect("the new leader is a current voter").id;
         if self.leader_steps_left > 0 && self.steps_left > 0 {
             self.leader_steps_left -= 1;
             self.steps_left -= 1;
             self.steps.push(Step::PreferLeader { shard: number, expected: shard.version, replica });
         }
-        let from = self.places[place].leader;
-        self.nodes[from as usize].leaders -= self.places[place].count();
-        self.nodes[to as usize].leaders += self.places[place].count();
-        self.places[place].leader = to;
-        self.places[place].is_busy = true;
+        let from = self.rows[row].leader;
+        self.nodes[from as usize].leaders -= self.rows[row].count();
+        self.nodes[to as usize].leaders += self.rows[row].count();
+        self.rows[row].leader = to;
+        self.rows[row].is_busy = true;
     }
 }
 
-/// All members, with what may be done with each.
+/// Builds the model of each member.
 fn nodes(input: &Input<'_>) -> Vec<Node> {
     let state = input.state;
     let zones: BTreeSet<&str> = state.members().map(|member| member.node.zone.as_str()).collect();
@@ -506,7 +506,10 @@ fn nodes(input: &Input<'_>) -> Vec<Node> {
         let active = member.state == MemberState::Active;
         Node {
             number: member.number,
-            zone: zones.iter().position(|zone| *zone == member.node.zone).expect("it is among them"),
+            zone: zones
+                .iter()
+                .position(|zone| *zone == member.node.zone)
+                .expect("every member's zone is listed"),
             weight: member.node.weight,
             cores: u64::from(member.node.cores),
             seed: score::seed(&member.node.node_uuid.0),
@@ -527,10 +530,11 @@ fn nodes(input: &Input<'_>) -> Vec<Node> {
     state.members().map(node).collect()
 }
 
-/// How late a node may be after all have been off: nobody watched meanwhile, and it seems to have been down all along.
+/// How long a new meta leader waits before it treats a node as lost. After a full cluster outage, a node that starts
+/// late seems to have been down the whole time.
 const LATE_MAX_MS: u64 = 60_000;
 
-/// Whether what a member holds counts as lost: its data directory is gone, or it has been down for too long.
+/// Whether a member's replicas count as lost: it is retired, or has been down for too long.
 pub(super) fn is_lost(input: &Input<'_>, member: &crate::Member, after_ms: u64) -> bool {
     let down_for = input.now_ms.saturating_sub(member.down_since_ms);
     let may_be_late = input.watched_ms < after_ms.min(LATE_MAX_MS);
@@ -542,7 +546,7 @@ fn receives(member: &crate::Member, view: NodeView) -> bool {
     member.state == MemberState::Active && !member.is_down() && view.alive && !view.full
 }
 
-/// Learners of a data shard: none belongs there but while a job brings it.
+/// A learner of a data shard. A data shard should have one only while a job runs.
 pub(super) fn leftover(state: &MetaState, shard: ShardNumber) -> Option<ReplicaId> {
     assert!(shard != META_SHARD, "the meta group keeps learners");
     let shard = state.map().shard(shard)?;

@@ -1,4 +1,4 @@
-//! The way of a change, told step by step.
+//! Follows replica changes through the job driver, step by step.
 
 use super::{apply, formed, raise_feature, version_of};
 use crate::driver::{Next, ShardAction, ShardView, Waiting, next};
@@ -13,12 +13,12 @@ use crate::{
 const SHARD: ShardNumber = ShardNumber(1);
 
 /// One shard on nodes 1 to `voters` of four; a job moves the replica of node 1 to node 4.
-struct Story {
+struct Scenario {
     state: MetaState,
     view: ShardView,
 }
 
-impl Story {
+impl Scenario {
     fn begin(voters: u32) -> Self {
         let mut state = formed(4, 1, voters);
         let id = |node| replica_id(SHARD, NodeNumber(node), 0);
@@ -49,14 +49,14 @@ impl Story {
 
     fn next(&self) -> Next {
         let job = self.state.job(JobNumber(1)).expect("the job");
-        // Whoever leads next reads the state from its bytes and finds the same.
+        // A new meta leader that decodes the state must decide the same step.
         let successor = MetaState::decode(&self.state.encode()).expect("a state");
         let found = next(&self.state, job, Some(&self.view), |_| true);
         assert_eq!(found, next(&successor, job, Some(&self.view), |_| true));
         found
     }
 
-    fn orders(&self, action: ShardAction) {
+    fn expect_action(&self, action: ShardAction) {
         match self.next() {
             Next::Order(order) => {
                 assert_eq!(
@@ -68,8 +68,8 @@ impl Story {
         }
     }
 
-    /// The shard has another configuration; the map follows it first.
-    fn becomes(&mut self, replicas: &[(u32, u32, Role)]) {
+    /// Changes the shard's configuration, and checks that the driver records it in the map first.
+    fn reconfigure(&mut self, replicas: &[(u32, u32, Role)]) {
         let replica = |(node, generation, role): &(u32, u32, Role)| Replica {
             id: replica_id(SHARD, NodeNumber(*node), *generation),
             role: *role,
@@ -81,11 +81,11 @@ impl Story {
             Next::Propose(command @ Command::RecordConfiguration { .. }) => {
                 assert_eq!(apply(&mut self.state, &command), Ok(Effect::Changed));
             }
-            other => panic!("the map follows first, not {other:?}"),
+            other => panic!("expected the map to be updated first, not {other:?}"),
         }
     }
 
-    fn proposes(&mut self) -> Command {
+    fn apply_proposal(&mut self) -> Command {
         match self.next() {
             Next::Propose(command) => {
                 assert_eq!(apply(&mut self.state, &command), Ok(Effect::Changed));
@@ -109,153 +109,157 @@ impl Story {
 use Role::{Incoming, Learner, Outgoing, Voter};
 
 #[test]
-fn a_replica_moves() {
-    let mut story = Story::begin(3);
+fn replica_moves_through_joint_consensus() {
+    let mut scenario = Scenario::begin(3);
     let new = replica_id(SHARD, NodeNumber(4), 1);
     let old = replica_id(SHARD, NodeNumber(1), 0);
     let second = replica_id(SHARD, NodeNumber(2), 0);
-    story.orders(ShardAction::AddLearner(new));
-    story.becomes(&[(1, 0, Voter), (2, 0, Voter), (3, 0, Voter), (4, 1, Learner)]);
-    assert_eq!(story.next(), Next::Wait(Waiting::ForCatchUp));
-    story.view.caught_up = vec![new];
-    story.orders(ShardAction::TransferLeader(second));
-    story.view.leader = second;
-    story.orders(ShardAction::Swap { promote: Some(new), demote: Some(old) });
-    story.becomes(&[(1, 0, Outgoing), (2, 0, Voter), (3, 0, Voter), (4, 1, Incoming)]);
-    assert_eq!(story.next(), Next::Wait(Waiting::ForJointEnd));
-    assert_eq!(story.state.map().shard(SHARD).map(|shard| shard.preferred_leader), Some(new));
-    story.becomes(&[(1, 0, Learner), (2, 0, Voter), (3, 0, Voter), (4, 1, Voter)]);
-    story.orders(ShardAction::RemoveLearner(old));
-    story.becomes(&[(2, 0, Voter), (3, 0, Voter), (4, 1, Voter)]);
-    story.proposes();
-    assert_eq!(story.job_state(), JobState::Done);
-    assert_eq!(story.state.map().shard(SHARD).and_then(|shard| shard.job), None);
-    assert_eq!(story.next(), Next::Wait(Waiting::HasEnded));
+    scenario.expect_action(ShardAction::AddLearner(new));
+    scenario.reconfigure(&[(1, 0, Voter), (2, 0, Voter), (3, 0, Voter), (4, 1, Learner)]);
+    assert_eq!(scenario.next(), Next::Wait(Waiting::ForCatchUp));
+    scenario.view.caught_up = vec![new];
+    scenario.expect_action(ShardAction::TransferLeader(second));
+    scenario.view.leader = second;
+    scenario.expect_action(ShardAction::Swap { promote: Some(new), demote: Some(old) });
+    scenario.reconfigure(&[(1, 0, Outgoing), (2, 0, Voter), (3, 0, Voter), (4, 1, Incoming)]);
+    assert_eq!(scenario.next(), Next::Wait(Waiting::ForJointEnd));
+    assert_eq!(scenario.state.map().shard(SHARD).map(|shard| shard.preferred_leader), Some(new));
+    scenario.reconfigure(&[(1, 0, Learner), (2, 0, Voter), (3, 0, Voter), (4, 1, Voter)]);
+    scenario.expect_action(ShardAction::RemoveLearner(old));
+    scenario.reconfigure(&[(2, 0, Voter), (3, 0, Voter), (4, 1, Voter)]);
+    scenario.apply_proposal();
+    assert_eq!(scenario.job_state(), JobState::Done);
+    assert_eq!(scenario.state.map().shard(SHARD).and_then(|shard| shard.job), None);
+    assert_eq!(scenario.next(), Next::Wait(Waiting::HasEnded));
 }
 
 #[test]
-fn a_new_replica_that_cannot_heal_makes_way_for_another() {
-    let mut story = Story::begin(3);
-    story.becomes(&[(1, 0, Voter), (2, 0, Voter), (3, 0, Voter), (4, 1, Learner)]);
-    story.view.suspect = vec![replica_id(SHARD, NodeNumber(4), 1)];
-    assert_eq!(story.next(), Next::Wait(Waiting::ForCatchUp), "it heals once all voters have answered");
-    let job = story.state.job(JobNumber(1)).expect("the job");
-    let found = next(&story.state, job, Some(&story.view), |node| node != NodeNumber(2));
+fn move_is_cancelled_if_the_new_replica_cannot_be_repaired() {
+    let mut scenario = Scenario::begin(3);
+    scenario.reconfigure(&[(1, 0, Voter), (2, 0, Voter), (3, 0, Voter), (4, 1, Learner)]);
+    scenario.view.suspect = vec![replica_id(SHARD, NodeNumber(4), 1)];
+    assert_eq!(
+        scenario.next(),
+        Next::Wait(Waiting::ForCatchUp),
+        "it is repaired once all voters have responded"
+    );
+    let job = scenario.state.job(JobNumber(1)).expect("the job");
+    let found = next(&scenario.state, job, Some(&scenario.view), |node| node != NodeNumber(2));
     assert!(matches!(found, Next::Propose(Command::CancelJob { .. })), "{found:?}");
 }
 
 #[test]
-fn the_only_voter_moves_by_having_a_second_for_a_while() {
-    let mut story = Story::begin(1);
+fn sole_voter_moves_via_a_temporary_second_voter() {
+    let mut scenario = Scenario::begin(1);
     let new = replica_id(SHARD, NodeNumber(4), 1);
     let old = replica_id(SHARD, NodeNumber(1), 0);
-    story.orders(ShardAction::AddLearner(new));
-    story.becomes(&[(1, 0, Voter), (4, 1, Learner)]);
-    story.view.caught_up = vec![new];
-    story.orders(ShardAction::Swap { promote: Some(new), demote: None });
-    story.becomes(&[(1, 0, Voter), (4, 1, Voter)]);
-    story.orders(ShardAction::TransferLeader(new));
-    story.view.leader = new;
-    story.orders(ShardAction::Swap { promote: None, demote: Some(old) });
-    story.becomes(&[(1, 0, Learner), (4, 1, Voter)]);
-    story.orders(ShardAction::RemoveLearner(old));
-    story.becomes(&[(4, 1, Voter)]);
-    story.proposes();
-    assert_eq!(story.job_state(), JobState::Done);
+    scenario.expect_action(ShardAction::AddLearner(new));
+    scenario.reconfigure(&[(1, 0, Voter), (4, 1, Learner)]);
+    scenario.view.caught_up = vec![new];
+    scenario.expect_action(ShardAction::Swap { promote: Some(new), demote: None });
+    scenario.reconfigure(&[(1, 0, Voter), (4, 1, Voter)]);
+    scenario.expect_action(ShardAction::TransferLeader(new));
+    scenario.view.leader = new;
+    scenario.expect_action(ShardAction::Swap { promote: None, demote: Some(old) });
+    scenario.reconfigure(&[(1, 0, Learner), (4, 1, Voter)]);
+    scenario.expect_action(ShardAction::RemoveLearner(old));
+    scenario.reconfigure(&[(4, 1, Voter)]);
+    scenario.apply_proposal();
+    assert_eq!(scenario.job_state(), JobState::Done);
 }
 
 #[test]
-fn a_cancelled_job_that_did_nothing_makes_late_orders_void_first() {
-    let mut story = Story::begin(3);
-    story.cancel();
-    let expected = story.state.job(JobNumber(1)).expect("the job").version;
+fn cancelled_job_invalidates_in_flight_commands_before_it_ends() {
+    let mut scenario = Scenario::begin(3);
+    scenario.cancel();
+    let expected = scenario.state.job(JobNumber(1)).expect("the job").version;
     let state = JobState::Cancelled;
     let early = Command::FinishJob { job: JobNumber(1), expected, state, failure: String::new() };
-    assert!(matches!(apply(&mut story.state, &early), Err(Refusal::Job { .. })));
+    assert!(matches!(apply(&mut scenario.state, &early), Err(Refusal::Job { .. })));
     let new = replica_id(SHARD, NodeNumber(4), 1);
-    story.orders(ShardAction::AddLearner(new));
-    story.becomes(&[(1, 0, Voter), (2, 0, Voter), (3, 0, Voter), (4, 1, Learner)]);
-    story.orders(ShardAction::RemoveLearner(new));
-    story.becomes(&[(1, 0, Voter), (2, 0, Voter), (3, 0, Voter)]);
-    story.proposes();
-    assert_eq!(story.job_state(), JobState::Cancelled);
+    scenario.expect_action(ShardAction::AddLearner(new));
+    scenario.reconfigure(&[(1, 0, Voter), (2, 0, Voter), (3, 0, Voter), (4, 1, Learner)]);
+    scenario.expect_action(ShardAction::RemoveLearner(new));
+    scenario.reconfigure(&[(1, 0, Voter), (2, 0, Voter), (3, 0, Voter)]);
+    scenario.apply_proposal();
+    assert_eq!(scenario.job_state(), JobState::Cancelled);
 }
 
 #[test]
-fn a_cancelled_job_takes_its_learner_back() {
-    let mut story = Story::begin(3);
-    story.becomes(&[(1, 0, Voter), (2, 0, Voter), (3, 0, Voter), (4, 1, Learner)]);
-    story.cancel();
-    story.orders(ShardAction::RemoveLearner(replica_id(SHARD, NodeNumber(4), 1)));
-    story.becomes(&[(1, 0, Voter), (2, 0, Voter), (3, 0, Voter)]);
-    story.proposes();
-    assert_eq!(story.job_state(), JobState::Cancelled);
-    // The id is spent: a configuration that names it again is not taken over.
+fn cancelled_job_removes_its_learner() {
+    let mut scenario = Scenario::begin(3);
+    scenario.reconfigure(&[(1, 0, Voter), (2, 0, Voter), (3, 0, Voter), (4, 1, Learner)]);
+    scenario.cancel();
+    scenario.expect_action(ShardAction::RemoveLearner(replica_id(SHARD, NodeNumber(4), 1)));
+    scenario.reconfigure(&[(1, 0, Voter), (2, 0, Voter), (3, 0, Voter)]);
+    scenario.apply_proposal();
+    assert_eq!(scenario.job_state(), JobState::Cancelled);
+    // The id has been used, so a configuration that names it again is refused.
     let ghost = replica_id(SHARD, NodeNumber(4), 1);
-    let mut replicas = story.view.replicas.clone();
+    let mut replicas = scenario.view.replicas.clone();
     replicas.push(Replica { id: ghost, role: Learner });
     let record = Command::RecordConfiguration { shard: SHARD, configuration_index: 99, replicas };
-    assert!(matches!(apply(&mut story.state, &record), Err(Refusal::Configuration { .. })));
+    assert!(matches!(apply(&mut scenario.state, &record), Err(Refusal::Configuration { .. })));
 }
 
 #[test]
-fn once_the_new_replica_votes_a_cancelled_job_is_finished() {
-    let mut story = Story::begin(3);
-    story.becomes(&[(1, 0, Voter), (2, 0, Voter), (3, 0, Voter), (4, 1, Learner)]);
-    story.becomes(&[(1, 0, Learner), (2, 0, Voter), (3, 0, Voter), (4, 1, Voter)]);
-    story.cancel();
-    story.orders(ShardAction::RemoveLearner(replica_id(SHARD, NodeNumber(1), 0)));
-    story.becomes(&[(2, 0, Voter), (3, 0, Voter), (4, 1, Voter)]);
-    story.proposes();
-    assert_eq!(story.job_state(), JobState::Done);
+fn cancelled_job_completes_if_the_new_replica_already_votes() {
+    let mut scenario = Scenario::begin(3);
+    scenario.reconfigure(&[(1, 0, Voter), (2, 0, Voter), (3, 0, Voter), (4, 1, Learner)]);
+    scenario.reconfigure(&[(1, 0, Learner), (2, 0, Voter), (3, 0, Voter), (4, 1, Voter)]);
+    scenario.cancel();
+    scenario.expect_action(ShardAction::RemoveLearner(replica_id(SHARD, NodeNumber(1), 0)));
+    scenario.reconfigure(&[(2, 0, Voter), (3, 0, Voter), (4, 1, Voter)]);
+    scenario.apply_proposal();
+    assert_eq!(scenario.job_state(), JobState::Done);
 }
 
 #[test]
-fn a_job_whose_node_dies_gives_up_and_says_why() {
-    let mut story = Story::begin(3);
-    story.becomes(&[(1, 0, Voter), (2, 0, Voter), (3, 0, Voter), (4, 1, Learner)]);
+fn job_fails_with_a_reason_if_its_target_node_dies() {
+    let mut scenario = Scenario::begin(3);
+    scenario.reconfigure(&[(1, 0, Voter), (2, 0, Voter), (3, 0, Voter), (4, 1, Learner)]);
     let down = Command::ReportDown { number: NodeNumber(4), expected: Version(0), down_since_ms: 5 };
-    assert_eq!(apply(&mut story.state, &down), Ok(Effect::Changed));
-    assert!(matches!(story.proposes(), Command::CancelJob { .. }));
-    story.orders(ShardAction::RemoveLearner(replica_id(SHARD, NodeNumber(4), 1)));
-    story.becomes(&[(1, 0, Voter), (2, 0, Voter), (3, 0, Voter)]);
-    story.proposes();
-    assert_eq!(story.job_state(), JobState::Failed);
-    let job = story.state.job(JobNumber(1)).expect("the job");
+    assert_eq!(apply(&mut scenario.state, &down), Ok(Effect::Changed));
+    assert!(matches!(scenario.apply_proposal(), Command::CancelJob { .. }));
+    scenario.expect_action(ShardAction::RemoveLearner(replica_id(SHARD, NodeNumber(4), 1)));
+    scenario.reconfigure(&[(1, 0, Voter), (2, 0, Voter), (3, 0, Voter)]);
+    scenario.apply_proposal();
+    assert_eq!(scenario.job_state(), JobState::Failed);
+    let job = scenario.state.job(JobNumber(1)).expect("the job");
     assert!(!job.failure.is_empty());
     assert!(matches!(job.kind, JobKind::Change(Change { shard: SHARD, .. })));
 }
 
-/// Nobody adds a replica on a node that is gone, also not to take it away again.
+/// A replica on a retired node cannot be added, not even in order to remove it.
 #[test]
-fn a_job_whose_node_is_gone_before_it_began_gives_up() {
-    let mut story = Story::begin(3);
-    raise_feature(&mut story.state);
+fn job_fails_if_its_target_is_retired_before_the_first_step() {
+    let mut scenario = Scenario::begin(3);
+    raise_feature(&mut scenario.state);
     let number = NodeNumber(4);
-    let expected = version_of(&story.state, 4);
+    let expected = version_of(&scenario.state, 4);
     let down = Command::ReportDown { number, expected, down_since_ms: 5 };
-    assert_eq!(apply(&mut story.state, &down), Ok(Effect::Changed));
-    let expected = story.state.member(number).expect("a member").version;
+    assert_eq!(apply(&mut scenario.state, &down), Ok(Effect::Changed));
+    let expected = scenario.state.member(number).expect("a member").version;
     let gone = Command::SetMemberState { number, expected, to: MemberState::Retired };
-    assert_eq!(apply(&mut story.state, &gone), Ok(Effect::Changed));
-    assert!(matches!(story.proposes(), Command::CancelJob { .. }));
-    assert!(matches!(story.proposes(), Command::FinishJob { .. }));
-    assert_eq!(story.job_state(), JobState::Failed);
+    assert_eq!(apply(&mut scenario.state, &gone), Ok(Effect::Changed));
+    assert!(matches!(scenario.apply_proposal(), Command::CancelJob { .. }));
+    assert!(matches!(scenario.apply_proposal(), Command::FinishJob { .. }));
+    assert_eq!(scenario.job_state(), JobState::Failed);
 }
 
 #[test]
-fn what_an_older_leader_says_moves_nothing() {
-    let mut story = Story::begin(3);
-    let before = story.view.clone();
-    story.becomes(&[(1, 0, Voter), (2, 0, Voter), (3, 0, Voter), (4, 1, Learner)]);
-    story.view = before;
-    assert_eq!(story.next(), Next::Wait(Waiting::ForLeader));
+fn stale_shard_report_is_ignored() {
+    let mut scenario = Scenario::begin(3);
+    let before = scenario.view.clone();
+    scenario.reconfigure(&[(1, 0, Voter), (2, 0, Voter), (3, 0, Voter), (4, 1, Learner)]);
+    scenario.view = before;
+    assert_eq!(scenario.next(), Next::Wait(Waiting::ForLeader));
     let stale = Command::RecordConfiguration {
         shard: SHARD,
         configuration_index: 3,
-        replicas: story.view.replicas.clone(),
+        replicas: scenario.view.replicas.clone(),
     };
-    assert_eq!(apply(&mut story.state, &stale), Err(Refusal::Stale { shard: SHARD, known: 5 }));
+    assert_eq!(apply(&mut scenario.state, &stale), Err(Refusal::Stale { shard: SHARD, known: 5 }));
 }
 
 #[test]

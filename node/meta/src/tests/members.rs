@@ -1,4 +1,4 @@
-//! Who joins, who is refused and why, who leaves.
+//! Tests of joining, leaving and the reasons for refusals.
 
 use super::{CLUSTER, apply, description, formed, join, raise_feature, set_state, uuid, version_of};
 use crate::access::{Grant, Rights, TokenTerms};
@@ -14,7 +14,7 @@ fn joined(number: u32) -> Effect {
 }
 
 #[test]
-fn a_node_joins_once_however_often_it_asks() {
+fn join_is_idempotent() {
     let mut state = formed(3, 8, 3);
     assert_eq!(apply(&mut state, &join(description(4))), Ok(joined(4)));
     let again = apply(&mut state, &join(description(4)));
@@ -36,26 +36,26 @@ fn the_wrong_cluster_is_refused() {
 }
 
 #[test]
-fn a_second_node_of_the_same_name_is_refused_but_a_wiped_one_retires_its_old_self() {
+fn duplicate_name_is_refused_unless_it_replaces_a_wiped_member() {
     let mut state = formed(3, 8, 3);
     let mut twin = description(2);
     twin.node_uuid = uuid(99);
     twin.address = "10.0.9.9:7400".to_owned();
     let refused = apply(&mut state, &join(twin.clone()));
     assert!(matches!(refused, Err(Refusal::DuplicateNodeId { holder: NodeNumber(2), .. })), "{refused:?}");
-    // It is seen to be down: then this is where it went.
+    // Once the old member is reported down, the new node is assumed to replace it.
     let report = |expected| Command::ReportDown { number: NodeNumber(2), expected, down_since_ms: 17 };
     let version = version_of(&state, 2);
     assert_eq!(apply(&mut state, &report(version)), Ok(Effect::Changed));
     let retired = Some(NodeNumber(2));
     assert_eq!(apply(&mut state, &join(twin)), Ok(Effect::Joined { number: NodeNumber(4), retired }));
     assert_eq!(state.member(NodeNumber(2)).map(|member| member.state), Some(MemberState::Retired));
-    // At its own address there is no doubt.
+    // A node at the member's own address replaces it immediately.
     let mut wiped = description(3);
     wiped.node_uuid = uuid(98);
     let retired = Some(NodeNumber(3));
     assert_eq!(apply(&mut state, &join(wiped)), Ok(Effect::Joined { number: NodeNumber(5), retired }));
-    // The old directories do not come back, under any name.
+    // The old data directories cannot rejoin under any name.
     for old in [2, 3] {
         let mut ghost = description(old);
         assert_eq!(apply(&mut state, &join(ghost.clone())), Err(Refusal::DirectoryRemoved(NodeNumber(old))));
@@ -88,7 +88,7 @@ fn addresses_names_and_versions_are_checked() {
 }
 
 #[test]
-fn an_older_view_changes_nothing() {
+fn stale_version_changes_nothing() {
     let mut state = formed(3, 8, 3);
     assert_eq!(set_state(&mut state, 2, MemberState::Draining).map(|_| ()), Ok(()));
     let before = state.encode();
@@ -101,7 +101,7 @@ fn an_older_view_changes_nothing() {
 }
 
 #[test]
-fn a_node_leaves_only_when_others_can_hold_what_it_held() {
+fn decommission_requires_enough_remaining_nodes() {
     let mut state = formed(3, 8, 3);
     let refused = set_state(&mut state, 1, MemberState::Decommissioning);
     assert_eq!(refused, Err(Refusal::TooFewLeft { left: 2, needed: 3 }));
@@ -115,7 +115,7 @@ fn a_node_leaves_only_when_others_can_hold_what_it_held() {
     let remove = Command::RemoveMember { number: NodeNumber(1), expected };
     let refused = apply(&mut state, &remove);
     assert_eq!(refused, Err(Refusal::StillHolds { number: NodeNumber(1), replicas: 9 }));
-    // It is called back by cancelling the job.
+    // Cancelling the job recommissions the node.
     let cancel = Command::CancelJob { job: JobNumber(1), expected: Version(state.applied_index - 1) };
     assert_eq!(apply(&mut state, &cancel), Ok(Effect::Changed));
     assert_eq!(state.member(NodeNumber(1)).map(|member| member.state), Some(MemberState::Active));
@@ -123,7 +123,7 @@ fn a_node_leaves_only_when_others_can_hold_what_it_held() {
 }
 
 #[test]
-fn only_a_node_that_is_down_can_be_told_to_have_lost_its_data() {
+fn only_a_down_node_can_be_retired() {
     let mut state = formed(4, 8, 3);
     assert_eq!(set_state(&mut state, 2, MemberState::Retired), Err(Refusal::NotDown(NodeNumber(2))));
     let expected = version_of(&state, 2);
@@ -131,7 +131,7 @@ fn only_a_node_that_is_down_can_be_told_to_have_lost_its_data() {
     assert_eq!(apply(&mut state, &down), Ok(Effect::Changed));
     assert_eq!(set_state(&mut state, 2, MemberState::Retired), Ok(Effect::Changed));
     assert_eq!(apply(&mut state, &join(description(2))), Err(Refusal::DirectoryRemoved(NodeNumber(2))));
-    assert!(set_state(&mut state, 2, MemberState::Active).is_err(), "nothing brings it back");
+    assert!(set_state(&mut state, 2, MemberState::Active).is_err(), "retirement is permanent");
     let mut wiped = description(2);
     wiped.node_uuid = uuid(99);
     assert_eq!(apply(&mut state, &join(wiped)), Ok(joined(5)), "its name and address are free");
@@ -203,13 +203,13 @@ fn tokens_refer_to_roles() {
 }
 
 #[test]
-fn what_this_version_does_not_know_is_no_command() {
+fn unknown_commands_and_fields_are_rejected() {
     let bytes = join(description(2)).encode();
     assert!(Command::decode(&bytes).is_ok());
-    // A kind of command that is not there yet: field 100, empty.
+    // An unknown kind of command: field 100, empty.
     let unknown_kind = [8, 1, 0xa2, 0x06, 0];
     assert!(matches!(Command::decode(&unknown_kind), Err(CommandError::Unknown(_))));
-    // A known command with one field more.
+    // A known command with an unknown field.
     let mut unknown_field = bytes.to_vec();
     unknown_field.extend_from_slice(&[0xa0, 0x06, 1]);
     assert!(matches!(Command::decode(&unknown_field), Err(CommandError::Unknown(_))));
@@ -230,9 +230,9 @@ fn the_meta_group_of_a_new_cluster_has_three_voters_at_most() {
     }
 }
 
-/// A replica stops at an entry that it cannot read, at every start again.
+/// A replica would stop at an entry that it cannot decode, and again after every restart.
 #[test]
-fn what_a_replica_could_not_read_is_not_proposed() {
+fn undecodable_command_is_not_proposed() {
     let mut state = formed(3, 8, 3);
     let role = |rights: Rights, prefixes: usize| Command::PutRole {
         name: "many".to_owned(),

@@ -1,4 +1,4 @@
-//! Whatever commands come, invariants hold, ids are not reused, and replaying the log gives the same bytes.
+//! Property tests: after any commands, the invariants hold, ids are not reused, and a replay gives the same state.
 
 use std::collections::BTreeSet;
 
@@ -22,13 +22,13 @@ const STATES: [MemberState; 5] = [
     MemberState::Retired,
 ];
 
-/// Draws commands that often fit the state.
-struct Chaos {
+/// Generates random commands, many of which are valid for the state.
+struct CommandGenerator {
     dice: Dice,
     nodes: u32,
 }
 
-impl Chaos {
+impl CommandGenerator {
     fn version(&mut self, version: Version) -> Version {
         if self.dice.chance(5) { Version(self.dice.below(50)) } else { version }
     }
@@ -105,7 +105,7 @@ impl Chaos {
         })
     }
 
-    /// What a shard might say: the aim of its job, part of the way, the way back, or nonsense.
+    /// A configuration that a shard might report: its job's goal, an intermediate step, a rollback, or an invalid one.
     fn configuration(&mut self, state: &MetaState) -> Command {
         let running: Vec<ShardNumber> =
             state.map().shards().filter(|(_, shard)| shard.job.is_some()).map(|(number, _)| number).collect();
@@ -150,7 +150,7 @@ impl Chaos {
             1 => Command::ReportProgress { job, expected, done: self.dice.below(9) },
             2 => {
                 let state = JobState::Failed;
-                Command::FinishJob { job, expected, state, failure: "no room".to_owned() }
+                Command::FinishJob { job, expected, state, failure: "no disk space".to_owned() }
             }
             roll => {
                 let state = if roll == 3 { JobState::Done } else { JobState::Cancelled };
@@ -223,10 +223,10 @@ fn run(seed: u64, commands: usize) -> (u64, u64) {
     let factor = 1 + dice.below(5) as u32;
     let first = formed(nodes, 1 + dice.below(6) as u32, factor);
     let (mut state, mut replayed) = (first.clone(), first);
-    let mut chaos = Chaos { dice, nodes };
+    let mut generator = CommandGenerator { dice, nodes };
     let (mut gone, mut applied, mut moved) = (BTreeSet::new(), 0, 0);
     for index in (1..).take(commands) {
-        let command = chaos.command(&state);
+        let command = generator.command(&state);
         let (ids_before, seen_before, epoch_before) = (ids(&state), visible(&state), state.map().epoch());
         let before = state.clone();
         let outcome = state.apply(index, &command);
@@ -234,7 +234,7 @@ fn run(seed: u64, commands: usize) -> (u64, u64) {
         if outcome.is_err() {
             let mut expected = before;
             expected.pass(index);
-            assert_eq!(state, expected, "what is refused changes nothing: {command:?}");
+            assert_eq!(state, expected, "a refused command changes nothing: {command:?}");
         } else {
             applied += 1;
         }
@@ -245,13 +245,13 @@ fn run(seed: u64, commands: usize) -> (u64, u64) {
         moved += u64::from(ids_now != ids_before);
         assert_eq!(state.map().epoch() > epoch_before, changed, "the epoch grows with the map");
         assert!(state.map().epoch() >= epoch_before);
-        // A second replica applies the bytes, and is restored from a snapshot now and then.
-        let copy = Command::decode(&command.encode()).expect("what is written can be read");
+        // A second replica applies the decoded command, and is sometimes restored from a snapshot.
+        let copy = Command::decode(&command.encode()).expect("the encoding round-trips");
         assert_eq!(copy, command);
         assert_eq!(replayed.apply(index, &copy), outcome);
-        if chaos.dice.chance(10) {
+        if generator.dice.chance(10) {
             let bytes = replayed.encode();
-            replayed = MetaState::decode(&bytes).expect("what is written can be read");
+            replayed = MetaState::decode(&bytes).expect("the encoding round-trips");
             assert_eq!(replayed.encode(), bytes);
         }
     }
@@ -268,7 +268,7 @@ fn invariants_hold_after_any_commands() {
         applied += applied_here;
         moved += moved_here;
     }
-    // The commands are worth something: many do change the state, and many the map.
+    // Check that the test is not vacuous: many commands are accepted, and many change the map.
     assert!(applied > 9_000, "{applied} applied");
     assert!(moved > 400, "{moved} moved");
 }
@@ -277,7 +277,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn damaged_snapshots_are_refused_or_are_states(at in any::<prop::sample::Index>(), to in any::<u8>()) {
+    fn corrupt_snapshot_is_rejected_or_valid(at in any::<prop::sample::Index>(), to in any::<u8>()) {
         let mut bytes = formed(3, 4, 3).encode().to_vec();
         let position = at.index(bytes.len());
         bytes[position] = to;
@@ -288,7 +288,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_no_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
         let _ = Command::decode(&bytes);
         let _ = MetaState::decode(&bytes);
     }

@@ -1,9 +1,8 @@
-//! A toy cluster that works through jobs while nodes die and come back, orders are lost, repeated and late, and the
-//! meta group changes its leader: the driver and the planner bring it home, and no shard ever loses its quorum to a
-//! step.
+//! A model cluster that runs jobs while nodes fail and recover, shard commands are lost, duplicated and delayed, and
+//! the meta leader changes. The driver and the planner must converge, and no step may cost a shard its quorum.
 //!
-//! Shards are modelled by their configuration alone. What is true of each lives in [`Group`]; the meta state learns it
-//! only through the driver. A leader of the meta group that is replaced forgets everything but the state.
+//! A shard is modelled only by its configuration. [`Group`] holds the actual one, which the metadata learns only
+//! through the driver. A new meta leader knows nothing but the metadata.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,14 +18,14 @@ use crate::{
     node_of,
 };
 
-/// One shard's Raft group, as far as configurations go.
+/// The configuration of one shard's Raft group.
 #[derive(Clone)]
 struct Group {
     index: u64,
     replicas: Vec<Replica>,
     leader: ReplicaId,
     caught_up: BTreeSet<ReplicaId>,
-    /// Ids that were members and are not any more.
+    /// The ids of removed replicas.
     gone: BTreeSet<ReplicaId>,
 }
 
@@ -35,7 +34,7 @@ impl Group {
         self.replicas.iter().copied().filter(|replica| replica.role.votes_next()).collect()
     }
 
-    /// Whether a majority of each half lives.
+    /// Whether a majority of each half is live.
     fn has_quorum(&self, live: impl Fn(NodeNumber) -> bool) -> bool {
         let half = |counts: fn(Role) -> bool| {
             let of_half = || self.replicas.iter().filter(|replica| counts(replica.role));
@@ -62,7 +61,7 @@ struct World {
     groups: BTreeMap<ShardNumber, Group>,
     alive: BTreeMap<NodeNumber, bool>,
     now_ms: u64,
-    /// Orders that are still on their way: they may arrive late, twice, or never.
+    /// Shard commands in flight. They may arrive late, twice or never.
     orders: Vec<ShardOrder>,
     faults: bool,
     /// How many nodes may be down at once.
@@ -118,15 +117,15 @@ impl World {
         if self.faults {
             self.fault();
         }
-        self.notice_deaths();
-        self.groups_go_on();
+        self.record_health();
+        self.advance_groups();
         self.deliver_orders();
-        // A leader of the meta group plans and drives; while there is none, nothing happens.
+        // Jobs are planned and driven only while the meta group has a leader.
         if !self.faults || self.dice.chance(80) {
             self.drive();
             self.plan();
         }
-        self.groups_go_on();
+        self.advance_groups();
     }
 
     fn fault(&mut self) {
@@ -169,8 +168,8 @@ impl World {
         }
     }
 
-    /// Gossip declares the dead and the living, and Raft writes it down.
-    fn notice_deaths(&mut self) {
+    /// Records in the metadata, after a random delay, which nodes are down.
+    fn record_health(&mut self) {
         let members: Vec<_> = self.state.members().cloned().collect();
         for member in members {
             let down = !self.live(member.number);
@@ -182,8 +181,8 @@ impl World {
         }
     }
 
-    /// Groups elect, catch up and leave joint configurations by themselves.
-    fn groups_go_on(&mut self) {
+    /// Lets the groups elect leaders, catch up and leave joint configurations.
+    fn advance_groups(&mut self) {
         let alive = self.alive.clone();
         let live = |node: NodeNumber| alive.get(&node).copied().unwrap_or(false);
         for group in self.groups.values_mut() {
@@ -194,7 +193,7 @@ impl World {
             if !leads {
                 let voters: Vec<Replica> =
                     group.voters().into_iter().filter(|replica| live(replica.node())).collect();
-                group.leader = self.dice.pick(&voters).expect("a quorum lives").id;
+                group.leader = self.dice.pick(&voters).expect("a quorum is live").id;
             }
             for replica in &group.replicas {
                 if replica.role == Role::Learner && live(replica.node()) && self.dice.chance(50) {
@@ -229,14 +228,14 @@ impl World {
             if self.faults && self.dice.chance(10) {
                 later.push(order);
             }
-            self.carry_out(order);
+            self.execute(order);
         }
         later.truncate(64);
         self.orders = later;
     }
 
-    /// What a shard's leader does with an order.
-    fn carry_out(&mut self, order: ShardOrder) {
+    /// Executes a command as a shard's leader would.
+    fn execute(&mut self, order: ShardOrder) {
         let alive = self.alive.clone();
         let live = |node: NodeNumber| alive.get(&node).copied().unwrap_or(false);
         let group = self.groups.get_mut(&order.shard).expect("a shard");
@@ -259,12 +258,12 @@ impl World {
             ShardAction::Swap { promote, demote } => {
                 assert!(promote.is_none_or(|id| group.caught_up.contains(&id)), "seed {}", self.seed);
                 if demote == Some(group.leader) {
-                    // It was elected again meanwhile: it hands over.
+                    // The replica was re-elected in the meantime, so it transfers leadership first.
                     let stays = |replica: &Replica| {
                         replica.role == Role::Voter && Some(replica.id) != demote && live(replica.node())
                     };
-                    let Some(heir) = group.replicas.iter().copied().find(stays) else { return };
-                    group.leader = heir.id;
+                    let Some(successor) = group.replicas.iter().copied().find(stays) else { return };
+                    group.leader = successor.id;
                 }
                 let both = promote.is_some() && demote.is_some();
                 let (up, down) =
@@ -287,20 +286,19 @@ impl World {
             }
         }
         group.index += 1;
-        // What was just done took no quorum from the shard. Deaths that the driver could not see are not its fault: it
-        // saw the nodes as they are, at most a few moments ago.
+        // The command must not cost the shard its quorum, unless a node failed after the driver chose the command.
         if !group.has_quorum(live) {
             let was_late = self.faults;
             assert!(was_late, "seed {}: {order:?} took the quorum of {:?}", self.seed, before.replicas);
-            // A real group would not commit it; the change is not there.
+            // A real group could not commit the change, so undo it.
             *group = before;
         }
     }
 
     fn view(&self, shard: ShardNumber) -> Option<ShardView> {
         let group = &self.groups[&shard];
-        let speaks = group.has_quorum(|node| self.live(node)) && self.live(node_of(group.leader));
-        speaks.then(|| ShardView {
+        let can_report = group.has_quorum(|node| self.live(node)) && self.live(node_of(group.leader));
+        can_report.then(|| ShardView {
             configuration_index: group.index,
             replicas: group.replicas.clone(),
             leader: group.leader,
@@ -352,7 +350,7 @@ impl World {
         .steps;
         for step in steps {
             self.check_removal(&step);
-            // Gossip may know less than the state, then the state refuses.
+            // The state machine may refuse a step that is based on stale health.
             let applied = self.apply(&step.command());
             assert!(applied || self.faults, "seed {}: {step:?} is refused", self.seed);
         }
@@ -374,8 +372,8 @@ impl World {
         );
     }
 
-    fn is_silent(&self) -> bool {
-        // A node may have to wait for room before it is empty.
+    fn has_converged(&self) -> bool {
+        // A drain may stay unfinished if no other node can take the replicas.
         let is_change = |kind: &JobKind| matches!(kind, JobKind::Change(_));
         let idle = self.state.jobs().all(|job| job.state.has_ended() || !is_change(&job.kind));
         let view = |alive: bool| NodeView { alive, full: false, follows_meta: alive };
@@ -400,22 +398,22 @@ fn run(mut world: World) -> u64 {
     for _ in 0..250 {
         world.step();
     }
-    // The faults end; who was away comes back.
+    // Stop the faults, and restart all nodes.
     world.faults = false;
     world.alive.values_mut().for_each(|alive| *alive = true);
     world.orders.clear();
     let mut rounds = 0;
-    while !world.is_silent() {
+    while !world.has_converged() {
         world.step();
         rounds += 1;
         let stuck: Vec<_> = world.state.jobs().filter(|job| !job.state.has_ended()).collect();
-        assert!(rounds < 600, "seed {seed}: not home after {rounds} rounds: {stuck:?}");
+        assert!(rounds < 600, "seed {seed}: not converged after {rounds} rounds: {stuck:?}");
     }
     let factor = factor::target(&world.state);
     let active = world.state.members().filter(|member| member.state == MemberState::Active).count();
     for (number, shard) in world.state.map().shards() {
         let group = &world.groups[&number];
-        assert_eq!(shard.replicas, group.replicas, "seed {seed}: the map is true");
+        assert_eq!(shard.replicas, group.replicas, "seed {seed}: the map matches the group");
         assert_eq!(shard.configuration_index, group.index);
         assert!(group.has_quorum(|node| world.live(node)), "seed {seed}");
         assert!(shard.replicas.iter().all(|replica| generation_of(replica.id) <= shard.generation_seen));
@@ -427,7 +425,7 @@ fn run(mut world: World) -> u64 {
 }
 
 #[test]
-fn every_world_comes_home() {
+fn cluster_converges_after_random_faults() {
     let changes: u64 = (0..40).map(World::new).map(run).sum();
     assert!(changes > 800, "{changes} jobs ended");
 }

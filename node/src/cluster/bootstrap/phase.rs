@@ -1,4 +1,4 @@
-//! The phases of a node's bootstrap, and what the node tells its peers in each.
+//! The phases of a node's bootstrap, and how the node identifies itself to its peers in each.
 //!
 //! ```text
 //! Starting ─▶ (AwaitingCommand) ─┬─▶ Forming ─┐ the peers formed the cluster without this node
@@ -23,7 +23,7 @@ pub(super) enum Phase {
     Forming(Box<Forming>),
     /// The node asks members to admit it.
     Joining {
-        /// The formation that the node gave up for this. It still identifies the node, but accepts no record.
+        /// The protocol that the node abandoned in order to join. It still answers `Identify`, but accepts no record.
         abandoned: Option<Box<Forming>>,
     },
     /// The node was admitted to a cluster that others formed.

@@ -23,7 +23,7 @@ const LAG_ENTRIES_MAX: u64 = 100;
 /// A node whose disk has been stalled for this long is down.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
-/// The health of the members. It omits those that a new leader has not heard from yet.
+/// The health of the members. It omits those from which a new leader has not received a message yet.
 pub(super) type Health = BTreeMap<NodeNumber, NodeView>;
 
 /// Combines gossip, the peer connections and Raft's progress into a [`Health`].
@@ -61,7 +61,7 @@ impl<R: Runtime> HealthMonitor<R> {
                 health.insert(number, NodeView { alive: true, full, follows_meta: true });
                 continue;
             }
-            let alive = is_up(view.standing(member.node.node_uuid), is_heard(&self.peers, number, now));
+            let alive = is_up(view.standing(member.node.node_uuid), is_in_contact(&self.peers, number, now));
             if !alive && now < leads_since + DOWN_AFTER {
                 continue;
             }
@@ -101,7 +101,7 @@ impl StalledDisks {
 }
 
 /// Whether this core has received a message from a node within [`DOWN_AFTER`].
-pub(crate) fn is_heard<R: Runtime>(peers: &Peers<R>, node: NodeNumber, now: Instant) -> bool {
+pub(crate) fn is_in_contact<R: Runtime>(peers: &Peers<R>, node: NodeNumber, now: Instant) -> bool {
     peers.heard_at(node.0).is_some_and(|at| now < at + DOWN_AFTER)
 }
 
@@ -121,8 +121,8 @@ pub(super) fn health_commands(state: &MetaState, health: &Health, now_ms: u64) -
 }
 
 /// Gossip takes precedence over the direct connection, because it probes through other nodes too.
-fn is_up(standing: Option<Standing>, is_heard: bool) -> bool {
-    standing.map_or(is_heard, |standing| standing.down_since().is_none())
+fn is_up(standing: Option<Standing>, is_in_contact: bool) -> bool {
+    standing.map_or(is_in_contact, |standing| standing.down_since().is_none())
 }
 
 fn keeps_up(follower: &FollowerStatus, commit: Index) -> bool {
@@ -152,9 +152,9 @@ mod tests {
             (Standing::Dead { since }, false),
             (Standing::Left { since }, false),
         ] {
-            assert_eq!([true, false].map(|is_heard| is_up(Some(standing), is_heard)), [up; 2]);
+            assert_eq!([true, false].map(|is_in_contact| is_up(Some(standing), is_in_contact)), [up; 2]);
         }
-        assert_eq!([true, false].map(|is_heard| is_up(None, is_heard)), [true, false]);
+        assert_eq!([true, false].map(|is_in_contact| is_up(None, is_in_contact)), [true, false]);
     }
 
     #[test]

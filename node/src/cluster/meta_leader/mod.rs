@@ -108,7 +108,7 @@ impl<R: Runtime, H: MetaGroup + ShardRequests + AuditTrail> MetaLeader<R, H> {
         let progress = self.jobs.drive_all(&self.host, state, &health, &mut memory.cursor).await;
         is_busy |= progress.iter().any(|job| job.has_advanced);
         memory.schedule.exclude(progress.iter().filter_map(|job| job.full_node), self.runtime.now());
-        // A new leader may just not have heard from a silent node yet.
+        // A new leader waits before it plans, because a silent node may just not have contacted it yet.
         if leads_since + DOWN_AFTER <= now {
             is_busy |=
                 self.rebalancer.plan_if_due(&self.host, &health, leads_since, &mut memory.schedule).await;

@@ -42,7 +42,7 @@ pub(super) struct PlanSchedule {
     next_at: Instant,
     /// The applied index, the health and the recovering nodes for which the last plan was empty.
     empty_for: Option<(u64, Health, BTreeSet<NodeNumber>)>,
-    /// Those of the last plan, which have been logged.
+    /// The findings of the last plan, which have been logged.
     findings: Vec<Finding>,
     /// The nodes whose disks filled up during a move, and when. Cancelling the move frees the space, so the next plan
     /// would repeat it.

@@ -1,4 +1,4 @@
-//! Forming under every kind of fault: one cluster or none, and one as soon as nothing is in the way.
+//! Tests of forming under faults: at most one cluster forms, and one forms once the faults stop.
 
 use proptest::prelude::*;
 
@@ -19,10 +19,10 @@ fn options(node: usize, nodes: usize) -> FormingOptions {
     }
 }
 
-fn identity(node: usize, life: u8) -> Identity {
+fn identity(node: usize, generation: u8) -> Identity {
     Identity {
         node_id: format!("node{}", node + 1),
-        node_uuid: NodeUuid([node as u8 + 1, life, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]),
+        node_uuid: NodeUuid([node as u8 + 1, generation, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]),
     }
 }
 
@@ -32,23 +32,23 @@ fn forming(node: usize, nodes: usize) -> Forming {
 
 #[derive(Clone, Debug)]
 enum Message {
-    Ask { from: usize, identity: v1::NodeIdentity, to: usize, body: RequestBody },
+    Call { from: usize, identity: v1::NodeIdentity, to: usize, body: RequestBody },
     Identified { from: usize, to: usize, reply: Result<v1::IdentifyReply, String> },
     Formed { from: usize, to: usize, reply: Result<v1::FormReply, String> },
 }
 
 struct Node {
-    life: u8,
+    generation: u8,
     disk: Option<ClusterState>,
     process: Option<Forming>,
-    /// Being written, and what goes out once it is durable.
+    /// The state that is being written, and the messages to send once it is durable.
     writing: Option<(ClusterState, Vec<Message>)>,
 }
 
-/// A cluster whose messages wait in a bag: any of them may be the next, be lost, or come twice.
+/// A model cluster whose messages may be reordered, lost or duplicated.
 struct World {
     nodes: Vec<Node>,
-    bag: Vec<Message>,
+    in_flight: Vec<Message>,
     cluster_ids: u8,
     /// Every record that was ever final on some disk.
     finals: Vec<ClusterRecord>,
@@ -56,8 +56,14 @@ struct World {
 
 impl World {
     fn new(count: usize) -> Self {
-        let node = |node| Node { life: 0, disk: None, process: Some(forming(node, count)), writing: None };
-        Self { nodes: (0..count).map(node).collect(), bag: Vec::new(), cluster_ids: 0, finals: Vec::new() }
+        let node =
+            |node| Node { generation: 0, disk: None, process: Some(forming(node, count)), writing: None };
+        Self {
+            nodes: (0..count).map(node).collect(),
+            in_flight: Vec::new(),
+            cluster_ids: 0,
+            finals: Vec::new(),
+        }
     }
 
     fn step(&mut self, at: usize) {
@@ -66,19 +72,19 @@ impl World {
         let Some(process) = &mut self.nodes[at].process else { return };
         let step = process.step(fresh);
         let identity = process.node_identity(0);
-        let ask = |request: Request| Message::Ask {
+        let call = |request: Request| Message::Call {
             from: at,
             identity: identity.clone(),
             to: (0..9).find(|node| address(*node) == request.address).expect("a peer"),
             body: request.body,
         };
-        let messages = step.requests.into_iter().map(ask).collect();
+        let messages = step.requests.into_iter().map(call).collect();
         self.write_then_send(at, step.persist, messages);
     }
 
     fn write_then_send(&mut self, at: usize, persist: Option<ClusterState>, messages: Vec<Message>) {
         match persist {
-            None => self.bag.extend(messages),
+            None => self.in_flight.extend(messages),
             Some(state) => {
                 assert!(self.nodes[at].writing.is_none(), "one write at a time");
                 self.nodes[at].writing = Some((state, messages));
@@ -90,7 +96,7 @@ impl World {
         let Some((state, messages)) = self.nodes[at].writing.take() else { return };
         self.make_durable(at, state);
         self.nodes[at].process.as_mut().expect("only a running node writes").persisted();
-        self.bag.extend(messages);
+        self.in_flight.extend(messages);
     }
 
     fn make_durable(&mut self, at: usize, state: ClusterState) {
@@ -115,7 +121,7 @@ impl World {
 
     fn wipe(&mut self, at: usize) {
         self.crash(at, false);
-        self.nodes[at].life += 1;
+        self.nodes[at].generation += 1;
         self.nodes[at].disk = None;
     }
 
@@ -123,14 +129,14 @@ impl World {
         let count = self.nodes.len();
         let node = &mut self.nodes[at];
         if node.process.is_none() {
-            let forming = Forming::new(options(at, count), identity(at, node.life), node.disk.clone());
-            node.process = Some(forming.expect("what a node stored does not stop it from starting"));
+            let forming = Forming::new(options(at, count), identity(at, node.generation), node.disk.clone());
+            node.process = Some(forming.expect("a node restarts from its stored state"));
         }
     }
 
     fn deliver(&mut self, message: Message) {
         match message {
-            Message::Ask { from, identity, to, body } => self.ask(from, &identity, to, body),
+            Message::Call { from, identity, to, body } => self.call(from, &identity, to, body),
             Message::Identified { from, to, reply } => {
                 if let Some(process) = &mut self.nodes[to].process {
                     process.on_identify_reply(&address(from), reply.as_ref().map_err(Clone::clone));
@@ -144,13 +150,13 @@ impl World {
         }
     }
 
-    fn ask(&mut self, asker: usize, identity: &v1::NodeIdentity, at: usize, body: RequestBody) {
-        let (from, to) = (at, asker);
+    fn call(&mut self, sender: usize, identity: &v1::NodeIdentity, at: usize, body: RequestBody) {
+        let (from, to) = (at, sender);
         let down = || "connection refused".to_owned();
         match (&mut self.nodes[at].process, body) {
             (Some(process), RequestBody::Identify) => {
                 let reply = Ok(process.on_identify(0));
-                self.bag.push(Message::Identified { from, to, reply });
+                self.in_flight.push(Message::Identified { from, to, reply });
             }
             (Some(process), RequestBody::Form(form)) => {
                 let answer = process.on_form(identity, &form);
@@ -161,13 +167,15 @@ impl World {
                 );
             }
             (None, RequestBody::Identify) => {
-                self.bag.push(Message::Identified { from, to, reply: Err(down()) })
+                self.in_flight.push(Message::Identified { from, to, reply: Err(down()) })
             }
-            (None, RequestBody::Form(_)) => self.bag.push(Message::Formed { from, to, reply: Err(down()) }),
+            (None, RequestBody::Form(_)) => {
+                self.in_flight.push(Message::Formed { from, to, reply: Err(down()) })
+            }
         }
     }
 
-    /// Nothing fails any more.
+    /// Runs several rounds without faults.
     fn settle(&mut self) {
         for _ in 0..8 {
             for at in 0..self.nodes.len() {
@@ -176,8 +184,8 @@ impl World {
                 self.step(at);
                 self.finish_write(at);
             }
-            while !self.bag.is_empty() {
-                let message = self.bag.remove(0);
+            while !self.in_flight.is_empty() {
+                let message = self.in_flight.remove(0);
                 self.deliver(message);
                 for at in 0..self.nodes.len() {
                     self.finish_write(at);
@@ -230,16 +238,16 @@ fn run(count: usize, events: Vec<Event>) -> World {
         match event {
             Event::Step(at) => world.step(at % count),
             Event::FinishWrite(at) => world.finish_write(at % count),
-            Event::Deliver(index) if !world.bag.is_empty() => {
-                let message = world.bag.swap_remove(index.index(world.bag.len()));
+            Event::Deliver(index) if !world.in_flight.is_empty() => {
+                let message = world.in_flight.swap_remove(index.index(world.in_flight.len()));
                 world.deliver(message);
             }
-            Event::DeliverTwice(index) if !world.bag.is_empty() => {
-                let message = world.bag[index.index(world.bag.len())].clone();
+            Event::DeliverTwice(index) if !world.in_flight.is_empty() => {
+                let message = world.in_flight[index.index(world.in_flight.len())].clone();
                 world.deliver(message);
             }
-            Event::Lose(index) if !world.bag.is_empty() => {
-                world.bag.swap_remove(index.index(world.bag.len()));
+            Event::Lose(index) if !world.in_flight.is_empty() => {
+                world.in_flight.swap_remove(index.index(world.in_flight.len()));
             }
             Event::Deliver(_) | Event::DeliverTwice(_) | Event::Lose(_) => {}
             Event::Crash(at, survives) => world.crash(at % count, survives),
@@ -255,7 +263,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn crashes_and_a_bad_network_delay_forming_and_nothing_else(
+    fn crashes_and_network_faults_only_delay_forming(
         count in 1..5usize,
         events in prop::collection::vec(any_event(false), 0..400),
     ) {
@@ -267,8 +275,8 @@ proptest! {
         prop_assert_eq!(numbers, (1..=count as u32).collect::<Vec<_>>());
     }
 
-    /// Whoever is wiped, whenever: as long as one data directory survives there are never two clusters, and a wiped
-    /// node never takes part in one that was formed before.
+    /// Whichever nodes are wiped, there are never two clusters as long as one data directory survives. A wiped node
+    /// never takes part in a cluster that was formed before the wipe.
     #[test]
     fn wiped_nodes_never_make_a_second_cluster(
         count in 2..5usize,
@@ -280,7 +288,7 @@ proptest! {
         prop_assert!(world.finals.len() <= 1);
         for (at, node) in world.nodes.iter().enumerate() {
             let Some(state) = &node.disk else { continue };
-            prop_assert!(state.record.member_by_uuid(identity(at, node.life).node_uuid).is_some());
+            prop_assert!(state.record.member_by_uuid(identity(at, node.generation).node_uuid).is_some());
         }
     }
 }
@@ -302,7 +310,7 @@ fn a_single_node_forms_at_once() {
 }
 
 #[test]
-fn a_half_formed_cluster_keeps_to_its_shards() {
+fn proposer_of_a_partly_formed_cluster_rejects_a_new_shard_count() {
     let member = |node: usize| Member {
         number: node as u32 + 1,
         node_id: identity(node, 0).node_id,
@@ -321,7 +329,7 @@ fn a_half_formed_cluster_keeps_to_its_shards() {
         let stored = ClusterState { record: record.clone(), formed };
         Forming::new(options(node, 3), identity(node, 0), Some(stored)).map(drop).map_err(|error| error.0)
     };
-    let refused = start(0, false).expect_err("the others would refuse it for ever");
+    let refused = start(0, false).expect_err("the peers would never accept the record");
     assert!(
         refused.contains("partly formed with 6 shards") && refused.contains("configured with 64"),
         "{refused}"
@@ -330,12 +338,12 @@ fn a_half_formed_cluster_keeps_to_its_shards() {
 }
 
 #[test]
-fn without_all_peers_nobody_proposes_and_the_text_says_who_is_missing() {
+fn forming_waits_for_all_peers_and_reports_the_missing_one() {
     let mut world = World::new(3);
     world.crash(2, false);
     for _ in 0..20 {
         (0..2).for_each(|at| world.step(at));
-        while let Some(message) = world.bag.pop() {
+        while let Some(message) = world.in_flight.pop() {
             world.deliver(message);
         }
     }
@@ -350,7 +358,7 @@ fn without_all_peers_nobody_proposes_and_the_text_says_who_is_missing() {
 }
 
 #[test]
-fn a_wiped_member_waits_and_both_sides_say_so() {
+fn wiped_member_waits_and_reports_its_lost_directory() {
     let mut world = World::new(3);
     world.settle();
     assert!(world.all_formed());
@@ -365,11 +373,11 @@ fn a_wiped_member_waits_and_both_sides_say_so() {
 }
 
 #[test]
-fn only_the_expected_proposer_and_only_what_was_seen_is_accepted() {
+fn only_a_matching_record_from_the_proposer_is_accepted() {
     let mut world = World::new(3);
     for at in [0, 1, 2] {
         world.step(at);
-        while let Some(message) = world.bag.pop() {
+        while let Some(message) = world.in_flight.pop() {
             world.deliver(message);
         }
     }
@@ -416,13 +424,16 @@ fn only_the_expected_proposer_and_only_what_was_seen_is_accepted() {
     let again = accepting.on_form(&first, &form(&state.record, false));
     assert_eq!((again.persist, again.reply.accepted), (None, true));
     let other = altered(&|record| record.cluster_id = ClusterId([8; 16]));
-    assert!(!accepting.on_form(&first, &form(&other, false)).reply.accepted, "one record in a life");
+    assert!(
+        !accepting.on_form(&first, &form(&other, false)).reply.accepted,
+        "a directory accepts only one record"
+    );
 }
 
 #[test]
-fn doubt_about_oneself_is_an_error() {
-    let stranger = FormingOptions { advertised_address: "10.0.0.9:8080".into(), ..options(0, 3) };
-    let error = Forming::new(stranger, identity(0, 0), None).expect_err("not in the list");
+fn inconsistent_configuration_is_rejected() {
+    let unlisted = FormingOptions { advertised_address: "10.0.0.9:8080".into(), ..options(0, 3) };
+    let error = Forming::new(unlisted, identity(0, 0), None).expect_err("not in the list");
     assert!(error.to_string().contains("advertised_address"), "{error}");
     let twice = FormingOptions { initial_peers: vec![address(0), address(0)], ..options(0, 2) };
     assert!(Forming::new(twice, identity(0, 0), None).expect_err("twice").to_string().contains("twice"));
@@ -431,7 +442,10 @@ fn doubt_about_oneself_is_an_error() {
     let stored = world.nodes[0].disk.clone();
     let other_name = FormingOptions { cluster_name: "other".into(), ..options(0, 2) };
     assert!(Forming::new(other_name, identity(0, 0), stored.clone()).is_err());
-    assert!(Forming::new(options(0, 2), identity(0, 1), stored).is_err(), "identity of another life");
+    assert!(
+        Forming::new(options(0, 2), identity(0, 1), stored).is_err(),
+        "the identity of a wiped directory"
+    );
 }
 
 /// Forms a cluster of three nodes that offer these cores for automatic sharding; 0 = the node does not.

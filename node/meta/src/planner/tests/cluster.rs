@@ -19,11 +19,11 @@ pub(super) struct Cluster {
     pub(super) cores: Option<u32>,
 }
 
-/// What settling took.
+/// The result of running the planner until it converged.
 #[derive(Default, Debug)]
 pub(super) struct Settled {
     pub(super) rounds: u32,
-    /// Data replicas that were made, by node.
+    /// The number of data replicas that were created on each node.
     pub(super) entered: BTreeMap<NodeNumber, u64>,
     pub(super) findings: Vec<Finding>,
 }
@@ -59,18 +59,18 @@ impl Cluster {
         node.weight = weight;
         let expected = self.state.member(NodeNumber(number)).expect("a member").version;
         let update = Command::UpdateMember { number: NodeNumber(number), expected, node };
-        apply(&mut self.state, &update).expect("a good description");
-        self.see(number, true);
+        apply(&mut self.state, &update).expect("a valid description");
+        self.set_alive(number, true);
     }
 
-    pub(super) fn see(&mut self, number: u32, alive: bool) {
+    pub(super) fn set_alive(&mut self, number: u32, alive: bool) {
         let view = NodeView { alive, full: false, follows_meta: alive };
         self.views.insert(NodeNumber(number), view);
     }
 
     pub(super) fn set(&mut self, setting: Setting, value: u64) {
         let expected = self.state.settings().version(setting);
-        apply(&mut self.state, &Command::SetSetting { setting, value, expected }).expect("a good value");
+        apply(&mut self.state, &Command::SetSetting { setting, value, expected }).expect("a valid value");
     }
 
     pub(super) fn join(&mut self, number: u32, zone: &str, weight: u32) -> NodeNumber {
@@ -79,7 +79,7 @@ impl Cluster {
         node.weight = weight;
         match apply(&mut self.state, &join(node)) {
             Ok(Effect::Joined { number, .. }) => {
-                self.see(number.0, true);
+                self.set_alive(number.0, true);
                 number
             }
             outcome => panic!("{outcome:?}"),
@@ -87,12 +87,12 @@ impl Cluster {
     }
 
     pub(super) fn kill(&mut self, number: u32) {
-        self.see(number, false);
+        self.set_alive(number, false);
         self.report(number, self.now_ms);
     }
 
     pub(super) fn revive(&mut self, number: u32) {
-        self.see(number, true);
+        self.set_alive(number, true);
         self.report(number, 0);
     }
 
@@ -109,7 +109,7 @@ impl Cluster {
         plan(&Input { state, nodes, observed, now_ms, watched_ms, steps_max: 4096, core_of: Some(&core_of) })
     }
 
-    /// Plans and carries out, until the plan is silent.
+    /// Plans and executes steps until the plan is empty.
     pub(super) fn settle(&mut self) -> Settled {
         let mut settled = Settled::default();
         loop {
@@ -117,14 +117,14 @@ impl Cluster {
             assert_eq!(plan, self.plan(), "the same input gives the same plan");
             settled.findings = plan.findings;
             if plan.steps.is_empty() {
-                // Jobs that wait for others find that these have ended.
+                // Finish the drains that were waiting for replica moves.
                 self.complete(&mut settled);
                 return settled;
             }
             self.check_one_change_each(&plan.steps);
             for step in &plan.steps {
                 let index = self.state.applied_index() + 1;
-                // What the planner proposes the state machine never refuses: it is safe.
+                // The state machine must accept every step of a fresh plan.
                 let outcome = self.state.apply(index, &step.command());
                 assert!(outcome.is_ok(), "{step:?}: {outcome:?}");
             }
@@ -160,7 +160,7 @@ impl Cluster {
                     let configuration_index = shard.configuration_index + 4;
                     let record =
                         Command::RecordConfiguration { shard: change.shard, configuration_index, replicas };
-                    self.state.apply(index, &record).expect("the aim of a job");
+                    self.state.apply(index, &record).expect("the job's target configuration is valid");
                     if let Some(enters) = change.enters.filter(|_| change.shard != META_SHARD) {
                         *settled.entered.entry(crate::node_of(enters)).or_default() += 1;
                     }
@@ -175,7 +175,7 @@ impl Cluster {
             }
             let (job, expected) = (job.number, self.state.job(job.number).expect("a job").version);
             let finish = Command::FinishJob { job, expected, state: JobState::Done, failure: String::new() };
-            self.state.apply(self.state.applied_index() + 1, &finish).expect("its aim is reached");
+            self.state.apply(self.state.applied_index() + 1, &finish).expect("the job has reached its goal");
         }
     }
 
@@ -189,8 +189,8 @@ impl Cluster {
         self.state.map().shards().skip(1).filter(|(_, shard)| leads(shard)).count() as u64
     }
 
-    /// Every shard has `replicas` voters on active nodes, loads are within a tenth (or one) of the shares, and so are
-    /// leaderships; no zone holds more of a shard than it must.
+    /// Checks that every shard has `replicas` voters, that each active node is within 10% or one replica of its share,
+    /// and that no zone holds more replicas of a shard than necessary.
     pub(super) fn check_even(&self, replicas: usize) {
         let members: Vec<_> =
             self.state.members().filter(|member| member.state == MemberState::Active).collect();

@@ -1,4 +1,4 @@
-//! What plans lead to when every step succeeds at once. Steps that fail are in `meta/tests/world.rs`.
+//! Tests of the planner in which every step succeeds immediately. The crate's `tests/world.rs` covers failing steps.
 
 mod cluster;
 mod floating;
@@ -32,12 +32,12 @@ fn a_new_node_takes_its_share_and_nothing_else_moves() {
             "all that moves goes to the new node"
         );
         assert!(settled.moved() <= least + least / 10, "{} moved, {least} would do", settled.moved());
-        assert_eq!(cluster.settle().rounds, 0, "then it is silent");
+        assert_eq!(cluster.settle().rounds, 0, "the next plan is empty");
     }
 }
 
 #[test]
-fn a_heavy_node_takes_a_heavy_share() {
+fn share_is_proportional_to_weight() {
     let mut cluster = Cluster::new(4, 300, 1);
     cluster.settle();
     cluster.join(5, "", 4);
@@ -66,7 +66,7 @@ fn a_cluster_of_one_grows_to_three_and_replicates() {
 }
 
 #[test]
-fn whoever_is_late_after_all_have_been_off_is_not_given_up() {
+fn late_node_after_a_full_outage_is_not_replaced_at_once() {
     let mut cluster = Cluster::new(5, 64, 3);
     cluster.settle();
     cluster.kill(2);
@@ -78,7 +78,7 @@ fn whoever_is_late_after_all_have_been_off_is_not_given_up() {
 }
 
 #[test]
-fn a_dead_node_is_replaced_after_a_while_where_there_is_room() {
+fn dead_node_is_replaced_after_the_timeout() {
     let mut cluster = Cluster::new(5, 100, 3);
     cluster.settle();
     let lost = cluster.held(2);
@@ -90,7 +90,7 @@ fn a_dead_node_is_replaced_after_a_while_where_there_is_room() {
     assert_eq!(cluster.held(2), 0);
     assert!(settled.moved() <= lost + lost / 10, "{} moved for {lost}", settled.moved());
     assert_eq!(cluster.settle().rounds, 0);
-    // It comes back empty-handed and takes its share again.
+    // The node returns without replicas, and takes its share again.
     cluster.revive(2);
     let settled = cluster.settle();
     assert_eq!(settled.entered.keys().collect::<Vec<_>>(), [&NodeNumber(2)]);
@@ -98,7 +98,7 @@ fn a_dead_node_is_replaced_after_a_while_where_there_is_room() {
 }
 
 #[test]
-fn without_room_a_dead_node_is_reported_and_nothing_is_given_up() {
+fn dead_node_keeps_its_replicas_if_no_node_can_take_them() {
     let mut cluster = Cluster::new(3, 20, 3);
     cluster.settle();
     cluster.kill(3);
@@ -114,9 +114,9 @@ fn without_room_a_dead_node_is_reported_and_nothing_is_given_up() {
     assert_eq!((cluster.held(3), cluster.held(4)), (0, 20));
 }
 
-/// Two of three are needed whether or not the dead one counts, and it may come back when another is gone.
+/// The quorum is two with or without the dead voter, which may return when another fails.
 #[test]
-fn a_dead_voter_of_three_stays_one() {
+fn dead_meta_voter_stays_until_it_can_be_replaced() {
     let mut cluster = Cluster::new(3, 20, 3);
     cluster.settle();
     let voters = |cluster: &Cluster| {
@@ -137,7 +137,7 @@ fn a_dead_voter_of_three_stays_one() {
 }
 
 #[test]
-fn without_quorum_nothing_is_touched() {
+fn shards_without_a_quorum_are_not_changed() {
     let mut cluster = Cluster::new(6, 60, 3);
     cluster.settle();
     cluster.kill(1);
@@ -162,7 +162,7 @@ fn without_quorum_nothing_is_touched() {
 }
 
 #[test]
-fn a_drained_node_is_empty_and_can_be_called_back() {
+fn drained_node_is_empty_and_can_be_recommissioned() {
     let mut cluster = Cluster::new(4, 80, 3);
     cluster.settle();
     set_state(&mut cluster.state, 3, MemberState::Draining).expect("it can be drained");
@@ -171,18 +171,18 @@ fn a_drained_node_is_empty_and_can_be_called_back() {
     assert_eq!(
         first.steps.iter().filter(|step| leads(step)).count() as u64,
         cluster.led(3),
-        "leaders at once"
+        "all leaderships move in the first plan"
     );
     cluster.settle();
     assert_eq!((cluster.held(3), cluster.led(3)), (0, 0));
     assert!(cluster.state.jobs().all(|job| job.state == JobState::Done));
-    set_state(&mut cluster.state, 3, MemberState::Active).expect("it can be called back");
+    set_state(&mut cluster.state, 3, MemberState::Active).expect("it can be recommissioned");
     cluster.settle();
     cluster.check_even(3);
 }
 
 #[test]
-fn a_decommissioned_node_is_removed_in_the_end_even_a_voter_of_the_meta_group() {
+fn decommissioned_meta_voter_is_removed() {
     let mut cluster = Cluster::new(5, 80, 3);
     cluster.settle();
     set_state(&mut cluster.state, 1, MemberState::Decommissioning).expect("it can leave");
@@ -195,16 +195,16 @@ fn a_decommissioned_node_is_removed_in_the_end_even_a_voter_of_the_meta_group() 
 }
 
 #[test]
-fn a_wiped_node_replaces_its_old_self() {
+fn wiped_node_replaces_its_old_identity() {
     let mut cluster = Cluster::new(3, 40, 3);
     cluster.settle();
     let mut wiped = description(2);
     wiped.node_uuid = crate::testing::uuid(200);
     let outcome = apply(&mut cluster.state, &join(wiped));
     assert!(matches!(outcome, Ok(Effect::Joined { number: NodeNumber(4), retired: Some(NodeNumber(2)) })));
-    cluster.see(4, true);
+    cluster.set_alive(4, true);
     assert_eq!(cluster.settle().moved(), 40);
-    assert!(cluster.state.member(NodeNumber(2)).is_none(), "the old self is a tombstone");
+    assert!(cluster.state.member(NodeNumber(2)).is_none(), "the old identity is removed");
     cluster.check_even(3);
 }
 
@@ -227,7 +227,7 @@ fn replicas_are_spread_over_zones() {
     }
     cluster.settle();
     cluster.check_even(3);
-    // Only two zones are left: still as even as can be, and spread again once the third is back.
+    // With only two zones, the replicas are spread as evenly as possible. They spread again once there is a third.
     for number in [3, 6, 9] {
         cluster.describe(number, "b", 1);
     }
@@ -241,7 +241,7 @@ fn replicas_are_spread_over_zones() {
 }
 
 #[test]
-fn limits_hold() {
+fn move_limits_are_respected() {
     let mut cluster = Cluster::new(3, 100, 3);
     cluster.settle();
     cluster.set(Setting::MovesMax, 10);
@@ -293,7 +293,7 @@ fn leftover_learners_are_removed() {
     replicas.sort_unstable();
     let configuration_index = shard.configuration_index + 1;
     let record = Command::RecordConfiguration { shard: ShardNumber(1), configuration_index, replicas };
-    apply(&mut cluster.state, &record).expect("a learner more");
+    apply(&mut cluster.state, &record).expect("the learner is recorded");
     cluster.settle();
     cluster.check_even(3);
 }
@@ -391,16 +391,16 @@ fn cores_without_a_shard_are_counted_as_leading_none() {
 }
 
 #[test]
-fn work_grows_with_what_is_wrong() {
+fn planning_work_is_proportional_to_the_repairs() {
     let (nodes, shards) = (60, 3_000);
     let mut cluster = Cluster::new(nodes, shards, 3);
     cluster.settle();
-    let silent = cluster.plan();
-    assert!(silent.operations <= 4 * u64::from(nodes), "{} operations for nothing", silent.operations);
+    let idle = cluster.plan();
+    assert!(idle.operations <= 4 * u64::from(nodes), "{} operations for nothing", idle.operations);
     cluster.join(nodes + 1, "", 1);
     let settled = cluster.plan();
     assert!(!settled.steps.is_empty());
-    // A share of 148 replicas: for each all nodes and a few shards are looked at.
+    // The node's share is 148 replicas. Repairing each examines all nodes and a few shards.
     cluster.settle();
     cluster.kill(1);
     cluster.now_ms += 6 * MINUTE_MS;
@@ -409,8 +409,8 @@ fn work_grows_with_what_is_wrong() {
     assert!(repair.operations <= 2 * lost * u64::from(nodes), "{} for {lost} lost", repair.operations);
 }
 
-/// A random story of a cluster; after each event it settles, and then is silent.
-fn story(seed: u64) {
+/// Applies random events to a cluster. The planner must converge after each.
+fn random_scenario(seed: u64) {
     let mut dice = Dice::new(seed);
     let nodes = 3 + dice.below(6) as u32;
     let factor = 1 + dice.below(4);
@@ -427,7 +427,7 @@ fn story(seed: u64) {
                 let mut node = description(next);
                 (node.zone, node.weight) = (zone.to_owned(), 1 + dice.below(3) as u32);
                 if let Ok(Effect::Joined { number, .. }) = apply(&mut cluster.state, &join(node)) {
-                    cluster.see(number.0, true);
+                    cluster.set_alive(number.0, true);
                 }
             }
             2 => {
@@ -468,9 +468,9 @@ fn story(seed: u64) {
 }
 
 #[test]
-fn every_story_settles() {
+fn planner_converges_after_random_events() {
     for seed in 0..40 {
-        story(seed);
+        random_scenario(seed);
     }
 }
 
