@@ -1,7 +1,7 @@
-//! The parsers of what comes from disks and from other nodes, callable on any bytes: `tests/fuzz` tries them.
+//! Exposes the decoders of disk and peer data to the fuzz tests in `tests/fuzz`, which call them with arbitrary bytes.
 //!
-//! They stand behind the node's walls, and files behind checksums. Here the checksums are made right first, since a
-//! changed byte would else show nothing but that.
+//! The decoders are private to the node. Those of files verify a checksum first, so the functions here fix the
+//! checksum: otherwise almost every input would be rejected before it is parsed.
 
 use bytes::{Bytes, BytesMut};
 use krita_raft::Message;
@@ -15,21 +15,21 @@ use krita_node_meta::replicated::MetaMachine;
 use crate::peers::log_memory::LogMemory;
 use crate::storage::ownership::Ownership;
 
-/// The messages of groups in the body of a burst; none if it is refused.
+/// Decodes the Raft messages in the body of a burst. Returns none if the body is malformed.
 ///
 /// # Panics
-/// If they are others once they have been written and read again.
+/// If the messages change when they are encoded and decoded again.
 pub fn raft_burst(body: &Bytes) -> Vec<Message<Payload>> {
     let Ok((facts, messages)) = read_burst(body) else { return Vec::new() };
     let queued: Vec<Queued> = messages.iter().cloned().map(Queued::new).collect();
     let mut again = BytesMut::new();
     put_burst(&mut again, &facts, &queued);
-    let again = read_burst(&again.freeze()).expect("what was written can be read");
-    assert_eq!(again, (facts, messages.clone()), "a burst reads as it was written");
+    let again = read_burst(&again.freeze()).expect("an encoded burst decodes");
+    assert_eq!(again, (facts, messages.clone()), "a burst survives a round trip");
     messages.into_iter().map(|message| message.message).collect()
 }
 
-/// A file that notes something small beside the logs. Returns whether it was taken as any of them.
+/// Decodes the bytes as each kind of small file in the data directory. Returns whether any decoder accepted them.
 pub fn small_file(file: &[u8]) -> bool {
     let with_checksum = |at: usize| {
         let mut file = file.to_vec();
@@ -39,7 +39,7 @@ pub fn small_file(file: &[u8]) -> bool {
         }
         file
     };
-    // Behind eight bytes that name the kind, and the format.
+    // The checksum follows an 8-byte magic number and a 4-byte format version.
     let named = with_checksum(12);
     [
         ReplicaNotes::decode(&named).is_ok(),
@@ -51,12 +51,12 @@ pub fn small_file(file: &[u8]) -> bool {
     .contains(&true)
 }
 
-/// What shard 0 has in a checkpoint or a snapshot. Returns whether it was taken.
+/// Decodes the state machine of shard 0, as a checkpoint or a snapshot stores it. Returns whether it is valid.
 ///
 /// # Panics
-/// If it is another once it has been written and read again.
+/// If encoding it again gives different bytes.
 pub fn meta_machine(bytes: &[u8]) -> bool {
     let Ok(machine) = MetaMachine::decode(bytes) else { return false };
-    assert_eq!(machine.encode(), bytes, "there is one way to write it");
+    assert_eq!(machine.encode(), bytes, "the encoding is canonical");
     true
 }

@@ -22,7 +22,7 @@ use crate::peers::Peers;
 const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const SILENCE_RECENT: Duration = Duration::from_secs(30);
 
-/// The way from this core to the cores of the cluster.
+/// Sends requests from this core to any core of the cluster.
 pub(crate) struct ShardCores<R: Runtime> {
     pub(crate) runtime: R,
     pub(crate) replicas: Rc<ReplicaSet<R>>,
@@ -72,13 +72,14 @@ impl<R: Runtime> ShardCores<R> {
         self.replicas.serving().as_ref().is_some_and(|serving| serving.cluster.node_number == node)
     }
 
-    /// Completes if the node has recently fallen silent. A core that shares no shard with it never hears from it.
+    /// Completes if the node has recently fallen silent. Older silence is ignored, because a core that shares no shard
+    /// with the node receives no bursts from it.
     async fn await_silence(&self, node: u32) {
         loop {
             self.runtime.sleep(SILENCE_CHECK_INTERVAL).await;
-            let was_heard =
+            let had_contact =
                 self.peers.heard_at(node).is_some_and(|at| self.runtime.now() < at + SILENCE_RECENT);
-            if was_heard && self.peers.is_silent(node) {
+            if had_contact && self.peers.is_silent(node) {
                 return;
             }
         }

@@ -27,7 +27,7 @@ pub(crate) fn return_postponed_reads<R: Runtime>(
         while !lifecycle.is_ending() {
             for (shard, read, postponed) in reads.take().await {
                 metrics.expiry.count_postponed_read();
-                // A damaged state may have given way to an older one since the read was confirmed.
+                // A corrupt state may have been replaced by an older one since the read was confirmed.
                 if replicas.inspect(shard, |replica| replica.is_leader() && replica.lifecycle().may_serve())
                     == Some(true)
                 {

@@ -10,14 +10,14 @@ use krita_runtime::Instant;
 const TTLS_PER_SECOND: u64 = 2_000;
 const LEASES_PER_SECOND: u64 = 5_000;
 
-/// That rate doubles for each such interval of lag, so many times at most.
+/// The rate doubles with each such interval of lag, up to this many times.
 const DOUBLING_INTERVAL_MS: u64 = 60_000;
 const DOUBLINGS_MAX: u64 = 6;
 
 /// The rate of inserts is measured over this period.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// Measures the rate of inserts, and derives the pause after each sweep.
 #[derive(Default)]
 pub(super) struct Pace {
     period_start: Instant,

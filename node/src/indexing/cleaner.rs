@@ -30,7 +30,7 @@ const SWEEP_ENTRIES: usize = 256;
 const SWEEP_ENTRY_RATE: Rate = Rate::per_second(5_000);
 const SWEEP_BYTE_RATE: Rate = Rate::per_second(10_000_000);
 
-/// A page in which one entry in this many was stale is worth its reads, and costs the sweep no time.
+/// A page in which at least one entry in this many was stale does not count against the sweep's rate limit.
 const WORTHWHILE_SHARE: usize = 8;
 
 /// About the most suspects that are collected before they are checked.

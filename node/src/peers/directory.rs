@@ -6,9 +6,9 @@ use krita_proto::v1;
 /// It stays valid until the node restarts, also for shards that are created meanwhile.
 pub(super) struct Directory {
     cores: u16,
-    /// 0: the node does not serve yet, or is of a release whose shards do not split.
+    /// 0 if the node does not serve yet, or runs a release that cannot split shards.
     logs: u16,
-    /// By shard number less one; `u32::MAX`: no replica there.
+    /// The owning core of each shard, starting with shard 1. `u32::MAX` means that the node has no replica.
     shard_cores: Vec<u32>,
 }
 

@@ -1,7 +1,8 @@
-//! Second connections to cores of other nodes, for short messages: heartbeats that wait behind a value of many MiB on a
-//! slow line come too late, and their shards lose their leader.
+//! Express links: second connections to the cores of other nodes, for short messages. On a slow network, a heartbeat
+//! that is queued after a value of many MiB arrives too late, and its shard loses its leader.
 //!
-//! One is made when something long is sent, and ends a while after. It is used only while the first one is busy.
+//! An express link is opened when a large frame is sent, and closed a while later. It is used only while the regular
+//! link is busy.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,30 +13,30 @@ use krita_runtime::{Instant, Runtime};
 
 use crate::peers::PeerCore;
 
-/// What is as long as this may take a slow line for too long.
+/// A frame of this size can block a slow link for too long.
 pub(super) const LONG_BYTES: usize = 256 << 10;
 
-/// How long a second connection stays after the last long frame: on the slowest line that frame has left by then.
-const LASTS: Duration = Duration::from_secs(60);
+/// How long an express link stays open after the last large frame. That suffices to send the frame on the slowest link.
+const IDLE_MAX: Duration = Duration::from_secs(60);
 
-/// How long the system's own buffer may take to empty once nothing waits before it.
-const DRAINS: Duration = Duration::from_secs(2);
+/// How long the kernel's socket buffer may take to drain after the link's own queue is empty.
+const DRAIN_TIME: Duration = Duration::from_secs(2);
 
-/// A first connection that passes nothing on for so long is stuck, not slow. Then no heartbeat may pass it: somebody
-/// should lead who can send values, too.
-const STUCK: Duration = Duration::from_secs(5);
+/// A regular link that writes nothing for this long is stuck, not slow. Heartbeats then stop bypassing it, so that the
+/// shards elect a leader that can also send values.
+const STUCK_AFTER: Duration = Duration::from_secs(5);
 
 struct Express<R: Runtime> {
     link: PeerLink<R>,
     until: Instant,
-    /// The first connection is busy until then at least.
+    /// The regular link is busy until at least this time.
     busy_until: Instant,
-    /// What the first connection had written when that last changed, and when that was.
+    /// The regular link's count of bytes written, and when it last made progress.
     written: u64,
-    moved_at: Instant,
+    progressed_at: Instant,
 }
 
-/// The second connections of a core.
+/// The express links of one core.
 pub(super) struct ExpressLinks<R: Runtime>(BTreeMap<PeerCore, Express<R>>);
 
 impl<R: Runtime> ExpressLinks<R> {
@@ -43,38 +44,38 @@ impl<R: Runtime> ExpressLinks<R> {
         Self(BTreeMap::new())
     }
 
-    /// Whether there is none, as mostly.
+    /// Whether no express link is open, which is the common case.
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Something long goes to `peer`. False: there is no second connection yet.
-    pub(super) fn keep(&mut self, peer: PeerCore, now: Instant) -> bool {
+    /// Keeps the express link to `peer` open for another large frame. Returns false if there is no such link yet.
+    pub(super) fn renew(&mut self, peer: PeerCore, now: Instant) -> bool {
         let Some(express) = self.0.get_mut(&peer) else { return false };
-        (express.until, express.busy_until) = (now + LASTS, now + DRAINS);
+        (express.until, express.busy_until) = (now + IDLE_MAX, now + DRAIN_TIME);
         true
     }
 
     pub(super) fn add(&mut self, peer: PeerCore, link: PeerLink<R>, now: Instant) {
-        let (until, busy_until) = (now + LASTS, now + DRAINS);
-        self.0.insert(peer, Express { link, until, busy_until, written: 0, moved_at: now });
+        let (until, busy_until) = (now + IDLE_MAX, now + DRAIN_TIME);
+        self.0.insert(peer, Express { link, until, busy_until, written: 0, progressed_at: now });
     }
 
-    /// The second connection, if short messages should take it.
-    pub(super) fn past(&mut self, peer: PeerCore, first: &PeerLink<R>, now: Instant) -> Option<PeerLink<R>> {
+    /// The express link, if short messages should use it to bypass the regular link.
+    pub(super) fn bypass(&mut self, peer: PeerCore, regular: &PeerLink<R>, now: Instant) -> Option<PeerLink<R>> {
         let express = self.0.get_mut(&peer)?;
-        let (written, queued) = (first.bytes_written(), first.queued_bytes());
+        let (written, queued) = (regular.bytes_written(), regular.queued_bytes());
         if written != express.written || queued == 0 {
-            (express.written, express.moved_at) = (written, now);
+            (express.written, express.progressed_at) = (written, now);
         }
         if queued >= LONG_BYTES {
-            (express.until, express.busy_until) = (now + LASTS, now + DRAINS);
+            (express.until, express.busy_until) = (now + IDLE_MAX, now + DRAIN_TIME);
         }
-        let is_of_use = now < express.busy_until && now < express.moved_at + STUCK;
-        (is_of_use && express.link.is_connected()).then(|| express.link.clone())
+        let is_useful = now < express.busy_until && now < express.progressed_at + STUCK_AFTER;
+        (is_useful && express.link.is_connected()).then(|| express.link.clone())
     }
 
-    /// Ends those that are not needed any more, and all for which `is_gone` holds.
+    /// Closes the links that have expired, and those for which `is_gone` returns true.
     pub(super) fn retain(&mut self, now: Instant, is_gone: impl Fn(PeerCore) -> bool) {
         self.0.retain(|peer, express| {
             let stays = now < express.until && !is_gone(*peer);
@@ -86,7 +87,7 @@ impl<R: Runtime> ExpressLinks<R> {
     }
 }
 
-/// Puts short messages first, each kind in its order. Returns how many they are.
+/// Moves the short messages before the appends, preserving the order within each group. Returns how many are short.
 pub(super) fn short_first(messages: &mut [Queued]) -> usize {
     messages.sort_by_key(Queued::is_append);
     messages.partition_point(|message| !message.is_append())

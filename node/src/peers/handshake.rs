@@ -23,7 +23,7 @@ pub(super) fn hello(
     }
 }
 
-/// Whoever answers at a member's address must be that member, with the disk that the cluster knows.
+/// Checks that the node at a member's address is that member, with the data directory that the cluster knows.
 pub(super) fn check_reply(member: &Member, cluster_id: &Bytes, reply: &v1::HelloReply) -> Result<(), String> {
     let Some(node) = &reply.node else {
         return Err("the node did not identify itself in the handshake".to_owned());

@@ -1,5 +1,5 @@
-//! What is remembered of the logs of other nodes: how far each said that it is durable. What for, says
-//! `repair::lost_writes`.
+//! The durable log positions that other nodes have reported. `repair::lost_writes` uses them to detect a log that has
+//! lost acknowledged writes.
 
 use std::collections::BTreeMap;
 
@@ -9,45 +9,46 @@ use prost::Message;
 
 const LOGS_MAX: usize = 1024;
 
-/// What is remembered of all nodes.
+/// The reported log positions of all peers, by node number.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(crate) struct LogMemory {
-    nodes: BTreeMap<u32, Remembered>,
+    nodes: BTreeMap<u32, PeerLogs>,
 }
 
-/// What is remembered of one node.
+/// The reported log positions of one peer.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-struct Remembered {
-    /// The boot in which it said so.
+struct PeerLogs {
+    /// The peer's boot in which it reported `logs`.
     boot_id: u64,
     logs: BTreeMap<u32, LogMark>,
-    /// The boot of the node that was told of this last, and serves.
-    told: Option<u64>,
+    /// The latest boot of the peer that was serving when this node sent it `logs`.
+    notified_boot: Option<u64>,
 }
 
 impl LogMemory {
-    /// A node says how far its logs are durable. In a new boot that counts, and takes the place of what it said in the
-    /// one before, only once it was told of that; and not while it has yet to note what that means.
-    pub(crate) fn note(&mut self, node_number: u32, boot_id: u64, marks: &[v1::LogMark]) {
+    /// Records the durable log positions that a peer reports. The positions of a new boot replace those of the previous
+    /// boot only after the peer has been sent the old ones, so that it can detect a loss. The caller must also skip a
+    /// report while the peer has suspect marks that are not durable yet.
+    pub(crate) fn record(&mut self, node_number: u32, boot_id: u64, marks: &[v1::LogMark]) {
         let Some(node) = self.nodes.get_mut(&node_number) else { return };
         if node.boot_id != boot_id {
-            if node.told != Some(boot_id) {
+            if node.notified_boot != Some(boot_id) {
                 return;
             }
             node.boot_id = boot_id;
             node.logs.clear();
         }
         for mark in marks.iter().take(LOGS_MAX) {
-            let said = LogMark { nonce: mark.nonce, sequence: mark.sequence };
-            let known = node.logs.entry(mark.log).or_insert(said);
-            if known.nonce != said.nonce || known.sequence < said.sequence {
-                *known = said;
+            let reported = LogMark { nonce: mark.nonce, sequence: mark.sequence };
+            let known = node.logs.entry(mark.log).or_insert(reported);
+            if known.nonce != reported.nonce || known.sequence < reported.sequence {
+                *known = reported;
             }
         }
     }
 
-    /// What to tell a node: in which boot it said what. `None`: nothing is remembered.
-    pub(crate) fn tell(&self, node_number: u32) -> Option<v1::RememberedLogs> {
+    /// The positions to send to a peer in a hello, with the boot that reported them. `None` if the peer is unknown.
+    pub(crate) fn report_for(&self, node_number: u32) -> Option<v1::RememberedLogs> {
         let node = self.nodes.get(&node_number)?;
         let mark = |(log, mark): (&u32, &LogMark)| v1::LogMark {
             log: *log,
@@ -61,15 +62,16 @@ impl LogMemory {
         })
     }
 
-    /// A node that serves was told: what it says in this boot counts from now on.
-    pub(crate) fn was_told(&mut self, node_number: u32, boot_id: u64) {
-        let fresh = || Remembered { boot_id, logs: BTreeMap::new(), told: None };
-        self.nodes.entry(node_number).or_insert_with(fresh).told = Some(boot_id);
+    /// Records that a serving peer has been sent its old positions. Its reports from this boot are accepted from now
+    /// on.
+    pub(crate) fn mark_notified(&mut self, node_number: u32, boot_id: u64) {
+        let fresh = || PeerLogs { boot_id, logs: BTreeMap::new(), notified_boot: None };
+        self.nodes.entry(node_number).or_insert_with(fresh).notified_boot = Some(boot_id);
     }
 
-    /// The content of its file: a CRC-32, then a `krita.v1.LogMemory`.
+    /// Encodes the file: a CRC-32, then a `krita.v1.LogMemory`.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let nodes = self.nodes.keys().filter_map(|node| self.tell(*node)).collect();
+        let nodes = self.nodes.keys().filter_map(|node| self.report_for(*node)).collect();
         let body = v1::LogMemory { nodes }.encode_to_vec();
         let mut file = crc32fast::hash(&body).to_le_bytes().to_vec();
         file.extend_from_slice(&body);
@@ -83,8 +85,8 @@ impl LogMemory {
         }
         let mut memory = Self::default();
         for node in v1::LogMemory::decode(body).ok()?.nodes {
-            memory.was_told(node.node_number, node.boot_id);
-            memory.note(node.node_number, node.boot_id, &node.logs);
+            memory.mark_notified(node.node_number, node.boot_id);
+            memory.record(node.node_number, node.boot_id, &node.logs);
         }
         Some(memory)
     }
@@ -99,35 +101,35 @@ mod tests {
     }
 
     #[test]
-    fn memory_rises_within_a_boot_and_is_told_before_the_next_one_counts() {
+    fn new_boot_replaces_positions_only_after_the_peer_is_notified() {
         let mut memory = LogMemory::default();
-        memory.note(2, 7, &[mark(0, 1, 5)]);
-        assert_eq!(memory.tell(2), None, "of a boot that has not been met");
-        memory.was_told(2, 7);
-        memory.note(2, 7, &[mark(0, 1, 5), mark(1, 9, 3)]);
-        memory.note(2, 7, &[mark(0, 1, 4), mark(1, 9, 8)]);
-        let told = memory.tell(2).expect("remembered");
-        assert_eq!((told.boot_id, told.logs), (7, vec![mark(0, 1, 5), mark(1, 9, 8)]));
-        // It restarts: what it says now does not wipe out what it said before, until it was told.
-        memory.note(2, 8, &[mark(0, 1, 2)]);
-        assert_eq!(memory.tell(2).expect("remembered").logs[0], mark(0, 1, 5));
-        memory.was_told(2, 8);
-        assert_eq!(memory.tell(2).expect("remembered").logs[0], mark(0, 1, 5), "it may restart at once");
-        memory.note(2, 8, &[mark(0, 1, 2)]);
-        assert_eq!(memory.tell(2).expect("remembered").logs, [mark(0, 1, 2)]);
+        memory.record(2, 7, &[mark(0, 1, 5)]);
+        assert_eq!(memory.report_for(2), None, "no handshake has happened yet");
+        memory.mark_notified(2, 7);
+        memory.record(2, 7, &[mark(0, 1, 5), mark(1, 9, 3)]);
+        memory.record(2, 7, &[mark(0, 1, 4), mark(1, 9, 8)]);
+        let report = memory.report_for(2).expect("the peer is known");
+        assert_eq!((report.boot_id, report.logs), (7, vec![mark(0, 1, 5), mark(1, 9, 8)]));
+        // After a restart, the peer's new positions replace the old ones only once it has been sent those.
+        memory.record(2, 8, &[mark(0, 1, 2)]);
+        assert_eq!(memory.report_for(2).expect("the peer is known").logs[0], mark(0, 1, 5));
+        memory.mark_notified(2, 8);
+        assert_eq!(memory.report_for(2).expect("the peer is known").logs[0], mark(0, 1, 5), "the peer may restart before it reports");
+        memory.record(2, 8, &[mark(0, 1, 2)]);
+        assert_eq!(memory.report_for(2).expect("the peer is known").logs, [mark(0, 1, 2)]);
     }
 
     #[test]
-    fn memory_survives_its_file_and_damage_is_seen() {
+    fn file_round_trips_and_corruption_is_detected() {
         let mut memory = LogMemory::default();
-        memory.was_told(3, 11);
-        memory.note(3, 11, &[mark(0, 1, 5), mark(4, 2, 6)]);
+        memory.mark_notified(3, 11);
+        memory.record(3, 11, &[mark(0, 1, 5), mark(4, 2, 6)]);
         let file = memory.encode();
         assert_eq!(LogMemory::decode(&file), Some(memory));
         for position in 0..file.len() {
-            let mut damaged = file.clone();
-            damaged[position] ^= 1;
-            assert_eq!(LogMemory::decode(&damaged), None, "byte {position}");
+            let mut corrupt = file.clone();
+            corrupt[position] ^= 1;
+            assert_eq!(LogMemory::decode(&corrupt), None, "byte {position}");
         }
         assert_eq!(LogMemory::decode(&[]), None);
     }

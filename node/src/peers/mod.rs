@@ -1,9 +1,9 @@
-//! The other nodes as this core sees them: a link to each of their cores, messages that wait, and when each core was
-//! last heard.
+//! One core's connections to the other nodes: a link to each of their cores, the queued Raft messages, and the time of
+//! the last contact.
 //!
-//! All messages for one core of another node leave in one burst at the end of a round. A core that has nothing to
-//! say sends an empty burst now and then; that stands in for the heartbeats of all idle groups between the two
-//! cores, so that a stalled core is not covered by its neighbour.
+//! All messages for one peer core are sent as one *burst* at the end of a round. A core with nothing to send
+//! periodically sends an empty burst, which replaces the heartbeats of all quiescent groups between the two cores.
+//! Liveness is tracked per core, so that a healthy core cannot hide a stalled one on the same node.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,35 +32,36 @@ use crate::peers::directory::Directory;
 use crate::peers::express::{ExpressLinks, LONG_BYTES, short_first};
 use crate::peers::handshake::{check_reply, hello};
 use crate::peers::log_memory::LogMemory;
-use crate::peers::room::Room;
+use crate::peers::free_space::Room;
 
 mod directory;
 mod express;
 mod handshake;
 mod link_totals;
 pub(crate) mod log_memory;
-pub(crate) mod room;
+pub(crate) mod free_space;
 
-/// Most messages to one peer core in one round. More are dropped, as a network may do.
+/// The most messages to one peer core in one round. Further ones are dropped, which Raft tolerates.
 const BURST_MESSAGES_MAX: usize = 65_536;
 
-/// A burst holds this many bytes, or a single message, so that a frame stays within its limit.
+/// The most bytes in a burst of several messages, so that its frame stays within the size limit.
 const BURST_BYTES_MAX: usize = 4 << 20;
 
-/// Capacity that stays with a peer core between rounds, in messages.
-const BURST_MESSAGES_KEPT: usize = 1024;
+/// The capacity, in messages, that a peer core's queue retains between rounds.
+const BURST_MESSAGES_RETAINED: usize = 1024;
 
-/// Bytes queued to one core of a peer before bursts to it are dropped.
+/// The most bytes queued for one peer core. Further bursts are dropped.
 const PEER_QUEUE_BYTES_MAX: usize = 64 << 20;
 
-/// How long making a connection to a peer may take.
+/// The time limit for connecting to a peer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A longer election time-out counts only so long after a shorter one: the burst that says it may have been overtaken.
-const OVERTAKEN_MAX: Duration = Duration::from_secs(300);
+/// After a peer reports an election timeout, a longer one is ignored for this long. Bursts can be reordered, so the
+/// longer value may be the outdated one.
+const REORDER_WINDOW: Duration = Duration::from_secs(300);
 
-/// The election time-out of a node, or of a data directory, that does not say its own: the default of versions that
-/// did not tell it.
+/// The election timeout that is assumed for a node or a data directory that does not state its own. It is the default
+/// of the releases that did not report it.
 pub(crate) const PROMISE_UNSAID: Duration = Duration::from_millis(750);
 
 /// A core of another node.
@@ -70,30 +71,31 @@ pub(crate) struct PeerCore {
     pub(crate) core: u16,
 }
 
-/// News of cores of other nodes.
-pub(crate) struct PeerNews {
-    /// The connection to them broke: what was on its way may be lost.
+/// The peer cores that have failed since the last tick.
+pub(crate) struct PeerFailures {
+    /// Their connections were lost, and messages in flight may be lost too.
     pub(crate) lost: Vec<PeerCore>,
-    /// Nothing has been heard of them for an election time-out.
+    /// They have sent nothing for an election timeout, or have left the cluster.
     pub(crate) silent: Vec<PeerCore>,
 }
 
-/// The other nodes.
+/// One core's links to the other nodes, and what those nodes have reported.
 pub(crate) struct Peers<R: Runtime> {
     runtime: R,
     input: Arc<NodeInput>,
     tls: Option<TlsConfig>,
     /// The core's budget, to which large frames are charged.
     budget: MemoryBudget,
-    /// This node's election time-out: after as long a silence of a core its idle groups are woken.
+    /// This node's election timeout. When a peer core is silent for this long, the quiescent groups that it leads wake
+    /// up.
     silence_max: Cell<Duration>,
-    /// How often a core speaks that has nothing to say.
+    /// The interval between empty bursts on an idle link.
     keep_alive: Cell<Duration>,
-    /// What bursts say of this core's disk.
-    own_room: Cell<Room>,
-    /// And of its logs.
+    /// The free space on this core's disk, which every burst reports.
+    own_space: Cell<Room>,
+    /// The durable positions of this core's logs, which every burst reports.
     log_marks: RefCell<Vec<v1::LogMark>>,
-    /// How many suspicions are not durable yet.
+    /// How many of this core's suspect marks are not durable yet.
     pub(crate) doubts_unsettled: Cell<u32>,
     state: Rc<RefCell<State<R>>>,
 }
@@ -101,48 +103,48 @@ pub(crate) struct Peers<R: Runtime> {
 struct State<R: Runtime> {
     /// None until the cluster is formed.
     cluster: Option<Arc<Cluster>>,
-    /// New addresses of members that have moved, by number. Gossip finds them before shard 0 knows, whose own
-    /// replicas may have moved.
+    /// The new addresses of members that have moved, by node number. They come from gossip, because shard 0 may be
+    /// unreachable if its own replicas have moved.
     moved_to: BTreeMap<u32, String>,
     links: BTreeMap<PeerCore, PeerLink<R>>,
-    /// Of the links to members that have ended, by node number.
+    /// The counters of closed links, by node number.
     closed_links: BTreeMap<u32, link_totals::LinkTotals>,
     express: ExpressLinks<R>,
     /// Messages of this round, by peer core.
     outgoing: BTreeMap<PeerCore, Vec<Queued>>,
     directory: BTreeMap<u32, Directory>,
-    heard: BTreeMap<PeerCore, Heard>,
-    /// The election time-outs of members that said theirs.
+    contacts: BTreeMap<PeerCore, Contact>,
+    /// The election timeouts that members have reported, by node number.
     promises: BTreeMap<u32, Duration>,
     sent_at: BTreeMap<PeerCore, Instant>,
     /// Connections that were lost since the last tick.
     lost: Vec<PeerCore>,
-    /// Another node has said that this one was removed from the cluster.
-    is_told_removed: bool,
-    /// Cores of nodes that ceased to be members since then, and were not silent yet.
+    /// A peer's handshake has reported that this node was removed from the cluster.
+    is_removal_reported: bool,
+    /// The cores of nodes that have left the cluster since the last tick, unless they were already silent.
     departed: Vec<PeerCore>,
     memory: LogMemory,
 }
 
 #[derive(Clone, Copy)]
-struct Heard {
+struct Contact {
     at: Instant,
     boot_id: u64,
-    room: Room,
+    space: Room,
     is_silent: bool,
-    /// Its wall clock at `at`, if it sent one. An offset would become wrong when this node's clock steps.
+    /// The peer's wall clock at `at`, if it sent one. A stored offset would become wrong when this node's clock steps.
     wall_ms: Option<u64>,
-    /// Its election time-out; 0: it did not say.
+    /// The peer's election timeout, or [`ELECTION_TIMEOUT_ASSUMED`] if it reported none.
     promise_ms: u32,
-    /// When it first said so.
+    /// When the peer first reported that timeout.
     promise_at: Instant,
 }
 
-/// What is new in a burst.
-pub(crate) struct Heeded {
-    /// The core has started anew since it was last heard.
+/// What a burst reveals about its sender.
+pub(crate) struct BurstChanges {
+    /// The sender has restarted since its previous burst.
     pub(crate) has_restarted: bool,
-    /// Its node's election time-out, if it is another than this core last said.
+    /// The sender's election timeout, if this is its first burst or the timeout has changed.
     pub(crate) promise: Option<Duration>,
 }
 
@@ -161,7 +163,7 @@ impl<R: Runtime> Peers<R> {
             budget,
             silence_max: Cell::new(config.election_timeout),
             keep_alive: Cell::new(config.heartbeat_interval),
-            own_room: Cell::default(),
+            own_space: Cell::default(),
             log_marks: RefCell::default(),
             doubts_unsettled: Cell::new(0),
             state: Rc::new(RefCell::new(State {
@@ -172,18 +174,18 @@ impl<R: Runtime> Peers<R> {
                 express: ExpressLinks::new(),
                 outgoing: BTreeMap::new(),
                 directory: BTreeMap::new(),
-                heard: BTreeMap::new(),
+                contacts: BTreeMap::new(),
                 promises: BTreeMap::new(),
                 sent_at: BTreeMap::new(),
                 lost: Vec::new(),
-                is_told_removed: false,
+                is_removal_reported: false,
                 departed: Vec::new(),
                 memory: LogMemory::default(),
             })),
         }
     }
 
-    /// The cluster is formed: connect to every member.
+    /// Connects to every member, once the cluster is formed.
     pub(crate) fn begin(&self, cluster: &Arc<Cluster>) {
         self.state.borrow_mut().cluster = Some(cluster.clone());
         for member in cluster.others() {
@@ -191,24 +193,24 @@ impl<R: Runtime> Peers<R> {
         }
     }
 
-    /// The members have changed: links to those that are no members any more, or live elsewhere now, end.
+    /// Applies a new member list. Closes the links to nodes that have left the cluster or changed their address.
     pub(crate) fn follow(&self, cluster: &Arc<Cluster>) {
         let mut state = self.state.borrow_mut();
-        let gone = state.links_that_move(|state| state.cluster = Some(cluster.clone()));
-        let State { heard, departed, .. } = &mut *state;
-        heard.retain(|peer, heard| {
+        let gone = state.take_stale_links(|state| state.cluster = Some(cluster.clone()));
+        let State { contacts, departed, .. } = &mut *state;
+        contacts.retain(|peer, contact| {
             let is_member = cluster.has_member(peer.node_number);
-            // Idle groups that are led there are told of its death by nobody else.
-            departed.extend((!is_member && !heard.is_silent).then_some(*peer));
+            // Nothing else would wake the quiescent groups whose leader was on that core.
+            departed.extend((!is_member && !contact.is_silent).then_some(*peer));
             is_member
         });
         state.outgoing.retain(|peer, _| cluster.has_member(peer.node_number));
         state.promises.retain(|node, _| cluster.has_member(*node));
         drop(state);
-        self.link_anew(cluster, gone);
+        self.reconnect(cluster, gone);
     }
 
-    /// Takes up the addresses at which members answer now. Whoever answers must still prove to be that member.
+    /// Switches to the members' current addresses, as gossip reports them. The handshake still verifies each identity.
     pub(crate) fn find_members(&self, view: &View) {
         let mut state = self.state.borrow_mut();
         let Some(cluster) = state.cluster.clone() else { return };
@@ -226,12 +228,12 @@ impl<R: Runtime> Peers<R> {
         {
             tracing::info!(node, address, "a member has moved to a new address");
         }
-        let gone = state.links_that_move(|state| state.moved_to = moved_to);
+        let gone = state.take_stale_links(|state| state.moved_to = moved_to);
         drop(state);
-        self.link_anew(&cluster, gone);
+        self.reconnect(&cluster, gone);
     }
 
-    fn link_anew(&self, cluster: &Cluster, gone: Vec<PeerLink<R>>) {
+    fn reconnect(&self, cluster: &Cluster, gone: Vec<PeerLink<R>>) {
         for link in gone {
             link.stop();
         }
@@ -240,14 +242,14 @@ impl<R: Runtime> Peers<R> {
         }
     }
 
-    /// A link to `address` for forming, before anybody has a number.
+    /// Opens a link for forming the cluster, when nodes have no numbers yet.
     pub(crate) fn forming_link(&self, address: &str, identity: v1::NodeIdentity) -> PeerLink<R> {
         let cluster_name = self.input.config.cluster_name.clone();
         let hello = move || hello(&cluster_name, identity.clone(), None);
         PeerLink::start(&self.runtime, PeerOptions::new(self.connect_options(address, 0), Rc::new(hello)))
     }
 
-    /// A connection for gossip with whoever lives at `address`.
+    /// Opens a gossip link to the node at `address`, which need not be a member.
     pub(crate) fn gossip_link(
         &self,
         address: &str,
@@ -261,7 +263,7 @@ impl<R: Runtime> Peers<R> {
         PeerLink::start(&self.runtime, PeerOptions::new(connect, Rc::new(hello)))
     }
 
-    /// Queues a message for whichever core of the node owns the shard.
+    /// Queues a message for the core that owns its shard on the given node.
     pub(crate) fn queue(&self, node_number: u32, message: GroupMessage) {
         let mut state = self.state.borrow_mut();
         let core = state.core_of_shard(node_number, message.shard).unwrap_or(0);
@@ -271,12 +273,12 @@ impl<R: Runtime> Peers<R> {
         }
     }
 
-    /// Sends what has been queued: one burst for each core of a peer (more only if it is very large).
+    /// Sends the queued messages as one burst per peer core, or several if they are very large.
     pub(crate) fn flush(&self) {
         let mut outgoing = std::mem::take(&mut self.state.borrow_mut().outgoing);
         for (peer, messages) in outgoing.iter_mut().filter(|(_, messages)| !messages.is_empty()) {
             if let Some(link) = self.link(*peer) {
-                match self.express_past(*peer, &link) {
+                match self.express_link(*peer, &link) {
                     None => self.send_all(*peer, &link, messages),
                     Some(express) => {
                         let count = short_first(messages);
@@ -287,8 +289,8 @@ impl<R: Runtime> Peers<R> {
                 }
             }
             messages.clear();
-            if messages.capacity() > BURST_MESSAGES_KEPT {
-                messages.shrink_to(BURST_MESSAGES_KEPT);
+            if messages.capacity() > BURST_MESSAGES_RETAINED {
+                messages.shrink_to(BURST_MESSAGES_RETAINED);
             }
         }
         // Nothing was queued meanwhile.
@@ -305,24 +307,24 @@ impl<R: Runtime> Peers<R> {
                 bytes += message.length();
                 bytes <= BURST_BYTES_MAX
             });
-            // At least one; nearly always all of them.
-            let (burst, behind) = messages.split_at(fits.count().max(1));
+            // A burst has at least one message, and almost always all of them.
+            let (burst, rest) = messages.split_at(fits.count().max(1));
             self.send_burst(peer, link, burst);
-            messages = behind;
+            messages = rest;
         }
     }
 
-    /// The way past what the first connection still has to send, if it has.
-    fn express_past(&self, peer: PeerCore, first: &PeerLink<R>) -> Option<PeerLink<R>> {
+    /// The express link to a peer core, if the regular link is busy.
+    fn express_link(&self, peer: PeerCore, regular: &PeerLink<R>) -> Option<PeerLink<R>> {
         let mut state = self.state.borrow_mut();
-        // Every put comes by here.
-        if state.express.is_empty() { None } else { state.express.past(peer, first, self.runtime.now()) }
+        // This is on the path of every put, so it avoids reading the clock.
+        if state.express.is_empty() { None } else { state.express.bypass(peer, regular, self.runtime.now()) }
     }
 
-    /// Something long is about to be sent: sees to it that short messages have another way.
-    fn make_way(&self, peer: PeerCore) {
+    /// Opens or renews the express link to a peer core, before a large frame is sent.
+    fn open_express_link(&self, peer: PeerCore) {
         let now = self.runtime.now();
-        if self.state.borrow_mut().express.keep(peer, now) {
+        if self.state.borrow_mut().express.renew(peer, now) {
             return;
         }
         let Some((cluster, member)) = self.member_at(peer) else { return };
@@ -333,143 +335,143 @@ impl<R: Runtime> Peers<R> {
     }
 
     fn send_burst(&self, peer: PeerCore, link: &PeerLink<R>, messages: &[Queued]) {
-        let room = self.own_room.get();
+        let space = self.own_space.get();
         let facts = v1::RaftBurst {
             messages: Vec::new(),
             from_core: u32::from(self.runtime.core().0),
             boot_id: self.input.boot_id,
-            headroom: room.number(),
-            free_bytes: room.free_bytes,
+            headroom: space.number(),
+            free_bytes: space.free_bytes,
             logs: self.log_marks.borrow().clone(),
             unsettled: self.doubts_unsettled.get() > 0,
             wall_clock_ms: self.runtime.wall_clock().0,
             election_timeout_ms: u32::try_from(self.silence_max.get().as_millis()).unwrap_or(u32::MAX),
         };
-        // A burst that cannot leave is lost, as on any network; Raft sends again.
+        // A burst that cannot be sent is dropped. Raft retransmits its messages.
         let length = wire::burst_length(&facts, messages);
         if length >= LONG_BYTES {
-            self.make_way(peer);
+            self.open_express_link(peer);
         }
         link.send_one_way_with(FrameKind::RaftBurst, length, |out| wire::put_burst(out, &facts, messages));
         self.state.borrow_mut().sent_at.insert(peer, self.runtime.now());
     }
 
-    /// Notes that a core of another node was heard.
-    pub(crate) fn on_heard(&self, peer: PeerCore, burst: &v1::RaftBurst) -> Heeded {
-        let (boot_id, room) = (burst.boot_id, Room::from_burst(burst.headroom, burst.free_bytes));
+    /// Records a burst from a peer core, and returns what has changed since its previous one.
+    pub(crate) fn on_heard(&self, peer: PeerCore, burst: &v1::RaftBurst) -> BurstChanges {
+        let (boot_id, space) = (burst.boot_id, Room::from_burst(burst.headroom, burst.free_bytes));
         let wall_ms = (burst.wall_clock_ms != 0).then_some(burst.wall_clock_ms);
         let promise_ms = match burst.election_timeout_ms {
             0 => PROMISE_UNSAID.as_millis() as u32,
-            said => said,
+            reported => reported,
         };
         let now = self.runtime.now();
         let mut state = self.state.borrow_mut();
-        let mut heard =
-            Heard { at: now, boot_id, room, is_silent: false, wall_ms, promise_ms, promise_at: now };
+        let mut contact =
+            Contact { at: now, boot_id, space, is_silent: false, wall_ms, promise_ms, promise_at: now };
         if !burst.unsettled {
-            state.memory.note(peer.node_number, boot_id, &burst.logs);
+            state.memory.record(peer.node_number, boot_id, &burst.logs);
         }
-        let before = match state.heard.get_mut(&peer) {
+        let before = match state.contacts.get_mut(&peer) {
             Some(known) => {
-                let is_overtaken = known.promise_ms < promise_ms && now < known.promise_at + OVERTAKEN_MAX;
-                if known.promise_ms == promise_ms || is_overtaken {
-                    (heard.promise_ms, heard.promise_at) = (known.promise_ms, known.promise_at);
+                let is_reordered = known.promise_ms < promise_ms && now < known.promise_at + REORDER_WINDOW;
+                if known.promise_ms == promise_ms || is_reordered {
+                    (contact.promise_ms, contact.promise_at) = (known.promise_ms, known.promise_at);
                 }
-                Some(std::mem::replace(known, heard))
+                Some(std::mem::replace(known, contact))
             }
             None => {
-                state.heard.insert(peer, heard);
+                state.contacts.insert(peer, contact);
                 None
             }
         };
-        let promise_ms = heard.promise_ms;
-        let is_promise_news = before.is_none_or(|before| before.promise_ms != promise_ms);
-        Heeded {
+        let promise_ms = contact.promise_ms;
+        let has_promise_changed = before.is_none_or(|before| before.promise_ms != promise_ms);
+        BurstChanges {
             has_restarted: before.is_some_and(|before| before.boot_id != boot_id),
-            promise: is_promise_news.then(|| Duration::from_millis(u64::from(promise_ms))),
+            promise: has_promise_changed.then(|| Duration::from_millis(u64::from(promise_ms))),
         }
     }
 
-    /// Notes a member's election time-out. False: that was known.
+    /// Records a member's election timeout. Returns false if it is unchanged.
     pub(crate) fn set_promise(&self, node_number: u32, election_timeout: Duration) -> bool {
         self.state.borrow_mut().promises.insert(node_number, election_timeout) != Some(election_timeout)
     }
 
-    /// The shortest election time-out of a member, if any said its own.
+    /// The shortest election timeout that any member has reported.
     pub(crate) fn shortest_promise(&self) -> Option<Duration> {
         self.state.borrow().promises.values().min().copied()
     }
 
-    /// Goes by another election time-out and heartbeat interval from now on.
+    /// Sets the election timeout and the heartbeat interval that the links use.
     pub(crate) fn set_pace(&self, election_timeout: Duration, heartbeat_interval: Duration) {
         self.silence_max.set(election_timeout);
         self.keep_alive.set(heartbeat_interval);
     }
 
-    /// How far the clock of each node that is heard is ahead of this node's.
+    /// How far each live peer's wall clock is ahead of this node's.
     pub(crate) fn clocks_ahead_ms(&self) -> Vec<i64> {
         let (state, now, own_ms) = (self.state.borrow(), self.runtime.now(), self.runtime.wall_clock().0);
-        let ahead_ms = |heard: &Heard| {
-            let wall_ms = heard.wall_ms?.wrapping_add(milliseconds(now.since(heard.at)));
+        let ahead_ms = |contact: &Contact| {
+            let wall_ms = contact.wall_ms?.wrapping_add(milliseconds(now.since(contact.at)));
             Some(wall_ms.wrapping_sub(own_ms) as i64)
         };
-        let heard = state.heard.iter().filter(|(_, heard)| !heard.is_silent);
+        let live = state.contacts.iter().filter(|(_, contact)| !contact.is_silent);
         let clocks: BTreeMap<u32, i64> =
-            heard.filter_map(|(peer, heard)| Some((peer.node_number, ahead_ms(heard)?))).collect();
+            live.filter_map(|(peer, contact)| Some((peer.node_number, ahead_ms(contact)?))).collect();
         clocks.into_values().collect()
     }
 
-    /// The room on this core's disk, as last measured.
-    pub(crate) fn own_room(&self) -> Room {
-        self.own_room.get()
+    /// The free space on this core's disk, as last measured.
+    pub(crate) fn own_space(&self) -> Room {
+        self.own_space.get()
     }
 
-    /// Sets what bursts say of this core's disk.
-    pub(crate) fn set_own_room(&self, room: Room) {
-        self.own_room.set(room);
+    /// Sets the free space that bursts report.
+    pub(crate) fn set_own_room(&self, space: Room) {
+        self.own_space.set(space);
     }
 
-    /// Sets what bursts say of this core's logs.
+    /// Sets the durable log positions that bursts report.
     pub(crate) fn set_log_marks(&self, marks: Vec<v1::LogMark>) {
         *self.log_marks.borrow_mut() = marks;
     }
 
-    /// What this core remembers of the others' logs.
+    /// The log positions that the peers have reported to this core.
     pub(crate) fn memory(&self) -> LogMemory {
         self.state.borrow().memory.clone()
     }
 
-    /// Takes up what was remembered before this process began.
+    /// Restores the log positions that an earlier process saved.
     pub(crate) fn set_memory(&self, memory: LogMemory) {
         self.state.borrow_mut().memory = memory;
     }
 
-    /// The room for a shard on another node, as that node last said.
+    /// The free space that the core which owns a shard on another node last reported.
     pub(crate) fn room_of(&self, node_number: u32, shard: u32) -> Room {
         let state = self.state.borrow();
         let core = state.core_of_shard(node_number, shard).unwrap_or(0);
-        state.heard.get(&PeerCore { node_number, core }).map(|heard| heard.room).unwrap_or_default()
+        state.contacts.get(&PeerCore { node_number, core }).map(|contact| contact.space).unwrap_or_default()
     }
 
-    /// Whether any core of another node has said last that its disk is full.
+    /// Whether any peer core's latest burst reported a full disk.
     pub(crate) fn is_any_full(&self) -> bool {
-        self.state.borrow().heard.values().any(|heard| heard.room.is_full())
+        self.state.borrow().contacts.values().any(|contact| contact.space.is_full())
     }
 
-    /// Whether any core of a node has said last that its disk is full.
+    /// Whether the latest burst from any core of this peer reported a full disk.
     pub(crate) fn is_full(&self, node_number: u32) -> bool {
         let state = self.state.borrow();
-        state.heard.iter().any(|(peer, heard)| peer.node_number == node_number && heard.room.is_full())
+        state.contacts.iter().any(|(peer, contact)| peer.node_number == node_number && contact.space.is_full())
     }
 
-    /// Keeps links to live cores warm, and returns what became of others since the last call.
-    pub(crate) fn tick(&self, now: Instant) -> PeerNews {
+    /// Sends empty bursts on idle links, and returns the peer cores that have failed since the last call.
+    pub(crate) fn tick(&self, now: Instant) -> PeerFailures {
         let mut state = self.state.borrow_mut();
         let lost = std::mem::take(&mut state.lost);
         let mut silent = std::mem::take(&mut state.departed);
-        for (peer, heard) in &mut state.heard {
-            if !heard.is_silent && heard.at + self.silence_max.get() <= now {
-                heard.is_silent = true;
+        for (peer, contact) in &mut state.contacts {
+            if !contact.is_silent && contact.at + self.silence_max.get() <= now {
+                contact.is_silent = true;
                 silent.push(*peer);
             }
         }
@@ -486,16 +488,16 @@ impl<R: Runtime> Peers<R> {
         drop(state);
         for peer in quiet {
             if let Some(link) = self.link(peer) {
-                let way = self.express_past(peer, &link).unwrap_or(link);
-                self.send_burst(peer, &way, &[]);
+                let link = self.express_link(peer, &link).unwrap_or(link);
+                self.send_burst(peer, &link, &[]);
             }
         }
-        PeerNews { lost, silent }
+        PeerFailures { lost, silent }
     }
 
-    /// Whether somebody said since the last call that this node was removed from the cluster.
+    /// Whether a peer has reported, since the last call, that this node was removed from the cluster.
     pub(crate) fn take_told_removed(&self) -> bool {
-        std::mem::take(&mut self.state.borrow_mut().is_told_removed)
+        std::mem::take(&mut self.state.borrow_mut().is_removal_reported)
     }
 
     /// Whether any core of the node can be reached.
@@ -504,27 +506,27 @@ impl<R: Runtime> Peers<R> {
         state.links.iter().any(|(peer, link)| peer.node_number == node_number && link.is_connected())
     }
 
-    /// Whether every core of the node that was ever heard has been silent for an election time-out.
+    /// Whether every known core of the node has been silent for an election timeout.
     pub(crate) fn is_silent(&self, node_number: u32) -> bool {
         let state = self.state.borrow();
-        let mut cores = state.heard.iter().filter(|(peer, _)| peer.node_number == node_number);
-        cores.all(|(_, heard)| heard.is_silent)
+        let mut cores = state.contacts.iter().filter(|(peer, _)| peer.node_number == node_number);
+        cores.all(|(_, contact)| contact.is_silent)
     }
 
-    /// Whether the core that owns a shard on another node has been silent for an election time-out.
+    /// Whether the core that owns a shard on another node has been silent for an election timeout.
     pub(crate) fn is_silent_for_shard(&self, node_number: u32, shard: u32) -> bool {
         let state = self.state.borrow();
-        let heard = state
+        let contact = state
             .core_of_shard(node_number, shard)
-            .and_then(|core| state.heard.get(&PeerCore { node_number, core }));
-        heard.map_or_else(|| self.is_silent(node_number), |heard| heard.is_silent)
+            .and_then(|core| state.contacts.get(&PeerCore { node_number, core }));
+        contact.map_or_else(|| self.is_silent(node_number), |contact| contact.is_silent)
     }
 
-    /// When any core of the node was last heard.
+    /// When the last burst from any core of the node arrived.
     pub(crate) fn heard_at(&self, node_number: u32) -> Option<Instant> {
         let state = self.state.borrow();
-        let cores = state.heard.iter().filter(|(peer, _)| peer.node_number == node_number);
-        cores.map(|(_, heard)| heard.at).max()
+        let cores = state.contacts.iter().filter(|(peer, _)| peer.node_number == node_number);
+        cores.map(|(_, contact)| contact.at).max()
     }
 
     /// The core that owns the shard on another node, as far as is known.
@@ -537,13 +539,13 @@ impl<R: Runtime> Peers<R> {
         self.state.borrow().directory.get(&node_number).map(Directory::cores)
     }
 
-    /// How the link to a node does: that of its first core speaks for it.
+    /// The state of the link to a node's first core, which represents the node.
     pub(crate) fn link_state(&self, node_number: u32) -> LinkState {
         let state = self.state.borrow();
         state.links.get(&PeerCore { node_number, core: 0 }).map(PeerLink::state).unwrap_or_default()
     }
 
-    /// Asks the core of a node that owns the shard.
+    /// Sends a request to the core that owns the shard on another node, and waits for the response.
     pub(crate) async fn request<Q: RequestMessage>(
         &self,
         node_number: u32,
@@ -555,7 +557,7 @@ impl<R: Runtime> Peers<R> {
         link.request(request, self.runtime.now() + limit).await
     }
 
-    /// Passes on a client's request, flagged as forwarded.
+    /// Forwards a client's request, flagged as forwarded.
     pub(crate) async fn forward(
         &self,
         node_number: u32,
@@ -568,7 +570,7 @@ impl<R: Runtime> Peers<R> {
         link.forward(kind, body, self.runtime.now() + limit).await
     }
 
-    /// The link for a request of so many bytes.
+    /// The link for a request of this size. A large request also opens the express link.
     fn link_for_shard(
         &self,
         node_number: u32,
@@ -577,13 +579,13 @@ impl<R: Runtime> Peers<R> {
     ) -> Result<PeerLink<R>, RequestError> {
         let peer = PeerCore { node_number, core: self.core_of_shard(node_number, shard).unwrap_or(0) };
         if bytes >= LONG_BYTES {
-            self.make_way(peer);
+            self.open_express_link(peer);
         }
         self.link(peer)
             .ok_or_else(|| RequestError::NotSent(format!("node {node_number} is not a cluster member")))
     }
 
-    /// A member as it is reached now.
+    /// The cluster, and the peer's member record with its current address.
     fn member_at(&self, peer: PeerCore) -> Option<(Arc<Cluster>, Member)> {
         let state = self.state.borrow();
         let (cluster, address) = (state.cluster.clone()?, state.address_of(peer.node_number)?);
@@ -591,7 +593,7 @@ impl<R: Runtime> Peers<R> {
         Some((cluster, member))
     }
 
-    /// The link to a core of a member; made at its first use.
+    /// The link to a member's core, which is opened on first use.
     fn link(&self, peer: PeerCore) -> Option<PeerLink<R>> {
         if let Some(link) = self.state.borrow().links.get(&peer) {
             return Some(link.clone());
@@ -607,14 +609,14 @@ impl<R: Runtime> Peers<R> {
         // The state holds the link, so the link must not hold the state.
         let state = Rc::downgrade(&self.state);
         let remembered =
-            move || state.upgrade().and_then(|state| state.borrow().memory.tell(peer.node_number));
+            move || state.upgrade().and_then(|state| state.borrow().memory.report_for(peer.node_number));
         let mut options = PeerOptions::new(
             self.connect_options(&member.address, peer.core),
             Rc::new(move || hello(&name, identity.clone(), remembered())),
         );
         options.memory = self.budget.clone();
-        let (wanted, cluster_id) = (member.clone(), cluster.record.cluster_id);
-        options.check = Rc::new(move |reply| check_reply(&wanted, &cluster_id.to_bytes(), reply));
+        let (expected, cluster_id) = (member.clone(), cluster.record.cluster_id);
+        options.check = Rc::new(move |reply| check_reply(&expected, &cluster_id.to_bytes(), reply));
         let state = Rc::downgrade(&self.state);
         options.on_event = Rc::new(move |event| {
             if let Some(state) = state.upgrade() {
@@ -639,14 +641,14 @@ impl<R: Runtime> Peers<R> {
 }
 
 impl<R: Runtime> State<R> {
-    /// Where a member answers, as far as is known.
+    /// A member's current address, as far as is known.
     fn address_of(&self, node_number: u32) -> Option<String> {
         let member = self.cluster.as_ref()?.member(node_number)?;
         Some(self.moved_to.get(&node_number).cloned().unwrap_or(member.address))
     }
 
-    /// Takes the links out that lead elsewhere after a change.
-    fn links_that_move(&mut self, change: impl FnOnce(&mut Self)) -> Vec<PeerLink<R>> {
+    /// Applies a change, and removes and returns the links whose address it has changed.
+    fn take_stale_links(&mut self, change: impl FnOnce(&mut Self)) -> Vec<PeerLink<R>> {
         let nodes: BTreeSet<u32> = self.links.keys().map(|peer| peer.node_number).collect();
         let before: BTreeMap<u32, Option<String>> =
             nodes.into_iter().map(|node| (node, self.address_of(node))).collect();
@@ -665,7 +667,7 @@ impl<R: Runtime> State<R> {
 
     fn core_of_shard(&self, node_number: u32, shard: u32) -> Option<u16> {
         if shard == META_SHARD.0 {
-            // It lives in the first log of every node.
+            // Every node stores shard 0 in its first log.
             return Some(0);
         }
         self.directory.get(&node_number)?.core_of(shard)
@@ -675,10 +677,10 @@ impl<R: Runtime> State<R> {
         match event {
             LinkEvent::Connected(reply) => {
                 tracing::debug!(node = peer.node_number, core = peer.core, "connected");
-                self.is_told_removed |= reply.removed;
-                // One that does not serve yet has no logs to hold it against.
+                self.is_removal_reported |= reply.removed;
+                // A peer that does not serve yet has no open logs to compare with the positions in the hello.
                 if let Some(node) = reply.node.as_ref().filter(|_| !reply.shard_cores.is_empty()) {
-                    self.memory.was_told(peer.node_number, node.boot_id);
+                    self.memory.mark_notified(peer.node_number, node.boot_id);
                 }
                 self.directory.insert(peer.node_number, Directory::new(&reply));
             }

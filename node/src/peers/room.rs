@@ -1,12 +1,12 @@
-//! The room on a disk, as nodes tell each other.
+//! The free disk space that nodes report to each other in their bursts.
 
 use krita_engine::Headroom;
 
-/// The room on one core's disk.
+/// The free space on one core's disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Room {
     pub(crate) headroom: Headroom,
-    /// Of the file system, reserve included.
+    /// The free bytes of the file system, including the reserve.
     pub(crate) free_bytes: u64,
 }
 
@@ -25,16 +25,17 @@ impl Room {
         self.headroom == Headroom::Ample
     }
 
-    /// What is left for a log that has so many segments ready: beyond them and the reserve. A disk that was full stays
-    /// so until there is room for more than the next few values: clients would be let in and refused by turns.
+    /// Classifies a new measurement by how many segments the log can still write: its spare ones, and those that fit
+    /// outside the reserve. A full disk stays full until two fit, or writes would alternate between accepted and
+    /// rejected.
     pub(crate) fn measured(
         self,
         free_bytes: u64,
         reserve_bytes: u64,
         segment_bytes: u64,
-        segments_ready: u64,
+        segments_spare: u64,
     ) -> Self {
-        let segments = free_bytes.saturating_sub(reserve_bytes) / segment_bytes.max(1) + segments_ready;
+        let segments = free_bytes.saturating_sub(reserve_bytes) / segment_bytes.max(1) + segments_spare;
         let headroom = match segments {
             0 => Headroom::Full,
             1 if self.is_full() => Headroom::Full,
@@ -44,7 +45,7 @@ impl Room {
         Self { headroom, free_bytes }
     }
 
-    /// The headroom's number in a burst.
+    /// The headroom as a burst encodes it.
     pub(crate) fn number(self) -> u32 {
         match self.headroom {
             Headroom::Ample => 0,
@@ -53,7 +54,7 @@ impl Room {
         }
     }
 
-    /// What a peer said of its room. A number that this version does not know stops nobody.
+    /// Decodes a peer's report. An unknown number, from a newer release, counts as ample so that it blocks no writes.
     pub(crate) fn from_burst(number: u32, free_bytes: u64) -> Self {
         let headroom = match number {
             1 => Headroom::Low,
@@ -69,25 +70,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn room_is_what_is_free_beyond_the_reserve_and_what_is_ready() {
-        let after = |room: Room, free: u64, ready: u64| room.measured(free << 20, 64 << 20, 4 << 20, ready);
-        let measured = |free, ready| after(Room::default(), free, ready).headroom;
+    fn headroom_counts_spare_segments_and_excludes_the_reserve() {
+        let after = |space: Room, free: u64, spare: u64| space.measured(free << 20, 64 << 20, 4 << 20, spare);
+        let measured = |free, spare| after(Room::default(), free, spare).headroom;
         assert_eq!(measured(1024, 0), Headroom::Ample);
         assert_eq!(measured(64 + 4, 0), Headroom::Low);
         assert_eq!(measured(64 + 3, 0), Headroom::Full);
         assert_eq!(measured(3, 0), Headroom::Full);
-        assert_eq!(measured(3, 2), Headroom::Low, "what is ready can be written");
+        assert_eq!(measured(3, 2), Headroom::Low, "spare segments can be written");
         let full = after(Room::default(), 0, 0);
         assert_eq!(after(full, 64 + 4, 0).headroom, Headroom::Full, "it would be full again at once");
         assert_eq!(after(full, 64 + 8, 0).headroom, Headroom::Low);
     }
 
     #[test]
-    fn room_survives_a_burst() {
+    fn burst_encoding_round_trips() {
         for headroom in [Headroom::Ample, Headroom::Low, Headroom::Full] {
-            let room = Room { headroom, free_bytes: 5 };
-            assert_eq!(Room::from_burst(room.number(), 5), room);
+            let space = Room { headroom, free_bytes: 5 };
+            assert_eq!(Room::from_burst(space.number(), 5), space);
         }
-        assert!(!Room::from_burst(9, 0).is_full(), "of a newer version");
+        assert!(!Room::from_burst(9, 0).is_full(), "a number from a newer release");
     }
 }

@@ -22,7 +22,7 @@ use crate::replication::suspects::SuspectTracker;
 /// How often a log is asked whether a checkpoint is due.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The same while nothing is written, since asking is expensive with many shards.
+/// The interval while nothing is written. It is longer because the check is expensive with many shards.
 const POLL_INTERVAL_IDLE: Duration = Duration::from_millis(500);
 
 /// The interval doubles after each failed round, up to this multiple, since a full disk stays full for a while.

@@ -1,4 +1,4 @@
-//! How many copies of a shard there are, as its leader sees it, and which nodes it needs.
+//! Counts a shard's up-to-date replicas on its leader, and finds the nodes that its quorum depends on.
 
 use krita_engine::Headroom;
 use krita_node_api::topology::cluster::Cluster;
@@ -12,7 +12,7 @@ use crate::context::Serving;
 use crate::peers::Peers;
 use crate::replica::Replica;
 
-/// A follower that lacks no more entries than this is up to date: some are always on their way.
+/// A follower that lacks fewer entries than this is up to date, since some entries are always in flight.
 const BEHIND_MAX: u64 = 1_000;
 
 /// The same in bytes of payload, since 1,000 entries may hold gigabytes.
@@ -26,14 +26,14 @@ fn is_caught_up(matched: u64, commit: u64, bytes_of: impl Fn(u64) -> Option<u64>
     matched + BEHIND_MAX > commit && missing_bytes().is_some_and(|bytes| bytes <= BEHIND_BYTES_MAX)
 }
 
-/// What a leader knows of its shard's copies.
+/// A shard's redundancy, as its leader sees it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Copies {
-    /// Voters that answer and are up to date, the leader included.
+    /// The number of voters that are reachable and up to date, including the leader.
     pub(crate) current: u32,
-    /// How many there should be.
+    /// The number of voters that the shard should have.
     pub(crate) wanted: u32,
-    /// Nodes of which each alone would stop the shard if it went.
+    /// The nodes whose individual failure would cost the shard its quorum.
     pub(crate) needed_nodes: Vec<u32>,
 }
 
@@ -42,7 +42,7 @@ impl Copies {
         self.current < self.wanted
     }
 
-    /// `is_current` tells of the leader, too.
+    /// `is_current` must return true for the leader.
     fn of(configuration: &Configuration, wanted: u32, is_current: impl Fn(ReplicaId) -> bool) -> Self {
         let voters = || configuration.all_voters();
         let is_needed = |id: &ReplicaId| !configuration.is_quorum(|voter| voter != *id && is_current(voter));
@@ -56,7 +56,7 @@ impl Copies {
 
 /// How many replicas a shard should have, at most one for each node.
 fn wanted(cluster: &Cluster, shard: u32, configuration: &Configuration) -> u32 {
-    // The planner gives the meta group as many as it has use for. A shard without a range has no data to lose.
+    // The planner sizes the meta group itself, and a shard without a range has no data to lose.
     let owns_nothing = cluster.state.map().shard(ShardNumber(shard)).is_none_or(|it| it.arc_start.is_none());
     (if owns_nothing { configuration.voters.len() } else { factor::target(&cluster.state) }) as u32
 }
@@ -126,12 +126,12 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_needed_where_no_majority_is_left_without_it() {
-        let whole = copies(&[1, 2, 3], &[], &[1, 2, 3]);
-        assert_eq!((whole.current, whole.needed_nodes.len(), whole.are_too_few()), (3, 0, false));
+    fn node_is_needed_if_the_quorum_depends_on_it() {
+        let healthy = copies(&[1, 2, 3], &[], &[1, 2, 3]);
+        assert_eq!((healthy.current, healthy.needed_nodes.len(), healthy.are_too_few()), (3, 0, false));
         let one_down = copies(&[1, 2, 3], &[], &[1, 3]);
         assert_eq!((one_down.current, one_down.are_too_few()), (2, true));
-        // The one that is down is not needed: nothing changes if it stays so.
+        // Node 2 is already down, so the quorum does not depend on it.
         assert_eq!(one_down.needed_nodes, [1, 3]);
         assert_eq!(copies(&[1], &[], &[1]).needed_nodes, [1], "a single copy");
         assert_eq!(copies(&[1, 2], &[], &[1, 2]).needed_nodes, [1, 2]);

@@ -64,7 +64,7 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
         if puts_something { self.rejection_of_values(replica) } else { None }
     }
 
-    /// The same for anything that adds data to the shard.
+    /// Like [`Self::rejection`], for anything that is known to add data to the shard.
     #[inline]
     pub(crate) fn rejection_of_values(&self, replica: &Replica<R>) -> Option<Failure> {
         if !(self.local_space(replica).is_full() || self.peers.is_any_full()) {
@@ -275,9 +275,10 @@ fn disk_full(nodes: &BTreeMap<u32, Room>, reserve_bytes: u64) -> Failure {
     )
 }
 
-/// The free bytes that accepted values need after waiting this long. Half of the reserve is kept for work that frees
-/// space. That shrinks to an eighth, because deletes and votes queue up after the values, and by then leaders accept no
-/// more of them. The values may take a full segment at once, unless the reserve is smaller than four segments.
+/// The free bytes that already accepted values need before they may be written, after waiting this long. Half of the
+/// reserve is kept for work that frees space. That share shrinks to an eighth, because the values block later deletes
+/// and votes, and leaders have stopped accepting values by then. One segment is added, which the write may allocate,
+/// but at most a quarter of the reserve.
 fn needed_for_values(reserve_bytes: u64, segment_bytes: u64, waited: Duration) -> u64 {
     let kept = reserve_bytes >> (1 + waited.as_secs().min(2));
     kept + segment_bytes.min(reserve_bytes / 4)

@@ -73,8 +73,8 @@ impl<R: Runtime> LogReader<R> {
         });
     }
 
-    /// Reads key state, and then resumes applying. If the store has evicted them by then, because the shard's runs
-    /// changed, the replica asks again.
+    /// Reads the state of the keys that the next entries need, and then resumes applying. If the store has evicted that
+    /// state by then, because the shard's runs changed, the replica requests it again.
     pub(crate) fn fetch_to_apply(self: &Rc<Self>, replica: &mut Replica<R>, wanted: Wanted) {
         replica.applier_mut().pause();
         let (reader, store, shard) = (self.clone(), replica.store().clone(), replica.shard());

@@ -4,8 +4,8 @@
 //! nodes hold its shards now, and two removed nodes could be a majority of an old group. So it stops its replicas,
 //! reports the current members, and records the removal for its next start.
 //!
-//! The node first hears of its removal in a peer's handshake (`HelloReply.removed`), or by asking when shard 0 has had
-//! no leader for a while. It acts only once it has received metadata that confirms it.
+//! The node learns of its removal from a peer's handshake (`HelloReply.removed`), or by asking when shard 0 has had no
+//! leader for a while. It acts only once it has received metadata that confirms the removal.
 
 use std::cell::OnceCell;
 use std::io;

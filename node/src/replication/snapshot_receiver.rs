@@ -85,7 +85,7 @@ impl<R: Runtime> SnapshotReceiver<R> {
         self.abort_where(|incoming| shards.contains(&incoming.shard));
     }
 
-    /// The same, and also aborts the snapshots whose senders have gone silent.
+    /// Like [`Self::abort_shards`] for `superseded`, and also aborts the snapshots whose senders have gone silent.
     pub(crate) fn abort_stale(&self, now: Instant, superseded: &[u32]) {
         self.abort_where(|incoming| {
             incoming.active_at <= now - IDLE_MAX || superseded.contains(&incoming.shard)

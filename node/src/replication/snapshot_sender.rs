@@ -127,7 +127,7 @@ impl<R: Runtime> SnapshotSender<R> {
                 let is_behind = follower.matched.0 + CAUGHT_UP_LAG_MAX < status.last.0;
                 (is_behind && follower.mode != ReplicationMode::Snapshot).then_some(follower.matched)
             });
-            // Otherwise it has caught up, needs another snapshot, or has another leader.
+            // `None` means that the follower has caught up, needs another snapshot, or has another leader.
             let Some(matched) = lagging.flatten() else { break };
             let now = self.runtime.now();
             if matched > progress.0 {

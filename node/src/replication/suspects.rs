@@ -40,8 +40,8 @@ impl<R: Runtime> SuspectTracker<R> {
         self.replicas.with_replica(shard, |replica| self.suspect_replica(replica, suspicion, reason));
     }
 
-    /// The same for a replica that the caller has borrowed. Returns false if it is the only replica of its group, and
-    /// therefore cannot be repaired.
+    /// Like [`Self::suspect`], for a replica that the caller has borrowed. Returns false if it is the only replica of
+    /// its group, and therefore cannot be repaired.
     pub(crate) fn suspect_replica(
         self: &Rc<Self>,
         replica: &mut Replica<R>,

@@ -135,7 +135,7 @@ impl<R: Runtime> Backend for CoreBackend<R> {
     }
 }
 
-/// The core's place in the trace of a request. `None`: the core does not serve yet.
+/// The node and core that a request's trace records. `None` if the core does not serve yet.
 pub(super) fn trace_place<R: Runtime>(core: &Core<R>) -> Option<Place> {
     let node_number = core.replicas.serving().as_ref()?.cluster.node_number;
     Some(Place { node_number, core: core.runtime.core().0 })

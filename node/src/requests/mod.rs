@@ -1,4 +1,4 @@
-//! A request's way to its shard: on this core, on another core, or on another node.
+//! Routes a request to its shard, which may be on this core, on another core, or on another node.
 
 pub(crate) mod ask;
 mod divided_batches;

@@ -36,7 +36,7 @@ impl ReplySink for LocalSink {
 }
 
 impl<R: Runtime> Core<R> {
-    /// Has core 0 answer a request.
+    /// Sends a request to core 0, which responds to it.
     pub(crate) fn answer_node_request(self: &Rc<Self>, request: NodeRequest, responder: Responder) {
         send(self, CoreId(0), request, responder);
     }

@@ -1,5 +1,5 @@
-//! Where a request on a shard goes: to the replica on this core, over the mesh to the core that has it, or on to
-//! the node that leads the shard. A request is passed on between nodes once at most.
+//! Routes a shard request to the replica on this core, through the mesh to the core that owns the shard, or to the node
+//! that leads it. A request that another node has forwarded is never forwarded again.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -28,7 +28,7 @@ use crate::replica::unconfirmed::Unconfirmed;
 use crate::transaction::settle_write;
 use crate::transaction::snapshot_views::Hop;
 
-/// The answer that a request of another core is owed: it goes back over the mesh.
+/// Returns a response through the mesh to the core that sent the request.
 pub(crate) struct MeshSink<R: Runtime> {
     pub(crate) core: Rc<Core<R>>,
     pub(crate) to: CoreId,
@@ -41,7 +41,7 @@ impl<R: Runtime> ReplySink for MeshSink<R> {
 }
 
 impl<R: Runtime> Core<R> {
-    /// Sees to it that the request is answered.
+    /// The entry point for a client's request. The responder always receives a response.
     pub(crate) fn route(self: &Rc<Self>, request: ShardRequest, responder: Responder) {
         match request.is_read() && self.falls_back(&request) {
             true => self.read_or_fall_back(request, responder),
@@ -54,7 +54,7 @@ impl<R: Runtime> Core<R> {
         self.may_fall_back(request.consistency) && !request.forwarded && !request.is_release()
     }
 
-    /// Passes the request to whoever has its shard.
+    /// Passes the request to the core that owns its shard, or to another node.
     pub(crate) fn dispatch(self: &Rc<Self>, request: ShardRequest, responder: Responder) {
         if let Some(removed) = self.replication.node_removal.failure() {
             return responder.fail(&removed);
@@ -86,7 +86,7 @@ impl<R: Runtime> Core<R> {
         }
     }
 
-    /// A request that another core passed on.
+    /// Handles a request from another core of this node.
     pub(crate) fn on_request_from_core(self: &Rc<Self>, message: RequestFromCore) {
         let RequestFromCore { from, ticket, request } = message;
         let sink = Rc::new(MeshSink { core: self.clone(), to: from });
@@ -98,7 +98,7 @@ impl<R: Runtime> Core<R> {
         self.submit(request, responder);
     }
 
-    /// Hands the request to this core's replica, or on to the node that leads the shard.
+    /// Submits the request to this core's replica, or forwards it to the node that leads the shard.
     fn submit(self: &Rc<Self>, mut request: ShardRequest, mut responder: Responder) {
         if request.view_holder().is_some()
             && let Some(hop) = self.view_finder.search(&mut request)
@@ -207,7 +207,7 @@ impl<R: Runtime> Core<R> {
         self.pass_to_holder(request, responder);
     }
 
-    /// What concerns no single keys takes a task of its own.
+    /// Spawns a task for any operation other than a get, a scan or a write.
     pub(super) fn begin_task(
         self: &Rc<Self>,
         tenant: Tenant,
@@ -231,9 +231,9 @@ impl<R: Runtime> Core<R> {
                 self.runtime.spawn(TaskClass::Foreground, "transfer-step", serve);
             }
             ShardOperation::Order(order) => {
-                let carry_out =
+                let execute =
                     self.replication.admin_commands.clone().execute(shard, order, deadline, responder);
-                self.runtime.spawn(TaskClass::Foreground, "order", carry_out);
+                self.runtime.spawn(TaskClass::Foreground, "order", execute);
             }
             ShardOperation::MetaRead { read } => {
                 let read =
@@ -261,8 +261,8 @@ impl<R: Runtime> Core<R> {
                 self.runtime.spawn(TaskClass::Foreground, "settle", settled);
             }
             ShardOperation::Moment(_) => {
-                let held = self.transactions.snapshots.clone().open(tenant, shard, deadline, responder);
-                self.runtime.spawn(TaskClass::Foreground, "moment", held);
+                let open = self.transactions.snapshots.clone().open(tenant, shard, deadline, responder);
+                self.runtime.spawn(TaskClass::Foreground, "moment", open);
             }
             ShardOperation::Lock(request) => {
                 let serve =
@@ -288,7 +288,7 @@ impl<R: Runtime> Core<R> {
                 responder.fail(&Failure::invalid("the shard has a leader and does not need recovery"));
             }
             ShardOperation::Get { .. } | ShardOperation::Scan(_) | ShardOperation::Write(_) => {
-                unreachable!("they are served at once")
+                unreachable!("`submit` serves gets, scans and writes itself")
             }
         }
     }
@@ -307,19 +307,19 @@ impl<R: Runtime> Core<R> {
         if self.mesh.try_send(to, message).is_err()
             && let Some(responder) = self.mesh.redeem_ticket(ticket)
         {
-            // The message came back: nothing has seen it.
+            // The queue was full, so the other core has not seen the request.
             responder.fail(&Failure::overloaded(format!("{to} is overloaded")));
         }
     }
 
-    /// This node has no replica of the shard: those that do know the leader.
+    /// Forwards a request for a shard of which this node has no replica. The nodes that have one know its leader.
     fn pass_to_holder(self: &Rc<Self>, request: ShardRequest, responder: Responder) {
         let own_number = self.replicas.serving().as_ref().map(|serving| serving.cluster.node_number);
         if let ShardOperation::Scan(scan) = &request.operation
             && Some(scan.held_by) == own_number
             && !scan.release
         {
-            // It went with the replica.
+            // The scan's view was deleted with the replica.
             return responder.fail(&reads::snapshot_ended());
         }
         if request.forwarded {
@@ -330,7 +330,7 @@ impl<R: Runtime> Core<R> {
             Ok(nodes) => nodes,
             Err(failure) => return responder.fail(&failure),
         };
-        // Whoever can be reached, and is heard, first.
+        // Try connected and live nodes first.
         nodes.sort_by_key(|node| (!self.peers.is_connected(*node), self.peers.is_silent(*node)));
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "forward", async move {
@@ -338,12 +338,12 @@ impl<R: Runtime> Core<R> {
                 Ok(slot) => slot,
                 Err(failure) => return responder.fail(&failure),
             };
-            core.forward_along(nodes, request, responder).await;
+            core.forward_to_candidates(nodes, request, responder).await;
         });
     }
 
-    /// The other nodes, those first that are most likely to lead the shard: the map's, those where it went from here,
-    /// and then any, since the map may be behind.
+    /// The other nodes, ordered by how likely they are to lead the shard: the voters in the map, the group's members
+    /// when the local replica was removed, and then all others, since the map may be stale.
     fn likely_holders(&self, request: &ShardRequest) -> Result<Vec<u32>, Failure> {
         let (guard, shard) = (self.replicas.serving(), request.shard);
         let serving = guard.as_ref().ok_or_else(|| self.replicas.not_serving())?;
@@ -363,21 +363,21 @@ impl<R: Runtime> Core<R> {
         Ok(nodes)
     }
 
-    /// Asks a holder of the shard, and then whom it names as the leader. A holder that says it does not lead has
-    /// done nothing, so asking on is safe.
-    async fn forward_along(&self, nodes: Vec<u32>, request: ShardRequest, responder: Responder) {
-        let mut wanted = nodes.first().copied();
+    /// Tries the nodes in order, and follows their leader hints. A node that responds with `NotLeader` has applied
+    /// nothing, so trying another is safe.
+    async fn forward_to_candidates(&self, nodes: Vec<u32>, request: ShardRequest, responder: Responder) {
+        let mut next = nodes.first().copied();
         let mut others = nodes.into_iter().skip(1);
         let mut failure = Failure::unavailable("cannot reach any node with a replica of the shard");
         let deadline = self.runtime.now() + limit(&request);
         // The nodes that have refused without a hint: they have no replica, or their shard does not own the key.
         let mut refused = Vec::new();
         for _ in 0..HOPS_MAX {
-            let Some(node) = wanted.take().or_else(|| others.next()) else { break };
+            let Some(node) = next.take().or_else(|| others.next()) else { break };
             let left = deadline.since(self.runtime.now());
             match self.peers.forward(node, request.shard, request.kind, &request.forwarded_body(), left).await
             {
-                Ok(frame) => match refusal_hint(&frame) {
+                Ok(frame) => match not_leader_hint(&frame) {
                     // The group's leader itself has refused, so the request must be routed again.
                     Some(Some(leader)) if refused.contains(&leader) && request.slice != 0 => {
                         return responder.fail(&Failure::not_owner());
@@ -385,7 +385,7 @@ impl<R: Runtime> Core<R> {
                     Some(hint) => {
                         refused.extend(hint.is_none().then_some(node));
                         failure = Failure::unavailable(format!("node {node} is not the leader of the shard"));
-                        wanted = hint.filter(|hint| *hint != node);
+                        next = hint.filter(|hint| *hint != node);
                     }
                     None => return responder.body(frame.kind, frame.body),
                 },
@@ -424,7 +424,7 @@ impl<R: Runtime> Core<R> {
         self.waiters.relay.admit_forwarded(request)
     }
 
-    /// Passes the request to the node that leads the shard.
+    /// Forwards the request to the node that leads the shard.
     fn forward(self: &Rc<Self>, node: u32, request: ShardRequest, responder: Responder) {
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "forward", async move {
@@ -434,28 +434,28 @@ impl<R: Runtime> Core<R> {
             };
             let body = request.forwarded_body();
             let sent = core.peers.forward(node, request.shard, request.kind, &body, limit(&request));
-            match select(pin!(sent), pin!(core.leader_moves(request.shard, node))).await {
+            match select(pin!(sent), pin!(core.await_new_leader(request.shard, node))).await {
                 Either::Left((Ok(frame), _)) => responder.body(frame.kind, frame.body),
                 Either::Left((Err(error), _)) => {
                     responder.fail(&forward_failure(node, &error, request.changes_data()));
                 }
-                Either::Right(_) => responder.fail(&no_answer_any_more(node, request.changes_data())),
+                Either::Right(_) => responder.fail(&leader_lost(node, request.changes_data())),
             }
         });
     }
 
-    /// Ends when the node that was asked is not heard any more, and another one has led the shard for a moment: no
-    /// answer will come from one that has frozen or is cut off.
-    async fn leader_moves(&self, shard: u32, asked: u32) {
+    /// Completes when `target` is silent and another node leads the shard, in two consecutive checks. A node that is
+    /// frozen or partitioned would never respond.
+    async fn await_new_leader(&self, shard: u32, target: u32) {
         let mut has_moved = false;
         loop {
-            self.runtime.sleep(LEADER_LOOK_INTERVAL).await;
+            self.runtime.sleep(LEADER_CHECK_INTERVAL).await;
             let guard = self.replicas.serving();
             let replica = guard.as_ref().and_then(|serving| serving.replicas.get(shard));
-            let moves = self.peers.is_silent(asked)
+            let moves = self.peers.is_silent(target)
                 && replica
                     .and_then(|replica| replica.group().leader_node())
-                    .is_some_and(|leader| leader != asked);
+                    .is_some_and(|leader| leader != target);
             if moves && has_moved {
                 return;
             }
@@ -464,13 +464,13 @@ impl<R: Runtime> Core<R> {
     }
 }
 
-/// Nodes that a request is passed to, one after the other, until one leads the shard.
+/// The most nodes that a request is sent to in search of the shard's leader.
 const HOPS_MAX: usize = 8;
 
-/// How often whoever waits for a leader's answer looks whether there is another leader.
-const LEADER_LOOK_INTERVAL: Duration = Duration::from_millis(500);
+/// How often a forwarded request checks whether its shard has a new leader.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The other node answers within the timeout; leave its answer a moment to arrive.
+/// The time limit for a forwarded request: its own timeout, plus time for the response to arrive.
 fn limit(request: &ShardRequest) -> Duration {
     request.timeout + Duration::from_millis(250)
 }
@@ -489,8 +489,8 @@ fn no_such_shard(map: &ShardMap, request: &ShardRequest) -> Failure {
     }
 }
 
-/// If the frame says that its sender does not lead the shard: who does, if it knows.
-fn refusal_hint(frame: &Frame) -> Option<Option<u32>> {
+/// `Some` if the frame is a `NotLeader` error, with the leader's node number if the sender knows it.
+fn not_leader_hint(frame: &Frame) -> Option<Option<u32>> {
     if frame.kind != FrameKind::Error {
         return None;
     }
@@ -501,18 +501,18 @@ fn refusal_hint(frame: &Frame) -> Option<Option<u32>> {
     }
 }
 
-fn no_answer_any_more(node: u32, changes_data: bool) -> Failure {
+fn leader_lost(node: u32, changes_data: bool) -> Failure {
     let message = format!("node {node} lost leadership of the shard before it responded");
     if changes_data { Failure::unknown_outcome(message) } else { Failure::unavailable(message) }
 }
 
 fn forward_failure(node: u32, error: &RequestError, changes_data: bool) -> Failure {
-    let may_be_done = match error {
+    let may_be_applied = match error {
         RequestError::NotSent(_) => false,
         RequestError::Lost(_) | RequestError::Timeout | RequestError::Answer(_) => true,
         RequestError::Refused(_) => false,
     };
-    match may_be_done && changes_data {
+    match may_be_applied && changes_data {
         true => Failure::unknown_outcome(format!("no response from node {node}: {error}")),
         false => Failure::unavailable(format!("cannot reach node {node}: {error}")),
     }

@@ -1,4 +1,5 @@
-//! Writes on the leader: conditions on values become conditions on versions, then the write is proposed.
+//! Prepares writes on the leader: waits for locks, turns conditions on values into conditions on versions, and
+//! proposes.
 
 use std::rc::Rc;
 
@@ -14,10 +15,10 @@ use crate::core::Core;
 use crate::replica::Replica;
 use crate::replica::reads::{self, AsOf};
 
-/// How often whoever waits for a key looks whether a transaction still keeps it.
-const KEPT_LOOK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(5);
+/// How often a write checks whether a transaction still has its key locked.
+const LOCK_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(5);
 
-/// What the write uses that the cluster's feature version does not allow yet.
+/// Names a feature that the write uses and the cluster's feature version does not allow yet, if any.
 #[inline]
 pub(super) fn missing_feature(write: &Write, feature: impl Fn() -> u32) -> Option<&'static str> {
     write.operations.iter().find_map(|operation @ KeyOperation { action, .. }| match action.has_expiry() {
@@ -29,7 +30,7 @@ pub(super) fn missing_feature(write: &Write, feature: impl Fn() -> u32) -> Optio
 }
 
 impl<R: Runtime> Core<R> {
-    /// Takes a write to a shard that this core leads.
+    /// Submits a write to a shard that this core leads.
     pub(crate) fn submit_write(
         self: &Rc<Self>,
         replica: &mut Replica<R>,
@@ -46,13 +47,13 @@ impl<R: Runtime> Core<R> {
         if let Some(failure) =
             redirect.or_else(|| self.replication.disk_space.rejection(replica, write.operations.iter()))
         {
-            // An earlier attempt may have been applied: then that is the answer.
+            // If an earlier attempt was applied, its outcome takes precedence over the error.
             return match replica.state().remembered(write.anchor(), write.request()) {
                 Some(outcome) => replica.replier().reply_remembered(&write, responder, &outcome),
                 None => responder.fail(&failure),
             };
         }
-        // One that was applied, and whose answer was lost, need not be replicated again.
+        // A retry of a large write that was already applied need not be replicated again.
         if write.is_large()
             && !replica.lifecycle().is_stopped()
             && let Some(outcome) = replica.state().remembered(write.anchor(), write.request())
@@ -72,8 +73,8 @@ impl<R: Runtime> Core<R> {
         replica.proposer().propose(self.leader.stamp(), write, deadline, responder);
     }
 
-    /// Whether a lock may be in the way. The gets of a batch count too: if they had to wait for a lock after its writes
-    /// were applied, they would see a later state. A new leader does not know all locks yet.
+    /// Whether the write may have to wait for a lock. The gets of a batch count too: if they had to wait for a lock
+    /// after its writes were applied, they would see a later state. A new leader does not know all locks yet.
     #[inline]
     fn must_queue(&self, replica: &Replica<R>, write: &Write) -> bool {
         let is_contended =
@@ -146,9 +147,11 @@ impl<R: Runtime> Core<R> {
         Ok(guard)
     }
 
-    /// Turns conditions on values and lists into conditions on one version. A wrong value is answered right here; but
-    /// if the request has a session or a receipt, that must be recorded, or a copy that is still in flight might be
-    /// applied after its client was told that it was not. Then it becomes a condition that never holds.
+    /// Turns conditions on values and on lists of versions into conditions on one version.
+    ///
+    /// A value that does not match fails the request here, unless the request has a session or a receipt. Its failure
+    /// must then be recorded, or a copy that is still in flight could be applied after the client has seen the error.
+    /// In that case, the condition is replaced by one that never holds.
     pub(crate) async fn resolve(
         &self,
         shard: u32,
@@ -164,15 +167,15 @@ impl<R: Runtime> Core<R> {
             if !operation.has_unresolved_condition() {
                 continue;
             }
-            self.not_kept(shard, &operation.key, deadline).await?;
+            self.await_unlocked(shard, &operation.key, deadline).await?;
             let found = reads::value_of(&source, as_of, &operation.key).await?;
-            let Some(Condition::Value(wanted)) = &operation.condition else {
+            let Some(Condition::Value(expected)) = &operation.condition else {
                 let version = found.map_or(0, |found| found.version);
                 operation.condition = operation.condition.take().map(|list| list.resolve_list(version));
                 continue;
             };
             let (matches, version) = match &found {
-                Some(found) => (found.value == wanted, found.version),
+                Some(found) => (found.value == expected, found.version),
                 None => (false, 0),
             };
             // Only the state machine knows whether a key has expired, which the error must report.
@@ -192,13 +195,13 @@ impl<R: Runtime> Core<R> {
         Ok(())
     }
 
-    /// Waits until no transaction is about to write the key: it may have been decided.
-    async fn not_kept(&self, shard: u32, key: &[u8], deadline: Instant) -> Result<(), Failure> {
+    /// Waits until no transaction has a write lock on the key, since that transaction may already have committed.
+    async fn await_unlocked(&self, shard: u32, key: &[u8], deadline: Instant) -> Result<(), Failure> {
         while self.replicas.inspect(shard, |replica| replica.machine().is_written(key)) == Some(true) {
             if self.runtime.now() > deadline {
                 return Err(Failure::deadline());
             }
-            self.runtime.sleep(KEPT_LOOK_INTERVAL).await;
+            self.runtime.sleep(LOCK_CHECK_INTERVAL).await;
         }
         Ok(())
     }

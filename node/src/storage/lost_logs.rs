@@ -1,8 +1,15 @@
-//! Logs that cannot be opened: their files are set aside, and their shards start empty and suspect.
+//! Recovers from a log that cannot be opened: moves its files aside, and restarts its replicas empty and suspect.
 //!
-//! A shard that lost its log has forgotten entries and votes, so it must not be taken for a new one, whenever the
-//! power goes. Hence a note is written first (`log-NNN.suspect`), durably, then the shards are made, then each is
-//! marked in the log itself, and only then the note goes. A note that is found at a start is acted upon again.
+//! A replica that has lost its log has forgotten entries and votes. It must never be mistaken for a new replica, even
+//! if the node crashes during this recovery. Each of these steps is therefore durable before the next begins:
+//!
+//! 1. Write the *suspect file*, `log-NNN.suspect`, which contains the reason.
+//! 2. Move the corrupt files to `log-NNN.damaged-N`, and create empty replicas in a new log.
+//! 3. Mark each replica as suspect in the new log.
+//! 4. Delete the suspect file.
+//!
+//! A start that finds a suspect file completes the remaining steps. If the node may hold the only replica of an
+//! affected shard, it moves nothing and fails to start, so that the operator can decide.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,81 +27,82 @@ use krita_runtime::Runtime;
 use crate::replica::suspect::{forgetful_text, key_range};
 use crate::storage::open::{log_directory, log_options};
 
-/// Longest note, in bytes.
-const NOTE_BYTES_MAX: usize = 64 << 10;
+/// The largest suspect file that is read.
+const SUSPECT_FILE_BYTES_MAX: usize = 64 << 10;
 
-/// Attempts to read a log, and the pause between them.
+/// How often opening a log is attempted after read errors, and the pause between attempts.
 const READ_ATTEMPTS: u32 = 5;
 const READ_RETRY: Duration = Duration::from_millis(200);
 
-/// Damaged files of one log are kept aside this many times.
+/// The limit on the number of `log-NNN.damaged-N` directories of one log.
 const ASIDE_MAX: u32 = 10_000;
 
-/// The path of the note about a log.
-fn note_path(config: &Config, log: u16) -> PathBuf {
+/// The path of a log's suspect file.
+fn suspect_file_path(config: &Config, log: u16) -> PathBuf {
     config.data_directory.join(format!("log-{log:03}.suspect"))
 }
 
-/// Why the shards of a log are to be suspect, if they are.
-pub(crate) async fn note<R: Runtime>(
+/// Returns the reason in a log's suspect file, or `None` if there is no such file.
+pub(crate) async fn read_suspect_file<R: Runtime>(
     runtime: &R,
     config: &Config,
     log: u16,
 ) -> Result<Option<String>, NodeFailure> {
-    let path = note_path(config, log);
-    match runtime.read_small_file(&path, NOTE_BYTES_MAX).await {
+    let path = suspect_file_path(config, log);
+    match runtime.read_small_file(&path, SUSPECT_FILE_BYTES_MAX).await {
         Ok(text) => Ok(Some(String::from_utf8_lossy(&text).into_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        // That it is there says enough: a node that waited for a bad sector to get better would never start again.
+        // The file's existence is enough. Failing here would let one bad sector prevent every start.
         Err(error) if is_unreadable(&error) => Ok(Some(format!("cannot read the recorded reason: {error}"))),
         Err(error) => Err(NodeFailure(format!("cannot read {}: {error}", path.display()))),
     }
 }
 
-/// Notes durably that all shards of a log are to be suspect. The first reason stays.
-pub(crate) async fn make_note<R: Runtime>(
+/// Durably records that all replicas of a log must become suspect. An existing file keeps its reason.
+pub(crate) async fn write_suspect_file<R: Runtime>(
     runtime: &R,
     config: &Config,
     log: u16,
     reason: &str,
 ) -> Result<(), NodeFailure> {
-    if note(runtime, config, log).await?.is_some() {
+    if read_suspect_file(runtime, config, log).await?.is_some() {
         return Ok(());
     }
-    let path = note_path(config, log);
+    let path = suspect_file_path(config, log);
     let written = runtime.replace_small_file(&path, reason.as_bytes()).await;
     written.map_err(|error| NodeFailure(format!("cannot write {}: {error}", path.display())))
 }
 
-/// Makes every shard of a log suspect, durably, and then takes the note back. The reasons come back with the shards.
-pub(crate) async fn act_on_note<'a, R: Runtime>(
+/// If the log has a suspect file, durably marks all its replicas as suspect, and then deletes the file. The marks are
+/// also set in `shards`.
+pub(crate) async fn apply_suspect_file<'a, R: Runtime>(
     runtime: &R,
     config: &Config,
     log: u16,
     store: &Store<R>,
     shards: impl Iterator<Item = &'a mut RecoveredShard>,
 ) -> Result<(), NodeFailure> {
-    let Some(reason) = note(runtime, config, log).await? else { return Ok(()) };
+    let Some(reason) = read_suspect_file(runtime, config, log).await? else { return Ok(()) };
     let text = forgetful_text(&reason);
     let failed = |error: LogError| NodeFailure(format!("log {log}: {error}"));
     for shard in shards {
-        // What is known to be damaged is more than that.
+        // An existing mark is kept, because it may record corruption, which is more severe.
         if shard.suspect.is_none() {
             store.mark_suspect(shard.shard, &text).await.map_err(failed)?;
             shard.suspect = Some(text.clone());
         }
     }
-    let gone = async {
-        runtime.remove_file(&note_path(config, log)).await?;
+    let deleted = async {
+        runtime.remove_file(&suspect_file_path(config, log)).await?;
         runtime.sync_directory(&config.data_directory).await
     };
-    gone.await.map_err(|error: io::Error| {
+    deleted.await.map_err(|error: io::Error| {
         NodeFailure(format!("cannot delete the .suspect file of log {log}: {error}"))
     })
 }
 
-/// Opens a log. One that is damaged beyond what its shards can bear is kept aside, and an empty one takes its place;
-/// that is noted before, and said by the last part of what comes back.
+/// Opens a log. If the corruption is not confined to single shards, this writes the suspect file, moves the log's files
+/// aside, and opens an empty log instead. The returned flag is true in that case.
 pub(crate) async fn open<R: Runtime>(
     runtime: &R,
     config: &Config,
@@ -109,17 +117,17 @@ pub(crate) async fn open<R: Runtime>(
         match krita_engine::open(runtime.clone(), options.clone()).await {
             Ok((store, shards)) => return Ok((store, shards, false)),
             Err(OpenError::Corruption(corruption) | OpenError::ManifestLost(corruption)) => {
-                break text_of(&corruption);
+                break describe(&corruption);
             }
             Err(OpenError::StateDamaged(found)) => {
-                let is_alone = |state: &DamagedState| {
-                    is_alone(state).unwrap_or_else(|| cluster.began_alone(state.shard.0))
+                let is_only_copy = |state: &DamagedState| {
+                    is_only_copy(state).unwrap_or_else(|| cluster.began_alone(state.shard.0))
                 };
-                if let Some(state) = found.iter().find(|state| is_alone(state)) {
-                    let reason = text_of(&state.corruption);
-                    return Err(irreplaceable(log, &reason, state.shard.0, cluster.ring()));
+                if let Some(state) = found.iter().find(|state| is_only_copy(state)) {
+                    let reason = describe(&state.corruption);
+                    return Err(only_copy_failure(log, &reason, state.shard.0, cluster.ring()));
                 }
-                // Their leaders fill them anew.
+                // Other nodes have these shards, so their leaders will rebuild the replicas.
                 options.refuses_damaged_state = false;
             }
             Err(OpenError::Io { path, source }) if is_unreadable(&source) => {
@@ -129,12 +137,12 @@ pub(crate) async fn open<R: Runtime>(
                     break reason;
                 }
                 if attempts == READ_ATTEMPTS {
-                    // What damage there costs is judged shard by shard, above.
-                    if !is_judged_by_shard(&path) {
-                        refuse_if_alone(cluster, log, &reason)?;
+                    // Corruption in a file of single shards is handled per shard, in the arm above.
+                    if !affects_single_shards(&path) {
+                        fail_if_only_copy(cluster, log, &reason)?;
                     }
                     options.unreadable_is_damage = true;
-                    // Nobody has judged what is found damaged by that.
+                    // The next attempt may find more corrupt shards, which must be checked for other replicas too.
                     options.refuses_damaged_state = true;
                 }
                 runtime.sleep(READ_RETRY).await;
@@ -142,9 +150,9 @@ pub(crate) async fn open<R: Runtime>(
             Err(error) => return Err(failed(&error)),
         }
     };
-    refuse_if_alone(cluster, log, &reason)?;
+    fail_if_only_copy(cluster, log, &reason)?;
     tracing::error!(log, reason, "a log is corrupt; its replicas will be rebuilt from their leaders");
-    make_note(runtime, config, log, &reason).await?;
+    write_suspect_file(runtime, config, log, &reason).await?;
     let aside = set_aside(runtime, config, log).await;
     let aside = aside
         .map_err(|error| NodeFailure(format!("cannot move the corrupt files of log {log} aside: {error}")))?;
@@ -154,14 +162,14 @@ pub(crate) async fn open<R: Runtime>(
     Ok((store, shards, true))
 }
 
-fn text_of(corruption: &Corruption) -> String {
+fn describe(corruption: &Corruption) -> String {
     let range = corruption.sequences.map(|(first, last)| format!(", batches {first} to {last}"));
     format!("{corruption}{}", range.unwrap_or_default())
 }
 
-/// Whether nobody else may hold what this replica held: by the newest membership in its log, or else by that of its
-/// checkpoint, if it can be read. A learner does not count: it may have nothing yet.
-fn is_alone(state: &DamagedState) -> Option<bool> {
+/// Whether this replica may be its shard's only copy. The newest membership in its log decides, or else that of its
+/// checkpoint; `None` if the checkpoint's is unreadable. Learners do not count, because they may still be empty.
+fn is_only_copy(state: &DamagedState) -> Option<bool> {
     let is_sole = |members: &Configuration| members.is_sole_voter(ReplicaId(state.replica.0));
     if let Some(newest) = state.newest_behind.get(&wire::kind_number(EntryKind::Configuration)) {
         let newest = newest.as_deref().and_then(Configuration::decode);
@@ -170,8 +178,9 @@ fn is_alone(state: &DamagedState) -> Option<bool> {
     Membership::decode(&state.configuration).map(|membership| is_sole(&membership.configuration))
 }
 
-/// What only this node holds cannot be filled anew: the files must stay where they are, and somebody must decide.
-pub(crate) fn refuse_if_alone(cluster: &Cluster, log: u16, reason: &str) -> Result<(), NodeFailure> {
+/// Fails if the log may hold the only replica of a shard. No leader could rebuild it, so the files must stay in place
+/// until the operator decides.
+pub(crate) fn fail_if_only_copy(cluster: &Cluster, log: u16, reason: &str) -> Result<(), NodeFailure> {
     let alone: Vec<String> = cluster
         .shards_of(log)
         .filter(|shard| cluster.began_alone(*shard))
@@ -188,9 +197,9 @@ pub(crate) fn refuse_if_alone(cluster: &Cluster, log: u16, reason: &str) -> Resu
     }
 }
 
-/// A damaged file of a single shard may still be saved, and keeps nothing else: it is left to somebody to decide when
-/// that shard counts as lost.
-fn irreplaceable(log: u16, reason: &str, shard: u32, ring: &Ring) -> NodeFailure {
+/// The error for a corrupt file that belongs to a shard's only replica. The file may still be recoverable, and no other
+/// shard needs it, so the operator decides whether to discard the shard's data.
+fn only_copy_failure(log: u16, reason: &str, shard: u32, ring: &Ring) -> NodeFailure {
     NodeFailure(format!(
         "cannot open log {log}: {reason}. Nothing was changed. Only shard {shard} needs that file ({}), but as far as \
          this node knows, no other node has a replica of it. Replace the file with a fresh copy of itself, so that it \
@@ -200,16 +209,17 @@ fn irreplaceable(log: u16, reason: &str, shard: u32, ring: &Ring) -> NodeFailure
     ))
 }
 
-/// Whether a file is a part of a shard's index or checkpoint, or of the log, which goes on behind a gap.
-fn is_judged_by_shard(path: &Path) -> bool {
+/// Whether corruption in this file affects only some shards. That holds for runs and checkpoints, and for segments,
+/// because recovery continues after a gap in the log.
+fn affects_single_shards(path: &Path) -> bool {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     ["run-", "checkpoint-", "segment-"].iter().any(|prefix| name.starts_with(prefix))
 }
 
-/// Moves the files of a log into a folder beside it, and returns that folder.
+/// Moves a log's files into a new sibling directory, and returns its path.
 async fn set_aside<R: Runtime>(runtime: &R, config: &Config, log: u16) -> io::Result<PathBuf> {
     let from = log_directory(config, log);
-    let to = free_name(runtime, config, log).await?;
+    let to = unused_aside_path(runtime, config, log).await?;
     runtime.create_directory(&to).await?;
     runtime.sync_directory(&config.data_directory).await?;
     for file in runtime.list_directory(&from).await? {
@@ -221,7 +231,7 @@ async fn set_aside<R: Runtime>(runtime: &R, config: &Config, log: u16) -> io::Re
     Ok(to)
 }
 
-async fn free_name<R: Runtime>(runtime: &R, config: &Config, log: u16) -> io::Result<PathBuf> {
+async fn unused_aside_path<R: Runtime>(runtime: &R, config: &Config, log: u16) -> io::Result<PathBuf> {
     let taken = runtime.list_directory(&config.data_directory).await?;
     let is_free =
         |name: &String| !taken.iter().any(|path| path.file_name() == Some(Path::new(name).as_os_str()));
@@ -231,7 +241,7 @@ async fn free_name<R: Runtime>(runtime: &R, config: &Config, log: u16) -> io::Re
     Ok(config.data_directory.join(name))
 }
 
-/// The shards of a log that a start finds missing although they had been made: they begin anew, and suspect.
+/// The reason for suspecting a log in which shards that were once created are missing.
 pub(crate) fn missing_reason(log: u16, missing: &[u32]) -> String {
     format!("{} shards are missing from log {log}: its files were deleted or replaced", missing.len())
 }
@@ -243,13 +253,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_else_holds_a_shard_is_known_by_the_newest_membership() {
+    fn newest_membership_decides_whether_a_replica_is_the_only_copy() {
         let members = |voters: &[u64], learners: &[u64]| -> Bytes {
             let of = |ids: &[u64]| ids.iter().copied().map(ReplicaId).collect::<Vec<_>>();
             Configuration::new(of(voters), of(learners)).encode().into()
         };
-        let is_alone = |checkpoint: Bytes, newest: Option<Option<Bytes>>| {
-            is_alone(&DamagedState {
+        let is_only_copy = |checkpoint: Bytes, newest: Option<Option<Bytes>>| {
+            is_only_copy(&DamagedState {
                 shard: krita_engine::ShardId(3),
                 replica: krita_engine::ReplicaId(1),
                 configuration: checkpoint,
@@ -266,23 +276,23 @@ mod tests {
             })
         };
         let (one, three) = (members(&[1], &[]), members(&[1, 2, 3], &[]));
-        assert_eq!(is_alone(one.clone(), None), Some(true));
-        assert_eq!(is_alone(three.clone(), None), Some(false));
-        assert_eq!(is_alone(one.clone(), Some(Some(three.clone()))), Some(false));
-        assert_eq!(is_alone(three.clone(), Some(Some(one.clone()))), Some(true));
+        assert_eq!(is_only_copy(one.clone(), None), Some(true));
+        assert_eq!(is_only_copy(three.clone(), None), Some(false));
+        assert_eq!(is_only_copy(one.clone(), Some(Some(three.clone()))), Some(false));
+        assert_eq!(is_only_copy(three.clone(), Some(Some(one.clone()))), Some(true));
         let learner = members(&[1], &[2]);
-        assert_eq!(is_alone(one, Some(Some(learner))), Some(true), "a learner may have nothing yet");
-        assert_eq!(is_alone(three, Some(None)), Some(true), "what is not known is not given up");
-        assert_eq!(is_alone(Bytes::new(), None), None);
+        assert_eq!(is_only_copy(one, Some(Some(learner))), Some(true), "a learner may still be empty");
+        assert_eq!(is_only_copy(three, Some(None)), Some(true), "an unreadable membership counts as the only copy");
+        assert_eq!(is_only_copy(Bytes::new(), None), None);
     }
 
     #[test]
-    fn of_a_file_that_cannot_be_read_only_its_shard_is_in_doubt() {
-        let is_judged = |name: &str| is_judged_by_shard(&Path::new("/data/log-000").join(name));
-        assert_eq!(["run-3-17", "checkpoint-12-5", "segment-2"].map(is_judged), [true; 3]);
-        assert!(!is_judged("manifest-1"));
+    fn unreadable_shard_file_affects_only_that_shard() {
+        let is_confined = |name: &str| affects_single_shards(&Path::new("/data/log-000").join(name));
+        assert_eq!(["run-3-17", "checkpoint-12-5", "segment-2"].map(is_confined), [true; 3]);
+        assert!(!is_confined("manifest-1"));
         let NodeFailure(text) =
-            irreplaceable(0, "/data/log-000/run-3-17 cannot be read: bad", 3, &Ring::plain(4));
+            only_copy_failure(0, "/data/log-000/run-3-17 cannot be read: bad", 3, &Ring::plain(4));
         for part in [
             "/data/log-000/run-3-17",
             "Only shard 3",

@@ -1,4 +1,4 @@
-//! Logs on disk: which core and which log owns a shard, how logs are opened, and what is done where one is lost.
+//! The logs on disk: assigns shards to logs and cores, opens the logs, and recovers from the loss of one.
 
 pub(crate) mod lost_logs;
 pub(crate) mod open;

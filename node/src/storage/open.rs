@@ -181,9 +181,9 @@ impl<R: Runtime> ReplicaOpener<R> {
         if !missing.is_empty() {
             if is_marked && lacks_shards {
                 let reason = lost_logs::missing_reason(log, &missing);
-                lost_logs::refuse_if_alone(cluster, log, &reason)?;
+                lost_logs::fail_if_only_copy(cluster, log, &reason)?;
                 tracing::error!(log, ?missing, "{reason}; the replicas will be rebuilt from their leaders");
-                lost_logs::make_note(&self.runtime, config, log, &reason).await?;
+                lost_logs::write_suspect_file(&self.runtime, config, log, &reason).await?;
             }
             self.create_shards(cluster, log, &store, missing, &mut owned).await?;
         }
@@ -195,7 +195,7 @@ impl<R: Runtime> ReplicaOpener<R> {
             ownership::mark_created(&self.runtime, &meta_marker(config)).await?;
         }
         let shards = owned.values_mut().map(|opened| &mut opened.shard);
-        lost_logs::act_on_note(&self.runtime, config, log, &store, shards).await?;
+        lost_logs::apply_suspect_file(&self.runtime, config, log, &store, shards).await?;
         let was_replaced = is_set_aside || (is_marked && lacks_shards);
         Ok((OpenedLog { store, number: log, found, was_replaced }, owned.into_values().collect()))
     }
@@ -266,8 +266,8 @@ impl<R: Runtime> ReplicaOpener<R> {
                 .collect(),
             last: Index(recovered.last_index.0),
             applied,
-            // An empty hard state proves nothing: a heartbeat is answered, and a lease rests on that answer,
-            // before the term that came with it is durable.
+            // An empty hard state does not prove that no promise was made: a follower acknowledges a heartbeat, which
+            // extends the leader's lease, before the heartbeat's term is durable.
             promised_before: (!is_new).then(|| self.running.promised()),
             suspect: mark.as_ref().map(SuspectMark::suspicion),
         };

@@ -1,23 +1,23 @@
-//! Which log of this node owns which shard, held or not: a replica may come to any node at any time (`membership`);
-//! and how a shard moves between logs when the number of cores grows.
+//! Assigns each shard to a log of this node, and moves shards between logs when the number of cores grows. Shards
+//! without a local replica are assigned too, because one can be added at any time (`replication::membership`).
 //!
-//! A node has at least as many logs as it ever had cores; core c owns the logs whose number is c modulo the number
-//! of cores. With fewer cores than before a core opens several logs and nothing moves. With more, logs are added
-//! and shards handed to them before the node serves:
+//! A node has at least as many logs as it ever had cores. Core c owns the logs whose number is c modulo the number of
+//! cores. With fewer cores than before, a core opens several logs and nothing moves. With more, the node adds logs and
+//! hands shards off to them before it serves:
 //!
-//! 1. the shard's checkpoint, log and hard state are copied into the new log, durably, with a higher generation;
-//! 2. the ownership file is replaced, atomically, and so is its copy ([`twin_files`]): this is the moment of the
-//!    handoff;
-//! 3. the old log drops the shard.
+//! 1. The shard's checkpoint, entries and hard state are durably copied into the new log, with a higher generation.
+//! 2. The ownership file and its copy ([`twin_files`]) are replaced atomically. This commits the handoff.
+//! 3. The old log deletes the shard.
 //!
 //! Shard 0, the meta group, is not in the file: every node has it in log 0, and it never moves. A shard that a split
 //! created is in its [`default_log`] until the next handoff, which adds it to the file.
 //!
-//! A crash before 2 leaves a copy that nobody owns, after it an original that nobody owns; either is dropped at the
-//! next start, because a shard lives only where the ownership file says. So nothing stale revives.
+//! A crash before step 2 leaves an unused copy, and a crash after it leaves an unused original. The next start deletes
+//! either, because only the log that the ownership file names may hold a shard. A stale replica therefore never
+//! returns.
 //!
-//! Until the originals are dropped each shard that moves takes its room twice. Where a disk has none for that, or
-//! anything else goes wrong before 2, the copies are removed, and the shards stay where they are until a later start.
+//! Until step 3, each moving shard takes twice its disk space. If the disk is too small for that, or anything else
+//! fails before step 2, the copies are deleted, and the shards stay where they are until a later start.
 //!
 //! ```text
 //! file `ownership`, little-endian
@@ -25,10 +25,10 @@
 //!      0     8  magic "KRITAOWN"
 //!      8     4  format version: 1
 //!     12     4  CRC-32 over bytes 16 to the end
-//!     16     8  generation: rises with every handoff
+//!     16     8  generation: increases with every handoff
 //!     24     2  number of logs
 //!     26     4  number of shards
-//!     30     2  for each shard, from 1: its log; 0xffff: none yet (from a version whose replicas never moved)
+//!     30     2  for each shard, from 1: its log; 0xffff: unassigned (written by releases that never moved replicas)
 //! ```
 
 use std::io;
@@ -49,7 +49,7 @@ use crate::replica::suspect::forgetful_text;
 use crate::storage::lost_logs;
 use crate::storage::open::{log_directory, log_options};
 
-/// The file that says which log owns which shard.
+/// The name of the ownership file in the data directory.
 const OWNERSHIP_FILE: &str = "ownership";
 const MAGIC: [u8; 8] = *b"KRITAOWN";
 const FORMAT_VERSION: u32 = 1;
@@ -65,11 +65,11 @@ const COPY_BYTES_MAX: usize = 1 << 20;
 pub(crate) struct Ownership {
     pub(crate) generation: u64,
     pub(crate) logs_total: u16,
-    /// By shard number less one.
+    /// The log of each shard, starting with shard 1.
     pub(crate) shard_logs: Vec<Option<u16>>,
 }
 
-/// One shard to hand from one log to another.
+/// The move of one shard from one log to another.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Handoff {
     shard: u32,
@@ -78,8 +78,8 @@ struct Handoff {
 }
 
 impl Ownership {
-    /// The ownership of a node that starts with these shards on so many cores: those that it holds are spread evenly,
-    /// and so are the others, should replicas of them come.
+    /// The assignment for a new node. The shards with a local replica are spread evenly over the cores' logs, and so
+    /// are the others, in case the node gets replicas of them later.
     pub(crate) fn new(has_replica: &[bool], cores: u16) -> Self {
         let shard_logs = vec![None; has_replica.len()];
         let mut ownership = Self { generation: 1, logs_total: cores, shard_logs };
@@ -87,7 +87,7 @@ impl Ownership {
         ownership
     }
 
-    /// Gives every shard that has no log one. False: all had one.
+    /// Assigns a log to every shard that has none. Returns whether anything changed.
     fn fill(&mut self, has_replica: &[bool]) -> bool {
         let (mut next, logs_total) = (0, self.logs_total);
         let mut is_changed = false;
@@ -102,8 +102,8 @@ impl Ownership {
         is_changed
     }
 
-    /// The moves that give `logs` logs their even share, of the shards that are held here and of the others, as few as
-    /// possible; none if there are enough logs already.
+    /// The fewest moves that spread the shards evenly over `logs` logs, separately for shards with and without a local
+    /// replica. Empty if the node already has that many logs.
     fn handoffs(&self, logs: u16, has_replica: &[bool]) -> Vec<Handoff> {
         if logs <= self.logs_total {
             return Vec::new();
@@ -112,9 +112,9 @@ impl Ownership {
         of(true).into_iter().chain(of(false)).collect()
     }
 
-    fn handoffs_of(&self, logs: u16, is_meant: impl Fn(usize) -> bool) -> Vec<Handoff> {
+    fn handoffs_of(&self, logs: u16, is_selected: impl Fn(usize) -> bool) -> Vec<Handoff> {
         let mut owned: Vec<Vec<u32>> = vec![Vec::new(); usize::from(logs)];
-        for (position, log) in self.shard_logs.iter().enumerate().filter(|(position, _)| is_meant(*position))
+        for (position, log) in self.shard_logs.iter().enumerate().filter(|(position, _)| is_selected(*position))
         {
             if let Some(log) = log {
                 owned[usize::from(*log)].push(position as u32 + 1);
@@ -188,7 +188,7 @@ pub(crate) async fn exists<R: Runtime>(runtime: &R, path: &Path) -> bool {
     )
 }
 
-/// Notes durably that a log's shards have been created: from now on a log without them has lost them.
+/// Durably records that a log's shards have been created. From now on, a shard that is missing from the log was lost.
 pub(crate) async fn mark_created<R: Runtime>(runtime: &R, marker: &Path) -> Result<(), NodeFailure> {
     runtime
         .replace_small_file(marker, b"the shards of this log have been created\n")
@@ -196,8 +196,8 @@ pub(crate) async fn mark_created<R: Runtime>(runtime: &R, marker: &Path) -> Resu
         .map_err(|error| NodeFailure(format!("cannot write {}: {error}", marker.display())))
 }
 
-/// Reads or makes the ownership of this node, and moves shards so that every core has its share. Runs on core 0,
-/// alone, before any log is open. `has_replica` covers the founding shards and every later one that the node has had.
+/// Loads or creates the ownership file, and moves shards so that every core has its share. Runs only on core 0, before
+/// any log is open. `has_replica` covers the founding shards and every later one that the node has had.
 pub(crate) async fn prepare<R: Runtime>(
     runtime: &R,
     config: &Config,
@@ -239,9 +239,9 @@ pub(crate) async fn prepare<R: Runtime>(
     Ok(ownership)
 }
 
-/// The record of the cluster and the ownership are written before the first log is. Logs without the one or the other
-/// (`missing`) have lost it. A new ownership might give a shard to a log that never had it: then the shard would be
-/// dropped where it is.
+/// Fails if the data directory contains logs although the file `missing` does not exist. The cluster record and the
+/// ownership file are written before the first log, so that file was lost. Recreating it is unsafe: a new assignment
+/// could name another log for a shard, which would then be deleted from the log that has it.
 pub(crate) async fn refuse_orphan_logs<R: Runtime>(
     runtime: &R,
     config: &Config,
@@ -271,28 +271,28 @@ async fn save<R: Runtime>(runtime: &R, path: &Path, ownership: &Ownership) -> Re
         .map_err(|error| NodeFailure(format!("cannot write {}: {error}", path.display())))
 }
 
-/// The file that says that the shards of a log have been created: a log without them has lost them since.
+/// The marker file which records that a log's shards have been created; see [`mark_created`].
 pub(crate) fn marker(config: &Config, log: u16) -> PathBuf {
     config.data_directory.join(format!("log-{log:03}.created"))
 }
 
-/// The file that says that shard 0 has been created in its log: a directory of a version that knew no shard 0 lacks it.
+/// The marker file which records that shard 0 has been created. Directories from releases without shard 0 lack it.
 pub(crate) fn meta_marker(config: &Config) -> PathBuf {
     config.data_directory.join("meta.created")
 }
 
-/// What is to be copied into new logs.
+/// The plan for adding logs.
 struct Growth<'a> {
     config: &'a Config,
     /// The generation of the copies.
     generation: u64,
     new_logs: Range<u16>,
-    /// Those of shards that are held here.
+    /// The moves of the shards that have a local replica.
     handoffs: Vec<Handoff>,
 }
 
-/// Copies the shards, then publishes the new ownership. The old logs drop theirs when they are opened next. While a log
-/// is damaged nothing moves: it is opened where it is, which heals it, and a later start hands its shards on.
+/// Copies the shards, and then saves the new assignment. The old logs delete the originals when they are next opened.
+/// If a log is corrupt, nothing moves: this start repairs the log in place, and a later start moves its shards.
 async fn hand_off<R: Runtime>(
     runtime: &R,
     config: &Config,
@@ -312,7 +312,7 @@ async fn hand_off<R: Runtime>(
     let generation = ownership.generation + 1;
     let sources = open_sources(runtime, config, ownership, has_replica, logs_total).await?;
     let Some(sources) = sources else { return Ok(()) };
-    // All originals are there, so whatever an earlier attempt has left is of no use.
+    // All originals are intact, so the copies from an earlier attempt are not needed.
     remove_copies(runtime, config, ownership.logs_total, Copies::All).await;
     let is_held = |handoff: &&Handoff| has_replica[handoff.shard as usize - 1];
     let growth = Growth {
@@ -326,7 +326,7 @@ async fn hand_off<R: Runtime>(
         remove_copies(runtime, config, ownership.logs_total, Copies::All).await;
         return Ok(());
     }
-    // The logs are about to be opened by the cores that own them: nothing here may touch their files by then.
+    // The owning cores open these logs next, so all I/O on them must have completed.
     for (source, _) in sources {
         source.close().await;
     }
@@ -340,7 +340,7 @@ async fn hand_off<R: Runtime>(
 
 type OpenLog<R> = (Store<R>, Vec<RecoveredShard>);
 
-/// All logs that there are, by number; none if one of them is damaged or lacks a shard that it had.
+/// Opens all existing logs, in order. Returns `None` if one is corrupt or has lost a shard.
 async fn open_sources<R: Runtime>(
     runtime: &R,
     config: &Config,
@@ -349,37 +349,37 @@ async fn open_sources<R: Runtime>(
     logs_total: u16,
 ) -> Result<Option<Vec<OpenLog<R>>>, NodeFailure> {
     let mut sources: Vec<OpenLog<R>> = Vec::new();
-    let mut damage = None;
+    let mut problem = None;
     for log in 0..ownership.logs_total {
         let options = Options { refuses_damaged_state: true, ..log_options(config, log, logs_total) };
         match krita_engine::open(runtime.clone(), options).await {
             Ok((store, shards)) => {
-                let was_made = exists(runtime, &marker(config, log)).await;
-                let is_there = |number: u32| shards.iter().any(|shard| shard.shard.0 == number);
+                let was_created = exists(runtime, &marker(config, log)).await;
+                let is_present = |number: u32| shards.iter().any(|shard| shard.shard.0 == number);
                 let owned = (1..).zip(&ownership.shard_logs).filter(|(_, owner)| **owner == Some(log));
                 let mut held = owned.map(|(shard, _)| shard).filter(|shard| has_replica[*shard as usize - 1]);
-                let missing = held.find(|shard| was_made && !is_there(*shard));
+                let missing = held.find(|shard| was_created && !is_present(*shard));
                 sources.push((store, shards));
-                damage = missing.map(|shard| format!("log {log} does not contain shard {shard}"));
+                problem = missing.map(|shard| format!("log {log} does not contain shard {shard}"));
             }
             Err(OpenError::Corruption(corruption) | OpenError::ManifestLost(corruption)) => {
-                damage = Some(corruption.to_string());
+                problem = Some(corruption.to_string());
             }
             Err(error @ (OpenError::Io { .. } | OpenError::StateDamaged(_))) => {
-                damage = Some(error.to_string());
+                problem = Some(error.to_string());
             }
             Err(error) => return Err(NodeFailure(format!("cannot open log {log}: {error}"))),
         }
-        if damage.is_some() {
+        if problem.is_some() {
             break;
         }
     }
-    let Some(damage) = damage else { return Ok(Some(sources)) };
-    postpone(sources.into_iter().map(|(store, _)| store), &damage).await;
+    let Some(problem) = problem else { return Ok(Some(sources)) };
+    postpone(sources.into_iter().map(|(store, _)| store), &problem).await;
     Ok(None)
 }
 
-/// Leaves every shard where it is.
+/// Abandons the handoff until the next start, and closes the logs.
 async fn postpone<R: Runtime>(stores: impl IntoIterator<Item = Store<R>>, why: &str) {
     tracing::warn!(why, "cannot move shards to new logs now; will retry at the next start");
     for store in stores {
@@ -387,14 +387,14 @@ async fn postpone<R: Runtime>(stores: impl IntoIterator<Item = Store<R>>, why: &
     }
 }
 
-/// Fills the new logs; or says why that cannot be.
+/// Copies the moving shards into the new logs. Returns the reason if that fails.
 async fn copy_all<R: Runtime>(
     runtime: &R,
     growth: &Growth<'_>,
     sources: &[OpenLog<R>],
 ) -> Result<(), String> {
-    check_room(runtime, growth, sources).await?;
-    let mut whole = Vec::new();
+    check_disk_space(runtime, growth, sources).await?;
+    let mut complete = Vec::new();
     for log in growth.new_logs.clone() {
         let options = log_options(growth.config, log, growth.new_logs.end);
         let opened = krita_engine::open(runtime.clone(), options).await;
@@ -402,20 +402,20 @@ async fn copy_all<R: Runtime>(
         let filled = fill_log(runtime, growth, sources, log, (&target, leftovers)).await;
         target.close().await;
         if filled? {
-            whole.push(log);
+            complete.push(log);
         }
     }
-    // A log that is marked may have been published, and what is in it be all that there is ([`Copies::Unfinished`]).
-    for log in whole {
+    // Markers come last: a marked log may have been in use, so [`Copies::Unfinished`] does not delete it.
+    for log in complete {
         let marked = mark_created(runtime, &marker(growth.config, log)).await;
         marked.map_err(|NodeFailure(why)| why)?;
     }
     Ok(())
 }
 
-/// The copies must leave the reserve alone, and the new logs have room to work. A disk that they filled up would stay
-/// full: they would all be made again at the next start.
-async fn check_room<R: Runtime>(
+/// Checks that the copies and the new logs fit on the disk without using the reserve. Otherwise the disk would stay
+/// full, because every start would make the copies again.
+async fn check_disk_space<R: Runtime>(
     runtime: &R,
     growth: &Growth<'_>,
     sources: &[OpenLog<R>],
@@ -432,7 +432,7 @@ async fn check_room<R: Runtime>(
     }
 }
 
-/// Copies a new log's shards into it. False if one was never made.
+/// Copies a new log's shards into it. Returns false if one of them was never created.
 async fn fill_log<R: Runtime>(
     runtime: &R,
     growth: &Growth<'_>,
@@ -440,44 +440,44 @@ async fn fill_log<R: Runtime>(
     to: u16,
     (target, leftovers): (&Store<R>, Vec<RecoveredShard>),
 ) -> Result<bool, String> {
-    // What could not be removed as a file.
+    // An earlier attempt left these, and deleting its files has failed.
     for leftover in leftovers {
         let removed = target.remove_shard(leftover.shard).await;
         removed.map_err(|error| format!("cannot remove {} from log {to}: {error}", leftover.shard))?;
     }
-    // Once one log has that format, no release is left that would not know it.
+    // If one log uses inline values, every node runs a release that can read them.
     if sources.iter().any(|(source, _)| source.keeps_values_beside_keys()) {
         target.keep_values_beside_keys().await.map_err(|error| format!("log {to}: {error}"))?;
     }
-    let mut is_whole = true;
+    let mut is_complete = true;
     for Handoff { shard, from, .. } in growth.handoffs.iter().filter(|handoff| handoff.to == to) {
         let (source, shards) = &sources[usize::from(*from)];
         let Some(recovered) = shards.iter().find(|found| found.shard.0 == *shard) else {
-            // The very first start was cut short before the shards of that log were made: nothing to copy, and
-            // the new log makes its own when it is opened.
-            is_whole = false;
+            // The node's first start was interrupted before it created this shard. There is nothing to copy, and the
+            // new log creates the shard when it is opened.
+            is_complete = false;
             continue;
         };
-        let noted = lost_logs::note(runtime, growth.config, *from).await.map_err(|NodeFailure(why)| why)?;
-        let doubt = recovered.suspect.clone().or(noted.map(|reason| forgetful_text(&reason)));
-        let copied = copy_shard(source, target, recovered, growth.generation, doubt).await;
+        let recorded = lost_logs::read_suspect_file(runtime, growth.config, *from).await.map_err(|NodeFailure(why)| why)?;
+        let suspect_mark = recovered.suspect.clone().or(recorded.map(|reason| forgetful_text(&reason)));
+        let copied = copy_shard(source, target, recovered, growth.generation, suspect_mark).await;
         copied.map_err(|error| format!("cannot move shard {shard} from log {from} to log {to}: {error}"))?;
     }
-    Ok(is_whole)
+    Ok(is_complete)
 }
 
-/// Which copies to remove from logs that nobody owns.
+/// Which of the logs that the ownership file does not list are deleted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Copies {
-    /// Those of logs that were never finished. Another may have been in use, if somebody has put an older ownership
-    /// file in place of the last one: then it holds what is nowhere else.
+    /// Only logs without a marker. A marked log may hold the only current data, if an operator has restored an older
+    /// ownership file.
     Unfinished,
-    /// All, since the originals are there.
+    /// All of them, because the originals are known to be intact.
     All,
 }
 
-/// Removes what a handoff that did not end has left in the logs numbered `logs_total` and above. What cannot be removed
-/// stays until the next start.
+/// Deletes what an interrupted handoff has left in the logs numbered `logs_total` and above. After an error, the files
+/// stay until the next start.
 async fn remove_copies<R: Runtime>(runtime: &R, config: &Config, logs_total: u16, which: Copies) {
     let Ok(names) = runtime.list_directory(&config.data_directory).await else { return };
     for path in names {
@@ -502,7 +502,7 @@ async fn remove_copy<R: Runtime>(runtime: &R, config: &Config, log: u16, which: 
             tracing::warn!(log, "no shard is assigned to this log, but the log is complete; keeping it");
             return Ok(());
         }
-        // Before the rest, or a crash between would leave a log that seems to have lost its shards.
+        // Delete the marker first, or a crash would leave a log that appears to have lost its shards.
         runtime.remove_file(&marker).await?;
         runtime.sync_directory(&config.data_directory).await?;
     }
@@ -510,20 +510,19 @@ async fn remove_copy<R: Runtime>(runtime: &R, config: &Config, log: u16, which: 
         runtime.remove_file(&directory.join(file)).await?;
     }
     if !files.is_empty() {
-        // Until then they take their room.
+        // The disk space is freed only after this sync.
         runtime.sync_directory(&directory).await?;
     }
     Ok(())
 }
 
-/// Copies a shard with its checkpoint, its entries behind it, its hard state and what makes it suspect. Durable on
-/// return.
+/// Durably copies a shard: its checkpoint, the entries after it, its hard state and its suspect mark.
 async fn copy_shard<R: Runtime>(
     source: &Store<R>,
     target: &Store<R>,
     recovered: &RecoveredShard,
     generation: u64,
-    doubt: Option<String>,
+    suspect_mark: Option<String>,
 ) -> Result<(), Box<dyn std::error::Error>> {
     let shard = recovered.shard;
     let mut items = source.snapshot_source(shard).await?;
@@ -544,9 +543,9 @@ async fn copy_shard<R: Runtime>(
         installer.entries(entries).await?;
     }
     installer.finish(meta, recovered.hard_state).await?;
-    if let Some(doubt) = doubt {
-        // Before the ownership names the copy: a replica that has forgotten must not be believed for having moved.
-        target.mark_suspect(shard, &doubt).await?;
+    if let Some(suspect_mark) = suspect_mark {
+        // The mark must be durable before the handoff commits, or moving a suspect replica would make it trusted.
+        target.mark_suspect(shard, &suspect_mark).await?;
     }
     Ok(())
 }
@@ -560,21 +559,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_ownership_survives_its_bytes_and_damage_is_seen() {
+    fn file_round_trips_and_corruption_is_detected() {
         let ownership = Ownership::new(&[true, false, true, true], 2);
         assert_eq!(ownership.shard_logs, [Some(0), Some(1), Some(1), Some(0)]);
         let file = ownership.encode();
         assert_eq!(Ownership::decode(&file), Ok(ownership));
         for position in 0..file.len() {
-            let mut damaged = file.clone();
-            damaged[position] ^= 1;
-            assert!(Ownership::decode(&damaged).is_err(), "byte {position}");
+            let mut corrupt = file.clone();
+            corrupt[position] ^= 1;
+            assert!(Ownership::decode(&corrupt).is_err(), "byte {position}");
             assert!(Ownership::decode(&file[..position]).is_err(), "cut at {position}");
         }
     }
 
     #[test]
-    fn more_cores_get_their_share_and_fewer_move_nothing() {
+    fn shards_move_only_when_cores_are_added() {
         let held = [true; 64];
         let ownership = Ownership::new(&held, 2);
         assert!(ownership.handoffs(1, &held).is_empty());
@@ -587,7 +586,7 @@ mod tests {
     }
 
     #[test]
-    fn shards_that_are_not_held_are_spread_by_themselves_and_filled_in_once() {
+    fn shards_with_and_without_replicas_are_balanced_separately() {
         let held: Vec<bool> = (0..64).map(|shard| shard % 2 == 0).collect();
         let mut ownership = Ownership::new(&held, 4);
         let count = |ownership: &Ownership, log, is_held| {
@@ -614,33 +613,33 @@ mod tests {
                     advertised_address: \"a:1\"\ninsecure: true\nshards: 2\nsegment_bytes: 4MiB\n";
         let file = Some((Path::new("/krita.yaml"), text));
         let loaded = config::load(config::Sources { file, ..config::Sources::default() });
-        let mut config = loaded.expect("it is valid").config;
+        let mut config = loaded.expect("the configuration is valid").config;
         (config.segment_bytes, config.disk_reserve_bytes) = (256 << 10, 1 << 20);
         config
     }
 
-    /// A log that holds these shards with some entries.
+    /// Creates a log with these shards, each with some entries.
     async fn fill(runtime: &SimRuntime, config: &Config, log: u16, shards: &[u32]) {
         let opened = krita_engine::open(runtime.clone(), log_options(config, log, 1)).await;
-        let (store, _) = opened.expect("there is room");
+        let (store, _) = opened.expect("the disk has space");
         for shard in shards.iter().copied().map(ShardId) {
             let replica = krita_engine::ReplicaId(u64::from(shard.0));
-            store.create_shard(shard, replica, CheckpointMeta::default()).await.expect("it is new");
+            store.create_shard(shard, replica, CheckpointMeta::default()).await.expect("the shard is new");
             for index in 1..=ENTRIES {
                 let payload = vec![index as u8; ENTRY_BYTES].into();
                 let entry =
                     EntryRecord { index: Index(index), term: krita_engine::Term(1), kind: 0, payload };
                 let mut batch = store.batch();
                 batch.entry(shard, entry);
-                store.write(batch).await.expect("there is room");
+                store.write(batch).await.expect("the disk has space");
             }
         }
         store.close().await;
-        mark_created(runtime, &marker(config, log)).await.expect("there is room");
+        mark_created(runtime, &marker(config, log)).await.expect("the disk has space");
     }
 
     #[test]
-    fn shards_stay_in_their_log_until_there_is_room_for_copies_and_leave_none_behind() {
+    fn handoff_waits_for_disk_space_and_deletes_unused_copies() {
         let simulation = Simulation::new(1, SimulationOptions::default());
         let host = simulation.add_host("a");
         let disk = simulation.disk(host);
@@ -649,36 +648,36 @@ mod tests {
             let second = || -> Vec<PathBuf> {
                 disk.files().into_iter().filter(|path| path.starts_with("/data/log-001")).collect()
             };
-            runtime.create_directory(&config.data_directory).await.expect("a folder");
+            runtime.create_directory(&config.data_directory).await.expect("the disk works");
             prepare(&runtime, &config, 2, &held, 1).await.expect("a new node");
             fill(&runtime, &config, 0, &[1, 2]).await;
-            let older = disk.read("/data/ownership").expect("it was written");
+            let older = disk.read("/data/ownership").expect("the file exists");
 
-            // An earlier release has filled the disk, and never finished.
+            // An earlier release filled the disk with a copy, and never completed the handoff.
             fill(&runtime, &config, 1, &[2]).await;
-            runtime.remove_file(&marker(&config, 1)).await.expect("it is there");
+            runtime.remove_file(&marker(&config, 1)).await.expect("the marker exists");
             disk.set_capacity(Some(disk.used_bytes() + (64 << 10)));
             for cores in [1, 2, 2] {
                 let ownership =
-                    prepare(&runtime, &config, 2, &held, cores).await.expect("it goes on as it is");
+                    prepare(&runtime, &config, 2, &held, cores).await.expect("the node starts");
                 assert_eq!((ownership.logs_total, second()), (1, Vec::new()), "on {cores} cores");
             }
 
             disk.set_capacity(None);
-            let ownership = prepare(&runtime, &config, 2, &held, 2).await.expect("there is room");
+            let ownership = prepare(&runtime, &config, 2, &held, 2).await.expect("the disk has space");
             assert_eq!((ownership.logs_total, &ownership.shard_logs[..]), (2, &[Some(0), Some(1)][..]));
             let opened = krita_engine::open(runtime.clone(), log_options(&config, 1, 2)).await;
-            let (store, shards) = opened.expect("it was filled");
+            let (store, shards) = opened.expect("the new log opens");
             assert_eq!(
                 (shards.len(), shards[0].shard, shards[0].last_index),
                 (1, ShardId(2), Index(ENTRIES))
             );
             store.close().await;
 
-            // An older file in its place does not make what the log holds a copy.
+            // Restoring an older ownership file must not delete the new log as an unused copy.
             let files = second();
-            twin_files::replace(&runtime, Path::new("/data/ownership"), &older).await.expect("there is room");
-            prepare(&runtime, &config, 2, &held, 1).await.expect("it goes on");
+            twin_files::replace(&runtime, Path::new("/data/ownership"), &older).await.expect("the disk has space");
+            prepare(&runtime, &config, 2, &held, 1).await.expect("the node starts");
             assert_eq!(second(), files);
         });
     }
@@ -688,11 +687,11 @@ mod tests {
         let simulation = Simulation::new(1, SimulationOptions::default());
         simulation.block_on(simulation.add_host("a"), async move |runtime| {
             let (config, held) = (config(), [true, true]);
-            runtime.create_directory(&config.data_directory).await.expect("a folder");
+            runtime.create_directory(&config.data_directory).await.expect("the disk works");
             prepare(&runtime, &config, 1, &held[..1], 1).await.expect("a new node");
             fill(&runtime, &config, 0, &[1, 2]).await;
             for cores in [1, 3, 3] {
-                let ownership = prepare(&runtime, &config, 1, &held, cores).await.expect("it starts");
+                let ownership = prepare(&runtime, &config, 1, &held, cores).await.expect("the node starts");
                 assert_eq!((ownership.logs_total, ownership.shard_logs[1]), (cores, Some(0)));
             }
         });

@@ -1,4 +1,4 @@
-//! Has each log of a core sample the sorted runs that lack a sample, so that the sizes of its shards are accurate.
+//! Periodically samples the sorted runs of a log that have no sample yet, so that the sizes of its shards are accurate.
 
 use std::rc::Rc;
 use std::time::Duration;

@@ -127,8 +127,8 @@ impl<H: Host> Attempt<'_, H> {
         }
     }
 
-    /// Spares the participants a transaction that is bound to fail. One with advisory locks prepares anyway, because
-    /// that releases them.
+    /// Fails early if a version condition on the coordinator's shard is stale, so that no participant prepares in vain.
+    /// A transaction with advisory locks prepares anyway, because that releases them.
     fn check_own_versions(&self, own: &Part, participants: &[u32]) -> Result<(), AttemptError> {
         if participants.is_empty() || self.request.transaction.lock_owner.is_some() {
             return Ok(());

@@ -24,7 +24,7 @@ use crate::transaction::lock_queue::{Claims, LockQueue, Mode, Priority, State, T
 use crate::transaction::resolver::{ASK_AFTER, IN_DOUBT_AFTER, Resolver};
 use crate::transaction::seniority::{Retried, Seniority};
 
-/// How often a waiter checks what does not wake it: a lost leadership, a freeze, or a version that it expects.
+/// How often a waiter checks for changes that do not wake it: a lost leadership, a freeze, or a new key version.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A wait ends by this much before the request's deadline, so that the client receives the reason.
@@ -34,8 +34,8 @@ const RESPONSE_MARGIN: Duration = Duration::from_millis(100);
 /// priority.
 const HOLDING_WAIT_MAX: Duration = Duration::from_millis(800);
 
-/// The same for an advisory lock. Its owner may be doing a plain read of a key that this transaction has locked, and a
-/// plain read wounds no transaction.
+/// The limit instead of [`HOLDING_WAIT_MAX`] when waiting for an advisory lock. That lock's owner may be doing a plain
+/// read of a key that this transaction has locked, and a plain read wounds no transaction.
 const HOLDING_LEASE_WAIT_MAX: Duration = Duration::from_millis(30);
 
 /// A request for keys of one shard.
@@ -78,7 +78,7 @@ pub(crate) struct Guard<H: Host> {
     waited_for: Option<usize>,
 }
 
-/// What stands between an entry and its keys.
+/// Why an entry cannot have its keys yet.
 enum Obstacle {
     Queue { index: usize },
     Locks { index: usize, holders: Vec<TransactionId> },

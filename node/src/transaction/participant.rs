@@ -182,7 +182,7 @@ impl<H: Host> Participant<H> {
         Ok(reply)
     }
 
-    /// Spares a step that is bound to be rejected the wait for locks and the log entry.
+    /// Fails early if the shard does not own the step's scope or keys. That avoids a lock wait and a log entry.
     fn check_owns(
         &self,
         shard: u32,

@@ -78,7 +78,7 @@ impl<H: Host> Resolver<H> {
         }
     }
 
-    /// Has the next pass ask about the shard's slow transactions, because a request waits for one.
+    /// Makes the next pass ask for the decisions of the shard's slow transactions, because a request waits for one.
     pub(super) fn ask_soon(&self, shard: u32) {
         self.awaited.borrow_mut().insert(shard);
     }

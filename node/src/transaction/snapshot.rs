@@ -46,8 +46,8 @@ const BACKOFF_FACTOR: u32 = 4;
 /// How long a shard may take to freeze or to pin its view. Writers wait for this.
 const STEP_TIMEOUT: Duration = Duration::from_millis(800);
 
-/// The same after an attempt has timed out. Freezing a shard on another node takes two round trips, so this suffices
-/// for round trips of more than half a second.
+/// The step timeout after an attempt has timed out. Freezing a shard on another node takes two round trips, so this
+/// suffices for round trips of more than half a second.
 const STEP_TIMEOUT_SLOW: Duration = Duration::from_millis(1_500);
 
 /// How many shards are asked at once to release their views.
@@ -228,7 +228,7 @@ impl<H: Host> SnapshotCoordinator<H> {
     }
 }
 
-/// The lists of a reply, from the first pages of the ring's shards. A slice gets the view of its first position.
+/// Builds a reply's lists of views from each shard's first page. A slice gets the view that covers its first position.
 fn describe_views(ring: &Ring, pages: &[v1::ScanReply]) -> v1::MomentReply {
     let mut reply = v1::MomentReply::default();
     for ((shard_number, part), page) in ring.shards().zip(pages) {

@@ -86,7 +86,7 @@ impl<R: Runtime> Leader<R> {
         self.commit_with(step, Vec::new(), self.now() + STEP_TIMEOUT).await
     }
 
-    /// The same for any step.
+    /// Proposes any step to this shard, and waits until it is applied.
     pub(super) async fn commit_with(
         &self,
         step: TransferStep,

@@ -48,7 +48,7 @@ const IDLE_PAUSE: Duration = Duration::from_millis(20);
 /// The most requests in progress on one core.
 const READS_MAX: usize = 16 * 1_024;
 
-/// The highest target. It leaves room for a ceiling above it.
+/// The highest target version. A ceiling above it must still be a valid version.
 const RESOLVE_MAX: u64 = CLOCK_MAX.midpoint(VERSION_MAX);
 
 pub(crate) struct HistoryService<R: Runtime> {

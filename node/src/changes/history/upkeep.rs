@@ -1,5 +1,5 @@
 //! Maintains the history of the shards that this core leads: records the feeds, stops recordings that have no readers,
-//! and drops changes that are too old or take too much disk space. Readers have no say in what is dropped.
+//! and drops changes that are too old or take too much disk space. Readers cannot prevent that.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -25,7 +25,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// after an outage.
 const STOP_GRACE: Duration = Duration::from_secs(60);
 
-/// The same for dropping changes because of their age. A node that has just started may not know every feed yet.
+/// How long a leader must have led before it drops changes because of their age. A node that has just started may not
+/// know every feed yet.
 const TRIM_GRACE: Duration = Duration::from_secs(10);
 
 pub(crate) struct HistoryUpkeep<R: Runtime> {

@@ -28,7 +28,8 @@ pub(super) const ROUND_MAX: Duration = Duration::from_secs(5);
 pub(super) const RETRY_DURATION_MAX: Duration = Duration::from_millis(1_500);
 const RETRY_INTERVAL: Duration = Duration::from_millis(25);
 
-/// How many rounds may wait on other nodes until then: half of the requests that a node accepts from one link.
+/// Before [`Feature::UncountedWaits`], the most rounds that may wait on other nodes: half of the requests that a node
+/// accepts from one link.
 const COUNTED_ROUND_LIMITS: QuotaLimits = QuotaLimits { per_token: 1024, total: 2 * 1024 };
 
 /// The polls of one core's clients.
@@ -47,7 +48,7 @@ struct Poll {
     /// When it stops waiting.
     until: Instant,
     client: Rc<Responder>,
-    /// Of an `Acquire` with an idempotency key.
+    /// The receipt of an `Acquire` with an idempotency key.
     receipt: Option<Receipt>,
 }
 

@@ -1,5 +1,5 @@
-//! Releases of leases that are held back for a moment, so that the next grant is proposed right behind them. Both
-//! entries then share one log write, and a hand-over takes one commit instead of two.
+//! Briefly delays the release of a lease, so that the next grant is proposed directly after it. Both entries then share
+//! one log write, and a hand-over takes one commit instead of two.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

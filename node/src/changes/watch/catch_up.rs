@@ -24,7 +24,7 @@ const KEPT_FOR: Duration = Duration::from_secs(10);
 /// How long one read waits for the shards.
 const READ_WAIT: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// The history readers that are kept between the polls of lagging watchers.
 pub(super) struct CatchUp<H: History> {
     /// The least recently used comes first.
     kept: RefCell<VecDeque<Backlog<H::Reader>>>,

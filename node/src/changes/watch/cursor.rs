@@ -30,7 +30,7 @@ const SCANNING: u8 = 3;
 pub(super) struct Position {
     /// Every change up to this version has been delivered.
     pub(super) after: u64,
-    /// So have this many of the range's changes at version `after + 1`.
+    /// How many of the range's changes at version `after + 1` have also been delivered.
     pub(super) skip: u32,
 }
 

@@ -20,7 +20,7 @@ const CHANGES_PAUSE_MAX: Duration = Duration::from_millis(10);
 /// A shorter pause is not worth a timer.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 
-/// See the module.
+/// Measures a tail's rate of changes, and derives its pauses.
 #[derive(Default)]
 pub(super) struct Pacing {
     period_start: Instant,

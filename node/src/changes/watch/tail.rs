@@ -31,7 +31,7 @@ const IDLE_MAX: Duration = Duration::from_secs(30);
 /// The pause between two attempts to start.
 const START_INTERVAL: Duration = Duration::from_millis(100);
 
-/// See the module.
+/// One shared reader of a range, with its buffer and its waiting watchers.
 pub(super) struct Tail {
     scope: Scope,
     range: WatchRange,

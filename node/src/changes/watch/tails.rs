@@ -16,7 +16,7 @@ const TAILS_PER_SLICE_MAX: usize = 4;
 /// The memory of all buffers of a core.
 pub(super) const BUFFERED_BYTES_MAX: usize = 16 << 20;
 
-/// See the module.
+/// The tails of one core, by scope.
 #[derive(Default)]
 pub(super) struct Tails {
     /// No list is empty, and no tail covers another one in its list.

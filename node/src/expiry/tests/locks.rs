@@ -67,7 +67,7 @@ fn lock_from_after_the_deadline_delays_no_read() {
 }
 
 #[test]
-fn range_check_and_atomic_read_judge_at_the_time_of_their_locks() {
+fn range_check_and_atomic_read_evaluate_expiry_at_lock_time() {
     run(async |shard| {
         shard.write_all(vec![put_for("a", 500), put_with("b", Expiry::At { at_ms: 1 })]).await.unwrap();
         let first = shard.lock_all(1).await;
@@ -94,7 +94,7 @@ fn range_check_and_atomic_read_judge_at_the_time_of_their_locks() {
 }
 
 #[test]
-fn snapshot_judges_at_its_freeze() {
+fn snapshot_evaluates_expiry_at_its_freeze() {
     run(async |shard| {
         shard.write_all(vec![put_for("a", 100), put_for("b", 500)]).await.unwrap();
         shard.pass(100).await;

@@ -60,9 +60,9 @@ impl Capacity {
         ))
     }
 
-    /// The same for the first outcome of a claimed key. Outcomes can be large and can all go to one shard, which the
-    /// claims on other cores do not show. The threshold is higher, so that claims are normally rejected first. Without
-    /// any spare space, the rules for a full disk apply instead.
+    /// Fails if a token may not store the first outcome of a claimed key. Outcomes can be large and can all go to one
+    /// shard, which the claims on other cores do not show. The threshold is higher than for claims, so that those are
+    /// normally rejected first. Without any spare space, the rules for a full disk apply instead.
     pub(super) fn check_outcome(&self, token: TokenTag, spare_bytes: u64) -> Result<(), Failure> {
         if spare_bytes == 0 { Ok(()) } else { self.check_claim(token, spare_bytes.saturating_mul(2)) }
     }

@@ -207,7 +207,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
     }
 }
 
-/// Whatever becomes of a step that changes no key, the write has not been sent.
+/// The client's write has not been proposed yet, so it was not applied, whatever this step's outcome is.
 fn not_recorded(failure: Failure) -> Failure {
     match failure.code == ErrorCode::UnknownOutcome {
         true => Failure::unavailable("cannot record the idempotency key now: retry"),

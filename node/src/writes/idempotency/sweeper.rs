@@ -24,7 +24,7 @@ use crate::replica::receipts::read_page;
 /// A shard gets this many passes per retention period, so each record is read about as often.
 const PASSES_PER_RETENTION: u64 = 8;
 
-/// The same once a token has used this fraction of a limit.
+/// The higher number of passes that applies once a token has used this fraction of a limit.
 const URGENT_PASSES_PER_RETENTION: u64 = 24;
 const URGENT_FRACTION: f64 = 0.5;
 
