@@ -15,7 +15,7 @@ use krita_node_base::failure::NodeFailure;
 use krita_runtime::Runtime;
 
 use crate::context::Handles;
-use crate::peers::PROMISE_UNSAID;
+use crate::peers::ELECTION_TIMEOUT_ASSUMED;
 
 const FILE: &str = "promised-ms";
 const FILE_BYTES_MAX: usize = 64;
@@ -47,7 +47,7 @@ impl<R: Runtime> Promises<R> {
         self.longest.set(configured.max(self.longest.get()));
         let mut persisted = self.persisted.lock().await;
         let stored = self.read().await;
-        let longest = stored.unwrap_or(PROMISE_UNSAID).max(configured);
+        let longest = stored.unwrap_or(ELECTION_TIMEOUT_ASSUMED).max(configured);
         if stored != Some(longest) {
             self.write(longest).await?;
         }

@@ -63,7 +63,7 @@ impl<R: Runtime, H: MembershipFollower> MembershipRefresher<R, H> {
             self.runtime.sleep(CHECK_INTERVAL).await;
             guard.follow(&self.runtime, directory, self.node.identity(), self.meta.feature()).await;
             let now = self.runtime.now();
-            if self.peers.take_told_removed() {
+            if self.peers.take_removal_report() {
                 self.refresh(|| false).await;
                 continue;
             }

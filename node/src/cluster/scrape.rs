@@ -188,7 +188,7 @@ impl<R: Runtime> Scraper<R> {
 
     fn sample_node(&self, sample: &mut CoreSample) {
         let config = self.node.config();
-        let space = self.peers.own_room();
+        let space = self.peers.own_space();
         let guard = self.replicas.serving();
         sample.add(Id::Serving, &[], u64::from(guard.is_some()));
         if let Some(serving) = guard.as_ref() {

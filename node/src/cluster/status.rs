@@ -205,7 +205,7 @@ impl<R: Runtime> StatusReporter<R> {
                 .peer_problems
                 .push(v1::PeerProblem { node_number, problem });
         }
-        if self.peers.own_room().is_full() {
+        if self.peers.own_space().is_full() {
             reply.problems.push("the disk is full: puts are rejected".to_owned());
         }
         reply.problems.extend(self.readiness.startup_problems(serving));
@@ -262,7 +262,7 @@ impl<R: Runtime> StatusReporter<R> {
     }
 
     fn storage_status(&self, serving: &Serving<R>) -> v1::StorageStatus {
-        let space = self.peers.own_room();
+        let space = self.peers.own_space();
         let mut status = v1::StorageStatus {
             free_bytes: space.free_bytes,
             full: space.is_full(),

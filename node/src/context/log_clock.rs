@@ -63,7 +63,7 @@ mod tests {
         run(async |context| {
             let burst = v1::RaftBurst { wall_clock_ms: context.runtime.wall_clock().0, ..Default::default() };
             for node_number in [2, 3] {
-                context.peers.on_heard(PeerCore { node_number, core: 0 }, &burst);
+                context.peers.on_burst(PeerCore { node_number, core: 0 }, &burst);
             }
             context.runtime.sleep(Duration::from_millis(200)).await;
             context.simulation.step_wall_clock(context.host, 3_600_000);

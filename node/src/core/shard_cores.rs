@@ -78,7 +78,7 @@ impl<R: Runtime> ShardCores<R> {
         loop {
             self.runtime.sleep(SILENCE_CHECK_INTERVAL).await;
             let had_contact =
-                self.peers.heard_at(node).is_some_and(|at| self.runtime.now() < at + SILENCE_RECENT);
+                self.peers.last_contact_at(node).is_some_and(|at| self.runtime.now() < at + SILENCE_RECENT);
             if had_contact && self.peers.is_silent(node) {
                 return;
             }

@@ -47,7 +47,11 @@ impl<R: Runtime> Worker<R> {
             let mut has_failed = false;
             for job in jobs {
                 if let Err(failure) = self.execute(job).await {
-                    tracing::debug!(shard = self.leader.shard(), reason = %failure.message, "cannot maintain an index now");
+                    tracing::debug!(
+                        shard = self.leader.shard(),
+                        reason = %failure.message,
+                        "cannot maintain an index now"
+                    );
                     has_failed = true;
                 }
             }

@@ -78,7 +78,7 @@ impl<R: Runtime> PeerHandler for CoreBackend<R> {
         };
         let core = u16::try_from(facts.from_core).unwrap_or(u16::MAX);
         let peer = PeerCore { node_number, core };
-        let news = self.peers.on_heard(peer, &facts);
+        let news = self.peers.on_burst(peer, &facts);
         if let Some(election_timeout) = news.promise {
             self.replication.timing.on_promise(node_number, election_timeout);
         }

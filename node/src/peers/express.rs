@@ -62,7 +62,12 @@ impl<R: Runtime> ExpressLinks<R> {
     }
 
     /// The express link, if short messages should use it to bypass the regular link.
-    pub(super) fn bypass(&mut self, peer: PeerCore, regular: &PeerLink<R>, now: Instant) -> Option<PeerLink<R>> {
+    pub(super) fn bypass(
+        &mut self,
+        peer: PeerCore,
+        regular: &PeerLink<R>,
+        now: Instant,
+    ) -> Option<PeerLink<R>> {
         let express = self.0.get_mut(&peer)?;
         let (written, queued) = (regular.bytes_written(), regular.queued_bytes());
         if written != express.written || queued == 0 {

@@ -114,7 +114,11 @@ mod tests {
         memory.record(2, 8, &[mark(0, 1, 2)]);
         assert_eq!(memory.report_for(2).expect("the peer is known").logs[0], mark(0, 1, 5));
         memory.mark_notified(2, 8);
-        assert_eq!(memory.report_for(2).expect("the peer is known").logs[0], mark(0, 1, 5), "the peer may restart before it reports");
+        assert_eq!(
+            memory.report_for(2).expect("the peer is known").logs[0],
+            mark(0, 1, 5),
+            "the peer may restart before it reports"
+        );
         memory.record(2, 8, &[mark(0, 1, 2)]);
         assert_eq!(memory.report_for(2).expect("the peer is known").logs, [mark(0, 1, 2)]);
     }

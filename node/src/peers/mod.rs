@@ -30,16 +30,16 @@ use krita_runtime::{Instant, Runtime};
 
 use crate::peers::directory::Directory;
 use crate::peers::express::{ExpressLinks, LONG_BYTES, short_first};
+use crate::peers::free_space::FreeSpace;
 use crate::peers::handshake::{check_reply, hello};
 use crate::peers::log_memory::LogMemory;
-use crate::peers::free_space::Room;
 
 mod directory;
 mod express;
+pub(crate) mod free_space;
 mod handshake;
 mod link_totals;
 pub(crate) mod log_memory;
-pub(crate) mod free_space;
 
 /// The most messages to one peer core in one round. Further ones are dropped, which Raft tolerates.
 const BURST_MESSAGES_MAX: usize = 65_536;
@@ -62,7 +62,7 @@ const REORDER_WINDOW: Duration = Duration::from_secs(300);
 
 /// The election timeout that is assumed for a node or a data directory that does not state its own. It is the default
 /// of the releases that did not report it.
-pub(crate) const PROMISE_UNSAID: Duration = Duration::from_millis(750);
+pub(crate) const ELECTION_TIMEOUT_ASSUMED: Duration = Duration::from_millis(750);
 
 /// A core of another node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -92,11 +92,11 @@ pub(crate) struct Peers<R: Runtime> {
     /// The interval between empty bursts on an idle link.
     keep_alive: Cell<Duration>,
     /// The free space on this core's disk, which every burst reports.
-    own_space: Cell<Room>,
+    own_space: Cell<FreeSpace>,
     /// The durable positions of this core's logs, which every burst reports.
     log_marks: RefCell<Vec<v1::LogMark>>,
     /// How many of this core's suspect marks are not durable yet.
-    pub(crate) doubts_unsettled: Cell<u32>,
+    pub(crate) unsaved_suspect_marks: Cell<u32>,
     state: Rc<RefCell<State<R>>>,
 }
 
@@ -130,7 +130,7 @@ struct State<R: Runtime> {
 struct Contact {
     at: Instant,
     boot_id: u64,
-    space: Room,
+    space: FreeSpace,
     is_silent: bool,
     /// The peer's wall clock at `at`, if it sent one. A stored offset would become wrong when this node's clock steps.
     wall_ms: Option<u64>,
@@ -165,7 +165,7 @@ impl<R: Runtime> Peers<R> {
             keep_alive: Cell::new(config.heartbeat_interval),
             own_space: Cell::default(),
             log_marks: RefCell::default(),
-            doubts_unsettled: Cell::new(0),
+            unsaved_suspect_marks: Cell::new(0),
             state: Rc::new(RefCell::new(State {
                 cluster: None,
                 moved_to: BTreeMap::new(),
@@ -343,7 +343,7 @@ impl<R: Runtime> Peers<R> {
             headroom: space.number(),
             free_bytes: space.free_bytes,
             logs: self.log_marks.borrow().clone(),
-            unsettled: self.doubts_unsettled.get() > 0,
+            unsettled: self.unsaved_suspect_marks.get() > 0,
             wall_clock_ms: self.runtime.wall_clock().0,
             election_timeout_ms: u32::try_from(self.silence_max.get().as_millis()).unwrap_or(u32::MAX),
         };
@@ -357,11 +357,11 @@ impl<R: Runtime> Peers<R> {
     }
 
     /// Records a burst from a peer core, and returns what has changed since its previous one.
-    pub(crate) fn on_heard(&self, peer: PeerCore, burst: &v1::RaftBurst) -> BurstChanges {
-        let (boot_id, space) = (burst.boot_id, Room::from_burst(burst.headroom, burst.free_bytes));
+    pub(crate) fn on_burst(&self, peer: PeerCore, burst: &v1::RaftBurst) -> BurstChanges {
+        let (boot_id, space) = (burst.boot_id, FreeSpace::from_burst(burst.headroom, burst.free_bytes));
         let wall_ms = (burst.wall_clock_ms != 0).then_some(burst.wall_clock_ms);
         let promise_ms = match burst.election_timeout_ms {
-            0 => PROMISE_UNSAID.as_millis() as u32,
+            0 => ELECTION_TIMEOUT_ASSUMED.as_millis() as u32,
             reported => reported,
         };
         let now = self.runtime.now();
@@ -403,7 +403,7 @@ impl<R: Runtime> Peers<R> {
     }
 
     /// Sets the election timeout and the heartbeat interval that the links use.
-    pub(crate) fn set_pace(&self, election_timeout: Duration, heartbeat_interval: Duration) {
+    pub(crate) fn set_timeouts(&self, election_timeout: Duration, heartbeat_interval: Duration) {
         self.silence_max.set(election_timeout);
         self.keep_alive.set(heartbeat_interval);
     }
@@ -422,12 +422,12 @@ impl<R: Runtime> Peers<R> {
     }
 
     /// The free space on this core's disk, as last measured.
-    pub(crate) fn own_space(&self) -> Room {
+    pub(crate) fn own_space(&self) -> FreeSpace {
         self.own_space.get()
     }
 
     /// Sets the free space that bursts report.
-    pub(crate) fn set_own_room(&self, space: Room) {
+    pub(crate) fn set_own_space(&self, space: FreeSpace) {
         self.own_space.set(space);
     }
 
@@ -447,7 +447,7 @@ impl<R: Runtime> Peers<R> {
     }
 
     /// The free space that the core which owns a shard on another node last reported.
-    pub(crate) fn room_of(&self, node_number: u32, shard: u32) -> Room {
+    pub(crate) fn space_of(&self, node_number: u32, shard: u32) -> FreeSpace {
         let state = self.state.borrow();
         let core = state.core_of_shard(node_number, shard).unwrap_or(0);
         state.contacts.get(&PeerCore { node_number, core }).map(|contact| contact.space).unwrap_or_default()
@@ -461,7 +461,10 @@ impl<R: Runtime> Peers<R> {
     /// Whether the latest burst from any core of this peer reported a full disk.
     pub(crate) fn is_full(&self, node_number: u32) -> bool {
         let state = self.state.borrow();
-        state.contacts.iter().any(|(peer, contact)| peer.node_number == node_number && contact.space.is_full())
+        state
+            .contacts
+            .iter()
+            .any(|(peer, contact)| peer.node_number == node_number && contact.space.is_full())
     }
 
     /// Sends empty bursts on idle links, and returns the peer cores that have failed since the last call.
@@ -496,7 +499,7 @@ impl<R: Runtime> Peers<R> {
     }
 
     /// Whether a peer has reported, since the last call, that this node was removed from the cluster.
-    pub(crate) fn take_told_removed(&self) -> bool {
+    pub(crate) fn take_removal_report(&self) -> bool {
         std::mem::take(&mut self.state.borrow_mut().is_removal_reported)
     }
 
@@ -523,7 +526,7 @@ impl<R: Runtime> Peers<R> {
     }
 
     /// When the last burst from any core of the node arrived.
-    pub(crate) fn heard_at(&self, node_number: u32) -> Option<Instant> {
+    pub(crate) fn last_contact_at(&self, node_number: u32) -> Option<Instant> {
         let state = self.state.borrow();
         let cores = state.contacts.iter().filter(|(peer, _)| peer.node_number == node_number);
         cores.map(|(_, contact)| contact.at).max()

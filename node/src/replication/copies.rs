@@ -85,7 +85,7 @@ pub(crate) fn copies<R: Runtime>(
             && peers.is_connected(node)
             && !peers.is_silent(node)
             && !view.is_failing(node)
-            && peers.room_of(node, replica.shard()).headroom != Headroom::Full
+            && peers.space_of(node, replica.shard()).headroom != Headroom::Full
     };
     let current: Vec<ReplicaId> =
         status.followers.iter().filter(|follower| is_current(follower)).map(|it| it.id).collect();

@@ -21,7 +21,7 @@ use krita_runtime::{Instant, Runtime};
 
 use crate::context::ReplicaSet;
 use crate::peers::Peers;
-use crate::peers::room::Room;
+use crate::peers::free_space::FreeSpace;
 use crate::replica::{Replica, raft_time};
 
 /// How often free space is measured while it is low, and while it is ample.
@@ -72,7 +72,7 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
         }
         let space = |id: ReplicaId| match id == replica.id() {
             true => self.local_space(replica),
-            false => self.peers.room_of(node_of(id).0, replica.shard()),
+            false => self.peers.space_of(node_of(id).0, replica.shard()),
         };
         let full = blocking_replicas(replica.raft().configuration(), replica.id(), |id| space(id).is_full());
         if full.is_empty() {
@@ -86,8 +86,8 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
     /// for checkpoints and merges as this core.
     pub(crate) fn spare_bytes(&self, replica: &Replica<R>) -> u64 {
         let free_bytes = |id: ReplicaId| match id == replica.id() {
-            true => self.peers.own_room().free_bytes,
-            false => self.peers.room_of(node_of(id).0, replica.shard()).free_bytes,
+            true => self.peers.own_space().free_bytes,
+            false => self.peers.space_of(node_of(id).0, replica.shard()).free_bytes,
         };
         let Config { disk_reserve_bytes, segment_bytes, .. } = *self.node.config();
         usable_bytes(replica.raft().configuration(), replica.id(), free_bytes)
@@ -108,7 +108,7 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
         let mut was_full = false;
         while !self.lifecycle.is_ending() {
             let space = self.measure().await;
-            self.peers.set_own_room(space);
+            self.peers.set_own_space(space);
             self.for_each_log(|store| store.want_room(!space.is_ample()));
             self.check_logs();
             if space.is_full() != was_full {
@@ -125,22 +125,22 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
     }
 
     /// The space for a replica's log, which notices a full disk before the next measurement does.
-    fn local_space(&self, replica: &Replica<R>) -> Room {
-        let space = self.peers.own_room();
+    fn local_space(&self, replica: &Replica<R>) -> FreeSpace {
+        let space = self.peers.own_space();
         match replica.store().headroom() {
             Headroom::Full => {
                 let free_bytes = space.free_bytes.min(replica.store().available_bytes());
-                Room { headroom: Headroom::Full, free_bytes }
+                FreeSpace { headroom: Headroom::Full, free_bytes }
             }
             Headroom::Low | Headroom::Ample => space,
         }
     }
 
     /// The space of the log that has the least. A log knows its spare segments, but not what else uses the disk.
-    async fn measure(&self) -> Room {
+    async fn measure(&self) -> FreeSpace {
         let config = self.node.config();
         let Ok(free_bytes) = self.runtime.available_bytes(&config.data_directory).await else {
-            return self.peers.own_room();
+            return self.peers.own_space();
         };
         let (mut spare_min, mut unwritten, mut merge) = (None, 0, 0);
         self.for_each_log(|store| {
@@ -156,9 +156,9 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
         self.pending_bytes.set(unwritten + merge);
         let projected_bytes = free_bytes.saturating_sub(unwritten + merge);
         let (reserve_bytes, segment_bytes) = (config.disk_reserve_bytes, config.segment_bytes);
-        let space = self.peers.own_room();
+        let space = self.peers.own_space();
         let space = space.measured(projected_bytes, reserve_bytes, segment_bytes, spare_min.unwrap_or(0));
-        Room { free_bytes, ..space }
+        FreeSpace { free_bytes, ..space }
     }
 
     fn for_each_log(&self, mut visit: impl FnMut(&Store<R>)) {
@@ -176,7 +176,7 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
         }
     }
 
-    fn log_change(&self, space: Room) {
+    fn log_change(&self, space: FreeSpace) {
         let (free_bytes, reserve_bytes) = (space.free_bytes, self.node.config().disk_reserve_bytes);
         let directory = self.node.config().data_directory.display();
         match space.is_full() {
@@ -221,7 +221,7 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
             follower.mode == ReplicationMode::Pipeline
                 && replica.raft().configuration().voters.contains(&follower.id)
                 && self.peers.is_connected(node)
-                && !self.peers.room_of(node, replica.shard()).is_full()
+                && !self.peers.space_of(node, replica.shard()).is_full()
         });
         eligible.max_by_key(|follower| follower.matched).map(|follower| follower.id)
     }
@@ -259,7 +259,7 @@ fn usable_bytes(
     quorum_free_bytes(configuration, |voter| Some(free_bytes(voter))).unwrap_or(0).min(free_bytes(leader))
 }
 
-fn disk_full(nodes: &BTreeMap<u32, Room>, reserve_bytes: u64) -> Failure {
+fn disk_full(nodes: &BTreeMap<u32, FreeSpace>, reserve_bytes: u64) -> Failure {
     let full: Vec<String> = nodes
         .iter()
         .map(|(node, space)| format!("node {node} has {} free", mebibytes(space.free_bytes)))
@@ -317,7 +317,7 @@ mod tests {
 
     #[test]
     fn error_names_the_node_the_space_and_the_remedy() {
-        let space = Room { headroom: Headroom::Full, free_bytes: 3 << 19 };
+        let space = FreeSpace { headroom: Headroom::Full, free_bytes: 3 << 19 };
         let failure = disk_full(&BTreeMap::from([(7, space)]), 64 << 20);
         assert_eq!((failure.code, failure.retry_after_ms), (ErrorCode::ResourceExhausted, 0));
         for part in ["node 7 has 1.5 MiB free", "64.0 MiB", "add disk", "delete keys", "nothing was applied"]

@@ -93,7 +93,7 @@ impl<R: Runtime> GroupCommit<R> {
             );
             log.add_truncation(shard, index);
         }
-        let is_ample = self.peers.own_room().headroom == Headroom::Ample;
+        let is_ample = self.peers.own_space().headroom == Headroom::Ample;
         for entry in std::mem::take(&mut ready.entries) {
             // The entry is inspected only when space is low.
             let has_values =

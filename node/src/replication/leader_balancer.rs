@@ -77,7 +77,7 @@ impl<R: Runtime> LeaderBalancer<R> {
             if replica.group().is_ready_to_lead(to)
                 && self.peers.is_connected(preferred)
                 // Otherwise leadership would move back as soon as that disk is full again.
-                && self.peers.room_of(preferred, replica.shard()).is_ample()
+                && self.peers.space_of(preferred, replica.shard()).is_ample()
                 && replica.raft_mut().transfer_leadership(raft_time(now), to).is_ok()
             {
                 transfers += 1;
@@ -116,7 +116,7 @@ impl<R: Runtime> LeaderBalancer<R> {
                 continue;
             }
             is_waiting = true;
-            if self.peers.own_room().is_ample() && replica.raft_mut().campaign(now).is_ok() {
+            if self.peers.own_space().is_ample() && replica.raft_mut().campaign(now).is_ok() {
                 self.replicas.mark_dirty(replica);
             }
         }

@@ -74,11 +74,11 @@ impl<R: Runtime> SuspectTracker<R> {
             return;
         }
         let (tracker, store, shard) = (self.clone(), replica.store().clone(), replica.shard());
-        let unsaved = &self.peers.doubts_unsettled;
+        let unsaved = &self.peers.unsaved_suspect_marks;
         unsaved.set(unsaved.get() + 1);
         self.runtime.spawn(TaskClass::Foreground, "record-doubt", async move {
             while !tracker.lifecycle.is_ending() && !tracker.try_save_mark(shard, &store).await {}
-            let unsaved = &tracker.peers.doubts_unsettled;
+            let unsaved = &tracker.peers.unsaved_suspect_marks;
             unsaved.set(unsaved.get() - 1);
         });
     }

@@ -25,7 +25,7 @@ use krita_runtime::{Clock as _, Disk as _, Mesh as _, Notify, Spawn as _, TaskCl
 
 use super::*;
 use crate::context::testing::{self, Responses, TestContext};
-use crate::peers::room::Room;
+use crate::peers::free_space::FreeSpace;
 use crate::replica::applying::Applied;
 use crate::replica::history::WakeOn;
 use crate::replica::{Replica, raft_time};
@@ -458,7 +458,7 @@ fn full_disk_rejects_puts_but_not_deletes() {
             failure.map(|failure| failure.code)
         };
         assert_eq!(rejection(Action::Put(Bytes::new())), None);
-        node.context.peers.set_own_room(Room { headroom: Headroom::Full, free_bytes: 0 });
+        node.context.peers.set_own_space(FreeSpace { headroom: Headroom::Full, free_bytes: 0 });
         assert_eq!(rejection(Action::Put(Bytes::new())), Some(ErrorCode::ResourceExhausted));
         assert_eq!(rejection(Action::Delete), None);
     });

@@ -59,7 +59,7 @@ impl<R: Runtime> RaftTiming<R> {
         if self.applied.replace(Some(timing)) == Some(timing) {
             return;
         }
-        self.peers.set_pace(timing.election_timeout, timing.heartbeat_interval);
+        self.peers.set_timeouts(timing.election_timeout, timing.heartbeat_interval);
         let now = raft_time(self.runtime.now());
         for replica in
             self.replicas.serving_mut().iter_mut().flat_map(|serving| serving.replicas.values_mut())

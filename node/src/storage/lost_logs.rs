@@ -282,7 +282,11 @@ mod tests {
         assert_eq!(is_only_copy(three.clone(), Some(Some(one.clone()))), Some(true));
         let learner = members(&[1], &[2]);
         assert_eq!(is_only_copy(one, Some(Some(learner))), Some(true), "a learner may still be empty");
-        assert_eq!(is_only_copy(three, Some(None)), Some(true), "an unreadable membership counts as the only copy");
+        assert_eq!(
+            is_only_copy(three, Some(None)),
+            Some(true),
+            "an unreadable membership counts as the only copy"
+        );
         assert_eq!(is_only_copy(Bytes::new(), None), None);
     }
 

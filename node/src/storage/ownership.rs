@@ -114,7 +114,8 @@ impl Ownership {
 
     fn handoffs_of(&self, logs: u16, is_selected: impl Fn(usize) -> bool) -> Vec<Handoff> {
         let mut owned: Vec<Vec<u32>> = vec![Vec::new(); usize::from(logs)];
-        for (position, log) in self.shard_logs.iter().enumerate().filter(|(position, _)| is_selected(*position))
+        for (position, log) in
+            self.shard_logs.iter().enumerate().filter(|(position, _)| is_selected(*position))
         {
             if let Some(log) = log {
                 owned[usize::from(*log)].push(position as u32 + 1);
@@ -458,7 +459,9 @@ async fn fill_log<R: Runtime>(
             is_complete = false;
             continue;
         };
-        let recorded = lost_logs::read_suspect_file(runtime, growth.config, *from).await.map_err(|NodeFailure(why)| why)?;
+        let recorded = lost_logs::read_suspect_file(runtime, growth.config, *from)
+            .await
+            .map_err(|NodeFailure(why)| why)?;
         let suspect_mark = recovered.suspect.clone().or(recorded.map(|reason| forgetful_text(&reason)));
         let copied = copy_shard(source, target, recovered, growth.generation, suspect_mark).await;
         copied.map_err(|error| format!("cannot move shard {shard} from log {from} to log {to}: {error}"))?;
@@ -658,8 +661,7 @@ mod tests {
             runtime.remove_file(&marker(&config, 1)).await.expect("the marker exists");
             disk.set_capacity(Some(disk.used_bytes() + (64 << 10)));
             for cores in [1, 2, 2] {
-                let ownership =
-                    prepare(&runtime, &config, 2, &held, cores).await.expect("the node starts");
+                let ownership = prepare(&runtime, &config, 2, &held, cores).await.expect("the node starts");
                 assert_eq!((ownership.logs_total, second()), (1, Vec::new()), "on {cores} cores");
             }
 
@@ -676,7 +678,9 @@ mod tests {
 
             // Restoring an older ownership file must not delete the new log as an unused copy.
             let files = second();
-            twin_files::replace(&runtime, Path::new("/data/ownership"), &older).await.expect("the disk has space");
+            twin_files::replace(&runtime, Path::new("/data/ownership"), &older)
+                .await
+                .expect("the disk has space");
             prepare(&runtime, &config, 2, &held, 1).await.expect("the node starts");
             assert_eq!(second(), files);
         });

@@ -93,8 +93,8 @@ impl<R: Runtime> Transfers<R> {
     fn free_bytes(&self, replica: &Replica<R>) -> u64 {
         let free_bytes = replica.raft().configuration().members().into_iter().map(|id| {
             let space = match id == replica.id() {
-                true => self.peers.own_room(),
-                false => self.peers.room_of(node_of(id).0, replica.shard()),
+                true => self.peers.own_space(),
+                false => self.peers.space_of(node_of(id).0, replica.shard()),
             };
             if space.is_full() { 0 } else { space.free_bytes }
         });

@@ -66,18 +66,19 @@ impl<R: Runtime> SpaceLimit<R> {
     /// A voter's free space beyond the reserve; `None` if the shard has to do without that voter.
     fn free_bytes(&self, leader: &Replica<R>, voter: ReplicaId, now: Instant) -> Option<u64> {
         let node = node_of(voter).0;
-        let silent_since = || self.peers.heard_at(node).unwrap_or(self.node.started_at());
+        let silent_since = || self.peers.last_contact_at(node).unwrap_or(self.node.started_at());
         let space = match voter == leader.id() {
-            true => self.peers.own_room(),
+            true => self.peers.own_space(),
             false if self.peers.is_silent(node) && now.since(silent_since()) > SILENCE_MAX => return None,
-            false => self.peers.room_of(node, leader.shard()),
+            false => self.peers.space_of(node, leader.shard()),
         };
         let usable = space.free_bytes.saturating_sub(self.node.config().disk_reserve_bytes);
         Some(if space.is_full() { 0 } else { usable })
     }
 }
 
-/// Without a quorum there is no limit: nothing is written, and an entry that drops changes could commit after the outage.
+/// Without a quorum there is no limit: nothing is written, and an entry that drops changes could commit after the
+/// outage.
 fn of_quorum(configuration: &Configuration, free_bytes: impl Fn(ReplicaId) -> Option<u64>) -> u64 {
     quorum_free_bytes(configuration, free_bytes).unwrap_or(u64::MAX)
 }

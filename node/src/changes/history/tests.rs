@@ -16,7 +16,7 @@ use krita_raft::Index;
 
 use super::api::{ChangeReader as _, History as _, HistoryError, PageLimits, RangeAfter};
 use super::testing::{Fixture, LIMITS, SECOND, delete, prefix, put, run, shown};
-use crate::peers::room::Room;
+use crate::peers::free_space::FreeSpace;
 use crate::replica::raft_time;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -311,7 +311,7 @@ fn a_full_disk_drops_the_history_but_a_reader_that_keeps_up_continues() {
         let start = fixture.start("a/").await;
         let mut reader = fixture.reader("a/", start);
         fixture.write(1, put("a/1", "x")).await;
-        fixture.node.context.peers.set_own_room(Room { headroom: Headroom::Full, free_bytes: 1 << 30 });
+        fixture.node.context.peers.set_own_space(FreeSpace { headroom: Headroom::Full, free_bytes: 1 << 30 });
         fixture.write(1, delete("a/1")).await;
         assert_eq!(shown(&fixture.read(&mut reader, 3 * SECOND).await.unwrap().changes), "a/1=x. -a/1.");
         assert_eq!(fixture.history(1).buckets().bytes(), 0);

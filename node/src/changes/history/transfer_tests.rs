@@ -18,7 +18,7 @@ use super::api::{History as _, RangeAfter};
 use super::export;
 use super::manual_transfer::{ManualTransfer, second_quarter};
 use super::testing::{Fixture, SECOND, prefix, put, run, shown};
-use crate::peers::room::Room;
+use crate::peers::free_space::FreeSpace;
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR_MS: u64 = 3_600_000;
@@ -137,7 +137,7 @@ fn records_that_return_to_a_shard_count_once_against_its_disk_space() {
         assert!(stored < counted / 2, "{stored} of {counted}");
         // Three replicas share a tenth of the free space.
         let free_bytes = fixture.node.context.node.config().disk_reserve_bytes + 30 * (counted / 2);
-        fixture.node.context.peers.set_own_room(Room { free_bytes, ..Room::default() });
+        fixture.node.context.peers.set_own_space(FreeSpace { free_bytes, ..FreeSpace::default() });
         fixture.sleep(5 * SECOND).await;
         assert!(fixture.shown(&mut fixture.reader("a/", start)).await.is_some());
     });

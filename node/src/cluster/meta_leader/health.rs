@@ -57,7 +57,7 @@ impl<R: Runtime> HealthMonitor<R> {
         for member in state.members().filter(|member| member.state != MemberState::Retired) {
             let number = member.number;
             if number.0 == cluster.node_number {
-                let full = self.peers.own_room().is_full();
+                let full = self.peers.own_space().is_full();
                 health.insert(number, NodeView { alive: true, full, follows_meta: true });
                 continue;
             }
@@ -65,7 +65,7 @@ impl<R: Runtime> HealthMonitor<R> {
             if !alive && now < leads_since + DOWN_AFTER {
                 continue;
             }
-            let full = self.peers.room_of(number.0, META_SHARD.0).is_full();
+            let full = self.peers.space_of(number.0, META_SHARD.0).is_full();
             let follows_meta = status.as_ref().is_some_and(|status| {
                 let follower = status.followers.iter().find(|follower| node_of(follower.id) == number);
                 follower.is_some_and(|follower| keeps_up(follower, status.commit))
@@ -102,7 +102,7 @@ impl StalledDisks {
 
 /// Whether this core has received a message from a node within [`DOWN_AFTER`].
 pub(crate) fn is_in_contact<R: Runtime>(peers: &Peers<R>, node: NodeNumber, now: Instant) -> bool {
-    peers.heard_at(node.0).is_some_and(|at| now < at + DOWN_AFTER)
+    peers.last_contact_at(node.0).is_some_and(|at| now < at + DOWN_AFTER)
 }
 
 /// The commands that record which members have gone down or come back.

@@ -195,6 +195,8 @@ impl Fixture {
     }
 
     fn set_disk(&self, headroom: krita_engine::Headroom) {
-        self.context.peers.set_own_room(crate::peers::room::Room { headroom, free_bytes: 1 << 30 });
+        self.context
+            .peers
+            .set_own_space(crate::peers::free_space::FreeSpace { headroom, free_bytes: 1 << 30 });
     }
 }

@@ -7,7 +7,7 @@ use krita_proto::error::ErrorCode;
 use krita_raft::Index;
 
 use super::*;
-use crate::peers::room::Room;
+use crate::peers::free_space::FreeSpace;
 use crate::transfer::cursor::Cursor;
 use crate::transfer::remote::Remote;
 
@@ -33,7 +33,7 @@ impl Fixture {
     /// Starts a merge that lacks disk space, and returns as soon as it is being cancelled.
     async fn merge_without_space(&self) -> JobNumber {
         let free_bytes = self.context.node.config().disk_reserve_bytes;
-        self.context.peers.set_own_room(Room { free_bytes, ..Room::default() });
+        self.context.peers.set_own_space(FreeSpace { free_bytes, ..FreeSpace::default() });
         let job = self.merge(1);
         while self.job(job).state == JobState::Running {
             self.sleep(MILLISECOND / 10).await;
@@ -116,7 +116,7 @@ fn a_full_target_rejects_imports_before_the_seal() {
     run(async |fixture| {
         let cursor = Cursor::start(Term(1), Index(1));
         let job = fixture.shift_from(cursor.clone()).await;
-        fixture.context.peers.set_own_room(Room { headroom: Headroom::Full, free_bytes: 0 });
+        fixture.context.peers.set_own_space(FreeSpace { headroom: Headroom::Full, free_bytes: 0 });
         let (import, puts) = ImportBatch::default().finish(1, cursor.encode());
         let target = Remote { host: &fixture, shard: 2, id: TransferId(job.0) };
         assert_eq!(target.commit(2, import, puts).await.unwrap_err().code, ErrorCode::ResourceExhausted);
@@ -133,7 +133,7 @@ fn a_sealed_range_is_handed_over_to_a_full_target() {
         fixture.fault.set(Fault::Lost(2));
         fixture.unlock(1, transaction).await;
         fixture.wait_until(|| fixture.is_sealed(1)).await;
-        fixture.context.peers.set_own_room(Room { headroom: Headroom::Full, free_bytes: 0 });
+        fixture.context.peers.set_own_space(FreeSpace { headroom: Headroom::Full, free_bytes: 0 });
         fixture.fault.set(Fault::None);
         assert_eq!(fixture.end_of(job).await, JobState::Done);
         fixture.assert_intact(2).await;

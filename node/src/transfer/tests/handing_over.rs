@@ -8,7 +8,7 @@ use krita_node_meta::NamedIndex;
 use krita_runtime::Notify;
 
 use super::*;
-use crate::peers::room::Room;
+use crate::peers::free_space::FreeSpace;
 use crate::replica::transfer::NewLocks;
 
 impl Fixture {
@@ -123,7 +123,10 @@ fn a_transfer_needs_disk_space_to_start_and_to_continue() {
         fixture.fill(500).await;
         let reserve_bytes = fixture.context.node.config().disk_reserve_bytes;
         let set_free = |bytes| {
-            fixture.context.peers.set_own_room(Room { free_bytes: reserve_bytes + bytes, ..Room::default() });
+            fixture
+                .context
+                .peers
+                .set_own_space(FreeSpace { free_bytes: reserve_bytes + bytes, ..FreeSpace::default() });
         };
         set_free(100);
         let job = fixture.merge(1);

@@ -12,7 +12,7 @@ use krita_runtime::sim::SimRuntime;
 
 use super::*;
 use crate::expiry::tests::{Fixture, SHARD, TIMEOUT, operation, run};
-use crate::peers::room::Room;
+use crate::peers::free_space::FreeSpace;
 use crate::replication::Replication;
 
 pub(crate) fn records(fixture: &Fixture) -> Rc<IdempotencyRecords<SimRuntime>> {
@@ -123,20 +123,20 @@ fn the_token_that_fills_the_disk_is_rejected_until_its_keys_expire() {
         claim_all(&fixture, &records, (0..100).map(|number| receipt(number, 1, 5_000))).await;
         let config = fixture.context.node.config();
         let free_bytes = config.disk_reserve_bytes + config.segment_bytes + 3_000;
-        fixture.context.peers.set_own_room(Room { headroom: Headroom::Low, free_bytes });
+        fixture.context.peers.set_own_space(FreeSpace { headroom: Headroom::Low, free_bytes });
         assert_eq!(records.measure(fixture.stamp().now), 1.0);
         let claim =
             |number, token| records.claim(SHARD, Receipt { token, ..receipt(number, 1, 5_000) }, deadline);
         assert_eq!(claim(100, TokenTag(1)).await.unwrap_err().code, ErrorCode::ResourceExhausted);
         claim(101, TokenTag(2)).await.expect("another token has capacity");
 
-        fixture.context.peers.set_own_room(Room { headroom: Headroom::Full, free_bytes: 0 });
+        fixture.context.peers.set_own_space(FreeSpace { headroom: Headroom::Full, free_bytes: 0 });
         claim(0, TokenTag(1)).await.expect("a retry needs no capacity");
         fixture.pass(6_000).await;
         records.tick(fixture.stamp().now);
         fixture.pass(1_000).await;
         assert_eq!(ledger(&fixture).records(), 0, "a sweep runs on a full disk");
-        fixture.context.peers.set_own_room(Room { headroom: Headroom::Low, free_bytes });
+        fixture.context.peers.set_own_space(FreeSpace { headroom: Headroom::Low, free_bytes });
         records.tick(fixture.stamp().now);
         claim(100, TokenTag(1)).await.unwrap();
     });
@@ -149,7 +149,7 @@ fn a_claimed_write_that_is_rejected_counts_toward_the_alert() {
         claim_all(&fixture, &records, (0..10).map(|number| receipt(number, 1, 60_000))).await;
         let config = fixture.context.node.config();
         let free_bytes = config.disk_reserve_bytes + config.segment_bytes + 100;
-        fixture.context.peers.set_own_room(Room { headroom: Headroom::Low, free_bytes });
+        fixture.context.peers.set_own_space(FreeSpace { headroom: Headroom::Low, free_bytes });
         records.measure(fixture.stamp().now);
         let write = ShardOperation::Write(put_with(receipt(0, 1, 60_000)));
         let (responder, reply) = fixture.responder();

@@ -4,19 +4,19 @@ use krita_engine::Headroom;
 
 /// The free space on one core's disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Room {
+pub(crate) struct FreeSpace {
     pub(crate) headroom: Headroom,
     /// The free bytes of the file system, including the reserve.
     pub(crate) free_bytes: u64,
 }
 
-impl Default for Room {
+impl Default for FreeSpace {
     fn default() -> Self {
         Self { headroom: Headroom::Ample, free_bytes: u64::MAX }
     }
 }
 
-impl Room {
+impl FreeSpace {
     pub(crate) fn is_full(self) -> bool {
         self.headroom == Headroom::Full
     }
@@ -71,14 +71,15 @@ mod tests {
 
     #[test]
     fn headroom_counts_spare_segments_and_excludes_the_reserve() {
-        let after = |space: Room, free: u64, spare: u64| space.measured(free << 20, 64 << 20, 4 << 20, spare);
-        let measured = |free, spare| after(Room::default(), free, spare).headroom;
+        let after =
+            |space: FreeSpace, free: u64, spare: u64| space.measured(free << 20, 64 << 20, 4 << 20, spare);
+        let measured = |free, spare| after(FreeSpace::default(), free, spare).headroom;
         assert_eq!(measured(1024, 0), Headroom::Ample);
         assert_eq!(measured(64 + 4, 0), Headroom::Low);
         assert_eq!(measured(64 + 3, 0), Headroom::Full);
         assert_eq!(measured(3, 0), Headroom::Full);
         assert_eq!(measured(3, 2), Headroom::Low, "spare segments can be written");
-        let full = after(Room::default(), 0, 0);
+        let full = after(FreeSpace::default(), 0, 0);
         assert_eq!(after(full, 64 + 4, 0).headroom, Headroom::Full, "it would be full again at once");
         assert_eq!(after(full, 64 + 8, 0).headroom, Headroom::Low);
     }
@@ -86,9 +87,9 @@ mod tests {
     #[test]
     fn burst_encoding_round_trips() {
         for headroom in [Headroom::Ample, Headroom::Low, Headroom::Full] {
-            let space = Room { headroom, free_bytes: 5 };
-            assert_eq!(Room::from_burst(space.number(), 5), space);
+            let space = FreeSpace { headroom, free_bytes: 5 };
+            assert_eq!(FreeSpace::from_burst(space.number(), 5), space);
         }
-        assert!(!Room::from_burst(9, 0).is_full(), "a number from a newer release");
+        assert!(!FreeSpace::from_burst(9, 0).is_full(), "a number from a newer release");
     }
 }
