@@ -54,7 +54,7 @@ pub trait Backend {
     /// Responds with the members and the shard map.
     fn cluster_status(&self, responder: Responder);
 
-    /// This core's place in the trace of a request. `None`: the core does not serve yet.
+    /// Where this core appears in the trace of a request. `None`: the core does not serve yet.
     fn trace_place(&self) -> Option<Place>;
 
     /// Unpins the views of a finished scan on all shards, in the background.

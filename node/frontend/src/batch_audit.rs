@@ -1,5 +1,5 @@
-//! Audits a REST or gRPC batch that is executed in parts as one request: with one record for each distinct outcome,
-//! which lists the keys that had it.
+//! Audits a REST or gRPC batch as one request, although it is executed in parts. Each distinct outcome gets one record,
+//! which lists the keys with that outcome.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,10 @@
-//! Divides a REST or gRPC batch that is not atomic into requests that one shard can execute. It is pure, and `batching`
-//! sends what it plans.
+//! Divides a non-atomic REST or gRPC batch into requests that one shard can execute. This module does no I/O;
+//! `batching` sends the requests.
 //!
-//! A shard records a request id or a receipt once per slice, so the writes of a slice stay together under it, even if a
-//! shard boundary divides them. Gets record nothing, and can leave. If the anchor's owner cannot execute the writes
-//! together, it records that for an idempotency key, and each write is then sent alone with a receipt of its own.
+//! A shard records a request id or a receipt once per slice, so the writes of a slice stay in one request, even if a
+//! shard boundary divides them. Gets record nothing, so they can be sent separately. If the anchor's owner cannot
+//! execute the writes together and the batch has an idempotency key, the owner records that fact. Each write is then
+//! sent alone, with its own receipt.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,7 @@ pub(super) struct Plan<'a> {
     identity: Identity,
 }
 
-/// What makes a batch apply once.
+/// What prevents a retried batch from being applied twice.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Identity {
     None,
@@ -33,12 +34,12 @@ pub(super) enum Identity {
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Part {
     pub(super) slice: u32,
-    /// Of its operations in the batch, rising.
+    /// The positions of its operations in the batch, in ascending order.
     pub(super) positions: Vec<usize>,
     pub(super) record: Record,
 }
 
-/// Under what a shard records the outcome of a part.
+/// The identity under which a shard records the outcome of a part.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Record {
     /// The batch has no identity, or the part has only gets.
@@ -49,7 +50,7 @@ pub(super) enum Record {
     OfWrite,
 }
 
-/// What follows when a part has failed with `RANGE_MOVED`.
+/// What to do after a part has failed with `RANGE_MOVED`.
 #[derive(Debug)]
 pub(super) enum Next {
     /// Send these parts instead.
@@ -77,7 +78,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Divides a part by shard, as far as its record allows.
+    /// Divides a part by shard. Writes that share a [`Record`] stay together.
     pub(super) fn fit(&self, ring: &Ring, part: Part) -> Vec<Part> {
         let by_shard = self.group(part.positions.iter().copied(), |key| ring.shard_of(key));
         if by_shard.len() == 1 {

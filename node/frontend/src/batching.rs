@@ -262,8 +262,8 @@ fn batch_for(request: &v1::KeyBatch, part: &batch_plan::Part) -> v1::Batch {
     }
 }
 
-/// Divides a hash range by shard, in the order of the ring. Each part has those of the operations at `positions` whose
-/// keys are in it, which may be none.
+/// Divides a hash range by shard, in ring order, and assigns each operation at `positions` to the part that contains
+/// its key. A part may have no operations.
 pub(super) fn divide(
     ring: &Ring,
     range: HashRange,
@@ -290,7 +290,7 @@ pub(super) fn key_of(operation: &v1::Operation) -> &[u8] {
 
 /// The batches for the shards.
 struct Parts<I> {
-    /// Each with its part of the plan.
+    /// Each batch with the part of the plan that it executes.
     batches: I,
     /// How many are in flight at once.
     at_once: usize,
@@ -321,7 +321,7 @@ fn send_parts<C: Clock, F: Future<Output = Result<v1::BatchReply, Failure>>>(
     stream::iter(results).buffer_unordered(at_once)
 }
 
-/// Whether these are reads that any replica may answer when no leader is found.
+/// Whether the batch has only reads that any replica may serve if no leader is found.
 fn may_fall_back(batch: &v1::Batch, by_default: bool) -> bool {
     let may = match v1::Consistency::try_from(batch.consistency) {
         Ok(v1::Consistency::Available) => true,
@@ -422,7 +422,7 @@ impl Outcomes {
         }
     }
 
-    /// Stores an error that names a position in the part.
+    /// Stores a part's error, after translating the position that it names into a position in the request.
     fn fail_part(&mut self, part: &batch_plan::Part, failure: Failure) {
         let position = part.positions.get(failure.operation as usize).copied().unwrap_or(0);
         let operation = u32::try_from(position).unwrap_or(u32::MAX);

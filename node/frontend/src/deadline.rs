@@ -16,7 +16,8 @@ pub(crate) struct Deadline {
 }
 
 impl Deadline {
-    /// Counts from now. `timeout_ms` is the request's own timeout (0 for `default`), and `limit` that of its transport.
+    /// A deadline from now. `timeout_ms` is the request's own timeout (0 for `default`), and `limit` that of its
+    /// transport.
     pub(crate) fn of(
         clock: &impl Clock,
         timeout_ms: u32,
@@ -30,22 +31,22 @@ impl Deadline {
         Self::within(clock, limit.map_or(stated, |limit| limit.min(stated)))
     }
 
-    /// So long from now.
+    /// The deadline `duration` from now.
     pub(crate) fn within(clock: &impl Clock, duration: Duration) -> Self {
         let now = clock.now();
         Self { until: now + duration, search_until: now + duration * 3 / 4 }
     }
 
-    /// How much time is left.
+    /// Returns the remaining time.
     ///
     /// # Errors
-    /// The time is over, and what was to begin now does not.
+    /// The deadline has passed, so the caller must not start another request.
     pub(crate) fn left(self, clock: &impl Clock) -> Result<Duration, Failure> {
         let left = self.until.since(clock.now());
         if left.is_zero() { Err(Failure::deadline()) } else { Ok(left) }
     }
 
-    /// Whether a leader is still looked for where the read can do without.
+    /// Whether a read that may fall back to any replica should still wait for a leader.
     pub(crate) fn has_time_to_search(self, clock: &impl Clock) -> bool {
         clock.now() < self.search_until
     }

@@ -37,7 +37,7 @@ const READ_GRACE: Duration = Duration::from_millis(500);
 /// The kind and the body of a response frame.
 type Response = (FrameKind, Bytes);
 
-/// What an executed message is to its client's request.
+/// Which part of its client's request an executed message is.
 #[derive(Clone, Copy)]
 pub(super) enum Scope<'a> {
     /// All of the request. It is audited, and the meter receives its stages.
@@ -95,7 +95,7 @@ impl<R: Runtime> Executor<R> {
     }
 
     /// Authorizes, executes and audits an encoded request, for a client that waits no longer than `limit`. Errors that
-    /// an election causes are retried briefly, and redirects until the deadline. Such a request was not applied.
+    /// an election causes are retried briefly, and redirects until the deadline. In both cases nothing was applied.
     pub(super) async fn execute_with_retries(
         &self,
         backend: &dyn Backend,
@@ -280,7 +280,7 @@ pub fn decode_failure(body: &Bytes) -> Failure {
     }
 }
 
-/// A request that its caller may make.
+/// A request that has passed authorization.
 enum Authorized {
     Shard(ShardRequest),
     Range { request: RangeRequest, kind: FrameKind, body: Bytes, timeout: Duration },

@@ -18,16 +18,16 @@ use krita_proto::frame::{Flags, FrameKind};
 use krita_runtime::{Notify, Runtime, TaskClass};
 use prost::Message as _;
 
-/// Most open requests of one connection.
+/// The maximum number of open requests on one connection.
 const REQUESTS_MAX: u32 = 4096;
 
-/// Most bytes of one connection's responses that wait for space in its outgoing queue.
+/// The limit on one connection's responses that wait for space in its outgoing queue.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 
-/// Most bytes that this core reads from disk for responses of one connection that are not in its outgoing queue yet.
+/// The limit on the bytes that this core has read from disk for one connection, and has not queued yet.
 const UNQUEUED_BYTES_MAX: u64 = 16 << 20;
 
-/// Most bytes of one client's open requests, not counting those below [`REQUEST_BYTES`].
+/// The limit on the size of one client's open requests, not counting those below [`REQUEST_BYTES`].
 const HELD_BYTES_MAX: usize = 64 << 20;
 
 /// What each open request is charged for its bookkeeping and a small body. Only larger bodies are tracked one by one,
@@ -53,7 +53,7 @@ pub(super) struct InFlight {
     window: RefCell<Reservation>,
     /// See [`UNQUEUED_BYTES_MAX`].
     unqueued: Rc<Budget>,
-    /// What responses that are still being produced hold, by correlation id.
+    /// The memory reserved for responses that are still being produced, by correlation id.
     prepared: RefCell<BTreeMap<u64, Prepared>>,
 }
 
@@ -113,7 +113,7 @@ impl InFlight {
         }
     }
 
-    /// What the window must cover.
+    /// The memory that the open requests need beyond the connection's allowance.
     fn window_bytes(&self) -> usize {
         (self.open.get() as usize * REQUEST_BYTES + self.unreserved_bytes.get())
             .saturating_sub(UNMETERED_BYTES)
@@ -250,7 +250,7 @@ impl<R: Runtime> ReplySink for ConnectionSink<R> {
     }
 }
 
-/// Holds the memory of a request with a body of at least [`REQUEST_BYTES`] until it is answered.
+/// Holds the memory of a request with a body of at least [`REQUEST_BYTES`] until its response is sent.
 pub(super) struct LargeSink {
     inner: Rc<dyn ReplySink>,
     in_flight: Rc<InFlight>,
@@ -323,15 +323,15 @@ impl ReplySink for LongPollSink {
     }
 }
 
-/// The error that another node gets instead of a possibly large response when too many already wait for it. Other
-/// responses are small, and the node has a bounded number of open requests.
+/// The error that replaces a potentially large response to another node, if too many responses are already waiting.
+/// Other responses need no replacement: they are small, and that node's open requests are bounded.
 fn instead_of(kind: FrameKind) -> Option<Failure> {
     let reason = "cannot send the response: the forwarding node has too many unread responses";
     match kind {
         FrameKind::GetReply | FrameKind::ScanReply | FrameKind::FetchValueReply => {
             Some(Failure::overloaded(reason))
         }
-        // It may have had writes.
+        // The batch may have applied writes.
         FrameKind::BatchReply => Some(Failure::unknown_outcome(reason)),
         _ => None,
     }

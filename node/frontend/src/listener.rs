@@ -1,5 +1,5 @@
-//! Accepts the connections of one core, moves each to the core that it asks for, and passes it to the front end of its
-//! protocol.
+//! Accepts the connections of one core, moves each to the core that its client names, and passes it to the front end of
+//! its protocol.
 
 use std::rc::Rc;
 use std::time::Duration;

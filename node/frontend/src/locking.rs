@@ -35,7 +35,7 @@ pub(super) async fn read_for_update<R: Runtime>(
     let plan =
         Plan { gets: &operations, has_ranges: !lock.ranges.is_empty(), slice_count: gateway.slice_count()? };
     let mut outcomes = Outcomes::new(get_count);
-    // The next part is the last.
+    // The parts are in reverse order, so that `pop` yields the next one.
     let mut parts: Vec<_> = plan.all(&*gateway.ring()?).into_iter().rev().collect();
     let mut lock_owner = None;
     while let Some((range, Part { positions, operations })) = parts.pop() {

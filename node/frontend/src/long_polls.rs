@@ -1,9 +1,9 @@
 //! The long polls of one core's clients (`Wait`, `Acquire` and `Watch`), whatever their front end.
 //!
-//! A long poll is idle for most of its life, so it does not count as a request in flight, and appears neither in the
-//! latency metrics nor among the slow requests. It has limits and metrics of its own instead. It is authorized when it
-//! arrives, every second while it waits, and again before its response is sent. It ends early when its client has gone
-//! or lost its permission, and when the node shuts down.
+//! A long poll is idle most of the time, so it does not count as a request in flight, and appears neither in the
+//! latency metrics nor among the slow requests. It has its own limits and metrics. It is authorized when it arrives,
+//! every second while it waits, and again before its response is sent. It ends early if its client disconnects or loses
+//! its permission, or if the node shuts down.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -46,7 +46,7 @@ pub struct LongPolls<R: Runtime> {
     auditor: Rc<Auditor>,
     metrics: Rc<CoreMetrics>,
     quota: Quota,
-    /// The polls that have not been answered, by a number that only grows.
+    /// The polls that await their response, by sequence number.
     open: RefCell<BTreeMap<u64, Weak<OpenPoll<R>>>>,
     last_number: Cell<u64>,
     is_supervising: Cell<bool>,
@@ -57,7 +57,7 @@ pub(super) struct Received<'a> {
     pub(super) caller: Caller,
     pub(super) kind: FrameKind,
     pub(super) body: &'a Bytes,
-    /// How long the client waits for the response, if its transport says so.
+    /// How long the client waits for the response, if its transport has a deadline.
     pub(super) limit: Option<Duration>,
 }
 
@@ -196,7 +196,7 @@ struct OpenPoll<R: Runtime> {
     deadline: Instant,
     sink: Rc<dyn ReplySink>,
     ticket: u64,
-    /// `None` once the client has been answered.
+    /// `None` once the response has been sent.
     slot: RefCell<Option<QuotaSlot>>,
     abandonment: Notify,
 }
@@ -235,7 +235,7 @@ impl<R: Runtime> OpenPoll<R> {
         self.finish(FrameKind::Error, failure.to_wire().encode_to_vec().into(), Some(failure));
     }
 
-    /// Answers the client, unless that has been done.
+    /// Sends the response, unless one has already been sent.
     fn finish(&self, kind: FrameKind, body: Bytes, failure: Option<&Failure>) {
         if self.slot.take().is_none() {
             return;

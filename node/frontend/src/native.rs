@@ -70,7 +70,7 @@ struct Session {
     peer: Option<Peer>,
     /// Set if the other end is a client that knows only slices.
     old_client: Option<Registration>,
-    /// What the reply to the current frame needs, until its responder takes it over.
+    /// The adaptation for the reply to the current frame, until its responder takes it over.
     adaptation: Cell<Option<Adaptation>>,
 }
 

@@ -10,7 +10,7 @@ use krita_node_api::range::query::ClientQuery;
 use krita_node_base::failure::Failure;
 use krita_proto::frame::FrameKind;
 
-/// A request for one page, which its caller may make.
+/// An authorized request for one page.
 #[derive(Clone)]
 pub enum RangeRequest {
     Query(Rc<ClientQuery>),

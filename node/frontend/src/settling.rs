@@ -3,7 +3,7 @@
 //!
 //! Only the coordinator records the outcome of an atomic batch. It is in the slice of the session, unless the request
 //! id has `coordinate_by_key`. The id does not reveal that key, so "not applied" is then certain only after every slice
-//! has said so.
+//! has confirmed it.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ pub(super) fn session_shard(id: &v1::RequestId, slice_count: u32) -> u32 {
 }
 
 /// Returns whether a write was applied; if not, it never will be. The request names a shard or a key of the write.
-/// `atomic` is whether the write was an atomic batch, if the client says so.
+/// `atomic` is whether the write was an atomic batch, if the client has specified that.
 pub(super) async fn settle<R: Runtime>(
     gateway: &Gateway<R>,
     caller: &Caller,

@@ -4,7 +4,7 @@
 //! slice appears as a shard that has the replicas of its owner. A command for a data shard is refused unless the ring
 //! is plain, because the number that the operator saw may be that of another shard.
 //!
-//! No slice is divided while these clients are connected; see `context::old_clients`.
+//! No slice is divided while these clients are connected; see [`MetaView::old_clients`].
 
 use std::rc::Rc;
 
@@ -56,7 +56,7 @@ pub(super) fn adapt_request(
     body: &mut Bytes,
 ) -> Result<Option<Adaptation>, Failure> {
     match kind {
-        // The ring may change before these are answered.
+        // The ring may change before the reply arrives, so these are adapted even if it is plain now.
         FrameKind::NodeStatus => Ok(Some(Adaptation::NodeStatus)),
         FrameKind::ClusterRead => Ok(Some(Adaptation::ClusterRead)),
         _ if ring.is_plain() => Ok(None),
@@ -144,7 +144,8 @@ fn changed_shard(change: Change) -> Option<u32> {
     }
 }
 
-/// `needed` are the nodes that every data shard's leader needs in addition.
+/// Expands each replica's row into one row per slice. `needed` is added to the needed nodes of every data shard's
+/// leader.
 fn rows_by_slice(ring: &Ring, needed: &[u32], replicas: Vec<v1::ShardStatus>) -> Vec<v1::ShardStatus> {
     let mut rows = Vec::new();
     for mut replica in replicas {

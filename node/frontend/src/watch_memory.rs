@@ -22,7 +22,7 @@ const SHORTAGE_DURATION: Duration = Duration::from_secs(2);
 /// The watches' part of a core's memory budget.
 pub(super) struct WatchMemory {
     budget: MemoryBudget,
-    /// When a single change last found no memory.
+    /// When a reservation for a single change last failed.
     short_at: Cell<Option<Instant>>,
 }
 

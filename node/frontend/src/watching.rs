@@ -62,7 +62,7 @@ struct Poller<R: Runtime> {
     caller: Caller,
     /// The next request.
     request: v1::Watch,
-    /// That of the previous reply.
+    /// The stage of the previous reply.
     stage: Stage,
     render: Render,
     /// Replaces a larger `changes_max` of the request while memory is scarce.
@@ -72,7 +72,7 @@ struct Poller<R: Runtime> {
 /// The fields of a `WatchReply` that can be read without decoding its changes.
 #[derive(prost::Message)]
 struct Progress {
-    /// Only their number.
+    /// The changes are only counted.
     #[prost(message, repeated, tag = "1")]
     changes: Vec<()>,
     #[prost(string, tag = "2")]

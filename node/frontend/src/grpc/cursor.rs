@@ -1,6 +1,8 @@
-//! The range of a scan, and the cursor that continues it: a version, a mark of the range, the scan's name, and the last
-//! key that was given. Any node takes it, at any time; what the shards hold under the name is bounded in time, and
-//! without it the scan goes on as of later entries.
+//! The range of a gRPC scan, and the cursor that resumes it.
+//!
+//! A cursor consists of a format version, a checksum of the range, the scan id, and the last key that was returned. Any
+//! node accepts it, at any time. The shards pin their views under the scan id for a limited time; after that, the scan
+//! continues from newer state.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use krita_node_base::failure::Failure;
@@ -10,10 +12,10 @@ use krita_proto::v1;
 
 use crate::scanning::{ScanName, ScanRange};
 
-/// First byte of a cursor.
+/// The first byte of a cursor.
 const VERSION: u8 = 2;
 
-/// Binds a cursor to the range that it came from.
+/// A checksum of a scan's bounds, which binds a cursor to its range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Mark([u8; 4]);
 
@@ -27,7 +29,7 @@ impl Mark {
         Self(mark.finalize().to_le_bytes())
     }
 
-    /// The cursor of what follows behind `last`.
+    /// The cursor that resumes the scan after the key `last`.
     pub(super) fn cursor_behind(self, scan_id: u64, last: &[u8]) -> Bytes {
         let mut cursor = BytesMut::with_capacity(1 + self.0.len() + 8 + last.len());
         cursor.put_u8(VERSION);
@@ -38,7 +40,7 @@ impl Mark {
     }
 }
 
-/// What is to be scanned, and the mark for cursors into it. A scan that no cursor names gets the name `new_id`.
+/// Returns the range to scan, and the checksum for its cursors. A scan without a cursor gets the id `new_id`.
 pub(super) fn range(scan: &v1::KeyScan, new_id: u64) -> Result<(ScanRange, Mark), Failure> {
     for bound in [&scan.start, &scan.end, &scan.prefix] {
         if bound.len() > KEY_BYTES_MAX + 1 {
@@ -53,7 +55,8 @@ pub(super) fn range(scan: &v1::KeyScan, new_id: u64) -> Result<(ScanRange, Mark)
         (false, true) => scan.end.clone(),
         (false, false) => scan.end.clone().min(prefix_end),
     };
-    // A stream without a limit runs through: what has ended need not be held. One that breaks off has lost that.
+    // A stream without a limit runs to the end, so finished shards need not stay pinned. If it is interrupted, it
+    // resumes on newer views of those shards.
     let mut name = ScanName { id: new_id, is_resumed: false, keeps: scan.limit > 0 };
     if !scan.cursor.is_empty() {
         let (scan_id, last) = parse(&scan.cursor, mark)?;

@@ -16,14 +16,14 @@ use super::status::Status;
 use crate::scanning::{Page, PageSize, Scanner};
 use crate::{batching, settling, slice_view};
 
-/// Items of a page that the caller does not limit, and most that it may ask for.
+/// The default and the maximum number of items in a page.
 const PAGE_ITEMS_DEFAULT: usize = 500;
 const PAGE_ITEMS_MAX: usize = 10_000;
 
 /// A page ends at this many bytes; a single item may exceed it.
 const PAGE_BYTES_MAX: usize = 256 * 1024;
 
-/// A method whose messages are those of the native protocol: they pass as they are.
+/// Serves a method whose messages are those of the native protocol, and passes them through unchanged.
 pub(super) async fn native<R: Runtime>(
     call: &Call<R>,
     kind: FrameKind,
@@ -117,7 +117,7 @@ pub(super) async fn renew<R: Runtime>(
     .await
 }
 
-/// A method whose message is one write. `into_parts` returns its operation, its request id and its timeout.
+/// Serves a method whose message is one write. `into_parts` returns its operation, its request id and its timeout.
 async fn write<R: Runtime, M: prost::Message + Default>(
     call: &Call<R>,
     body: IncomingBody,
@@ -130,7 +130,7 @@ async fn write<R: Runtime, M: prost::Message + Default>(
     Ok(unary(frame(&reply)))
 }
 
-/// How a write ended whose outcome is unknown.
+/// Resolves the unknown outcome of a write.
 pub(super) async fn settle<R: Runtime>(
     call: &Call<R>,
     body: IncomingBody,
@@ -141,7 +141,7 @@ pub(super) async fn settle<R: Runtime>(
     Ok(unary(frame(&reply)))
 }
 
-/// Many operations on any keys.
+/// Executes a batch of operations on any keys.
 pub(super) async fn batch<R: Runtime>(
     call: &Call<R>,
     body: IncomingBody,
@@ -157,20 +157,20 @@ pub(super) async fn batch<R: Runtime>(
     Ok(response)
 }
 
-/// A running scan and what it still owes.
+/// The state of a scan whose pages are being streamed.
 struct Stream<R: Runtime> {
     call: Call<R>,
     scanner: Scanner<R>,
     mark: Mark,
     scan_id: u64,
     size: PageSize,
-    /// Items that may still be sent.
+    /// How many more items the request's limit allows.
     left: u64,
-    /// Where the next page begins, and where the last one ends.
+    /// The start of the next page, and the end of the range.
     bounds: (Bytes, Bytes),
 }
 
-/// Keys in order over all shards.
+/// Streams the keys of a range from all shards, in order.
 pub(super) async fn scan<R: Runtime>(
     call: Call<R>,
     body: IncomingBody,
@@ -188,7 +188,7 @@ pub(super) async fn scan<R: Runtime>(
     let scanner = Scanner::new(&call.gateway, caller, range)?;
     let size = PageSize { items_max, bytes_max: PAGE_BYTES_MAX };
     let mut stream = Stream { call, scanner, mark, scan_id, size, left, bounds };
-    // The first page before the answer begins: what refuses the whole scan shall be its only status.
+    // The first page is read before the response starts, so that a rejected scan gets a trailers-only response.
     let first = stream.next().await?;
     let (sender, body) = OutgoingBody::channel();
     let runtime = stream.call.gateway.runtime().clone();
@@ -204,14 +204,14 @@ impl<R: Runtime> Stream<R> {
         let left = self.call.left();
         let next = self.scanner.next_page(size);
         let page = match left {
-            // Nothing of it is file I/O: the pages are read by tasks of their shards.
+            // Dropping this future is safe: it does no file I/O, because the shards' own tasks read the pages.
             Some(left) => timeout(&runtime, left, next).await.unwrap_or_else(|_| Err(Failure::deadline()))?,
             None => next.await?,
         };
         Ok(page)
     }
 
-    /// Sends page after page, and the status at the end. Ends early if nobody listens any more.
+    /// Sends all pages, and then the status. Stops early if the client has disconnected.
     async fn send_all(mut self, first: Page, mut sender: BodySender) {
         let mut page = first;
         let trailers = loop {

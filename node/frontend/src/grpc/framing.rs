@@ -1,5 +1,6 @@
-//! gRPC over HTTP/2 as its project specifies it (https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md): a
-//! message is a flag, a length of four bytes in network order, and the message; a deadline is a header.
+//! The framing of gRPC over HTTP/2 (<https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md>).
+//!
+//! Each message has a prefix: a compression flag and a four-byte big-endian length. The deadline is a header.
 
 use std::io::Read;
 use std::time::Duration;
@@ -17,19 +18,19 @@ use prost::Message;
 use super::status::Status;
 use super::{CONTENT_TYPE, Call};
 
-/// Flag and length.
+/// The size of the flag and the length.
 const PREFIX_BYTES: usize = 5;
 
-/// Longest deadline that is kept; a longer one is as good as none.
+/// A longer timeout is treated as no timeout.
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 
 const MESSAGE_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
-/// Bytes that are decompressed before others have their turn.
+/// How many bytes are decompressed before the task yields.
 const SLICE_BYTES: usize = 64 * 1024;
 
-/// How the messages of a request that say that they are compressed are.
+/// The compression of those messages of a request whose compression flag is set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Encoding {
     Identity,
@@ -37,7 +38,7 @@ pub(super) enum Encoding {
 }
 
 impl Encoding {
-    /// What the headers say.
+    /// Parses the `grpc-encoding` header.
     pub(super) fn of(headers: &HeaderMap) -> Result<Self, Status> {
         match headers.get(MESSAGE_ENCODING) {
             None => Ok(Self::Identity),
@@ -66,7 +67,7 @@ pub(super) fn require_protobuf(headers: &HeaderMap) -> Result<(), Status> {
     }
 }
 
-/// The caller's patience: `grpc-timeout`, up to eight digits and a unit.
+/// Parses the `grpc-timeout` header: up to eight digits and a unit.
 pub(super) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
     let Some(value) = headers.get(TIMEOUT) else { return Ok(None) };
     let invalid =
@@ -87,7 +88,7 @@ pub(super) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
     Ok((timeout <= TIMEOUT_MAX).then_some(timeout))
 }
 
-/// Takes the messages out of a request's body, one after the other.
+/// Reads the messages of a request body one at a time.
 pub(super) struct Messages {
     encoding: Encoding,
     body: IncomingBody,
@@ -123,7 +124,7 @@ impl Messages {
     }
 }
 
-/// The only message of a request, decoded by nobody yet.
+/// Reads a body that must contain exactly one message, and returns that message without decoding it.
 pub(super) async fn only_message<R: Runtime>(
     call: &Call<R>,
     body: IncomingBody,
@@ -139,7 +140,7 @@ pub(super) async fn only_message<R: Runtime>(
     prefix.read(call.gateway.runtime(), call.encoding, received, bytes_max, call.gateway.memory()).await
 }
 
-/// The only message of a request.
+/// Reads and decodes a body that must contain exactly one message.
 pub(super) async fn only<R: Runtime, M: Message + Default>(
     call: &Call<R>,
     body: IncomingBody,
@@ -149,7 +150,7 @@ pub(super) async fn only<R: Runtime, M: Message + Default>(
     M::decode(message).map_err(|error| Failure::invalid(format!("cannot decode the request: {error}")).into())
 }
 
-/// What stands before a message.
+/// The prefix of a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Prefix {
     is_compressed: bool,
@@ -157,7 +158,7 @@ struct Prefix {
 }
 
 impl Prefix {
-    /// The prefix, once it is whole.
+    /// Parses and validates the prefix. `None`: it has not been received completely.
     fn of(received: &[u8], bytes_max: usize) -> Result<Option<Self>, Status> {
         let Some((prefix, _)) = received.split_first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
         let [flag, length @ ..] = *prefix;
@@ -173,7 +174,7 @@ impl Prefix {
         Ok(Some(Self { is_compressed: flag == 1, length }))
     }
 
-    /// The message as its sender meant it.
+    /// Returns the message, decompressed if necessary.
     async fn read<R: Runtime>(
         self,
         runtime: &R,
@@ -193,7 +194,7 @@ impl Prefix {
     }
 }
 
-/// What gzip made smaller, as long as it is not longer than a message may be and the core has room for it.
+/// Decompresses a message. Fails if the result exceeds `bytes_max` or the core's memory budget.
 async fn decompressed<R: Runtime>(
     runtime: &R,
     message: &[u8],
@@ -245,7 +246,7 @@ fn body_failure(error: BodyError) -> Status {
     Failure::new(code, error.to_string()).into()
 }
 
-/// An encoded message with its prefix.
+/// Adds the prefix to an encoded message.
 pub(super) fn framed(message: &[u8]) -> Bytes {
     let mut framed = BytesMut::with_capacity(PREFIX_BYTES + message.len());
     put_prefix(&mut framed, message.len());
@@ -253,26 +254,26 @@ pub(super) fn framed(message: &[u8]) -> Bytes {
     framed.freeze()
 }
 
-/// A message with its prefix.
+/// Encodes a message with its prefix.
 pub(super) fn frame<M: Message>(message: &M) -> Bytes {
     let length = message.encoded_len();
     let mut framed = BytesMut::with_capacity(PREFIX_BYTES + length);
     put_prefix(&mut framed, length);
-    message.encode(&mut framed).expect("a growing buffer takes every message");
+    message.encode(&mut framed).expect("the buffer grows as needed");
     framed.freeze()
 }
 
 fn put_prefix(framed: &mut BytesMut, length: usize) {
     framed.put_u8(0);
-    framed.put_u32(u32::try_from(length).expect("answers are bounded far below 4 GiB"));
+    framed.put_u32(u32::try_from(length).expect("a response is far smaller than 4 GiB"));
 }
 
-/// The answer of a call that went well, of one message.
+/// A successful response with one message.
 pub(super) fn unary(framed: Bytes) -> Response<OutgoingBody> {
     with_body(OutgoingBody::with_trailers(framed, Status::ok_trailers()))
 }
 
-/// The answer whose messages and status come in the body.
+/// A response whose body carries the messages and the status.
 pub(super) fn with_body(body: OutgoingBody) -> Response<OutgoingBody> {
     let mut response = Response::new(body);
     *response.status_mut() = StatusCode::OK;
@@ -298,7 +299,7 @@ mod tests {
         assert_eq!(read("99999999n"), Ok(Some(Duration::from_nanos(99_999_999))));
         assert_eq!(read("20m"), Ok(Some(Duration::from_millis(20))));
         assert_eq!(read("5u"), Ok(Some(Duration::from_micros(5))));
-        assert_eq!(read("99999999H"), Ok(None), "as good as none");
+        assert_eq!(read("99999999H"), Ok(None), "a very long timeout is ignored");
         for bad in ["", "5", "S", "-1S", "+1S", "1s", "123456789m", "1 S", "1.5S"] {
             assert_eq!(read(bad), Err(3), "{bad}");
         }

@@ -14,17 +14,18 @@ use super::framing::{frame, only, unary, with_body};
 use super::status::Status;
 use super::{Call, KRITA_SERVICE};
 
-/// How often a watch looks whether the node stops, and every how many times at its state too.
+/// How often a watch checks whether the node is shutting down.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
+/// A watch checks readiness once in this many intervals.
 const STATE_EVERY: u32 = 4;
 
-/// Longest request, in bytes: the name of a service.
+/// The maximum size of a request, which holds only a service name.
 const REQUEST_BYTES_MAX: usize = 4 * 1024;
 
-/// The services that have a state.
+/// The services whose health can be checked. The empty name means the whole server.
 const SERVICES: [&str; 2] = ["", KRITA_SERVICE];
 
-/// `Check`: the state now.
+/// `Check`: returns the current status.
 pub(super) async fn check<R: Runtime>(
     call: &Call<R>,
     body: IncomingBody,
@@ -37,7 +38,7 @@ pub(super) async fn check<R: Runtime>(
     Ok(unary(frame(&HealthCheckResponse { status })))
 }
 
-/// `Watch`: the state now and at each change, until the caller has enough or the node stops.
+/// `Watch`: sends the current status and each change, until the client cancels or the node shuts down.
 pub(super) async fn watch<R: Runtime>(
     call: Call<R>,
     body: IncomingBody,

@@ -1,11 +1,11 @@
-//! The gRPC face of a node: `krita.v1.Krita`, health checking and reflection, over HTTP/2.
+//! The gRPC front end: `krita.v1.Krita`, health checking and reflection, over HTTP/2. Every core serves it.
 //!
-//! The messages are those of the native protocol, so a request's bytes go to the node as they came and its answer's
-//! bytes leave as they are: `data`. A batch and a scan over all shards have messages of their own; `batching` and
-//! `scanning` stand behind them. `framing` knows gRPC's prefix and headers, `status` how a failure looks.
+//! Most methods use the messages of the native protocol, so `data` passes their requests and responses through
+//! unchanged. Batches and scans across shards have their own messages, which `batching` and `scanning` execute.
+//! `framing` handles the message prefix and the headers, and `status` encodes errors.
 //!
-//! Requests may be compressed by gzip, as some clients do without being asked; answers are not. What is deliberately
-//! absent: any logic of data.
+//! Requests may be compressed with gzip, which some clients do by default. Responses are never compressed. This module
+//! only translates the protocol, and contains no database logic.
 
 mod cursor;
 mod data;
@@ -40,13 +40,13 @@ use crate::idempotency;
 /// The name of Krita's own service.
 const KRITA_SERVICE: &str = "krita.v1.Krita";
 
-/// How a gRPC request is told from any other.
+/// The content type that identifies a gRPC request.
 pub(crate) const CONTENT_TYPE: &str = "application/grpc";
 
-/// Longest time that is left for an answer to arrive before a deadline.
+/// The maximum time before a deadline that is reserved for the response to reach the client.
 const ON_THE_WAY: Duration = Duration::from_millis(50);
 
-/// What a call has beside its messages.
+/// The context of one call: everything except its messages.
 struct Call<R: Runtime> {
     gateway: Rc<Gateway<R>>,
     headers: HeaderMap,
@@ -58,7 +58,7 @@ struct Call<R: Runtime> {
 }
 
 impl<R: Runtime> Call<R> {
-    /// Who calls.
+    /// Authenticates the client, and attaches its idempotency key.
     async fn admit(&self) -> Result<Caller, Status> {
         if self.origin.is_surplus {
             return Err(too_many_connections().into());
@@ -69,8 +69,8 @@ impl<R: Runtime> Call<R> {
         Ok(idempotency::attach_key(&self.gateway, caller, &self.headers)?)
     }
 
-    /// How long the caller still waits, less the time for an answer to get there: otherwise its own library would end
-    /// the call, and nobody could say what became of a write.
+    /// The time until the deadline, minus a margin for the response to arrive. Without the margin, the client's library
+    /// would cancel the call first, and the client would not learn the outcome of a write.
     fn left(&self) -> Option<Duration> {
         let left = self.deadline?.since(self.gateway.runtime().now());
         Some(left - (left / 10).min(ON_THE_WAY))
@@ -97,18 +97,18 @@ pub(crate) fn is_long_poll(path: &str) -> bool {
     )
 }
 
-/// The answer to a call that failed.
+/// The response to a call that has failed.
 pub(crate) fn refused(failure: Failure) -> Response<OutgoingBody> {
     Status::from(failure).trailers_only()
 }
 
-/// Answers one gRPC request.
+/// Serves one gRPC request.
 pub(crate) async fn serve<R: Runtime>(
     gateway: Rc<Gateway<R>>,
     request: Request<IncomingBody>,
 ) -> Response<OutgoingBody> {
     let (head, body) = request.into_parts();
-    // Whoever does not speak gRPC's HTTP cannot read its statuses either.
+    // A client that does not use POST over HTTP/2 cannot read a gRPC status, so it gets an HTTP status.
     if head.version != Version::HTTP_2 {
         return plain(StatusCode::HTTP_VERSION_NOT_SUPPORTED);
     }

@@ -1,5 +1,5 @@
-//! Server reflection: what services there are and what their messages look like, from the descriptors of the published
-//! .proto files. Anyone may ask: the files are public.
+//! gRPC server reflection: lists the services and describes their messages, from the descriptors of the published
+//! `.proto` files. It needs no token, because those files are public.
 
 use bytes::Bytes;
 use krita_net::http::{BodySender, IncomingBody, OutgoingBody, Response};
@@ -18,13 +18,13 @@ use super::Call;
 use super::framing::{Messages, frame, with_body};
 use super::status::Status;
 
-/// Longest question, in bytes.
+/// The maximum size of one request.
 const REQUEST_BYTES_MAX: usize = 4 * 1024;
 
-/// Most questions of one stream.
+/// The maximum number of requests on one stream.
 const REQUESTS_MAX: usize = 1_000;
 
-/// Answers each question of the stream in turn.
+/// Responds to each request of the stream in turn.
 pub(super) fn answer<R: Runtime>(
     call: Call<R>,
     body: IncomingBody,
@@ -64,14 +64,14 @@ async fn answer_all<R: Runtime>(runtime: &R, mut messages: Messages, mut sender:
     sender.finish(Some(Status::from(failure).trailers()));
 }
 
-/// One file, as it was compiled, and the names that it declares.
+/// The compiled descriptor of one file, and the names that it declares.
 struct File {
     encoded: Bytes,
     descriptor: FileDescriptor,
     symbols: Vec<String>,
 }
 
-/// All files, each after those that it imports.
+/// All files, each after its imports.
 struct Files(Vec<File>);
 
 impl Files {
@@ -96,7 +96,7 @@ impl Files {
             Some(Asked::FileByFilename(name)) => self.file(|file| file.descriptor.name == *name),
             Some(Asked::FileContainingSymbol(symbol)) => self.file(|file| file.symbols.contains(symbol)),
             Some(Asked::ListServices(_)) => Some(self.services()),
-            // Nothing here has extensions.
+            // Krita's files declare no extensions.
             Some(Asked::FileContainingExtension(_) | Asked::AllExtensionNumbersOfType(_)) | None => None,
         };
         let answer = found.unwrap_or_else(|| {
@@ -113,7 +113,7 @@ impl Files {
         }
     }
 
-    /// The file and all that it imports, itself first.
+    /// Returns the first matching file, followed by its transitive imports.
     fn file(&self, is_wanted: impl Fn(&File) -> bool) -> Option<Answer> {
         let mut wanted = vec![self.0.iter().find(|file| is_wanted(file))?];
         let mut looked_at = 0;
@@ -140,14 +140,14 @@ impl Files {
     }
 }
 
-/// google.protobuf.FileDescriptorSet, its files left as they are.
+/// google.protobuf.FileDescriptorSet, with its files still encoded.
 #[derive(Clone, PartialEq, prost::Message)]
 struct FileSet {
     #[prost(bytes = "bytes", repeated, tag = "1")]
     file: Vec<Bytes>,
 }
 
-/// What reflection needs of google.protobuf.FileDescriptorProto.
+/// The fields of google.protobuf.FileDescriptorProto that reflection needs.
 #[derive(Clone, PartialEq, prost::Message)]
 struct FileDescriptor {
     #[prost(string, tag = "1")]

@@ -1,6 +1,8 @@
-//! How a gRPC call ends: a code and a message in trailers, and what Krita knows of a failure in
-//! `grpc-status-details-bin`, as google.rpc.Status with three kinds of details: krita.v1.Error (all of it),
-//! google.rpc.ErrorInfo (name, number and what to do) and google.rpc.RetryInfo (when to come back).
+//! Encodes the status of a gRPC call as trailers.
+//!
+//! Besides the code and the message, a Krita error has `grpc-status-details-bin`: a google.rpc.Status with the details
+//! krita.v1.Error (the complete error), google.rpc.ErrorInfo (name, number and advice) and google.rpc.RetryInfo (when
+//! to retry).
 
 use std::collections::BTreeMap;
 
@@ -18,23 +20,23 @@ const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 const DETAILS: HeaderName = HeaderName::from_static("grpc-status-details-bin");
 const ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
 
-/// Codes of gRPC that no error of Krita has.
+/// The gRPC status codes that no Krita error maps to.
 const CODE_OK: &str = "0";
 const CODE_NOT_FOUND: u8 = 5;
 const CODE_UNIMPLEMENTED: u8 = 12;
 
-/// Longest message that goes into a header, in bytes; whole, it is in the details.
+/// Longer messages are truncated, both in `grpc-message` and in the details.
 const MESSAGE_BYTES_MAX: usize = 1024;
 
 /// The domain of the names in google.rpc.ErrorInfo.
 const DOMAIN: &str = "krita";
 
-/// How a call ends that does not end well.
+/// The status of a failed call.
 #[derive(Debug)]
 pub(super) struct Status {
     code: u8,
     message: String,
-    /// What Krita says of it; none for what is gRPC's own.
+    /// `None` for an error of gRPC itself, such as an unknown method.
     failure: Option<Failure>,
 }
 
@@ -45,34 +47,34 @@ impl From<Failure> for Status {
 }
 
 impl Status {
-    /// There is no such method, or no such encoding.
+    /// The method or the encoding is not supported.
     pub(super) fn unimplemented(message: impl Into<String>) -> Self {
         Self { code: CODE_UNIMPLEMENTED, message: message.into(), failure: None }
     }
 
-    /// There is no such service.
+    /// The service, file or symbol does not exist.
     pub(super) fn not_found(message: impl Into<String>) -> Self {
         Self { code: CODE_NOT_FOUND, message: message.into(), failure: None }
     }
 
-    /// The number of gRPC.
+    /// The gRPC status code.
     pub(super) fn code(&self) -> u8 {
         self.code
     }
 
-    /// The text for people.
+    /// The human-readable message.
     pub(super) fn message(&self) -> &str {
         &self.message
     }
 
-    /// The trailers of a call that went well.
+    /// The trailers of a successful call.
     pub(super) fn ok_trailers() -> HeaderMap {
         let mut trailers = HeaderMap::with_capacity(1);
         trailers.insert(STATUS, HeaderValue::from_static(CODE_OK));
         trailers
     }
 
-    /// The trailers of a call that began to answer and failed then.
+    /// The trailers of a call that failed after its response had started.
     pub(super) fn trailers(&self) -> HeaderMap {
         let mut trailers = HeaderMap::new();
         trailers.insert(STATUS, HeaderValue::from(u16::from(self.code)));
@@ -90,7 +92,7 @@ impl Status {
         trailers
     }
 
-    /// The whole answer of a call that failed before it answered anything.
+    /// The complete response to a call that failed before it sent a message.
     pub(super) fn trailers_only(&self) -> Response<OutgoingBody> {
         let mut response = framing::with_body(OutgoingBody::empty());
         response.headers_mut().extend(self.trailers());
@@ -98,7 +100,7 @@ impl Status {
     }
 }
 
-/// As the specification wants it: printable ASCII as it is, the rest, and the percent sign, as `%XX`.
+/// Encodes `grpc-message` as specified: the percent sign and every byte that is not printable ASCII become `%XX`.
 fn percent_encoded(message: &str) -> String {
     const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
     let mut encoded = String::new();
@@ -121,7 +123,7 @@ fn details(code: u8, failure: &Failure) -> Vec<u8> {
         metadata.insert("idempotency_key_reused".to_owned(), "true".to_owned());
     }
     let info = ErrorInfo { reason: row.name.to_owned(), domain: DOMAIN.to_owned(), metadata };
-    // What does not fit a header is cut: the message is for people.
+    // The message must fit in a header. Programs do not parse it, so truncating it is safe.
     let mut error = failure.to_wire();
     if error.message.len() > MESSAGE_BYTES_MAX {
         let end = (0..=MESSAGE_BYTES_MAX).rev().find(|end| error.message.is_char_boundary(*end));

@@ -10,7 +10,7 @@ use super::framing::{self, framed, only};
 use super::status::Status;
 use crate::watching::{End, WatchStream};
 
-/// The longest bounds and the longest cursor fit.
+/// Large enough for the longest bounds and the longest cursor.
 const REQUEST_BYTES_MAX: usize = 32 << 10;
 
 pub(super) async fn watch<R: Runtime>(

@@ -41,7 +41,7 @@ pub(super) struct Prepared {
     pub(super) limit: Option<Duration>,
 }
 
-/// What a write has besides its operations.
+/// The fields of a write that its receipt and its claim depend on.
 struct Summary {
     /// Covers everything that a retry must repeat.
     digest: u64,
@@ -88,7 +88,7 @@ pub(super) async fn prepare<R: Runtime>(
     };
     claimed.inspect_err(|failure| gateway.auditor().record_request(&caller, kind, &body, Some(failure)))?;
     let limit = match LongPoll::has_kind(kind) {
-        // Its wait is not part of its timeout.
+        // The time that a long poll waits does not count against its timeout.
         true => limit.map(|limit| limit.saturating_sub(gateway.runtime().now().since(began))),
         false => Some(deadline.left(gateway.runtime())?),
     };

@@ -1,4 +1,4 @@
-//! Derives from an [`Overview`] what is wrong with the cluster and what to do about it. Pure functions.
+//! Diagnoses the cluster's problems from an [`Overview`], and recommends what to do about them. Pure functions.
 
 use std::collections::BTreeSet;
 

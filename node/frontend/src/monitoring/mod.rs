@@ -5,7 +5,7 @@
 //! |---|---|
 //! | [`probes`] | requests the members' status in the background, and remembers their last reports |
 //! | [`overview`] | combines those reports with the local copy of the metadata |
-//! | [`diagnosis`] | derives what is wrong, and what to do about it |
+//! | [`diagnosis`] | derives the problems, with advice for each |
 
 pub(super) mod diagnosis;
 pub(super) mod overview;

@@ -1,4 +1,4 @@
-//! Roles and tokens, as `kritactl role` and `kritactl token` have them.
+//! The handlers for roles and tokens, which do what `kritactl role` and `kritactl token` do.
 
 use std::rc::Rc;
 
@@ -29,7 +29,7 @@ pub(crate) async fn roles<R: Runtime>(
     Ok(answer::json(StatusCode::OK, &Roles::from_wire(&state)))
 }
 
-/// What is named must be there: 404 otherwise.
+/// Fails with 404 unless all of these roles exist.
 async fn find_roles<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,

@@ -1,4 +1,4 @@
-//! The rows of the table of routes that are about roles and tokens.
+//! The rows of the route table for roles and tokens.
 
 use super::bodies::access::{RoleBody, Roles, RotationBody, Secret, TokenBody, Tokens};
 use super::management_routes::{CHANGED, CLUSTER, DRAIN};

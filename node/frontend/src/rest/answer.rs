@@ -1,17 +1,17 @@
-//! The forms in which answers leave: JSON, bytes, and the headers that all of them share.
+//! Builds REST responses: JSON or raw bytes, with the headers that all responses share.
 
 use bytes::Bytes;
 use krita_net::http::{HeaderMap, HeaderValue, OutgoingBody, Response, StatusCode, header};
 use krita_runtime::Runtime;
 use serde::Serialize;
 
-/// The media types that REST speaks.
+/// The media types of the REST API.
 pub(crate) const JSON: &str = "application/json";
 pub(crate) const BYTES: &str = "application/octet-stream";
 pub(crate) const NDJSON: &str = "application/x-ndjson";
 pub(crate) const EVENT_STREAM: &str = "text/event-stream";
 
-/// How many bytes of a long response are written without a pause, or sent together.
+/// How many bytes of a long response are written before the task yields, or are sent as one chunk.
 pub(crate) const PIECE_BYTES: usize = 32 * 1024;
 
 /// The JSON text of a page up to its first item.
@@ -25,7 +25,7 @@ pub(crate) fn json<T: Serialize>(status: StatusCode, body: &T) -> Response<Outgo
 }
 
 /// A page as JSON: `envelope`, whose first field is an empty `items`, with these items. A large page is written in
-/// pieces, so that other tasks have their turn.
+/// chunks, and the task yields between them.
 pub(crate) async fn page<R: Runtime>(
     runtime: &R,
     envelope: &impl Serialize,
@@ -62,7 +62,7 @@ pub(crate) fn write_json<T: Serialize>(out: &mut Vec<u8>, value: &T) {
         .expect("bodies have only string keys, and writing to memory cannot fail");
 }
 
-/// An answer whose length is known, and said also where only the head is asked for.
+/// A response with `Content-Length`, which is set explicitly so that the response to a HEAD request has it too.
 pub(crate) fn bytes(status: StatusCode, media_type: &'static str, body: Bytes) -> Response<OutgoingBody> {
     let length = HeaderValue::from(body.len());
     let mut response = with_body(status, media_type, OutgoingBody::full(body));
@@ -70,7 +70,7 @@ pub(crate) fn bytes(status: StatusCode, media_type: &'static str, body: Bytes) -
     response
 }
 
-/// An answer with a body of a type.
+/// A response with a body of this media type.
 pub(crate) fn with_body(
     status: StatusCode,
     media_type: &'static str,
@@ -80,30 +80,30 @@ pub(crate) fn with_body(
     *response.status_mut() = status;
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
-    // What is stored here is nobody's to keep on the way, nor to be taken for a page.
+    // Proxies must not cache stored values, and browsers must not interpret them as HTML.
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
 }
 
-/// 204.
+/// A response with status 204.
 pub(crate) fn no_content() -> Response<OutgoingBody> {
     let mut response = Response::new(OutgoingBody::empty());
     *response.status_mut() = StatusCode::NO_CONTENT;
     response
 }
 
-/// Says that no quorum confirmed an answer, and up to which log entry of its shard it is.
+/// Marks a response as not confirmed by a quorum, and adds the log index that it reflects.
 pub(crate) fn mark_stale(headers: &mut HeaderMap, applied_index: u64) {
     headers.insert("krita-stale", HeaderValue::from_static("true"));
     headers.insert("krita-applied-index", HeaderValue::from(applied_index));
 }
 
-/// A version as an entity tag.
+/// Formats a version as an entity tag.
 pub(crate) fn etag(version: u64) -> HeaderValue {
     let mut tag = String::with_capacity(22);
     tag.push('"');
     tag.push_str(&version.to_string());
     tag.push('"');
-    HeaderValue::from_str(&tag).expect("digits in quotes are a header's value")
+    HeaderValue::from_str(&tag).expect("quoted digits are a valid header value")
 }

@@ -1,5 +1,5 @@
-//! What changes who is where, and the jobs that do it: as `kritactl` has it, for programs. Every node takes these; the
-//! leader of shard 0 carries them out.
+//! The handlers for admin commands that change members, placement and settings, and for their jobs. They do what
+//! `kritactl` does. Any node accepts these requests, and the leader of shard 0 executes them.
 
 use std::num::{NonZeroU32, NonZeroU64};
 use std::rc::Rc;
@@ -27,7 +27,7 @@ use super::refusal::Refusal;
 use super::{Call, answer, shard_numbers};
 use crate::gateway::Gateway;
 
-/// Longest body of a change, in bytes.
+/// The maximum size of a request body.
 const BODY_BYTES_MAX: usize = 64 << 10;
 
 /// `POST /v1/nodes/{node}/drain`, `/decommission` and `/call-back`.
@@ -208,7 +208,7 @@ pub(crate) async fn parse<T: DeserializeOwned>(
     parse_json(call, body, BODY_BYTES_MAX).await
 }
 
-/// The cluster's own state, without its shards.
+/// Reads the cluster's metadata from shard 0, without the shard map.
 pub(crate) async fn state<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,

@@ -148,7 +148,7 @@ async fn forward<R: Runtime>(
         Ok(reply) => reply.compaction.ok_or_else(too_old),
         Err(RequestError::Refused(error)) => {
             let failure = Failure::from_wire(*error);
-            // A node that knows the request never finds it invalid.
+            // A node that supports this command never rejects it as invalid.
             Err(if failure.code == ErrorCode::InvalidArgument { too_old() } else { failure })
         }
         Err(error) => Err(Failure::unavailable(format!("cannot reach {node}: {error}"))),

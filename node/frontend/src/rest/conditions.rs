@@ -1,5 +1,5 @@
-//! What the headers of a request ask for: conditions on versions, the form of the answer, the form of the body, and
-//! the request id that makes a retry apply once.
+//! Parses request headers: conditions on versions, content negotiation, the body's type and encoding, and the request
+//! id that deduplicates retries.
 
 use krita_net::http::{HeaderMap, StatusCode, header};
 use krita_node_api::request::condition::VERSION_NEVER;
@@ -59,14 +59,14 @@ fn condition(kind: Kind) -> Option<v1::Condition> {
     Some(v1::Condition { condition: Some(kind) })
 }
 
-/// What a read's conditions say of the version that was found (0 = absent).
+/// The result of evaluating a read's conditions against the key's version (0 if the key does not exist).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ReadVerdict {
-    /// Answer in full.
+    /// Send the normal response.
     Answer,
-    /// 304: the caller has this version.
+    /// 304: the client already has this version.
     NotModified,
-    /// 412: the caller wants another version.
+    /// 412: the client requires another version.
     Failed,
 }
 
@@ -77,7 +77,7 @@ pub(crate) struct ReadConditions {
     must_not_match: Option<Tags>,
 }
 
-/// What a caller has. Tags that are no version here match nothing, and so are not kept.
+/// The entity tags of a header. Tags that are not versions can match nothing, so they are dropped.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Tags {
     Any,
@@ -90,12 +90,12 @@ enum Tags {
 enum Comparison {
     /// A weak tag matches nothing.
     Strong,
-    /// A weak tag is as good as any: proxies that compress answers make tags weak.
+    /// A weak tag matches like a strong one. Proxies that compress responses make tags weak.
     Weak,
 }
 
 impl Tags {
-    /// The tags of all lines of a header; `None` if it has none.
+    /// Parses all lines of a header. `None`: the header is absent.
     fn of(headers: &HeaderMap, name: &str, comparison: Comparison) -> Result<Option<Self>, Refusal> {
         if !headers.contains_key(name) {
             return Ok(None);
@@ -123,8 +123,8 @@ impl Tags {
     }
 }
 
-/// Adds the versions that a list of tags names; `None` if it is no such list. A tag may have commas in it, and a place
-/// of the list may be empty.
+/// Appends the versions in a list of entity tags. `None`: the list is malformed. A tag may contain commas, and a list
+/// element may be empty.
 fn read_tags(mut rest: &[u8], comparison: Comparison, versions: &mut Vec<u64>) -> Option<()> {
     loop {
         rest = rest.trim_ascii_start();
@@ -142,7 +142,7 @@ fn read_tags(mut rest: &[u8], comparison: Comparison, versions: &mut Vec<u64>) -
         if !(rest.is_empty() || rest.starts_with(b",")) {
             return None;
         }
-        // Tags are compared letter by letter, and a version has no zero in front.
+        // Tags are compared as strings, and a version has no leading zero.
         let text = std::str::from_utf8(&quoted[..end]).ok().filter(|text| !text.starts_with('0'));
         if weak.is_none() || comparison == Comparison::Weak {
             versions.extend(text.and_then(number));
@@ -151,7 +151,7 @@ fn read_tags(mut rest: &[u8], comparison: Comparison, versions: &mut Vec<u64>) -
 }
 
 impl ReadConditions {
-    /// The conditions that the headers state.
+    /// Parses `If-Match` and `If-None-Match`.
     pub(crate) fn of(headers: &HeaderMap) -> Result<Self, Refusal> {
         Ok(Self {
             must_match: Tags::of(headers, "if-match", Comparison::Strong)?,
@@ -159,7 +159,7 @@ impl ReadConditions {
         })
     }
 
-    /// In the order of RFC 9110, section 13.2.2.
+    /// Evaluates the conditions in the order of RFC 9110, section 13.2.2.
     pub(crate) fn judge(&self, version: u64) -> ReadVerdict {
         if self.must_match.as_ref().is_some_and(|tags| !tags.match_version(version)) {
             return ReadVerdict::Failed;
@@ -171,7 +171,7 @@ impl ReadConditions {
     }
 }
 
-/// A header that may be given once, as text.
+/// The text of a header that must not be repeated.
 fn single<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>, Refusal> {
     let mut values = headers.get_all(name).iter();
     let Some(value) = values.next() else { return Ok(None) };
@@ -183,9 +183,9 @@ fn single<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>, Ref
     Ok(Some(text.trim()))
 }
 
-/// The request id of a write, so that a retry applies once: the native protocol's, field by field,
-/// `session=1f00aa…, sequence=1, lowest_unacknowledged=1, register_until_ms=1700000000000`, the session in hexadecimal
-/// digits. The last two may be left out: they are 1 and 0 then.
+/// Parses the request id of a write, which deduplicates its retries. It has the fields of the native protocol:
+/// `session=1f00aa…, sequence=1, lowest_unacknowledged=1, register_until_ms=1700000000000`. The session is hexadecimal.
+/// The last two fields are optional, and default to 1 and 0.
 pub(crate) fn request_id(headers: &HeaderMap) -> Result<Option<v1::RequestId>, Refusal> {
     let Some(text) = single(headers, REQUEST_ID_HEADER)? else { return Ok(None) };
     let mut id = v1::RequestId { lowest_unacknowledged: 1, ..Default::default() };
@@ -224,19 +224,19 @@ pub(crate) fn request_id(headers: &HeaderMap) -> Result<Option<v1::RequestId>, R
     Ok(Some(id))
 }
 
-/// A decimal number: digits alone.
+/// Parses a decimal number without a sign.
 fn number(text: &str) -> Option<u64> {
     let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     digits.then(|| text.parse().ok()).flatten()
 }
 
-/// One to sixteen hexadecimal digits.
+/// Parses a hexadecimal number of up to 64 bits.
 fn hexadecimal(text: &str) -> Option<u64> {
     let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     digits.then(|| u64::from_str_radix(text, 16).ok()).flatten()
 }
 
-/// Which of the forms on offer the caller takes best (RFC 9110, section 12.5.1); the first where it does not care.
+/// Chooses the offered media type that the client prefers (RFC 9110, section 12.5.1). The first one wins a tie.
 pub(crate) fn negotiate(headers: &HeaderMap, offered: &[&'static str]) -> Result<&'static str, Refusal> {
     let lines = headers.get_all(header::ACCEPT).iter();
     let accepted: Vec<&str> =
@@ -258,7 +258,7 @@ pub(crate) fn negotiate(headers: &HeaderMap, offered: &[&'static str]) -> Result
     })
 }
 
-/// How much a caller likes a form, in thousandths: what the most specific of its ranges says.
+/// The client's weight for a media type, in thousandths. The most specific matching range decides.
 fn quality(accepted: &[&str], form: &str) -> u32 {
     let kind = form.split('/').next().unwrap_or_default();
     let mut found = (0, 0);
@@ -274,7 +274,7 @@ fn quality(accepted: &[&str], form: &str) -> u32 {
         let weight = parts.find_map(|part| part.strip_prefix("q=").or_else(|| part.strip_prefix("Q=")));
         let thousandths = match weight.map(str::parse::<f32>) {
             None => 1000,
-            // The cast saturates, and makes 0 of what is no number.
+            // The cast turns NaN into 0.
             Some(Ok(weight)) => (weight.clamp(0.0, 1.0) * 1000.0) as u32,
             Some(Err(_)) => 0,
         };
@@ -285,7 +285,7 @@ fn quality(accepted: &[&str], form: &str) -> u32 {
     found.1
 }
 
-/// Whether the body is JSON, by its content type's essence.
+/// Whether the body is JSON. Parameters of the content type are ignored.
 pub(crate) fn is_json(headers: &HeaderMap) -> bool {
     has_type(headers, JSON)
 }
@@ -296,8 +296,7 @@ pub(crate) fn has_type(headers: &HeaderMap, media_type: &str) -> bool {
     text.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case(media_type)
 }
 
-/// Values are stored and given back as they are, without a word of how they were coded: only those that are not coded
-/// at all are taken.
+/// Rejects a body with a `Content-Encoding`. Values are stored and returned unchanged, so the encoding would be lost.
 pub(crate) fn require_no_coding(headers: &HeaderMap) -> Result<(), Refusal> {
     let lines = headers.get_all(header::CONTENT_ENCODING).iter();
     let mut codings =

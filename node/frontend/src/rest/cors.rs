@@ -1,6 +1,6 @@
 //! Decides which web pages may call the REST API, and adds the CORS headers. Each core has one [`Cors`].
 //!
-//! A browser sends some requests for any page without asking first, and a node without tokens (`insecure`) would obey.
+//! A browser sends some requests for any page without a preflight, and an `insecure` node would execute them.
 //! So a request that is not a read is rejected unless its `Origin` is the node's own or is in `cors_origins`. A read
 //! is served, but the browser shows the response only to those origins. Cookies are never used.
 
@@ -95,7 +95,7 @@ impl<'a> Page<'a> {
     }
 }
 
-/// Whether a browser is asking if it may send a request. Such a request has no token.
+/// Whether this is a CORS preflight request. Such a request has no token.
 pub(super) fn is_preflight(method: &Method, headers: &HeaderMap) -> bool {
     *method == Method::OPTIONS
         && headers.contains_key(header::ORIGIN)

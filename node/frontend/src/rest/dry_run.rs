@@ -29,7 +29,7 @@ pub(super) const DRY_RUN: Parameter = Parameter {
     description: "Change nothing: return the steps that would be taken, or the error that would be returned.",
 };
 
-/// Executes an action, or only tries it if the request says so.
+/// Executes an action, or only validates it if the request is a dry run.
 pub(super) async fn execute<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,

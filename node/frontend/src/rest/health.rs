@@ -15,7 +15,7 @@ use super::refusal::Refusal;
 use super::{Call, answer};
 use crate::gateway::Gateway;
 
-/// `GET /livez`: this core answers, that is all.
+/// `GET /livez`: succeeds whenever this core can respond.
 pub(crate) fn live<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
@@ -31,7 +31,7 @@ pub(crate) fn live<R: Runtime>(
     Ok(respond(&body))
 }
 
-/// `GET /readyz`: whether to send requests to this node.
+/// `GET /readyz`: whether a load balancer should send requests to this node.
 pub(crate) async fn ready<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
@@ -110,7 +110,7 @@ fn respond(body: &Health<'_>) -> Response<OutgoingBody> {
     answer::json(if body.healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, body)
 }
 
-/// A state without what only forming nodes add to it (names and addresses of those whom they wait for).
+/// The member's state without its details: a forming node appends the names and addresses of the nodes that it awaits.
 fn public_state(member: &MemberState) -> &str {
     let state = member.state();
     let end = state.find(':').unwrap_or(state.len());

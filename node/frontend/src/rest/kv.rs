@@ -25,10 +25,10 @@ use super::{Call, bodies, documents, durations, snapshots};
 use crate::gateway::Gateway;
 use crate::{batching, settling};
 
-/// Most bytes of a body in JSON: parsing one keeps the core from everything else.
+/// The maximum size of a JSON body. Parsing it blocks the core.
 pub(crate) const JSON_BODY_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// Longest value that is shown in JSON, for the same reason.
+/// The maximum size of a value that is returned in a JSON envelope. Encoding it blocks the core.
 const JSON_VALUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// How long a wait lasts by default: less than the idle timeout of most proxies.
@@ -74,7 +74,7 @@ pub(super) async fn read<R: Runtime>(
         // Boxed, so that other reads do not carry this large future.
         Some(snapshot) => Box::pin(snapshots::get(gateway, call, snapshot, request)).await?,
     };
-    // A key may be present at no version below 1.
+    // Conditions treat a missing key as version 0.
     let found_version = if reply.found { reply.version } else { 0 };
     read_response(&key, reply, conditions.judge(found_version), form)
 }
@@ -163,7 +163,7 @@ pub(crate) async fn settle<R: Runtime>(
         position: None,
     };
     let settled = settling::settle(gateway, &call.caller, request, atomic, None).await?;
-    // The keys of an atomic batch may have several.
+    // An atomic batch has no single version: its keys may have different ones.
     let version = (settled.version > 0).then_some(settled.version);
     Ok(answer::json(StatusCode::OK, &Settled { applied: settled.applied, version }))
 }
@@ -189,7 +189,7 @@ pub(crate) async fn put<R: Runtime>(
     options.put(gateway, call, value).await
 }
 
-/// What the target and the headers of a put contain. They are checked before the body is read.
+/// The options of a put from its URL and headers. They are validated before the body is read.
 pub(super) struct PutOptions {
     key: Bytes,
     condition: Option<v1::Condition>,
@@ -201,7 +201,7 @@ pub(super) struct PutOptions {
 impl PutOptions {
     pub(super) fn of(call: &Call<'_>) -> Result<Self, Refusal> {
         if call.headers.contains_key(header::CONTENT_RANGE) {
-            // Taken for the whole value, the rest of an upload that goes on would replace it (RFC 9110, 14.5).
+            // The last part of a resumed upload would otherwise replace the whole value (RFC 9110, section 14.5).
             return Err(Refusal::invalid(
                 "Content-Range is not supported: send the complete value in one request",
             ));
@@ -318,11 +318,11 @@ pub(crate) async fn parse_json<T: DeserializeOwned>(
     bodies::parse(&collect(body, bytes_max).await?, "")
 }
 
-/// The whole body, or the status that says why not.
+/// Reads the whole body, which must not exceed `bytes_max`.
 pub(crate) async fn collect(body: &mut Option<IncomingBody>, bytes_max: usize) -> Result<Bytes, Refusal> {
     let announced = body.as_ref().and_then(IncomingBody::announced_length);
     if announced.is_some_and(|length| length > bytes_max as u64) {
-        // It stays where it is, for the connection to get rid of it.
+        // The body is left in place, so that `serve` can drain it.
         let message = format!("the body must be at most {bytes_max} bytes");
         return Err(Refusal::with_status(StatusCode::PAYLOAD_TOO_LARGE, message));
     }
@@ -339,7 +339,7 @@ pub(crate) async fn collect(body: &mut Option<IncomingBody>, bytes_max: usize) -
     })
 }
 
-/// Whether the body is what a media type's schema describes; 415 where only JSON is taken.
+/// Fails with 415 unless the body's content type is JSON.
 pub(crate) fn require_json(headers: &HeaderMap) -> Result<(), Refusal> {
     match conditions::is_json(headers) {
         true => Ok(()),

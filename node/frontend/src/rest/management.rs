@@ -1,4 +1,4 @@
-//! The cluster as this node knows it, and the state of every node: read-only.
+//! The read-only handlers for the cluster's members, shards and node status.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -14,23 +14,23 @@ use super::refusal::Refusal;
 use crate::gateway::Gateway;
 use crate::monitoring::{MEMBER_TIMEOUT, member_status, own_status};
 
-/// What a member says of itself, or why nothing was heard of it.
+/// The status that a member has reported, or why it did not respond.
 pub(crate) struct MemberState {
     pub node_number: u32,
     pub node_id: String,
     pub address: String,
     pub status: Result<v1::NodeStatusReply, String>,
-    /// What gossip has told this node of it.
+    /// What this node has learned about the member through gossip.
     pub(crate) sighting: Option<v1::NodeSighting>,
 }
 
 impl MemberState {
-    /// Whether it serves.
+    /// Whether the member has reported that it is serving.
     pub(crate) fn is_well(&self) -> bool {
         self.status.as_ref().is_ok_and(|status| status.state == condition::SERVING)
     }
 
-    /// Its state in a word or two.
+    /// The name of the member's state.
     pub(crate) fn state(&self) -> &str {
         self.status.as_ref().map_or("unreachable", |status| &status.state)
     }
@@ -71,8 +71,8 @@ pub(crate) async fn shards<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Result<Respo
     Ok(answer::json(StatusCode::OK, &Shards::from_wire(&status)))
 }
 
-/// A node knows who leads the shards that it has replicas of. For the others, this asks those that have; takes
-/// [`MEMBER_TIMEOUT`] at most.
+/// Fills in the leaders that this node does not know, because it has no replica of their shards. It queries the members
+/// that have one, for at most [`MEMBER_TIMEOUT`].
 async fn ask_for_leaders<R: Runtime>(gateway: &Rc<Gateway<R>>, status: &mut v1::ClusterStatusReply) {
     let unknown = status.places().filter(|place| place.leader_node == 0);
     let holders: BTreeSet<u32> = unknown.flat_map(|place| place.nodes.iter().copied()).collect();
@@ -90,7 +90,7 @@ async fn ask_for_leaders<R: Runtime>(gateway: &Rc<Gateway<R>>, status: &mut v1::
     for (node, place) in
         answers.iter().flatten().flat_map(|(node, answer)| answer.places().map(move |it| (*node, it)))
     {
-        // Who leads knows best.
+        // A leader's report about itself overrides those of other replicas.
         if place.leader_node == node || (place.leader_node != 0 && !told.contains_key(&place.shard)) {
             told.insert(place.shard, place);
         }
@@ -110,8 +110,8 @@ pub(crate) async fn nodes<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Result<Respon
     Ok(answer::json(StatusCode::OK, &Nodes { nodes }))
 }
 
-/// Asks every member, this node first, how it is; takes [`MEMBER_TIMEOUT`] at most. A node that knows of no cluster yet
-/// answers for itself alone.
+/// Requests the status of all members concurrently, for at most [`MEMBER_TIMEOUT`]. A node that has not joined a
+/// cluster yet returns only its own.
 pub(crate) async fn member_states<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Vec<MemberState> {
     let others: Vec<(u32, String, String)> = match gateway.management().cluster() {
         None => Vec::new(),

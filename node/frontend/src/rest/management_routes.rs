@@ -1,4 +1,4 @@
-//! The rows of the table of routes that are about the cluster: who is in it, where shards are, and what changes that.
+//! The rows of the route table that show or change the cluster: members, shards, settings and jobs.
 
 use krita_node_meta::MAP_SHARDS_MAX;
 use krita_proto::admin::SETTINGS;
@@ -14,7 +14,7 @@ use super::routes::{
 };
 use super::shard_numbers::CLIENT_LEVEL;
 
-/// Statuses of what changes the cluster; 404 where the path names what is not there.
+/// The error statuses of an admin command. 404 means that the resource in the path does not exist.
 pub(super) const CHANGE_ERRORS: &[u16] =
     &[400, 401, 403, 404, 408, 412, 413, 415, 421, 429, 431, 500, 503, 504, 520];
 pub(super) const FIND_ERRORS: &[u16] = &[400, 401, 403, 404, 421, 429, 431, 500, 503, 504];
@@ -68,7 +68,7 @@ const JOB: Parameter = Parameter {
     description: "Job number.",
 };
 
-/// What was asked for is so, or a job that makes it so has begun.
+/// The response to an admin command that has taken effect or has started a job.
 pub(super) const CHANGED: &[Answer] = &[Answer {
     status: 200,
     description: "The change was made, or a job was started to make it. changed is false if there was nothing to \

@@ -1,4 +1,4 @@
-//! What this node counts, for Prometheus.
+//! Serves this node's metrics in the Prometheus text format.
 
 use std::rc::Rc;
 

@@ -1,16 +1,16 @@
-//! The REST face of a node: `/v1/...` and the health pages, over the same request path as the native protocol.
+//! The REST front end: `/v1/...` and the health probes. Every core serves it.
 //!
-//! A request is matched against the table in `routes`, let in, its query checked against the same table, and then
-//! turned into the message that a native client would send (`Gateway::execute`): limits, routing, conditions and
-//! exactly-once are decided where they are for everyone. What this face adds is form:
+//! A request is matched against the table in `routes` and authenticated, and its query is validated against the same
+//! table. A handler then translates it into the message that a native client would send (`Gateway::execute`). Limits,
+//! routing, conditions and deduplication are therefore the same for all protocols. The modules here only translate:
 //!
-//! - `query`, `durations`, `conditions`: what stands in the target and in the headers. `bodies`: the JSON types.
+//! - `query`, `durations`, `conditions`: parse the URL and the headers. `bodies`: the JSON types.
 //! - `unused`: rejects requests that would be partly ignored.
 //! - `kv`, `documents`, `batch`, `scan`, `ranges`, `snapshots`, `indexes`, `watch`, `locks`: data.
 //! - `access`: roles and tokens. `cors`: which web pages may call.
 //! - `management`, `changes`, `dry_run`, `health`, `metrics`, `monitoring`: the cluster.
 //! - `console`: the files of the admin console, which are not in the table.
-//! - `answer`, `refusal`: what goes out. `openapi`: the table as a document.
+//! - `response`, `error`: build the responses. `openapi`: generates the OpenAPI document from the table.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -79,14 +79,14 @@ mod unused;
 mod watch;
 mod watch_routes;
 
-/// A request that has been let in, and whose query is well formed.
+/// An authenticated request with a well-formed query.
 pub(crate) struct Call<'a> {
     pub(crate) headers: &'a HeaderMap,
     pub query: Query,
-    /// What the path has for the part in braces of its route.
+    /// The part of the path that matches the route's `{parameter}`, still percent-encoded.
     path_text: &'a str,
     pub caller: Caller,
-    /// The caller may see how the cluster is, beyond what everybody is told.
+    /// The caller has the monitor permission.
     pub(crate) may_monitor: bool,
 }
 
@@ -117,17 +117,17 @@ impl Call<'_> {
     }
 }
 
-/// A body of at most this length that nobody wants is read to its end all the same, and thrown away piece by piece:
-/// otherwise the connection would close while its sender still writes, and the answer be lost with it.
+/// An unused HTTP/1 body of up to this size is read and discarded. Otherwise the connection would close while the
+/// client is still writing, and the client would lose the response.
 const DRAINED_BYTES_MAX: u64 = BODY_BYTES_MAX as u64;
 
-/// How long the same is done over HTTP/2, where it costs no memory and holds up no other request.
+/// How long an unused HTTP/2 body is drained. That costs no memory and delays no other request.
 const DRAINED_WITHIN: Duration = Duration::from_secs(5);
 
-/// The same for those who have shown no good token.
+/// Replaces [`DRAINED_BYTES_MAX`] for a client without a valid token.
 const DRAINED_UNAUTHENTICATED_BYTES_MAX: u64 = 64 * 1024;
 
-/// Answers one request that is not gRPC.
+/// Serves one request that is not gRPC.
 pub(crate) async fn serve<R: Runtime>(
     gateway: Rc<Gateway<R>>,
     request: Request<IncomingBody>,
@@ -143,7 +143,7 @@ pub(crate) async fn serve<R: Runtime>(
     };
     gateway.cors().add_headers(page, response.headers_mut());
     if head.method == Method::HEAD {
-        // HTTP/2 would send it.
+        // Over HTTP/2, the server does not omit the body by itself.
         *response.body_mut() = OutgoingBody::empty();
     }
     let is_read = match body {
@@ -165,8 +165,8 @@ pub(crate) async fn serve<R: Runtime>(
     response
 }
 
-/// Reads what is left of a body of bearable length, unless its sender waits to be told to go on; whether nothing is
-/// left.
+/// Reads and discards the rest of a body, unless its length is unknown or above `bytes_max`, or the client is waiting
+/// for `100 Continue`. Returns whether the body was read to its end.
 async fn drain(mut body: IncomingBody, headers: &HeaderMap, bytes_max: u64) -> bool {
     if body.is_end() {
         return true;
@@ -184,15 +184,15 @@ async fn drain(mut body: IncomingBody, headers: &HeaderMap, bytes_max: u64) -> b
     }
 }
 
-/// Reads what nobody wants while the answer goes out already, and throws it away. Over HTTP/2 a body that is let go of
-/// is a stream that is reset, and whoever still sends would be told of that instead of the answer.
+/// Discards an unused HTTP/2 body while the response is being sent. Dropping the body would reset the stream, and a
+/// client that is still sending would see the reset instead of the response.
 fn drain_beside<R: Runtime>(gateway: &Rc<Gateway<R>>, body: IncomingBody) {
     if body.is_end() {
         return;
     }
     let runtime = gateway.runtime().clone();
     gateway.runtime().spawn(TaskClass::Background, "rest-drain", async move {
-        // Nothing of it is file I/O. Whoever has not noticed the answer by then is cut off.
+        // Dropping this future is safe, because it does no file I/O. A client that sends for longer gets a reset.
         let _ = timeout(&runtime, DRAINED_WITHIN, body.discard()).await;
     });
 }
@@ -204,7 +204,7 @@ pub(crate) fn is_long_poll(method: &Method, path: &str) -> bool {
         || (path.starts_with("/v1/leases/") && method == Method::POST)
 }
 
-/// The answer to a request that is not looked at any closer.
+/// The response to a request that is rejected before it is routed.
 pub(crate) fn refused(failure: Failure) -> Response<OutgoingBody> {
     Refusal::from(failure).response()
 }
@@ -220,7 +220,7 @@ struct Asked<'a> {
 }
 
 impl Asked<'_> {
-    /// For the audit log. The query stays out: somebody may have put a token there.
+    /// The event for the audit log. It omits the query, in which a client may have put a token.
     fn event(&self) -> AuditEvent {
         AuditEvent::new(format!("{} {}", self.method, self.uri.path()), "")
     }
@@ -254,7 +254,7 @@ async fn answer_request<R: Runtime>(
         return Ok(cors::preflight_response(headers));
     }
     let Matched { operation, path_text } = routes::find(uri.path(), method.as_str())?;
-    // Whoever asks whether the node is well may do so all the same.
+    // Open routes, such as health probes, are served even beyond the connection limit.
     if origin.is_surplus && operation.access != Access::Open {
         return Err(too_many_connections().into());
     }
@@ -351,8 +351,8 @@ async fn answer_request<R: Runtime>(
     }
 }
 
-/// Lets the caller in. Whoever shows a token wants it looked at: a bad one is an error everywhere, and no sign of ill
-/// health.
+/// Authenticates the client. An open route accepts a request without a token. An invalid token is an error on every
+/// route, so that a probe reports it as such, and not as an unhealthy node.
 async fn admit<R: Runtime>(
     gateway: &Gateway<R>,
     operation: &Operation,

@@ -1,4 +1,4 @@
-//! The handlers of the reports that combine all members. `server::monitoring` collects their data.
+//! The handlers of the reports that combine all members. `crate::monitoring` collects their data.
 
 use std::rc::Rc;
 
@@ -63,7 +63,7 @@ async fn activity<R: Runtime>(
 ) -> Response<OutgoingBody> {
     let survey = survey(gateway, cluster.members(), with_shards()).await;
     let authorizer = gateway.authorizer();
-    // A truncated key is a prefix of the real one, so permission to read it implies permission to read that.
+    // A truncated key is a prefix of the real key, so a caller that may read the prefix may also read the key.
     let may_read = |key: &Bytes| {
         authorizer.authorize_access(&call.caller, KeyAccess::key(OperationKind::Get, key)).is_ok()
     };

@@ -272,7 +272,7 @@ fn error_object(status: u16, is_head: bool, generator: &mut SchemaGenerator) -> 
         _ => "Internal error or data corruption on the node.",
     };
     let mut object = Map::from_iter([("description".to_owned(), json!(description))]);
-    // HTTP itself answers 431, before anything knows of REST.
+    // The HTTP layer sends 431 without a body, before the request reaches the REST front end.
     if !is_head && status != 431 {
         object.insert("content".to_owned(), content(&[Content::json::<ErrorBody>()], generator));
     }
@@ -283,7 +283,7 @@ fn error_object(status: u16, is_head: bool, generator: &mut SchemaGenerator) -> 
 mod tests {
     use super::*;
 
-    /// Every reference of a document, as pointers into it.
+    /// Collects the target of every `$ref` below `value`.
     fn references(value: &Value, found: &mut Vec<String>) {
         match value {
             Value::Object(object) => {
@@ -310,7 +310,7 @@ mod tests {
         }
         for name in document["components"]["schemas"].as_object().unwrap().keys() {
             let target = format!("#/components/schemas/{name}");
-            assert!(found.contains(&target), "{name} is used nowhere");
+            assert!(found.contains(&target), "{name} is unused");
         }
     }
 
@@ -344,7 +344,7 @@ mod tests {
             for operation in route.operations {
                 let object = &document["paths"][route.path][operation.method.to_ascii_lowercase()];
                 assert_eq!(object["operationId"], operation.id);
-                assert!(!ids.contains(&operation.id), "{} comes twice", operation.id);
+                assert!(!ids.contains(&operation.id), "{} is a duplicate", operation.id);
                 ids.push(operation.id);
             }
         }

@@ -1,5 +1,5 @@
-//! What stands in a request's target: the path's key and the query's parameters, percent-decoded strictly. A
-//! parameter that the operation does not know, or that comes twice, is an error: a misspelt one must not be ignored.
+//! Parses the URL of a request: the key in its path, and its query parameters. Percent-decoding is strict. An unknown
+//! or repeated parameter is an error, so that a misspelled one is never ignored.
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -25,17 +25,17 @@ pub(crate) const BASE64_URL: GeneralPurpose = GeneralPurpose::new(
         .with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
-/// How the bytes of keys stand in the target of a request.
+/// How keys are encoded in a URL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum KeyEncoding {
-    /// The key's own bytes, percent-encoded where a URL demands it.
+    /// The key's own bytes, percent-encoded where necessary.
     Plain,
     /// Base64 for URLs, so that no proxy, shell or library can change them.
     Base64Url,
 }
 
 impl KeyEncoding {
-    /// The key that stands in the target as `bytes`, which have been percent-decoded.
+    /// Decodes a key from `bytes`, which are already percent-decoded. `what` names the key in an error.
     pub(crate) fn decode(self, bytes: Vec<u8>, what: &str) -> Result<Bytes, Refusal> {
         match self {
             Self::Plain => Ok(Bytes::from(bytes)),
@@ -47,14 +47,14 @@ impl KeyEncoding {
     }
 }
 
-/// The parameters of a query, each known to the operation and given once.
+/// The parameters of a query. Each is known to the operation and occurs once.
 #[derive(Debug)]
 pub(crate) struct Query {
     parameters: Vec<(String, Vec<u8>)>,
 }
 
 impl Query {
-    /// Parses a target's query for an operation.
+    /// Parses a query string, and validates its names against the operation's parameters.
     pub(crate) fn parse(text: Option<&str>, operation: &Operation) -> Result<Self, Refusal> {
         let mut parameters: Vec<(String, Vec<u8>)> = Vec::new();
         for pair in text.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
@@ -90,7 +90,7 @@ impl Query {
         text.map(Some).map_err(|_| Refusal::invalid(format!("the query parameter {name} must be UTF-8")))
     }
 
-    /// Whether a switch is on: `?name=true`; by itself (`?name`) it is on as well.
+    /// Whether a boolean parameter is set, as `?name=true` or just `?name`.
     pub(crate) fn switch(&self, name: &str) -> Result<bool, Refusal> {
         match self.text(name)? {
             None | Some("false") => Ok(false),
@@ -99,7 +99,7 @@ impl Query {
         }
     }
 
-    /// A whole number within bounds.
+    /// An integer parameter, which must be within `min..=max`.
     pub(crate) fn number<N>(&self, name: &str, least: N, most: N) -> Result<Option<N>, Refusal>
     where
         N: FromStr + PartialOrd + Display + Copy,
@@ -115,12 +115,12 @@ impl Query {
         }
     }
 
-    /// `timeout_ms`: how long the caller waits; 0 = the server's default, which cannot be asked for by number.
+    /// `timeout_ms`, or 0 for the node's default if it is omitted. An explicit 0 is rejected.
     pub(crate) fn timeout_ms(&self) -> Result<u32, Refusal> {
         Ok(self.number("timeout_ms", 1, TIMEOUT_MS_MAX)?.unwrap_or(0))
     }
 
-    /// `key_encoding`: how keys stand in this target.
+    /// `key_encoding`: how keys are encoded in this URL.
     pub(crate) fn key_encoding(&self) -> Result<KeyEncoding, Refusal> {
         match self.text("key_encoding")? {
             None | Some("plain") => Ok(KeyEncoding::Plain),
@@ -131,7 +131,7 @@ impl Query {
         }
     }
 
-    /// A parameter that names a key or a part of one, in the encoding that the query asks for.
+    /// A parameter that holds a key or a prefix, decoded according to `key_encoding`.
     pub(crate) fn key(&self, name: &str) -> Result<Option<Bytes>, Refusal> {
         let encoding = self.key_encoding()?;
         self.bytes(name).map(|bytes| encoding.decode(bytes.to_vec(), name)).transpose()
@@ -140,7 +140,7 @@ impl Query {
     /// The start and the end of the keys that `prefix`, `start` and `end` all allow. An empty end means unbounded.
     pub(crate) fn range(&self) -> Result<(Bytes, Bytes), Refusal> {
         let bound = |name| match self.key(name)?.unwrap_or_default() {
-            // One more than a key: what follows the longest key begins with it and a zero byte.
+            // A bound may be one byte longer than a key, because a key's successor is the key plus a zero byte.
             key if key.len() > KEY_BYTES_MAX + 1 => {
                 Err(Refusal::invalid(format!("{name} is longer than the maximum key length")))
             }
@@ -151,7 +151,7 @@ impl Query {
         Ok((start.max(prefix), end.unwrap_or_default()))
     }
 
-    /// `consistency`: how fresh the answer must be.
+    /// `consistency`: the consistency level of a read.
     pub(crate) fn consistency(&self) -> Result<v1::Consistency, Refusal> {
         match self.text("consistency")? {
             None | Some("linearizable") => Ok(v1::Consistency::Linearizable),
@@ -164,14 +164,14 @@ impl Query {
     }
 }
 
-/// What `+` stands for: a space in the values of forms and queries, itself in paths.
+/// What `+` means: a space in a query, and a plus sign in a path.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Plus {
     IsSpace,
     IsItself,
 }
 
-/// Decodes `%41` to `A`. A percent sign without two hexadecimal digits is an error, not itself.
+/// Decodes `%41` to `A`. A percent sign without two hexadecimal digits is an error.
 pub(crate) fn percent_decode(text: &str, plus: Plus) -> Result<Vec<u8>, Refusal> {
     // The library would pass a malformed escape through, and the request would then use a different key.
     let is_escape =
@@ -196,7 +196,7 @@ mod tests {
     }
 
     fn message<T: std::fmt::Debug>(result: Result<T, Refusal>) -> String {
-        result.expect_err("it is refused").failure.message
+        result.expect_err("the query must be rejected").failure.message
     }
 
     #[test]

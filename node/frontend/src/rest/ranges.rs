@@ -15,7 +15,7 @@ use super::{Call, answer, snapshots};
 use crate::executor::Scope;
 use crate::gateway::Gateway;
 
-/// The longest filter fits, in either form.
+/// Large enough for the longest filter, in either form.
 const QUERY_BYTES_MAX: usize = 1 << 20;
 
 /// `POST /v1/query`.

@@ -1,5 +1,5 @@
-//! How a request over REST fails: one shape of JSON, whose code and name are those of the error table, with the
-//! HTTP status of the table's row or a more specific one.
+//! The error responses of the REST API. All have the same JSON shape, with the code and name from the error table. The
+//! HTTP status is that of the table's row, unless a more specific one applies.
 
 use std::fmt;
 
@@ -13,23 +13,23 @@ use super::answer;
 use super::bodies::encoding::EncodedKey;
 use super::bodies::error::{ErrorBody, ErrorDetail};
 
-/// What stands in place of the table's name where a read finds no key: nothing went wrong, so the table has no row
-/// for it, and the code is 0.
+/// The error name for a missing key. That is not a failure in the native protocol, so the error table has no row for
+/// it, and its code is 0.
 pub(crate) const NOT_FOUND: &str = "NOT_FOUND";
 
-/// A request's bad end, with what HTTP adds to it.
+/// A failed request, with the details that only HTTP has.
 #[derive(Clone, Debug)]
 pub(crate) struct Refusal {
     /// Boxed to keep every `Result` with this error small.
     pub failure: Box<Failure>,
-    /// Where HTTP has a status that says more than the one of the table's row.
+    /// Overrides the status in the error table.
     status: Option<StatusCode>,
-    /// What is taken instead: of 405 the methods (`Allow`), of 415 the codings (`Accept-Encoding`).
+    /// The supported alternatives: the methods for a 405 (`Allow`), or the encodings for a 415 (`Accept-Encoding`).
     instead: Option<&'static str>,
     /// What the caller should do, where the advice of the table's row would mislead.
     action: Option<&'static str>,
     is_absent_key: bool,
-    /// No quorum confirmed it: as of which entry of its shard it is. 0: it is confirmed.
+    /// The log index of a read that no quorum confirmed, and otherwise 0.
     stale_at: u64,
     /// The key of a failed add or patch, or the contended key.
     key: Option<Bytes>,
@@ -60,7 +60,7 @@ impl Refusal {
         Self { key, ..failure.into() }
     }
 
-    /// 400: the request breaks a rule.
+    /// 400: the request is invalid.
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
         Failure::invalid(message).into()
     }
@@ -75,18 +75,18 @@ impl Refusal {
         Self { column: column.and_then(|column| column.try_into().ok()), ..self }
     }
 
-    /// The request breaks a rule for which HTTP has a status of its own.
+    /// The request is invalid, and HTTP has a more specific status for that than 400.
     pub(crate) fn with_status(status: StatusCode, message: impl Into<String>) -> Self {
         Self { status: Some(status), ..Self::invalid(message) }
     }
 
-    /// 405: the path knows other methods.
+    /// 405: the path does not support the method.
     pub(crate) fn method(allow: &'static str) -> Self {
         let message = format!("method not allowed: this path supports {allow}");
         Self { instead: Some(allow), ..Self::with_status(StatusCode::METHOD_NOT_ALLOWED, message) }
     }
 
-    /// 415: the body is compressed, or coded in another way.
+    /// 415: the body has a `Content-Encoding`.
     pub(crate) fn coding() -> Self {
         let message = "Content-Encoding is not supported: send the body uncompressed";
         Self { instead: Some("identity"), ..Self::with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, message) }
@@ -97,7 +97,7 @@ impl Refusal {
         Self { action: Some("add the page's origin to the setting cors_origins"), ..failure.into() }
     }
 
-    /// 404: the key has no value; `stale_at`: as of this entry of its shard, which no quorum confirmed.
+    /// 404: the key does not exist. `stale_at` is the log index of the read, if no quorum confirmed it.
     pub(crate) fn absent_key(stale_at: Option<u64>) -> Self {
         let message = match stale_at {
             None => "the key does not exist".to_owned(),
@@ -112,7 +112,7 @@ impl Refusal {
         }
     }
 
-    /// The status that the caller sees.
+    /// The HTTP status of the response.
     pub(crate) fn status(&self) -> StatusCode {
         let of_row = || StatusCode::from_u16(self.failure.code.row().http);
         self.status.unwrap_or_else(|| of_row().unwrap_or(StatusCode::INTERNAL_SERVER_ERROR))
@@ -147,7 +147,7 @@ impl Refusal {
         }
     }
 
-    /// The answer.
+    /// Builds the HTTP response.
     pub(crate) fn response(&self) -> Response<OutgoingBody> {
         let status = self.status();
         let mut response = answer::json(status, &ErrorBody { error: self.detail() });
@@ -156,7 +156,7 @@ impl Refusal {
             answer::mark_stale(headers, self.stale_at);
         }
         if self.failure.retry_after_ms > 0 {
-            // The header knows whole seconds only.
+            // The header's unit is whole seconds.
             let seconds = self.failure.retry_after_ms.div_ceil(1000);
             headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds));
         }

@@ -1,5 +1,5 @@
-//! Every path, method, parameter and answer of REST, in one table: requests are dispatched by it, queries are checked
-//! against it, and the OpenAPI document is made from it, so that none of them can say something else.
+//! The route table: every path, method, parameter and response of the REST API. Dispatch, query validation and the
+//! OpenAPI document all use this table, so they cannot disagree.
 
 use krita_proto::routing::{KEY_BYTES_MAX, TIMEOUT_MS_MAX};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::idempotency;
 
-/// What a request is for.
+/// Selects the handler of an operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Endpoint {
     GetKey,
@@ -90,18 +90,18 @@ pub(crate) enum Endpoint {
     ClusterHealth,
 }
 
-/// Who may.
+/// Which clients may call an operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Access {
-    /// Who holds a token; what it may do is judged by what is asked.
+    /// Any authenticated client. The handler authorizes the specific request.
     Token,
-    /// Who may see how the cluster is.
+    /// Clients with the monitor permission.
     Monitor,
-    /// Everyone. A token that is given must be a good one all the same, and shows more.
+    /// Any client. A token is optional but must be valid, and its permissions may add details to the response.
     Open,
 }
 
-/// Where a parameter stands.
+/// The part of a request that carries a parameter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Location {
     Path,
@@ -109,12 +109,12 @@ pub(crate) enum Location {
     Header,
 }
 
-/// What a parameter may be.
+/// The type of a parameter.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Kind {
-    /// Text (or percent-encoded bytes) of a length.
+    /// Text or percent-encoded bytes, with limits on the length.
     Text { least: usize, most: usize },
-    /// Text that a regular expression describes, and its shortest.
+    /// Text that matches a regular expression, and its minimum length.
     Pattern(&'static str, usize),
     /// A whole number.
     Number { least: u32, most: u32 },
@@ -122,7 +122,7 @@ pub(crate) enum Kind {
     LargeNumber,
     /// `true` or `false`.
     Switch,
-    /// The same; given by itself it is on.
+    /// Like `Switch`, but the schema also allows the name without a value, which means true.
     Flag,
     /// One of these words.
     OneOf(&'static [&'static str]),
@@ -157,14 +157,14 @@ impl Content {
     }
 }
 
-/// An answer that is no error.
+/// A documented response that does not have the error body.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Answer {
     pub status: u16,
     pub description: &'static str,
     /// The media types in which the body is available.
     pub content: &'static [Content],
-    /// It carries the version as an entity tag.
+    /// The response has the key's version in `ETag`.
     pub(crate) has_etag: bool,
 }
 
@@ -181,7 +181,7 @@ pub(crate) struct Operation {
     /// The media types that the request body may have; empty if there is no body.
     pub body: &'static [Content],
     pub(crate) answers: &'static [Answer],
-    /// Statuses that come with the error shape.
+    /// The statuses of the responses that have the error body.
     pub(crate) errors: &'static [u16],
 }
 
@@ -189,12 +189,13 @@ pub(crate) struct Operation {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Route {
     pub path: &'static str,
-    /// Its methods, for 405. A path that is read can be asked for its head alone.
+    /// The `Allow` header of a 405 response. Every path that supports GET also supports HEAD.
     pub(crate) allow: &'static str,
     pub operations: &'static [Operation],
 }
 
-/// Most characters of a key in a target, or of a bound, which has a byte more: base64url has four for three bytes.
+/// The maximum length of a key or a bound in a URL. A bound may have one byte more than a key, and base64url needs four
+/// characters for three bytes.
 pub(super) const KEY_TEXT_MAX: usize = (KEY_BYTES_MAX + 1).div_ceil(3) * 4;
 
 pub(super) const KEY: Parameter = Parameter {
@@ -255,7 +256,7 @@ const IF_NONE_MATCH_GET: Parameter = Parameter {
                   versions.",
     ..IF_NONE_MATCH_PUT
 };
-/// A star, or a list whose places may be empty; its tags may be weak, and anybody's.
+/// `*`, or a list of entity tags. Elements may be empty, and tags may be weak or come from another server.
 const ENTITY_TAGS: &str = r#"^(\*|((W/)?"[^"]*" *)?(, *((W/)?"[^"]*" *)?)*)$"#;
 pub(super) const IDEMPOTENCY_KEY: Parameter = Parameter {
     name: "Idempotency-Key",
@@ -286,7 +287,7 @@ const VERBOSE: Parameter = Parameter {
     description: "Include the individual checks in the response.",
 };
 
-/// Statuses that any operation with a token can end with.
+/// The error statuses of every operation that requires a token.
 pub(super) const READ_ERRORS: &[u16] = &[400, 401, 403, 421, 429, 431, 500, 503, 504];
 const KEY_ERRORS: &[u16] = &[400, 401, 403, 404, 406, 410, 412, 421, 429, 431, 500, 503, 504];
 const WRITE_ERRORS: &[u16] = &[400, 401, 403, 408, 412, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
@@ -294,7 +295,7 @@ const BATCH_ERRORS: &[u16] =
     &[400, 401, 403, 408, 409, 410, 412, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
 const SETTLE_ERRORS: &[u16] = &[400, 401, 403, 421, 429, 431, 500, 503, 504, 507, 520];
 
-/// The whole of REST.
+/// All routes of the REST API.
 pub(crate) fn routes() -> impl Iterator<Item = &'static Route> {
     ROUTES
         .iter()
@@ -543,7 +544,7 @@ const LIVE: Operation = Operation {
     errors: OPEN_ERRORS,
 };
 
-/// What tells whether something is well.
+/// The responses of a health probe.
 const HEALTH_ANSWERS: &[Answer] = &[
     Answer {
         status: 200,
@@ -589,15 +590,15 @@ const HEALTHZ: Operation = Operation {
 
 const CLUSTER_HEALTH: Operation = Operation { id: "clusterHealthcheck", ..HEALTHZ };
 
-/// A request's operation, and the text in its path for what the route's path has in braces.
+/// The operation that a request matches, and the part of its path that matches the route's `{parameter}`.
 #[derive(Debug)]
 pub(crate) struct Matched<'a> {
     pub operation: &'static Operation,
     pub(crate) path_text: &'a str,
 }
 
-/// What a path has for the part in braces of a route's path, if it is that route's. A key takes all that follows,
-/// with its slashes; anything else is one segment.
+/// Matches a path against a route, and returns the text of the route's `{parameter}`. A key takes the rest of the path,
+/// including slashes; any other parameter is one segment.
 fn path_text<'a>(route: &Route, path: &'a str) -> Option<&'a str> {
     let Some((front, rest)) = route.path.split_once('{') else { return (path == route.path).then_some("") };
     let (name, back) = rest.split_once('}')?;
@@ -613,7 +614,7 @@ pub(crate) fn find<'a>(path: &'a str, method: &str) -> Result<Matched<'a>, Refus
         return Err(Refusal::with_status(status, "unknown path; /v1/openapi.json lists all endpoints"));
     };
     let of_method = |wanted: &str| route.operations.iter().find(|operation| operation.method == wanted);
-    // The server sends the head alone.
+    // HEAD uses the handler of GET, and `serve` drops the body.
     let operation = of_method(method).or_else(|| of_method("GET").filter(|_| method == "HEAD"));
     operation.map(|operation| Matched { operation, path_text }).ok_or_else(|| Refusal::method(route.allow))
 }

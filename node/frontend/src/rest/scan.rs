@@ -1,9 +1,9 @@
-//! Keys in order over all shards: a page as JSON with the cursor of the next, or a stream of JSON lines.
+//! `GET /v1/scan`: returns the keys of all shards in order, as a JSON page with a cursor or as a stream of JSON lines.
 //!
-//! A cursor holds where the next page begins, the scan's name and a mark of the range that it belongs to: any node
-//! takes it, at any time. What the shards hold under the name, so that all pages see each of them as of one log
-//! entry, is bounded in time; without it the scan goes on as of later entries, and the page says so. A reverse
-//! scan pins nothing, and neither does the scan of a snapshot.
+//! A cursor consists of a format version, a checksum of the range, the scan id, and the last key that was returned. Any
+//! node accepts it, at any time. The shards pin their views under the scan id, so that all pages read each shard at the
+//! same log index. The views expire after a limited time; the scan then continues from newer state, and the page
+//! reports that. A reverse scan pins nothing, and neither does the scan of a snapshot.
 
 use std::rc::Rc;
 
@@ -26,14 +26,14 @@ use super::{Call, answer, bodies, conditions, snapshots};
 use crate::gateway::Gateway;
 use crate::scanning::{Page, PageSize, QueryScanner, ScanName, ScanRange, Scanner};
 
-/// Keys and values of one page, in bytes, after which it ends early; a single item may exceed it.
+/// A page ends early at this total size of keys and values. A single item may exceed it.
 const PAGE_BYTES_MAX: usize = 1024 * 1024;
 
-/// First byte of a cursor.
+/// The first byte of a cursor.
 const CURSOR_VERSION: u8 = 2;
 
-/// A cursor as text: its version, a mark of 4 bytes, a name of 8 and a key, in base64url. The version is the first
-/// letter and half of the second.
+/// A cursor is the base64url of its version, a 4-byte checksum, an 8-byte scan id and a key. The version determines the
+/// first character and the top two bits of the second.
 pub(crate) const CURSOR_PATTERN: &str = "^A[g-v][A-Za-z0-9_-]+$";
 pub(crate) const CURSOR_TEXT_MIN: usize = ((1 + 4 + 8 + 1) * 8_usize).div_ceil(6);
 const _: () = assert!(CURSOR_VERSION == 2, "the pattern begins with the version");
@@ -44,16 +44,16 @@ enum Direction {
     Reverse,
 }
 
-/// What is scanned.
+/// The key range and the direction of a scan.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Range {
     start: Bytes,
-    /// Exclusive; empty = to the last key.
+    /// Exclusive. Empty means unbounded.
     end: Bytes,
     direction: Direction,
     /// Binds a cursor to the query that it came from.
     mark: [u8; 4],
-    /// The scan that a cursor names.
+    /// The scan id from the request's cursor.
     resumed: Option<u64>,
 }
 
@@ -78,7 +78,7 @@ impl Range {
         }
     }
 
-    /// The cursor of the page that begins behind `last`.
+    /// The cursor that resumes the scan after the key `last`.
     fn cursor_behind(&self, scan_id: u64, last: &[u8]) -> String {
         let mut bytes = vec![CURSOR_VERSION];
         bytes.extend_from_slice(&self.mark);
@@ -109,7 +109,7 @@ impl Range {
     }
 }
 
-/// What a scan asks for.
+/// The parsed parameters of a scan request.
 struct Listing {
     range: Range,
     scan: ScanName,
@@ -155,7 +155,7 @@ pub(crate) async fn scan<R: Runtime>(
         scan: ScanName {
             id: range.resumed.unwrap_or_else(|| gateway.runtime().random_u64()),
             is_resumed: range.resumed.is_some(),
-            // Each page in JSON is a request of its own, and the caller asks for the next when it likes.
+            // Each JSON page is a separate request, and the client may request the next one at any time.
             keeps: form == JSON,
         },
         range,
@@ -181,7 +181,7 @@ pub(crate) async fn scan<R: Runtime>(
         None if reverse => by_queries(scan.into_query()),
         None => Source::Shards(Box::new(Scanner::new(gateway, caller.clone(), scan)?)),
     };
-    // The first page before the answer begins: what refuses the whole scan shall be its status.
+    // The first page is read before the response starts, so that a rejected scan gets an error status.
     let first = source.next_page(wanted.page_size(0)).await?;
     if form == JSON {
         let response = page(gateway.runtime(), &wanted, &source, &first).await;
@@ -197,7 +197,7 @@ pub(crate) async fn scan<R: Runtime>(
 }
 
 impl Listing {
-    /// The next page, once `sent` items have been sent.
+    /// The limits of the next page, after `sent` items have been sent.
     fn page_size(&self, sent: usize) -> PageSize {
         let left = self.limit.map_or(SCAN_ITEMS_DEFAULT, |limit| limit.saturating_sub(sent));
         PageSize { items_max: left, bytes_max: PAGE_BYTES_MAX }
@@ -229,7 +229,8 @@ async fn page<R: Runtime>(
     answer::page(runtime, &envelope, page.items.iter().map(|item| item_body(item, *keys_only))).await
 }
 
-/// Sends the items of all pages as lines, and then a line that says how the scan ended: a stream without one was cut.
+/// Sends each item as a line, followed by an end line. A client can tell from a missing end line that the stream was
+/// interrupted.
 async fn stream<R: Runtime>(
     gateway: Rc<Gateway<R>>,
     mut source: Source<R>,

@@ -1,7 +1,7 @@
 //! Rejects the parts of a request that its operation would not use.
 //!
 //! A client that sends a condition or a body relies on it. Ignoring it would turn a conditional delete
-//! into an unconditional one, or a dry run into a real one. The route table says what each operation uses; `query`
+//! into an unconditional one, or a dry run into a real one. The route table lists what each operation uses; `query`
 //! applies the same rule to query parameters.
 
 use krita_net::http::{HeaderMap, IncomingBody};

@@ -1,14 +1,16 @@
-//! A scan over all shards in the order of keys, in bounded memory: what gRPC and REST both stand on.
+//! Scans all shards in key order with bounded memory, for the gRPC and REST front ends.
 //!
-//! [`Scanner::new`] takes a range; [`Scanner::next_page`] gives the items that follow, as many as are asked for. A
-//! scanner holds nothing that another node would need: to resume, make a new one from the last key and a zero byte
-//! ([`successor`]). Dropping a scanner ends it.
+//! [`Scanner::new`] takes a range, and [`Scanner::next_page`] returns the next items. A scanner has no state that
+//! another node needs: to resume a scan, create a new scanner that starts at the [`successor`] of the last key.
+//! Dropping a scanner ends the scan.
 //!
-//! What a scan sees: each shard's part is that shard as of one log entry, which [`Page::versions`] states; it was
-//! confirmed by the shard's leader when the scan first read it, and is never older than what had been answered before
-//! the scan began. The shard is held still for that (see `views`), within bounds: if what was held is gone, the scan
-//! goes on from the next key as of a later entry, and says so. Shards are read at different moments, so a key that is
-//! there during the whole scan is found once, and what a single batch wrote to one shard is seen whole or not at all.
+//! A scan reads each shard at one log index, which [`Page::versions`] reports. In a linearizable scan, the shard's
+//! leader confirms that index at the first read, so it includes every write that was acknowledged before the scan
+//! began. The shard pins a view at that index for a limited time. If the view has expired, the scan continues from the
+//! next key at a later index, and reports that.
+//!
+//! Different shards are read at different times, so a scan is not a snapshot. A key that exists throughout the scan is
+//! returned exactly once, and the writes of one log entry are seen entirely or not at all.
 
 mod queries;
 
@@ -42,62 +44,63 @@ use crate::deadline::Deadline;
 use crate::executor::Scope;
 use crate::gateway::Gateway;
 
-/// What the pages of one scan may hold in memory. Beyond it those that are needed last are dropped, and fetched again.
+/// The memory limit for one scan's buffered pages. Beyond it, the pages needed last are dropped and fetched again
+/// later.
 const BYTES_MAX: usize = 8 << 20;
 
-/// Pages that are on their way at once; each holds 1 MiB, or one item.
+/// How many page requests are in flight at once. Each page holds up to 1 MiB, or a single larger item.
 const FETCHES_AT_ONCE: usize = 8;
 const FETCHES_AT_ONCE_KEYS_ONLY: usize = 32;
 
-/// What to scan.
+/// The range and the options of a scan.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ScanRange {
-    /// First key, inclusive; empty = from the first key.
+    /// The first key, inclusive. Empty means unbounded.
     pub start: Bytes,
-    /// Exclusive; empty = to the last key.
+    /// The end, exclusive. Empty means unbounded.
     pub end: Bytes,
-    /// No values.
+    /// Return keys without their values.
     pub keys_only: bool,
-    /// How long each page of a shard is waited for; 0 = the server's default.
+    /// The timeout for each page of a shard; 0 means the node's default.
     pub timeout_ms: u32,
     pub consistency: v1::Consistency,
     pub scan: ScanName,
-    /// The caller wants no more than so many; 0 = all.
+    /// The maximum number of items that the caller needs; 0 means all.
     pub limit: usize,
 }
 
-/// By which name the shards hold what a scan sees.
+/// Identifies the views that the shards pin for a scan.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ScanName {
-    /// 0 = nothing is held.
+    /// 0 means that no view is pinned.
     pub id: u64,
-    /// Another request began it, on this node or any other.
+    /// An earlier request started the scan, possibly on another node.
     pub(crate) is_resumed: bool,
-    /// Shards that have ended are held, too: the caller may stop anywhere, and go on with a cursor.
+    /// Finished shards keep their views too, because the client may stop at any key and resume with a cursor.
     pub(crate) keeps: bool,
 }
 
-/// How much a caller wants at once. A page ends at what comes first; a single item may exceed the bytes.
+/// The limits of a page, which ends at whichever is reached first. A single item may exceed `bytes_max`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PageSize {
     pub items_max: usize,
-    /// Of keys and values.
+    /// The total size of keys and values.
     pub bytes_max: usize,
 }
 
-/// Items in order.
+/// Consecutive items, in scan order.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Page {
     pub items: Vec<v1::ScanItem>,
-    /// There may be more behind them.
+    /// More items may follow.
     pub more: bool,
-    /// What has become known of the slices' versions since the page before; it may concern keys of later pages.
+    /// The slices' versions that have become known since the previous page. They may describe keys of later pages.
     pub versions: Vec<v1::ShardVersion>,
 }
 
 impl Page {
-    /// The page as a transaction checks it: what lies from `start` up to its last key, or to `end` if it is the last
-    /// page.
+    /// The range check with which a transaction validates this page. It covers the keys from `start` through the page's
+    /// last key, or up to `end` if this is the last page.
     pub(crate) fn check_range(&self, start: &Bytes, end: &Bytes) -> v1::OperationCheckRange {
         let mut seen = RangeDigest::default();
         self.items.iter().for_each(|item| seen.add(&item.key, item.version));
@@ -128,7 +131,7 @@ pub(crate) struct Scanner<R: Runtime> {
     /// Since the last page, a part has failed because its hash range is moving. The scan plans again until this time.
     replans_until: Option<Deadline>,
     fetching: FuturesUnordered<Fetching>,
-    /// Looked at, but for the next page.
+    /// An item that did not fit into the previous page.
     next: Option<v1::ScanItem>,
     /// As of the last page. While memory is exhausted, one page is fetched at a time.
     memory: ScanMemory,
@@ -138,11 +141,11 @@ pub(crate) struct Scanner<R: Runtime> {
 }
 
 impl<R: Runtime> Scanner<R> {
-    /// Begins a scan; nothing is asked of any shard yet.
+    /// Creates a scanner. It sends no request until the first page is read.
     ///
     /// # Errors
-    /// A bound that is longer than a key can be; keys that the caller may not read; a node that does not serve yet, or
-    /// has too many scans.
+    /// A bound is longer than a key can be, the caller may not read the range, the node does not serve yet, or the
+    /// token has too many scans in progress.
     pub(crate) fn new(gateway: &Rc<Gateway<R>>, caller: Caller, range: ScanRange) -> Result<Self, Failure> {
         if range.start.len() > KEY_BYTES_MAX + 1 || range.end.len() > KEY_BYTES_MAX + 1 {
             return Err(Failure::invalid(
@@ -181,10 +184,10 @@ impl<R: Runtime> Scanner<R> {
         })
     }
 
-    /// The items that follow. A page without `more` is the last; it may be empty.
+    /// Returns the next page. A page without `more` is the last, and may be empty.
     ///
     /// # Errors
-    /// A shard that could not be read within the time limit. The scan has ended then; it can be resumed by another.
+    /// A shard could not be read in time. This scanner must not be used again, but a new one can resume the scan.
     pub(crate) async fn next_page(&mut self, size: PageSize) -> Result<Page, Failure> {
         self.meter.resume();
         let page = self.read_page(size).await;
@@ -222,7 +225,7 @@ impl<R: Runtime> Scanner<R> {
         }
     }
 
-    /// Ends the scan for good: nobody will resume it, and the shards need hold nothing.
+    /// Ends a scan that will not be resumed, and lets the shards unpin its views.
     pub(crate) fn release(self) {
         let Self { gateway, range, .. } = self;
         if range.scan.id == 0 {

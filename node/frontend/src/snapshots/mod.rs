@@ -42,7 +42,7 @@ pub(crate) struct Snapshot {
     views: Vec<View>,
 }
 
-/// What one shard has pinned.
+/// The view that one shard has pinned.
 #[derive(Clone, Copy)]
 struct View {
     shard: u32,

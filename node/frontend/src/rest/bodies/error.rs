@@ -1,4 +1,4 @@
-//! The body of every error response. `refusal` fills it in.
+//! The body of every error response. `RestError::detail` fills it in.
 
 use schemars::JsonSchema;
 use serde::Serialize;

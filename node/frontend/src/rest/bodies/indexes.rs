@@ -50,7 +50,7 @@ pub(crate) struct Index<'a> {
     progress_per_mille: u32,
     shards_ready: u32,
     shards_total: u32,
-    /// The shards that did not respond, which the other figures lack.
+    /// The shards that did not respond. Their progress is not included.
     unreachable_shards: &'a [u32],
     /// The number of keys that the build has examined.
     keys_built: u64,

@@ -114,7 +114,7 @@ impl QueryBody {
 #[derive(Serialize, JsonSchema)]
 #[schemars(deny_unknown_fields)]
 pub(crate) struct QueryPage<'a> {
-    // Must be the first field; see `answer::page`.
+    // Must be the first field; see `response::page`.
     items: Vec<QueryItem<'a>>,
     /// Pass this as cursor to continue; null at the end. A page can be short or empty although it has a cursor.
     cursor: Option<&'a str>,

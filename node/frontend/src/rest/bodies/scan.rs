@@ -15,7 +15,7 @@ use crate::rest::refusal::Refusal;
 #[derive(Serialize, JsonSchema)]
 #[schemars(deny_unknown_fields)]
 pub(crate) struct Page<'a> {
-    // Must be the first field; see `answer::page`.
+    // Must be the first field; see `response::page`.
     pub items: Vec<Item<'a>>,
     /// Pass this as the cursor parameter to get the next page; null at the end of the range.
     pub cursor: Option<String>,
