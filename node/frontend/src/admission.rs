@@ -67,8 +67,8 @@ impl<R: Runtime> Admission<R> {
     }
 
     /// Counts the same connection as a client's. `None`: there are too many clients.
-    pub(super) fn admit_client(&self, place: Place, address: Option<SocketAddr>) -> Option<Place> {
-        self.report_if_full(place.for_client(self.client_limit()), address)
+    pub(super) fn admit_client(&self, slot: Place, address: Option<SocketAddr>) -> Option<Place> {
+        self.report_if_full(slot.for_client(self.client_limit()), address)
     }
 
     /// Whether a new connection may begin its handshake.
@@ -90,10 +90,10 @@ impl<R: Runtime> Admission<R> {
     /// The address has too many connections. The rejected one is not counted, however long the rejection takes, so that
     /// clients that retry do not lock each other out.
     pub(super) fn admit_address(&self, address: Option<SocketAddr>) -> Result<Option<Seat>, Failure> {
-        let seat = self.node.input().addresses.enter(address);
+        let address_slot = self.node.input().addresses.enter(address);
         let limit = self.running.config().connections_per_address_max;
-        if limit == 0 || seat.as_ref().is_none_or(|seat| seat.count() <= limit) {
-            return Ok(seat);
+        if limit == 0 || address_slot.as_ref().is_none_or(|address_slot| address_slot.count() <= limit) {
+            return Ok(address_slot);
         }
         self.report_limit(Limit::ConnectionsPerAddress, address);
         Err(too_many_connections())
@@ -206,12 +206,12 @@ impl<R: Runtime> Admission<R> {
         self.node.input().descriptors.clients_max(self.running.config().connections_max)
     }
 
-    fn report_if_full(&self, place: Option<Place>, address: Option<SocketAddr>) -> Option<Place> {
-        if place.is_none() {
+    fn report_if_full(&self, slot: Option<Place>, address: Option<SocketAddr>) -> Option<Place> {
+        if slot.is_none() {
             self.report_limit(Limit::Connections, address);
             metrics::count(&self.metrics.connections_refused);
         }
-        place
+        slot
     }
 }
 

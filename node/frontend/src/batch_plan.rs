@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_with_an_identity_stay_together_and_gets_leave() {
+    fn recorded_writes_stay_together_and_gets_are_split_off() {
         let operations = operations();
         let parts = |identity, ring| Plan::new(&operations, identity).parts(&ring);
         assert_eq!(parts(Identity::RequestId, Ring::plain(1)), [part(&[0, 1, 2, 3], Record::OfBatch)]);
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_are_sent_alone_only_after_their_shard_has_recorded_that() {
+    fn writes_are_sent_singly_only_after_the_division_is_recorded() {
         let operations = operations();
         let (plan, whole) =
             (Plan::new(&operations, Identity::IdempotencyKey), part(&[0, 1, 2], Record::OfBatch));

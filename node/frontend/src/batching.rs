@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn named_key_then_increment_coordinates_whatever_the_session() {
+    fn coordinator_is_the_named_key_or_else_the_increment() {
         let payment = [put_on(1), add_on(2, -5), add_on(3, 5)];
         for id in (1..20).map(|session| Some(id_by_key(session))).chain([None]) {
             assert_eq!(coordinator(&payment, &Bytes::new(), id.as_ref(), SHARD_COUNT), 3);

@@ -31,7 +31,7 @@ fn part_reply() -> v1::BatchReply {
 }
 
 #[test]
-fn a_request_in_an_outage_counts_once_with_its_whole_latency() {
+fn request_in_an_outage_counts_once_with_its_total_latency() {
     let operations = r#""operations":[{"put":{"key":"a","value":"1"}},{"put":{"key":"b","value":"2"}}]"#;
     let (plain, atomic) = (format!("{{{operations}}}"), format!(r#"{{"atomic":true,{operations}}}"#));
     for (request, headers, body, operation) in [
@@ -109,7 +109,7 @@ fn an_abandoned_request_counts_once() {
 }
 
 #[test]
-fn the_requests_of_the_node_itself_are_not_counted() {
+fn internal_requests_are_not_counted() {
     run("", async |server| {
         server.backend.respond(&v1::GetReply::default());
         server.gateway().execute_as_node(&v1::Get { key: "a".into(), ..Default::default() }).await.unwrap();

@@ -1,9 +1,10 @@
 //! Protects a node that requires no token from DNS rebinding.
 //!
 //! The owner of a web page can make its name resolve to the node. The browser then treats the node as the page's own
-//! origin, so only the name in `Host` reveals the attack. Its usual target is a developer's local node, so over loopback
-//! every request is checked. Over other connections, programs use names that the node cannot know, such as those of
-//! containers, so only requests that look like a browser's are checked. Browsers cannot send gRPC, which is exempt.
+//! origin, so only the name in `Host` reveals the attack. Its usual target is a developer's local node, so over
+//! loopback every request is checked. Over other connections, programs use names that the node cannot know, such as
+//! those of containers, so only requests that look like a browser's are checked. Browsers cannot send gRPC, which is
+//! exempt.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -119,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_are_told_from_browsers() {
+    fn browsers_are_distinguished_from_programs() {
         for browser in [
             &["origin: http://a.example"][..],
             &["referer: http://a.example/"],

@@ -40,7 +40,7 @@ pub(super) struct InFlight {
     memory: MemoryBudget,
     /// Requests whose response has not been queued yet.
     open: Cell<u32>,
-    answered: Notify,
+    responded: Notify,
     /// Responses that found the outgoing queue full. A task moves them there while there are any.
     waiting: RefCell<VecDeque<Response>>,
     waiting_bytes: Cell<usize>,
@@ -77,7 +77,7 @@ impl InFlight {
             window: RefCell::new(memory.empty(Lane::SmallRequests)),
             memory,
             open: Cell::new(0),
-            answered: Notify::new(),
+            responded: Notify::new(),
             waiting: RefCell::default(),
             waiting_bytes: Cell::new(0),
             is_moving: Cell::new(false),
@@ -103,7 +103,7 @@ impl InFlight {
     /// Waits until the next request of a client may be read, or the connection is closed.
     pub(super) async fn ready_for_request(&self) {
         while (self.is_full() || !self.grow_window()) && self.sender.is_open() {
-            self.answered.notified().await;
+            self.responded.notified().await;
         }
         if self.sender.queued_bytes() > UNMETERED_BYTES {
             match self.memory.has_capacity(Lane::SmallResponses, UNMETERED_BYTES) {
@@ -121,8 +121,8 @@ impl InFlight {
 
     /// Reserves memory for the open requests. It can only fail while some are open, so a response will follow.
     fn grow_window(&self) -> bool {
-        let (wanted, mut window) = (self.window_bytes(), self.window.borrow_mut());
-        wanted <= window.bytes() || window.try_resize(wanted.next_multiple_of(UNMETERED_BYTES))
+        let (needed, mut window) = (self.window_bytes(), self.window.borrow_mut());
+        needed <= window.bytes() || window.try_resize(needed.next_multiple_of(UNMETERED_BYTES))
     }
 
     fn shrink_window(&self) {
@@ -160,7 +160,7 @@ impl InFlight {
         }
         self.open.set(self.open.get().saturating_sub(1));
         self.shrink_window();
-        self.answered.notify();
+        self.responded.notify();
         None
     }
 
@@ -176,7 +176,7 @@ impl InFlight {
             }
         }
         self.is_moving.set(false);
-        self.answered.notify();
+        self.responded.notify();
     }
 }
 
@@ -204,7 +204,7 @@ impl<R: Runtime> ReplySink for ConnectionSink<R> {
                 in_flight.queue(response);
                 return;
             }
-            if let Some(failure) = instead_of(kind) {
+            if let Some(failure) = replacement_error(kind) {
                 let body = failure.to_wire().encode_to_vec().into();
                 response = Response { correlation, kind: FrameKind::Error, body, prepared: None };
             }
@@ -325,7 +325,7 @@ impl ReplySink for LongPollSink {
 
 /// The error that replaces a potentially large response to another node, if too many responses are already waiting.
 /// Other responses need no replacement: they are small, and that node's open requests are bounded.
-fn instead_of(kind: FrameKind) -> Option<Failure> {
+fn replacement_error(kind: FrameKind) -> Option<Failure> {
     let reason = "cannot send the response: the forwarding node has too many unread responses";
     match kind {
         FrameKind::GetReply | FrameKind::ScanReply | FrameKind::FetchValueReply => {

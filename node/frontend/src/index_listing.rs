@@ -45,17 +45,18 @@ impl<R: Runtime> IndexLister<R> {
         let is_visible = self.authorizer.index_visibility(caller)?;
         let survey = self.surveyor.begin(request.timeout_ms, limit)?;
         let read = |timeout_ms| v1::ClusterRead { without_shards: true, timeout_ms, ..Default::default() };
-        let mut indexes = survey.ask(Duration::MAX, read).await?.state.unwrap_or_default().indexes;
+        let mut indexes = survey.send(Duration::MAX, read).await?.state.unwrap_or_default().indexes;
         indexes.retain(|index| {
             (request.name.is_empty() || index.name == request.name) && is_visible(&index.prefix)
         });
         indexes.sort_by(|first, second| first.name.cmp(&second.name));
-        // Below its feature version a cluster has no index, so older nodes are never asked for their progress.
+        // Below its feature version a cluster has no index, so older nodes never receive a progress request.
         if indexes.is_empty() {
             return Ok(v1::ListIndexesReply::default());
         }
         let owners = survey.ring().shards().map(|(shard, _)| shard).collect();
-        let progress = survey.ask_shards(owners, |shard, timeout_ms| v1::IndexProgress { shard, timeout_ms });
+        let progress =
+            survey.send_to_shards(owners, |shard, timeout_ms| v1::IndexProgress { shard, timeout_ms });
         let mut shards: Vec<_> = progress.collect().await;
         shards.sort_unstable_by_key(|(shard, _)| *shard);
         Ok(v1::ListIndexesReply {

@@ -86,7 +86,7 @@ impl<R: Runtime, B: Backend + Management + PeerHandler + Clone + 'static> Listen
 
     /// Serves a connection in a task of its own. `received` holds the bytes that another core has read from it.
     pub fn spawn_connection(self: &Rc<Self>, stream: R::Stream, received: Bytes) {
-        let Some(place) = self.admission.admit_connection(stream.peer_address()) else { return };
+        let Some(slot) = self.admission.admit_connection(stream.peer_address()) else { return };
         // The handshake of a connection from another core was counted there.
         if received.is_empty() && !self.admission.admit_handshake(stream.peer_address()) {
             return;
@@ -95,20 +95,20 @@ impl<R: Runtime, B: Backend + Management + PeerHandler + Clone + 'static> Listen
         metrics::count(&self.metrics.connections_accepted);
         let listener = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "connection", async move {
-            listener.serve(stream, received, place).await;
+            listener.serve(stream, received, slot).await;
             listener.metrics.connections_open.update(|open| open - 1);
         });
     }
 
-    async fn serve(&self, stream: R::Stream, received: Bytes, place: Place) {
+    async fn serve(&self, stream: R::Stream, received: Bytes, slot: Place) {
         let address = stream.peer_address();
         let options = AcceptOptions::new(self.tls.clone(), self.runtime.core(), self.mesh.cores());
         match accept(&self.runtime, stream, received, &options).await {
-            Ok(Accepted::Here(incoming)) => self.native.serve(*incoming, place).await,
+            Ok(Accepted::Here(incoming)) => self.native.serve(*incoming, slot).await,
             Ok(Accepted::Http(mut connection)) => {
-                let Some(_place) = self.admission.admit_client(place, address) else { return };
+                let Some(_slot) = self.admission.admit_client(slot, address) else { return };
                 match self.admission.admit_address(address) {
-                    Ok(_seat) => self.http.serve(*connection).await,
+                    Ok(_address_slot) => self.http.serve(*connection).await,
                     Err(_) => {
                         connection.is_surplus = true;
                         // A client that reconnects may be within the limit. Writes that have begun continue.

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn contended_range_is_an_error_that_counts_after_the_gets() {
+    fn contended_range_is_numbered_after_the_gets() {
         run("", async |server| {
             server.backend.respond(&grant(10));
             server.backend.respond(&contended());

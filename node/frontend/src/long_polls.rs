@@ -250,7 +250,7 @@ impl<R: Runtime> OpenPoll<R> {
         self.sink.reply(self.ticket, kind, body);
     }
 
-    fn is_answered(&self) -> bool {
+    fn has_responded(&self) -> bool {
         self.slot.borrow().is_none()
     }
 }
@@ -270,7 +270,7 @@ impl<R: Runtime> ReplySink for OpenPoll<R> {
     }
 
     fn is_open(&self) -> bool {
-        !self.is_answered() && self.may_wait().is_ok()
+        !self.has_responded() && self.may_wait().is_ok()
     }
 
     fn abandonment(&self) -> Option<&Notify> {
@@ -278,7 +278,7 @@ impl<R: Runtime> ReplySink for OpenPoll<R> {
     }
 
     fn admit(&self, _ticket: u64, bytes: usize) -> bool {
-        self.is_answered() || self.sink.admit(self.ticket, bytes)
+        self.has_responded() || self.sink.admit(self.ticket, bytes)
     }
 }
 

@@ -13,7 +13,7 @@ use krita_proto::v1::key_outcome::Outcome;
 use krita_proto::v1::operation::Operation;
 
 use crate::batching::batch;
-use crate::scanning::{PageSize, ScanName, ScanRange, Scanner};
+use crate::scanning::{PageSize, ScanIdentity, ScanRange, Scanner};
 use crate::settling::{atomic_id, session_shard, settle};
 use crate::testing::{SHARD_COUNT, TestServer, key_on, run};
 
@@ -166,7 +166,7 @@ fn scanner(server: &TestServer) -> Scanner<krita_runtime::sim::SimRuntime> {
         keys_only: true,
         timeout_ms: 200,
         consistency: v1::Consistency::Linearizable,
-        scan: ScanName { id: 0, is_resumed: false, keeps: false },
+        scan: ScanIdentity { id: 0, is_resumed: false, retains_views: false },
         limit: 10,
     };
     Scanner::new(&Rc::new(server.gateway()), server.admin(), range).unwrap()
@@ -175,7 +175,7 @@ fn scanner(server: &TestServer) -> Scanner<krita_runtime::sim::SimRuntime> {
 const PAGE: PageSize = PageSize { items_max: 10, bytes_max: usize::MAX };
 
 #[test]
-fn scan_asks_each_shard_once_and_follows_a_split() {
+fn scan_reads_each_shard_once_and_follows_a_split() {
     run("", async |server| {
         server.backend.set_ring(one_shard());
         for key in ["b", "a"] {

@@ -123,18 +123,18 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
     }
 
     /// Replies to the hello, and serves the connection until it ends.
-    pub(super) async fn serve(&self, incoming: Incoming<R>, place: Place) {
+    pub(super) async fn serve(&self, incoming: Incoming<R>, slot: Place) {
         let Incoming { mut connection, hello, correlation } = incoming;
         let (address, peer) = (connection.peer_address(), hello.node.as_ref());
         // A client is counted before its token is checked: a delayed rejection must not use the capacity of nodes.
-        let place = match peer {
+        let slot = match peer {
             Some(peer) => {
                 self.backend.on_peer_hello(peer);
-                Some(place)
+                Some(slot)
             }
-            None => self.admission.admit_client(place, address),
+            None => self.admission.admit_client(slot, address),
         };
-        let Some(place) = place else { return };
+        let Some(slot) = slot else { return };
         let caller = match self.authenticate(&hello, address).await {
             Ok(caller) => caller,
             Err(failure) => {
@@ -143,8 +143,8 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
                 return connection.refuse(&failure.to_wire()).await;
             }
         };
-        let _seat = match peer.map_or_else(|| self.admission.admit_address(address), |_| Ok(None)) {
-            Ok(seat) => seat,
+        let _address_slot = match peer.map_or_else(|| self.admission.admit_address(address), |_| Ok(None)) {
+            Ok(address_slot) => address_slot,
             Err(failure) => return connection.refuse(&failure.to_wire()).await,
         };
         let is_old = peer.is_none() && hello.client_level < CLIENT_LEVEL_HASH_RANGES;
@@ -154,7 +154,7 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
         }
         let is_early = self.backend.ring().is_none();
         // Nodes do not count against the connection limit.
-        let _place = peer.is_none().then_some(place);
+        let _slot = peer.is_none().then_some(slot);
         if let (Some(peer), Some(remembered)) = (peer, &hello.remembered) {
             self.backend.on_remembered_logs(peer, remembered);
         }
@@ -281,8 +281,8 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
                     Some(_) => request.set_forwarded_tenant(),
                     None => request.set_tenant(session.caller.tenant()),
                 }
-                let place = if request.is_traced { self.backend.trace_place() } else { None };
-                let responder = measured_responder(request.changes_data()).traced(place);
+                let location = if request.is_traced { self.backend.trace_place() } else { None };
+                let responder = measured_responder(request.changes_data()).traced(location);
                 match self.authorizer.authorize(&session.caller, &mut request) {
                     Ok(()) => self.backend.execute(request, responder),
                     Err(failure) => {

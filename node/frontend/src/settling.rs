@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_shard_of_the_session_is_asked_by_default() {
+    fn only_the_session_shard_is_queried_by_default() {
         run("", async |server| {
             server.backend.respond(&v1::SettleReply::default());
             let request_id = Some(v1::RequestId { coordinate_by_key: false, ..ID });
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn not_applied_takes_every_shard_and_is_audited_once() {
+    fn not_applied_requires_every_shard_and_is_audited_once() {
         run("", async |server| {
             assert_eq!(settle_with(&server, &[Ok(false); 4]).await, Ok(false));
             assert_eq!(server.records.take(), ["admin native settle OK"]);

@@ -102,7 +102,7 @@ impl<R: Runtime> Survey<'_, R> {
     }
 
     /// Sends one request, which `request` builds from its timeout in milliseconds. It may take up to `limit`.
-    pub(super) async fn ask<M: RequestMessage>(
+    pub(super) async fn send<M: RequestMessage>(
         &self,
         limit: Duration,
         request: impl FnOnce(u32) -> M,
@@ -117,14 +117,14 @@ impl<R: Runtime> Survey<'_, R> {
 
     /// Yields each of the shards with its reply, in any order; `None` if it failed.
     /// `request` gets the shard and the timeout.
-    pub(super) fn ask_shards<M: RequestMessage>(
+    pub(super) fn send_to_shards<M: RequestMessage>(
         &self,
         shards: BTreeSet<u32>,
         request: impl Fn(u32, u32) -> M + Copy,
     ) -> impl Stream<Item = (u32, Option<M::Reply>)> {
-        let ask = move |shard| async move {
-            (shard, self.ask(SHARD_TIMEOUT, |timeout_ms| request(shard, timeout_ms)).await.ok())
+        let send = move |shard| async move {
+            (shard, self.send(SHARD_TIMEOUT, |timeout_ms| request(shard, timeout_ms)).await.ok())
         };
-        stream::iter(shards).map(ask).buffer_unordered(SHARDS_AT_ONCE)
+        stream::iter(shards).map(send).buffer_unordered(SHARDS_AT_ONCE)
     }
 }

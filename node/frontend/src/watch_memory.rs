@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_without_memory_is_read_again_in_smaller_parts() {
+    fn reduced_change_count_fits_a_small_chunk() {
         assert_eq!(changes_per_small_chunk(1_000, 512 << 10), 11);
         assert_eq!(changes_per_small_chunk(2, SMALL_CHUNK_BYTES + 1), 1);
         assert_eq!(changes_per_small_chunk(8, 512 << 10), 1);

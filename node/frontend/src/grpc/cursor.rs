@@ -10,27 +10,27 @@ use krita_proto::keys::{prefix_end, successor};
 use krita_proto::routing::KEY_BYTES_MAX;
 use krita_proto::v1;
 
-use crate::scanning::{ScanName, ScanRange};
+use crate::scanning::{ScanIdentity, ScanRange};
 
 /// The first byte of a cursor.
 const VERSION: u8 = 2;
 
 /// A checksum of a scan's bounds, which binds a cursor to its range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Mark([u8; 4]);
+pub(super) struct RangeChecksum([u8; 4]);
 
-impl Mark {
+impl RangeChecksum {
     fn of(scan: &v1::KeyScan) -> Self {
-        let mut mark = crc32fast::Hasher::new();
+        let mut checksum = crc32fast::Hasher::new();
         for bound in [&scan.start, &scan.end, &scan.prefix] {
-            mark.update(&(bound.len() as u64).to_le_bytes());
-            mark.update(bound);
+            checksum.update(&(bound.len() as u64).to_le_bytes());
+            checksum.update(bound);
         }
-        Self(mark.finalize().to_le_bytes())
+        Self(checksum.finalize().to_le_bytes())
     }
 
     /// The cursor that resumes the scan after the key `last`.
-    pub(super) fn cursor_behind(self, scan_id: u64, last: &[u8]) -> Bytes {
+    pub(super) fn cursor_after(self, scan_id: u64, last: &[u8]) -> Bytes {
         let mut cursor = BytesMut::with_capacity(1 + self.0.len() + 8 + last.len());
         cursor.put_u8(VERSION);
         cursor.extend_from_slice(&self.0);
@@ -41,13 +41,13 @@ impl Mark {
 }
 
 /// Returns the range to scan, and the checksum for its cursors. A scan without a cursor gets the id `new_id`.
-pub(super) fn range(scan: &v1::KeyScan, new_id: u64) -> Result<(ScanRange, Mark), Failure> {
+pub(super) fn range(scan: &v1::KeyScan, new_id: u64) -> Result<(ScanRange, RangeChecksum), Failure> {
     for bound in [&scan.start, &scan.end, &scan.prefix] {
         if bound.len() > KEY_BYTES_MAX + 1 {
             return Err(Failure::invalid("a scan bound is longer than the maximum key length"));
         }
     }
-    let mark = Mark::of(scan);
+    let checksum = RangeChecksum::of(scan);
     let mut start = scan.start.clone().max(scan.prefix.clone());
     let prefix_end = prefix_end(&scan.prefix);
     let end = match (scan.end.is_empty(), prefix_end.is_empty()) {
@@ -57,20 +57,20 @@ pub(super) fn range(scan: &v1::KeyScan, new_id: u64) -> Result<(ScanRange, Mark)
     };
     // A stream without a limit runs to the end, so finished shards need not stay pinned. If it is interrupted, it
     // resumes on newer views of those shards.
-    let mut name = ScanName { id: new_id, is_resumed: false, keeps: scan.limit > 0 };
+    let mut name = ScanIdentity { id: new_id, is_resumed: false, retains_views: scan.limit > 0 };
     if !scan.cursor.is_empty() {
-        let (scan_id, last) = parse(&scan.cursor, mark)?;
+        let (scan_id, last) = parse(&scan.cursor, checksum)?;
         start = start.max(successor(last));
-        name = ScanName { id: scan_id, is_resumed: true, ..name };
+        name = ScanIdentity { id: scan_id, is_resumed: true, ..name };
     }
     let consistency = v1::Consistency::try_from(scan.consistency)
         .map_err(|_| Failure::invalid("the consistency level is not supported by this node"))?;
     let (keys_only, timeout_ms) = (scan.keys_only, scan.timeout_ms);
     let limit = usize::try_from(scan.limit).unwrap_or(usize::MAX);
-    Ok((ScanRange { start, end, keys_only, timeout_ms, consistency, scan: name, limit }, mark))
+    Ok((ScanRange { start, end, keys_only, timeout_ms, consistency, scan: name, limit }, checksum))
 }
 
-fn parse(cursor: &[u8], mark: Mark) -> Result<(u64, &[u8]), Failure> {
+fn parse(cursor: &[u8], checksum: RangeChecksum) -> Result<(u64, &[u8]), Failure> {
     let invalid = || Failure::invalid("invalid cursor: pass a cursor exactly as a scan returned it");
     let rest = cursor.strip_prefix(&[VERSION]).ok_or_else(invalid)?;
     let (theirs, rest) = rest.split_first_chunk::<4>().ok_or_else(invalid)?;
@@ -78,7 +78,7 @@ fn parse(cursor: &[u8], mark: Mark) -> Result<(u64, &[u8]), Failure> {
     if last.is_empty() || last.len() > KEY_BYTES_MAX {
         return Err(invalid());
     }
-    if *theirs != mark.0 {
+    if *theirs != checksum.0 {
         return Err(Failure::invalid(
             "the cursor belongs to a different range: use the start, end and prefix of the scan that returned it",
         ));
@@ -107,14 +107,14 @@ mod tests {
     }
 
     #[test]
-    fn a_cursor_continues_its_own_range_alone() {
+    fn cursor_is_valid_only_for_its_range() {
         let scan = v1::KeyScan { prefix: "ab".into(), ..Default::default() };
-        let (_, mark) = range(&scan, 0).unwrap();
-        let cursor = mark.cursor_behind(9, b"abc");
+        let (_, checksum) = range(&scan, 0).unwrap();
+        let cursor = checksum.cursor_after(9, b"abc");
         let again = v1::KeyScan { cursor: cursor.clone(), keys_only: true, ..scan.clone() };
         let resumed = range(&again, 4).unwrap().0;
         assert_eq!(resumed.start, b"abc\0"[..]);
-        assert_eq!(resumed.scan, ScanName { id: 9, is_resumed: true, keeps: false });
+        assert_eq!(resumed.scan, ScanIdentity { id: 9, is_resumed: true, retains_views: false });
         assert!(range(&v1::KeyScan { prefix: "ac".into(), ..again }, 0).is_err());
         for length in 1..cursor.len() {
             let cut = v1::KeyScan { cursor: cursor.slice(..length), ..scan.clone() };

@@ -10,8 +10,8 @@ use krita_proto::v1::operation::Operation as Kind;
 use krita_runtime::{Runtime, TaskClass, timeout};
 
 use super::Call;
-use super::cursor::{Mark, range};
-use super::framing::{self, frame, framed, only, only_message, unary};
+use super::cursor::{RangeChecksum, range};
+use super::framing::{self, decode_request, frame, framed, read_request, unary};
 use super::status::Status;
 use crate::scanning::{Page, PageSize, Scanner};
 use crate::{batching, settling, slice_view};
@@ -30,9 +30,9 @@ pub(super) async fn native<R: Runtime>(
     body: IncomingBody,
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let request = only_message(call, body, BODY_BYTES_MAX).await?;
-    let answer = call.gateway.execute_encoded(&caller, kind, request, call.left()).await?;
-    Ok(unary(framed(&answer)))
+    let request = read_request(call, body, BODY_BYTES_MAX).await?;
+    let reply = call.gateway.execute_encoded(&caller, kind, request, call.left()).await?;
+    Ok(unary(framed(&reply)))
 }
 
 /// Returns the node's status. Its replicas are listed by slice, unless the caller follows hash ranges.
@@ -41,7 +41,7 @@ pub(super) async fn node_status<R: Runtime>(
     body: IncomingBody,
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let request = only::<R, v1::NodeStatus>(call, body, BODY_BYTES_MAX).await?;
+    let request = decode_request::<R, v1::NodeStatus>(call, body, BODY_BYTES_MAX).await?;
     let mut status = call.gateway.execute_within(&caller, &request, call.left()).await?;
     let meta = call.gateway.meta();
     let is_by_slice = request.shards && request.client_level < CLIENT_LEVEL_HASH_RANGES;
@@ -59,7 +59,7 @@ pub(super) async fn add<R: Runtime>(
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let v1::KeyAdd { key, delta, at_least, at_most, request_id, timeout_ms, ttl_ms } =
-        only(call, body, BODY_BYTES_MAX).await?;
+        decode_request(call, body, BODY_BYTES_MAX).await?;
     let add = v1::OperationAdd { key, delta, at_least, at_most, return_value: true, ttl_ms, condition: None };
     let (sum, version) =
         batching::add(&call.gateway, &caller, add, request_id, timeout_ms, call.left()).await?;
@@ -124,7 +124,7 @@ async fn write<R: Runtime, M: prost::Message + Default>(
     into_parts: impl FnOnce(M) -> (Kind, Option<v1::RequestId>, u32),
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let (operation, request_id, timeout_ms) = into_parts(only(call, body, BODY_BYTES_MAX).await?);
+    let (operation, request_id, timeout_ms) = into_parts(decode_request(call, body, BODY_BYTES_MAX).await?);
     let reply =
         batching::write(&call.gateway, &caller, operation, request_id, timeout_ms, call.left()).await?;
     Ok(unary(frame(&reply)))
@@ -136,7 +136,7 @@ pub(super) async fn settle<R: Runtime>(
     body: IncomingBody,
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let request = only::<R, v1::Settle>(call, body, BODY_BYTES_MAX).await?;
+    let request = decode_request::<R, v1::Settle>(call, body, BODY_BYTES_MAX).await?;
     let reply = settling::settle(&call.gateway, &caller, request, None, call.left()).await?;
     Ok(unary(frame(&reply)))
 }
@@ -147,7 +147,7 @@ pub(super) async fn batch<R: Runtime>(
     body: IncomingBody,
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let request = only::<R, v1::KeyBatch>(call, body, BODY_BYTES_MAX).await?;
+    let request = decode_request::<R, v1::KeyBatch>(call, body, BODY_BYTES_MAX).await?;
     let only_reads = request.operations.iter().all(|it| matches!(it.operation, Some(Kind::Get(_))));
     let reply = batching::batch(&call.gateway, &caller, request, call.left()).await?;
     let mut response = unary(frame(&reply));
@@ -158,10 +158,10 @@ pub(super) async fn batch<R: Runtime>(
 }
 
 /// The state of a scan whose pages are being streamed.
-struct Stream<R: Runtime> {
+struct ScanStream<R: Runtime> {
     call: Call<R>,
     scanner: Scanner<R>,
-    mark: Mark,
+    checksum: RangeChecksum,
     scan_id: u64,
     size: PageSize,
     /// How many more items the request's limit allows.
@@ -176,8 +176,8 @@ pub(super) async fn scan<R: Runtime>(
     body: IncomingBody,
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let request = only::<R, v1::KeyScan>(&call, body, BODY_BYTES_MAX).await?;
-    let (range, mark) = range(&request, call.gateway.runtime().random_u64())?;
+    let request = decode_request::<R, v1::KeyScan>(&call, body, BODY_BYTES_MAX).await?;
+    let (range, checksum) = range(&request, call.gateway.runtime().random_u64())?;
     let scan_id = range.scan.id;
     let items_max = match request.page_items as usize {
         0 => PAGE_ITEMS_DEFAULT,
@@ -187,7 +187,7 @@ pub(super) async fn scan<R: Runtime>(
     let bounds = (range.start.clone(), range.end.clone());
     let scanner = Scanner::new(&call.gateway, caller, range)?;
     let size = PageSize { items_max, bytes_max: PAGE_BYTES_MAX };
-    let mut stream = Stream { call, scanner, mark, scan_id, size, left, bounds };
+    let mut stream = ScanStream { call, scanner, checksum, scan_id, size, left, bounds };
     // The first page is read before the response starts, so that a rejected scan gets a trailers-only response.
     let first = stream.next().await?;
     let (sender, body) = OutgoingBody::channel();
@@ -196,7 +196,7 @@ pub(super) async fn scan<R: Runtime>(
     Ok(framing::with_body(body))
 }
 
-impl<R: Runtime> Stream<R> {
+impl<R: Runtime> ScanStream<R> {
     async fn next(&mut self) -> Result<Page, Status> {
         let left = usize::try_from(self.left).unwrap_or(usize::MAX);
         let size = PageSize { items_max: self.size.items_max.min(left), ..self.size };
@@ -220,15 +220,15 @@ impl<R: Runtime> Stream<R> {
             let Page { items, more, versions } = page;
             self.left -= items.len() as u64;
             let cursor = match items.last() {
-                Some(last) if more => self.mark.cursor_behind(self.scan_id, &last.key),
+                Some(last) if more => self.checksum.cursor_after(self.scan_id, &last.key),
                 Some(_) | None => Bytes::new(),
             };
             let message =
                 frame(&v1::KeyScanReply { items, cursor, versions, check_range: Some(check_range) });
             match self.send(&mut sender, message).await {
-                Sent::Taken => {}
-                Sent::Gone => return,
-                Sent::TooLate => break Status::from(Failure::deadline()).trailers(),
+                SendOutcome::Delivered => {}
+                SendOutcome::ClientGone => return,
+                SendOutcome::TimedOut => break Status::from(Failure::deadline()).trailers(),
             }
             if !more {
                 self.scanner.release();
@@ -245,23 +245,23 @@ impl<R: Runtime> Stream<R> {
         finish(sender, trailers);
     }
 
-    async fn send(&self, sender: &mut BodySender, message: bytes::Bytes) -> Sent {
+    async fn send(&self, sender: &mut BodySender, message: bytes::Bytes) -> SendOutcome {
         let sent = match self.call.left() {
             Some(left) => timeout(self.call.gateway.runtime(), left, sender.send(message)).await,
             None => Ok(sender.send(message).await),
         };
         match sent {
-            Ok(Ok(())) => Sent::Taken,
-            Ok(Err(_)) => Sent::Gone,
-            Err(_) => Sent::TooLate,
+            Ok(Ok(())) => SendOutcome::Delivered,
+            Ok(Err(_)) => SendOutcome::ClientGone,
+            Err(_) => SendOutcome::TimedOut,
         }
     }
 }
 
-enum Sent {
-    Taken,
-    Gone,
-    TooLate,
+enum SendOutcome {
+    Delivered,
+    ClientGone,
+    TimedOut,
 }
 
 fn finish(sender: BodySender, trailers: HeaderMap) {

@@ -28,7 +28,7 @@ const MESSAGE_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// How many bytes are decompressed before the task yields.
-const SLICE_BYTES: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 
 /// The compression of those messages of a request whose compression flag is set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -125,7 +125,7 @@ impl Messages {
 }
 
 /// Reads a body that must contain exactly one message, and returns that message without decoding it.
-pub(super) async fn only_message<R: Runtime>(
+pub(super) async fn read_request<R: Runtime>(
     call: &Call<R>,
     body: IncomingBody,
     bytes_max: usize,
@@ -141,12 +141,12 @@ pub(super) async fn only_message<R: Runtime>(
 }
 
 /// Reads and decodes a body that must contain exactly one message.
-pub(super) async fn only<R: Runtime, M: Message + Default>(
+pub(super) async fn decode_request<R: Runtime, M: Message + Default>(
     call: &Call<R>,
     body: IncomingBody,
     bytes_max: usize,
 ) -> Result<M, Status> {
-    let message = only_message(call, body, bytes_max).await?;
+    let message = read_request(call, body, bytes_max).await?;
     M::decode(message).map_err(|error| Failure::invalid(format!("cannot decode the request: {error}")).into())
 }
 
@@ -202,19 +202,19 @@ async fn decompressed<R: Runtime>(
     memory: &MemoryBudget,
 ) -> Result<Bytes, Status> {
     let mut reader = gzip_reader(message);
-    let mut whole = Vec::new();
+    let mut output = Vec::new();
     let mut reservation = memory.empty(Lane::SmallRequests);
     loop {
-        let before = whole.len();
-        let slice = (&mut reader).take(SLICE_BYTES as u64).read_to_end(&mut whole);
-        slice.map_err(|error| Failure::invalid(format!("cannot decompress the message: {error}")))?;
-        if whole.len() > bytes_max {
+        let before = output.len();
+        let read = (&mut reader).take(CHUNK_BYTES as u64).read_to_end(&mut output);
+        read.map_err(|error| Failure::invalid(format!("cannot decompress the message: {error}")))?;
+        if output.len() > bytes_max {
             let message = format!("a message must be at most {bytes_max} bytes after decompression");
             return Err(Failure::invalid(message).into());
         }
-        if whole.len() > reservation.bytes() {
+        if output.len() > reservation.bytes() {
             reservation.shrink_to(0);
-            let bytes = whole.capacity().min(bytes_max);
+            let bytes = output.capacity().min(bytes_max);
             let lane = Lane::of_request(bytes);
             // A message always fits if its own compressed form is all that the lane holds.
             reservation = match memory.used_bytes(lane) <= PREFIX_BYTES + message.len() {
@@ -224,8 +224,8 @@ async fn decompressed<R: Runtime>(
                 }
             };
         }
-        if whole.len() - before < SLICE_BYTES {
-            return Ok(reservation.attach(whole));
+        if output.len() - before < CHUNK_BYTES {
+            return Ok(reservation.attach(output));
         }
         runtime.pause().await;
     }
@@ -286,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deadlines_are_read_as_specified_and_nothing_else_is_one() {
+    fn timeout_header_is_parsed_strictly() {
         let read = |text: &'static str| {
             let headers = HeaderMap::from_iter([(
                 krita_net::http::HeaderName::from_static("grpc-timeout"),
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn prefixes_are_checked_before_memory_is_spent() {
+    fn prefix_is_validated_before_allocation() {
         let length = |bytes: &[u8]| {
             let prefix = Prefix::of(bytes, 100).map_err(|status| status.code());
             prefix.map(|prefix| prefix.map(|prefix| prefix.length))

@@ -10,14 +10,14 @@ use krita_proto::grpc_health::health_check_response::ServingStatus;
 use krita_proto::grpc_health::{HealthCheckRequest, HealthCheckResponse};
 use krita_runtime::{Runtime, TaskClass, timeout};
 
-use super::framing::{frame, only, unary, with_body};
+use super::framing::{decode_request, frame, unary, with_body};
 use super::status::Status;
 use super::{Call, KRITA_SERVICE};
 
 /// How often a watch checks whether the node is shutting down.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 /// A watch checks readiness once in this many intervals.
-const STATE_EVERY: u32 = 4;
+const INTERVALS_PER_READINESS_CHECK: u32 = 4;
 
 /// The maximum size of a request, which holds only a service name.
 const REQUEST_BYTES_MAX: usize = 4 * 1024;
@@ -30,7 +30,7 @@ pub(super) async fn check<R: Runtime>(
     call: &Call<R>,
     body: IncomingBody,
 ) -> Result<Response<OutgoingBody>, Status> {
-    let request = only::<R, HealthCheckRequest>(call, body, REQUEST_BYTES_MAX).await?;
+    let request = decode_request::<R, HealthCheckRequest>(call, body, REQUEST_BYTES_MAX).await?;
     if !SERVICES.contains(&request.service.as_str()) {
         return Err(Status::not_found(format!("unknown service: use \"\" or {KRITA_SERVICE}")));
     }
@@ -43,25 +43,25 @@ pub(super) async fn watch<R: Runtime>(
     call: Call<R>,
     body: IncomingBody,
 ) -> Result<Response<OutgoingBody>, Status> {
-    let request = only::<R, HealthCheckRequest>(&call, body, REQUEST_BYTES_MAX).await?;
+    let request = decode_request::<R, HealthCheckRequest>(&call, body, REQUEST_BYTES_MAX).await?;
     let is_known = SERVICES.contains(&request.service.as_str());
     let (sender, body) = OutgoingBody::channel();
     let runtime = call.gateway.runtime().clone();
-    runtime.spawn(TaskClass::Foreground, "grpc-watch", tell_changes(call, is_known, sender));
+    runtime.spawn(TaskClass::Foreground, "grpc-watch", send_changes(call, is_known, sender));
     Ok(with_body(body))
 }
 
-async fn tell_changes<R: Runtime>(call: Call<R>, is_known: bool, mut sender: BodySender) {
+async fn send_changes<R: Runtime>(call: Call<R>, is_known: bool, mut sender: BodySender) {
     let gateway = &call.gateway;
-    let mut told = None;
+    let mut last_sent = None;
     for round in 0u32.. {
         let is_stopping = gateway.is_stopping();
-        let state = match told {
-            Some(told) if !is_stopping && round % STATE_EVERY != 0 => told,
+        let state = match last_sent {
+            Some(last_sent) if !is_stopping && round % INTERVALS_PER_READINESS_CHECK != 0 => last_sent,
             _ if is_known => state(&call).await,
             _ => ServingStatus::ServiceUnknown,
         };
-        if told.replace(state) != Some(state)
+        if last_sent.replace(state) != Some(state)
             && sender.send(frame(&HealthCheckResponse { status: state as i32 })).await.is_err()
         {
             return;

@@ -9,7 +9,7 @@ use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Runtime;
 
 use super::Call;
-use super::framing::{frame, only, unary};
+use super::framing::{decode_request, frame, unary};
 use super::status::Status;
 
 /// `CreateIndex`.
@@ -18,7 +18,8 @@ pub(super) async fn create<R: Runtime>(
     body: IncomingBody,
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let v1::IndexCreate { name, prefix, field, timeout_ms } = only(call, body, BODY_BYTES_MAX).await?;
+    let v1::IndexCreate { name, prefix, field, timeout_ms } =
+        decode_request(call, body, BODY_BYTES_MAX).await?;
     let index = v1::MetaIndex { id: 0, name, prefix, field: field.unwrap_or_default().names };
     execute(call, &caller, Change::CreateIndex(index), timeout_ms).await
 }
@@ -29,7 +30,7 @@ pub(super) async fn remove<R: Runtime>(
     body: IncomingBody,
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let v1::IndexDrop { name, timeout_ms } = only(call, body, BODY_BYTES_MAX).await?;
+    let v1::IndexDrop { name, timeout_ms } = decode_request(call, body, BODY_BYTES_MAX).await?;
     // The command names the prefix, by which it is authorized.
     let request = v1::ListIndexes { name: name.clone(), timeout_ms };
     let listed = call.gateway.execute_within(&caller, &request, call.left()).await?.indexes;

@@ -44,7 +44,7 @@ const KRITA_SERVICE: &str = "krita.v1.Krita";
 pub(crate) const CONTENT_TYPE: &str = "application/grpc";
 
 /// The maximum time before a deadline that is reserved for the response to reach the client.
-const ON_THE_WAY: Duration = Duration::from_millis(50);
+const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(50);
 
 /// The context of one call: everything except its messages.
 struct Call<R: Runtime> {
@@ -73,7 +73,7 @@ impl<R: Runtime> Call<R> {
     /// would cancel the call first, and the client would not learn the outcome of a write.
     fn left(&self) -> Option<Duration> {
         let left = self.deadline?.since(self.gateway.runtime().now());
-        Some(left - (left / 10).min(ON_THE_WAY))
+        Some(left - (left / 10).min(RESPONSE_MARGIN_MAX))
     }
 }
 
@@ -123,12 +123,12 @@ pub(crate) async fn serve<R: Runtime>(
         let deadline = framing::timeout(&head.headers)?.map(|timeout| gateway.runtime().now() + timeout);
         let call =
             Call { gateway, headers: head.headers, uri: head.uri, origin: origin(&body), encoding, deadline };
-        answer(call, body).await
+        dispatch(call, body).await
     };
     outcome.await.unwrap_or_else(|status: Status| status.trailers_only())
 }
 
-async fn answer<R: Runtime>(call: Call<R>, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+async fn dispatch<R: Runtime>(call: Call<R>, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     // Every call copies the largest of these futures, so the large ones are boxed.
     match call.uri.path() {
         "/krita.v1.Krita/Put" => data::native(&call, FrameKind::Put, body).await,
@@ -160,7 +160,7 @@ async fn answer<R: Runtime>(call: Call<R>, body: IncomingBody) -> Result<Respons
         "/grpc.health.v1.Health/Check" => Box::pin(health::check(&call, body)).await,
         "/grpc.health.v1.Health/Watch" => Box::pin(health::watch(call, body)).await,
         "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
-        | "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo" => reflection::answer(call, body),
+        | "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo" => reflection::serve(call, body),
         other => Err(Status::unimplemented(format!("unknown method {other:?}"))),
     }
 }

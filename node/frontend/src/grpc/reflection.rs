@@ -5,8 +5,8 @@ use bytes::Bytes;
 use krita_net::http::{BodySender, IncomingBody, OutgoingBody, Response};
 use krita_node_base::failure::Failure;
 use krita_proto::GRPC_DESCRIPTORS;
-use krita_proto::grpc_reflection::server_reflection_request::MessageRequest as Asked;
-use krita_proto::grpc_reflection::server_reflection_response::MessageResponse as Answer;
+use krita_proto::grpc_reflection::server_reflection_request::MessageRequest;
+use krita_proto::grpc_reflection::server_reflection_response::MessageResponse;
 use krita_proto::grpc_reflection::{
     ErrorResponse, FileDescriptorResponse, ListServiceResponse, ServerReflectionRequest,
     ServerReflectionResponse, ServiceResponse,
@@ -25,20 +25,17 @@ const REQUEST_BYTES_MAX: usize = 4 * 1024;
 const REQUESTS_MAX: usize = 1_000;
 
 /// Responds to each request of the stream in turn.
-pub(super) fn answer<R: Runtime>(
-    call: Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) fn serve<R: Runtime>(call: Call<R>, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let (sender, outgoing) = OutgoingBody::channel();
     let runtime = call.gateway.runtime().clone();
     let messages = Messages::new(call.encoding, body);
     call.gateway.runtime().spawn(TaskClass::Foreground, "grpc-reflection", async move {
-        answer_all(&runtime, messages, sender).await;
+        serve_stream(&runtime, messages, sender).await;
     });
     Ok(with_body(outgoing))
 }
 
-async fn answer_all<R: Runtime>(runtime: &R, mut messages: Messages, mut sender: BodySender) {
+async fn serve_stream<R: Runtime>(runtime: &R, mut messages: Messages, mut sender: BodySender) {
     let files = match Files::read() {
         Ok(files) => files,
         Err(failure) => return sender.finish(Some(Status::from(failure).trailers())),
@@ -76,32 +73,37 @@ struct Files(Vec<File>);
 
 impl Files {
     fn read() -> Result<Self, Failure> {
-        let broken = |error| {
+        let internal = |error| {
             Failure::new(
                 krita_proto::error::ErrorCode::Internal,
                 format!("cannot load the service descriptors: {error}"),
             )
         };
-        let set = FileSet::decode(GRPC_DESCRIPTORS).map_err(broken)?;
+        let set = FileSet::decode(GRPC_DESCRIPTORS).map_err(internal)?;
         let read = |encoded: Bytes| {
             let descriptor = FileDescriptor::decode(encoded.clone())?;
             let symbols = descriptor.symbols();
             Ok(File { encoded, descriptor, symbols })
         };
-        set.file.into_iter().map(read).collect::<Result<_, _>>().map(Self).map_err(broken)
+        set.file.into_iter().map(read).collect::<Result<_, _>>().map(Self).map_err(internal)
     }
 
     fn respond(&self, request: ServerReflectionRequest) -> ServerReflectionResponse {
         let found = match &request.message_request {
-            Some(Asked::FileByFilename(name)) => self.file(|file| file.descriptor.name == *name),
-            Some(Asked::FileContainingSymbol(symbol)) => self.file(|file| file.symbols.contains(symbol)),
-            Some(Asked::ListServices(_)) => Some(self.services()),
+            Some(MessageRequest::FileByFilename(name)) => self.file(|file| file.descriptor.name == *name),
+            Some(MessageRequest::FileContainingSymbol(symbol)) => {
+                self.file(|file| file.symbols.contains(symbol))
+            }
+            Some(MessageRequest::ListServices(_)) => Some(self.services()),
             // Krita's files declare no extensions.
-            Some(Asked::FileContainingExtension(_) | Asked::AllExtensionNumbersOfType(_)) | None => None,
+            Some(
+                MessageRequest::FileContainingExtension(_) | MessageRequest::AllExtensionNumbersOfType(_),
+            )
+            | None => None,
         };
-        let answer = found.unwrap_or_else(|| {
+        let response = found.unwrap_or_else(|| {
             let status = Status::not_found("file or symbol not found");
-            Answer::ErrorResponse(ErrorResponse {
+            MessageResponse::ErrorResponse(ErrorResponse {
                 error_code: i32::from(status.code()),
                 error_message: status.message().to_owned(),
             })
@@ -109,34 +111,34 @@ impl Files {
         ServerReflectionResponse {
             valid_host: request.host.clone(),
             original_request: Some(request),
-            message_response: Some(answer),
+            message_response: Some(response),
         }
     }
 
     /// Returns the first matching file, followed by its transitive imports.
-    fn file(&self, is_wanted: impl Fn(&File) -> bool) -> Option<Answer> {
-        let mut wanted = vec![self.0.iter().find(|file| is_wanted(file))?];
-        let mut looked_at = 0;
-        while let Some(file) = wanted.get(looked_at).copied() {
-            looked_at += 1;
+    fn file(&self, matches: impl Fn(&File) -> bool) -> Option<MessageResponse> {
+        let mut files = vec![self.0.iter().find(|file| matches(file))?];
+        let mut visited = 0;
+        while let Some(file) = files.get(visited).copied() {
+            visited += 1;
             for name in &file.descriptor.dependency {
-                if !wanted.iter().any(|known| known.descriptor.name == *name) {
-                    wanted.extend(self.0.iter().find(|file| file.descriptor.name == *name));
+                if !files.iter().any(|known| known.descriptor.name == *name) {
+                    files.extend(self.0.iter().find(|file| file.descriptor.name == *name));
                 }
             }
         }
-        let file_descriptor_proto = wanted.into_iter().map(|file| file.encoded.clone()).collect();
-        Some(Answer::FileDescriptorResponse(FileDescriptorResponse { file_descriptor_proto }))
+        let file_descriptor_proto = files.into_iter().map(|file| file.encoded.clone()).collect();
+        Some(MessageResponse::FileDescriptorResponse(FileDescriptorResponse { file_descriptor_proto }))
     }
 
-    fn services(&self) -> Answer {
+    fn services(&self) -> MessageResponse {
         let names = self.0.iter().flat_map(|file| {
             file.descriptor.service.iter().map(|service| file.descriptor.full_name(&service.name))
         });
         let mut names: Vec<String> = names.collect();
         names.sort();
         let service = names.into_iter().map(|name| ServiceResponse { name }).collect();
-        Answer::ListServicesResponse(ListServiceResponse { service })
+        MessageResponse::ListServicesResponse(ListServiceResponse { service })
     }
 }
 
@@ -223,25 +225,27 @@ impl MessageDescriptor {
 mod tests {
     use super::*;
 
-    fn ask(asked: Asked) -> Answer {
-        let request = ServerReflectionRequest { host: String::new(), message_request: Some(asked) };
+    fn respond_to(message: MessageRequest) -> MessageResponse {
+        let request = ServerReflectionRequest { host: String::new(), message_request: Some(message) };
         Files::read().unwrap().respond(request).message_response.unwrap()
     }
 
-    fn names(answer: Answer) -> Vec<String> {
-        match answer {
-            Answer::FileDescriptorResponse(files) => {
+    fn names(response: MessageResponse) -> Vec<String> {
+        match response {
+            MessageResponse::FileDescriptorResponse(files) => {
                 let decoded = files.file_descriptor_proto.into_iter().map(FileDescriptor::decode);
                 decoded.map(|file| file.unwrap().name).collect()
             }
-            Answer::ListServicesResponse(list) => list.service.into_iter().map(|it| it.name).collect(),
+            MessageResponse::ListServicesResponse(list) => {
+                list.service.into_iter().map(|it| it.name).collect()
+            }
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
     fn services_and_their_files_are_found() {
-        let services = names(ask(Asked::ListServices(String::new())));
+        let services = names(respond_to(MessageRequest::ListServices(String::new())));
         let expected = [
             "grpc.health.v1.Health",
             "grpc.reflection.v1.ServerReflection",
@@ -250,19 +254,22 @@ mod tests {
         ];
         assert_eq!(services, expected);
         for name in expected {
-            assert!(!names(ask(Asked::FileContainingSymbol(name.to_owned()))).is_empty());
+            assert!(!names(respond_to(MessageRequest::FileContainingSymbol(name.to_owned()))).is_empty());
         }
-        let files = names(ask(Asked::FileContainingSymbol("krita.v1.Krita.Put".to_owned())));
+        let files = names(respond_to(MessageRequest::FileContainingSymbol("krita.v1.Krita.Put".to_owned())));
         assert_eq!(files, ["krita/v1/service.proto", "krita/v1/data.proto"]);
-        let files = names(ask(Asked::FileByFilename("krita/v1/data.proto".to_owned())));
+        let files = names(respond_to(MessageRequest::FileByFilename("krita/v1/data.proto".to_owned())));
         assert_eq!(files, ["krita/v1/data.proto"]);
         let status = "grpc.health.v1.HealthCheckResponse.ServingStatus".to_owned();
-        assert_eq!(names(ask(Asked::FileContainingSymbol(status))), ["grpc/health/v1/health.proto"]);
+        assert_eq!(
+            names(respond_to(MessageRequest::FileContainingSymbol(status))),
+            ["grpc/health/v1/health.proto"]
+        );
     }
 
     #[test]
     fn error_details_are_found_with_their_imports() {
-        let files = |symbol: &str| names(ask(Asked::FileContainingSymbol(symbol.to_owned())));
+        let files = |symbol: &str| names(respond_to(MessageRequest::FileContainingSymbol(symbol.to_owned())));
         assert_eq!(files("google.rpc.Status"), ["google/rpc/status.proto", "google/protobuf/any.proto"]);
         for symbol in ["google.rpc.ErrorInfo", "google.rpc.RetryInfo"] {
             assert_eq!(files(symbol), ["google/rpc/error_details.proto", "google/protobuf/duration.proto"]);
@@ -270,14 +277,17 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_published_is_not_found() {
-        for asked in [
-            Asked::FileContainingSymbol("krita.v1.RaftBurst".to_owned()),
-            Asked::FileByFilename("krita/v1/peer.proto".to_owned()),
-            Asked::AllExtensionNumbersOfType("krita.v1.Put".to_owned()),
+    fn unpublished_symbols_are_not_found() {
+        for message in [
+            MessageRequest::FileContainingSymbol("krita.v1.RaftBurst".to_owned()),
+            MessageRequest::FileByFilename("krita/v1/peer.proto".to_owned()),
+            MessageRequest::AllExtensionNumbersOfType("krita.v1.Put".to_owned()),
         ] {
-            let answer = ask(asked);
-            assert!(matches!(&answer, Answer::ErrorResponse(error) if error.error_code == 5), "{answer:?}");
+            let response = respond_to(message);
+            assert!(
+                matches!(&response, MessageResponse::ErrorResponse(error) if error.error_code == 5),
+                "{response:?}"
+            );
         }
     }
 }

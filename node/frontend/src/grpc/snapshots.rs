@@ -7,7 +7,7 @@ use krita_proto::v1;
 use krita_runtime::Runtime;
 
 use super::Call;
-use super::framing::{frame, only, unary};
+use super::framing::{decode_request, frame, unary};
 use super::status::Status;
 use crate::snapshots;
 use crate::snapshots::Snapshot;
@@ -18,7 +18,7 @@ pub(super) async fn open<R: Runtime>(
     body: IncomingBody,
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let request = only::<R, v1::SnapshotOpen>(call, body, BODY_BYTES_MAX).await?;
+    let request = decode_request::<R, v1::SnapshotOpen>(call, body, BODY_BYTES_MAX).await?;
     Ok(unary(frame(&snapshots::open(&call.gateway, &caller, request, call.left()).await?)))
 }
 
@@ -28,7 +28,7 @@ pub(super) async fn get<R: Runtime>(
     body: IncomingBody,
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let request = only::<R, v1::SnapshotGet>(call, body, BODY_BYTES_MAX).await?;
+    let request = decode_request::<R, v1::SnapshotGet>(call, body, BODY_BYTES_MAX).await?;
     let snapshot = Snapshot::from_token(&call.gateway, &request.snapshot)?;
     let deadline = call.gateway.deadline(request.timeout_ms, call.left());
     let results = snapshot.get(&call.gateway, &caller, &request.keys, deadline).await?;
@@ -41,7 +41,7 @@ pub(super) async fn query<R: Runtime>(
     body: IncomingBody,
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let request = only::<R, v1::SnapshotQuery>(call, body, BODY_BYTES_MAX).await?;
+    let request = decode_request::<R, v1::SnapshotQuery>(call, body, BODY_BYTES_MAX).await?;
     let query = request.query.unwrap_or_default();
     if query.snapshot.is_some() {
         return Err(Failure::invalid("query.snapshot must not be set: the token names the snapshot").into());
@@ -56,7 +56,7 @@ pub(super) async fn close<R: Runtime>(
     body: IncomingBody,
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let request = only::<R, v1::SnapshotClose>(call, body, BODY_BYTES_MAX).await?;
+    let request = decode_request::<R, v1::SnapshotClose>(call, body, BODY_BYTES_MAX).await?;
     let snapshot = Snapshot::from_token(&call.gateway, &request.snapshot)?;
     snapshot.close(&call.gateway, &caller, call.gateway.deadline(request.timeout_ms, call.left())).await;
     Ok(unary(frame(&v1::SnapshotCloseReply {})))

@@ -6,7 +6,7 @@ use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass, timeout};
 
 use super::Call;
-use super::framing::{self, framed, only};
+use super::framing::{self, decode_request, framed};
 use super::status::Status;
 use crate::watching::{End, WatchStream};
 
@@ -18,7 +18,7 @@ pub(super) async fn watch<R: Runtime>(
     body: IncomingBody,
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let request = only::<R, v1::Watch>(&call, body, REQUEST_BYTES_MAX).await?;
+    let request = decode_request::<R, v1::Watch>(&call, body, REQUEST_BYTES_MAX).await?;
     let open = WatchStream::open(call.gateway.clone(), caller, request, |reply, _| framed(&reply));
     let stream = until_deadline(&call, open).await??;
     let (sender, body) = OutgoingBody::channel();

@@ -33,7 +33,7 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The reports of the members that responded to one request.
 #[derive(Default)]
-pub(crate) struct Survey {
+pub(crate) struct MemberSurvey {
     pub(crate) reports: Vec<(Member, v1::NodeStatusReply)>,
     /// The names of the other members.
     pub missing: Vec<String>,
@@ -60,7 +60,7 @@ pub(super) async fn survey<R: Runtime>(
     gateway: &Gateway<R>,
     members: impl Iterator<Item = Member>,
     request: v1::NodeStatus,
-) -> Survey {
+) -> MemberSurvey {
     let requests = members.map(|member| async move {
         let status = match gateway.probes().is_unreachable(member.number) {
             true => None,
@@ -68,7 +68,7 @@ pub(super) async fn survey<R: Runtime>(
         };
         (member, status)
     });
-    let mut survey = Survey::default();
+    let mut survey = MemberSurvey::default();
     for (member, status) in join_all(requests).await {
         match status {
             Some(status) => survey.reports.push((member, status)),

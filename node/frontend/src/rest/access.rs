@@ -9,24 +9,24 @@ use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Runtime;
 
 use super::bodies::access::{Identity, RoleBody, Roles, RotationBody, Secret, TokenBody, Tokens};
-use super::changes::{absent, ask, carry_out, parse, state};
-use super::refusal::Refusal;
-use super::{Call, answer};
+use super::changes::{apply_change, not_found, parse, send_change, state};
+use super::error::RestError;
+use super::{Call, response};
 use crate::gateway::Gateway;
 
 /// `GET /v1/whoami`.
 pub(crate) fn who_am_i<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>) -> Response<OutgoingBody> {
     let principal = gateway.authorizer().principal(&call.caller);
-    answer::json(StatusCode::OK, &Identity::new(principal.as_ref(), gateway.node().config()))
+    response::json(StatusCode::OK, &Identity::new(principal.as_ref(), gateway.node().config()))
 }
 
 /// `GET /v1/roles`.
 pub(crate) async fn roles<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let state = state(gateway, call).await?;
-    Ok(answer::json(StatusCode::OK, &Roles::from_wire(&state)))
+    Ok(response::json(StatusCode::OK, &Roles::from_wire(&state)))
 }
 
 /// Fails with 404 unless all of these roles exist.
@@ -34,11 +34,11 @@ async fn find_roles<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     names: &[String],
-) -> Result<(), Refusal> {
+) -> Result<(), RestError> {
     let state = state(gateway, call).await?;
-    let is_there = |name: &&String| state.roles.iter().any(|role| role.name == **name);
-    match names.iter().find(|name| !is_there(name)) {
-        Some(name) => Err(absent(format!("there is no role named {name:?}"))),
+    let exists = |name: &&String| state.roles.iter().any(|role| role.name == **name);
+    match names.iter().find(|name| !exists(name)) {
+        Some(name) => Err(not_found(format!("there is no role named {name:?}"))),
         None => Ok(()),
     }
 }
@@ -47,10 +47,10 @@ async fn find_token<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     name: &str,
-) -> Result<(), Refusal> {
+) -> Result<(), RestError> {
     match state(gateway, call).await?.tokens.iter().any(|token| token.name == name) {
         true => Ok(()),
-        false => Err(absent(format!("there is no token named {name:?}"))),
+        false => Err(not_found(format!("there is no token named {name:?}"))),
     }
 }
 
@@ -59,10 +59,10 @@ pub(crate) async fn create_role<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let name = call.named()?;
     let grants = parse::<RoleBody>(call, body).await?.into_wire()?;
-    carry_out(gateway, call, Change::CreateRole(v1::ClusterRole { name, grants })).await
+    apply_change(gateway, call, Change::CreateRole(v1::ClusterRole { name, grants })).await
 }
 
 /// `POST /v1/roles/{role}/grant` and `/revoke`.
@@ -71,30 +71,30 @@ pub(crate) async fn change_role<R: Runtime>(
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
     change: fn(v1::ClusterRole) -> Change,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let name = call.named()?;
     let grants = parse::<RoleBody>(call, body).await?.into_wire()?;
     find_roles(gateway, call, std::slice::from_ref(&name)).await?;
-    carry_out(gateway, call, change(v1::ClusterRole { name, grants })).await
+    apply_change(gateway, call, change(v1::ClusterRole { name, grants })).await
 }
 
 /// `DELETE /v1/roles/{role}`.
 pub(crate) async fn delete_role<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let name = call.named()?;
     find_roles(gateway, call, std::slice::from_ref(&name)).await?;
-    carry_out(gateway, call, Change::DeleteRole(name)).await
+    apply_change(gateway, call, Change::DeleteRole(name)).await
 }
 
 /// `GET /v1/tokens`.
 pub(crate) async fn tokens<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let state = state(gateway, call).await?;
-    Ok(answer::json(StatusCode::OK, &Tokens::from_wire(&state)))
+    Ok(response::json(StatusCode::OK, &Tokens::from_wire(&state)))
 }
 
 /// `POST /v1/tokens/{token}`.
@@ -102,11 +102,11 @@ pub(crate) async fn create_token<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let name = call.named()?;
     let token = parse::<TokenBody>(call, body).await?.into_wire(name)?;
     find_roles(gateway, call, &token.roles).await?;
-    tell_secret(gateway, call, Change::CreateToken(token)).await
+    respond_with_secret(gateway, call, Change::CreateToken(token)).await
 }
 
 /// `POST /v1/tokens/{token}/rotate`.
@@ -114,29 +114,29 @@ pub(crate) async fn rotate_token<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let name = call.named()?;
     let RotationBody { keep_ms } = parse(call, body).await?;
     find_token(gateway, call, &name).await?;
     let rotation = v1::ClusterRotation { name, digest: Bytes::new(), keep_ms };
-    tell_secret(gateway, call, Change::RotateToken(rotation)).await
+    respond_with_secret(gateway, call, Change::RotateToken(rotation)).await
 }
 
-async fn tell_secret<R: Runtime>(
+async fn respond_with_secret<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     change: Change,
-) -> Result<Response<OutgoingBody>, Refusal> {
-    let reply = ask(gateway, call, change).await?;
-    Ok(answer::json(StatusCode::OK, &Secret { secret: reply.secret }))
+) -> Result<Response<OutgoingBody>, RestError> {
+    let reply = send_change(gateway, call, change).await?;
+    Ok(response::json(StatusCode::OK, &Secret { secret: reply.secret }))
 }
 
 /// `DELETE /v1/tokens/{token}`.
 pub(crate) async fn revoke_token<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let name = call.named()?;
     find_token(gateway, call, &name).await?;
-    carry_out(gateway, call, Change::RevokeToken(name)).await
+    apply_change(gateway, call, Change::RevokeToken(name)).await
 }

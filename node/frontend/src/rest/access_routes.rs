@@ -2,7 +2,7 @@
 
 use super::bodies::access::{RoleBody, Roles, RotationBody, Secret, TokenBody, Tokens};
 use super::management_routes::{CHANGED, CLUSTER, DRAIN};
-use super::routes::{Answer, Content, Endpoint, Kind, Location, Operation, Parameter, Route};
+use super::routes::{Content, Endpoint, Kind, Location, Operation, Parameter, ResponseSpec, Route};
 
 pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/roles", allow: "GET, HEAD", operations: &[GET_ROLES] },
@@ -18,18 +18,18 @@ const ROLE: Parameter = Parameter {
     name: "role",
     location: Location::Path,
     is_required: true,
-    kind: Kind::Text { least: 1, most: 128 },
+    kind: Kind::Text { min: 1, max: 128 },
     description: "Name of the role.",
 };
 const TOKEN: Parameter = Parameter {
     name: "token",
     location: Location::Path,
     is_required: true,
-    kind: Kind::Text { least: 1, most: 128 },
+    kind: Kind::Text { min: 1, max: 128 },
     description: "Name of the token, not its secret.",
 };
 
-const SECRET: &[Answer] = &[Answer {
+const SECRET: &[ResponseSpec] = &[ResponseSpec {
     status: 200,
     description: "The token's secret. It is returned only once and is not stored.",
     content: &[Content::json::<Secret>()],
@@ -41,7 +41,7 @@ const GET_ROLES: Operation = Operation {
     id: "getRoles",
     summary: "List roles and their grants",
     description: "Returns the roles that the caller is allowed to manage.",
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The roles.",
         content: &[Content::json::<Roles<'_>>()],
@@ -57,7 +57,7 @@ const CREATE_ROLE: Operation = Operation {
     description: "Tokens with this role get the permissions that it grants.",
     parameters: &[ROLE],
     body: &[Content::json::<RoleBody>()],
-    answers: CHANGED,
+    responses: CHANGED,
     ..DRAIN
 };
 
@@ -93,7 +93,7 @@ const GET_TOKENS: Operation = Operation {
     summary: "List tokens",
     description: "Returns the tokens that the caller is allowed to manage, without their secrets. last_used_ms is \
                   accurate to one hour.",
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The tokens.",
         content: &[Content::json::<Tokens<'_>>()],
@@ -109,7 +109,7 @@ const CREATE_TOKEN: Operation = Operation {
     description: "The token gets the permissions of its roles and of its direct grants.",
     parameters: &[TOKEN],
     body: &[Content::json::<TokenBody>()],
-    answers: SECRET,
+    responses: SECRET,
     ..DRAIN
 };
 
@@ -129,6 +129,6 @@ const REVOKE_TOKEN: Operation = Operation {
     summary: "Revoke a token",
     description: "Every node rejects the token within seconds, also on open connections.",
     body: &[],
-    answers: CHANGED,
+    responses: CHANGED,
     ..CREATE_TOKEN
 };

@@ -15,9 +15,9 @@ use krita_runtime::Runtime;
 use super::bodies::batch::{BatchBody, BatchResults, OperationResult, Shard};
 use super::bodies::counter::sum_text;
 use super::bodies::kv::Version;
+use super::error::RestError;
 use super::kv::{JSON_BODY_BYTES_MAX, parse_json, require_json};
-use super::refusal::Refusal;
-use super::{Call, answer, conditions, snapshots};
+use super::{Call, conditions, response, snapshots};
 use crate::batching;
 use crate::gateway::Gateway;
 
@@ -26,7 +26,7 @@ pub(crate) async fn batch<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     // 415 takes precedence over errors in the other headers and the query.
     require_json(call.headers)?;
     let request = v1::KeyBatch {
@@ -40,11 +40,11 @@ pub(crate) async fn batch<R: Runtime>(
         Some(snapshot) => snapshots::batch(gateway, call, snapshot, request).await?,
         None => {
             let reply = batching::batch(gateway, &call.caller, request, None).await;
-            reply.map_err(|failure| operations.refusal(failure))?
+            reply.map_err(|failure| operations.error(failure))?
         }
     };
     let results = operations.results(&reply.outcomes);
-    let mut response = answer::json(status(results.complete), &results);
+    let mut response = response::json(status(results.complete), &results);
     if operations.0.iter().any(|(kind, _)| *kind != ResultKind::Get) {
         response.extensions_mut().insert(Done);
     }
@@ -61,16 +61,16 @@ pub(super) struct Operations(Vec<(ResultKind, Option<Bytes>)>);
 
 impl Operations {
     /// Validates the keys before any shard executes its part, so that a malformed request changes nothing.
-    pub(super) fn validate(request: &v1::KeyBatch) -> Result<Self, Refusal> {
+    pub(super) fn validate(request: &v1::KeyBatch) -> Result<Self, RestError> {
         let mut keys = BTreeSet::new();
         for (position, operation) in request.operations.iter().enumerate() {
             let Some(key) = operation.key() else { continue };
             if key.is_empty() || key.len() > KEY_BYTES_MAX {
                 let message = format!("a key must be 1 to {KEY_BYTES_MAX} bytes, not {}", key.len());
-                return Err(Refusal::invalid_at(position, message));
+                return Err(RestError::invalid_at(position, message));
             }
             if !keys.insert(key) {
-                return Err(Refusal::invalid_at(position, "a batch must not contain the same key twice"));
+                return Err(RestError::invalid_at(position, "a batch must not contain the same key twice"));
             }
         }
         let summary =
@@ -79,8 +79,8 @@ impl Operations {
     }
 
     /// The error for a failure of the request or of one shard's part.
-    pub(super) fn refusal(&self, failure: Failure) -> Refusal {
-        Refusal::naming_key(failure, |position| self.0.get(position)?.1.clone())
+    pub(super) fn error(&self, failure: Failure) -> RestError {
+        RestError::naming_key(failure, |position| self.0.get(position)?.1.clone())
     }
 
     /// One result per operation.
@@ -98,7 +98,7 @@ impl Operations {
             // The shard returned fewer results than it received operations.
             None => Failure::unknown_outcome("the shard returned no result for this operation"),
         };
-        OperationResult::Failed { shard: Shard(outcome.shard), error: self.refusal(failure).detail() }
+        OperationResult::Failed { shard: Shard(outcome.shard), error: self.error(failure).detail() }
     }
 }
 
@@ -110,7 +110,7 @@ enum ResultKind {
     Touch,
     Delete,
     Get,
-    /// A write or a check in an atomic batch: the result says only that it was committed.
+    /// A write or a check in an atomic batch: the result reports only that it was committed.
     Committed,
 }
 
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
     use crate::rest::bodies;
 
-    fn parse(text: &str) -> Result<Operations, Refusal> {
+    fn parse(text: &str) -> Result<Operations, RestError> {
         Operations::validate(&bodies::parse::<BatchBody>(text.as_bytes(), "")?.into_wire()?)
     }
 

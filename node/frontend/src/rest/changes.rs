@@ -22,9 +22,9 @@ use super::bodies::admin::{
     TransferLeaderBody,
 };
 use super::dry_run::{self, Action};
+use super::error::RestError;
 use super::kv::parse_json;
-use super::refusal::Refusal;
-use super::{Call, answer, shard_numbers};
+use super::{Call, response, shard_numbers};
 use crate::gateway::Gateway;
 
 /// The maximum size of a request body.
@@ -35,7 +35,7 @@ pub(crate) async fn member<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     action: fn(u32) -> Action,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let number = number_of(&state(gateway, call).await?, &call.named()?)?;
     dry_run::execute(gateway, call, action(number)).await
 }
@@ -44,13 +44,13 @@ pub(crate) async fn member<R: Runtime>(
 pub(crate) async fn retire<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let number = number_of(&state(gateway, call).await?, &call.named()?)?;
     let accepts_loss = call.query.switch("accept_data_loss")?;
     let known = gateway.management().cluster().map(|cluster| cluster.state.clone());
     let loss = known.map(|state| state.loss_with(NodeNumber(number), Member::is_down)).unwrap_or_default();
     if !loss.shards.is_empty() && !accepts_loss {
-        return Err(Refusal::invalid(format!(
+        return Err(RestError::invalid(format!(
             "cannot retire the node: {} shards would permanently lose their quorum; bring back another of their nodes, \
              or pass accept_data_loss=true",
             loss.shards.len()
@@ -64,7 +64,7 @@ pub(crate) async fn move_replica<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let shard = call.number()?;
     let MoveBody { from, to } = parse(call, body).await?;
     let state = state(gateway, call).await?;
@@ -79,7 +79,7 @@ pub(crate) async fn transfer_leader<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let shard = call.number()?;
     let TransferLeaderBody { to } = parse(call, body).await?;
     let node = number_of(&state(gateway, call).await?, &to)?;
@@ -92,10 +92,10 @@ pub(crate) async fn split<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let shard = call.number()?;
     let SplitBody { at } = parse(call, body).await?;
-    let invalid = |_| Refusal::invalid("at must be a ring position of 16 hexadecimal digits");
+    let invalid = |_| RestError::invalid("at must be a ring position of 16 hexadecimal digits");
     let position = at.map(<[u8; 8]>::from_hex).transpose().map_err(invalid)?.map(u64::from_be_bytes);
     dry_run::execute(gateway, call, Action::Split(v1::ClusterSplit { shard, position })).await
 }
@@ -105,7 +105,7 @@ pub(crate) async fn merge<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let shard = call.number()?;
     let MergeBody { into } = parse(call, body).await?;
     let neighbour = into.map_or(0, NonZeroU32::get);
@@ -116,27 +116,27 @@ pub(crate) async fn merge<R: Runtime>(
 pub(crate) async fn rebalance<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let dry_run = call.query.switch("dry_run")?;
-    let reply = ask(gateway, call, Change::Rebalance(v1::ClusterRebalance { dry_run })).await?;
+    let reply = send_change(gateway, call, Change::Rebalance(v1::ClusterRebalance { dry_run })).await?;
     let body =
         Plan { dry_run, steps: reply.steps, findings: reply.findings, job: NonZeroU64::new(reply.job) };
-    Ok(answer::json(StatusCode::OK, &body))
+    Ok(response::json(StatusCode::OK, &body))
 }
 
 /// `GET /v1/cluster/settings`.
 pub(crate) async fn settings<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     if !call.query.switch("local")? {
-        return Ok(answer::json(StatusCode::OK, &Settings::from_wire(&state(gateway, call).await?)));
+        return Ok(response::json(StatusCode::OK, &Settings::from_wire(&state(gateway, call).await?)));
     }
     let allowed = gateway.authorizer().authorize_everywhere(&call.caller, Rights::MONITOR);
     gateway.auditor().record_if_denied(&call.caller, || AuditEvent::new("cluster settings", ""), allowed)?;
     let cluster = gateway.management().cluster().ok_or_else(|| gateway.backend().not_serving())?;
-    let mut response = answer::json(StatusCode::OK, &Settings::from_wire(&cluster.state.to_message()));
-    answer::mark_stale(response.headers_mut(), cluster.state.applied_index());
+    let mut response = response::json(StatusCode::OK, &Settings::from_wire(&cluster.state.to_message()));
+    response::mark_stale(response.headers_mut(), cluster.state.applied_index());
     Ok(response)
 }
 
@@ -145,42 +145,45 @@ pub(crate) async fn set<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let name = call.named()?;
-    let row = SettingRow::named(&name).ok_or_else(|| absent(format!("there is no setting {name:?}")))?;
+    let row = SettingRow::named(&name).ok_or_else(|| not_found(format!("there is no setting {name:?}")))?;
     let SettingBody { value } = parse(call, body).await?;
     let value = match value {
         SettingValue::Number(number) => number,
-        SettingValue::Text(text) => row.parse(&text).map_err(Refusal::invalid)?,
+        SettingValue::Text(text) => row.parse(&text).map_err(RestError::invalid)?,
     };
     let warnings = match state(gateway, call).await {
         // The change is denied too, and the audit log must name it.
-        Err(refusal) if refusal.failure.code == ErrorCode::PermissionDenied => Vec::new(),
+        Err(error) if error.failure.code == ErrorCode::PermissionDenied => Vec::new(),
         state => row.warnings(value, &state?),
     };
     let action = Action::Setting(v1::ClusterSetting { setting: row.number, value });
-    Ok(answer::json(StatusCode::OK, &dry_run::outcome(gateway, call, action).await?.with_warnings(warnings)))
+    Ok(response::json(
+        StatusCode::OK,
+        &dry_run::outcome(gateway, call, action).await?.with_warnings(warnings),
+    ))
 }
 
 /// `GET /v1/jobs`.
 pub(crate) async fn jobs<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let state = state(gateway, call).await?;
     let waiting = waiting_jobs(gateway);
     let jobs = state.jobs.iter().map(|job| Job::from_wire(&state, &waiting, job)).collect();
-    Ok(answer::json(StatusCode::OK, &Jobs { jobs }))
+    Ok(response::json(StatusCode::OK, &Jobs { jobs }))
 }
 
 /// `GET /v1/jobs/{job}`.
 pub(crate) async fn job<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let (number, state) = (u64::from(call.number()?), state(gateway, call).await?);
     let job = state.jobs.iter().find(|job| job.job == number).ok_or_else(|| no_job(number))?;
-    Ok(answer::json(StatusCode::OK, &Job::from_wire(&state, &waiting_jobs(gateway), job)))
+    Ok(response::json(StatusCode::OK, &Job::from_wire(&state, &waiting_jobs(gateway), job)))
 }
 
 /// The transfers that wait for replicas, according to this node's copy of the shard map.
@@ -193,7 +196,7 @@ fn waiting_jobs<R: Runtime>(gateway: &Gateway<R>) -> Vec<u64> {
 pub(crate) async fn cancel<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let number = u64::from(call.number()?);
     if !state(gateway, call).await?.jobs.iter().any(|job| job.job == number) {
         return Err(no_job(number));
@@ -204,7 +207,7 @@ pub(crate) async fn cancel<R: Runtime>(
 pub(crate) async fn parse<T: DeserializeOwned>(
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
-) -> Result<T, Refusal> {
+) -> Result<T, RestError> {
     parse_json(call, body, BODY_BYTES_MAX).await
 }
 
@@ -212,7 +215,7 @@ pub(crate) async fn parse<T: DeserializeOwned>(
 pub(crate) async fn state<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-) -> Result<v1::MetaSnapshot, Refusal> {
+) -> Result<v1::MetaSnapshot, RestError> {
     let read = v1::ClusterRead { without_shards: true, ..Default::default() };
     let reply = gateway.execute(&call.caller, &read).await?;
     reply
@@ -220,7 +223,7 @@ pub(crate) async fn state<R: Runtime>(
         .ok_or_else(|| Failure::unavailable("the response from shard 0 has no cluster metadata").into())
 }
 
-pub(crate) async fn ask<R: Runtime>(
+pub(crate) async fn send_change<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     change: Change,
@@ -228,27 +231,27 @@ pub(crate) async fn ask<R: Runtime>(
     gateway.execute(&call.caller, &v1::ClusterChange { change: Some(change), timeout_ms: 0 }).await
 }
 
-pub(crate) async fn carry_out<R: Runtime>(
+pub(crate) async fn apply_change<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     change: Change,
-) -> Result<Response<OutgoingBody>, Refusal> {
-    let reply = ask(gateway, call, change).await?;
+) -> Result<Response<OutgoingBody>, RestError> {
+    let reply = send_change(gateway, call, change).await?;
     let body = Changed::from_wire(&reply);
-    Ok(answer::json(StatusCode::OK, &body))
+    Ok(response::json(StatusCode::OK, &body))
 }
 
-pub(crate) fn absent(message: String) -> Refusal {
-    Refusal::with_status(StatusCode::NOT_FOUND, message)
+pub(crate) fn not_found(message: String) -> RestError {
+    RestError::with_status(StatusCode::NOT_FOUND, message)
 }
 
-fn no_job(number: u64) -> Refusal {
-    absent(format!("there is no job {number}, or it finished too long ago to be listed"))
+fn no_job(number: u64) -> RestError {
+    not_found(format!("there is no job {number}, or it finished too long ago to be listed"))
 }
 
-pub(crate) fn number_of(state: &v1::MetaSnapshot, named: &str) -> Result<u32, Refusal> {
+pub(crate) fn number_of(state: &v1::MetaSnapshot, named: &str) -> Result<u32, RestError> {
     let member = find_member(state, named).map(|member| member.node_number);
     member.ok_or_else(|| {
-        absent(format!("there is no member named {named:?}; GET /v1/cluster lists all members"))
+        not_found(format!("there is no member named {named:?}; GET /v1/cluster lists all members"))
     })
 }

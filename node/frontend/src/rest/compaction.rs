@@ -17,12 +17,12 @@ use krita_proto::v1::node_order::Order;
 use krita_runtime::{Runtime, TaskClass};
 
 use super::bodies::admin::Compaction;
-use super::changes::absent;
+use super::changes::not_found;
+use super::error::RestError;
 use super::management_routes::{CHANGE_ERRORS, NODE, SHARD_MAX};
-use super::refusal::Refusal;
-use super::routes::{Access, Answer, Content, Endpoint, Kind, Location, Operation, Parameter};
+use super::routes::{Access, Content, Endpoint, Kind, Location, Operation, Parameter, ResponseSpec};
 use super::shard_numbers::{self, CLIENT_LEVEL};
-use super::{Call, answer};
+use super::{Call, response};
 use crate::gateway::Gateway;
 
 /// How long another node has to respond. It does not wait for the compaction.
@@ -43,13 +43,13 @@ pub(super) const START: Operation = Operation {
             name: "shard",
             location: Location::Query,
             is_required: false,
-            kind: Kind::Number { least: 0, most: SHARD_MAX },
+            kind: Kind::Number { min: 0, max: SHARD_MAX },
             description: "Compact only the node's replica of this shard.",
         },
         CLIENT_LEVEL,
     ],
     body: &[],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The progress of the node's current or last compaction.",
         content: &[Content::json::<Compaction<'_>>()],
@@ -73,7 +73,7 @@ pub(super) const SHOW: Operation = Operation {
 pub(super) async fn start<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let shard = call.query.number("shard", 0, SHARD_MAX)?;
     serve(gateway, call, v1::NodeCompact { start: true, shard }).await
 }
@@ -82,7 +82,7 @@ pub(super) async fn start<R: Runtime>(
 pub(super) async fn show<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     serve(gateway, call, v1::NodeCompact::default()).await
 }
 
@@ -90,7 +90,7 @@ async fn serve<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     request: v1::NodeCompact,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let named = call.named()?;
     let described = || of_compaction(&request, Some(&named));
     gateway.auditor().record_if_denied(
@@ -103,12 +103,12 @@ async fn serve<R: Runtime>(
     let by_name =
         cluster.members().filter(|member| member.node_id == named).max_by_key(|member| member.number);
     let member = by_name.or_else(|| cluster.members().find(|member| named.parse() == Ok(member.number)));
-    let member = member.ok_or_else(|| absent(format!("no node is named {named:?}; see /v1/cluster")))?;
+    let member = member.ok_or_else(|| not_found(format!("no node is named {named:?}; see /v1/cluster")))?;
     let (node, is_local) = (member.node_id, member.number == cluster.node_number);
     if let Some(shard) =
         request.shard.filter(|shard| cluster.state.map().shard(ShardNumber(*shard)).is_none())
     {
-        return Err(absent(format!("there is no shard {shard}; see /v1/shards")));
+        return Err(not_found(format!("there is no shard {shard}; see /v1/shards")));
     }
     if let Some(shard) = request.shard {
         shard_numbers::check(&*gateway.ring()?, call, shard)?;
@@ -129,9 +129,9 @@ async fn serve<R: Runtime>(
     });
     let status = receiver.await.map_err(|_| Failure::unavailable("the node is shutting down"))??;
     if let Some(shard) = request.shard.filter(|_| status.shards_total == 0) {
-        return Err(absent(format!("{node} has no replica of shard {shard}; see /v1/shards")));
+        return Err(not_found(format!("{node} has no replica of shard {shard}; see /v1/shards")));
     }
-    Ok(answer::json(StatusCode::OK, &Compaction::from_wire(&node, &status)))
+    Ok(response::json(StatusCode::OK, &Compaction::from_wire(&node, &status)))
 }
 
 async fn forward<R: Runtime>(

@@ -6,15 +6,15 @@ use krita_node_api::request::condition::VERSION_NEVER;
 use krita_proto::v1;
 use krita_proto::v1::condition::Condition as Kind;
 
-use super::answer::JSON;
-use super::refusal::Refusal;
+use super::error::RestError;
+use super::response::JSON;
 
 /// The header that carries a request id; see [`request_id`].
 pub(crate) const REQUEST_ID_HEADER: &str = "krita-request-id";
 
 /// The condition of a write (RFC 9110, sections 13.1.1 and 13.1.2). Conditions on one version are `if_version`, which
 /// every feature version supports.
-pub(crate) fn write_condition(headers: &HeaderMap) -> Result<Option<v1::Condition>, Refusal> {
+pub(crate) fn write_condition(headers: &HeaderMap) -> Result<Option<v1::Condition>, RestError> {
     let ReadConditions { must_match, must_not_match } = ReadConditions::of(headers)?;
     if must_match.is_none() && must_not_match.is_none() {
         return Ok(None);
@@ -24,11 +24,11 @@ pub(crate) fn write_condition(headers: &HeaderMap) -> Result<Option<v1::Conditio
         let has_tag =
             headers.get_all(name).iter().any(|line| line.as_bytes().iter().any(|byte| b"*\"".contains(byte)));
         if headers.contains_key(name) && !has_tag {
-            return Err(Refusal::invalid(format!("the {name} header of a write must not be empty")));
+            return Err(RestError::invalid(format!("the {name} header of a write must not be empty")));
         }
         // A valid tag that no key has. In If-None-Match, it would overwrite the key that it is meant to protect.
         if headers.get_all(name).iter().any(|line| line == "\"*\"") {
-            return Err(Refusal::invalid(format!("the * in the {name} header must not be in quotes")));
+            return Err(RestError::invalid(format!("the * in the {name} header must not be in quotes")));
         }
     }
     let mut excluded = match must_not_match {
@@ -63,7 +63,7 @@ fn condition(kind: Kind) -> Option<v1::Condition> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ReadVerdict {
     /// Send the normal response.
-    Answer,
+    Proceed,
     /// 304: the client already has this version.
     NotModified,
     /// 412: the client requires another version.
@@ -96,7 +96,7 @@ enum Comparison {
 
 impl Tags {
     /// Parses all lines of a header. `None`: the header is absent.
-    fn of(headers: &HeaderMap, name: &str, comparison: Comparison) -> Result<Option<Self>, Refusal> {
+    fn of(headers: &HeaderMap, name: &str, comparison: Comparison) -> Result<Option<Self>, RestError> {
         if !headers.contains_key(name) {
             return Ok(None);
         }
@@ -107,7 +107,7 @@ impl Tags {
         let mut versions = Vec::new();
         for line in lines {
             read_tags(line, comparison, &mut versions).ok_or_else(|| {
-                Refusal::invalid(format!("the {name} header must be * or a list of quoted entity tags"))
+                RestError::invalid(format!("the {name} header must be * or a list of quoted entity tags"))
             })?;
         }
         versions.sort_unstable();
@@ -128,8 +128,8 @@ impl Tags {
 fn read_tags(mut rest: &[u8], comparison: Comparison, versions: &mut Vec<u64>) -> Option<()> {
     loop {
         rest = rest.trim_ascii_start();
-        if let Some(behind) = rest.strip_prefix(b",") {
-            rest = behind;
+        if let Some(after_comma) = rest.strip_prefix(b",") {
+            rest = after_comma;
             continue;
         }
         if rest.is_empty() {
@@ -152,7 +152,7 @@ fn read_tags(mut rest: &[u8], comparison: Comparison, versions: &mut Vec<u64>) -
 
 impl ReadConditions {
     /// Parses `If-Match` and `If-None-Match`.
-    pub(crate) fn of(headers: &HeaderMap) -> Result<Self, Refusal> {
+    pub(crate) fn of(headers: &HeaderMap) -> Result<Self, RestError> {
         Ok(Self {
             must_match: Tags::of(headers, "if-match", Comparison::Strong)?,
             must_not_match: Tags::of(headers, "if-none-match", Comparison::Weak)?,
@@ -160,40 +160,40 @@ impl ReadConditions {
     }
 
     /// Evaluates the conditions in the order of RFC 9110, section 13.2.2.
-    pub(crate) fn judge(&self, version: u64) -> ReadVerdict {
+    pub(crate) fn evaluate(&self, version: u64) -> ReadVerdict {
         if self.must_match.as_ref().is_some_and(|tags| !tags.match_version(version)) {
             return ReadVerdict::Failed;
         }
         if self.must_not_match.as_ref().is_some_and(|tags| tags.match_version(version)) {
             return ReadVerdict::NotModified;
         }
-        ReadVerdict::Answer
+        ReadVerdict::Proceed
     }
 }
 
 /// The text of a header that must not be repeated.
-fn single<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>, Refusal> {
+fn single<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>, RestError> {
     let mut values = headers.get_all(name).iter();
     let Some(value) = values.next() else { return Ok(None) };
     if values.next().is_some() {
-        return Err(Refusal::invalid(format!("the {name} header must not be repeated")));
+        return Err(RestError::invalid(format!("the {name} header must not be repeated")));
     }
     let text =
-        value.to_str().map_err(|_| Refusal::invalid(format!("the {name} header must be ASCII text")))?;
+        value.to_str().map_err(|_| RestError::invalid(format!("the {name} header must be ASCII text")))?;
     Ok(Some(text.trim()))
 }
 
 /// Parses the request id of a write, which deduplicates its retries. It has the fields of the native protocol:
 /// `session=1f00aa…, sequence=1, lowest_unacknowledged=1, register_until_ms=1700000000000`. The session is hexadecimal.
 /// The last two fields are optional, and default to 1 and 0.
-pub(crate) fn request_id(headers: &HeaderMap) -> Result<Option<v1::RequestId>, Refusal> {
+pub(crate) fn request_id(headers: &HeaderMap) -> Result<Option<v1::RequestId>, RestError> {
     let Some(text) = single(headers, REQUEST_ID_HEADER)? else { return Ok(None) };
     let mut id = v1::RequestId { lowest_unacknowledged: 1, ..Default::default() };
     let mut given: Vec<&str> = Vec::new();
     for field in text.split(',') {
         let (name, value) = field.trim().split_once('=').unwrap_or((field.trim(), ""));
         if given.contains(&name) {
-            return Err(Refusal::invalid(format!("Krita-Request-Id has the field {name} twice")));
+            return Err(RestError::invalid(format!("Krita-Request-Id has the field {name} twice")));
         }
         given.push(name);
         let number = match name {
@@ -203,21 +203,23 @@ pub(crate) fn request_id(headers: &HeaderMap) -> Result<Option<v1::RequestId>, R
             "register_until_ms" => number(value).map(|until| id.register_until_ms = until),
             "coordinate_by_key" => {
                 let invalid = |_| {
-                    Refusal::invalid(format!("Krita-Request-Id: {name} must be true or false, not {value:?}"))
+                    RestError::invalid(format!(
+                        "Krita-Request-Id: {name} must be true or false, not {value:?}"
+                    ))
                 };
                 id.coordinate_by_key = value.parse().map_err(invalid)?;
                 continue;
             }
-            _ => return Err(Refusal::invalid(format!("Krita-Request-Id has an unknown field {name:?}"))),
+            _ => return Err(RestError::invalid(format!("Krita-Request-Id has an unknown field {name:?}"))),
         };
         if number.is_none() {
-            return Err(Refusal::invalid(format!(
+            return Err(RestError::invalid(format!(
                 "Krita-Request-Id: {name} must be a number, not {value:?}"
             )));
         }
     }
     if id.session == 0 || id.sequence == 0 || id.lowest_unacknowledged == 0 {
-        return Err(Refusal::invalid(
+        return Err(RestError::invalid(
             "Krita-Request-Id must have a session and a sequence, and only register_until_ms may be 0",
         ));
     }
@@ -237,7 +239,7 @@ fn hexadecimal(text: &str) -> Option<u64> {
 }
 
 /// Chooses the offered media type that the client prefers (RFC 9110, section 12.5.1). The first one wins a tie.
-pub(crate) fn negotiate(headers: &HeaderMap, offered: &[&'static str]) -> Result<&'static str, Refusal> {
+pub(crate) fn negotiate(headers: &HeaderMap, offered: &[&'static str]) -> Result<&'static str, RestError> {
     let lines = headers.get_all(header::ACCEPT).iter();
     let accepted: Vec<&str> =
         lines.filter_map(|line| line.to_str().ok()).flat_map(|line| line.split(',')).collect();
@@ -254,7 +256,7 @@ pub(crate) fn negotiate(headers: &HeaderMap, offered: &[&'static str]) -> Result
     }
     best.map(|(_, form)| form).ok_or_else(|| {
         let message = format!("the Accept header must allow {}", offered.join(" or "));
-        Refusal::with_status(StatusCode::NOT_ACCEPTABLE, message)
+        RestError::with_status(StatusCode::NOT_ACCEPTABLE, message)
     })
 }
 
@@ -297,13 +299,13 @@ pub(crate) fn has_type(headers: &HeaderMap, media_type: &str) -> bool {
 }
 
 /// Rejects a body with a `Content-Encoding`. Values are stored and returned unchanged, so the encoding would be lost.
-pub(crate) fn require_no_coding(headers: &HeaderMap) -> Result<(), Refusal> {
+pub(crate) fn require_no_coding(headers: &HeaderMap) -> Result<(), RestError> {
     let lines = headers.get_all(header::CONTENT_ENCODING).iter();
     let mut codings =
         lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b',')).map(<[u8]>::trim_ascii);
     match codings.all(|coding| coding.is_empty() || coding.eq_ignore_ascii_case(b"identity")) {
         true => Ok(()),
-        false => Err(Refusal::coding()),
+        false => Err(RestError::coding()),
     }
 }
 
@@ -312,7 +314,7 @@ mod tests {
     use krita_net::http::{HeaderName, HeaderValue};
 
     use super::*;
-    use crate::rest::answer::BYTES;
+    use crate::rest::response::BYTES;
 
     fn headers(pairs: &[(&str, &str)]) -> HeaderMap {
         let mut headers = HeaderMap::new();
@@ -356,38 +358,41 @@ mod tests {
     }
 
     #[test]
-    fn reads_are_judged_by_what_was_found() {
-        let judge =
-            |pairs: &[(&str, &str)], version| ReadConditions::of(&headers(pairs)).unwrap().judge(version);
-        assert_eq!(judge(&[], 0), ReadVerdict::Answer);
-        assert_eq!(judge(&[("if-none-match", "\"7\", \"8\"")], 8), ReadVerdict::NotModified);
-        assert_eq!(judge(&[("if-none-match", "\"7\"")], 8), ReadVerdict::Answer);
-        assert_eq!(judge(&[("if-none-match", "*")], 0), ReadVerdict::Answer);
-        assert_eq!(judge(&[("if-match", "\"7\"")], 8), ReadVerdict::Failed);
-        assert_eq!(judge(&[("if-match", "*")], 0), ReadVerdict::Failed);
-        assert_eq!(judge(&[("if-match", "*"), ("if-none-match", "\"8\"")], 8), ReadVerdict::NotModified);
+    fn read_conditions_are_evaluated_against_the_version() {
+        let evaluate =
+            |pairs: &[(&str, &str)], version| ReadConditions::of(&headers(pairs)).unwrap().evaluate(version);
+        assert_eq!(evaluate(&[], 0), ReadVerdict::Proceed);
+        assert_eq!(evaluate(&[("if-none-match", "\"7\", \"8\"")], 8), ReadVerdict::NotModified);
+        assert_eq!(evaluate(&[("if-none-match", "\"7\"")], 8), ReadVerdict::Proceed);
+        assert_eq!(evaluate(&[("if-none-match", "*")], 0), ReadVerdict::Proceed);
+        assert_eq!(evaluate(&[("if-match", "\"7\"")], 8), ReadVerdict::Failed);
+        assert_eq!(evaluate(&[("if-match", "*")], 0), ReadVerdict::Failed);
+        assert_eq!(evaluate(&[("if-match", "*"), ("if-none-match", "\"8\"")], 8), ReadVerdict::NotModified);
     }
 
     #[test]
-    fn reads_take_the_tags_of_others() {
-        let judge = |pairs: &[(&str, &str)]| {
-            ReadConditions::of(&headers(pairs)).map(|conditions| conditions.judge(12)).ok()
+    fn read_conditions_accept_weak_and_foreign_tags() {
+        let evaluate = |pairs: &[(&str, &str)]| {
+            ReadConditions::of(&headers(pairs)).map(|conditions| conditions.evaluate(12)).ok()
         };
-        let none_match = |text| judge(&[("if-none-match", text)]);
+        let none_match = |text| evaluate(&[("if-none-match", text)]);
         for (text, verdict) in [
             ("W/\"12\"", ReadVerdict::NotModified),
             ("\"a,b\" ,, W/\"12\",", ReadVerdict::NotModified),
-            ("\"12-gzip\"", ReadVerdict::Answer),
-            ("\"012\"", ReadVerdict::Answer),
-            ("\"\", \"99999999999999999999\"", ReadVerdict::Answer),
-            ("", ReadVerdict::Answer),
+            ("\"12-gzip\"", ReadVerdict::Proceed),
+            ("\"012\"", ReadVerdict::Proceed),
+            ("\"\", \"99999999999999999999\"", ReadVerdict::Proceed),
+            ("", ReadVerdict::Proceed),
         ] {
             assert_eq!(none_match(text), Some(verdict), "{text}");
         }
-        assert_eq!(judge(&[("if-none-match", "\"1\""), ("if-none-match", "\"12\"")]), none_match("W/\"12\""));
-        assert_eq!(judge(&[("if-match", "\"a\", \"12\"")]), Some(ReadVerdict::Answer));
+        assert_eq!(
+            evaluate(&[("if-none-match", "\"1\""), ("if-none-match", "\"12\"")]),
+            none_match("W/\"12\"")
+        );
+        assert_eq!(evaluate(&[("if-match", "\"a\", \"12\"")]), Some(ReadVerdict::Proceed));
         for other in ["W/\"12\"", "\"12-gzip\"", ""] {
-            assert_eq!(judge(&[("if-match", other)]), Some(ReadVerdict::Failed), "{other}");
+            assert_eq!(evaluate(&[("if-match", other)]), Some(ReadVerdict::Failed), "{other}");
         }
         for bad in ["12", "\"12", "w/\"12\"", "\"1\" \"12\"", "*, \"12\"", "12\""] {
             assert_eq!(none_match(bad), None, "{bad}");
@@ -395,9 +400,9 @@ mod tests {
     }
 
     #[test]
-    fn bodies_come_uncoded() {
+    fn content_encoding_is_rejected() {
         let status = |pairs: &[(&str, &str)]| {
-            require_no_coding(&headers(pairs)).map_err(|refusal| refusal.response().status().as_u16())
+            require_no_coding(&headers(pairs)).map_err(|error| error.response().status().as_u16())
         };
         for plain in [&[][..], &[("content-encoding", "Identity")], &[("content-encoding", "")]] {
             assert_eq!(status(plain), Ok(()), "{plain:?}");
@@ -409,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn request_ids_are_whole_or_refused() {
+    fn malformed_request_ids_are_rejected() {
         let id = |text: &str| request_id(&headers(&[(REQUEST_ID_HEADER, text)]));
         let expected = v1::RequestId {
             session: 0x1f,
@@ -437,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn the_best_form_is_chosen() {
+    fn preferred_media_type_is_chosen() {
         let choose = |accept: &str| negotiate(&headers(&[("accept", accept)]), &[BYTES, JSON]).ok();
         assert_eq!(negotiate(&headers(&[]), &[BYTES, JSON]).ok(), Some(BYTES));
         assert_eq!(choose("*/*"), Some(BYTES));

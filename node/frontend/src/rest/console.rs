@@ -14,8 +14,8 @@ use krita_node_api::context::RunningConfig;
 use krita_node_config::input::ConsoleFiles;
 use twox_hash::XxHash3_64;
 
-use super::answer;
-use super::refusal::Refusal;
+use super::error::RestError;
+use super::response;
 
 /// The page may load only its own files and call only its own origin. It cannot be framed, and cannot turn text into
 /// markup or code, so a key or a value can never run as a script.
@@ -52,15 +52,15 @@ impl Console {
         method: &Method,
         path: &str,
         headers: &HeaderMap,
-    ) -> Result<Response<OutgoingBody>, Refusal> {
-        let not_found = |message| Refusal::with_status(StatusCode::NOT_FOUND, message);
+    ) -> Result<Response<OutgoingBody>, RestError> {
+        let not_found = |message| RestError::with_status(StatusCode::NOT_FOUND, message);
         if !self.running.config().console {
             return Err(not_found("the console is turned off on this node: set console: true to serve it"));
         }
         let file = self.files.iter().find(|file| file.path == path);
         let file = file.ok_or_else(|| not_found("the console has no such file; it starts at /ui"))?;
         if !matches!(*method, Method::GET | Method::HEAD) {
-            return Err(Refusal::method("GET, HEAD"));
+            return Err(RestError::method("GET, HEAD"));
         }
         Ok(file.response(headers))
     }
@@ -88,14 +88,14 @@ impl File {
         let media_type = media_type(self.path);
         let mut known_tags = list_items(request, header::IF_NONE_MATCH);
         let mut response = if known_tags.any(|known| known == "*" || known.trim_start_matches("W/") == tag) {
-            answer::with_body(StatusCode::NOT_MODIFIED, media_type, OutgoingBody::empty())
+            response::with_body(StatusCode::NOT_MODIFIED, media_type, OutgoingBody::empty())
         } else if accepts_gzip(request) {
             let compressed = self.gzip.get_or_init(|| gzip(self.content));
-            let mut response = answer::bytes(StatusCode::OK, media_type, compressed.clone());
+            let mut response = response::bytes(StatusCode::OK, media_type, compressed.clone());
             response.headers_mut().insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
             response
         } else {
-            answer::bytes(StatusCode::OK, media_type, Bytes::from_static(self.content))
+            response::bytes(StatusCode::OK, media_type, Bytes::from_static(self.content))
         };
         let headers = response.headers_mut();
         headers.insert(header::ETAG, HeaderValue::try_from(format!("W/{tag}")).expect("the tag is ASCII"));
@@ -112,10 +112,10 @@ fn media_type(path: &str) -> &'static str {
         Some("html") => "text/html; charset=utf-8",
         Some("ico") => "image/x-icon",
         Some("js") => "text/javascript; charset=utf-8",
-        Some("json") => answer::JSON,
+        Some("json") => response::JSON,
         Some("png") => "image/png",
         Some("svg") => "image/svg+xml",
-        Some(_) | None => answer::BYTES,
+        Some(_) | None => response::BYTES,
     }
 }
 

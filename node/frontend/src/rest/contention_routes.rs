@@ -5,8 +5,8 @@ use super::bodies::locks::{LockBody, Locked, Locks, ReleaseBody, Released};
 use super::expiry_routes::TTL;
 use super::management_routes::SHARD_MAX;
 use super::routes::{
-    Access, Answer, Content, Endpoint, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH_PUT, KEY, KEY_ENCODING, Kind,
-    Location, Operation, Parameter, READ_ERRORS, REQUEST_ID, Route, TIMEOUT,
+    Access, Content, Endpoint, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH_PUT, KEY, KEY_ENCODING, Kind,
+    Location, Operation, Parameter, READ_ERRORS, REQUEST_ID, ResponseSpec, Route, TIMEOUT,
 };
 use crate::lock_listing::ROWS_MAX;
 
@@ -46,7 +46,7 @@ const ADD: Operation = Operation {
         },
     ],
     body: &[Content::json::<AddBody>()],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The add was applied.",
         content: &[Content::json::<Added>()],
@@ -66,14 +66,14 @@ const LOCK: Operation = Operation {
     access: Access::Token,
     parameters: &[TIMEOUT],
     body: &[Content::json::<LockBody>()],
-    answers: &[
-        Answer {
+    responses: &[
+        ResponseSpec {
             status: 200,
             description: "Every key was read.",
             content: &[Content::json::<Locked<'_>>()],
             has_etag: false,
         },
-        Answer {
+        ResponseSpec {
             status: 207,
             description: "Some keys were not read: check each result.",
             content: &[Content::json::<Locked<'_>>()],
@@ -90,14 +90,14 @@ const RELEASE: Operation = Operation {
     description: "Releases all of the lock token's locks on the shards of the given keys, or on all shards if there is \
                   a range. Also succeeds if the locks have already ended.",
     body: &[Content::json::<ReleaseBody>()],
-    answers: &[
-        Answer {
+    responses: &[
+        ResponseSpec {
             status: 200,
             description: "The locks were released.",
             content: &[Content::json::<Released>()],
             has_etag: false,
         },
-        Answer {
+        ResponseSpec {
             status: 207,
             description: "Some shards did not respond; their locks expire with the lease.",
             content: &[Content::json::<Released>()],
@@ -119,20 +119,20 @@ const LIST_LOCKS: Operation = Operation {
             name: "limit",
             location: Location::Query,
             is_required: false,
-            kind: Kind::Number { least: 1, most: ROWS_MAX },
+            kind: Kind::Number { min: 1, max: ROWS_MAX },
             description: "Maximum number of items. Default: 100.",
         },
         Parameter {
             name: "involving_shard",
             location: Location::Query,
             is_required: false,
-            kind: Kind::Number { least: 1, most: SHARD_MAX },
+            kind: Kind::Number { min: 1, max: SHARD_MAX },
             description: "List only transactions that have this shard as their coordinator or as a participant.",
         },
         TIMEOUT,
     ],
     body: &[],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The locks.",
         content: &[Content::json::<Locks<'_>>()],

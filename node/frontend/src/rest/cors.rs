@@ -11,7 +11,7 @@ use krita_node_api::context::RunningConfig;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 
-use super::answer;
+use super::response;
 use crate::host_check::{requested_authority, web_authority};
 
 /// How long a browser may reuse the response to a preflight request.
@@ -105,7 +105,7 @@ pub(super) fn is_preflight(method: &Method, headers: &HeaderMap) -> bool {
 /// Allows the method and the headers that a preflight request names. If the API rejects them, the page can then read
 /// the error.
 pub(super) fn preflight_response(request: &HeaderMap) -> Response<OutgoingBody> {
-    let mut response = answer::no_content();
+    let mut response = response::no_content();
     let headers = response.headers_mut();
     for (requested, allowed) in [
         (header::ACCESS_CONTROL_REQUEST_METHOD, header::ACCESS_CONTROL_ALLOW_METHODS),

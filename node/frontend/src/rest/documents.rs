@@ -12,12 +12,12 @@ use krita_runtime::Runtime;
 use schemars::SchemaGenerator;
 use serde_json::Value;
 
-use super::answer::{self, JSON};
+use super::error::RestError;
 use super::kv::{self, Form, JSON_BODY_BYTES_MAX, PutOptions};
-use super::refusal::Refusal;
+use super::response::{self, JSON};
 use super::routes::{
-    Answer, Content, DELETE_KEY, Endpoint, GET_KEY, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH_PUT, KEY,
-    KEY_ENCODING, NOT_MODIFIED, Operation, PUT_KEY, REQUEST_ID, Route, TIMEOUT,
+    Content, DELETE_KEY, Endpoint, GET_KEY, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH_PUT, KEY, KEY_ENCODING,
+    NOT_MODIFIED, Operation, PUT_KEY, REQUEST_ID, ResponseSpec, Route, TIMEOUT,
 };
 use super::{Call, conditions};
 use crate::gateway::Gateway;
@@ -44,8 +44,8 @@ const GET: Operation = Operation {
     summary: "Read a JSON value",
     description: "Returns the stored bytes as application/json, or NOT_JSON if they are something else (values up to \
                   8 MiB).",
-    answers: &[
-        Answer { status: 200, description: "The value.", content: &[DOCUMENT], has_etag: true },
+    responses: &[
+        ResponseSpec { status: 200, description: "The value.", content: &[DOCUMENT], has_etag: true },
         NOT_MODIFIED,
     ],
     errors: &[400, 401, 403, 404, 406, 409, 410, 412, 421, 429, 431, 500, 503, 504],
@@ -82,21 +82,21 @@ pub(super) const PATCH: Operation = Operation {
 pub(super) async fn get<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     conditions::negotiate(call.headers, &[JSON])?;
     kv::read(gateway, call, Form::Document).await
 }
 
 /// The response that has a stored value as a JSON document.
-pub(super) fn response(value: Bytes) -> Result<Response<OutgoingBody>, Refusal> {
+pub(super) fn response(value: Bytes) -> Result<Response<OutgoingBody>, RestError> {
     if value.len() > JSON_BODY_BYTES_MAX {
         let message = format!("a value of {} bytes is too large for JSON: read it from /v1/kv", value.len());
-        return Err(Refusal::with_status(StatusCode::NOT_ACCEPTABLE, message));
+        return Err(RestError::with_status(StatusCode::NOT_ACCEPTABLE, message));
     }
     if !krita_json::is_json(&value) {
         return Err(Failure::new(ErrorCode::NotJson, "the value is not JSON: read it from /v1/kv").into());
     }
-    Ok(answer::bytes(StatusCode::OK, JSON, value))
+    Ok(response::bytes(StatusCode::OK, JSON, value))
 }
 
 /// `PUT /v1/json/{key}`.
@@ -104,11 +104,11 @@ pub(super) async fn put<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     kv::require_json(call.headers)?;
     let options = PutOptions::of(call)?;
     let value = kv::collect(body, JSON_BODY_BYTES_MAX).await?;
-    krita_json::validate_json(&value).map_err(|error| Refusal::invalid(error.to_string()))?;
+    krita_json::validate_json(&value).map_err(|error| RestError::invalid(error.to_string()))?;
     options.put(gateway, call, value).await
 }
 
@@ -117,11 +117,11 @@ pub(super) async fn patch<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     // A JSON Patch (RFC 6902) has a type of its own. Taken for a merge patch, it would replace the document.
     if !conditions::has_type(call.headers, MERGE_PATCH) && !conditions::is_json(call.headers) {
         let message = format!("the body must be a JSON merge patch, with Content-Type: {MERGE_PATCH}");
-        return Err(Refusal::with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
+        return Err(RestError::with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
     }
     let request_id = conditions::request_id(call.headers)?;
     let patch = v1::OperationPatch {

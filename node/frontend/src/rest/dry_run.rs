@@ -15,10 +15,10 @@ pub(super) use krita_proto::v1::cluster_trial::Change as Action;
 use krita_runtime::Runtime;
 
 use super::bodies::admin::Changed;
-use super::changes::ask;
-use super::refusal::Refusal;
+use super::changes::send_change;
+use super::error::RestError;
 use super::routes::{Kind, Location, Parameter};
-use super::{Call, answer};
+use super::{Call, response};
 use crate::gateway::Gateway;
 
 pub(super) const DRY_RUN: Parameter = Parameter {
@@ -34,8 +34,8 @@ pub(super) async fn execute<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     action: Action,
-) -> Result<Response<OutgoingBody>, Refusal> {
-    Ok(answer::json(StatusCode::OK, &outcome(gateway, call, action).await?))
+) -> Result<Response<OutgoingBody>, RestError> {
+    Ok(response::json(StatusCode::OK, &outcome(gateway, call, action).await?))
 }
 
 /// Like [`execute`], but returns the body of the response.
@@ -43,11 +43,11 @@ pub(super) async fn outcome<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     action: Action,
-) -> Result<Changed, Refusal> {
+) -> Result<Changed, RestError> {
     if !call.query.switch(DRY_RUN.name)? {
-        return Ok(Changed::from_wire(&ask(gateway, call, real_change(action)).await?));
+        return Ok(Changed::from_wire(&send_change(gateway, call, real_change(action)).await?));
     }
-    ask(gateway, call, Change::Trial(v1::ClusterTrial { change: Some(action.clone()) })).await?;
+    send_change(gateway, call, Change::Trial(v1::ClusterTrial { change: Some(action.clone()) })).await?;
     let cluster = gateway.management().cluster().ok_or_else(|| gateway.backend().not_serving())?;
     Ok(Changed::dry_run(steps(&cluster.state, action)))
 }
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn drain_says_whether_the_replicas_can_move() {
+    fn drain_reports_whether_the_replicas_can_move() {
         assert_eq!(steps(&formed(4, 8, 3), Action::Drain(2))[1], "Move its 6 replicas to other nodes.");
         assert!(steps(&formed(3, 8, 3), Action::Drain(2))[1].starts_with("Leave its 8 replicas in place"));
     }

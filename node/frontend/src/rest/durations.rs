@@ -7,31 +7,32 @@ use krita_proto::routing::WAIT_MS_MAX;
 use krita_proto::v1;
 use krita_proto::v1::expiry::Expiry;
 
+use super::error::RestError;
 use super::query::Query;
-use super::refusal::Refusal;
 
 /// What the OpenAPI document states as the form of a duration.
 pub(super) const DURATION_PATTERN: &str = r"^[0-9]+(\.[0-9]+)?((ms|s|m|h|d)([0-9]+(ms|s|m|h|d))*)?$";
 
 impl Query {
     /// `ttl`: the TTL of a key, in milliseconds.
-    pub(crate) fn ttl_ms(&self) -> Result<Option<u64>, Refusal> {
+    pub(crate) fn ttl_ms(&self) -> Result<Option<u64>, RestError> {
         self.text("ttl")?.map(parse_ttl).transpose()
     }
 
     /// `ttl`: the TTL of a lease, in milliseconds.
-    pub(crate) fn lease_ttl_ms(&self) -> Result<u64, Refusal> {
-        let missing = || Refusal::invalid("the ttl query parameter is required: pass a duration such as 10s");
+    pub(crate) fn lease_ttl_ms(&self) -> Result<u64, RestError> {
+        let missing =
+            || RestError::invalid("the ttl query parameter is required: pass a duration such as 10s");
         let text = self.text("ttl")?.ok_or_else(missing)?;
         check_lease_ttl(parse_ms("ttl", text)?).map(u64::from).map_err(|error| invalid_ttl(text, error))
     }
 
     /// `wait`: how long a long poll waits, in milliseconds.
-    pub(crate) fn wait_ms(&self) -> Result<Option<u32>, Refusal> {
+    pub(crate) fn wait_ms(&self) -> Result<Option<u32>, RestError> {
         let Some(text) = self.text("wait")? else { return Ok(None) };
         match u32::try_from(parse_ms("wait", text)?) {
             Ok(wait_ms @ 0..=WAIT_MS_MAX) => Ok(Some(wait_ms)),
-            Ok(_) | Err(_) => Err(Refusal::invalid(format!(
+            Ok(_) | Err(_) => Err(RestError::invalid(format!(
                 "wait must be at most {} seconds, not {text:?}; to wait longer, repeat the request",
                 WAIT_MS_MAX / 1_000
             ))),
@@ -40,14 +41,14 @@ impl Query {
 }
 
 /// Parses and validates the TTL of a key. Returns milliseconds.
-pub(super) fn parse_ttl(text: &str) -> Result<u64, Refusal> {
+pub(super) fn parse_ttl(text: &str) -> Result<u64, RestError> {
     check_ttl(parse_ms("ttl", text)?).map_err(|error| invalid_ttl(text, error))
 }
 
 /// The expiry of a put, from its options `ttl` and `keep_ttl`. `None`: it is a plain put.
-pub(super) fn expiry(ttl_ms: Option<u64>, keep_ttl: Option<bool>) -> Result<Option<v1::Expiry>, Refusal> {
+pub(super) fn expiry(ttl_ms: Option<u64>, keep_ttl: Option<bool>) -> Result<Option<v1::Expiry>, RestError> {
     let expiry = match (ttl_ms, keep_ttl) {
-        (Some(_), Some(true)) => return Err(Refusal::invalid("ttl cannot be combined with keep_ttl")),
+        (Some(_), Some(true)) => return Err(RestError::invalid("ttl cannot be combined with keep_ttl")),
         (Some(ttl_ms), _) => Expiry::TtlMs(ttl_ms),
         (None, Some(true)) => Expiry::KeepTtl(true),
         (None, _) => return Ok(None),
@@ -56,17 +57,17 @@ pub(super) fn expiry(ttl_ms: Option<u64>, keep_ttl: Option<bool>) -> Result<Opti
 }
 
 /// Requires that a touch has exactly one of its options `ttl` and `persist`.
-pub(super) fn check_touch(touch: v1::OperationTouch) -> Result<v1::OperationTouch, Refusal> {
+pub(super) fn check_touch(touch: v1::OperationTouch) -> Result<v1::OperationTouch, RestError> {
     match (touch.ttl_ms, touch.persist) {
-        (Some(_), true) => Err(Refusal::invalid("ttl cannot be combined with persist")),
-        (None, false) => Err(Refusal::invalid("a touch requires ttl, or persist to remove the deadline")),
+        (Some(_), true) => Err(RestError::invalid("ttl cannot be combined with persist")),
+        (None, false) => Err(RestError::invalid("a touch requires ttl, or persist to remove the deadline")),
         (Some(_), false) | (None, true) => Ok(touch),
     }
 }
 
 /// Returns milliseconds, rounded up. A duration that does not fit saturates, so that the caller reports its own limit.
-fn parse_ms(name: &str, text: &str) -> Result<u64, Refusal> {
-    let invalid = |rule: &str| Refusal::invalid(format!("{name} must {rule}, not {text:?}"));
+fn parse_ms(name: &str, text: &str) -> Result<u64, RestError> {
+    let invalid = |rule: &str| RestError::invalid(format!("{name} must {rule}, not {text:?}"));
     let malformed = || invalid("be a number of seconds, or a duration such as 500ms or 1h30m");
     if text.starts_with('-') {
         return Err(invalid("be positive"));
@@ -78,8 +79,8 @@ fn parse_ms(name: &str, text: &str) -> Result<u64, Refusal> {
     Ok(u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX))
 }
 
-fn invalid_ttl(text: &str, error: TtlError) -> Refusal {
-    Refusal::invalid(format!("invalid ttl {text:?}: {error}"))
+fn invalid_ttl(text: &str, error: TtlError) -> RestError {
+    RestError::invalid(format!("invalid ttl {text:?}: {error}"))
 }
 
 #[cfg(test)]

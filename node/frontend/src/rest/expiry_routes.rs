@@ -1,12 +1,12 @@
 //! The rows of the route table for TTLs, leases and waiting for a key.
 
-use super::answer::BYTES;
 use super::bodies::expiry::{LeaseBusy, LeaseGranted};
 use super::bodies::kv::{Deleted, Item, Written};
 use super::durations::DURATION_PATTERN;
+use super::response::BYTES;
 use super::routes::{
-    Access, Answer, Content, Endpoint, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH_PUT, KEY, KEY_ENCODING, Kind,
-    Location, Operation, Parameter, REQUEST_ID, Route, TIMEOUT,
+    Access, Content, Endpoint, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH_PUT, KEY, KEY_ENCODING, Kind,
+    Location, Operation, Parameter, REQUEST_ID, ResponseSpec, Route, TIMEOUT,
 };
 
 pub(super) const ROUTES: &[Route] = &[
@@ -70,7 +70,7 @@ const TOUCH: Operation = Operation {
         REQUEST_ID,
     ],
     body: &[],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The deadline was changed; the response has the key's new version.",
         content: &[Content::json::<Written>()],
@@ -108,14 +108,14 @@ const ACQUIRE: Operation = Operation {
         REQUEST_ID,
     ],
     body: &[Content::raw(BYTES)],
-    answers: &[
-        Answer {
+    responses: &[
+        ResponseSpec {
             status: 200,
             description: "The lease was granted.",
             content: &[Content::json::<LeaseGranted>()],
             has_etag: true,
         },
-        Answer {
+        ResponseSpec {
             status: 409,
             description: "The key exists, or an earlier request is waiting for it.",
             content: &[Content::json::<LeaseBusy>()],
@@ -135,7 +135,7 @@ const RENEW: Operation = Operation {
     access: Access::Token,
     parameters: &[PATH_KEY, LEASE_TTL, KEY_ENCODING, TIMEOUT, FENCE, IDEMPOTENCY_KEY],
     body: &[],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The holder may rely on the lease for ttl from when it sent the request.",
         content: &[Content::json::<Written>()],
@@ -151,7 +151,7 @@ const RELEASE: Operation = Operation {
     summary: "Release a lease",
     description: "Deletes the key if it has this version. The response is 412 if the lease has already ended.",
     parameters: &[PATH_KEY, KEY_ENCODING, TIMEOUT, FENCE, IDEMPOTENCY_KEY, REQUEST_ID],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The lease was released.",
         content: &[Content::json::<Deleted>()],
@@ -181,14 +181,14 @@ const WAIT_FOR_KEY: Operation = Operation {
         TIMEOUT_AFTER_WAIT,
     ],
     body: &[],
-    answers: &[
-        Answer {
+    responses: &[
+        ResponseSpec {
             status: 200,
             description: "The new value.",
             content: &[Content::raw(BYTES), Content::json::<Item<'_>>()],
             has_etag: true,
         },
-        Answer { status: 304, description: "The key has not changed.", content: &[], has_etag: true },
+        ResponseSpec { status: 304, description: "The key has not changed.", content: &[], has_etag: true },
     ],
     errors: &[400, 401, 403, 404, 406, 421, 429, 431, 500, 503, 504],
 };

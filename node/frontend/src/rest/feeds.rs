@@ -9,13 +9,13 @@ use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Runtime;
 
 use super::bodies::feeds::{FeedBody, Feeds};
-use super::changes::{absent, carry_out, parse, state};
+use super::changes::{apply_change, not_found, parse, state};
+use super::error::RestError;
 use super::management_routes::{CHANGED, CLUSTER, DRAIN};
-use super::refusal::Refusal;
 use super::routes::{
-    Answer, Content, Endpoint, KEY_ENCODING, KEY_TEXT_MAX, Kind, Location, Operation, Parameter, Route,
+    Content, Endpoint, KEY_ENCODING, KEY_TEXT_MAX, Kind, Location, Operation, Parameter, ResponseSpec, Route,
 };
-use super::{Call, answer};
+use super::{Call, response};
 use crate::gateway::Gateway;
 
 pub(super) const ROUTES: &[Route] =
@@ -25,7 +25,7 @@ const PREFIX: Parameter = Parameter {
     name: "prefix",
     location: Location::Query,
     is_required: true,
-    kind: Kind::Text { least: 0, most: KEY_TEXT_MAX },
+    kind: Kind::Text { min: 0, max: KEY_TEXT_MAX },
     description: "The feed's key prefix. An empty prefix means all keys.",
 };
 
@@ -34,7 +34,7 @@ const LIST: Operation = Operation {
     id: "getFeeds",
     summary: "List feeds",
     description: "Returns the feeds that the caller is allowed to manage.",
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The feeds, sorted by prefix.",
         content: &[Content::json::<Feeds<'_>>()],
@@ -52,7 +52,7 @@ const PUT: Operation = Operation {
                   permission on the prefix.",
     parameters: &[PREFIX, KEY_ENCODING],
     body: &[Content::json::<FeedBody>()],
-    answers: CHANGED,
+    responses: CHANGED,
     ..DRAIN
 };
 
@@ -70,8 +70,8 @@ const DELETE: Operation = Operation {
 pub(super) async fn list<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
-    Ok(answer::json(StatusCode::OK, &Feeds::from_wire(&state(gateway, call).await?.feeds)))
+) -> Result<Response<OutgoingBody>, RestError> {
+    Ok(response::json(StatusCode::OK, &Feeds::from_wire(&state(gateway, call).await?.feeds)))
 }
 
 /// `PUT /v1/feeds`.
@@ -79,27 +79,29 @@ pub(super) async fn put<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let prefix = prefix(call)?;
     let FeedBody { retain_ms } = parse(call, body).await?;
     let change = if exists(gateway, call, &prefix).await? { Change::UpdateFeed } else { Change::CreateFeed };
-    carry_out(gateway, call, change(v1::MetaFeed { prefix, retain_ms })).await
+    apply_change(gateway, call, change(v1::MetaFeed { prefix, retain_ms })).await
 }
 
 /// `DELETE /v1/feeds`.
 pub(super) async fn delete<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let prefix = prefix(call)?;
     if !exists(gateway, call, &prefix).await? {
-        return Err(absent("there is no feed with this prefix, or this token may not manage it".to_owned()));
+        return Err(not_found(
+            "there is no feed with this prefix, or this token may not manage it".to_owned(),
+        ));
     }
-    carry_out(gateway, call, Change::DeleteFeed(prefix)).await
+    apply_change(gateway, call, Change::DeleteFeed(prefix)).await
 }
 
-fn prefix(call: &Call<'_>) -> Result<Bytes, Refusal> {
-    let missing = || Refusal::invalid("the parameter prefix is required; pass prefix= for all keys");
+fn prefix(call: &Call<'_>) -> Result<Bytes, RestError> {
+    let missing = || RestError::invalid("the parameter prefix is required; pass prefix= for all keys");
     call.query.key(PREFIX.name)?.ok_or_else(missing)
 }
 
@@ -107,6 +109,6 @@ async fn exists<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     prefix: &Bytes,
-) -> Result<bool, Refusal> {
+) -> Result<bool, RestError> {
     Ok(state(gateway, call).await?.feeds.iter().any(|feed| feed.prefix == prefix))
 }

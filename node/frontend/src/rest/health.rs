@@ -10,16 +10,16 @@ use krita_runtime::Runtime;
 
 use super::bodies::cluster::{Gossip, Member};
 use super::bodies::health::{Check, Health, Process, ShardCounts};
-use super::management::{MemberState, member_states, own_state};
-use super::refusal::Refusal;
-use super::{Call, answer};
+use super::error::RestError;
+use super::management::{MemberReport, member_reports, own_report};
+use super::{Call, response};
 use crate::gateway::Gateway;
 
 /// `GET /livez`: succeeds whenever this core can respond.
 pub(crate) fn live<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let mut body = Health { healthy: true, ..Health::default() };
     if call.query.switch("verbose")? {
         let uptime = gateway.runtime().now().since(gateway.node().started_at());
@@ -35,9 +35,9 @@ pub(crate) fn live<R: Runtime>(
 pub(crate) async fn ready<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let verbose = call.query.switch("verbose")?;
-    let (readiness, own) = join(gateway.management().readiness(), own_state(gateway)).await;
+    let (readiness, own) = join(gateway.management().readiness(), own_report(gateway)).await;
     let mut body = readiness_body(readiness, &own);
     if verbose {
         body.checks = checks(&own);
@@ -50,9 +50,9 @@ pub(crate) async fn ready<R: Runtime>(
 pub(crate) async fn node<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let verbose = call.query.switch("verbose")?;
-    let (readiness, own) = join(gateway.management().readiness(), own_state(gateway)).await;
+    let (readiness, own) = join(gateway.management().readiness(), own_report(gateway)).await;
     let mut body = readiness_body(readiness, &own);
     body.node_id = Some(&own.node_id);
     if verbose {
@@ -62,7 +62,7 @@ pub(crate) async fn node<R: Runtime>(
     Ok(respond(&body))
 }
 
-fn readiness_body(readiness: Readiness, own: &MemberState) -> Health<'_> {
+fn readiness_body(readiness: Readiness, own: &MemberReport) -> Health<'_> {
     let healthy = readiness == Readiness::Ready;
     let reason = (!healthy).then(|| readiness.to_string());
     Health { healthy, state: Some(public_state(own)), reason, ..Health::default() }
@@ -72,9 +72,9 @@ fn readiness_body(readiness: Readiness, own: &MemberState) -> Health<'_> {
 pub(crate) async fn cluster<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let verbose = call.query.switch("verbose")?;
-    let states = member_states(gateway).await;
+    let states = member_reports(gateway).await;
     let is_formed = gateway.management().cluster().is_some();
     let healthy = is_formed && states.iter().all(is_healthy);
     let members = states.iter().map(|member| {
@@ -91,11 +91,11 @@ pub(crate) async fn cluster<R: Runtime>(
 
 /// Whether a member serves and reports no problem, such as a full disk or an expired certificate. `kritactl status`
 /// applies the same rule.
-fn is_healthy(member: &MemberState) -> bool {
-    member.is_well() && member.status.as_ref().is_ok_and(|status| status.problems.is_empty())
+fn is_healthy(member: &MemberReport) -> bool {
+    member.is_serving() && member.status.as_ref().is_ok_and(|status| status.problems.is_empty())
 }
 
-fn public_member(member: &MemberState) -> Member<'_> {
+fn public_member(member: &MemberReport) -> Member<'_> {
     Member {
         node_id: &member.node_id,
         reachable: member.status.is_ok(),
@@ -107,18 +107,18 @@ fn public_member(member: &MemberState) -> Member<'_> {
 }
 
 fn respond(body: &Health<'_>) -> Response<OutgoingBody> {
-    answer::json(if body.healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, body)
+    response::json(if body.healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, body)
 }
 
 /// The member's state without its details: a forming node appends the names and addresses of the nodes that it awaits.
-fn public_state(member: &MemberState) -> &str {
+fn public_state(member: &MemberReport) -> &str {
     let state = member.state();
     let end = state.find(':').unwrap_or(state.len());
     &state[..end]
 }
 
 /// The individual checks of a verbose response.
-fn checks(own: &MemberState) -> Vec<Check> {
+fn checks(own: &MemberReport) -> Vec<Check> {
     let check = |name, ok, detail: &str| Check { name, ok, detail: detail.to_owned() };
     let Ok(status) = &own.status else {
         return vec![check("node", false, "the node's cores did not respond")];
@@ -152,9 +152,9 @@ mod tests {
 
     use super::*;
 
-    fn member(state: &str, problems: &[&str]) -> MemberState {
+    fn member(state: &str, problems: &[&str]) -> MemberReport {
         let problems = problems.iter().map(|problem| (*problem).to_owned()).collect();
-        MemberState {
+        MemberReport {
             node_number: 1,
             node_id: "node1".to_owned(),
             address: String::new(),

@@ -7,12 +7,12 @@ use krita_proto::v1;
 use krita_runtime::Runtime;
 
 use super::bodies::indexes::{Index, IndexBody, Indexes};
-use super::changes::{absent, parse};
+use super::changes::{not_found, parse};
 use super::dry_run::{self, Action, DRY_RUN};
+use super::error::RestError;
 use super::management_routes::{CLUSTER, DRAIN, FIND_ERRORS};
-use super::refusal::Refusal;
-use super::routes::{Answer, Content, Endpoint, Kind, Location, Operation, Parameter, Route, TIMEOUT};
-use super::{Call, answer};
+use super::routes::{Content, Endpoint, Kind, Location, Operation, Parameter, ResponseSpec, Route, TIMEOUT};
+use super::{Call, response};
 use crate::gateway::Gateway;
 
 pub(super) const ROUTES: &[Route] = &[
@@ -24,7 +24,7 @@ const NAME: Parameter = Parameter {
     name: "index",
     location: Location::Path,
     is_required: true,
-    kind: Kind::Text { least: 1, most: 128 },
+    kind: Kind::Text { min: 1, max: 128 },
     description: "The index's name.",
 };
 
@@ -34,7 +34,7 @@ const LIST: Operation = Operation {
     summary: "List secondary indexes",
     description: "Returns the indexes whose prefixes the caller may read, with the progress of their builds.",
     parameters: &[TIMEOUT],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The indexes, sorted by name.",
         content: &[Content::json::<Indexes<'_>>()],
@@ -49,7 +49,7 @@ const SHOW: Operation = Operation {
     summary: "Show a secondary index",
     description: "Returns the index with the progress of its build. Requires read permission on its prefix.",
     parameters: &[NAME, TIMEOUT],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The index.",
         content: &[Content::json::<Index<'_>>()],
@@ -84,17 +84,17 @@ const DROP: Operation = Operation {
 pub(super) async fn list<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let indexes = read(gateway, call, String::new()).await?;
-    Ok(answer::json(StatusCode::OK, &Indexes { indexes: indexes.iter().map(Index::from_wire).collect() }))
+    Ok(response::json(StatusCode::OK, &Indexes { indexes: indexes.iter().map(Index::from_wire).collect() }))
 }
 
 /// `GET /v1/indexes/{index}`.
 pub(super) async fn show<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
-    Ok(answer::json(StatusCode::OK, &Index::from_wire(&find(gateway, call).await?)))
+) -> Result<Response<OutgoingBody>, RestError> {
+    Ok(response::json(StatusCode::OK, &Index::from_wire(&find(gateway, call).await?)))
 }
 
 /// `POST /v1/indexes`.
@@ -102,7 +102,7 @@ pub(super) async fn create<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let index = parse::<IndexBody>(call, body).await?.into_wire()?;
     dry_run::execute(gateway, call, Action::CreateIndex(index)).await
 }
@@ -111,24 +111,26 @@ pub(super) async fn create<R: Runtime>(
 pub(super) async fn remove<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let v1::IndexInfo { name, prefix, .. } = find(gateway, call).await?;
     dry_run::execute(gateway, call, Action::DropIndex(v1::MetaIndex { name, prefix, ..Default::default() }))
         .await
 }
 
 /// The index that the path names.
-async fn find<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>) -> Result<v1::IndexInfo, Refusal> {
+async fn find<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>) -> Result<v1::IndexInfo, RestError> {
     let name = call.named()?;
     let index = read(gateway, call, name.clone()).await?.pop();
-    index.ok_or_else(|| absent(format!("there is no index {name:?}, or this token may not read its prefix")))
+    index.ok_or_else(|| {
+        not_found(format!("there is no index {name:?}, or this token may not read its prefix"))
+    })
 }
 
 async fn read<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
     name: String,
-) -> Result<Vec<v1::IndexInfo>, Refusal> {
+) -> Result<Vec<v1::IndexInfo>, RestError> {
     let request = v1::ListIndexes { name, timeout_ms: call.query.timeout_ms()? };
     Ok(gateway.execute(&call.caller, &request).await?.indexes)
 }

@@ -16,11 +16,11 @@ use krita_proto::v1::operation::Operation;
 use krita_runtime::Runtime;
 use serde::de::DeserializeOwned;
 
-use super::answer::{self, BYTES, JSON};
 use super::bodies::counter::{AddBody, Added, sum_text};
 use super::bodies::kv::{Deleted, Item, PutBody, Settled, Version, Written};
 use super::conditions::{self, ReadConditions, ReadVerdict};
-use super::refusal::Refusal;
+use super::error::RestError;
+use super::response::{self, BYTES, JSON};
 use super::{Call, bodies, documents, durations, snapshots};
 use crate::gateway::Gateway;
 use crate::{batching, settling};
@@ -45,7 +45,7 @@ pub(super) enum Form {
 }
 
 impl Form {
-    fn negotiate(headers: &HeaderMap) -> Result<Self, Refusal> {
+    fn negotiate(headers: &HeaderMap) -> Result<Self, RestError> {
         Ok(if conditions::negotiate(headers, &[BYTES, JSON])? == JSON { Self::Envelope } else { Self::Bytes })
     }
 }
@@ -54,7 +54,7 @@ impl Form {
 pub(crate) async fn get<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     read(gateway, call, Form::negotiate(call.headers)?).await
 }
 
@@ -63,7 +63,7 @@ pub(super) async fn read<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
     form: Form,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let consistency = call.query.consistency()? as i32;
     let conditions = ReadConditions::of(call.headers)?;
     let key = call.key()?;
@@ -76,14 +76,14 @@ pub(super) async fn read<R: Runtime>(
     };
     // Conditions treat a missing key as version 0.
     let found_version = if reply.found { reply.version } else { 0 };
-    read_response(&key, reply, conditions.judge(found_version), form)
+    read_response(&key, reply, conditions.evaluate(found_version), form)
 }
 
 /// `GET /v1/wait/{key}`.
 pub(crate) async fn wait<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let form = Form::negotiate(call.headers)?;
     let request = v1::Wait {
         key: call.key()?,
@@ -93,7 +93,7 @@ pub(crate) async fn wait<R: Runtime>(
     };
     let reply = gateway.execute(&call.caller, &request).await?;
     let verdict =
-        if reply.version == request.version { ReadVerdict::NotModified } else { ReadVerdict::Answer };
+        if reply.version == request.version { ReadVerdict::NotModified } else { ReadVerdict::Proceed };
     read_response(&request.key, reply, verdict, form)
 }
 
@@ -103,7 +103,7 @@ fn read_response(
     reply: v1::GetReply,
     verdict: ReadVerdict,
     form: Form,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let v1::GetReply { found, value, version, stale, applied_index, deadline, .. } = reply;
     let mut response = match verdict {
         ReadVerdict::Failed => {
@@ -111,32 +111,34 @@ fn read_response(
                 Failure::new(ErrorCode::ConditionFailed, "the key does not have the expected version");
             return Err(Failure { current_version: if found { version } else { 0 }, ..failure }.into());
         }
-        _ if !found => return Err(Refusal::absent_key(stale.then_some(applied_index))),
-        ReadVerdict::NotModified => answer::with_body(StatusCode::NOT_MODIFIED, BYTES, OutgoingBody::empty()),
-        ReadVerdict::Answer if form == Form::Envelope && value.len() > JSON_VALUE_BYTES_MAX => {
+        _ if !found => return Err(RestError::absent_key(stale.then_some(applied_index))),
+        ReadVerdict::NotModified => {
+            response::with_body(StatusCode::NOT_MODIFIED, BYTES, OutgoingBody::empty())
+        }
+        ReadVerdict::Proceed if form == Form::Envelope && value.len() > JSON_VALUE_BYTES_MAX => {
             let message = format!(
                 "a value of {} bytes is too large for JSON: request it with Accept: {BYTES}",
                 value.len()
             );
-            return Err(Refusal::with_status(StatusCode::NOT_ACCEPTABLE, message));
+            return Err(RestError::with_status(StatusCode::NOT_ACCEPTABLE, message));
         }
-        ReadVerdict::Answer => match form {
-            Form::Bytes => answer::bytes(StatusCode::OK, BYTES, value),
+        ReadVerdict::Proceed => match form {
+            Form::Bytes => response::bytes(StatusCode::OK, BYTES, value),
             Form::Envelope => {
-                answer::json(StatusCode::OK, &Item::new(key, Some(&value), version).with_deadline(deadline))
+                response::json(StatusCode::OK, &Item::new(key, Some(&value), version).with_deadline(deadline))
             }
             Form::Document => documents::response(value)?,
         },
     };
     let headers = response.headers_mut();
     if stale {
-        answer::mark_stale(headers, applied_index);
+        response::mark_stale(headers, applied_index);
     }
     if let Some(deadline) = deadline {
         headers.insert("krita-expires-at-ms", HeaderValue::from(deadline.at_ms));
         headers.insert("krita-expires-in-ms", HeaderValue::from(deadline.remaining_ms));
     }
-    headers.insert(header::ETAG, answer::etag(version));
+    headers.insert(header::ETAG, response::etag(version));
     headers.insert(header::VARY, HeaderValue::from_static("accept"));
     Ok(response)
 }
@@ -145,13 +147,13 @@ fn read_response(
 pub(crate) async fn settle<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let key = call.query.key("key")?.ok_or_else(|| {
-        Refusal::invalid("the key query parameter is required: pass the key that was written")
+        RestError::invalid("the key query parameter is required: pass the key that was written")
     })?;
     let request_id = conditions::request_id(call.headers)?;
     let request_id = Some(request_id.ok_or_else(|| {
-        Refusal::invalid("the Krita-Request-Id header is required: pass the id of the write")
+        RestError::invalid("the Krita-Request-Id header is required: pass the id of the write")
     })?);
     let atomic = call.query.text("atomic")?.is_some().then(|| call.query.switch("atomic")).transpose()?;
     let request = v1::Settle {
@@ -165,7 +167,7 @@ pub(crate) async fn settle<R: Runtime>(
     let settled = settling::settle(gateway, &call.caller, request, atomic, None).await?;
     // An atomic batch has no single version: its keys may have different ones.
     let version = (settled.version > 0).then_some(settled.version);
-    Ok(answer::json(StatusCode::OK, &Settled { applied: settled.applied, version }))
+    Ok(response::json(StatusCode::OK, &Settled { applied: settled.applied, version }))
 }
 
 /// `PUT /v1/kv/{key}`.
@@ -173,7 +175,7 @@ pub(crate) async fn put<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let mut options = PutOptions::of(call)?;
     if !conditions::is_json(call.headers) {
         return options.put(gateway, call, collect(body, VALUE_BYTES_MAX).await?).await;
@@ -183,7 +185,7 @@ pub(crate) async fn put<R: Runtime>(
     let parsed: PutBody = bodies::parse(&collect(body, JSON_BODY_BYTES_MAX).await?, advice)?;
     let (value, condition) = parsed.into_parts()?;
     if options.condition.is_some() && condition.is_some() {
-        return Err(Refusal::invalid("the condition must be in either the headers or the body, not both"));
+        return Err(RestError::invalid("the condition must be in either the headers or the body, not both"));
     }
     options.condition = options.condition.or(condition);
     options.put(gateway, call, value).await
@@ -199,10 +201,10 @@ pub(super) struct PutOptions {
 }
 
 impl PutOptions {
-    pub(super) fn of(call: &Call<'_>) -> Result<Self, Refusal> {
+    pub(super) fn of(call: &Call<'_>) -> Result<Self, RestError> {
         if call.headers.contains_key(header::CONTENT_RANGE) {
             // The last part of a resumed upload would otherwise replace the whole value (RFC 9110, section 14.5).
-            return Err(Refusal::invalid(
+            return Err(RestError::invalid(
                 "Content-Range is not supported: send the complete value in one request",
             ));
         }
@@ -221,7 +223,7 @@ impl PutOptions {
         gateway: &Gateway<R>,
         call: &Call<'_>,
         value: Bytes,
-    ) -> Result<Response<OutgoingBody>, Refusal> {
+    ) -> Result<Response<OutgoingBody>, RestError> {
         let Self { key, condition, request_id, timeout_ms, expiry } = self;
         if expiry.is_some() {
             let put = Operation::PutExpiring(v1::OperationPutExpiring { key, value, condition, expiry });
@@ -229,7 +231,7 @@ impl PutOptions {
         }
         let request = v1::Put { key, value, condition, request_id, timeout_ms, trace: false };
         let reply = gateway.execute(&call.caller, &request).await;
-        Ok(written(reply.map_err(|failure| call.key_refusal(failure))?.version))
+        Ok(written(reply.map_err(|failure| call.key_error(failure))?.version))
     }
 }
 
@@ -237,7 +239,7 @@ impl PutOptions {
 pub(crate) async fn touch<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let touch = durations::check_touch(v1::OperationTouch {
         key: call.key()?,
         ttl_ms: call.query.ttl_ms()?,
@@ -246,7 +248,7 @@ pub(crate) async fn touch<R: Runtime>(
     })?;
     let request_id = conditions::request_id(call.headers)?;
     let reply = execute_operation(gateway, call, Operation::Touch(touch), request_id).await?;
-    if reply.existed { Ok(written(reply.version)) } else { Err(Refusal::absent_key(None)) }
+    if reply.existed { Ok(written(reply.version)) } else { Err(RestError::absent_key(None)) }
 }
 
 /// Executes one operation on the key of the path.
@@ -255,16 +257,16 @@ pub(super) async fn execute_operation<R: Runtime>(
     call: &Call<'_>,
     operation: Operation,
     request_id: Option<v1::RequestId>,
-) -> Result<v1::WriteReply, Refusal> {
+) -> Result<v1::WriteReply, RestError> {
     let timeout_ms = call.query.timeout_ms()?;
     let reply = batching::write(gateway, &call.caller, operation, request_id, timeout_ms, None).await;
-    reply.map_err(|failure| call.key_refusal(failure))
+    reply.map_err(|failure| call.key_error(failure))
 }
 
 /// The response to a write that has left its key at this version.
 pub(super) fn written(version: u64) -> Response<OutgoingBody> {
-    let mut response = answer::json(StatusCode::OK, &Written { version: Version(version) });
-    response.headers_mut().insert(header::ETAG, answer::etag(version));
+    let mut response = response::json(StatusCode::OK, &Written { version: Version(version) });
+    response.headers_mut().insert(header::ETAG, response::etag(version));
     response
 }
 
@@ -272,7 +274,7 @@ pub(super) fn written(version: u64) -> Response<OutgoingBody> {
 pub(crate) async fn delete<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let request = v1::Delete {
         key: call.key()?,
         condition: conditions::write_condition(call.headers)?,
@@ -280,8 +282,8 @@ pub(crate) async fn delete<R: Runtime>(
         timeout_ms: call.query.timeout_ms()?,
         trace: false,
     };
-    let reply = gateway.execute(&call.caller, &request).await.map_err(|failure| call.key_refusal(failure))?;
-    Ok(answer::json(StatusCode::OK, &Deleted { existed: reply.existed, version: Version(reply.version) }))
+    let reply = gateway.execute(&call.caller, &request).await.map_err(|failure| call.key_error(failure))?;
+    Ok(response::json(StatusCode::OK, &Deleted { existed: reply.existed, version: Version(reply.version) }))
 }
 
 /// `POST /v1/add/{key}`.
@@ -289,7 +291,7 @@ pub(crate) async fn add<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let request_id = conditions::request_id(call.headers)?;
     let timeout_ms = call.query.timeout_ms()?;
     let key = call.key()?;
@@ -298,12 +300,12 @@ pub(crate) async fn add<R: Runtime>(
     let add = parse_json::<AddBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire(key)?;
     let add = v1::OperationAdd { ttl_ms, condition, ..add };
     let reply = batching::add(gateway, &call.caller, add, request_id, timeout_ms, None).await;
-    let (sum, version) = reply.map_err(|failure| call.key_refusal(failure))?;
-    let mut response = answer::json(
+    let (sum, version) = reply.map_err(|failure| call.key_error(failure))?;
+    let mut response = response::json(
         StatusCode::OK,
         &Added { sum, sum_text: sum.and_then(sum_text), version: Version(version) },
     );
-    response.headers_mut().insert(header::ETAG, answer::etag(version));
+    response.headers_mut().insert(header::ETAG, response::etag(version));
     response.extensions_mut().insert(Done);
     Ok(response)
 }
@@ -313,39 +315,39 @@ pub(crate) async fn parse_json<T: DeserializeOwned>(
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
     bytes_max: usize,
-) -> Result<T, Refusal> {
+) -> Result<T, RestError> {
     require_json(call.headers)?;
     bodies::parse(&collect(body, bytes_max).await?, "")
 }
 
 /// Reads the whole body, which must not exceed `bytes_max`.
-pub(crate) async fn collect(body: &mut Option<IncomingBody>, bytes_max: usize) -> Result<Bytes, Refusal> {
+pub(crate) async fn collect(body: &mut Option<IncomingBody>, bytes_max: usize) -> Result<Bytes, RestError> {
     let announced = body.as_ref().and_then(IncomingBody::announced_length);
     if announced.is_some_and(|length| length > bytes_max as u64) {
         // The body is left in place, so that `serve` can drain it.
         let message = format!("the body must be at most {bytes_max} bytes");
-        return Err(Refusal::with_status(StatusCode::PAYLOAD_TOO_LARGE, message));
+        return Err(RestError::with_status(StatusCode::PAYLOAD_TOO_LARGE, message));
     }
     let body =
         body.take().ok_or_else(|| Failure::new(ErrorCode::Internal, "the body has already been read"))?;
     body.collect(bytes_max).await.map_err(|error| match &error {
-        BodyError::TooLarge(_) => Refusal::with_status(
+        BodyError::TooLarge(_) => RestError::with_status(
             StatusCode::PAYLOAD_TOO_LARGE,
             format!("{error}: too large for this request"),
         ),
-        BodyError::Timeout => Refusal::with_status(StatusCode::REQUEST_TIMEOUT, error.to_string()),
+        BodyError::Timeout => RestError::with_status(StatusCode::REQUEST_TIMEOUT, error.to_string()),
         BodyError::Overloaded => Failure::overloaded(error.to_string()).into(),
-        BodyError::Broken(_) | BodyError::Reset => Refusal::invalid(error.to_string()),
+        BodyError::Broken(_) | BodyError::Reset => RestError::invalid(error.to_string()),
     })
 }
 
 /// Fails with 415 unless the body's content type is JSON.
-pub(crate) fn require_json(headers: &HeaderMap) -> Result<(), Refusal> {
+pub(crate) fn require_json(headers: &HeaderMap) -> Result<(), RestError> {
     match conditions::is_json(headers) {
         true => Ok(()),
         false => {
             let message = format!("the body must be JSON, with Content-Type: {JSON}");
-            Err(Refusal::with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, message))
+            Err(RestError::with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, message))
         }
     }
 }

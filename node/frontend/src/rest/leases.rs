@@ -11,8 +11,8 @@ use krita_runtime::Runtime;
 
 use super::bodies::expiry::{LeaseBusy, LeaseGranted};
 use super::bodies::kv::Version;
-use super::refusal::Refusal;
-use super::{Call, answer, conditions, kv};
+use super::error::RestError;
+use super::{Call, conditions, kv, response};
 use crate::gateway::Gateway;
 
 /// `POST /v1/leases/{key}`.
@@ -20,7 +20,7 @@ pub(crate) async fn acquire<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let request = v1::Acquire {
         key: call.key()?,
         ttl_ms: call.query.lease_ttl_ms()?,
@@ -30,14 +30,14 @@ pub(crate) async fn acquire<R: Runtime>(
         timeout_ms: call.query.timeout_ms()?,
         value: kv::collect(body, LEASE_VALUE_BYTES_MAX).await?,
     };
-    let reply = gateway.execute(&call.caller, &request).await.map_err(|failure| call.key_refusal(failure))?;
+    let reply = gateway.execute(&call.caller, &request).await.map_err(|failure| call.key_error(failure))?;
     let v1::AcquireReply { acquired, version, ticket, .. } = reply;
     if !acquired {
         // Not a success, so that a script that checks only the status does not proceed.
-        return Ok(answer::json(StatusCode::CONFLICT, &LeaseBusy { acquired, ticket }));
+        return Ok(response::json(StatusCode::CONFLICT, &LeaseBusy { acquired, ticket }));
     }
-    let mut response = answer::json(StatusCode::OK, &LeaseGranted { acquired, version: Version(version) });
-    response.headers_mut().insert(header::ETAG, answer::etag(version));
+    let mut response = response::json(StatusCode::OK, &LeaseGranted { acquired, version: Version(version) });
+    response.headers_mut().insert(header::ETAG, response::etag(version));
     Ok(response)
 }
 
@@ -45,7 +45,7 @@ pub(crate) async fn acquire<R: Runtime>(
 pub(crate) async fn renew<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let renew =
         v1::OperationRenew { key: call.key()?, version: fence(call)?, ttl_ms: call.query.lease_ttl_ms()? };
     let reply = kv::execute_operation(gateway, call, Operation::Renew(renew), None).await?;
@@ -56,17 +56,17 @@ pub(crate) async fn renew<R: Runtime>(
 pub(crate) async fn release<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     fence(call)?;
     kv::delete(gateway, call).await
 }
 
 /// The fencing number in `If-Match`.
-fn fence(call: &Call<'_>) -> Result<u64, Refusal> {
+fn fence(call: &Call<'_>) -> Result<u64, RestError> {
     match conditions::write_condition(call.headers)?.and_then(|condition| condition.condition) {
         Some(Condition::IfVersion(version)) if version != VERSION_NEVER => Ok(version),
         // Any other condition could renew or release another holder's lease.
-        Some(_) | None => Err(Refusal::invalid(
+        Some(_) | None => Err(RestError::invalid(
             "the If-Match header is required: pass the lease's version, and nothing else, in double quotes",
         )),
     }

@@ -11,10 +11,10 @@ use krita_runtime::Runtime;
 
 use super::batch::{self, Operations};
 use super::bodies::locks::{LockBody, LockToken, Locked, Locks, ReleaseBody, Released};
+use super::error::RestError;
 use super::kv::{JSON_BODY_BYTES_MAX, parse_json};
 use super::management_routes::SHARD_MAX;
-use super::refusal::Refusal;
-use super::{Call, answer};
+use super::{Call, response};
 use crate::batching;
 use crate::gateway::Gateway;
 use crate::lock_listing::ROWS_MAX;
@@ -24,7 +24,7 @@ pub(super) async fn lock<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let timeout_ms = call.query.timeout_ms()?;
     let request = v1::KeyBatch {
         timeout_ms,
@@ -32,10 +32,10 @@ pub(super) async fn lock<R: Runtime>(
     };
     let operations = Operations::validate(&request)?;
     let reply = batching::batch(gateway, &call.caller, request, None).await;
-    let reply = reply.map_err(|failure| operations.refusal(failure))?;
+    let reply = reply.map_err(|failure| operations.error(failure))?;
     let reads = operations.results(&reply.outcomes);
     let lock_token = reply.lock_owner.map(LockToken::from_wire);
-    Ok(answer::json(batch::status(reads.complete), &Locked { reads, lock_token }))
+    Ok(response::json(batch::status(reads.complete), &Locked { reads, lock_token }))
 }
 
 /// `POST /v1/locks/release`.
@@ -43,7 +43,7 @@ pub(super) async fn release<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let timeout_ms = call.query.timeout_ms()?;
     let request = v1::KeyBatch {
         timeout_ms,
@@ -52,19 +52,19 @@ pub(super) async fn release<R: Runtime>(
     Operations::validate(&request)?;
     let reply = batching::batch(gateway, &call.caller, request, None).await?;
     let complete = !reply.outcomes.iter().any(|outcome| matches!(outcome.outcome, Some(Outcome::Error(_))));
-    Ok(answer::json(batch::status(complete), &Released { complete }))
+    Ok(response::json(batch::status(complete), &Released { complete }))
 }
 
 /// `GET /v1/locks`.
 pub(super) async fn list<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let request = v1::ListLocks {
         limit: call.query.number("limit", 1, ROWS_MAX)?.unwrap_or(0),
         timeout_ms: call.query.timeout_ms()?,
         involving_shard: call.query.number("involving_shard", 1, SHARD_MAX)?,
     };
     let reply = gateway.execute(&call.caller, &request).await?;
-    Ok(answer::json(StatusCode::OK, &Locks::from_wire(&reply)))
+    Ok(response::json(StatusCode::OK, &Locks::from_wire(&reply)))
 }

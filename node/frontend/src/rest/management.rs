@@ -8,14 +8,14 @@ use krita_net::http::{OutgoingBody, Response, StatusCode};
 use krita_proto::{condition, v1};
 use krita_runtime::{Runtime, timeout};
 
-use super::answer;
 use super::bodies::cluster::{Cluster, Gossip, Member, MemberDetails, MemberStatus, Nodes, Shards};
-use super::refusal::Refusal;
+use super::error::RestError;
+use super::response;
 use crate::gateway::Gateway;
 use crate::monitoring::{MEMBER_TIMEOUT, member_status, own_status};
 
 /// The status that a member has reported, or why it did not respond.
-pub(crate) struct MemberState {
+pub(crate) struct MemberReport {
     pub node_number: u32,
     pub node_id: String,
     pub address: String,
@@ -24,9 +24,9 @@ pub(crate) struct MemberState {
     pub(crate) sighting: Option<v1::NodeSighting>,
 }
 
-impl MemberState {
+impl MemberReport {
     /// Whether the member has reported that it is serving.
-    pub(crate) fn is_well(&self) -> bool {
+    pub(crate) fn is_serving(&self) -> bool {
         self.status.as_ref().is_ok_and(|status| status.state == condition::SERVING)
     }
 
@@ -59,60 +59,64 @@ impl MemberState {
 }
 
 /// `GET /v1/cluster`.
-pub(crate) async fn cluster<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Result<Response<OutgoingBody>, Refusal> {
+pub(crate) async fn cluster<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+) -> Result<Response<OutgoingBody>, RestError> {
     let status = gateway.execute_as_node(&v1::ClusterStatus {}).await?;
-    Ok(answer::json(StatusCode::OK, &Cluster::from_wire(&status, gateway.slice_count()?)))
+    Ok(response::json(StatusCode::OK, &Cluster::from_wire(&status, gateway.slice_count()?)))
 }
 
 /// `GET /v1/shards`.
-pub(crate) async fn shards<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Result<Response<OutgoingBody>, Refusal> {
+pub(crate) async fn shards<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+) -> Result<Response<OutgoingBody>, RestError> {
     let mut status = gateway.execute_as_node(&v1::ClusterStatus {}).await?;
-    ask_for_leaders(gateway, &mut status).await;
-    Ok(answer::json(StatusCode::OK, &Shards::from_wire(&status)))
+    fill_in_leaders(gateway, &mut status).await;
+    Ok(response::json(StatusCode::OK, &Shards::from_wire(&status)))
 }
 
 /// Fills in the leaders that this node does not know, because it has no replica of their shards. It queries the members
 /// that have one, for at most [`MEMBER_TIMEOUT`].
-async fn ask_for_leaders<R: Runtime>(gateway: &Rc<Gateway<R>>, status: &mut v1::ClusterStatusReply) {
+async fn fill_in_leaders<R: Runtime>(gateway: &Rc<Gateway<R>>, status: &mut v1::ClusterStatusReply) {
     let unknown = status.places().filter(|place| place.leader_node == 0);
     let holders: BTreeSet<u32> = unknown.flat_map(|place| place.nodes.iter().copied()).collect();
     let others: Vec<u32> = match gateway.management().cluster() {
         None => return,
         Some(cluster) => cluster.others().map(|member| member.number).collect(),
     };
-    let asking = others.into_iter().filter(|node| holders.contains(node)).map(|node| async move {
-        let answer = gateway.management().member_cluster_status(node, MEMBER_TIMEOUT);
-        let answer = timeout(gateway.runtime(), MEMBER_TIMEOUT, answer).await.ok()?.ok()?;
-        Some((node, answer))
+    let requests = others.into_iter().filter(|node| holders.contains(node)).map(|node| async move {
+        let reply = gateway.management().member_cluster_status(node, MEMBER_TIMEOUT);
+        let reply = timeout(gateway.runtime(), MEMBER_TIMEOUT, reply).await.ok()?.ok()?;
+        Some((node, reply))
     });
-    let answers = join_all(asking).await;
-    let mut told: BTreeMap<u32, &v1::ShardPlace> = BTreeMap::new();
+    let replies = join_all(requests).await;
+    let mut reported: BTreeMap<u32, &v1::ShardPlace> = BTreeMap::new();
     for (node, place) in
-        answers.iter().flatten().flat_map(|(node, answer)| answer.places().map(move |it| (*node, it)))
+        replies.iter().flatten().flat_map(|(node, reply)| reply.places().map(move |it| (*node, it)))
     {
         // A leader's report about itself overrides those of other replicas.
-        if place.leader_node == node || (place.leader_node != 0 && !told.contains_key(&place.shard)) {
-            told.insert(place.shard, place);
+        if place.leader_node == node || (place.leader_node != 0 && !reported.contains_key(&place.shard)) {
+            reported.insert(place.shard, place);
         }
     }
     for place in status.places_mut().filter(|place| place.leader_node == 0) {
-        if let Some(told) = told.get(&place.shard) {
-            place.leader_node = told.leader_node;
-            place.leader_core_plus_one = told.leader_core_plus_one;
+        if let Some(reported) = reported.get(&place.shard) {
+            place.leader_node = reported.leader_node;
+            place.leader_core_plus_one = reported.leader_core_plus_one;
         }
     }
 }
 
 /// `GET /v1/nodes`.
-pub(crate) async fn nodes<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Result<Response<OutgoingBody>, Refusal> {
-    let members = member_states(gateway).await;
-    let nodes = members.iter().map(MemberState::detailed).collect();
-    Ok(answer::json(StatusCode::OK, &Nodes { nodes }))
+pub(crate) async fn nodes<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Result<Response<OutgoingBody>, RestError> {
+    let members = member_reports(gateway).await;
+    let nodes = members.iter().map(MemberReport::detailed).collect();
+    Ok(response::json(StatusCode::OK, &Nodes { nodes }))
 }
 
 /// Requests the status of all members concurrently, for at most [`MEMBER_TIMEOUT`]. A node that has not joined a
 /// cluster yet returns only its own.
-pub(crate) async fn member_states<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Vec<MemberState> {
+pub(crate) async fn member_reports<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Vec<MemberReport> {
     let others: Vec<(u32, String, String)> = match gateway.management().cluster() {
         None => Vec::new(),
         Some(cluster) => cluster
@@ -120,11 +124,11 @@ pub(crate) async fn member_states<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Vec<M
             .map(|member| (member.number, member.node_id.clone(), member.address.clone()))
             .collect(),
     };
-    let asking = others.into_iter().map(|(node_number, node_id, address)| async move {
+    let requests = others.into_iter().map(|(node_number, node_id, address)| async move {
         let status = member_status(gateway, node_number, v1::NodeStatus::default(), MEMBER_TIMEOUT).await;
-        MemberState { node_number, node_id, address, status, sighting: None }
+        MemberReport { node_number, node_id, address, status, sighting: None }
     });
-    let (own, mut members) = futures_util::future::join(own_state(gateway), join_all(asking)).await;
+    let (own, mut members) = futures_util::future::join(own_report(gateway), join_all(requests)).await;
     members.push(own);
     let sightings = gateway.management().sightings();
     for sighting in sightings.into_iter().filter(|sighting| sighting.node_number != 0) {
@@ -137,11 +141,11 @@ pub(crate) async fn member_states<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Vec<M
 }
 
 /// This node's own state.
-pub(crate) async fn own_state<R: Runtime>(gateway: &Rc<Gateway<R>>) -> MemberState {
+pub(crate) async fn own_report<R: Runtime>(gateway: &Rc<Gateway<R>>) -> MemberReport {
     let status = own_status(gateway, v1::NodeStatus::default(), MEMBER_TIMEOUT).await;
     let identity = status.as_ref().ok().and_then(|status| status.node.clone());
     let identity = identity.unwrap_or_else(|| gateway.node().bare_identity());
-    MemberState {
+    MemberReport {
         node_number: identity.node_number,
         node_id: identity.node_id,
         address: identity.advertised_address,

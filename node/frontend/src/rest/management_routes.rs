@@ -10,7 +10,7 @@ use super::bodies::cluster::{Cluster, Nodes, Shards};
 use super::compaction;
 use super::dry_run::DRY_RUN;
 use super::routes::{
-    Access, Answer, Content, Endpoint, Kind, Location, Operation, Parameter, READ_ERRORS, Route,
+    Access, Content, Endpoint, Kind, Location, Operation, Parameter, READ_ERRORS, ResponseSpec, Route,
 };
 use super::shard_numbers::CLIENT_LEVEL;
 
@@ -50,26 +50,26 @@ pub(super) const NODE: Parameter = Parameter {
     name: "node",
     location: Location::Path,
     is_required: true,
-    kind: Kind::Text { least: 1, most: 128 },
+    kind: Kind::Text { min: 1, max: 128 },
     description: "The node's node_id or node number.",
 };
 const SHARD: Parameter = Parameter {
     name: "shard",
     location: Location::Path,
     is_required: true,
-    kind: Kind::Number { least: 0, most: SHARD_MAX },
+    kind: Kind::Number { min: 0, max: SHARD_MAX },
     description: "Shard number.",
 };
 const JOB: Parameter = Parameter {
     name: "job",
     location: Location::Path,
     is_required: true,
-    kind: Kind::Number { least: 1, most: u32::MAX },
+    kind: Kind::Number { min: 1, max: u32::MAX },
     description: "Job number.",
 };
 
 /// The response to an admin command that has taken effect or has started a job.
-pub(super) const CHANGED: &[Answer] = &[Answer {
+pub(super) const CHANGED: &[ResponseSpec] = &[ResponseSpec {
     status: 200,
     description: "The change was made, or a job was started to make it. changed is false if there was nothing to \
                   change.",
@@ -86,7 +86,7 @@ pub(super) const CLUSTER: Operation = Operation {
     access: Access::Token,
     parameters: &[],
     body: &[],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The cluster.",
         content: &[Content::json::<Cluster<'_>>()],
@@ -100,7 +100,7 @@ const NODES: Operation = Operation {
     id: "nodes",
     summary: "Show the status of every node",
     description: "Queries every member. A member that does not respond within 1.5 s is shown as unreachable.",
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The status of every member.",
         content: &[Content::json::<Nodes<'_>>()],
@@ -116,7 +116,7 @@ const SHARDS: Operation = Operation {
     summary: "List shards and their placement",
     description: "Returns the nodes that hold each shard's replicas, and its leader if this node knows it. Shard \
                   numbers can have gaps. /v1/cluster/shards adds hash ranges, size and load.",
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "All shards.",
         content: &[Content::json::<Shards<'_>>()],
@@ -135,7 +135,7 @@ pub(super) const DRAIN: Operation = Operation {
     access: Access::Token,
     parameters: &[NODE, DRY_RUN],
     body: &[],
-    answers: CHANGED,
+    responses: CHANGED,
     errors: CHANGE_ERRORS,
 };
 
@@ -221,7 +221,7 @@ const REBALANCE: Operation = Operation {
     summary: "Rebalance replicas and leaders",
     description: "Plans replica moves and leadership transfers and starts them, even if the balance setting is off.",
     parameters: &[DRY_RUN],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The plan.",
         content: &[Content::json::<Plan>()],
@@ -242,7 +242,7 @@ const GET_SETTINGS: Operation = Operation {
         kind: Kind::Switch,
         description: "Read this node's copy, which needs no quorum but may be stale. Requires the monitor permission.",
     }],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "All settings.",
         content: &[Content::json::<Settings>()],
@@ -288,7 +288,7 @@ const JOBS: Operation = Operation {
     summary: "List jobs",
     description: "Returns the running jobs (replica moves, splits, merges, drains and decommissions) and the most \
                   recently finished ones.",
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The jobs.",
         content: &[Content::json::<Jobs<'_>>()],
@@ -303,7 +303,7 @@ const GET_JOB: Operation = Operation {
     summary: "Show a job",
     description: "Returns the job's kind, state and progress.",
     parameters: &[JOB],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The job.",
         content: &[Content::json::<Job<'_>>()],

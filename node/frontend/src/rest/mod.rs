@@ -30,8 +30,8 @@ use krita_proto::v1::cluster_change::Change;
 use krita_runtime::{Runtime, TaskClass, timeout};
 
 use self::dry_run::Action;
+use self::error::RestError;
 use self::query::{Plus, Query, percent_decode};
-use self::refusal::Refusal;
 use self::routes::{Access, Endpoint, Matched, Operation};
 use crate::admission::too_many_connections;
 use crate::gateway::{Gateway, TOKEN_HEADER};
@@ -40,7 +40,6 @@ use crate::idempotency;
 
 mod access;
 mod access_routes;
-mod answer;
 mod batch;
 mod bodies;
 mod changes;
@@ -52,6 +51,7 @@ pub(super) mod cors;
 mod documents;
 mod dry_run;
 mod durations;
+mod error;
 mod expiry_routes;
 mod feeds;
 mod health;
@@ -70,7 +70,7 @@ mod query;
 mod query_tests;
 mod range_routes;
 mod ranges;
-mod refusal;
+mod response;
 mod routes;
 mod scan;
 mod shard_numbers;
@@ -92,28 +92,28 @@ pub(crate) struct Call<'a> {
 
 impl Call<'_> {
     /// The key of the path.
-    pub(crate) fn key(&self) -> Result<Bytes, Refusal> {
+    pub(crate) fn key(&self) -> Result<Bytes, RestError> {
         let bytes = percent_decode(self.path_text, Plus::IsItself)?;
         self.query.key_encoding()?.decode(bytes, "the key")
     }
 
     /// The response to a failed write of the key in the path.
-    pub(crate) fn key_refusal(&self, failure: Failure) -> Refusal {
-        Refusal::naming_key(failure, |_| self.key().ok())
+    pub(crate) fn key_error(&self, failure: Failure) -> RestError {
+        RestError::naming_key(failure, |_| self.key().ok())
     }
 
     /// The name in the path.
-    pub(crate) fn named(&self) -> Result<String, Refusal> {
+    pub(crate) fn named(&self) -> Result<String, RestError> {
         let bytes = percent_decode(self.path_text, Plus::IsItself)?;
-        String::from_utf8(bytes).map_err(|_| Refusal::invalid("the name in the path must be UTF-8"))
+        String::from_utf8(bytes).map_err(|_| RestError::invalid("the name in the path must be UTF-8"))
     }
 
     /// The number in the path.
-    pub(crate) fn number(&self) -> Result<u32, Refusal> {
+    pub(crate) fn number(&self) -> Result<u32, RestError> {
         let named = self.named()?;
         let is_number = !named.is_empty() && named.bytes().all(|byte| byte.is_ascii_digit());
         let number = is_number.then(|| named.parse().ok()).flatten();
-        number.ok_or_else(|| Refusal::invalid(format!("expected a number in the path, not {named:?}")))
+        number.ok_or_else(|| RestError::invalid(format!("expected a number in the path, not {named:?}")))
     }
 }
 
@@ -122,7 +122,7 @@ impl Call<'_> {
 const DRAINED_BYTES_MAX: u64 = BODY_BYTES_MAX as u64;
 
 /// How long an unused HTTP/2 body is drained. That costs no memory and delays no other request.
-const DRAINED_WITHIN: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Replaces [`DRAINED_BYTES_MAX`] for a client without a valid token.
 const DRAINED_UNAUTHENTICATED_BYTES_MAX: u64 = 64 * 1024;
@@ -136,10 +136,10 @@ pub(crate) async fn serve<R: Runtime>(
     let origin = origin(&body);
     let mut body = Some(body);
     let page = gateway.cors().page(&head.uri, &head.headers);
-    let asked = Asked { method: &head.method, uri: &head.uri, headers: &head.headers, origin, page };
-    let mut response = match answer_request(&gateway, asked, &mut body).await {
+    let request = RequestHead { method: &head.method, uri: &head.uri, headers: &head.headers, origin, page };
+    let mut response = match handle(&gateway, request, &mut body).await {
         Ok(response) => response,
-        Err(refusal) => watch::reconnect_later(asked, &refusal).unwrap_or_else(|| refusal.response()),
+        Err(error) => watch::reconnect_later(request, &error).unwrap_or_else(|| error.response()),
     };
     gateway.cors().add_headers(page, response.headers_mut());
     if head.method == Method::HEAD {
@@ -148,7 +148,7 @@ pub(crate) async fn serve<R: Runtime>(
     }
     let is_read = match body {
         Some(body) if head.version == Version::HTTP_2 => {
-            drain_beside(&gateway, body);
+            drain_in_background(&gateway, body);
             true
         }
         Some(body) => {
@@ -171,8 +171,8 @@ async fn drain(mut body: IncomingBody, headers: &HeaderMap, bytes_max: u64) -> b
     if body.is_end() {
         return true;
     }
-    let is_bearable = body.announced_length().is_some_and(|length| length <= bytes_max);
-    if !is_bearable || headers.contains_key(header::EXPECT) {
+    let is_small = body.announced_length().is_some_and(|length| length <= bytes_max);
+    if !is_small || headers.contains_key(header::EXPECT) {
         return false;
     }
     loop {
@@ -186,14 +186,14 @@ async fn drain(mut body: IncomingBody, headers: &HeaderMap, bytes_max: u64) -> b
 
 /// Discards an unused HTTP/2 body while the response is being sent. Dropping the body would reset the stream, and a
 /// client that is still sending would see the reset instead of the response.
-fn drain_beside<R: Runtime>(gateway: &Rc<Gateway<R>>, body: IncomingBody) {
+fn drain_in_background<R: Runtime>(gateway: &Rc<Gateway<R>>, body: IncomingBody) {
     if body.is_end() {
         return;
     }
     let runtime = gateway.runtime().clone();
     gateway.runtime().spawn(TaskClass::Background, "rest-drain", async move {
         // Dropping this future is safe, because it does no file I/O. A client that sends for longer gets a reset.
-        let _ = timeout(&runtime, DRAINED_WITHIN, body.discard()).await;
+        let _ = timeout(&runtime, DRAIN_TIMEOUT, body.discard()).await;
     });
 }
 
@@ -206,12 +206,12 @@ pub(crate) fn is_long_poll(method: &Method, path: &str) -> bool {
 
 /// The response to a request that is rejected before it is routed.
 pub(crate) fn refused(failure: Failure) -> Response<OutgoingBody> {
-    Refusal::from(failure).response()
+    RestError::from(failure).response()
 }
 
 /// The head of a request.
 #[derive(Clone, Copy)]
-struct Asked<'a> {
+struct RequestHead<'a> {
     method: &'a Method,
     uri: &'a Uri,
     headers: &'a HeaderMap,
@@ -219,25 +219,25 @@ struct Asked<'a> {
     page: cors::Page<'a>,
 }
 
-impl Asked<'_> {
+impl RequestHead<'_> {
     /// The event for the audit log. It omits the query, in which a client may have put a token.
     fn event(&self) -> AuditEvent {
         AuditEvent::new(format!("{} {}", self.method, self.uri.path()), "")
     }
 }
 
-async fn answer_request<R: Runtime>(
+async fn handle<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
-    asked: Asked<'_>,
+    request: RequestHead<'_>,
     body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, Refusal> {
-    let Asked { method, uri, headers, origin, page } = asked;
+) -> Result<Response<OutgoingBody>, RestError> {
+    let RequestHead { method, uri, headers, origin, page } = request;
     if let Err(failure) = gateway.check_host(uri, headers, origin) {
         let anonymous = Caller::Anonymous.at(origin);
         return gateway
             .auditor()
-            .record_if_denied(&anonymous, || asked.event(), Err(failure))
-            .map_err(Refusal::origin);
+            .record_if_denied(&anonymous, || request.event(), Err(failure))
+            .map_err(RestError::origin);
     }
     if let Some(path) = console::file_path(uri.path()) {
         return match origin.is_surplus {
@@ -249,8 +249,8 @@ async fn answer_request<R: Runtime>(
     if cors::is_preflight(method, headers) {
         gateway
             .auditor()
-            .record_if_denied(&anonymous, || asked.event(), page.authorize(method))
-            .map_err(Refusal::origin)?;
+            .record_if_denied(&anonymous, || request.event(), page.authorize(method))
+            .map_err(RestError::origin)?;
         return Ok(cors::preflight_response(headers));
     }
     let Matched { operation, path_text } = routes::find(uri.path(), method.as_str())?;
@@ -260,14 +260,14 @@ async fn answer_request<R: Runtime>(
     }
     gateway
         .auditor()
-        .record_if_denied(&anonymous, || asked.event(), page.authorize(method))
-        .map_err(Refusal::origin)?;
+        .record_if_denied(&anonymous, || request.event(), page.authorize(method))
+        .map_err(RestError::origin)?;
     let admitted = admit(gateway, operation, headers, origin).await;
-    let caller = gateway.auditor().record_if_denied(&anonymous, || asked.event(), admitted)?.at(origin);
+    let caller = gateway.auditor().record_if_denied(&anonymous, || request.event(), admitted)?.at(origin);
     let monitors = gateway.authorizer().authorize_everywhere(&caller, Rights::MONITOR);
     let may_monitor = monitors.is_ok();
     if operation.access == Access::Monitor {
-        gateway.auditor().record_if_denied(&caller, || asked.event(), monitors)?;
+        gateway.auditor().record_if_denied(&caller, || request.event(), monitors)?;
     }
     if !operation.body.is_empty() {
         conditions::require_no_coding(headers)?;
@@ -342,7 +342,7 @@ async fn answer_request<R: Runtime>(
         Endpoint::GetIndex => indexes::show(gateway, &call).await,
         Endpoint::CreateIndex => indexes::create(gateway, &call, body).await,
         Endpoint::DropIndex => indexes::remove(gateway, &call).await,
-        Endpoint::OpenApi => Ok(openapi::answer()),
+        Endpoint::OpenApi => Ok(openapi::serve()),
         Endpoint::Metrics => metrics::metrics(gateway, &call).await,
         Endpoint::Live => health::live(gateway, &call),
         Endpoint::Ready => health::ready(gateway, &call).await,
@@ -363,8 +363,8 @@ async fn admit<R: Runtime>(
         Ok(caller) => return Ok(caller),
         Err(failure) => failure,
     };
-    let shows_token = headers.contains_key(header::AUTHORIZATION) || headers.contains_key(TOKEN_HEADER);
-    let is_unauthenticated = failure.code == ErrorCode::Unauthenticated && !shows_token;
+    let has_token = headers.contains_key(header::AUTHORIZATION) || headers.contains_key(TOKEN_HEADER);
+    let is_unauthenticated = failure.code == ErrorCode::Unauthenticated && !has_token;
     match operation.access == Access::Open && is_unauthenticated {
         true => Ok(Caller::Anonymous),
         false => Err(failure),

@@ -13,9 +13,9 @@ use krita_runtime::Runtime;
 use super::bodies::monitoring::{Activity, RecentMetrics, ShardReports};
 use super::bodies::overview::ClusterOverview;
 use super::changes::number_of;
+use super::error::RestError;
 use super::monitoring_routes::Report;
-use super::refusal::Refusal;
-use super::{Call, answer};
+use super::{Call, response};
 use crate::gateway::Gateway;
 use crate::monitoring::{overview, survey};
 
@@ -24,18 +24,18 @@ pub(super) async fn serve<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     report: Report,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let cluster = || gateway.management().cluster().ok_or_else(|| gateway.backend().not_serving());
     match report {
         Report::Overview => {
             let (overview, name) = (overview(gateway).await, &gateway.node().config().cluster_name);
-            Ok(answer::json(StatusCode::OK, &ClusterOverview::new(name, &overview)))
+            Ok(response::json(StatusCode::OK, &ClusterOverview::new(name, &overview)))
         }
         Report::Metrics => metrics(gateway, call, &*cluster()?).await,
         Report::Shards => {
             let cluster = cluster()?;
             let survey = survey(gateway, cluster.members(), with_shards()).await;
-            Ok(answer::json(StatusCode::OK, &ShardReports::new(&cluster, survey)))
+            Ok(response::json(StatusCode::OK, &ShardReports::new(&cluster, survey)))
         }
         Report::Activity => Ok(activity(gateway, call, &*cluster()?).await),
     }
@@ -45,7 +45,7 @@ async fn metrics<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
     cluster: &Cluster,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let since_ms = call.query.number("since_ms", 0, VERSION_MAX)?.unwrap_or(0);
     let only =
         call.query.text("node")?.map(|named| number_of(&cluster.state.to_summary(), named)).transpose()?;
@@ -53,7 +53,7 @@ async fn metrics<R: Runtime>(
     // Read before the members are, so that they all have every point that is returned.
     let time_ms = gateway.management().log_time_ms();
     let request = v1::NodeStatus { metrics_since_ms: since_ms.max(1), ..Default::default() };
-    Ok(answer::json(StatusCode::OK, &RecentMetrics::new(survey(gateway, members, request).await, time_ms)))
+    Ok(response::json(StatusCode::OK, &RecentMetrics::new(survey(gateway, members, request).await, time_ms)))
 }
 
 async fn activity<R: Runtime>(
@@ -68,7 +68,7 @@ async fn activity<R: Runtime>(
         authorizer.authorize_access(&call.caller, KeyAccess::key(OperationKind::Get, key)).is_ok()
     };
     let activity = Activity::new(&survey, cluster.ring(), may_read);
-    answer::json(StatusCode::OK, &activity)
+    response::json(StatusCode::OK, &activity)
 }
 
 /// The request for a status with shards, slow requests and hot keys.

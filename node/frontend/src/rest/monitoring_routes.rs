@@ -4,7 +4,7 @@ use super::bodies::access::Identity;
 use super::bodies::monitoring::{Activity, RecentMetrics, ShardReports};
 use super::bodies::overview::ClusterOverview;
 use super::management_routes::{CLUSTER, FIND_ERRORS, NODE};
-use super::routes::{Access, Answer, Content, Endpoint, Kind, Location, Operation, Parameter, Route};
+use super::routes::{Access, Content, Endpoint, Kind, Location, Operation, Parameter, ResponseSpec, Route};
 
 /// A report that needs the monitor permission, but no quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,7 +29,7 @@ const WHO_AM_I: Operation = Operation {
     summary: "Show the caller's identity and permissions",
     description: "Needs no permission and no quorum. Without a token, the kind is anonymous.",
     access: Access::Open,
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The caller.",
         content: &[Content::json::<Identity<'_>>()],
@@ -45,7 +45,7 @@ const OVERVIEW: Operation = Operation {
     description: "Needs no quorum, and waits at most 250 ms for other members. A member that is slower keeps its \
                   previous status until a later request; each status has its age.",
     access: Access::Monitor,
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The cluster as this node sees it, whether or not it is healthy.",
         content: &[Content::json::<ClusterOverview<'_>>()],
@@ -75,7 +75,7 @@ const METRICS: Operation = Operation {
             ..NODE
         },
     ],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The points, in columns of equal length.",
         content: &[Content::json::<RecentMetrics>()],
@@ -90,7 +90,7 @@ const SHARDS: Operation = Operation {
     id: "clusterShards",
     summary: "List shards with their hash range, size and load",
     description: "Combines the reports of the members that respond within 1 s.",
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "All data shards.",
         content: &[Content::json::<ShardReports>()],
@@ -105,7 +105,7 @@ const ACTIVITY: Operation = Operation {
     summary: "List slow requests and hot keys",
     description: "Combines the reports of the members that respond within 1 s. Keys that the caller may not read are \
                   omitted.",
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The slow requests and the hot keys.",
         content: &[Content::json::<Activity<'_>>()],

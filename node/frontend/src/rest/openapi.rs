@@ -8,9 +8,11 @@ use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value, json};
 
-use super::answer::{self, BYTES};
 use super::bodies::error::ErrorBody;
-use super::routes::{Access, Answer, Content, IDEMPOTENCY_KEY, Kind, Location, Operation, Parameter, routes};
+use super::response::{self, BYTES};
+use super::routes::{
+    Access, Content, IDEMPOTENCY_KEY, Kind, Location, Operation, Parameter, ResponseSpec, routes,
+};
 
 #[derive(JsonSchema)]
 #[schemars(rename = "Anything")]
@@ -34,8 +36,8 @@ impl Serialize for BytesFirst<'_> {
 }
 
 /// `GET /v1/openapi.json`.
-pub(crate) fn answer() -> Response<OutgoingBody> {
-    answer::json(StatusCode::OK, &Document(document()))
+pub(crate) fn serve() -> Response<OutgoingBody> {
+    response::json(StatusCode::OK, &Document(document()))
 }
 
 /// Collects the schemas of the bodies. Requests and responses need separate generators: an `Option` field may be
@@ -174,8 +176,8 @@ fn operation_object(operation: &Operation, schemas: &mut Schemas) -> Value {
         );
     }
     let mut responses = Map::new();
-    for answer in operation.answers {
-        responses.insert(answer.status.to_string(), answer_object(answer, &mut schemas.responses));
+    for spec in operation.responses {
+        responses.insert(spec.status.to_string(), response_object(spec, &mut schemas.responses));
     }
     let reused_key = operation.has_header(IDEMPOTENCY_KEY.name).then_some(&422);
     for status in operation.errors.iter().chain(reused_key) {
@@ -195,10 +197,10 @@ fn parameter_object(parameter: &Parameter) -> Value {
         Location::Header => "header",
     };
     let schema = match parameter.kind {
-        Kind::Text { least, most } => json!({ "type": "string", "minLength": least, "maxLength": most }),
-        Kind::Pattern(pattern, least) => json!({ "type": "string", "pattern": pattern, "minLength": least }),
-        Kind::Number { least, most } => {
-            json!({ "type": "integer", "format": integer_format(most.into()), "minimum": least, "maximum": most })
+        Kind::Text { min, max } => json!({ "type": "string", "minLength": min, "maxLength": max }),
+        Kind::Pattern(pattern, min) => json!({ "type": "string", "pattern": pattern, "minLength": min }),
+        Kind::Number { min, max } => {
+            json!({ "type": "integer", "format": integer_format(max.into()), "minimum": min, "maximum": max })
         }
         Kind::LargeNumber => {
             json!({ "type": "integer", "format": "int64", "minimum": 0, "maximum": VERSION_MAX })
@@ -229,12 +231,12 @@ fn content(content: &[Content], generator: &mut SchemaGenerator) -> Value {
     Value::Object(media_types.collect())
 }
 
-fn answer_object(answer: &Answer, generator: &mut SchemaGenerator) -> Value {
-    let mut object = Map::from_iter([("description".to_owned(), json!(answer.description))]);
-    if !answer.content.is_empty() {
-        object.insert("content".to_owned(), content(answer.content, generator));
+fn response_object(spec: &ResponseSpec, generator: &mut SchemaGenerator) -> Value {
+    let mut object = Map::from_iter([("description".to_owned(), json!(spec.description))]);
+    if !spec.content.is_empty() {
+        object.insert("content".to_owned(), content(spec.content, generator));
     }
-    if answer.has_etag {
+    if spec.has_etag {
         let etag = json!({
             "description": "The key's version, in double quotes.",
             "schema": { "type": "string", "pattern": "^\"[1-9][0-9]*\"$" },

@@ -14,7 +14,7 @@ use krita_proto::routing::{KEY_BYTES_MAX, TIMEOUT_MS_MAX};
 use krita_proto::v1;
 use percent_encoding::percent_decode_str;
 
-use super::refusal::Refusal;
+use super::error::RestError;
 use super::routes::{Location, Operation};
 
 /// Base64 for URLs (RFC 4648, section 5), written without padding and read with or without.
@@ -36,13 +36,13 @@ pub(crate) enum KeyEncoding {
 
 impl KeyEncoding {
     /// Decodes a key from `bytes`, which are already percent-decoded. `what` names the key in an error.
-    pub(crate) fn decode(self, bytes: Vec<u8>, what: &str) -> Result<Bytes, Refusal> {
+    pub(crate) fn decode(self, bytes: Vec<u8>, what: &str) -> Result<Bytes, RestError> {
         match self {
             Self::Plain => Ok(Bytes::from(bytes)),
             Self::Base64Url => BASE64_URL
                 .decode(bytes)
                 .map(Bytes::from)
-                .map_err(|error| Refusal::invalid(format!("{what} is not valid base64url: {error}"))),
+                .map_err(|error| RestError::invalid(format!("{what} is not valid base64url: {error}"))),
         }
     }
 }
@@ -55,12 +55,12 @@ pub(crate) struct Query {
 
 impl Query {
     /// Parses a query string, and validates its names against the operation's parameters.
-    pub(crate) fn parse(text: Option<&str>, operation: &Operation) -> Result<Self, Refusal> {
+    pub(crate) fn parse(text: Option<&str>, operation: &Operation) -> Result<Self, RestError> {
         let mut parameters: Vec<(String, Vec<u8>)> = Vec::new();
         for pair in text.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let name = String::from_utf8(percent_decode(name, Plus::IsSpace)?)
-                .map_err(|_| Refusal::invalid("the name of a query parameter must be UTF-8"))?;
+                .map_err(|_| RestError::invalid("the name of a query parameter must be UTF-8"))?;
             let known = operation.parameters.iter().filter(|parameter| parameter.location == Location::Query);
             if !known.clone().any(|parameter| parameter.name == name) {
                 let names: Vec<&str> = known.map(|parameter| parameter.name).collect();
@@ -68,10 +68,10 @@ impl Query {
                     true => "this endpoint has no query parameters".to_owned(),
                     false => format!("expected one of: {}", names.join(", ")),
                 };
-                return Err(Refusal::invalid(format!("unknown query parameter {name:?}; {known}")));
+                return Err(RestError::invalid(format!("unknown query parameter {name:?}; {known}")));
             }
             if parameters.iter().any(|(given, _)| *given == name) {
-                return Err(Refusal::invalid(format!("the query parameter {name} must not be repeated")));
+                return Err(RestError::invalid(format!("the query parameter {name} must not be repeated")));
             }
             parameters.push((name, percent_decode(value, Plus::IsSpace)?));
         }
@@ -84,65 +84,65 @@ impl Query {
     }
 
     /// A parameter's text.
-    pub(crate) fn text(&self, name: &str) -> Result<Option<&str>, Refusal> {
+    pub(crate) fn text(&self, name: &str) -> Result<Option<&str>, RestError> {
         let Some(bytes) = self.bytes(name) else { return Ok(None) };
         let text = std::str::from_utf8(bytes);
-        text.map(Some).map_err(|_| Refusal::invalid(format!("the query parameter {name} must be UTF-8")))
+        text.map(Some).map_err(|_| RestError::invalid(format!("the query parameter {name} must be UTF-8")))
     }
 
     /// Whether a boolean parameter is set, as `?name=true` or just `?name`.
-    pub(crate) fn switch(&self, name: &str) -> Result<bool, Refusal> {
+    pub(crate) fn switch(&self, name: &str) -> Result<bool, RestError> {
         match self.text(name)? {
             None | Some("false") => Ok(false),
             Some("true" | "") => Ok(true),
-            Some(other) => Err(Refusal::invalid(format!("{name} must be true or false, not {other:?}"))),
+            Some(other) => Err(RestError::invalid(format!("{name} must be true or false, not {other:?}"))),
         }
     }
 
     /// An integer parameter, which must be within `min..=max`.
-    pub(crate) fn number<N>(&self, name: &str, least: N, most: N) -> Result<Option<N>, Refusal>
+    pub(crate) fn number<N>(&self, name: &str, min: N, max: N) -> Result<Option<N>, RestError>
     where
         N: FromStr + PartialOrd + Display + Copy,
     {
         let Some(text) = self.text(name)? else { return Ok(None) };
         let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         let number = digits.then(|| text.parse().ok()).flatten();
-        match number.filter(|number| (least..=most).contains(number)) {
+        match number.filter(|number| (min..=max).contains(number)) {
             Some(number) => Ok(Some(number)),
-            None => Err(Refusal::invalid(format!(
-                "{name} must be an integer from {least} to {most}, not {text:?}"
+            None => Err(RestError::invalid(format!(
+                "{name} must be an integer from {min} to {max}, not {text:?}"
             ))),
         }
     }
 
     /// `timeout_ms`, or 0 for the node's default if it is omitted. An explicit 0 is rejected.
-    pub(crate) fn timeout_ms(&self) -> Result<u32, Refusal> {
+    pub(crate) fn timeout_ms(&self) -> Result<u32, RestError> {
         Ok(self.number("timeout_ms", 1, TIMEOUT_MS_MAX)?.unwrap_or(0))
     }
 
     /// `key_encoding`: how keys are encoded in this URL.
-    pub(crate) fn key_encoding(&self) -> Result<KeyEncoding, Refusal> {
+    pub(crate) fn key_encoding(&self) -> Result<KeyEncoding, RestError> {
         match self.text("key_encoding")? {
             None | Some("plain") => Ok(KeyEncoding::Plain),
             Some("base64url") => Ok(KeyEncoding::Base64Url),
             Some(other) => {
-                Err(Refusal::invalid(format!("key_encoding must be plain or base64url, not {other:?}")))
+                Err(RestError::invalid(format!("key_encoding must be plain or base64url, not {other:?}")))
             }
         }
     }
 
     /// A parameter that holds a key or a prefix, decoded according to `key_encoding`.
-    pub(crate) fn key(&self, name: &str) -> Result<Option<Bytes>, Refusal> {
+    pub(crate) fn key(&self, name: &str) -> Result<Option<Bytes>, RestError> {
         let encoding = self.key_encoding()?;
         self.bytes(name).map(|bytes| encoding.decode(bytes.to_vec(), name)).transpose()
     }
 
     /// The start and the end of the keys that `prefix`, `start` and `end` all allow. An empty end means unbounded.
-    pub(crate) fn range(&self) -> Result<(Bytes, Bytes), Refusal> {
+    pub(crate) fn range(&self) -> Result<(Bytes, Bytes), RestError> {
         let bound = |name| match self.key(name)?.unwrap_or_default() {
             // A bound may be one byte longer than a key, because a key's successor is the key plus a zero byte.
             key if key.len() > KEY_BYTES_MAX + 1 => {
-                Err(Refusal::invalid(format!("{name} is longer than the maximum key length")))
+                Err(RestError::invalid(format!("{name} is longer than the maximum key length")))
             }
             key => Ok(key),
         };
@@ -152,12 +152,12 @@ impl Query {
     }
 
     /// `consistency`: the consistency level of a read.
-    pub(crate) fn consistency(&self) -> Result<v1::Consistency, Refusal> {
+    pub(crate) fn consistency(&self) -> Result<v1::Consistency, RestError> {
         match self.text("consistency")? {
             None | Some("linearizable") => Ok(v1::Consistency::Linearizable),
             Some("available") => Ok(v1::Consistency::Available),
             Some("any") => Ok(v1::Consistency::Any),
-            Some(other) => Err(Refusal::invalid(format!(
+            Some(other) => Err(RestError::invalid(format!(
                 "consistency must be linearizable, available or any, not {other:?}"
             ))),
         }
@@ -172,12 +172,12 @@ pub(crate) enum Plus {
 }
 
 /// Decodes `%41` to `A`. A percent sign without two hexadecimal digits is an error.
-pub(crate) fn percent_decode(text: &str, plus: Plus) -> Result<Vec<u8>, Refusal> {
+pub(crate) fn percent_decode(text: &str, plus: Plus) -> Result<Vec<u8>, RestError> {
     // The library would pass a malformed escape through, and the request would then use a different key.
     let is_escape =
         |rest: &[u8]| rest.get(..2).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit));
     if !text.as_bytes().split(|byte| *byte == b'%').skip(1).all(is_escape) {
-        return Err(Refusal::invalid(
+        return Err(RestError::invalid(
             "invalid percent-encoding: % must be followed by two hexadecimal digits",
         ));
     }
@@ -191,16 +191,16 @@ mod tests {
     use super::*;
     use crate::rest::routes::{Endpoint, operation_of};
 
-    fn parse(text: &str) -> Result<Query, Refusal> {
+    fn parse(text: &str) -> Result<Query, RestError> {
         Query::parse(Some(text), operation_of(Endpoint::Scan))
     }
 
-    fn message<T: std::fmt::Debug>(result: Result<T, Refusal>) -> String {
+    fn message<T: std::fmt::Debug>(result: Result<T, RestError>) -> String {
         result.expect_err("the query must be rejected").failure.message
     }
 
     #[test]
-    fn percents_are_decoded_strictly() {
+    fn percent_decoding_is_strict() {
         assert_eq!(percent_decode("a%2Fb%00%ff+", Plus::IsItself).unwrap(), b"a/b\0\xff+");
         assert_eq!(percent_decode("a+b%2B", Plus::IsSpace).unwrap(), b"a b+");
         for bad in ["%", "%4", "%g0", "%+1", "%%41"] {
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn parameters_are_known_given_once_and_typed() {
+    fn unknown_repeated_and_malformed_parameters_are_rejected() {
         let query = parse("prefix=a%20b&limit=10&keys_only&timeout_ms=600000&").unwrap();
         assert_eq!(query.key("prefix").unwrap().as_deref(), Some(&b"a b"[..]));
         assert_eq!(query.number("limit", 1, 100).unwrap(), Some(10));

@@ -56,7 +56,7 @@ fn a_query_returns_values_with_their_exact_numbers() {
 }
 
 #[test]
-fn a_count_adds_its_pages() {
+fn count_sums_its_pages() {
     run("", async |server| {
         server.backend.respond(&v1::QueryReply { count: 2, stale: true, ..page(&[], "a5") });
         server.backend.respond(&v1::QueryReply { count: 3, ..page(&[], "") });
@@ -158,7 +158,7 @@ fn a_patch_carries_its_condition_and_request_id() {
 }
 
 #[test]
-fn a_json_patch_is_not_taken_for_a_merge_patch() {
+fn json_patch_content_type_is_rejected() {
     run("", async |server| {
         let operations = r#"[{"op": "remove", "path": "/a"}]"#;
         let json_patch = ["content-type: application/json-patch+json"];

@@ -2,12 +2,12 @@
 
 use krita_proto::routing::SCAN_ITEMS_MAX;
 
-use super::answer::NDJSON;
 use super::bodies::query::{Count, QueryBody, QueryPage, RangeDeleted};
 use super::bodies::scan::Page;
+use super::response::NDJSON;
 use super::routes::{
-    Access, Answer, CONSISTENCY, Content, Endpoint, KEY_ENCODING, KEY_TEXT_MAX, Kind, Operation, Parameter,
-    Route, TIMEOUT,
+    Access, CONSISTENCY, Content, Endpoint, KEY_ENCODING, KEY_TEXT_MAX, Kind, Operation, Parameter,
+    ResponseSpec, Route, TIMEOUT,
 };
 use super::scan::{CURSOR_PATTERN, CURSOR_TEXT_MIN};
 use super::snapshots::SNAPSHOT;
@@ -20,7 +20,7 @@ pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/range", allow: "DELETE", operations: &[DELETE] },
 ];
 
-const BOUND: Kind = Kind::Text { least: 0, most: KEY_TEXT_MAX };
+const BOUND: Kind = Kind::Text { min: 0, max: KEY_TEXT_MAX };
 pub(super) const PREFIX: Parameter = query("prefix", BOUND, "Include only keys with this prefix.");
 pub(super) const START: Parameter = query("start", BOUND, "First key of the range, inclusive.");
 pub(super) const END: Parameter = query("end", BOUND, "End of the range, exclusive.");
@@ -46,7 +46,7 @@ const SCAN: Operation = Operation {
         query("keys_only", Kind::Switch, "Return keys without their values."),
         query(
             "limit",
-            Kind::Number { least: 1, most: SCAN_ITEMS_MAX as u32 },
+            Kind::Number { min: 1, max: SCAN_ITEMS_MAX as u32 },
             "Maximum number of items. Default: 1,000 for a JSON page, unlimited for a stream. A JSON page ends earlier \
              if its values are large.",
         ),
@@ -62,7 +62,7 @@ const SCAN: Operation = Operation {
         SNAPSHOT,
     ],
     body: &[],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "A page or a stream of items.",
         content: &[Content::json::<Page<'_>>(), Content::raw(NDJSON)],
@@ -82,7 +82,7 @@ const QUERY: Operation = Operation {
     access: Access::Token,
     parameters: &[CONSISTENCY, TIMEOUT, SNAPSHOT],
     body: &[Content::json::<QueryBody>()],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "A page of matches.",
         content: &[Content::json::<QueryPage<'_>>()],
@@ -98,7 +98,7 @@ const COUNT: Operation = Operation {
     description: "Counts the keys of a range. If that takes more than half of the timeout, the response has the count \
                   so far and a cursor.",
     parameters: &[PREFIX, START, END, CURSOR, KEY_ENCODING, CONSISTENCY, TIMEOUT, SNAPSHOT],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The count.",
         content: &[Content::json::<Count<'_>>()],
@@ -125,7 +125,7 @@ const DELETE: Operation = Operation {
         KEY_ENCODING,
         TIMEOUT,
     ],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The number of keys that were deleted.",
         content: &[Content::json::<RangeDeleted<'_>>()],

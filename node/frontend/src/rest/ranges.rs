@@ -9,9 +9,9 @@ use krita_proto::v1;
 use krita_runtime::Runtime;
 
 use super::bodies::query::{Count, QueryBody, QueryItem, QueryPage, RangeDeleted};
+use super::error::RestError;
 use super::kv::parse_json;
-use super::refusal::Refusal;
-use super::{Call, answer, snapshots};
+use super::{Call, response, snapshots};
 use crate::executor::Scope;
 use crate::gateway::Gateway;
 
@@ -23,7 +23,7 @@ pub(super) async fn query<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let (query, format) = parse_json::<QueryBody>(call, body, QUERY_BYTES_MAX).await?.into_wire()?;
     let query = v1::Query {
         consistency: call.query.consistency()? as i32,
@@ -36,14 +36,14 @@ pub(super) async fn query<R: Runtime>(
         v1::QueryOutput::Values | v1::QueryOutput::Keys => gateway.execute(&call.caller, &query).await?,
     };
     let items = reply.items.iter().map(|item| QueryItem::new(item, format));
-    Ok(answer::page(gateway.runtime(), &QueryPage::envelope(&reply), items).await)
+    Ok(response::page(gateway.runtime(), &QueryPage::envelope(&reply), items).await)
 }
 
 /// `GET /v1/count`.
 pub(super) async fn count<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let (start, end) = call.query.range()?;
     let query = v1::Query {
         start,
@@ -55,17 +55,17 @@ pub(super) async fn count<R: Runtime>(
         ..Default::default()
     };
     let query = snapshots::bind(gateway, call, query)?;
-    Ok(answer::json(StatusCode::OK, &Count::from_wire(&execute_steps(gateway, call, query).await?)))
+    Ok(response::json(StatusCode::OK, &Count::from_wire(&execute_steps(gateway, call, query).await?)))
 }
 
 /// `DELETE /v1/range`.
 pub(super) async fn delete<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let ((start, end), all) = (call.query.range()?, call.query.switch("all")?);
     if all != (start.is_empty() && end.is_empty()) {
-        return Err(Refusal::invalid("pass either a prefix, start or end that is not empty, or all=true"));
+        return Err(RestError::invalid("pass either a prefix, start or end that is not empty, or all=true"));
     }
     let request = v1::DeleteRange {
         start,
@@ -76,7 +76,7 @@ pub(super) async fn delete<R: Runtime>(
         ..Default::default()
     };
     let reply = execute_steps(gateway, call, request).await?;
-    Ok(answer::json(StatusCode::OK, &RangeDeleted::from_wire(&reply)))
+    Ok(response::json(StatusCode::OK, &RangeDeleted::from_wire(&reply)))
 }
 
 /// A request that covers its range in steps.
@@ -136,7 +136,7 @@ async fn execute_steps<R: Runtime, M: Stepwise>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
     mut request: M,
-) -> Result<M::Reply, Refusal> {
+) -> Result<M::Reply, RestError> {
     let (deadline, clock) = (gateway.deadline(call.query.timeout_ms()?, None), gateway.runtime());
     let half = deadline.left(clock)? / 2;
     let meter = gateway.meter(M::KIND, [request.start()]);

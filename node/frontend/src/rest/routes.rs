@@ -4,13 +4,13 @@
 use krita_proto::routing::{KEY_BYTES_MAX, TIMEOUT_MS_MAX};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 
-use super::answer::{BYTES, JSON};
 use super::bodies::batch::{BatchBody, BatchResults};
 use super::bodies::health::Health;
 use super::bodies::kv::{Deleted, Item, PutBody, Settled, Written};
+use super::error::RestError;
 use super::expiry_routes::{self, KEEP_TTL, TTL};
 use super::openapi::Document;
-use super::refusal::Refusal;
+use super::response::{BYTES, JSON};
 use super::snapshots::{self, SNAPSHOT};
 use super::{
     access_routes, contention_routes, documents, feeds, indexes, management_routes, monitoring_routes,
@@ -113,11 +113,11 @@ pub(crate) enum Location {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Kind {
     /// Text or percent-encoded bytes, with limits on the length.
-    Text { least: usize, most: usize },
+    Text { min: usize, max: usize },
     /// Text that matches a regular expression, and its minimum length.
     Pattern(&'static str, usize),
     /// A whole number.
-    Number { least: u32, most: u32 },
+    Number { min: u32, max: u32 },
     /// A whole number from 0 to 2^53 - 1, the largest that JSON holds exactly.
     LargeNumber,
     /// `true` or `false`.
@@ -159,7 +159,7 @@ impl Content {
 
 /// A documented response that does not have the error body.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Answer {
+pub(crate) struct ResponseSpec {
     pub status: u16,
     pub description: &'static str,
     /// The media types in which the body is available.
@@ -180,7 +180,7 @@ pub(crate) struct Operation {
     pub(crate) parameters: &'static [Parameter],
     /// The media types that the request body may have; empty if there is no body.
     pub body: &'static [Content],
-    pub(crate) answers: &'static [Answer],
+    pub(crate) responses: &'static [ResponseSpec],
     /// The statuses of the responses that have the error body.
     pub(crate) errors: &'static [u16],
 }
@@ -202,7 +202,7 @@ pub(super) const KEY: Parameter = Parameter {
     name: "key",
     location: Location::Path,
     is_required: true,
-    kind: Kind::Text { least: 1, most: KEY_TEXT_MAX },
+    kind: Kind::Text { min: 1, max: KEY_TEXT_MAX },
     description: "The key: 1 to 4,096 bytes, percent-encoded. It is the rest of the path, including slashes.",
 };
 pub(super) const KEY_ENCODING: Parameter = Parameter {
@@ -227,7 +227,7 @@ pub(super) const TIMEOUT: Parameter = Parameter {
     name: "timeout_ms",
     location: Location::Query,
     is_required: false,
-    kind: Kind::Number { least: 1, most: TIMEOUT_MS_MAX },
+    kind: Kind::Number { min: 1, max: TIMEOUT_MS_MAX },
     description: "Request timeout in milliseconds. Default: the node's request_timeout_ms.",
 };
 pub(super) const IF_MATCH: Parameter = Parameter {
@@ -262,7 +262,7 @@ pub(super) const IDEMPOTENCY_KEY: Parameter = Parameter {
     name: "Idempotency-Key",
     location: Location::Header,
     is_required: false,
-    kind: Kind::Text { least: 1, most: idempotency::KEY_BYTES_MAX },
+    kind: Kind::Text { min: 1, max: idempotency::KEY_BYTES_MAX },
     description: "A unique string, such as a UUID. The request is applied once, and every retry with the same key gets \
                   the first response, on any node, for 24 hours by default.",
 };
@@ -329,7 +329,7 @@ const ROUTES: &[Route] = &[
     Route { path: "/cluster/healthcheck", allow: "GET, HEAD", operations: &[CLUSTER_HEALTH] },
 ];
 
-pub(super) const NOT_MODIFIED: Answer = Answer {
+pub(super) const NOT_MODIFIED: ResponseSpec = ResponseSpec {
     status: 304,
     description: "Not modified: the key's version matches If-None-Match.",
     content: &[],
@@ -347,8 +347,8 @@ pub(super) const GET_KEY: Operation = Operation {
     access: Access::Token,
     parameters: &[KEY, KEY_ENCODING, CONSISTENCY, TIMEOUT, IF_MATCH_GET, IF_NONE_MATCH_GET, SNAPSHOT],
     body: &[],
-    answers: &[
-        Answer {
+    responses: &[
+        ResponseSpec {
             status: 200,
             description: "The value.",
             content: &[Content::raw(BYTES), Content::json::<Item<'_>>()],
@@ -364,8 +364,8 @@ const HEAD_KEY: Operation = Operation {
     id: "headKey",
     summary: "Check whether a key exists",
     description: "Same as GET, without the value.",
-    answers: &[
-        Answer { status: 200, description: "The key exists.", content: &[], has_etag: true },
+    responses: &[
+        ResponseSpec { status: 200, description: "The key exists.", content: &[], has_etag: true },
         NOT_MODIFIED,
     ],
     ..GET_KEY
@@ -392,7 +392,7 @@ pub(super) const PUT_KEY: Operation = Operation {
         KEEP_TTL,
     ],
     body: &[Content::raw(BYTES), Content::json::<PutBody>()],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The key was written; the response has its new version.",
         content: &[Content::json::<Written>()],
@@ -409,7 +409,7 @@ pub(super) const DELETE_KEY: Operation = Operation {
     description: "Also succeeds if the key does not exist; existed reports whether it did.",
     parameters: &[KEY, KEY_ENCODING, TIMEOUT, IF_MATCH, IF_NONE_MATCH_PUT, IDEMPOTENCY_KEY, REQUEST_ID],
     body: &[],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The key no longer exists.",
         content: &[Content::json::<Deleted>()],
@@ -429,14 +429,14 @@ const BATCH: Operation = Operation {
     access: Access::Token,
     parameters: &[CONSISTENCY, SNAPSHOT, TIMEOUT, IDEMPOTENCY_KEY, REQUEST_ID],
     body: &[Content::json::<BatchBody>()],
-    answers: &[
-        Answer {
+    responses: &[
+        ResponseSpec {
             status: 200,
             description: "Every operation succeeded.",
             content: &[Content::json::<BatchResults<'_>>()],
             has_etag: false,
         },
-        Answer {
+        ResponseSpec {
             status: 207,
             description: "Some operations failed or have an unknown outcome: check each result.",
             content: &[Content::json::<BatchResults<'_>>()],
@@ -458,7 +458,7 @@ const SETTLE: Operation = Operation {
             name: "key",
             location: Location::Query,
             is_required: true,
-            kind: Kind::Text { least: 1, most: KEY_TEXT_MAX },
+            kind: Kind::Text { min: 1, max: KEY_TEXT_MAX },
             description: "The key that was written. For an atomic batch, any of its keys.",
         },
         Parameter {
@@ -473,7 +473,7 @@ const SETTLE: Operation = Operation {
         Parameter { is_required: true, description: "The request id of the write.", ..REQUEST_ID },
     ],
     body: &[],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The final outcome of the write.",
         content: &[Content::json::<Settled>()],
@@ -491,7 +491,7 @@ const OPEN_API: Operation = Operation {
     access: Access::Open,
     parameters: &[],
     body: &[],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The document.",
         content: &[Content::json::<Document>()],
@@ -514,7 +514,7 @@ const METRICS: Operation = Operation {
         kind: Kind::OneOf(&["shards"]),
         description: "Also return metrics for each shard on this node.",
     }],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The metrics.",
         content: &[Content::raw("text/plain")],
@@ -535,7 +535,7 @@ const LIVE: Operation = Operation {
     access: Access::Open,
     parameters: &[VERBOSE],
     body: &[],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The process is alive.",
         content: &[Content::json::<Health<'_>>()],
@@ -545,14 +545,14 @@ const LIVE: Operation = Operation {
 };
 
 /// The responses of a health probe.
-const HEALTH_ANSWERS: &[Answer] = &[
-    Answer {
+const HEALTH_RESPONSES: &[ResponseSpec] = &[
+    ResponseSpec {
         status: 200,
         description: "Healthy.",
         content: &[Content::json::<Health<'_>>()],
         has_etag: false,
     },
-    Answer {
+    ResponseSpec {
         status: 503,
         description: "Unhealthy.",
         content: &[Content::json::<Health<'_>>()],
@@ -566,7 +566,7 @@ const READY: Operation = Operation {
     summary: "Check readiness",
     description: "For load balancers. A node is ready once it has replayed its logs, accepts transactions and can \
                   serve most keys.",
-    answers: HEALTH_ANSWERS,
+    responses: HEALTH_RESPONSES,
     ..LIVE
 };
 
@@ -607,16 +607,16 @@ fn path_text<'a>(route: &Route, path: &'a str) -> Option<&'a str> {
 }
 
 /// Finds the operation for a path and a method.
-pub(crate) fn find<'a>(path: &'a str, method: &str) -> Result<Matched<'a>, Refusal> {
+pub(crate) fn find<'a>(path: &'a str, method: &str) -> Result<Matched<'a>, RestError> {
     let mut matches = routes().filter_map(|route| Some((route, path_text(route, path)?)));
     let Some((route, path_text)) = matches.next() else {
         let status = krita_net::http::StatusCode::NOT_FOUND;
-        return Err(Refusal::with_status(status, "unknown path; /v1/openapi.json lists all endpoints"));
+        return Err(RestError::with_status(status, "unknown path; /v1/openapi.json lists all endpoints"));
     };
     let of_method = |wanted: &str| route.operations.iter().find(|operation| operation.method == wanted);
     // HEAD uses the handler of GET, and `serve` drops the body.
     let operation = of_method(method).or_else(|| of_method("GET").filter(|_| method == "HEAD"));
-    operation.map(|operation| Matched { operation, path_text }).ok_or_else(|| Refusal::method(route.allow))
+    operation.map(|operation| Matched { operation, path_text }).ok_or_else(|| RestError::method(route.allow))
 }
 
 /// The first operation with an endpoint.
@@ -660,7 +660,7 @@ mod tests {
     }
 
     #[test]
-    fn allow_names_the_methods_of_the_table() {
+    fn allow_header_lists_the_methods_of_the_route() {
         for route in routes() {
             let mut methods: Vec<&str> = route.operations.iter().map(|operation| operation.method).collect();
             if methods.contains(&"GET") && !methods.contains(&"HEAD") {

@@ -17,14 +17,14 @@ use krita_proto::routing::{KEY_BYTES_MAX, SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX};
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
-use super::answer::{JSON, NDJSON, PIECE_BYTES, write_line};
 use super::bodies::kv::Item;
 use super::bodies::scan::{CheckedRange, EndLine, ShardVersion, StreamEnd};
+use super::error::RestError;
 use super::query::{BASE64_URL, Query};
-use super::refusal::Refusal;
-use super::{Call, answer, bodies, conditions, snapshots};
+use super::response::{CHUNK_BYTES, JSON, NDJSON, write_line};
+use super::{Call, bodies, conditions, response, snapshots};
 use crate::gateway::Gateway;
-use crate::scanning::{Page, PageSize, QueryScanner, ScanName, ScanRange, Scanner};
+use crate::scanning::{Page, PageSize, QueryScanner, ScanIdentity, ScanRange, Scanner};
 
 /// A page ends early at this total size of keys and values. A single item may exceed it.
 const PAGE_BYTES_MAX: usize = 1024 * 1024;
@@ -52,26 +52,27 @@ struct Range {
     end: Bytes,
     direction: Direction,
     /// Binds a cursor to the query that it came from.
-    mark: [u8; 4],
+    checksum: [u8; 4],
     /// The scan id from the request's cursor.
     resumed: Option<u64>,
 }
 
 impl Range {
-    fn of(query: &Query) -> Result<Self, Refusal> {
+    fn of(query: &Query) -> Result<Self, RestError> {
         let (start, end) = query.range()?;
-        let mut mark = crc32fast::Hasher::new();
+        let mut checksum = crc32fast::Hasher::new();
         for name in ["prefix", "start", "end"] {
             let key = query.key(name)?;
             let length = key.as_ref().map_or(u32::MAX, |key| u32::try_from(key.len()).unwrap_or(u32::MAX));
-            mark.update(&length.to_le_bytes());
-            mark.update(key.as_deref().unwrap_or_default());
+            checksum.update(&length.to_le_bytes());
+            checksum.update(key.as_deref().unwrap_or_default());
         }
         let direction = if query.switch("reverse")? { Direction::Reverse } else { Direction::Forward };
         if direction == Direction::Reverse {
-            mark.update(b"reverse");
+            checksum.update(b"reverse");
         }
-        let range = Self { start, end, direction, mark: mark.finalize().to_le_bytes(), resumed: None };
+        let range =
+            Self { start, end, direction, checksum: checksum.finalize().to_le_bytes(), resumed: None };
         match query.text("cursor")? {
             None => Ok(range),
             Some(cursor) => range.continue_at(cursor),
@@ -79,25 +80,25 @@ impl Range {
     }
 
     /// The cursor that resumes the scan after the key `last`.
-    fn cursor_behind(&self, scan_id: u64, last: &[u8]) -> String {
+    fn cursor_after(&self, scan_id: u64, last: &[u8]) -> String {
         let mut bytes = vec![CURSOR_VERSION];
-        bytes.extend_from_slice(&self.mark);
+        bytes.extend_from_slice(&self.checksum);
         bytes.extend_from_slice(&scan_id.to_le_bytes());
         bytes.extend_from_slice(last);
         BASE64_URL.encode(bytes)
     }
 
-    fn continue_at(self, cursor: &str) -> Result<Self, Refusal> {
-        let invalid = || Refusal::invalid("invalid cursor: pass a cursor exactly as a scan returned it");
+    fn continue_at(self, cursor: &str) -> Result<Self, RestError> {
+        let invalid = || RestError::invalid("invalid cursor: pass a cursor exactly as a scan returned it");
         let bytes = BASE64_URL.decode(cursor).map_err(|_| invalid())?;
         let rest = bytes.strip_prefix(&[CURSOR_VERSION]).ok_or_else(invalid)?;
-        let (mark, rest) = rest.split_first_chunk::<4>().ok_or_else(invalid)?;
+        let (checksum, rest) = rest.split_first_chunk::<4>().ok_or_else(invalid)?;
         let (scan_id, last) = rest.split_first_chunk::<8>().ok_or_else(invalid)?;
         if last.is_empty() || last.len() > KEY_BYTES_MAX {
             return Err(invalid());
         }
-        if *mark != self.mark {
-            return Err(Refusal::invalid(
+        if *checksum != self.checksum {
+            return Err(RestError::invalid(
                 "the cursor belongs to a different range: keep the prefix, start, end and reverse of its scan",
             ));
         }
@@ -110,20 +111,20 @@ impl Range {
 }
 
 /// The parsed parameters of a scan request.
-struct Listing {
+struct ScanOptions {
     range: Range,
-    scan: ScanName,
+    scan: ScanIdentity,
     keys_only: bool,
     limit: Option<usize>,
 }
 
 /// Where the pages come from.
-enum Source<R: Runtime> {
+enum PageSource<R: Runtime> {
     Shards(Box<Scanner<R>>),
     Queries(Box<QueryScanner<R>>),
 }
 
-impl<R: Runtime> Source<R> {
+impl<R: Runtime> PageSource<R> {
     async fn next_page(&mut self, size: PageSize) -> Result<Page, Failure> {
         match self {
             Self::Shards(scanner) => scanner.next_page(size).await,
@@ -141,7 +142,7 @@ impl<R: Runtime> Source<R> {
 pub(crate) async fn scan<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let consistency = call.query.consistency()?;
     let form = conditions::negotiate(call.headers, &[JSON, NDJSON])?;
     let limit = call.query.number("limit", 1, SCAN_ITEMS_MAX as u32)?;
@@ -151,52 +152,56 @@ pub(crate) async fn scan<R: Runtime>(
         let narrowed = snapshot.narrow(&KeyRange { start: range.start.clone(), end: range.end.clone() });
         (range.start, range.end) = (narrowed.start, narrowed.end);
     }
-    let wanted = Listing {
-        scan: ScanName {
+    let options = ScanOptions {
+        scan: ScanIdentity {
             id: range.resumed.unwrap_or_else(|| gateway.runtime().random_u64()),
             is_resumed: range.resumed.is_some(),
             // Each JSON page is a separate request, and the client may request the next one at any time.
-            keeps: form == JSON,
+            retains_views: form == JSON,
         },
         range,
         keys_only: call.query.switch("keys_only")?,
         limit: limit.map(|limit| limit as usize),
     };
     let scan = ScanRange {
-        start: wanted.range.start.clone(),
-        end: wanted.range.end.clone(),
-        keys_only: wanted.keys_only,
+        start: options.range.start.clone(),
+        end: options.range.end.clone(),
+        keys_only: options.keys_only,
         timeout_ms: call.query.timeout_ms()?,
         consistency,
-        scan: wanted.scan,
-        limit: if form == JSON { wanted.page_size(0).items_max } else { wanted.limit.unwrap_or(0) },
+        scan: options.scan,
+        limit: if form == JSON { options.page_size(0).items_max } else { options.limit.unwrap_or(0) },
     };
     let caller = call.caller.clone();
-    let reverse = wanted.range.direction == Direction::Reverse;
+    let reverse = options.range.direction == Direction::Reverse;
     let by_queries = |query: v1::Query| {
-        Source::Queries(Box::new(QueryScanner::new(gateway, caller.clone(), v1::Query { reverse, ..query })))
+        PageSource::Queries(Box::new(QueryScanner::new(
+            gateway,
+            caller.clone(),
+            v1::Query { reverse, ..query },
+        )))
     };
     let mut source = match snapshot {
         Some(snapshot) => by_queries(snapshot.bind(scan.into_query())),
         None if reverse => by_queries(scan.into_query()),
-        None => Source::Shards(Box::new(Scanner::new(gateway, caller.clone(), scan)?)),
+        None => PageSource::Shards(Box::new(Scanner::new(gateway, caller.clone(), scan)?)),
     };
     // The first page is read before the response starts, so that a rejected scan gets an error status.
-    let first = source.next_page(wanted.page_size(0)).await?;
+    let first = source.next_page(options.page_size(0)).await?;
     if form == JSON {
-        let response = page(gateway.runtime(), &wanted, &source, &first).await;
-        if let (Source::Shards(scanner), false) = (source, first.more) {
+        let response = page(gateway.runtime(), &options, &source, &first).await;
+        if let (PageSource::Shards(scanner), false) = (source, first.more) {
             scanner.release();
         }
         return Ok(response);
     }
     let (sender, body) = OutgoingBody::channel();
-    let streaming = stream(gateway.clone(), source, wanted, first, sender);
+    let streaming = stream(gateway.clone(), source, options, first, sender);
     gateway.runtime().spawn(TaskClass::Foreground, "rest-scan", streaming);
-    Ok(answer::with_body(StatusCode::OK, NDJSON, body))
+    Ok(response::with_body(StatusCode::OK, NDJSON, body))
 }
 
-impl Listing {
+impl ScanOptions {
     /// The limits of the next page, after `sent` items have been sent.
     fn page_size(&self, sent: usize) -> PageSize {
         let left = self.limit.map_or(SCAN_ITEMS_DEFAULT, |limit| limit.saturating_sub(sent));
@@ -211,30 +216,30 @@ fn item_body(item: &v1::ScanItem, keys_only: bool) -> Item<'_> {
 /// The page as JSON.
 async fn page<R: Runtime>(
     runtime: &R,
-    wanted: &Listing,
-    source: &Source<R>,
+    options: &ScanOptions,
+    source: &PageSource<R>,
     page: &Page,
 ) -> Response<OutgoingBody> {
-    let Listing { range, scan, keys_only, .. } = wanted;
+    let ScanOptions { range, scan, keys_only, .. } = options;
     let last = page.items.last().filter(|_| page.more);
     let check_range =
         (range.direction == Direction::Forward).then(|| page.check_range(&range.start, &range.end));
     let envelope = bodies::scan::Page {
         items: Vec::new(),
-        cursor: last.map(|last| range.cursor_behind(scan.id, &last.key)),
+        cursor: last.map(|last| range.cursor_after(scan.id, &last.key)),
         versions: page.versions.iter().map(ShardVersion::from_wire).collect(),
         check_range: check_range.as_ref().map(CheckedRange::from_wire),
         stale: source.is_stale(),
     };
-    answer::page(runtime, &envelope, page.items.iter().map(|item| item_body(item, *keys_only))).await
+    response::page(runtime, &envelope, page.items.iter().map(|item| item_body(item, *keys_only))).await
 }
 
 /// Sends each item as a line, followed by an end line. A client can tell from a missing end line that the stream was
 /// interrupted.
 async fn stream<R: Runtime>(
     gateway: Rc<Gateway<R>>,
-    mut source: Source<R>,
-    wanted: Listing,
+    mut source: PageSource<R>,
+    options: ScanOptions,
     first: Page,
     mut sender: BodySender,
 ) {
@@ -243,23 +248,23 @@ async fn stream<R: Runtime>(
     let mut last = None;
     let mut versions = Vec::new();
     let (cursor, error) = loop {
-        if send_items(&page, wanted.keys_only, &mut sender).await.is_err() {
+        if send_items(&page, options.keys_only, &mut sender).await.is_err() {
             return;
         }
         sent += page.items.len();
         versions.extend(page.versions.iter().map(ShardVersion::from_wire));
         last = page.items.pop().map(|item| item.key).or(last);
-        let cursor = last.as_ref().map(|last| wanted.range.cursor_behind(wanted.scan.id, last));
+        let cursor = last.as_ref().map(|last| options.range.cursor_after(options.scan.id, last));
         if !page.more {
             break (None, None);
         }
-        if wanted.limit.is_some_and(|limit| sent >= limit) {
+        if options.limit.is_some_and(|limit| sent >= limit) {
             break (cursor, None);
         }
         gateway.runtime().pause().await;
-        page = match source.next_page(wanted.page_size(sent)).await {
+        page = match source.next_page(options.page_size(sent)).await {
             Ok(page) => page,
-            Err(failure) => break (cursor, Some(Refusal::from(failure).detail())),
+            Err(failure) => break (cursor, Some(RestError::from(failure).detail())),
         };
     };
     let mut line = Vec::new();
@@ -271,14 +276,14 @@ async fn stream<R: Runtime>(
 }
 
 async fn send_items(page: &Page, keys_only: bool, sender: &mut BodySender) -> Result<(), ReaderGone> {
-    let mut piece = Vec::new();
+    let mut chunk = Vec::new();
     for item in &page.items {
-        write_line(&mut piece, &item_body(item, keys_only));
-        if piece.len() >= PIECE_BYTES {
-            sender.send(Bytes::from(std::mem::take(&mut piece))).await?;
+        write_line(&mut chunk, &item_body(item, keys_only));
+        if chunk.len() >= CHUNK_BYTES {
+            sender.send(Bytes::from(std::mem::take(&mut chunk))).await?;
         }
     }
-    sender.send(Bytes::from(piece)).await
+    sender.send(Bytes::from(chunk)).await
 }
 
 #[cfg(test)]
@@ -288,7 +293,7 @@ mod tests {
     use super::*;
     use crate::rest::routes::{Endpoint, operation_of};
 
-    fn range(query: &str) -> Result<Range, Refusal> {
+    fn range(query: &str) -> Result<Range, RestError> {
         Range::of(&Query::parse(Some(query), operation_of(Endpoint::Scan)).unwrap())
     }
 
@@ -306,12 +311,13 @@ mod tests {
     }
 
     #[test]
-    fn every_cursor_is_what_the_document_says() {
-        let whole = range("").unwrap();
-        let cursor =
-            |mark, last: &[u8]| Range { mark: [mark; 4], ..whole.clone() }.cursor_behind(u64::MAX, last);
+    fn cursors_match_the_documented_pattern() {
+        let unbounded = range("").unwrap();
+        let cursor = |checksum, last: &[u8]| {
+            Range { checksum: [checksum; 4], ..unbounded.clone() }.cursor_after(u64::MAX, last)
+        };
         let second: BTreeSet<char> =
-            (0..=u8::MAX).filter_map(|mark| cursor(mark, b"a").chars().nth(1)).collect();
+            (0..=u8::MAX).filter_map(|checksum| cursor(checksum, b"a").chars().nth(1)).collect();
         let (first, last) = (second.first().unwrap(), second.last().unwrap());
         assert_eq!(CURSOR_PATTERN, format!("^A[{first}-{last}][A-Za-z0-9_-]+$"));
         assert_eq!(cursor(0, b"a").len(), CURSOR_TEXT_MIN);
@@ -319,8 +325,8 @@ mod tests {
     }
 
     #[test]
-    fn a_cursor_continues_its_own_range_alone() {
-        let cursor = range("prefix=ab").unwrap().cursor_behind(7, b"abc");
+    fn cursor_is_valid_only_for_its_range() {
+        let cursor = range("prefix=ab").unwrap().cursor_after(7, b"abc");
         let resumed = range(&format!("prefix=ab&cursor={cursor}")).unwrap();
         assert_eq!((&resumed.start[..], resumed.resumed), (&b"abc\0"[..], Some(7)));
         let elsewhere = range(&format!("prefix=ac&cursor={cursor}")).unwrap_err();

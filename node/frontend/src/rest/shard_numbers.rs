@@ -6,25 +6,25 @@
 use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, HashRange, Ring};
 
 use super::Call;
-use super::refusal::Refusal;
+use super::error::RestError;
 use super::routes::{Kind, Location, Parameter};
 
 pub(super) const CLIENT_LEVEL: Parameter = Parameter {
     name: "client_level",
     location: Location::Query,
     is_required: false,
-    kind: Kind::Number { least: 1, most: CLIENT_LEVEL_HASH_RANGES },
+    kind: Kind::Number { min: 1, max: CLIENT_LEVEL_HASH_RANGES },
     description: "2 confirms that the shard number is from /v1/shards, and not a slice number from a batch or a scan. \
                   Required if the slice with that number belongs to another shard.",
 };
 
 /// Fails if the number is ambiguous, unless the request confirms that it names a shard.
-pub(super) fn check(ring: &Ring, call: &Call<'_>, shard: u32) -> Result<(), Refusal> {
+pub(super) fn check(ring: &Ring, call: &Call<'_>, shard: u32) -> Result<(), RestError> {
     let level = call.query.number(CLIENT_LEVEL.name, 1, CLIENT_LEVEL_HASH_RANGES)?;
     if level == Some(CLIENT_LEVEL_HASH_RANGES) || !is_ambiguous(ring, shard) {
         return Ok(());
     }
-    Err(Refusal::invalid(format!(
+    Err(RestError::invalid(format!(
         "cannot act on shard {shard}: batches and scans report slice {shard} under that number, and another shard \
          stores it; take the number from /v1/shards, and pass client_level=2"
     )))

@@ -7,13 +7,14 @@ use krita_proto::v1;
 use krita_runtime::Runtime;
 
 use super::bodies::snapshots::OpenedSnapshot;
+use super::error::RestError;
 use super::range_routes::{END, PREFIX, START};
-use super::refusal::Refusal;
 use super::routes::{
-    Access, Answer, Content, Endpoint, KEY_ENCODING, Kind, Operation, Parameter, READ_ERRORS, Route, TIMEOUT,
+    Access, Content, Endpoint, KEY_ENCODING, Kind, Operation, Parameter, READ_ERRORS, ResponseSpec, Route,
+    TIMEOUT,
 };
 use super::watch_routes::query;
-use super::{Call, answer};
+use super::{Call, response};
 use crate::gateway::Gateway;
 use crate::snapshots;
 use crate::snapshots::{Snapshot, TOKEN_CHARS_MAX};
@@ -23,7 +24,7 @@ pub(super) const ROUTES: &[Route] =
 
 pub(super) const SNAPSHOT: Parameter = query(
     "snapshot",
-    Kind::Text { least: 1, most: TOKEN_CHARS_MAX },
+    Kind::Text { min: 1, max: TOKEN_CHARS_MAX },
     "Read from the snapshot with this token, from POST /v1/snapshots. A range is narrowed to the snapshot's, and a \
      batch may contain only gets.",
 );
@@ -38,7 +39,7 @@ const OPEN: Operation = Operation {
     access: Access::Token,
     parameters: &[PREFIX, START, END, KEY_ENCODING, TIMEOUT],
     body: &[],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "The snapshot is open.",
         content: &[Content::json::<OpenedSnapshot>()],
@@ -54,7 +55,12 @@ const CLOSE: Operation = Operation {
     summary: "Close a snapshot",
     description: "Frees the data that the nodes retain for the snapshot. Also succeeds if it has already ended.",
     parameters: &[Parameter { is_required: true, description: "The snapshot's token.", ..SNAPSHOT }, TIMEOUT],
-    answers: &[Answer { status: 204, description: "The snapshot is closed.", content: &[], has_etag: false }],
+    responses: &[ResponseSpec {
+        status: 204,
+        description: "The snapshot is closed.",
+        content: &[],
+        has_etag: false,
+    }],
     ..OPEN
 };
 
@@ -62,27 +68,30 @@ const CLOSE: Operation = Operation {
 pub(super) async fn open<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let (start, end) = call.query.range()?;
     let request = v1::SnapshotOpen { start, end, prefix: Bytes::new(), timeout_ms: call.query.timeout_ms()? };
     let v1::SnapshotOpenReply { snapshot, ttl_ms } =
         snapshots::open(gateway, &call.caller, request, None).await?;
-    Ok(answer::json(StatusCode::OK, &OpenedSnapshot { snapshot, ttl_ms }))
+    Ok(response::json(StatusCode::OK, &OpenedSnapshot { snapshot, ttl_ms }))
 }
 
 /// `DELETE /v1/snapshots`.
 pub(super) async fn close<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     let snapshot = named(gateway, call)?
-        .ok_or_else(|| Refusal::invalid("the snapshot query parameter is required: pass the token"))?;
+        .ok_or_else(|| RestError::invalid("the snapshot query parameter is required: pass the token"))?;
     snapshot.close(gateway, &call.caller, gateway.deadline(call.query.timeout_ms()?, None)).await;
-    Ok(answer::no_content())
+    Ok(response::no_content())
 }
 
 /// The snapshot that the request names, if any.
-pub(super) fn named<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>) -> Result<Option<Snapshot>, Refusal> {
+pub(super) fn named<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+) -> Result<Option<Snapshot>, RestError> {
     Ok(call.query.text(SNAPSHOT.name)?.map(|token| Snapshot::from_token(gateway, token)).transpose()?)
 }
 
@@ -91,7 +100,7 @@ pub(super) fn bind<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
     query: v1::Query,
-) -> Result<v1::Query, Refusal> {
+) -> Result<v1::Query, RestError> {
     Ok(match named(gateway, call)? {
         Some(snapshot) => snapshot.bind(query),
         None => query,
@@ -104,7 +113,7 @@ pub(super) async fn get<R: Runtime>(
     call: &Call<'_>,
     snapshot: Snapshot,
     request: v1::Get,
-) -> Result<v1::GetReply, Refusal> {
+) -> Result<v1::GetReply, RestError> {
     let deadline = gateway.deadline(request.timeout_ms, None);
     let mut results = snapshot.get(gateway, &call.caller, &[request.key], deadline).await?;
     let v1::OperationResult { version, existed, value, deadline } =
@@ -118,14 +127,14 @@ pub(super) async fn batch<R: Runtime>(
     call: &Call<'_>,
     snapshot: Snapshot,
     request: v1::KeyBatch,
-) -> Result<v1::KeyBatchReply, Refusal> {
+) -> Result<v1::KeyBatchReply, RestError> {
     if request.lock_owner.is_some() {
-        return Err(Refusal::invalid("lock_token cannot be combined with snapshot"));
+        return Err(RestError::invalid("lock_token cannot be combined with snapshot"));
     }
     let mut keys = Vec::new();
     for (position, operation) in request.operations.into_iter().enumerate() {
         let Some(v1::operation::Operation::Get(get)) = operation.operation else {
-            return Err(Refusal::invalid_at(position, "a batch on a snapshot must contain only gets"));
+            return Err(RestError::invalid_at(position, "a batch on a snapshot must contain only gets"));
         };
         keys.push(get.key);
     }

@@ -6,8 +6,8 @@
 
 use krita_net::http::{HeaderMap, IncomingBody};
 
+use super::error::RestError;
 use super::kv::collect;
-use super::refusal::Refusal;
 use super::routes::{Access, Endpoint, Location, Operation};
 use crate::idempotency::{KEY_HEADER, not_for_range_deletes};
 
@@ -28,7 +28,7 @@ impl Operation {
 }
 
 /// Rejects conditions that the operation does not support. Reads may ignore them: HTTP caches add conditions.
-pub(crate) fn reject_headers(headers: &HeaderMap, operation: &Operation) -> Result<(), Refusal> {
+pub(crate) fn reject_headers(headers: &HeaderMap, operation: &Operation) -> Result<(), RestError> {
     if matches!(operation.method, "GET" | "HEAD") {
         return Ok(());
     }
@@ -42,14 +42,14 @@ pub(crate) fn reject_headers(headers: &HeaderMap, operation: &Operation) -> Resu
         true => "put if_version, if_value or if_absent on each operation in the body",
         false => "remove it",
     };
-    Err(Refusal::invalid(format!("this endpoint does not support the {name} header: {advice}")))
+    Err(RestError::invalid(format!("this endpoint does not support the {name} header: {advice}")))
 }
 
 /// Rejects a body on an operation that takes none. Health probes and the OpenAPI document are exempt.
 pub(crate) async fn reject_body(
     body: &mut Option<IncomingBody>,
     operation: &Operation,
-) -> Result<(), Refusal> {
+) -> Result<(), RestError> {
     if !operation.body.is_empty() || operation.access == Access::Open {
         return Ok(());
     }
@@ -58,7 +58,7 @@ pub(crate) async fn reject_body(
     if !is_long && is_placeholder(&collect(body, PLACEHOLDER_BYTES_MAX).await?) {
         return Ok(());
     }
-    Err(Refusal::invalid(
+    Err(RestError::invalid(
         "this endpoint takes no request body: pass options as query parameters or headers (see /v1/openapi.json)",
     ))
 }

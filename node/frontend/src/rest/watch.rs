@@ -16,12 +16,12 @@ use krita_proto::v1::watch::From;
 use krita_runtime::{Runtime, TaskClass};
 use prost::Message as _;
 
-use super::answer::{self, EVENT_STREAM};
 use super::bodies::error::ErrorBody;
 use super::bodies::watch::{Change, WatchEvent, WatchProgress};
+use super::error::RestError;
 use super::query::Query;
-use super::refusal::Refusal;
-use super::{Asked, Call, conditions, watch_routes};
+use super::response::{self, EVENT_STREAM};
+use super::{Call, RequestHead, conditions, watch_routes};
 use crate::gateway::Gateway;
 use crate::watching::{End, PROGRESS_MS_MIN, Stage, WatchStream};
 
@@ -34,13 +34,13 @@ const RECONNECT_MS_MIN: u32 = 1_000;
 pub(super) async fn watch<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Result<Response<OutgoingBody>, RestError> {
     conditions::negotiate(call.headers, &[EVENT_STREAM])?;
     let request = request(&call.query, call.headers)?;
     let stream = WatchStream::open(gateway.clone(), call.caller.clone(), request, render).await?;
     let (sender, body) = OutgoingBody::channel();
     gateway.runtime().spawn(TaskClass::Foreground, "rest-watch", forward(stream, sender));
-    let mut response = answer::with_body(StatusCode::OK, EVENT_STREAM, body);
+    let mut response = response::with_body(StatusCode::OK, EVENT_STREAM, body);
     // Otherwise nginx holds the events back.
     response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
     Ok(response)
@@ -48,8 +48,8 @@ pub(super) async fn watch<R: Runtime>(
 
 /// The response to a retryable error, at any stage of the request, if the client is an `EventSource`. That would close
 /// permanently on any status but 200, so the error becomes a stream of one event.
-pub(super) fn reconnect_later(request: Asked<'_>, refusal: &Refusal) -> Option<Response<OutgoingBody>> {
-    let Asked { method, uri, headers, .. } = request;
+pub(super) fn reconnect_later(request: RequestHead<'_>, error: &RestError) -> Option<Response<OutgoingBody>> {
+    let RequestHead { method, uri, headers, .. } = request;
     let last_id = last_event_id(headers);
     // Until it has received an ID, only this header identifies an `EventSource`.
     let accepts_only_events = headers
@@ -57,24 +57,24 @@ pub(super) fn reconnect_later(request: Asked<'_>, refusal: &Refusal) -> Option<R
         .is_some_and(|types| types.as_bytes().eq_ignore_ascii_case(EVENT_STREAM.as_bytes()));
     let is_event_source = last_id.is_some() || accepts_only_events;
     let is_watch = method == Method::GET && uri.path() == watch_routes::PATH;
-    if !(is_watch && is_event_source && refusal.failure.code.row().retryable) {
+    if !(is_watch && is_event_source && error.failure.code.row().retryable) {
         return None;
     }
-    let mut text = format!("retry: {}\n", refusal.failure.retry_after_ms.max(RECONNECT_MS_MIN)).into_bytes();
+    let mut text = format!("retry: {}\n", error.failure.retry_after_ms.max(RECONNECT_MS_MIN)).into_bytes();
     // By the standard, the first event of a stream clears the client's last ID unless it has one.
-    write_error(&mut text, last_id.and_then(|id| id.to_str().ok()), refusal);
-    Some(answer::bytes(StatusCode::OK, EVENT_STREAM, text.into()))
+    write_error(&mut text, last_id.and_then(|id| id.to_str().ok()), error);
+    Some(response::bytes(StatusCode::OK, EVENT_STREAM, text.into()))
 }
 
 fn last_event_id(headers: &HeaderMap) -> Option<&HeaderValue> {
     headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty())
 }
 
-fn request(query: &Query, headers: &HeaderMap) -> Result<v1::Watch, Refusal> {
+fn request(query: &Query, headers: &HeaderMap) -> Result<v1::Watch, RestError> {
     let (start, end) = match query.key("key")? {
         None => query.range()?,
         Some(_) if ["prefix", "start", "end"].iter().any(|name| query.bytes(name).is_some()) => {
-            return Err(Refusal::invalid("key cannot be combined with prefix, start or end"));
+            return Err(RestError::invalid("key cannot be combined with prefix, start or end"));
         }
         Some(key) => (key.clone(), successor(&key)),
     };
@@ -87,7 +87,9 @@ fn request(query: &Query, headers: &HeaderMap) -> Result<v1::Watch, Refusal> {
     let mut starting_points = starting_points.into_iter().flatten();
     let from = starting_points.next();
     if starting_points.next().is_some() {
-        return Err(Refusal::invalid("only one of cursor, after_version, since_ms and initial may be given"));
+        return Err(RestError::invalid(
+            "only one of cursor, after_version, since_ms and initial may be given",
+        ));
     }
     // A client reconnects with its original URL, so the header takes precedence.
     let last_id = last_event_id(headers);
@@ -141,8 +143,8 @@ fn render(reply: Bytes, stage: Stage) -> Bytes {
     text.into()
 }
 
-fn write_error(text: &mut Vec<u8>, id: Option<&str>, refusal: &Refusal) {
-    write_event(text, "error", id, &WatchEvent::Error(ErrorBody { error: refusal.detail() }));
+fn write_error(text: &mut Vec<u8>, id: Option<&str>, error: &RestError) {
+    write_event(text, "error", id, &WatchEvent::Error(ErrorBody { error: error.detail() }));
 }
 
 fn write_event(text: &mut Vec<u8>, name: &str, id: Option<&str>, data: &WatchEvent<'_>) {
@@ -154,7 +156,7 @@ fn write_event(text: &mut Vec<u8>, name: &str, id: Option<&str>, data: &WatchEve
         }
     }
     text.extend_from_slice(b"data: ");
-    answer::write_line(text, data);
+    response::write_line(text, data);
     text.push(b'\n');
 }
 
@@ -168,7 +170,7 @@ mod tests {
     use crate::rest::routes::{Endpoint, operation_of};
     use crate::testing::{READER_TOKEN, run};
 
-    fn parse(query: &str, headers: &HeaderMap) -> Result<v1::Watch, Refusal> {
+    fn parse(query: &str, headers: &HeaderMap) -> Result<v1::Watch, RestError> {
         request(&Query::parse(Some(query), operation_of(Endpoint::Watch))?, headers)
     }
 
@@ -188,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_not_one_line_of_text_stay_intact() {
+    fn binary_and_multiline_data_do_not_break_the_framing() {
         let change = v1::Change {
             kind: v1::ChangeKind::Put as i32,
             key: Bytes::from_static(b"\xff"),

@@ -4,11 +4,11 @@ use krita_node_api::request::long_poll::WATCH_CURSOR_TEXT_MAX;
 use krita_proto::routing::WAIT_MS_MAX;
 use schemars::SchemaGenerator;
 
-use super::answer::EVENT_STREAM;
 use super::bodies::watch::WatchEvent;
+use super::response::EVENT_STREAM;
 use super::routes::{
-    Access, Answer, Content, Endpoint, KEY_ENCODING, KEY_TEXT_MAX, Kind, Location, Operation, Parameter,
-    Route, TIMEOUT,
+    Access, Content, Endpoint, KEY_ENCODING, KEY_TEXT_MAX, Kind, Location, Operation, Parameter,
+    ResponseSpec, Route, TIMEOUT,
 };
 use super::watch::LAST_EVENT_ID;
 use crate::watching::PROGRESS_MS_MIN;
@@ -17,8 +17,8 @@ pub(super) const PATH: &str = "/v1/watch";
 
 pub(super) const ROUTES: &[Route] = &[Route { path: PATH, allow: "GET, HEAD", operations: &[WATCH] }];
 
-const BOUND: Kind = Kind::Text { least: 0, most: KEY_TEXT_MAX };
-const CURSOR: Kind = Kind::Text { least: 1, most: WATCH_CURSOR_TEXT_MAX };
+const BOUND: Kind = Kind::Text { min: 0, max: KEY_TEXT_MAX };
+const CURSOR: Kind = Kind::Text { min: 1, max: WATCH_CURSOR_TEXT_MAX };
 
 const WATCH: Operation = Operation {
     endpoint: Endpoint::Watch,
@@ -35,7 +35,7 @@ const WATCH: Operation = Operation {
         query("prefix", BOUND, "Watch only keys with this prefix."),
         query("start", BOUND, "First key of the range, inclusive."),
         query("end", BOUND, "End of the range, exclusive."),
-        query("key", Kind::Text { least: 1, most: KEY_TEXT_MAX }, "Watch only this key."),
+        query("key", Kind::Text { min: 1, max: KEY_TEXT_MAX }, "Watch only this key."),
         query("initial", Kind::Switch, "Start with the current state. The ready event marks its end."),
         query("cursor", CURSOR, "Start after the event with this id. The keys to watch must be the same."),
         query(
@@ -46,7 +46,7 @@ const WATCH: Operation = Operation {
         query("since_ms", Kind::LargeNumber, "Start with the changes of the last so many milliseconds."),
         query(
             "progress_ms",
-            Kind::Number { least: PROGRESS_MS_MIN, most: WAIT_MS_MAX },
+            Kind::Number { min: PROGRESS_MS_MIN, max: WAIT_MS_MAX },
             "Interval of progress events while nothing changes, in milliseconds. Default: 10,000.",
         ),
         KEY_ENCODING,
@@ -64,7 +64,7 @@ const WATCH: Operation = Operation {
         },
     ],
     body: &[],
-    answers: &[Answer {
+    responses: &[ResponseSpec {
         status: 200,
         description: "An endless stream of events. The schema describes the data of one event.",
         content: &[Content {

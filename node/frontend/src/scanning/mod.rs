@@ -64,20 +64,20 @@ pub(crate) struct ScanRange {
     /// The timeout for each page of a shard; 0 means the node's default.
     pub timeout_ms: u32,
     pub consistency: v1::Consistency,
-    pub scan: ScanName,
+    pub scan: ScanIdentity,
     /// The maximum number of items that the caller needs; 0 means all.
     pub limit: usize,
 }
 
 /// Identifies the views that the shards pin for a scan.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct ScanName {
+pub(crate) struct ScanIdentity {
     /// 0 means that no view is pinned.
     pub id: u64,
     /// An earlier request started the scan, possibly on another node.
     pub(crate) is_resumed: bool,
     /// Finished shards keep their views too, because the client may stop at any key and resume with a cursor.
-    pub(crate) keeps: bool,
+    pub(crate) retains_views: bool,
 }
 
 /// The limits of a page, which ends at whichever is reached first. A single item may exceed `bytes_max`.
@@ -288,7 +288,7 @@ impl<R: Runtime> Scanner<R> {
                 timeout_ms: self.range.timeout_ms,
                 scan_id: self.range.scan.id,
                 applied_index,
-                keep: self.range.scan.keeps,
+                keep: self.range.scan.retains_views,
                 release: false,
                 consistency: self.range.consistency as i32,
                 ..v1::Scan::default()

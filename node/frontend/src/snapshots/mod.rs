@@ -60,14 +60,14 @@ pub(crate) async fn open<R: Runtime>(
 ) -> Result<v1::SnapshotOpenReply, Failure> {
     let range = key_range(&request.start, &request.end, &request.prefix)?;
     let (cluster, slice_count) = (cluster_id(gateway)?, gateway.slice_count()?);
-    let moment = v1::Moment {
+    let open = v1::Moment {
         // Any shard can coordinate.
         shard: slice_at(gateway.runtime().random_u64(), slice_count),
         start: range.start.clone(),
         end: range.end.clone(),
         timeout_ms: request.timeout_ms,
     };
-    let reply = gateway.execute_within(caller, &moment, limit).await?;
+    let reply = gateway.execute_within(caller, &open, limit).await?;
     let snapshot = token::encode(cluster, range, &reply, slice_count);
     Ok(v1::SnapshotOpenReply { snapshot, ttl_ms: reply.life_ms })
 }

@@ -40,7 +40,7 @@ fn get_reads_the_view_that_held_the_key() {
 }
 
 #[test]
-fn page_of_another_view_ends_the_snapshot() {
+fn page_from_an_unpinned_view_ends_the_snapshot() {
     run("", async |server| {
         let token = open(&server, "").await;
         server.backend.respond(&v1::ScanReply::default());

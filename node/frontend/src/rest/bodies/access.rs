@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::encoding::Base64;
 use super::object::Object;
-use crate::rest::refusal::Refusal;
+use crate::rest::error::RestError;
 
 /// Permissions on the keys that start with prefix, or on all keys if there is no prefix.
 #[derive(Deserialize, JsonSchema)]
@@ -30,32 +30,32 @@ struct Grant {
 struct Permission<T>(T);
 
 impl Grant {
-    fn into_wire(self) -> Result<v1::MetaGrant, Refusal> {
+    fn into_wire(self) -> Result<v1::MetaGrant, RestError> {
         let key_prefix = match (self.prefix, self.prefix_base64) {
             (Some(_), Some(_)) => {
-                return Err(Refusal::invalid("a grant cannot have both prefix and prefix_base64"));
+                return Err(RestError::invalid("a grant cannot have both prefix and prefix_base64"));
             }
             (Some(text), None) => Bytes::from(text),
             (None, Some(base64)) => {
-                base64.decode().map_err(|_| Refusal::invalid("prefix_base64 is not valid base64"))?
+                base64.decode().map_err(|_| RestError::invalid("prefix_base64 is not valid base64"))?
             }
             (None, None) => Bytes::new(),
         };
         if self.rights.is_empty() {
-            return Err(Refusal::invalid("a grant must list at least one permission in rights"));
+            return Err(RestError::invalid("a grant must list at least one permission in rights"));
         }
         let mut rights = 0;
         for Permission(name) in &self.rights {
             rights |= admin::right_named(name).ok_or_else(|| {
                 let known = admin::RIGHTS.map(|(name, _)| name).join(", ");
-                Refusal::invalid(format!("unknown permission {name:?}: expected one of {known}"))
+                RestError::invalid(format!("unknown permission {name:?}: expected one of {known}"))
             })?;
         }
         Ok(v1::MetaGrant { key_prefix, rights })
     }
 }
 
-fn grants_into_wire(grants: Vec<Object<Grant>>) -> Result<Vec<v1::MetaGrant>, Refusal> {
+fn grants_into_wire(grants: Vec<Object<Grant>>) -> Result<Vec<v1::MetaGrant>, RestError> {
     grants.into_iter().map(|Object(grant)| grant.into_wire()).collect()
 }
 
@@ -67,10 +67,10 @@ pub(crate) struct RoleBody {
 }
 
 impl RoleBody {
-    pub(crate) fn into_wire(self) -> Result<Vec<v1::MetaGrant>, Refusal> {
+    pub(crate) fn into_wire(self) -> Result<Vec<v1::MetaGrant>, RestError> {
         match self.grants.len() {
             1..=GRANTS_MAX => grants_into_wire(self.grants),
-            _ => Err(Refusal::invalid(format!("a role must have 1 to {GRANTS_MAX} grants"))),
+            _ => Err(RestError::invalid(format!("a role must have 1 to {GRANTS_MAX} grants"))),
         }
     }
 }
@@ -91,10 +91,10 @@ pub(crate) struct TokenBody {
 }
 
 impl TokenBody {
-    pub(crate) fn into_wire(self, name: String) -> Result<v1::ClusterToken, Refusal> {
+    pub(crate) fn into_wire(self, name: String) -> Result<v1::ClusterToken, RestError> {
         let Self { roles, grants, lifetime_ms } = self;
         if roles.len() > TOKEN_ROLES_MAX || grants.len() > TOKEN_GRANTS_MAX {
-            return Err(Refusal::invalid(format!(
+            return Err(RestError::invalid(format!(
                 "a token must have at most {TOKEN_ROLES_MAX} roles and {TOKEN_GRANTS_MAX} direct grants"
             )));
         }

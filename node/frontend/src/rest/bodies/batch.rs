@@ -24,7 +24,7 @@ use super::patch::BatchPatch;
 use super::rules;
 use super::scan::CheckedRange;
 use crate::rest::durations;
-use crate::rest::refusal::Refusal;
+use crate::rest::error::RestError;
 
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
@@ -46,18 +46,18 @@ pub(crate) struct BatchBody {
 }
 
 impl BatchBody {
-    pub(crate) fn into_wire(self) -> Result<v1::KeyBatch, Refusal> {
+    pub(crate) fn into_wire(self) -> Result<v1::KeyBatch, RestError> {
         let count = self.operations.len();
         if count == 0 || count > BATCH_OPERATIONS_MAX {
             let message = format!("a batch must have 1 to {BATCH_OPERATIONS_MAX} operations, not {count}");
-            return Err(Refusal::invalid(message));
+            return Err(RestError::invalid(message));
         }
         let nulls = if self.atomic { Nulls::Reject } else { Nulls::Ignore };
         let mut operations = Vec::with_capacity(count);
         for (position, operation) in self.operations.into_iter().enumerate() {
             let operation = operation.into_wire(nulls);
             operations
-                .push(operation.map_err(|refusal| Refusal::invalid_at(position, refusal.failure.message))?);
+                .push(operation.map_err(|error| RestError::invalid_at(position, error.failure.message))?);
         }
         Ok(v1::KeyBatch {
             operations,
@@ -141,7 +141,7 @@ struct BatchGet {
 }
 
 impl OperationBody {
-    fn into_wire(self, nulls: Nulls) -> Result<v1::Operation, Refusal> {
+    fn into_wire(self, nulls: Nulls) -> Result<v1::Operation, RestError> {
         let operation = match self {
             Self::Put(put) => put.into_wire(nulls)?,
             Self::Delete(delete) => {
@@ -180,7 +180,7 @@ impl OperationBody {
 }
 
 impl BatchPut {
-    fn into_wire(self, nulls: Nulls) -> Result<Kind, Refusal> {
+    fn into_wire(self, nulls: Nulls) -> Result<Kind, RestError> {
         let Self { if_absent, if_version, if_value, if_value_base64, .. } = self;
         let key = encoding::decode("key", self.key, self.key_base64)?;
         let value = encoding::decode("value", self.value, self.value_base64)?;
@@ -193,7 +193,7 @@ impl BatchPut {
 }
 
 impl ConditionalKey {
-    fn into_parts(self, nulls: Nulls) -> Result<(Bytes, Option<v1::Condition>), Refusal> {
+    fn into_parts(self, nulls: Nulls) -> Result<(Bytes, Option<v1::Condition>), RestError> {
         let Self { key, key_base64, if_absent, if_version, if_value, if_value_base64 } = self;
         let conditions = Conditions { if_absent, if_version, if_value, if_value_base64 };
         Ok((encoding::decode("key", key, key_base64)?, conditions.into_wire(nulls)?))
@@ -409,7 +409,7 @@ mod tests {
     use super::*;
     use crate::rest::bodies::parse;
 
-    fn read(text: &str) -> Result<v1::KeyBatch, Refusal> {
+    fn read(text: &str) -> Result<v1::KeyBatch, RestError> {
         BatchBody { atomic: true, ..parse(text.as_bytes(), "")? }.into_wire()
     }
 

@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
 use super::encoding::{self, Base64};
-use crate::rest::refusal::Refusal;
+use crate::rest::error::RestError;
 
 // A condition or a bound, which distinguishes null from omitted.
 #[derive(JsonSchema, Default, Debug)]
@@ -35,10 +35,10 @@ pub(super) enum Nulls {
 }
 
 impl<T> Field<T> {
-    pub(super) fn value(self, nulls: Nulls) -> Result<Option<T>, Refusal> {
+    pub(super) fn value(self, nulls: Nulls) -> Result<Option<T>, RestError> {
         match self {
             Self::Set(value) => Ok(Some(value)),
-            Self::Null if nulls == Nulls::Reject => Err(Refusal::invalid(
+            Self::Null if nulls == Nulls::Reject => Err(RestError::invalid(
                 "a condition in an atomic batch must not be null: omit the field for an unconditional operation",
             )),
             Self::Null | Self::Omitted => Ok(None),
@@ -56,17 +56,17 @@ pub(super) struct Conditions {
 
 impl Conditions {
     /// Returns the condition that is set, if any. More than one is an error.
-    pub(super) fn into_wire(self, nulls: Nulls) -> Result<Option<v1::Condition>, Refusal> {
+    pub(super) fn into_wire(self, nulls: Nulls) -> Result<Option<v1::Condition>, RestError> {
         use v1::condition::Condition as Kind;
         let version = self.if_version.value(nulls)?;
         let (value, value_base64) = (self.if_value.value(nulls)?, self.if_value_base64.value(nulls)?);
         let has_value = value.is_some() || value_base64.is_some();
         if self.if_absent && (has_value || version.is_some()) {
-            return Err(Refusal::invalid("if_absent cannot be combined with other conditions"));
+            return Err(RestError::invalid("if_absent cannot be combined with other conditions"));
         }
         let condition = match version.or(self.if_absent.then_some(0)) {
             Some(_) if has_value => {
-                return Err(Refusal::invalid("if_version cannot be combined with if_value"));
+                return Err(RestError::invalid("if_version cannot be combined with if_value"));
             }
             Some(version) => Kind::IfVersion(version),
             None if has_value => Kind::IfValue(encoding::decode("if_value", value, value_base64)?),

@@ -10,7 +10,7 @@ use super::encoding::{self, Base64};
 use super::expiry::Ttl;
 use super::kv::Version;
 use super::rules;
-use crate::rest::refusal::Refusal;
+use crate::rest::error::RestError;
 
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
@@ -28,7 +28,7 @@ pub(crate) struct AddBody {
 }
 
 impl AddBody {
-    pub(crate) fn into_wire(self, key: Bytes) -> Result<v1::OperationAdd, Refusal> {
+    pub(crate) fn into_wire(self, key: Bytes) -> Result<v1::OperationAdd, RestError> {
         Ok(v1::OperationAdd {
             key,
             delta: self.delta,
@@ -62,7 +62,7 @@ pub(crate) struct BatchAdd {
 }
 
 impl BatchAdd {
-    pub(super) fn into_wire(self, nulls: Nulls) -> Result<v1::OperationAdd, Refusal> {
+    pub(super) fn into_wire(self, nulls: Nulls) -> Result<v1::OperationAdd, RestError> {
         Ok(v1::OperationAdd {
             key: encoding::decode("key", self.key, self.key_base64)?,
             delta: self.delta,
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
     use crate::rest::bodies::parse;
 
-    fn add(text: &str) -> Result<v1::OperationAdd, Refusal> {
+    fn add(text: &str) -> Result<v1::OperationAdd, RestError> {
         parse::<AddBody>(text.as_bytes(), "")?.into_wire("k".into())
     }
 
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_sum_that_a_double_may_round_is_also_text() {
+    fn sum_text_is_set_only_beyond_double_precision() {
         assert_eq!([0, 9_007_199_254_740_991, -9_007_199_254_740_991].map(sum_text), [None, None, None]);
         assert_eq!(sum_text(9_007_199_254_740_992).unwrap(), "9007199254740992");
         assert_eq!(sum_text(i64::MIN).unwrap(), "-9223372036854775808");

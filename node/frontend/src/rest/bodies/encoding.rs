@@ -10,7 +10,7 @@ use bytes::Bytes;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::rest::refusal::Refusal;
+use crate::rest::error::RestError;
 
 /// Longer values are returned only as base64, because escapes can make text six times as long.
 const TEXT_BYTES_MAX: usize = 1024 * 1024;
@@ -101,14 +101,16 @@ pub(super) fn decode(
     name: &str,
     text: Option<String>,
     base64: Option<Base64<String>>,
-) -> Result<Bytes, Refusal> {
+) -> Result<Bytes, RestError> {
     match (text, base64) {
         (Some(text), None) => Ok(Bytes::from(text)),
         (None, Some(base64)) => base64
             .decode()
-            .map_err(|error| Refusal::invalid(format!("{name}_base64 is not valid base64: {error}"))),
-        (Some(_), Some(_)) => Err(Refusal::invalid(format!("{name} cannot be combined with {name}_base64"))),
-        (None, None) => Err(Refusal::invalid(format!("either {name} or {name}_base64 is required"))),
+            .map_err(|error| RestError::invalid(format!("{name}_base64 is not valid base64: {error}"))),
+        (Some(_), Some(_)) => {
+            Err(RestError::invalid(format!("{name} cannot be combined with {name}_base64")))
+        }
+        (None, None) => Err(RestError::invalid(format!("either {name} or {name}_base64 is required"))),
     }
 }
 
@@ -117,7 +119,7 @@ pub(super) fn decode_or_empty(
     name: &str,
     text: Option<String>,
     base64: Option<Base64<String>>,
-) -> Result<Bytes, Refusal> {
+) -> Result<Bytes, RestError> {
     match (&text, &base64) {
         (None, None) => Ok(Bytes::new()),
         _ => decode(name, text, base64),

@@ -10,7 +10,7 @@ use super::kv::Version;
 use super::rules;
 use crate::rest::durations;
 use crate::rest::durations::DURATION_PATTERN;
-use crate::rest::refusal::Refusal;
+use crate::rest::error::RestError;
 
 // Seconds, or text with units.
 #[derive(Deserialize, JsonSchema, Debug)]
@@ -26,7 +26,7 @@ pub(super) enum Ttl {
 
 impl Ttl {
     /// Validates the TTL, and returns it in milliseconds.
-    pub(super) fn into_ms(self) -> Result<u64, Refusal> {
+    pub(super) fn into_ms(self) -> Result<u64, RestError> {
         match self {
             Self::Seconds(seconds) => durations::parse_ttl(&seconds.to_string()),
             Self::Text(text) => durations::parse_ttl(&text),
@@ -74,7 +74,7 @@ pub(super) struct BatchTouch {
 }
 
 impl BatchTouch {
-    pub(super) fn into_wire(self, nulls: Nulls) -> Result<v1::OperationTouch, Refusal> {
+    pub(super) fn into_wire(self, nulls: Nulls) -> Result<v1::OperationTouch, RestError> {
         let Self { key, key_base64, ttl, persist, if_version, if_value, if_value_base64 } = self;
         durations::check_touch(v1::OperationTouch {
             key: encoding::decode("key", key, key_base64)?,

@@ -12,7 +12,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::object::Object;
-use crate::rest::refusal::Refusal;
+use crate::rest::error::RestError;
 
 /// A field of a JSON object: a path such as address.city, or an array of member names.
 #[derive(Deserialize, JsonSchema, Debug)]
@@ -24,12 +24,12 @@ pub(super) enum FieldBody {
 }
 
 impl FieldBody {
-    pub(super) fn into_path(self) -> Result<Path, Refusal> {
+    pub(super) fn into_path(self) -> Result<Path, RestError> {
         match self {
             Self::Text(text) => Path::parse(&text),
             Self::Names(names) => Path::new(names),
         }
-        .map_err(|error| Refusal::invalid(format!("invalid field: {error}")))
+        .map_err(|error| RestError::invalid(format!("invalid field: {error}")))
     }
 }
 
@@ -43,7 +43,7 @@ pub(super) enum Where {
 }
 
 impl Where {
-    pub(super) fn into_filter(self) -> Result<Filter, Refusal> {
+    pub(super) fn into_filter(self) -> Result<Filter, RestError> {
         match self {
             Self::Text(text) => Filter::parse(&text).map_err(invalid),
             Self::Structured(body) => {
@@ -137,13 +137,13 @@ struct Exists {
 struct Constant(#[schemars(with = "Value")] Box<RawValue>);
 
 impl FilterBody {
-    fn into_filter(self) -> Result<Filter, Refusal> {
+    fn into_filter(self) -> Result<Filter, RestError> {
         let Self { eq, ne, lt, le, gt, ge, r#in, starts_with, exists, and, or, not } = self;
         let compare = |comparison: Option<Object<Comparison>>, operator: fn(&Field, Scalar) -> Filter| {
             comparison
                 .map(|Object(Comparison { field, value })| Ok(operator(&field_of(field)?, value.parse()?)))
         };
-        let each = |filters: Vec<Object<Self>>| -> Result<Vec<Filter>, Refusal> {
+        let each = |filters: Vec<Object<Self>>| -> Result<Vec<Filter>, RestError> {
             filters.into_iter().map(|Object(filter)| filter.into_filter()).collect()
         };
         let members = [
@@ -154,7 +154,7 @@ impl FilterBody {
             compare(gt, Field::greater_than),
             compare(ge, Field::at_least),
             r#in.map(|Object(OneOf { field, values })| {
-                let values: Result<Vec<Scalar>, Refusal> = values.iter().map(Constant::parse).collect();
+                let values: Result<Vec<Scalar>, RestError> = values.iter().map(Constant::parse).collect();
                 Ok(field_of(field)?.one_of(values?))
             }),
             starts_with.map(|Object(StartsWith { field, prefix })| Ok(field_of(field)?.starts_with(prefix))),
@@ -166,7 +166,7 @@ impl FilterBody {
         let mut members = members.into_iter().flatten();
         match (members.next(), members.next()) {
             (Some(filter), None) => filter,
-            _ => Err(Refusal::invalid(
+            _ => Err(RestError::invalid(
                 "a filter must have exactly one of the members eq, ne, lt, le, gt, ge, in, starts_with, exists, and, \
                  or and not; to combine conditions, use {\"and\": [...]}",
             )),
@@ -175,27 +175,27 @@ impl FilterBody {
 }
 
 impl Constant {
-    fn parse(&self) -> Result<Scalar, Refusal> {
+    fn parse(&self) -> Result<Scalar, RestError> {
         Scalar::from_json(self.0.get())
-            .map_err(|error| Refusal::invalid(format!("invalid constant: {error}")))
+            .map_err(|error| RestError::invalid(format!("invalid constant: {error}")))
     }
 }
 
-fn field_of(field: FieldBody) -> Result<Field, Refusal> {
+fn field_of(field: FieldBody) -> Result<Field, RestError> {
     field.into_path().map(Field::from)
 }
 
-fn invalid(error: Error) -> Refusal {
-    Refusal::invalid(format!("invalid filter: {error}")).at_column(error.column())
+fn invalid(error: Error) -> RestError {
+    RestError::invalid(format!("invalid filter: {error}")).at_column(error.column())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn parse(text: &str) -> Result<Filter, Refusal> {
+    fn parse(text: &str) -> Result<Filter, RestError> {
         serde_json::from_str::<Where>(text)
-            .map_err(|error| Refusal::invalid(error.to_string()))?
+            .map_err(|error| RestError::invalid(error.to_string()))?
             .into_filter()
     }
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::encoding::{self, Base64};
 use super::filter::FieldBody;
 use super::rules;
-use crate::rest::refusal::Refusal;
+use crate::rest::error::RestError;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -22,7 +22,7 @@ pub(crate) struct IndexBody {
 }
 
 impl IndexBody {
-    pub(crate) fn into_wire(self) -> Result<v1::MetaIndex, Refusal> {
+    pub(crate) fn into_wire(self) -> Result<v1::MetaIndex, RestError> {
         let prefix = encoding::decode("prefix", self.prefix, self.prefix_base64)?;
         Ok(v1::MetaIndex { id: 0, name: self.name, prefix, field: self.field.into_path()?.to_wire().names })
     }

@@ -9,7 +9,7 @@ use super::condition::{Conditions, Field, Nulls};
 use super::encoding::{self, Base64, EncodedValue};
 use super::expiry::Deadline;
 use super::rules;
-use crate::rest::refusal::Refusal;
+use crate::rest::error::RestError;
 
 /// A number that grows with every write to the key and is never reused; 0 = the key does not exist.
 #[derive(Serialize, JsonSchema)]
@@ -66,7 +66,7 @@ pub(crate) struct PutBody {
 
 impl PutBody {
     /// Returns the value and the condition.
-    pub(crate) fn into_parts(self) -> Result<(Bytes, Option<v1::Condition>), Refusal> {
+    pub(crate) fn into_parts(self) -> Result<(Bytes, Option<v1::Condition>), RestError> {
         let Self { value, value_base64, if_version, if_value, if_value_base64 } = self;
         let conditions = Conditions { if_absent: false, if_version, if_value, if_value_base64 };
         Ok((encoding::decode("value", value, value_base64)?, conditions.into_wire(Nulls::Ignore)?))
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
     use crate::rest::bodies::parse;
 
-    fn put(text: &str) -> Result<(Bytes, Option<v1::Condition>), Refusal> {
+    fn put(text: &str) -> Result<(Bytes, Option<v1::Condition>), RestError> {
         parse::<PutBody>(text.as_bytes(), "").and_then(PutBody::into_parts)
     }
 

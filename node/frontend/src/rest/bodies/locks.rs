@@ -9,7 +9,7 @@ use super::batch::BatchResults;
 use super::encoding::{self, Base64, EncodedKey};
 use super::object::Object;
 use super::rules;
-use crate::rest::refusal::Refusal;
+use crate::rest::error::RestError;
 
 /// An opaque string that identifies the holder of for-update locks.
 // The owner's `began_ms` and `id`, big-endian, in hexadecimal.
@@ -23,14 +23,14 @@ impl LockToken {
         Self(hex::encode([owner.began_ms.to_be_bytes(), owner.id.to_be_bytes()].as_flattened()))
     }
 
-    pub(super) fn into_wire(self) -> Result<v1::LockOwner, Refusal> {
+    pub(super) fn into_wire(self) -> Result<v1::LockOwner, RestError> {
         let mut parts = [[0; 8]; 2];
         let decoded = hex::decode_to_slice(&self.0, parts.as_flattened_mut());
         let [began_ms, id] = parts.map(u64::from_be_bytes);
         match decoded.is_ok() && began_ms != 0 && id != 0 {
             true => Ok(v1::LockOwner { began_ms, id }),
             false => {
-                Err(Refusal::invalid("invalid lock token: pass it exactly as POST /v1/locks returned it"))
+                Err(RestError::invalid("invalid lock token: pass it exactly as POST /v1/locks returned it"))
             }
         }
     }
@@ -89,14 +89,14 @@ struct RangeToLock {
 }
 
 impl LockBody {
-    pub(crate) fn into_wire(self) -> Result<v1::KeyBatch, Refusal> {
+    pub(crate) fn into_wire(self) -> Result<v1::KeyBatch, RestError> {
         let owner = match (self.lock_token, self.previous_lock_token) {
             (None, None) => v1::LockOwner::default(),
             (Some(token), None) => token.into_wire()?,
             // The node chooses a new id, so a late release of the previous attempt cannot free the new locks.
             (None, Some(previous)) => v1::LockOwner { id: 0, ..previous.into_wire()? },
             (Some(_), Some(_)) => {
-                return Err(Refusal::invalid("lock_token cannot be combined with previous_lock_token"));
+                return Err(RestError::invalid("lock_token cannot be combined with previous_lock_token"));
             }
         };
         let lease_ms = self.lease_ms.unwrap_or(0);
@@ -109,7 +109,7 @@ impl LockBody {
 }
 
 impl ReleaseBody {
-    pub(crate) fn into_wire(self) -> Result<v1::KeyBatch, Refusal> {
+    pub(crate) fn into_wire(self) -> Result<v1::KeyBatch, RestError> {
         let owner = Some(self.lock_token.into_wire()?);
         lock_batch(self.keys, self.ranges, v1::LockRequest { owner, release: true, ..Default::default() })
     }
@@ -119,9 +119,9 @@ fn lock_batch(
     keys: Vec<Object<KeyToLock>>,
     ranges: Vec<Object<RangeToLock>>,
     mut lock: v1::LockRequest,
-) -> Result<v1::KeyBatch, Refusal> {
+) -> Result<v1::KeyBatch, RestError> {
     if keys.is_empty() && ranges.is_empty() {
-        return Err(Refusal::invalid("keys or ranges must not be empty"));
+        return Err(RestError::invalid("keys or ranges must not be empty"));
     }
     for Object(range) in ranges {
         lock.ranges.push(v1::LockRange {
@@ -242,7 +242,7 @@ mod tests {
 
     const OWNER: v1::LockOwner = v1::LockOwner { began_ms: 0x1234, id: u64::MAX - 1 };
 
-    fn lock(body: &Value) -> Result<v1::KeyBatch, Refusal> {
+    fn lock(body: &Value) -> Result<v1::KeyBatch, RestError> {
         parse::<LockBody>(body.to_string().as_bytes(), "")?.into_wire()
     }
 

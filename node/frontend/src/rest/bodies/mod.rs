@@ -12,7 +12,7 @@ use std::fmt;
 use serde::de::DeserializeOwned;
 
 use self::object::Object;
-use super::refusal::Refusal;
+use super::error::RestError;
 
 pub(super) mod access;
 pub(super) mod admin;
@@ -40,10 +40,10 @@ pub(super) mod snapshots;
 pub(super) mod watch;
 
 /// Parses a request body, which must be a JSON object. The error gives the line and column, followed by `advice`.
-pub(super) fn parse<T: DeserializeOwned>(body: &[u8], advice: impl fmt::Display) -> Result<T, Refusal> {
+pub(super) fn parse<T: DeserializeOwned>(body: &[u8], advice: impl fmt::Display) -> Result<T, RestError> {
     serde_json::from_slice(body)
         .map(|Object(fields)| fields)
-        .map_err(|error| Refusal::invalid(format!("invalid JSON body: {error}{advice}")))
+        .map_err(|error| RestError::invalid(format!("invalid JSON body: {error}{advice}")))
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use super::cluster::HashRange;
 use super::encoding::EncodedKey;
-use crate::monitoring::Survey;
+use crate::monitoring::MemberSurvey;
 
 /// The nodes need this long after the end of an interval to collect it. Until then a sum could be incomplete.
 const COLLECTION_MS: u64 = 500;
@@ -55,7 +55,7 @@ pub(crate) struct RecentMetrics {
 }
 
 impl RecentMetrics {
-    pub(crate) fn new(survey: Survey, time_ms: u64) -> Self {
+    pub(crate) fn new(survey: MemberSurvey, time_ms: u64) -> Self {
         let mut points: BTreeMap<u64, (u32, v1::MetricsInterval)> = BTreeMap::new();
         let intervals = survey.reports.iter().flat_map(|(_, status)| &status.metrics);
         for part in intervals.filter(|part| part.at_ms.saturating_add(COLLECTION_MS) <= time_ms) {
@@ -123,7 +123,7 @@ struct ShardReport {
 }
 
 impl ShardReports {
-    pub(crate) fn new(cluster: &Cluster, survey: Survey) -> Self {
+    pub(crate) fn new(cluster: &Cluster, survey: MemberSurvey) -> Self {
         let mut replicas: BTreeMap<u32, Vec<(u32, &v1::ShardStatus)>> = BTreeMap::new();
         for (member, status) in &survey.reports {
             for replica in &status.shards {
@@ -206,7 +206,7 @@ struct HotKey {
 }
 
 impl<'a> Activity<'a> {
-    pub(crate) fn new(survey: &'a Survey, ring: &Ring, may_read: impl Fn(&Bytes) -> bool) -> Self {
+    pub(crate) fn new(survey: &'a MemberSurvey, ring: &Ring, may_read: impl Fn(&Bytes) -> bool) -> Self {
         let mut slow = Vec::new();
         let mut rates: BTreeMap<&[u8], u64> = BTreeMap::new();
         for (member, status) in &survey.reports {

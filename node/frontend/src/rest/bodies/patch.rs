@@ -10,7 +10,7 @@ use serde_json::value::RawValue;
 use super::condition::{Conditions, Field, Nulls};
 use super::encoding::{self, Base64};
 use super::rules;
-use crate::rest::refusal::Refusal;
+use crate::rest::error::RestError;
 
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
@@ -33,11 +33,11 @@ pub(super) struct BatchPatch {
 }
 
 impl BatchPatch {
-    pub(super) fn into_wire(self, nulls: Nulls) -> Result<v1::OperationPatch, Refusal> {
+    pub(super) fn into_wire(self, nulls: Nulls) -> Result<v1::OperationPatch, RestError> {
         let Self { key, key_base64, json, if_absent, if_version, if_value, if_value_base64 } = self;
         // Checked here, so that no other shard applies its part of a malformed batch.
         krita_json::validate_patch(json.get().as_bytes())
-            .map_err(|error| Refusal::invalid(error.to_string()))?;
+            .map_err(|error| RestError::invalid(error.to_string()))?;
         Ok(v1::OperationPatch {
             key: encoding::decode("key", key, key_base64)?,
             patch: Bytes::from(String::from(Box::<str>::from(json))),

@@ -11,7 +11,7 @@ use super::encoding::{self, Base64};
 use super::filter::{FieldBody, Where};
 use super::kv::Item;
 use super::rules;
-use crate::rest::refusal::Refusal;
+use crate::rest::error::RestError;
 
 /// The deepest value, and the longest number, that a page embeds. Parsers limit both (RFC 8259, section 9), and would
 /// reject the whole page because of one value. These suit the parsers of Python and JavaScript. Lower limits would
@@ -67,13 +67,13 @@ pub(crate) enum ValueFormat {
 
 impl QueryBody {
     /// Returns the request, and the format of its items' values: `None` if they have none.
-    pub(crate) fn into_wire(self) -> Result<(v1::Query, Option<ValueFormat>), Refusal> {
+    pub(crate) fn into_wire(self) -> Result<(v1::Query, Option<ValueFormat>), RestError> {
         let output = self.output()?;
         if self.limit.is_some_and(|limit| !(1..=SCAN_ITEMS_MAX).contains(&(limit as usize))) {
-            return Err(Refusal::invalid(format!("limit must be from 1 to {SCAN_ITEMS_MAX}")));
+            return Err(RestError::invalid(format!("limit must be from 1 to {SCAN_ITEMS_MAX}")));
         }
         if self.select.as_ref().is_some_and(Vec::is_empty) {
-            return Err(Refusal::invalid(
+            return Err(RestError::invalid(
                 "select must name at least one field; for no values, set keys_only",
             ));
         }
@@ -95,13 +95,13 @@ impl QueryBody {
         Ok((query, (output == v1::QueryOutput::Values).then_some(self.value_format.unwrap_or_default())))
     }
 
-    fn output(&self) -> Result<v1::QueryOutput, Refusal> {
+    fn output(&self) -> Result<v1::QueryOutput, RestError> {
         let (is_count, keys_only) = (self.count == Some(true), self.keys_only == Some(true));
         if is_count && (keys_only || self.select.is_some() || self.limit.is_some()) {
-            return Err(Refusal::invalid("count cannot be combined with select, limit or keys_only"));
+            return Err(RestError::invalid("count cannot be combined with select, limit or keys_only"));
         }
         if keys_only && self.select.is_some() {
-            return Err(Refusal::invalid("keys_only cannot be combined with select"));
+            return Err(RestError::invalid("keys_only cannot be combined with select"));
         }
         Ok(match (is_count, keys_only) {
             (true, _) => v1::QueryOutput::Count,

@@ -10,7 +10,7 @@ use super::encoding::{self, Base64};
 use super::error::ErrorDetail;
 use super::kv::Item;
 use super::rules;
-use crate::rest::refusal::Refusal;
+use crate::rest::error::RestError;
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(deny_unknown_fields)]
@@ -100,13 +100,13 @@ impl CheckedRange {
         }
     }
 
-    pub(super) fn into_wire(self) -> Result<v1::OperationCheckRange, Refusal> {
+    pub(super) fn into_wire(self) -> Result<v1::OperationCheckRange, RestError> {
         Ok(v1::OperationCheckRange {
             start: encoding::decode_or_empty("start", self.start, self.start_base64)?,
             end: encoding::decode_or_empty("end", self.end, self.end_base64)?,
             keys: self.keys,
             digest: hex::FromHex::from_hex(&self.digest).map(u64::from_be_bytes).map_err(|_| {
-                Refusal::invalid("digest must be the 16 hexadecimal digits that the scan returned")
+                RestError::invalid("digest must be the 16 hexadecimal digits that the scan returned")
             })?,
         })
     }
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
     use crate::rest::bodies::parse;
 
-    fn decode(text: &str) -> Result<v1::OperationCheckRange, Refusal> {
+    fn decode(text: &str) -> Result<v1::OperationCheckRange, RestError> {
         parse::<CheckedRange>(text.as_bytes(), "")?.into_wire()
     }
 

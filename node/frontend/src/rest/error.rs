@@ -9,9 +9,9 @@ use krita_node_base::failure::Failure;
 use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
 
-use super::answer;
 use super::bodies::encoding::EncodedKey;
 use super::bodies::error::{ErrorBody, ErrorDetail};
+use super::response;
 
 /// The error name for a missing key. That is not a failure in the native protocol, so the error table has no row for
 /// it, and its code is 0.
@@ -19,13 +19,13 @@ pub(crate) const NOT_FOUND: &str = "NOT_FOUND";
 
 /// A failed request, with the details that only HTTP has.
 #[derive(Clone, Debug)]
-pub(crate) struct Refusal {
+pub(crate) struct RestError {
     /// Boxed to keep every `Result` with this error small.
     pub failure: Box<Failure>,
     /// Overrides the status in the error table.
     status: Option<StatusCode>,
     /// The supported alternatives: the methods for a 405 (`Allow`), or the encodings for a 415 (`Accept-Encoding`).
-    instead: Option<&'static str>,
+    supported: Option<&'static str>,
     /// What the caller should do, where the advice of the table's row would mislead.
     action: Option<&'static str>,
     is_absent_key: bool,
@@ -37,13 +37,13 @@ pub(crate) struct Refusal {
     column: Option<u32>,
 }
 
-impl From<Failure> for Refusal {
+impl From<Failure> for RestError {
     fn from(failure: Failure) -> Self {
         let is_reused = failure.idempotency_key_reused;
         Self {
             failure: Box::new(failure),
             status: is_reused.then_some(StatusCode::UNPROCESSABLE_ENTITY),
-            instead: None,
+            supported: None,
             action: is_reused.then_some("use a new idempotency key for each request"),
             is_absent_key: false,
             stale_at: 0,
@@ -53,7 +53,7 @@ impl From<Failure> for Refusal {
     }
 }
 
-impl Refusal {
+impl RestError {
     /// Adds the key to the error of a failed add, patch or lock wait. `key_at` returns the key at a batch position.
     pub(crate) fn naming_key(failure: Failure, key_at: impl FnOnce(usize) -> Option<Bytes>) -> Self {
         let key = concerns_key(&failure).then(|| key_at(failure.operation as usize)).flatten();
@@ -83,13 +83,13 @@ impl Refusal {
     /// 405: the path does not support the method.
     pub(crate) fn method(allow: &'static str) -> Self {
         let message = format!("method not allowed: this path supports {allow}");
-        Self { instead: Some(allow), ..Self::with_status(StatusCode::METHOD_NOT_ALLOWED, message) }
+        Self { supported: Some(allow), ..Self::with_status(StatusCode::METHOD_NOT_ALLOWED, message) }
     }
 
     /// 415: the body has a `Content-Encoding`.
     pub(crate) fn coding() -> Self {
         let message = "Content-Encoding is not supported: send the body uncompressed";
-        Self { instead: Some("identity"), ..Self::with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, message) }
+        Self { supported: Some("identity"), ..Self::with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, message) }
     }
 
     /// 403: the web page that sent the request may not call the API, whatever its token.
@@ -150,26 +150,26 @@ impl Refusal {
     /// Builds the HTTP response.
     pub(crate) fn response(&self) -> Response<OutgoingBody> {
         let status = self.status();
-        let mut response = answer::json(status, &ErrorBody { error: self.detail() });
+        let mut response = response::json(status, &ErrorBody { error: self.detail() });
         let headers = response.headers_mut();
         if self.stale_at > 0 {
-            answer::mark_stale(headers, self.stale_at);
+            response::mark_stale(headers, self.stale_at);
         }
         if self.failure.retry_after_ms > 0 {
             // The header's unit is whole seconds.
             let seconds = self.failure.retry_after_ms.div_ceil(1000);
             headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds));
         }
-        if let Some(instead) = self.instead {
+        if let Some(supported) = self.supported {
             let is_method = status == StatusCode::METHOD_NOT_ALLOWED;
             let name = if is_method { header::ALLOW } else { header::ACCEPT_ENCODING };
-            headers.insert(name, HeaderValue::from_static(instead));
+            headers.insert(name, HeaderValue::from_static(supported));
         }
         if status == StatusCode::UNAUTHORIZED {
             headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"krita\""));
         }
         if self.failure.code == ErrorCode::ConditionFailed && self.failure.current_version > 0 {
-            headers.insert(header::ETAG, answer::etag(self.failure.current_version));
+            headers.insert(header::ETAG, response::etag(self.failure.current_version));
         }
         response
     }
@@ -186,11 +186,11 @@ mod tests {
     use krita_proto::error::ERRORS;
 
     #[test]
-    fn every_row_of_the_table_is_an_answer_with_its_status() {
+    fn every_error_code_maps_to_its_http_status() {
         for row in &ERRORS {
-            let refusal = Refusal::from(Failure::new(row.code, "why"));
-            assert_eq!(refusal.response().status().as_u16(), row.http, "{}", row.name);
-            let error = refusal.detail();
+            let error = RestError::from(Failure::new(row.code, "why"));
+            assert_eq!(error.response().status().as_u16(), row.http, "{}", row.name);
+            let error = error.detail();
             assert_eq!(error.code, row.code as u32);
             assert_eq!(error.name, row.name);
             assert_eq!(error.action, row.advice);
@@ -198,27 +198,27 @@ mod tests {
     }
 
     #[test]
-    fn what_to_do_stands_in_headers_too() {
-        let overloaded = Refusal::from(Failure::overloaded("busy")).response();
+    fn error_details_are_also_sent_as_headers() {
+        let overloaded = RestError::from(Failure::overloaded("busy")).response();
         assert_eq!(overloaded.headers()[header::RETRY_AFTER], "1");
-        let method = Refusal::method("GET, HEAD").response();
+        let method = RestError::method("GET, HEAD").response();
         assert_eq!(
             (method.status().as_u16(), &method.headers()[header::ALLOW]),
             (405, &"GET, HEAD".parse().unwrap())
         );
-        assert_eq!(Refusal::coding().response().headers()[header::ACCEPT_ENCODING], "identity");
+        assert_eq!(RestError::coding().response().headers()[header::ACCEPT_ENCODING], "identity");
         let failure = Failure { current_version: 7, ..Failure::new(ErrorCode::ConditionFailed, "no") };
-        assert_eq!(Refusal::from(failure).response().headers()[header::ETAG], "\"7\"");
-        assert_eq!(Refusal::absent_key(None).detail().name, NOT_FOUND);
-        let stale = Refusal::absent_key(Some(7));
+        assert_eq!(RestError::from(failure).response().headers()[header::ETAG], "\"7\"");
+        assert_eq!(RestError::absent_key(None).detail().name, NOT_FOUND);
+        let stale = RestError::absent_key(Some(7));
         assert!(stale.detail().stale);
         assert_eq!(stale.response().headers()["krita-stale"], "true");
     }
 
     fn detail_with_key(failure: Failure) -> serde_json::Value {
-        let refusal =
-            Refusal::naming_key(Failure { operation: 2, ..failure }, |at| Some(format!("k{at}").into()));
-        serde_json::json!(refusal.detail())
+        let error =
+            RestError::naming_key(Failure { operation: 2, ..failure }, |at| Some(format!("k{at}").into()));
+        serde_json::json!(error.detail())
     }
 
     #[test]
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_outcome_has_a_status_that_nothing_else_has() {
+    fn unknown_outcome_has_a_unique_status() {
         let unknown = ErrorCode::UnknownOutcome.row().http;
         assert_eq!(ERRORS.iter().filter(|row| row.http == unknown).count(), 1);
     }

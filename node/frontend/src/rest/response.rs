@@ -12,7 +12,7 @@ pub(crate) const NDJSON: &str = "application/x-ndjson";
 pub(crate) const EVENT_STREAM: &str = "text/event-stream";
 
 /// How many bytes of a long response are written before the task yields, or are sent as one chunk.
-pub(crate) const PIECE_BYTES: usize = 32 * 1024;
+pub(crate) const CHUNK_BYTES: usize = 32 * 1024;
 
 /// The JSON text of a page up to its first item.
 const PAGE_START: &[u8] = br#"{"items":["#;
@@ -41,7 +41,7 @@ pub(crate) async fn page<R: Runtime>(
             json.push(b',');
         }
         write_json(&mut json, &item);
-        if json.len() - paused_at >= PIECE_BYTES {
+        if json.len() - paused_at >= CHUNK_BYTES {
             paused_at = json.len();
             runtime.pause().await;
         }
