@@ -9,7 +9,7 @@ use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::{ENTRY_BYTES_MAX, PATCH_BYTES_MAX};
 
-/// The answer to a write that comes after somebody was told that it never will be applied.
+/// The error for a write that arrives after it was settled as not applied.
 pub fn was_settled() -> Failure {
     Failure::invalid(
         "this write was settled as not applied before it arrived, and will never be applied: send a new write with a \
@@ -128,10 +128,10 @@ pub fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
     Failure { log_time_ms, ..failure }
 }
 
-/// Bytes of a key that a message shows.
+/// The most bytes of a key that an error message shows.
 const KEY_BYTES_SHOWN: usize = 64;
 
-/// A key for people: its text, or its bytes.
+/// Quotes, escapes and truncates a key for an error message.
 pub fn shown(key: &[u8]) -> String {
     format!("\"{}\"", key[..key.len().min(KEY_BYTES_SHOWN)].escape_ascii())
 }

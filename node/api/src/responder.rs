@@ -1,5 +1,4 @@
-//! The answer that a request is owed, exactly once, whether it came from a connection of this core or from another
-//! core.
+//! Delivers exactly one response for each request, whether it came from a connection of this core or from another core.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,7 +16,7 @@ use prost::encoding::message as field;
 
 use crate::metrics::{Measured, Milestones, Place};
 
-/// How long an answer waits for room if the request has no deadline.
+/// How long a response waits for buffer space if the request has no deadline.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// A response up to this size is never rejected for lack of memory.
@@ -28,15 +27,15 @@ const SMALL_WRITE_RESPONSE_BYTES: usize = 256 << 10;
 
 const NO_MEMORY: &str = "cannot send the response: the node's memory for responses in flight is full";
 
-/// Where answers go: a connection's outgoing queue, or the mesh to the core that has the connection.
+/// The destination of responses: a connection's outgoing queue, or the mesh to the core that has the connection.
 pub trait ReplySink {
-    /// Queues one answer. Never blocks; an answer that no longer has a reader is dropped.
+    /// Queues one response. Never blocks; drops the response if its reader is gone.
     fn reply(&self, ticket: u64, kind: FrameKind, body: Bytes);
 
     /// Receives the stages of an attempt, just before its response.
     fn record_stages(&self, _stages: v1::Stages) {}
 
-    /// Whether anybody can still get the answer.
+    /// Whether a response can still be delivered.
     fn is_open(&self) -> bool {
         true
     }
@@ -60,28 +59,28 @@ pub trait ReplySink {
     }
 }
 
-/// The duty to answer one request. If it is dropped, it answers by itself: that a write's outcome is unknown, or that
-/// anything else failed.
+/// The obligation to respond to one request. If it is dropped, it sends an error: an unknown outcome for a write, and
+/// `Unavailable` for any other request.
 pub struct Responder {
     sink: Option<Rc<dyn ReplySink>>,
     ticket: u64,
     /// The request may have changed data.
     changes_data: bool,
-    /// When the caller gives up.
+    /// When the caller stops waiting.
     deadline: Option<Instant>,
-    /// Counts the answer, on requests that are counted here.
+    /// Counts the response, if this core measures the request.
     measured: Option<Measured>,
     /// Replaces the shard's number in the reply's `served_by.shard`; 0 = nothing does.
     slice: u32,
 }
 
 impl Responder {
-    /// Owes an answer under `ticket` (the frame's correlation id, or a number of the sink's own).
+    /// Creates a responder for `ticket`, which is the frame's correlation id or a number that the sink chose.
     pub fn new(sink: Rc<dyn ReplySink>, ticket: u64, changes_data: bool) -> Self {
         Self { sink: Some(sink), ticket, changes_data, deadline: None, measured: None, slice: 0 }
     }
 
-    /// Nobody waits for the answer after the deadline.
+    /// Sets the deadline, after which the caller no longer waits for the response.
     #[inline]
     #[must_use]
     pub fn until(mut self, deadline: Instant) -> Self {
@@ -97,12 +96,12 @@ impl Responder {
         self
     }
 
-    /// When nobody waits for the answer any more, if that was told.
+    /// When the caller stops waiting for the response, if that is known.
     pub fn deadline(&self) -> Option<Instant> {
         self.deadline
     }
 
-    /// Has the answer counted.
+    /// Sets the measurement that the response completes.
     #[inline]
     #[must_use]
     pub fn measured(mut self, measured: Option<Measured>) -> Self {
@@ -110,7 +109,7 @@ impl Responder {
         self
     }
 
-    /// The answer tells what happened here, on requests that are measured here.
+    /// Makes the response include a trace step for this core, if the request is measured here.
     #[inline]
     #[must_use]
     pub fn traced(mut self, place: Option<Place>) -> Self {
@@ -120,21 +119,21 @@ impl Responder {
         self
     }
 
-    /// Notes when the write passed each stage. It is applied now.
+    /// Records the stages of a write that has just been applied.
     pub fn applied(&mut self, passed: Milestones) {
         if let Some(measured) = &mut self.measured {
             measured.applied(passed);
         }
     }
 
-    /// Notes that the read is confirmed: at that moment, or now, unless that was noted before.
+    /// Records that the read was confirmed at this time, or now. Only the first call has an effect.
     pub fn confirmed(&mut self, at: Option<Instant>) {
         if let Some(measured) = &mut self.measured {
             measured.confirmed(at);
         }
     }
 
-    /// Whether anybody can still get the answer. If not, the work can be left.
+    /// Whether the response can still be delivered. If not, the work can be abandoned.
     pub fn is_wanted(&self) -> bool {
         self.sink.as_ref().is_some_and(|sink| sink.is_open())
     }
@@ -149,7 +148,7 @@ impl Responder {
         }
     }
 
-    /// Waits until an answer of so many bytes has room beside those that its reader has not taken yet, but not beyond
+    /// Reserves buffer space for a response of `bytes`. Waits while unread responses fill the budgets, but not beyond
     /// the request's deadline.
     pub async fn room<R: Runtime>(&self, runtime: &R, bytes: u64) -> Result<(), Failure> {
         if let Some((sink, (room, memory))) =
@@ -169,7 +168,7 @@ impl Responder {
         Ok(())
     }
 
-    /// Answers with a message.
+    /// Responds with a message.
     pub fn message<M: FrameMessage>(self, message: &M) {
         let body = match served_by_field(M::KIND).filter(|_| self.slice != 0) {
             Some(number) => with_slice(message, number, self.slice),
@@ -178,7 +177,7 @@ impl Responder {
         self.body(M::KIND, Bytes::from(body));
     }
 
-    /// Answers with an encoded message.
+    /// Responds with an encoded message.
     pub fn body(mut self, kind: FrameKind, body: Bytes) {
         self.answer(kind, body);
     }
@@ -219,7 +218,7 @@ impl Responder {
         }
     }
 
-    /// Answers with a message or a failure.
+    /// Responds with a message or a failure.
     pub fn result<M: FrameMessage>(self, result: Result<M, Failure>) {
         match result {
             Ok(message) => self.message(&message),
@@ -227,7 +226,7 @@ impl Responder {
         }
     }
 
-    /// Answers with a failure.
+    /// Responds with a failure.
     pub fn fail(self, failure: &Failure) {
         let mut error = failure.to_wire();
         if let Some(hint) = error.hint.as_mut().filter(|_| self.slice != 0) {
@@ -258,8 +257,8 @@ fn with_slice(message: &impl Message, number: u32, slice: u32) -> Vec<u8> {
     body
 }
 
-/// The encoded answer with one step more: fields of an encoded message may follow each other in any order, and those
-/// of a repeated one add up. Every answer to a request that can be traced has `trace` under the same number.
+/// Appends a trace step to an encoded response. Protobuf allows fields in any order, and concatenates repeated ones.
+/// Every response that can be traced has `trace` under the same field number.
 fn with_step(body: &Bytes, step: v1::TraceStep) -> Bytes {
     let step = v1::WriteReply { trace: vec![step], ..Default::default() };
     let mut longer = BytesMut::with_capacity(body.len() + step.encoded_len());

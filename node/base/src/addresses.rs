@@ -1,10 +1,10 @@
-//! What a node counts of its clients, all cores together: how many connections they have, and by address open
-//! connections, handshakes and tokens that were not good.
+//! Counts a node's client connections across all cores: in total, and for each address its open connections, handshakes
+//! and failed authentications.
 //!
-//! The memory is fixed. Each count of an address stands in two places that follow from it, and the lesser of the two
-//! goes (Cormode and Muthukrishnan, "An improved data stream summary: the count-min sketch", 2005): a count is never
-//! too low, and too high only where others share both places. Of an IPv6 address the first half counts, as one customer
-//! has all that begin with it.
+//! The counts by address use fixed memory, as a count-min sketch with two rows (Cormode and Muthukrishnan, "An improved
+//! data stream summary: the count-min sketch", 2005). An address hashes to one cell in each row, and its count is the
+//! lower of the two. A count is never too low, and too high only if other addresses share both cells. IPv6 addresses
+//! are counted by their first 64 bits, because one customer usually has that whole prefix.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -14,30 +14,30 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use krita_runtime::Instant;
 use twox_hash::XxHash64;
 
-/// Places of a row.
+/// The number of cells in each row.
 const PLACES: usize = 8192;
 
-/// The counts of one node.
+/// The connection counts of one node. Clones share them.
 #[derive(Clone)]
 pub struct Addresses(Arc<Table>);
 
 struct Table {
     seed: u64,
-    /// Connections of clients, and of those who have not said yet who they are.
+    /// The connections of clients, and those that have not identified themselves yet.
     places: AtomicU32,
-    /// Those of clients alone, `<= places`.
+    /// The connections of clients only; at most `slots`.
     client_places: AtomicU32,
     connections: Vec<AtomicU32>,
     handshakes: Vec<AtomicU64>,
     failures: Vec<AtomicU64>,
 }
 
-/// One in each row.
+/// The index of an address's cell in each row.
 type Places = [usize; 2];
 
 impl Addresses {
-    /// Nothing has been counted. With a seed that nobody can guess, nobody can find addresses that share the places of
-    /// another one.
+    /// Creates empty counts. `seed` must be unguessable, so that an attacker cannot find addresses that share another
+    /// address's cells.
     pub fn new(seed: u64) -> Self {
         let empty = || (0..2 * PLACES).map(|_| AtomicU64::new(0)).collect();
         let connections = (0..2 * PLACES).map(|_| AtomicU32::new(0)).collect();
@@ -46,15 +46,15 @@ impl Addresses {
         Self(Arc::new(Table { seed, places, client_places, connections, handshakes, failures }))
     }
 
-    /// Counts a connection of which nobody knows yet whose it is, for as long as the place is kept. `None`: with those
-    /// of clients there are `most` already.
+    /// Counts an unidentified connection until the slot is dropped. `None` if there are already `limit` unidentified
+    /// and client connections.
     pub fn take_place(&self, most: u32) -> Option<Place> {
         let before = self.0.places.fetch_add(1, Ordering::Relaxed);
         let place = Place { table: self.0.clone(), is_client: false };
         (before < most).then_some(place)
     }
 
-    /// Counts a connection for as long as the seat is kept.
+    /// Counts a connection for its address until the result is dropped. `None` if the address is unknown.
     pub fn enter(&self, address: Option<SocketAddr>) -> Option<Seat> {
         let places = self.places(address?);
         for place in places {
@@ -63,14 +63,14 @@ impl Addresses {
         Some(Seat { table: self.0.clone(), places })
     }
 
-    /// Counts a handshake. False if the address has begun `each_second_max` of late, each second making room for as
-    /// many again; it is not counted then.
+    /// Counts a handshake, unless the address has reached its limit of `each_second_max` per second. Returns whether
+    /// the handshake is allowed.
     pub fn shake_hands(&self, address: SocketAddr, now: Instant, each_second_max: u32) -> bool {
         let places = self.places(address);
         pour(&self.0.handshakes, places, now, each_second_max, each_second_max).is_some()
     }
 
-    /// Counts a token that was not good, and returns how many there were of late. One is forgotten each second.
+    /// Counts an invalid token, and returns the address's number of recent ones. That number falls by one each second.
     pub fn fail(&self, address: SocketAddr, now: Instant) -> u32 {
         pour(&self.0.failures, self.places(address), now, 1, u32::MAX).unwrap_or(u32::MAX)
     }
@@ -97,8 +97,8 @@ impl fmt::Debug for Addresses {
     }
 }
 
-/// Adds one to a count that falls by `leak` each second, unless it is at `max`. A cell holds a second and the count
-/// then.
+/// Adds one to a leaky bucket that drains by `leak` each second, and returns the new count; `None` if it is at `max`. A
+/// cell holds the second of its last update (high half) and the count at that time (low half).
 fn pour(cells: &[AtomicU64], places: Places, now: Instant, leak: u32, max: u32) -> Option<u32> {
     let second = now.since(Instant::default()).as_secs() as u32; // It starts anew after a century.
     let level = |cell: u64| {
@@ -111,20 +111,20 @@ fn pour(cells: &[AtomicU64], places: Places, now: Instant, leak: u32, max: u32) 
     }
     for place in places {
         let add = |cell| Some(u64::from(second) << 32 | u64::from(level(cell).saturating_add(1)));
-        // It always has something to store.
+        // The update cannot fail, because `add` always returns a value.
         let _before = cells[place].fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
     }
     Some(least + 1)
 }
 
-/// A connection that is no other node's, as far as is known.
+/// Counts a connection that is not known to come from another node, until it is dropped.
 pub struct Place {
     table: Arc<Table>,
     is_client: bool,
 }
 
 impl Place {
-    /// The same place once the connection is known to be a client's. `None`: clients have `most` already.
+    /// Counts the connection as a client's. `None` if clients already have `limit` connections.
     pub fn for_client(mut self, most: u32) -> Option<Self> {
         self.is_client = true;
         let before = self.table.client_places.fetch_add(1, Ordering::Relaxed);
@@ -141,14 +141,14 @@ impl Drop for Place {
     }
 }
 
-/// One connection of an address.
+/// Counts one connection for its address, until it is dropped.
 pub struct Seat {
     table: Arc<Table>,
     places: Places,
 }
 
 impl Seat {
-    /// How many the address has, this one included.
+    /// The number of connections from the address, including this one.
     pub fn count(&self) -> u32 {
         let counts = self.places.map(|place| self.table.connections[place].load(Ordering::Relaxed));
         counts[0].min(counts[1])
@@ -187,7 +187,7 @@ mod tests {
         assert_eq!(first.count(), 1);
         let (one, neighbour) = (enter("[2001:db8::1]:1"), enter("[2001:db8::2]:1"));
         assert_eq!((one.count(), neighbour.count()), (2, 2), "one customer has both");
-        // Ten thousand others do not make it look like many.
+        // Ten thousand other addresses barely raise the count.
         let crowd: Vec<Seat> = (0..10_000u32)
             .map(|number| enter(&format!("172.16.{}.{}:1", number >> 8, number & 255)))
             .collect();

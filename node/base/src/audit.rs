@@ -1,7 +1,8 @@
-//! What the audit log says: who asked for what, from where, and how it ended. Whoever runs the node writes it.
+//! The records of the audit log: who requested what, from where, and with which outcome. The program that runs the node
+//! provides an [`AuditSink`] that writes them.
 //!
-//! A record holds neither tokens nor values. Each is one line of JSON, in which names and keys that clients choose are
-//! texts, so that no key looks like another line.
+//! A record contains no tokens and no values. Each is one line of JSON. Names and keys that clients choose are escaped,
+//! so that they cannot forge another line.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -13,51 +14,52 @@ use serde::Serialize;
 /// One line of the audit log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AuditRecord {
-    /// When it ended.
+    /// When the request ended.
     pub at: WallTime,
     /// `admin`, `token:NAME`, `anyone` (of a node without tokens), `unknown`, or `cluster` for an automatic change.
     pub who: String,
     /// The other end of the connection, if it is known.
     pub address: Option<SocketAddr>,
-    /// `native`, `http`, or `internal` for an automatic change.
+    /// The front end: `native`, `http`, or `internal` for an automatic change.
     pub door: &'static str,
-    /// What was asked for.
+    /// What was requested.
     pub event: AuditEvent,
     /// `OK`, or the name of the error.
     pub outcome: &'static str,
-    /// Why it was refused, for people; empty: it was not.
+    /// The error message if access was denied; otherwise empty.
     pub reason: String,
 }
 
 /// The request that a record is about.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AuditEvent {
-    /// In the words of `kritaclient` and `kritactl`, or the method and path of a request that went no further.
+    /// The command as `kritaclient` or `kritactl` names it, or the method and path of an HTTP request that was rejected
+    /// early.
     pub what: String,
-    /// To whom or what; empty: that is clear.
+    /// The command's target and arguments; may be empty.
     pub details: String,
-    /// What happens to keys, in the order of the request.
+    /// Each operation's name and key, in the order of the request.
     pub keys: Vec<(&'static str, Vec<u8>)>,
     /// Keys that were left out because there were too many.
     pub keys_left_out: usize,
 }
 
 impl AuditEvent {
-    /// Something that concerns no keys.
+    /// An event without keys.
     pub fn new(what: impl Into<String>, details: impl Into<String>) -> Self {
         Self { what: what.into(), details: details.into(), ..Self::default() }
     }
 }
 
 impl AuditRecord {
-    /// About how much memory it takes.
+    /// The approximate size of the record in memory.
     pub fn bytes(&self) -> usize {
         let keys: usize = self.event.keys.iter().map(|(_, key)| key.len() + 40).sum();
         let texts = [&self.who, &self.event.what, &self.event.details, &self.reason];
         size_of::<Self>() + texts.map(String::len).iter().sum::<usize>() + keys
     }
 
-    /// The line, without its end. `time` is [`Self::at`] as people read it.
+    /// The record as JSON, without a line feed. `time` is [`Self::at`], formatted for display.
     pub fn to_json(&self, time: &str) -> String {
         let Self { at: _, who, address, door, event, outcome, reason } = self;
         let mut line = Line::default();
@@ -94,18 +96,18 @@ impl AuditRecord {
     }
 }
 
-/// A JSON object whose fields stand in the order in which they were added.
+/// Builds a JSON object whose fields are in insertion order.
 #[derive(Default)]
 struct Line(String);
 
 impl Line {
     fn add<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) {
-        // Texts and numbers are always valid JSON.
+        // Serializing a string or a number cannot fail.
         let json = serde_json::to_string(value).unwrap_or_default();
         self.add_json(name, &without_line_ends(json));
     }
 
-    /// Bytes as text, or in base64 under a name that says so.
+    /// Adds the bytes as a string if they are UTF-8, and otherwise in base64 as the field `NAME_base64`.
     fn add_bytes(&mut self, name: &str, bytes: &[u8]) {
         use base64::Engine as _;
         match std::str::from_utf8(bytes) {
@@ -128,7 +130,7 @@ impl Line {
     }
 }
 
-/// JSON escapes the line feed, but not what Unicode calls line ends besides, nor what steers a terminal.
+/// Escapes the Unicode line separators and the terminal control characters that JSON leaves unescaped.
 fn without_line_ends(json: String) -> String {
     let is_harmful = |letter: char| matches!(letter, '\u{7f}'..='\u{9f}' | '\u{2028}' | '\u{2029}');
     if !json.contains(is_harmful) {
@@ -141,21 +143,21 @@ fn without_line_ends(json: String) -> String {
     json.chars().map(escaped).collect()
 }
 
-/// Takes records to where they are written. Called by all cores.
+/// Receives audit records and writes them. All cores call it.
 pub trait AuditSink: Send + Sync {
-    /// Takes a record, or drops and counts it. Never waits.
+    /// Queues a record, or drops and counts it. Never blocks.
     fn take(&self, record: AuditRecord);
 
     /// How many records were dropped since the start.
     fn dropped(&self) -> u64;
 }
 
-/// The way to the audit log; the default leads nowhere.
+/// A handle to the audit log. The default discards all records.
 #[derive(Clone, Default)]
 pub struct AuditLog(Option<Arc<dyn AuditSink>>);
 
 impl AuditLog {
-    /// Records go there.
+    /// A log that passes its records to `sink`.
     pub fn new(sink: impl AuditSink + 'static) -> Self {
         Self(Some(Arc::new(sink)))
     }

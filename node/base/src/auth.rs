@@ -1,7 +1,8 @@
-//! Tokens: how a client shows that it may. Opaque, random, shown once, kept as SHA-256 digests.
+//! The tokens with which clients authenticate. A token is opaque and random. It is shown once, and only its SHA-256
+//! digest is stored.
 //!
-//! A token carries 256 random bits, so a plain digest is enough: there is nothing to guess slowly. Every
-//! comparison takes the same time whatever the bytes are. What each token may do stands in `meta::access`.
+//! A token has 256 random bits, so it needs no slow password hash. Digests are compared in constant time. The cluster's
+//! metadata stores each token's permissions.
 
 use std::fmt;
 
@@ -12,10 +13,10 @@ use ring::digest;
 /// What every token begins with, so that people and secret scanners recognise one.
 pub const TOKEN_PREFIX: &str = "krita_";
 
-/// Longest token that is looked at, in bytes.
+/// The longest token that is accepted, in bytes.
 pub const TOKEN_BYTES_MAX: usize = 512;
 
-/// Random bytes in a token.
+/// The number of random bytes in a token.
 pub const TOKEN_RANDOM_BYTES: usize = 32;
 
 /// A token's text. `Debug` does not show it.
@@ -31,18 +32,18 @@ impl Token {
         Self(text)
     }
 
-    /// Whether a text could be a token that was generated here.
+    /// Whether `text` has the prefix and the length of a generated token.
     pub fn has_form(text: &str) -> bool {
         let length = TOKEN_PREFIX.len() + (TOKEN_RANDOM_BYTES * 4).div_ceil(3);
         text.starts_with(TOKEN_PREFIX) && text.len() == length
     }
 
-    /// The text to give to a person, once.
+    /// The secret text, to be shown to the user once.
     pub fn reveal(&self) -> &str {
         &self.0
     }
 
-    /// What may be stored.
+    /// The digest, which is safe to store.
     pub fn digest(&self) -> TokenDigest {
         TokenDigest::of(&self.0)
     }
@@ -54,7 +55,7 @@ impl fmt::Debug for Token {
     }
 }
 
-/// The SHA-256 digest of a token. Equality is constant in time.
+/// The SHA-256 digest of a token. It is compared in constant time.
 #[derive(Clone, Copy)]
 pub struct TokenDigest([u8; 32]);
 
@@ -67,17 +68,17 @@ impl TokenDigest {
         Self(bytes)
     }
 
-    /// A digest that was kept.
+    /// Restores a digest from [`Self::to_bytes`].
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
-    /// The digest, to be kept.
+    /// The bytes of the digest, for storage.
     pub fn to_bytes(self) -> [u8; 32] {
         self.0
     }
 
-    /// Its first bytes, to look it up by.
+    /// The first eight bytes, as a lookup key.
     pub fn first_bytes(&self) -> [u8; 8] {
         let mut first = [0; 8];
         first.copy_from_slice(&self.0[..8]);
@@ -87,7 +88,7 @@ impl TokenDigest {
     /// Reads 64 hexadecimal digits.
     ///
     /// # Errors
-    /// Anything else.
+    /// The text is not 64 hexadecimal digits.
     pub fn from_hex(text: &str) -> Result<Self, InvalidDigest> {
         let mut bytes = [0; 32];
         hex::decode_to_slice(text, &mut bytes).map_err(|_| InvalidDigest)?;

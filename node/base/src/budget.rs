@@ -1,4 +1,4 @@
-//! A bound on the bytes that tasks of one core hold at a time: whoever would exceed it waits, in the order of asking.
+//! Limits the bytes that the tasks of one core hold at a time.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use futures_channel::oneshot;
 
-/// See the module.
+/// A semaphore of bytes. Tasks that would exceed it wait, first in, first out.
 pub struct Budget {
     bytes_max: u64,
     free: Cell<u64>,
@@ -18,7 +18,7 @@ impl Budget {
         Rc::new(Self { bytes_max, free: Cell::new(bytes_max), waiting: RefCell::default() })
     }
 
-    /// Waits until so many bytes are free. Who wants more than there are in all gets all.
+    /// Waits until `bytes` are free, and takes them. A request for more than the whole budget takes the whole budget.
     pub async fn take(self: &Rc<Self>, bytes: u64) -> Share {
         let bytes = bytes.min(self.bytes_max);
         loop {
@@ -27,7 +27,7 @@ impl Budget {
             }
             let (sender, receiver) = oneshot::channel();
             self.waiting.borrow_mut().push_back((bytes, sender));
-            // The budget outlives whoever waits for it, so there is always an answer.
+            // The budget outlives its waiters, so the sender is not dropped before it sends.
             if let Ok(share) = receiver.await {
                 return share;
             }
@@ -50,7 +50,7 @@ impl Budget {
     }
 }
 
-/// So many bytes of a budget, until it is dropped.
+/// Bytes taken from a [`Budget`]. Dropping the share returns them.
 pub struct Share {
     budget: Rc<Budget>,
     bytes: u64,
@@ -68,7 +68,7 @@ impl Drop for Share {
         let budget = self.budget.clone();
         budget.free.set(budget.free.get() + self.bytes);
         while let Some((bytes, sender)) = budget.next() {
-            // If nobody waits any more, the share comes back and is dropped here.
+            // If the waiter is gone, `send` returns the share, which is dropped here.
             drop(sender.send(budget.share(bytes)));
         }
     }

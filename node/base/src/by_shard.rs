@@ -1,15 +1,15 @@
-//! What a core has of some shards, found in one step however many they are: each message, write and flush looks its
-//! replica up several times.
+//! A map from shard numbers to values, with constant-time lookup. Each message, write and flush looks up its replica
+//! several times.
 
-/// In `positions`: nothing is here of the shard.
+/// Marks a shard without a value in `positions`.
 const NONE: u32 = u32::MAX;
 
-/// One `T` for each of some shards.
+/// A map from shard numbers to `T`.
 #[derive(Debug)]
 pub struct ByShard<T> {
-    /// By ascending shard.
+    /// Sorted by shard.
     all: Vec<(u32, T)>,
-    /// By shard: where in `all` it is.
+    /// Each shard's index in `all`, by shard number.
     positions: Vec<u32>,
 }
 
@@ -20,34 +20,34 @@ impl<T> Default for ByShard<T> {
 }
 
 impl<T> ByShard<T> {
-    /// How many there are.
+    /// The number of shards with a value.
     pub fn len(&self) -> usize {
         self.all.len()
     }
 
-    /// That of a shard.
+    /// The shard's value.
     pub fn get(&self, shard: u32) -> Option<&T> {
         let position = *self.positions.get(shard as usize)?;
         self.all.get(position as usize).map(|(_, value)| value)
     }
 
-    /// That of a shard.
+    /// The shard's value, mutably.
     pub fn get_mut(&mut self, shard: u32) -> Option<&mut T> {
         let position = *self.positions.get(shard as usize)?;
         self.all.get_mut(position as usize).map(|(_, value)| value)
     }
 
-    /// All, by ascending shard.
+    /// The values, by ascending shard.
     pub fn values(&self) -> impl Iterator<Item = &T> {
         self.all.iter().map(|(_, value)| value)
     }
 
-    /// All, by ascending shard.
+    /// The values, mutably, by ascending shard.
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
         self.all.iter_mut().map(|(_, value)| value)
     }
 
-    /// Takes one in, and gives back what the shard had. This and [`ByShard::remove`] take as long as there are shards.
+    /// Sets the shard's value, and returns the previous one. This and [`ByShard::remove`] take linear time.
     pub fn insert(&mut self, shard: u32, value: T) -> Option<T> {
         let before = self.remove(shard);
         let position = self.all.partition_point(|(other, _)| *other < shard);
@@ -59,7 +59,7 @@ impl<T> ByShard<T> {
         before
     }
 
-    /// Takes that of a shard out.
+    /// Removes and returns the shard's value.
     pub fn remove(&mut self, shard: u32) -> Option<T> {
         let position = std::mem::replace(self.positions.get_mut(shard as usize)?, NONE);
         if position == NONE {
@@ -70,7 +70,7 @@ impl<T> ByShard<T> {
         Some(removed)
     }
 
-    /// Those from `position` on have moved.
+    /// Updates `positions` for the values from `position` on, which have moved.
     fn note_from(&mut self, position: usize) {
         for (position, (shard, _)) in (0..).zip(&self.all).skip(position) {
             self.positions[*shard as usize] = position;

@@ -1,44 +1,46 @@
-//! The time that is written into the log: close to most nodes' clocks, never going back, and not moved by one wrong
-//! clock.
+//! The source of log time, which leaders write into entries. It stays close to most nodes' clocks, never goes back, and
+//! is not moved by one wrong clock.
 //!
-//! Sessions expire by it, so a jump of an hour would let them all expire at once; and since log time never falls, it
-//! would stand still for an hour after. Hence nobody's wall clock is taken as it is. Nodes tell each other the time
-//! with every burst. Where three or more are heard, the median is the time: one of them may say what it likes. Where
-//! there are fewer, this node's time runs on steadily, and runs a little faster or slower only while all clocks that it
-//! has are ahead of it, or all behind. A node that has just started hears one clock after the other: of the first
-//! two the earlier one counts.
+//! Sessions expire by log time, so a jump of an hour would expire all of them at once. Log time never falls, so it
+//! would also stay ahead for a long time. No single wall clock is therefore trusted. Nodes send their time with every
+//! burst of Raft messages, and each node combines the clocks that it knows, including its own:
+//!
+//! - With three or more clocks, it uses the median, so one of them may be arbitrarily wrong.
+//! - With fewer, it follows its monotonic clock. It runs slightly faster or slower only while all known clocks are
+//!   ahead of it, or all are behind.
+//! - Just after its start, it uses the earlier of its first two clocks.
 
 use std::time::Duration;
 
 use krita_runtime::Instant;
 
-/// So many clocks decide by their median.
+/// With at least this many clocks, the median is used.
 const ENOUGH: usize = 3;
 
-/// For so long after its start a node has nothing but its own clock to go by, and believes another one as well.
+/// For this long after its start, a node does not trust its own clock more than the first peer's.
 const STARTS_WITHIN: Duration = Duration::from_secs(10);
 
 /// How often clocks are compared.
 const SET_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A clock that nobody else can judge moves time by this part of what has passed.
+/// With too few clocks for a median, time is corrected by at most the elapsed time divided by this.
 const FOLLOWS_BY: i64 = 10;
 
-/// A shard whose log time is ahead runs at half speed until the others have caught up.
+/// A shard whose log time is ahead runs at half speed until the clock has caught up.
 const AHEAD_SLOWER: u32 = 2;
 
-/// The time as this core would write it into a log: what was true when it was last set, and what has passed since.
+/// One core's estimate of the cluster's time: the value at the last adjustment, plus the monotonic time since.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     set_ms: u64,
     at: Instant,
-    /// By how many clocks it was set at most.
+    /// The most clocks that any adjustment has used.
     clocks_max: usize,
     began: Instant,
 }
 
 impl Clock {
-    /// Begins with what the wall clock says.
+    /// Starts at the wall clock's time.
     pub fn new(now: Instant, wall_ms: u64) -> Self {
         Self { set_ms: wall_ms, at: now, clocks_max: 1, began: now }
     }
@@ -48,18 +50,18 @@ impl Clock {
         self.set_ms.saturating_add(milliseconds(now.since(self.at)))
     }
 
-    /// Whether the node has started a moment ago.
+    /// Whether the node started less than ten seconds ago.
     pub fn is_starting(self, now: Instant) -> bool {
         now.since(self.began) < STARTS_WITHIN
     }
 
-    /// Whether it is time to set it again.
+    /// Whether the next adjustment is due.
     pub fn is_due(self, now: Instant) -> bool {
         now.since(self.at) >= SET_INTERVAL
     }
 
-    /// Sets it by this node's wall clock, and by how much those of the other nodes that are heard are ahead of that.
-    /// `log_ms`: what the log says, while that matters (see [`Self::is_starting`]).
+    /// Adjusts the clock. `wall_ms` is this node's wall clock, and `ahead_ms` has each reachable peer's offset from it.
+    /// `log_ms` is the log time, which matters only at startup (see [`Self::is_starting`]).
     #[must_use]
     pub fn set(
         self,
@@ -74,7 +76,7 @@ impl Clock {
         );
         let steady = self.tell(now);
         let told_ms = wall_ms.saturating_add_signed(median_ms);
-        // The log has the time of most nodes: a clock that is behind it is the wrong one.
+        // The log reflects the time of most nodes, so a clock that is far behind it is wrong.
         let is_first_look =
             clocks > self.clocks_max && self.is_starting(now) && told_ms.saturating_add(STEP_MS) >= log_ms;
         let set_ms = match clocks >= ENOUGH || is_first_look {
@@ -92,38 +94,39 @@ impl Clock {
     }
 }
 
-/// Log time that runs further ahead of what has passed than by this has made a step.
+/// Log time has jumped if it gains more than this on the monotonic clock.
 pub const STEP_MS: u64 = 10_000;
 
-/// The log time of one shard, as its leader carries it on.
+/// Chooses the log times of one shard's commands, on its leader.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LogTime {
-    /// The highest in the log.
+    /// The highest log time that was proposed or applied.
     last_ms: u64,
-    /// Since when this has been so.
+    /// When `last_ms` last changed.
     since: Instant,
-    /// Since when this replica has led and log time has made no step; `None`: it has never led.
+    /// Since when this replica has led without a jump in log time; `None` if it has never led.
     even_since: Option<Instant>,
-    /// The least by which log time was ahead of this core's since then, in milliseconds.
+    /// The smallest offset of log time from the monotonic clock since then, in milliseconds.
     ahead_min_ms: u64,
 }
 
 impl LogTime {
-    /// The next command's: what the node's clock says, or, where the log is ahead of it, what has passed since.
+    /// The log time for the next command: the node's clock, or, if the log is ahead of that, the last log time plus
+    /// half of the time that has passed since.
     pub fn next(&mut self, now: Instant, applied_ms: u64, clock_ms: u64) -> u64 {
         self.observe(now, applied_ms);
         let passed = milliseconds(now.since(self.since) / AHEAD_SLOWER);
         clock_ms.max(self.last_ms.saturating_add(passed))
     }
 
-    /// Records the applied log time, from which time runs on if it is ahead of the clock.
+    /// Records the applied log time. If it is ahead of the clock, later log times continue from it.
     pub fn observe(&mut self, now: Instant, applied_ms: u64) {
         if applied_ms > self.last_ms {
             (self.last_ms, self.since) = (applied_ms, now);
         }
     }
 
-    /// That time is in the log.
+    /// Records that a command with this log time was proposed.
     pub fn proposed(&mut self, now: Instant, log_time_ms: u64) {
         if log_time_ms > self.last_ms {
             (self.last_ms, self.since) = (log_time_ms, now);
@@ -137,20 +140,20 @@ impl LogTime {
         self.ahead_min_ms = self.ahead_min_ms.min(ahead_ms);
     }
 
-    /// This replica leads from here on: whatever comes into the log has its time.
+    /// Records that this replica has become the leader, and so chooses all later log times.
     pub fn leads(&mut self, now: Instant) {
         (self.even_since, self.ahead_min_ms) = (Some(now), u64::MAX);
     }
 
-    /// Whether whatever has come into the log since then has this replica's time, which ran ahead of what has passed
-    /// by [`STEP_MS`] at most.
+    /// Whether this replica has chosen all log times since `then`, and they have gained at most [`STEP_MS`] on the
+    /// monotonic clock.
     pub fn is_even_since(&self, then: Instant) -> bool {
         self.even_since.is_some_and(|since| since <= then)
     }
 }
 
-/// By how much the median of all clocks is ahead of this node's, and how many clocks that is of. Of an even number the
-/// earlier one counts: time that was not told yet is told later.
+/// The offset of the median clock from this node's, and the number of clocks, including this node's. With an even
+/// number, the earlier median is used: log time can catch up later, but it cannot go back.
 pub fn median_ahead_ms(ahead_ms: impl IntoIterator<Item = i64>) -> (i64, usize) {
     let mut clocks: Vec<i64> = ahead_ms.into_iter().chain([0]).collect();
     clocks.sort_unstable();
@@ -179,7 +182,7 @@ mod tests {
             let told = clock.tell(at(2_000));
             assert!(told.abs_diff(1_002_000) <= 5, "{told} beside {others:?}");
         }
-        // This node's own is the wrong one, from its start.
+        // This node's own clock is wrong from the start.
         let clock = Clock::new(at(0), 9_000_000).set(at(1_000), 9_001_000, 0, [-8_000_000, -8_000_002]);
         assert_eq!(clock.tell(at(1_000)), 1_001_000);
     }
@@ -194,7 +197,7 @@ mod tests {
         let clock =
             clock.set(at(3_000), hour + 3_000, 0, []).set(at(4_000), hour + 4_000, 0, [-HOUR, -HOUR + 5]);
         assert_eq!(clock.tell(at(4_000)), 4_005);
-        // The log says that the other clock is late.
+        // The log time shows that the other clock is behind.
         let clock = Clock::new(at(0), hour).set(at(1_000), hour + 1_000, hour, [-HOUR]);
         assert_eq!(clock.tell(at(1_000)), hour + 1_000);
     }

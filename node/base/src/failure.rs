@@ -1,17 +1,17 @@
-//! The failure of a request: a code for callers and a text for people. It leaves the node as an `Error` frame.
+//! The failure of a request: a code for programs and a message for users. It leaves the node as an `Error` frame.
 
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 
-/// A request's bad end. Converted to [`v1::Error`] where it leaves the node.
+/// Why a request failed. It is converted to [`v1::Error`] when it leaves the node.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    /// What the caller does next follows from this alone.
+    /// Determines what the caller does next.
     pub code: ErrorCode,
-    /// What happened, for people.
+    /// A description for users.
     pub message: String,
-    /// Come back after this long, in milliseconds; 0 = no advice.
+    /// How long the caller should wait before a retry, in milliseconds; 0 = no advice.
     pub retry_after_ms: u32,
     /// `ConditionFailed`: the key's version now.
     pub current_version: u64,
@@ -19,7 +19,7 @@ pub struct Failure {
     pub operation: u32,
     /// The leader, where it is known.
     pub hint: Option<v1::ServedBy>,
-    /// The shard's log time in milliseconds since 1970, for a client whose session was refused; 0 = not told.
+    /// The shard's log time in milliseconds since 1970, for a client whose session was rejected; 0 = unknown.
     pub log_time_ms: u64,
     /// The request failed while it waited for a lock on the key or range of `operation`.
     pub contended: bool,
@@ -28,7 +28,7 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// A failure with a code and a message alone.
+    /// A failure with only a code and a message.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self {
             code,
@@ -53,7 +53,7 @@ impl Failure {
         Self { retry_after_ms: 50, ..Self::new(ErrorCode::Unavailable, message) }
     }
 
-    /// Too much to do; nothing was applied.
+    /// The node is overloaded; nothing was applied.
     pub fn overloaded(message: impl Into<String>) -> Self {
         Self { retry_after_ms: 10, ..Self::new(ErrorCode::Overloaded, message) }
     }
@@ -63,7 +63,7 @@ impl Failure {
         Self::new(ErrorCode::UnknownOutcome, message)
     }
 
-    /// This node does not serve yet, or no longer.
+    /// This node is not serving yet, or has stopped serving.
     pub fn not_ready(message: impl Into<String>) -> Self {
         Self { retry_after_ms: 100, ..Self::new(ErrorCode::NotReady, message) }
     }
@@ -94,7 +94,7 @@ impl Failure {
         Self::new(ErrorCode::DeadlineExceeded, "deadline exceeded; nothing was applied")
     }
 
-    /// Nothing was applied, and an election may be all that is in the way.
+    /// Whether nothing was applied, and a retry may succeed once a leader is elected or the node is ready.
     pub fn is_passing(&self) -> bool {
         match self.code {
             ErrorCode::NotLeader | ErrorCode::Unavailable | ErrorCode::NotReady => true,
@@ -124,13 +124,13 @@ impl Failure {
         self.code == ErrorCode::NotLeader && self.hint.is_none()
     }
 
-    /// Adds where the leader is.
+    /// Sets the hint that names the leader.
     #[must_use]
     pub fn with_hint(self, hint: Option<v1::ServedBy>) -> Self {
         Self { hint, ..self }
     }
 
-    /// What an Error frame says, from this node or from another.
+    /// Converts the body of an `Error` frame, from this node or another.
     pub fn from_wire(error: v1::Error) -> Self {
         Self {
             code: ErrorCode::from_number(error.code),
@@ -162,7 +162,7 @@ impl Failure {
     }
 }
 
-/// Why a node cannot start or go on. The process must exit with a failure.
+/// Why a node cannot start or continue. The process must exit with an error.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct NodeFailure(pub String);

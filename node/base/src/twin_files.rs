@@ -1,10 +1,10 @@
-//! Small files that no peer could give back stand twice in the data directory, as `NAME` and as `NAME.copy`: one of
-//! them may be damaged, unreadable or gone.
+//! Stores small files that no peer could restore twice in the data directory, as `NAME` and `NAME.copy`, so that one of
+//! them may be corrupt, unreadable or missing.
 //!
-//! The file is replaced first, then its copy; only then has it been replaced. A crash between the two leaves the new
-//! content and the old, each whole: the file counts, and its copy is renewed before anything relies on what was read.
-//! Should the disk then damage the file before that, the old content comes back, which is as good: whoever wrote the
-//! new one was never told that it is durable.
+//! A write replaces the file first and then its copy, and returns after both. A crash between the two leaves the new
+//! content and the old, each intact. The file takes precedence, and its copy is repaired before the node relies on the
+//! content. If the file becomes corrupt before that repair, the old content returns. That is safe, because the write of
+//! the new content was never acknowledged.
 
 use std::ffi::OsString;
 use std::io;
@@ -12,20 +12,20 @@ use std::path::{Path, PathBuf};
 
 use krita_runtime::Disk;
 
-/// What the name of a copy ends with.
+/// The suffix of a copy's name.
 const COPY_SUFFIX: &str = ".copy";
 
-/// What stands in a file or in its copy.
+/// The content of a file, or of its copy if the file is unusable.
 #[derive(Debug)]
 pub struct Twins<T> {
     pub value: T,
     content: Vec<u8>,
-    /// The one of the two that does not hold the same.
+    /// The file or copy that does not have this content, if any.
     worn: Option<PathBuf>,
 }
 
 impl<T> Twins<T> {
-    /// The value, once both hold it again, durably.
+    /// Durably rewrites the file or its copy if they differ, and returns the value.
     ///
     /// # Errors
     /// The disk failed, or is full.
@@ -47,7 +47,7 @@ fn copy_of(path: &Path) -> PathBuf {
     name.into()
 }
 
-/// The name of the file that this one is, or is the copy of.
+/// The file name without the suffix of a copy.
 pub fn original_name(name: &str) -> &str {
     name.strip_suffix(COPY_SUFFIX).unwrap_or(name)
 }
@@ -55,17 +55,17 @@ pub fn original_name(name: &str) -> &str {
 /// Replaces a file and its copy; durable on return.
 ///
 /// # Errors
-/// The disk failed: the old or the new content is there, whole.
+/// The disk failed. The old or the new content is still intact.
 pub async fn replace<R: Disk>(runtime: &R, path: &Path, content: &[u8]) -> io::Result<()> {
     runtime.replace_small_file(path, content).await?;
     runtime.replace_small_file(&copy_of(path), content).await
 }
 
-/// Reads a file, or its copy if the file does not decode; `None` if neither is there. Changes nothing: what relies on
-/// the value calls [`Twins::mend`] first. `decode` is told which of the two it sees.
+/// Reads a file, or its copy if the file does not decode; `None` if neither exists. Changes nothing: the caller must
+/// call [`Twins::repair`] before it relies on the value. `decode` receives the path of the file that it decodes.
 ///
 /// # Errors
-/// What `decode` says of the file, or of its copy if there is no file: neither is whole.
+/// Neither is intact. The error is that of `decode` for the file, or for its copy if the file is missing.
 pub async fn read<R: Disk, T, E>(
     runtime: &R,
     path: &Path,

@@ -1,8 +1,8 @@
 //! Raft messages on the wire: `krita_raft::Message` to and from the bytes of `krita.v1.RaftMessage`, and many of them
 //! as a `krita.v1.RaftBurst`.
 //!
-//! Written by hand, since a put makes four of them: it takes a third fewer instructions than prost's types, against
-//! which the tests hold it. Nearly every body is a few numbers, in fields from 1 on; see [`numbers_of`].
+//! The codec is written by hand, because each put causes four messages. It takes a third fewer instructions than
+//! prost's types, and the tests compare the two. Most bodies are a few numbers in fields from 1 on; see [`numbers_of`].
 
 use bytes::{Bytes, BytesMut};
 use krita_proto::v1;
@@ -42,17 +42,17 @@ pub struct GroupMessage {
     pub message: Message<Payload>,
 }
 
-/// Payloads below this many bytes are copied out of the frame that they came in.
+/// Payloads below this size are copied out of their frame.
 const UNPINNED_BYTES: usize = 16 * 1024;
 
-/// The messages of a `RaftBurst`.
+/// The field of a `RaftBurst` that has the messages.
 const MESSAGES: u32 = 1;
 
-// Room is made for no more messages than there can well be in a burst that is read.
+// These two estimate and bound the capacity to reserve for the messages of a received burst.
 const MESSAGE_BYTES: usize = 32;
 const MESSAGES_EXPECTED_MAX: usize = 64;
 
-// The fields of a `RaftMessage`: the body in one from PRE_VOTE to WAKE.
+// The fields of a `RaftMessage`. The body is one of PRE_VOTE to WAKE.
 const SHARD: u32 = 1;
 const FROM: u32 = 2;
 const TO: u32 = 3;
@@ -74,13 +74,13 @@ const DOUBTS: u32 = 18;
 const SUSPECT: u32 = 19;
 const HEAL: u32 = 20;
 
-/// The entries of a `RaftAppend`, among its numbers.
+/// The field of a `RaftAppend` that has the entries. Its other fields are numbers.
 const ENTRIES: u32 = 4;
 
-/// The payload of a `RaftEntry`, behind its two numbers.
+/// The field of a `RaftEntry` that has the payload. It follows two numbers.
 const PAYLOAD: u32 = 3;
 
-/// Which field a body stands in, and the numbers in its own fields, from 1 on.
+/// The field of a `RaftMessage` that holds this body, and the values of the body's own fields 1 to 6.
 fn numbers_of(body: &Body<Payload>) -> (u32, [u64; 6]) {
     match *body {
         Body::PreVote { last_index, last_term } => (PRE_VOTE, [last_index.0, last_term.0, 0, 0, 0, 0]),
@@ -108,7 +108,7 @@ fn numbers_of(body: &Body<Payload>) -> (u32, [u64; 6]) {
     }
 }
 
-/// The body behind its field and its numbers, but for an append. `None`: of a newer version.
+/// The inverse of [`numbers_of`], except for appends. `None`: the body is from a newer version.
 fn body_of(field: u32, numbers: [u64; 6]) -> Option<Body<Payload>> {
     let [first, second, third, fourth, fifth, sixth] = numbers;
     let (last_index, last_term) = (Index(first), Term(second));
@@ -142,7 +142,7 @@ fn entries_of(body: &Body<Payload>) -> &[Entry<Payload>] {
     if let Body::Append { entries, .. } = body { entries } else { &[] }
 }
 
-/// The numbers of a `RaftEntry`.
+/// The values of fields 1 and 2 of a `RaftEntry`.
 fn entry_numbers(entry: &Entry<Payload>) -> [u64; 2] {
     [entry.term.0, kind_number(entry.kind).into()]
 }
@@ -170,7 +170,7 @@ fn heal_length(heal: Heal) -> usize {
 }
 
 impl GroupMessage {
-    /// Bytes of the `RaftMessage`, of which the body takes `body_bytes`.
+    /// The encoded length of the `RaftMessage`, given that of its body.
     fn length(&self, body_bytes: usize) -> usize {
         let Message { from, to, term, body, marks } = &self.message;
         numbers_length(&[self.shard.into(), from.0, to.0, term.0])
@@ -181,7 +181,7 @@ impl GroupMessage {
             + marks.heal.map_or(0, |heal| bytes_length(HEAL, heal_length(heal)))
     }
 
-    /// Appends the `RaftMessage`, its fields in their order.
+    /// Appends the `RaftMessage`, in field order.
     fn put(&self, out: &mut BytesMut, body_bytes: usize) {
         let Message { from, to, term, body, marks } = &self.message;
         let (field, numbers) = numbers_of(body);
@@ -218,8 +218,8 @@ impl GroupMessage {
         out.extend_from_slice(short.take());
     }
 
-    /// The message behind a `RaftMessage`, which is a part of `frame`. `None` if it is of a kind or shape that this
-    /// version does not know (a message may always be lost).
+    /// Decodes a `RaftMessage` that is part of `frame`. `None` if this version does not know its kind or shape.
+    /// Dropping it is safe, because Raft tolerates lost messages.
     fn read(frame: &Bytes, bytes: &[u8]) -> Result<Option<Self>, Malformed> {
         let (mut head, mut found, mut marks) = ([0; 4], None, Marks::default());
         let mut fields = Fields(bytes);
@@ -238,7 +238,7 @@ impl GroupMessage {
                     marks.heal = Some(Heal { nonce, through: Index(through) });
                 }
                 (SHARD..=HEAL, _) => return Err(Malformed),
-                // Of a newer version.
+                // A field from a newer version.
                 (_, _) => {}
             }
         }
@@ -248,7 +248,7 @@ impl GroupMessage {
             Some((field, body)) => body_of(field, numbers(body)?),
         };
         let [shard, from, to, term] = head;
-        // As protobuf narrows a number.
+        // Protobuf truncates a varint to the field's width.
         let shard = shard as u32;
         let message =
             |body| Message { from: ReplicaId(from), to: ReplicaId(to), term: Term(term), body, marks };
@@ -275,7 +275,7 @@ fn read_append(frame: &Bytes, append: &[u8]) -> Result<Option<Body<Payload>>, Ma
     if previous_index.checked_add(entries.len() as u64 + 1).is_none() {
         return Ok(None);
     }
-    // The entries first: behind the last of them no further number is asked for.
+    // `entries` comes first in the zip, so that the range is not advanced past the last entry, where it could overflow.
     for (entry, index) in entries.iter_mut().zip(previous_index + 1..) {
         entry.index = Index(index);
     }
@@ -288,7 +288,7 @@ fn read_append(frame: &Bytes, append: &[u8]) -> Result<Option<Body<Payload>>, Ma
     }))
 }
 
-/// A `RaftEntry`, which does not say its index. `None`: its kind is of a newer version.
+/// Decodes a `RaftEntry`, which does not include its index. `None`: its kind is from a newer version.
 fn read_entry(frame: &Bytes, entry: &[u8]) -> Result<Option<Entry<Payload>>, Malformed> {
     let (mut term, mut kind, mut payload) = (Term(0), 0, Payload::default());
     let mut fields = Fields(entry);
@@ -304,7 +304,7 @@ fn read_entry(frame: &Bytes, entry: &[u8]) -> Result<Option<Entry<Payload>>, Mal
     Ok(kind_of(kind).map(|kind| Entry { term, index: Index(0), kind, payload }))
 }
 
-/// A small payload is copied out of its frame: it may stay in memory for long, and would keep the whole frame with it.
+/// Copies a small payload out of its frame. It may stay in memory for a long time, and would pin the whole frame.
 fn unpinned(frame: &Bytes, payload: &[u8]) -> Bytes {
     match payload.len() < UNPINNED_BYTES {
         true => Bytes::copy_from_slice(payload),
@@ -321,7 +321,7 @@ pub fn kind_number(kind: EntryKind) -> u8 {
     }
 }
 
-/// The kind behind a number.
+/// The inverse of [`kind_number`]; `None` for an unknown number.
 pub fn kind_of(number: u32) -> Option<EntryKind> {
     match number {
         0 => Some(EntryKind::Command),
@@ -331,10 +331,10 @@ pub fn kind_of(number: u32) -> Option<EntryKind> {
     }
 }
 
-/// A message that waits for its burst.
+/// A message that is queued for the next burst.
 pub struct Queued {
     message: GroupMessage,
-    /// Bytes of the `RaftMessage`, and of its body.
+    /// The encoded lengths of the `RaftMessage` and of its body.
     bytes: usize,
     body_bytes: usize,
 }
@@ -345,12 +345,12 @@ impl Queued {
         Self { bytes: message.length(body_bytes), body_bytes, message }
     }
 
-    /// Bytes that it takes in a burst.
+    /// Its encoded length in a burst.
     pub fn length(&self) -> usize {
         bytes_length(MESSAGES, self.bytes)
     }
 
-    /// Whether it has entries, or says which it would follow: those stay in their order.
+    /// Whether it is an append, with or without entries. Appends must stay in order.
     pub fn is_append(&self) -> bool {
         matches!(self.message.message.body, Body::Append { .. })
     }
@@ -363,7 +363,7 @@ impl Queued {
     }
 }
 
-/// Bytes of a burst: `facts` is a `RaftBurst` without messages.
+/// The encoded length of a burst. `header` is a `RaftBurst` without messages.
 pub fn burst_length(facts: &v1::RaftBurst, messages: &[Queued]) -> usize {
     facts.encoded_len() + messages.iter().map(Queued::length).sum::<usize>()
 }
@@ -374,12 +374,12 @@ pub fn put_burst(out: &mut BytesMut, facts: &v1::RaftBurst, messages: &[Queued])
     messages.iter().for_each(|message| message.put(out));
 }
 
-/// A burst behind a frame's body: what it says beside its messages, which are left out there, and these.
+/// Decodes a frame's body into the burst without its messages, and the messages.
 pub fn read_burst(frame: &Bytes) -> Result<(v1::RaftBurst, Vec<GroupMessage>), Malformed> {
     let mut facts = v1::RaftBurst::default();
     let mut messages = Vec::with_capacity((frame.len() / MESSAGE_BYTES).min(MESSAGES_EXPECTED_MAX));
     let mut fields = Fields(frame);
-    // What stands between two messages goes to prost in one piece.
+    // Prost decodes each run of other fields between two messages in one call.
     let mut between = fields.0;
     loop {
         let before = fields.0;

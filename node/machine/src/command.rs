@@ -2,18 +2,20 @@
 //!
 //! The leader of a shard turns a client's write into a [`WriteCommand`], with every `if_value` already resolved
 //! to an `if_version`, and proposes its encoding. Every replica decodes the same bytes and applies them with
-//! [`crate::Machine`]. "The log is the store": a value is never copied out of the entry that carried
-//! it, so a decoded put says where in the payload its value lies.
+//! [`crate::Machine`]. A value is never copied out of the entry that carried it, so a decoded put has the value's
+//! offset in the payload.
 //!
 //! All integers are little-endian.
 //!
 //! ```text
 //! offset  size  field
-//!      0     1  format version: 1, or 2 since feature version 3: in a full table idle sessions make room; or 3 since
-//!               feature version 7: beside its outcome its digest is remembered; or 4 since feature version 8, of
-//!               steps alone; or 5 since feature version 10: like 3 for writes and 4 for steps, and it starts the
-//!               shard's version clock; or 6 since feature version 15: like 5, with a scope; or 7,
-//!               also since 15: like 6, with a receipt
+//!      0     1  format version: 1, or one of these (the feature version that enables it is in parentheses):
+//!                 2 (3): a full session table evicts idle sessions
+//!                 3 (7): the session also stores the write's digest
+//!                 4 (8): only for steps, which then carry the request's digest
+//!                 5 (10): like 3 for writes and 4 for steps, and it starts the shard's version clock
+//!                 6 (15): like 5, with a scope
+//!                 7 (15): like 6, with a receipt
 //!      1     1  kind: 1 = write; 2 = step of a transaction, since feature version 5; others are reserved
 //!      2     8  log time of the leader, milliseconds since 1970
 //!     10     8  request id: session; 0 = the write is not deduplicated
@@ -21,17 +23,17 @@
 //!     26     8  request id: lowest unacknowledged sequence
 //!     34     8  request id: register until, log time in milliseconds
 //!     42     2  number of operations, 1 to 10,000; a step may have none
-//!     44     -  operations, one behind the other
-//!      -     -  of a step: what it is (see `step`); from format 4 on then 4 bytes, the digest of the whole request
+//!     44     -  the operations
+//!      -     -  for a step: the step (see `step`); from format 4 on, then the digest of the whole request (4 bytes)
 //!      -    16  from format 6 on: the scope, as its first and last position
 //!      -    32  in format 7: the receipt (see `receipt`)
 //!
 //! operation:
-//!      0     1  kind: 1 = put, 2 = delete, 3 = check: nothing but the condition (in steps alone);
+//!      0     1  kind: 1 = put, 2 = delete, 3 = check, which has only a condition (only in steps);
 //!               since feature version 11: 4 = add; since feature version 12: 5 = put with an expiry, 6 = touch,
 //!               7 = renew, 8 = add with a TTL
 //!      1     1  condition: 0 = none, 1 = the key has the version; since feature version 16: 2 = it has not
-//!      2     8  the version (0 = the key is absent); without a condition zero
+//!      2     8  the version (0 = the key is absent); 0 if there is no condition
 //!     10     2  key length, 1 to 4,096
 //!     12     -  key
 //!  then, for a put, with or without an expiry:
@@ -47,9 +49,9 @@
 //!      1     8  its milliseconds; 0 for none and keep
 //! ```
 //!
-//! A command holds no key twice, so the order of its operations has no meaning. An unknown format version, kind
-//! or condition in a committed entry comes from a newer version of Krita: the replica must stop rather than
-//! diverge (see [`CommandError::from_newer_version`]).
+//! The keys of a command are distinct, so the order of its operations does not matter. An unknown format version, kind
+//! or condition in a committed entry comes from a newer version of Krita: the replica must stop rather than diverge
+//! (see [`CommandError::from_newer_version`]).
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_proto::feature::Feature;
@@ -82,25 +84,25 @@ use transfer::{RANGE_BYTES, put_range, take_range};
 /// The format of every command until the cluster is at [`Feature::SessionEviction`].
 pub const FORMAT_VERSION: u8 = 1;
 
-/// The format from then on: the same bytes, but where the shard's table of sessions is full, idle ones make room.
+/// Has the same bytes as format 1, but the shard evicts idle sessions if its session table is full.
 const FORMAT_MAKES_ROOM: u8 = 2;
 
-/// The same bytes again, but a [`digest`] of the write is remembered with its outcome.
+/// Also has the same bytes, but the session stores a [`digest`] of the write with its outcome.
 const FORMAT_HAS_DIGEST: u8 = 3;
 
-/// Steps of transactions alone: behind the step stand four bytes, a [`digest`] of the client's whole request.
+/// Only for steps: a four-byte [`digest`] of the client's whole request follows the step.
 const FORMAT_STEP_HAS_DIGEST: u8 = 4;
 
 /// The bytes of the two previous formats, but the command's version comes from the shard's clock.
 const FORMAT_CLOCKED: u8 = 5;
 
-/// The same, followed by a scope.
+/// Like [`FORMAT_CLOCKED`], followed by a scope.
 const FORMAT_SCOPED: u8 = 6;
 
-/// The same, followed by a receipt.
+/// Like [`FORMAT_SCOPED`], followed by a receipt.
 const FORMAT_RECEIPT: u8 = 7;
 
-/// Most operations in one command.
+/// The most operations in one command.
 pub const OPERATIONS_MAX: usize = BATCH_OPERATIONS_MAX;
 
 const KIND_WRITE: u8 = 1;
@@ -150,13 +152,13 @@ pub struct RequestId {
     pub session: u64,
     /// Strictly increasing per session, from 1.
     pub sequence: u64,
-    /// All sequences below this one have been answered; their results are forgotten.
+    /// The client has received the responses for all lower sequences, so the shard can drop their results.
     pub lowest_unacknowledged: u64,
     /// An unknown session is registered only up to this log time, in milliseconds; 0 = never.
     pub register_until_ms: u64,
 }
 
-/// Why bytes are no command, or operations cannot become one.
+/// Why a command cannot be decoded or built.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CommandError {
     /// A newer version of Krita wrote this.
@@ -168,17 +170,17 @@ pub enum CommandError {
     /// A newer version of Krita wrote this.
     #[error("operation {operation} has kind {kind}, which is unknown to this version")]
     UnknownOperation {
-        /// Which operation, from 0.
+        /// The index of the operation.
         operation: usize,
-        /// The number found.
+        /// The unknown kind.
         kind: u8,
     },
     /// A newer version of Krita wrote this.
     #[error("operation {operation} has condition {condition}, which is unknown to this version")]
     UnknownCondition {
-        /// Which operation, from 0.
+        /// The index of the operation.
         operation: usize,
-        /// The number found.
+        /// The unknown kind of condition.
         condition: u8,
     },
     /// A newer version of Krita wrote this.
@@ -223,13 +225,13 @@ pub enum CommandError {
     /// A field that must be zero is not.
     #[error("operation {0} has a version without a condition")]
     StrayVersion(usize),
-    /// No operation, or too many.
+    /// The command has no operations, or too many.
     #[error("a command must have 1 to {OPERATIONS_MAX} operations, not {0}")]
     OperationCount(usize),
     /// An empty or an oversize key.
     #[error("operation {operation} has a key of {length} bytes; a key must be 1 to {KEY_BYTES_MAX} bytes")]
     KeyLength {
-        /// Which operation, from 0.
+        /// The index of the operation.
         operation: usize,
         /// The key's length in bytes.
         length: usize,
@@ -239,7 +241,7 @@ pub enum CommandError {
         "operation {operation} has a value of {length} bytes; a value must be at most {VALUE_BYTES_MAX} bytes"
     )]
     ValueLength {
-        /// Which operation, from 0.
+        /// The index of the operation.
         operation: usize,
         /// The value's length in bytes.
         length: usize,
@@ -247,23 +249,23 @@ pub enum CommandError {
     /// The whole command is too large for one entry.
     #[error("the write is {0} bytes; a write must be at most {ENTRY_BYTES_MAX} bytes")]
     EntryLength(usize),
-    /// The same key twice.
+    /// Two operations have the same key.
     #[error("operation {operation} has the same key as an earlier operation in this write")]
     KeyTwice {
-        /// The later of the two operations, from 0.
+        /// The index of the later operation.
         operation: usize,
     },
-    /// A value is not what entered the cluster.
+    /// A value no longer matches the checksum that was computed when it entered the cluster.
     #[error("operation {operation} has a value that does not match its checksum")]
     Checksum {
-        /// Which operation, from 0.
+        /// The index of the operation.
         operation: usize,
     },
 }
 
 impl CommandError {
-    /// Whether the bytes seem to come from a newer version of Krita rather than from damage. In a committed
-    /// entry either stops the replica; the text for people differs.
+    /// Whether the bytes seem to come from a newer version of Krita rather than from corruption. In a committed entry,
+    /// both stop the replica; only the error message differs.
     pub fn from_newer_version(&self) -> bool {
         match self {
             Self::UnknownFormat(_)
@@ -294,27 +296,27 @@ impl CommandError {
     }
 }
 
-/// One write as the log carries it: valid within all limits, with no key twice.
+/// One write as the log carries it. It is within all limits, and its keys are distinct.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WriteCommand {
-    /// From [`FORMAT_VERSION`] to [`FORMAT_RECEIPT`]. The last two say whether there are a scope and a receipt.
+    /// From [`FORMAT_VERSION`] to [`FORMAT_RECEIPT`]. It determines whether `scope` and `receipt` are set.
     format: u8,
     log_time_ms: u64,
     request: RequestId,
     operations: Vec<Operation>,
-    /// Boxed, since nearly every command is a mere write.
+    /// Boxed, because most commands are plain writes.
     step: Option<Box<Step>>,
-    /// Of a step: the digest of the client's whole request; 0 = not told.
+    /// For a step, the digest of the client's whole request; 0 = unknown.
     request_digest: u32,
     scope: Option<HashRange>,
     receipt: Option<Box<Receipt>>,
 }
 
 impl WriteCommand {
-    /// Builds a command and computes where each value will lie in its encoding.
+    /// Builds a command and computes the offset of each value in its encoding.
     ///
     /// # Errors
-    /// A limit that the operations break; nothing that a retry could mend.
+    /// The operations exceed a limit or repeat a key. A retry cannot succeed.
     pub fn new(
         log_time_ms: u64,
         request: RequestId,
@@ -337,7 +339,7 @@ impl WriteCommand {
         Ok(Self { format: FORMAT_MAKES_ROOM, ..command })
     }
 
-    /// The same step, which tells the digest of the client's whole request.
+    /// Adds the digest of the client's whole request to a step.
     #[must_use]
     pub fn with_request_digest(self, request_digest: u32) -> Self {
         assert!(self.step.is_some(), "a write's digest is made of itself");
@@ -355,13 +357,14 @@ impl WriteCommand {
         self.scope
     }
 
-    /// The position whose slice has the command's session: the first of its scope, or else that of its first key.
+    /// The ring position that selects the session's slice: the start of the scope, or else the position of the first
+    /// key.
     pub fn anchor(&self) -> Option<u64> {
         self.scope.map(HashRange::first).or_else(|| Some(ring_position(&self.operations.first()?.key)))
     }
 
-    /// The command, if one entry holds it with all that was added since it was built. Whoever proposes a step asks; an
-    /// entry that is there is decoded whatever its length.
+    /// Checks that the command still fits in one log entry with the fields that were added after it was built. The
+    /// leader calls this before it proposes a step. Decoding does not, so a committed entry cannot fail this check.
     ///
     /// # Errors
     /// [`CommandError::EntryLength`].
@@ -399,7 +402,7 @@ impl WriteCommand {
         })
     }
 
-    /// The same command for a cluster at this feature version.
+    /// Selects the newest format that this feature version allows.
     #[must_use]
     pub fn at_feature(self, version: u32) -> Self {
         let format = match version {
@@ -422,7 +425,7 @@ impl WriteCommand {
         self.step.is_some() && self.format >= FORMAT_STEP_HAS_DIGEST
     }
 
-    /// Whether idle sessions make room for this command's, where the table is full.
+    /// Whether the command may evict idle sessions from a full session table.
     pub fn makes_room(&self) -> bool {
         self.format >= FORMAT_MAKES_ROOM
     }
@@ -432,7 +435,7 @@ impl WriteCommand {
         self.log_time_ms
     }
 
-    /// Who asks, and for the how-manieth time.
+    /// The client's session and the sequence number of this write.
     pub fn request(&self) -> RequestId {
         self.request
     }
@@ -442,7 +445,7 @@ impl WriteCommand {
         &self.operations
     }
 
-    /// What it does for a transaction; `None`: it is a write.
+    /// The command's step; `None` for a plain write.
     pub fn step(&self) -> Option<&Step> {
         self.step.as_deref()
     }
@@ -452,7 +455,7 @@ impl WriteCommand {
         if let Some(Step::Expire(sweep)) = self.step() { &sweep.keys } else { &[] }
     }
 
-    /// Bytes that [`WriteCommand::encode`] makes.
+    /// The length of the result of [`WriteCommand::encode`].
     pub fn encoded_bytes(&self) -> usize {
         HEADER_BYTES
             + self.operations.iter().map(Operation::encoded_bytes).sum::<usize>()
@@ -462,7 +465,7 @@ impl WriteCommand {
             + self.receipt.as_ref().map_or(0, |_| RECEIPT_BYTES)
     }
 
-    /// The command's bytes, in one allocation of exactly their length.
+    /// Encodes the command into one allocation of the exact size.
     pub fn encode(&self) -> Bytes {
         let length = self.encoded_bytes();
         let mut out = BytesMut::with_capacity(length);
@@ -495,7 +498,7 @@ impl WriteCommand {
     /// the values' checksums: see [`WriteCommand::verify_values`].
     ///
     /// # Errors
-    /// Bytes that this version cannot apply; in a committed entry each of them stops the replica.
+    /// The bytes are corrupt or come from a newer version. In a committed entry, any error stops the replica.
     pub fn decode(payload: &Bytes) -> Result<Self, CommandError> {
         let mut reader = Reader::new(payload);
         let format = reader.u8("format version")?;
@@ -516,7 +519,7 @@ impl WriteCommand {
             register_until_ms: reader.u64("registration limit")?,
         };
         let count = usize::from(reader.u16("number of operations")?);
-        // An operation takes at least its header: a made-up count reserves no more than the bytes allow.
+        // Bound the allocation by the payload's size, because the count may be corrupt.
         let capacity = count.min(payload.len() / OPERATION_HEADER_BYTES);
         let mut operations = Vec::with_capacity(capacity);
         for operation in 0..count {
@@ -539,8 +542,8 @@ impl WriteCommand {
         Ok(Self { format, log_time_ms, request, operations, step, request_digest, scope, receipt })
     }
 
-    /// Checks every value against the checksum that was made where it entered the cluster. A replica calls this
-    /// on what a peer sent before it writes it.
+    /// Checks every value against the checksum that was computed when it entered the cluster. A replica calls this on a
+    /// peer's entries before it writes them.
     ///
     /// # Errors
     /// [`CommandError::Checksum`] for the first value that differs.
@@ -591,7 +594,7 @@ fn check_limits(operations: &[Operation], step: Option<&Step>) -> Result<(), Com
     check_distinct(operations)
 }
 
-/// Sorts positions rather than operations: the order that the client gave is the order of the answers.
+/// Sorts indexes rather than the operations, because the results must be in the client's order.
 fn check_distinct(operations: &[Operation]) -> Result<(), CommandError> {
     if operations.len() <= 1 {
         return Ok(());

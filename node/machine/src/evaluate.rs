@@ -21,7 +21,7 @@ pub(super) struct Evaluation<'a> {
     pub(super) version: u64,
     /// The shard's log time.
     pub(super) now_ms: u64,
-    /// The log time at which expiry is judged. For keys that the transaction has locked, it is the time of the lock.
+    /// The log time at which expiry is checked. For keys that the transaction has locked, it is the time of the lock.
     pub(super) judged_ms: u64,
     pub(super) transactions: &'a Transactions,
 }

@@ -1,11 +1,10 @@
-//! The replicated state machine of one shard: what committed commands do, and how they end.
+//! The replicated state machine of one shard. It applies committed commands and returns their outcomes.
 //!
-//! Every replica of a shard applies the same entries in the same order and must come to the same state, so nothing
-//! here knows a clock, a disk or a random number. Time is the log time that entries carry. Keys and values live in
-//! the storage engine; the machine asks for versions and counters ([`KeyVersions`]) and returns the [`Change`]s for
-//! the engine's index. What it keeps itself is small: sessions (see [`crate::sessions`]), log time,
-//! the clock for [`versions`], and a rolling hash by which replicas compare themselves. That is its part of a
-//! checkpoint and of a snapshot.
+//! Every replica of a shard applies the same entries in the same order and must reach the same state, so this crate
+//! uses no clock, disk or random numbers. Time is the log time that entries carry. The storage engine stores the keys
+//! and values: the machine reads versions and counters through [`KeyVersions`], and returns [`Change`]s for the
+//! engine's index. Its own state includes the [`sessions`], the log time, the clock for [`versions`], and a rolling
+//! hash that detects diverged replicas. Checkpoints and Raft snapshots store that state.
 //!
 //! A transaction over several shards takes several commands; see [`crate::transactions`]. For keys that
 //! expire, see [`expiry`]. For splits and merges, see [`ownership`]. For idempotency keys, see [`receipts`].
@@ -57,7 +56,7 @@ pub use failed_operation::FailedOperation;
 
 const FORMAT_VERSION: u8 = 1;
 
-/// The format of a machine that knows of transactions, which stand at its end.
+/// Format 1, followed by the state of transactions.
 const FORMAT_WITH_TRANSACTIONS: u8 = 2;
 
 /// The format of a machine whose version clock has started. It always includes the transactions.
@@ -69,7 +68,7 @@ const FORMAT_WITH_SECTIONS: u8 = 4;
 const HEADER_BYTES: usize = 1 + 3 * 8;
 const CLOCK_BYTES: usize = 8;
 
-/// Most bytes that an encoded machine takes. Snapshots and checkpoints carry it in parts.
+/// The most bytes of an encoded machine. Raft snapshots and checkpoints carry it in chunks.
 pub const MACHINE_BYTES_MAX: usize = HEADER_BYTES
     + CLOCK_BYTES
     + SECTIONS_OVERHEAD_BYTES_MAX
@@ -111,12 +110,12 @@ pub trait KeyVersions {
 /// What one command does to the index.
 pub type Changes = SmallVec<[Change; 1]>;
 
-/// The state of one shard that is not keys and values.
+/// The replicated state of one shard, apart from its keys and values.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Machine {
     /// The index of the last command applied; it only rises.
     applied_index: u64,
-    /// The highest log time of all commands applied: no later session's last use is above it.
+    /// The highest log time of all commands applied. No session's last use is later.
     log_time_ms: u64,
     state_hash: u64,
     clock: VersionClock,
@@ -135,9 +134,9 @@ pub struct Machine {
 /// What applying a command did.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Applied {
-    /// The answer for the client.
+    /// The result for the client.
     pub outcome: Outcome,
-    /// What the index must take up; empty unless something was applied.
+    /// The changes that the caller must apply to the index.
     pub changes: Changes,
     /// The version of `changes`, except for those of [`WriteCommand::imported_versions`], which come first.
     pub version: u64,
@@ -154,58 +153,59 @@ pub enum Cause {
     Expiry,
 }
 
-/// How a write ended.
+/// The result of a command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// Applied, now or when this request came first.
+    /// The write was applied, by this command or by an earlier copy of the request.
     Applied(Vec<OperationOutcome>),
     /// A condition did not hold; nothing was applied.
     ConditionFailed {
-        /// Which operation.
+        /// The operation whose condition failed.
         operation: FailedOperation,
         /// Its key's version; 0 = absent.
         current_version: u64,
     },
     /// An add failed; nothing was applied.
     AddFailed {
-        /// Which operation.
+        /// The add that failed.
         operation: FailedOperation,
-        /// Why.
+        /// Why it failed.
         error: AddError,
     },
     /// A patch cannot be applied to its key's value; nothing was applied.
     PatchFailed {
-        /// Which operation, from 0.
+        /// The index of the patch among the batch's writes.
         operation: u16,
-        /// Why.
+        /// Why it failed.
         error: PatchError,
     },
     /// A patched key changed after the leader had read it. Nothing was applied, and nothing is remembered.
     LostRace,
     /// The session is unknown or its result forgotten: this copy was not applied, an earlier one may have been.
     SessionUnknown,
-    /// No room for another session or result; this copy was not applied.
+    /// The session table is at its limit of sessions or results; this copy was not applied.
     SessionsFull,
-    /// Too far above the session's lowest unacknowledged sequence; this copy was not applied.
+    /// The sequence is too far above the session's lowest unacknowledged one; this copy was not applied.
     SequenceOutOfWindow,
-    /// The request id was that of a write that asked for something else. Nothing was applied now.
+    /// The request id was already used for a different write. Nothing was applied now.
     OtherRequest,
-    /// The idempotency key is that of a different request. Nothing was applied now.
+    /// The idempotency key was already used for a different request. Nothing was applied now.
     KeyReused,
-    /// A key is kept for this transaction. Nothing was applied, and nothing is remembered: the command may come again.
+    /// This transaction has locked a key. Nothing was applied or remembered, so the command can be retried.
     Locked(TransactionId),
     /// The keys are locked for the transaction.
     Prepared {
         /// The shard's version at this point. The transaction must commit above it.
         version: u64,
     },
-    /// The transaction is over here.
+    /// The step is complete on this shard.
     Finished,
-    /// Whether the transaction commits; if not, it never will.
+    /// The coordinator's final decision for the transaction.
     Settled(Decision),
-    /// It is too late for this transaction, or it was settled; nothing was applied.
+    /// The step came too late: its transaction has expired or ended, or it does not fit the transfer's stage. Nothing
+    /// was applied.
     Over,
-    /// The shard takes part in too much at a time; nothing was applied.
+    /// The shard is at a limit for transactions, transfers or idempotency records; nothing was applied.
     NoRoom,
     /// The shard does not own a key or the scope of the command. Nothing was applied, and nothing is remembered.
     NotOwner,
@@ -218,14 +218,14 @@ impl Outcome {
     }
 }
 
-/// How one operation ended.
+/// The result of one operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OperationOutcome {
     /// The version of this write; 0 if it gave the key no new version.
     pub version: u64,
-    /// Of a delete, a touch or a renewal: the key was there before. Of a put always false: nobody looked.
+    /// For a delete, a touch or a renewal: whether the key existed. Always false for a put, which may be blind.
     pub existed: bool,
-    /// Of an add: the key's new value.
+    /// For an add: the key's new value.
     pub sum: Option<i64>,
 }
 
@@ -235,8 +235,8 @@ impl Machine {
         Self::default()
     }
 
-    /// Applies the command of the entry at `index`; `versions` is the index's state before it. The caller takes
-    /// the changes up before it applies the next command.
+    /// Applies the command of the entry at `index`; `versions` is the index's state before it. The caller must apply
+    /// the returned changes to the index before it applies the next command.
     ///
     /// # Panics
     /// If `index` does not rise, or a key is newer than the entry: entries were applied out of order.
@@ -276,7 +276,7 @@ impl Machine {
         applied
     }
 
-    /// A write by itself, or a transaction's part on the shard that decides it.
+    /// Applies a plain write, or a transaction's operations on its coordinator.
     fn write(&mut self, command: &WriteCommand, versions: &impl KeyVersions) -> Applied {
         if let Some(holder) = self.transactions.locks().conflict(command.operations()) {
             return Outcome::Locked(holder).alone();
@@ -284,7 +284,7 @@ impl Machine {
         self.write_unlocked(command, self.log_time_ms, versions)
     }
 
-    /// The same where no other transaction keeps a key of it.
+    /// Like [`Self::write`], once the caller knows that no other transaction has locked the keys.
     fn write_unlocked(
         &mut self,
         command: &WriteCommand,
@@ -304,7 +304,7 @@ impl Machine {
         applied
     }
 
-    /// Checks the conditions, and makes the changes at `version` if all hold. Expiry is judged at `judged_ms`.
+    /// Checks the conditions, and makes the changes at `version` if all hold. Expiry is checked at `expiry_time_ms`.
     fn change(
         &mut self,
         version: u64,
@@ -332,8 +332,8 @@ impl Machine {
         self.has_deadlines
     }
 
-    /// Rolling hash over the index of every command applied and over every change (key, version, the value's
-    /// checksum or that it was deleted, the deadline): equal on equal replicas at the same index.
+    /// A rolling hash of the index of every applied command and of every change (key, version, the value's checksum or
+    /// its deletion, and deadline). Replicas that have not diverged have the same hash at the same index.
     pub fn state_hash(&self) -> u64 {
         self.state_hash
     }
@@ -411,7 +411,7 @@ impl Machine {
     /// Reads what [`Machine::encode`] wrote.
     ///
     /// # Errors
-    /// Anything else.
+    /// The bytes are corrupt or have an unknown format.
     pub fn decode(bytes: &[u8]) -> Result<Self, MachineError> {
         let mut reader = ByteReader::new(bytes);
         let format = reader.u8().ok_or(TRUNCATED)?;
@@ -488,7 +488,7 @@ impl Machine {
     }
 }
 
-/// Bytes that are no machine.
+/// Why the state of a machine cannot be decoded.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("state machine: {0}")]
 pub struct MachineError(pub &'static str);

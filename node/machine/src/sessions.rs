@@ -1,9 +1,9 @@
-//! Sessions: what makes a retried write apply once. Part of each shard's replicated state machine.
+//! Sessions deduplicate retried writes. They are part of each shard's replicated state.
 //!
-//! A client names each write by (session, sequence). The shard remembers the outcome of every write of a
-//! session from the session's *watermark* upwards; the watermark is the highest `lowest_unacknowledged` that
-//! the client has sent. A copy of a remembered write gets the remembered outcome; a copy from below the
-//! watermark gets "unknown" and is never applied; anything else is new.
+//! A client identifies each write by (session, sequence). A session's *watermark* is the highest
+//! `lowest_unacknowledged` that the client has sent, and the shard remembers the outcome of every write from the
+//! watermark upwards. A copy of a remembered write gets the remembered outcome. A copy below the watermark gets
+//! "unknown" and is never applied. Any other write is new.
 //!
 //! # Why no write is applied twice
 //!
@@ -12,15 +12,15 @@
 //!
 //! - It stayed known: the outcome is remembered unless the watermark has passed the sequence. Either way the
 //!   later copy is not applied.
-//! - It was forgotten, which happens only once log time is past its last use by more than [`SESSION_TTL_MS`].
-//!   A session carries one `register_until_ms` for life, and when it was registered, at log time R, that was
-//!   at most R + [`REGISTER_WINDOW_MAX_MS`]. The last use is not before R, log time never falls, and
-//!   `SESSION_TTL_MS > REGISTER_WINDOW_MAX_MS`; so log time is past `register_until_ms` for good, and the
-//!   later copy finds an unknown session that may not be registered: not applied.
+//! - It was forgotten, which happens only once log time is past its last use by more than [`SESSION_TTL_MS`]. A
+//!   session's `register_until_ms` never changes. If the session was registered at log time R, that limit was at most
+//!   [`REGISTER_WINDOW_MAX_MS`] after R. The last use is not before R, log time never falls, and
+//!   `SESSION_TTL_MS > REGISTER_WINDOW_MAX_MS`. So log time is permanently past `register_until_ms`: the later copy
+//!   cannot register the session again, and is not applied.
 //!
-//! A refusal ([`Outcome::SessionUnknown`], [`Outcome::SessionsFull`], [`Outcome::SequenceOutOfWindow`]) speaks
-//! of the copy that got it, and is not remembered: a client that has sent several copies knows that a write was not
-//! applied only if every copy was refused for want of room.
+//! A rejection ([`Outcome::SessionUnknown`], [`Outcome::SessionsFull`], [`Outcome::SequenceOutOfWindow`]) applies only
+//! to the copy that received it, and is not remembered. A client that has sent several copies knows that the write was
+//! not applied only if every copy was rejected because of a limit.
 //!
 //! # Slices and transfers
 //!
@@ -35,23 +35,23 @@
 //! - A session that both shards know gets the outcomes of both, the later use and the higher watermark. A watermark is
 //!   the client's promise about the whole session, wherever it was received.
 //! - A session that only one shard knows may have been forgotten by the other, with outcomes. It is **closed**: it
-//!   answers what it remembers, and "unknown" to everything else. Its client opens another session.
+//!   returns the outcomes that it remembers, and "unknown" for every other write. Its client opens another session.
 //!
 //! # Two writes under one id
 //!
-//! Beside an outcome stands a digest of what the write asked for. A copy that asks for something else is none: its
-//! client has used an id twice, and hears so instead of the other write's success. Steps of transactions and commands
-//! of earlier formats have no digest, and nothing is said of them.
+//! Each outcome is stored with a digest of its write. If a client reuses an id for a different write, the digests
+//! differ, and the client gets an error instead of the first write's outcome. Commands of earlier formats have no
+//! digest, so they are not checked.
 //!
 //! # Bounds
 //!
 //! Each table bounds its sessions and the bytes of its outcomes, and the shard bounds the bytes of all tables. An
-//! import ignores these limits, up to [`SESSIONS_BYTES_MAX`]. Where they leave no room for a command, sessions that
-//! were idle for longer than [`IDLE_MS`] are evicted, though they have not expired. The proof above holds for them too:
-//! `IDLE_MS > REGISTER_WINDOW_MAX_MS`. Their clients get "unknown" and open another session. A session in use is never
-//! evicted.
+//! import ignores these limits, up to [`SESSIONS_BYTES_MAX`]. If a command would exceed a limit, the shard evicts
+//! sessions that have been idle for longer than [`IDLE_MS`], although they have not expired. The proof above holds for
+//! them too, because `IDLE_MS > REGISTER_WINDOW_MAX_MS`. Their clients get "unknown" and open another session. A
+//! session in use is never evicted.
 //!
-//! Commands of the first format do not ask for that: replicas that ran an older version would not follow.
+//! Commands of the first format evict nothing, because replicas of older releases would diverge.
 
 use std::ops::RangeInclusive;
 
@@ -72,36 +72,36 @@ mod transfer;
 pub(super) use remembered::{LARGEST_BYTES as OUTCOME_BYTES_MAX, decode_outcome, encode_outcome};
 pub use transfer::{NoRoomForSessions, SESSION_CHUNK_BYTES_MAX, SessionChunk, SessionCursor};
 
-/// Stands for the slice on a shard that does not know what it owns. Such a shard has only this table.
+/// The slice number of the only table of a shard that does not know what it owns.
 pub const UNSLICED: u32 = 0;
 
-/// A session may be registered only up to this long after the log time that its client was told.
+/// A session is registered only if its `register_until_ms` is at most this far ahead of the log time.
 pub const REGISTER_WINDOW_MAX_MS: u64 = 30_000;
 
 /// A session that was not used for longer than this, in log time, is forgotten.
 pub const SESSION_TTL_MS: u64 = 600_000;
 
-/// A session that was not used for longer than this, in log time, makes room for others in a full table.
+/// A full table may evict a session that was not used for longer than this, in log time.
 pub const IDLE_MS: u64 = 60_000;
 
 /// How far above its watermark a session's sequences may reach.
 pub const SEQUENCE_WINDOW: u64 = 1024;
 
-/// Most sessions of one slice.
+/// The most sessions of one slice.
 pub const SESSIONS_MAX: usize = 16_384;
 
-/// Most bytes that the remembered outcomes of one slice take in their encoding.
+/// The most bytes of the encoded outcomes of one slice.
 pub const RESULT_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// A shard admits no write that would take the encoding of all its tables above this. It is enough for 64 slices with
 /// [`SESSIONS_MAX`] sessions and one outstanding put each.
 pub const ADMITTED_BYTES_MAX: usize = 64 << 20;
 
-/// Most bytes that the encoding of all sessions takes. Only imports exceed [`ADMITTED_BYTES_MAX`].
+/// The most bytes of all encoded sessions. Only imports exceed [`ADMITTED_BYTES_MAX`].
 pub const SESSIONS_BYTES_MAX: usize = 2 * ADMITTED_BYTES_MAX + 2 * SESSION_CHUNK_BYTES_MAX;
 
-/// Forgetting is paid in small pieces, so that one command after a long silence does not pay for all. Two or more,
-/// so that the table shrinks faster than it grows.
+/// The most sessions that one cleanup removes, so that the first command after a long idle period stays fast. It is at
+/// least 2, so that the table shrinks faster than it grows.
 const EXPIRED_PER_COMMAND: usize = 16;
 
 /// Starts the encoding of tables by slice. A single table starts with its number of sessions, which is far lower.
@@ -132,7 +132,7 @@ pub struct Sessions {
     transferred_ms: u64,
 }
 
-/// A command, as far as sessions are concerned.
+/// The parts of a command that sessions need to deduplicate it.
 #[derive(Clone, Copy, Debug)]
 pub struct Asked {
     request: RequestId,
@@ -157,7 +157,7 @@ impl Asked {
 pub enum Admission {
     /// It is new: apply it, then [`Sessions::remember`] the outcome.
     Apply,
-    /// Answer this, and apply nothing.
+    /// Return this outcome, and apply nothing.
     Answer(Outcome),
 }
 
@@ -200,8 +200,8 @@ impl Sessions {
         self.table_bytes = self.tables.iter().map(|(_, table)| table.bytes()).sum();
     }
 
-    /// Decides about a command at log time `now_ms`, registering its session if that is due. `makes_room`: idle
-    /// sessions go if there is no room for it.
+    /// Decides whether to apply a command at log time `now_ms`, and registers its session if necessary. If `may_evict`
+    /// is set, a full table evicts idle sessions.
     pub fn admit(&mut self, asked: Asked, now_ms: u64, makes_room: bool) -> Admission {
         if !self.is_unsliced() {
             self.clean_up(asked, now_ms);
@@ -218,7 +218,7 @@ impl Sessions {
         self.table(slice)?.remembered(request, digest)
     }
 
-    /// Remembers the outcome of a command that [`Sessions::admit`] let through. `version` is that of its changes.
+    /// Remembers the outcome of a command that [`Sessions::admit`] admitted. `version` is that of its changes.
     pub(crate) fn remember(&mut self, asked: Asked, version: u64, outcome: &Outcome) {
         if asked.request.session != 0 {
             let remembered = Remembered::new(asked.digest, version, outcome);

@@ -1,4 +1,4 @@
-//! Properties of the state machine: exactly-once above all.
+//! Properties of the state machine, mainly that each write applies at most once.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::sessions::{
 mod adds;
 mod patches;
 
-/// A storage index in miniature.
+/// A minimal model of the storage index.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 struct Index(BTreeMap<Bytes, (u64, Bytes)>);
 
@@ -30,7 +30,7 @@ impl KeyVersions for Index {
     }
 }
 
-/// A machine over its index, applying entry after entry.
+/// A machine with its index.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 struct Shard {
     machine: Machine,
@@ -94,7 +94,7 @@ fn another_write_under_a_used_id_is_told_so_and_changes_nothing() {
     };
     let mut shard = Shard::default();
     assert_eq!(shard.apply(&write("a", "1", Condition::None)).outcome, applied(1, false));
-    // Its client comes back after a checkpoint, too.
+    // The digest also survives a checkpoint.
     shard.machine = Machine::decode(&shard.machine.encode()).expect("what was written can be read");
     for other in [write("a", "2", Condition::None), write("b", "1", Condition::None)] {
         assert_eq!(shard.apply(&other).outcome, Outcome::OtherRequest);
@@ -104,9 +104,9 @@ fn another_write_under_a_used_id_is_told_so_and_changes_nothing() {
         .expect("valid")
         .at_feature(Feature::WriteDigests.version());
     assert_eq!(shard.apply(&delete).outcome, Outcome::OtherRequest);
-    // A condition on a value may have become another version.
+    // The digest ignores conditions: one on a value may resolve to a different version on a retry.
     assert_eq!(shard.apply(&write("a", "1", Condition::IfVersion(9))).outcome, applied(1, false));
-    // Of what was written before all nodes knew digests, nothing is said.
+    // A write from before the cluster enabled digests is not checked.
     let earlier = put(NOW, request(7, 2), "a");
     let first = shard.apply(&earlier).outcome;
     assert_eq!(
@@ -126,7 +126,7 @@ fn a_retry_returns_the_first_answer_and_changes_nothing() {
     assert_eq!(shard.index.version(b"a"), Some(2));
 }
 
-/// An index that must not be asked for more than it is told.
+/// An index that allows reads of only one key.
 struct Only<'a>(&'a [u8], Option<u64>);
 
 impl KeyVersions for Only<'_> {
@@ -177,7 +177,7 @@ fn conditions_of_a_batch_hold_together_or_nothing_is_applied() {
     let failed = Outcome::ConditionFailed { operation: FailedOperation::Index(1), current_version: 1 };
     assert_eq!(shard.apply(&failing), failed.clone().alone());
     assert_eq!(shard.index.version(b"b"), None);
-    // What failed stays failed for this request, whatever holds by now; a new request is judged anew.
+    // A retry gets the recorded failure even if its conditions now hold. A new request is evaluated again.
     let holding = WriteCommand::new(NOW, request(7, 1), batch(1)).expect("valid");
     assert_eq!(shard.apply(&holding).outcome, failed);
     let holding = WriteCommand::new(NOW, request(7, 2), batch(1)).expect("valid");
@@ -258,7 +258,7 @@ fn a_restart_does_not_change_which_sessions_are_forgotten_first() {
     }
     let mut twin = shard.clone();
     twin.restart();
-    // By then the sessions from 40 down to 11 were not used for too long; they go in pieces.
+    // By then, sessions 40 down to 11 have expired. Each command removes a limited number of them.
     let later = NOW + 70 + SESSION_TTL_MS + 1;
     for left in [24, 10, 10] {
         for shard in [&mut shard, &mut twin] {
@@ -303,10 +303,10 @@ fn idle_sessions_make_room_in_a_full_table() {
     let (outcome, sessions) = at(NOW + IDLE_MS + 1, u64::MAX - 1);
     assert!(matches!(outcome, Outcome::Applied(_)));
     assert_eq!(sessions, SESSIONS_MAX);
-    // A late copy of what the forgotten session did is not applied again, and the others live.
+    // A late copy of the evicted session's write is not applied again, and the other sessions remain.
     assert_eq!(shard.apply(&put(NOW + IDLE_MS + 1, request(1, 1), "a")).outcome, Outcome::SessionUnknown);
     assert!(matches!(shard.apply(&put(NOW + IDLE_MS + 1, request(2, 2), "a")).outcome, Outcome::Applied(_)));
-    // Commands of an older cluster ask for no room.
+    // Commands of the first format evict nothing.
     let later = NOW + 2 * IDLE_MS;
     let newcomer = RequestId { session: u64::MAX - 2, register_until_ms: later + 1, ..request(1, 1) };
     assert_eq!(shard.apply(&put(later, newcomer, "a")).outcome, Outcome::SessionsFull);
@@ -358,8 +358,7 @@ fn any_copy() -> impl Strategy<Value = Copy> {
     )
 }
 
-/// The command of a request is the same in each of its copies but for log time and acknowledgements. A
-/// session's limit for registration never changes.
+/// The copies of a request differ only in log time and acknowledgements. A session's registration limit never changes.
 fn command_of(copy: &Copy, now_ms: u64) -> WriteCommand {
     let request = RequestId {
         session: copy.session,
@@ -377,10 +376,10 @@ fn command_of(copy: &Copy, now_ms: u64) -> WriteCommand {
     WriteCommand::new(now_ms, request, vec![operation]).expect("valid")
 }
 
-/// What each request was told first.
+/// The first outcome of each request.
 type Answers = BTreeMap<(u64, u64), Outcome>;
 
-/// Nothing is applied that was answered before, and no two answers contradict.
+/// Checks that no request is applied after it had an outcome, and that its outcomes agree.
 fn check(answers: &mut Answers, copy: &Copy, applied: &Applied) -> Result<(), TestCaseError> {
     if copy.session == 0 {
         return Ok(());
@@ -404,7 +403,7 @@ fn check(answers: &mut Answers, copy: &Copy, applied: &Applied) -> Result<(), Te
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
 
-    /// The same where so many others come that idle sessions must go before they expire.
+    /// Writes also apply at most once if a full table evicts idle sessions before they expire.
     #[test]
     fn a_request_is_applied_at_most_once_in_a_crowd(
         before in vec(any_copy(), 1..20),
@@ -433,8 +432,8 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
-    /// Copies of requests arrive in any order and number, over any time, with acknowledgements that may even
-    /// be wrong, across restarts from a checkpoint: none is applied twice, and no two answers contradict.
+    /// Copies of requests arrive in any order and number, at any time, with possibly wrong acknowledgements, and across
+    /// restarts from a checkpoint. No request is applied twice or gets two different outcomes.
     #[test]
     fn a_request_is_applied_at_most_once(copies in vec(any_copy(), 1..120)) {
         let mut shard = Shard::default();
@@ -495,7 +494,7 @@ proptest! {
     fn garbage_is_no_machine(bytes in vec(any::<u8>(), 0..200)) {
         let versioned = [&[FORMAT_VERSION][..], &bytes].concat();
         for garbage in [bytes, versioned] {
-            // One machine has one encoding: what is longer, or says the same otherwise, is none.
+            // The encoding is canonical: bytes that decode must encode back to themselves.
             if let Ok(machine) = Machine::decode(&garbage) {
                 prop_assert_eq!(machine.encode(), garbage);
             }

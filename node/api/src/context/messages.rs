@@ -127,12 +127,12 @@ pub enum NodeRequest {
     },
     /// One core's part of the node's state.
     CoreStatus {
-        /// With each shard.
+        /// Whether to include each shard.
         shards: bool,
     },
     /// One core's metrics.
     CoreMetrics {
-        /// With each shard.
+        /// Whether to include each shard.
         shards: bool,
     },
     /// Ends the current interval of one core's recent metrics, and returns it.
@@ -143,7 +143,7 @@ pub enum NodeRequest {
     Order(Box<v1::NodeOrder>),
     /// Starts a scrub on every core. For core 0.
     Scrub,
-    /// The same for one core.
+    /// Starts a scrub on one core.
     CoreScrub,
     /// Starts or polls the manual compaction of one core's logs.
     CoreCompact(v1::NodeCompact),

@@ -1,12 +1,13 @@
-//! What a node counts, and how it is shown at `/metrics`.
+//! A node's metrics, and their exposition at `/metrics`.
 //!
-//! - [`table`]: every metric with its type, labels and help. Nothing else may be exposed.
-//! - `CoreMetrics`, here: what a core counts itself, in plain cells: recording takes no lock and no allocation. Times
-//!   go into histograms of fine resolution, which are cut into the fixed buckets of the table when they are read.
-//! - [`request_meter`]: counts a REST or gRPC request once. [`noteworthy`]: the last slow requests, and [`hot_keys`].
-//! - [`sample`]: one core's figures as they cross the mesh, and their sum. [`scrape`]: asks all cores, and reads what
-//!   the engine, Raft and the runtime count for themselves: they know nothing of metrics.
-//! - [`interval`]: the few metrics of which a node keeps the last hour.
+//! - [`table`]: every metric with its type, labels and help. No other metric may be exposed.
+//! - [`CoreMetrics`]: one core's counters, in plain cells, so that recording needs no lock and no allocation. Latencies
+//!   go into fine-grained histograms, which are reduced to the table's fixed buckets when they are read.
+//! - [`RequestMeter`]: counts a REST or gRPC request once.
+//! - `noteworthy` and `hot_keys`: recent slow requests, and the most requested keys.
+//! - [`sample`]: one core's values as they cross the mesh, and their sum. The node's scrape collects them from all
+//!   cores, and adds the plain counters of the engine, Raft and the runtime.
+//! - [`interval`]: the few metrics of which a node retains the last hour.
 //! - [`text`]: the exposition format.
 //!
 //! Labels are bounded: kinds of requests, front ends, error codes, cores, members, and shards only on request.
@@ -56,7 +57,7 @@ pub use noteworthy::KEY_BYTES_KEPT;
 pub use request_meter::RequestMeter;
 pub use text::CONTENT_TYPE;
 
-/// Slowest time that is told apart, in microseconds; slower ones count as this.
+/// The longest latency that a histogram distinguishes, in microseconds. Longer ones are recorded as this.
 const SLOWEST_US: u64 = 60_000_000;
 
 /// The front end that received a request: the metric label `door`.
@@ -85,13 +86,13 @@ impl FrontEnd {
 /// Limits that clients may reach.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Limit {
-    /// Connections in all.
+    /// The total number of connections.
     Connections,
-    /// Connections of one address.
+    /// The connections from one address.
     ConnectionsPerAddress,
-    /// Connections that one address begins each second.
+    /// The new connections per second from one address.
     Handshakes,
-    /// Tokens that are not good, from one address.
+    /// The invalid tokens from one address.
     WrongTokens,
     /// The memory budget, reached by a native request.
     Memory,
@@ -103,7 +104,7 @@ pub enum Limit {
     LocksPerToken,
     /// The long polls of a core.
     LongPolls,
-    /// Those of one token.
+    /// The long polls of one token.
     LongPollsPerToken,
     /// A token's share of the queries in progress.
     QueriesPerToken,
@@ -154,10 +155,10 @@ fn operation_label(operation: OperationKind) -> &'static str {
     operation.metric_label().expect("only operations with a label are measured")
 }
 
-/// Answers by code; the first place is for those without an error.
+/// The number of counters per operation: index 0 for success, then one for each error code.
 const CODES: usize = ERRORS.len() + 1;
 
-/// Times of one kind.
+/// A latency histogram, and the sum of its values.
 pub(crate) struct Times {
     histogram: RefCell<Histogram<u64>>,
     sum_us: Cell<u64>,
@@ -165,7 +166,7 @@ pub(crate) struct Times {
 
 impl Times {
     fn new() -> Self {
-        // Two digits: a bucket's bound is met within one percent.
+        // Two significant digits keep each value within one percent.
         let histogram = Histogram::new_with_bounds(1, SLOWEST_US, 2).expect("the bounds are in order");
         Self { histogram: RefCell::new(histogram), sum_us: Cell::new(0) }
     }
@@ -183,13 +184,13 @@ impl Times {
         }
     }
 
-    /// How many times lie in each bucket of the table, and behind the last.
+    /// The count in each bucket of the table, followed by the count above the last bound.
     fn buckets(&self) -> Vec<u64> {
         let histogram = self.histogram.borrow();
         let mut buckets = vec![0; BUCKETS_US.len() + 1];
         for recorded in histogram.iter_recorded() {
             let time = recorded.value_iterated_to();
-            // A slot stands for its highest value, which may lie just above the bound that its times met.
+            // A slot reports its highest value, which can be just above a bound that its times did not exceed.
             let lowest = histogram.lowest_equivalent(time);
             let bucket = BUCKETS_US.partition_point(|bound| *bound < lowest);
             buckets[bucket] += recorded.count_at_value();
@@ -198,7 +199,7 @@ impl Times {
     }
 }
 
-/// What one core counts itself.
+/// One core's counters and histograms.
 pub struct CoreMetrics {
     now: Box<dyn Fn() -> Instant>,
     /// By operation, front end and code.
@@ -233,13 +234,13 @@ pub struct CoreMetrics {
     pub queries: queries::QueryMetrics,
 }
 
-/// Counts one more.
+/// Increments a counter.
 pub fn count(cell: &Cell<u64>) {
     cell.set(cell.get() + 1);
 }
 
 impl CoreMetrics {
-    /// Nothing has been counted yet. `now` is the core's clock.
+    /// Creates metrics with all counts at 0. `now` reads the core's clock.
     pub fn new(now: impl Fn() -> Instant + 'static) -> Rc<Self> {
         Rc::new(Self {
             now: Box::new(now),
@@ -273,13 +274,13 @@ impl CoreMetrics {
         })
     }
 
-    /// A request has come in, with this body. `None` if it is of a kind that is not counted.
+    /// Starts to measure a request with this body. `None` if requests of its kind are not counted.
     pub fn begin(self: &Rc<Self>, front_end: FrontEnd, kind: FrameKind, body: &Bytes) -> Option<Measured> {
         let operation = measured_operation(kind)?;
         Some(self.begin_request(front_end, operation, |is_sampled| Asked::new(operation, body, is_sampled)))
     }
 
-    /// `asked` receives whether the request is sampled for hot keys.
+    /// `request_keys` receives whether the request is sampled for hot keys.
     #[inline]
     fn begin_request(
         self: &Rc<Self>,
@@ -302,7 +303,7 @@ impl CoreMetrics {
         Some(Measured::new(self.clone(), Role::Attempt, measured_operation(kind)?, Asked::Key(None)))
     }
 
-    /// Another core of this node has passed on a request that it counts itself: only its time is of interest.
+    /// Starts to time a request that another core of this node has forwarded. That core counts the request.
     pub fn follow(self: &Rc<Self>, kind: FrameKind) -> Option<Measured> {
         Some(Measured::new(self.clone(), Role::Trace, measured_operation(kind)?, Asked::Key(None)))
     }
@@ -312,12 +313,12 @@ impl CoreMetrics {
         self.activity.get()
     }
 
-    /// A client has reached a limit.
+    /// Counts that a client has reached a limit.
     pub fn count_limit(&self, limit: Limit) {
         count(&self.limits[limit as usize]);
     }
 
-    /// A connection was rejected before its first request.
+    /// Counts a connection that was rejected before its first request.
     pub fn count_failed_handshake(&self, cause: &'static str) {
         *self.failed_handshakes.borrow_mut().entry(cause).or_default() += 1;
     }
@@ -327,7 +328,7 @@ impl CoreMetrics {
         self.noteworthy.borrow().to_wire((self.now)())
     }
 
-    /// A batch of the log has been written and flushed.
+    /// Records the latency of a log batch that has just been written and flushed.
     pub fn log_written(&self, began: Instant) {
         self.log_writes.record((self.now)().since(began));
     }
@@ -358,12 +359,12 @@ impl CoreMetrics {
         totals
     }
 
-    /// Adds what was counted.
+    /// Adds this core's series to `sample`.
     pub fn sample(&self, sample: &mut CoreSample) {
         for &operation in OperationKind::MEASURED {
             for front_end in FrontEnd::ALL {
                 for (code, cell) in self.requests[operation as usize][front_end as usize].iter().enumerate() {
-                    // An error that never happened has no series; that all went well has one from the start.
+                    // The series for success always exists. One for an error appears when the error first occurs.
                     if cell.get() > 0 || code == 0 {
                         let labels = [operation_label(operation), front_end.name(), code_name(code)];
                         sample.add(Id::Requests, &labels, cell.get());
@@ -403,7 +404,7 @@ impl CoreMetrics {
     }
 }
 
-/// The name of a place among the codes.
+/// The label of the counter at this index; see [`CODES`].
 fn code_name(place: usize) -> &'static str {
     match place.checked_sub(1) {
         None => "OK",
@@ -411,7 +412,8 @@ fn code_name(place: usize) -> &'static str {
     }
 }
 
-/// Whether a request with this error was served, as with a failed condition. Otherwise the cluster failed or redirected it.
+/// Whether a request with this error was served, as with a failed condition. Otherwise the cluster failed or redirected
+/// it.
 pub fn is_served(code: ErrorCode) -> bool {
     code.row().http < 500 && code != ErrorCode::Overloaded
 }
@@ -425,19 +427,19 @@ fn place_of(code: ErrorCode) -> usize {
     ERRORS.iter().position(|row| row.code == code).map_or(0, |row| row + 1)
 }
 
-/// What a write passes before it is applied, and when.
+/// When a write reached each stage before it was applied.
 #[derive(Clone, Copy, Debug)]
 pub struct Milestones {
     pub proposed: Instant,
     /// The log began to write it.
     pub appended: Instant,
-    /// This node's disk had it.
+    /// It was durable on this node.
     pub flushed: Instant,
-    /// So had a quorum.
+    /// It was durable on a quorum.
     pub replicated: Instant,
 }
 
-/// A request that is being worked on. It counts when it is answered.
+/// A request in progress. It is counted when its response is sent.
 pub struct Measured {
     metrics: Rc<CoreMetrics>,
     role: Role,
@@ -447,9 +449,9 @@ pub struct Measured {
     is_sampled: bool,
     began: Instant,
     stages: v1::Stages,
-    /// Nothing is left but the answer.
+    /// Set once only the response remains to be sent.
     answering: Option<Answering>,
-    /// The answer tells what happened here, on this core of this node.
+    /// This core, if the response must include a trace.
     traced_at: Option<Place>,
 }
 
@@ -464,14 +466,14 @@ enum Role {
     Trace,
 }
 
-/// What is being answered, and since when.
+/// The kind of request that is in its last stage, and when that stage began.
 #[derive(Clone, Copy, Debug)]
 enum Answering {
     Write(Instant),
     Read(Instant),
 }
 
-/// A core of the cluster.
+/// Identifies a core in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Place {
     pub node_number: u32,
@@ -500,7 +502,7 @@ impl Measured {
         (self.role == Role::Attempt).then_some(self.stages)
     }
 
-    /// A write that has passed these is applied now.
+    /// Records the stages of a write that has just been applied.
     pub fn applied(&mut self, passed: Milestones) {
         let now = (self.metrics.now)();
         let Milestones { proposed, appended, flushed, replicated } = passed;
@@ -519,7 +521,7 @@ impl Measured {
         self.answering = Some(Answering::Write(now));
     }
 
-    /// A read may be answered from what was applied at that moment. Only the first one counts.
+    /// Records that a read was confirmed at this time, or now. Only the first call has an effect.
     pub fn confirmed(&mut self, at: Option<Instant>) {
         if self.answering.is_some() {
             return;
@@ -533,12 +535,12 @@ impl Measured {
         self.answering = Some(Answering::Read(now));
     }
 
-    /// The answer is to tell what happened here.
+    /// Enables tracing, so that [`Self::end`] returns a step for this core.
     pub fn trace(&mut self, place: Place) {
         self.traced_at = Some(place);
     }
 
-    /// It has been answered, with an encoded message of this kind. What the answer should tell of it, if it is traced.
+    /// Records the response, an encoded message of this kind. Returns this core's step if the request is traced.
     pub fn end(self, kind: FrameKind, body: &Bytes) -> Option<v1::TraceStep> {
         let now = (self.metrics.now)();
         let took = now.since(self.began);
@@ -563,7 +565,7 @@ impl Measured {
             }
         }
         if let Role::Request(front_end) = self.role {
-            // Errors are few; their body says which one it is.
+            // Errors are rare, so decoding their body for the code costs little.
             let error = (kind == FrameKind::Error)
                 .then(|| ErrorCode::from_number(v1::Error::decode(&body[..]).map_or(0, |error| error.code)));
             self.count(front_end, took, error);

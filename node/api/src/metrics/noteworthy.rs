@@ -12,20 +12,20 @@ use super::hot_keys::HotKeys;
 use super::operation_label;
 use crate::operation::OperationKind;
 
-/// A request that took this long is kept, the last so many of them.
+/// Requests that take at least this long are slow. The last `SLOW_KEPT` of them are retained.
 const SLOW: Duration = Duration::from_millis(100);
 const SLOW_KEPT: usize = 32;
 
-/// A frame that is longer is not kept while its request is worked on.
+/// A longer frame is not retained while its request is in progress.
 const FRAME_BYTES_KEPT: usize = 1024;
 
 /// The keys of a larger batch are not sampled: each of them is a negligible part of its cost.
 const BATCH_KEYS_MAX: usize = 32;
 
-/// No more of a key is kept.
+/// Recorded keys are truncated to this length.
 pub const KEY_BYTES_KEPT: usize = 128;
 
-/// A request that has been answered.
+/// The measurements of a completed request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slow {
     pub(super) operation: OperationKind,
@@ -87,7 +87,7 @@ impl Asked {
     }
 }
 
-/// See the module.
+/// One core's recent slow requests and hot keys.
 #[derive(Default)]
 pub(super) struct Noteworthy {
     slow: VecDeque<(Slow, Bytes)>,
@@ -95,7 +95,7 @@ pub(super) struct Noteworthy {
 }
 
 impl Noteworthy {
-    /// A request has ended. `is_sampled`: its keys count towards the hot keys.
+    /// Records a completed request. If `is_sampled` is set, its keys count towards the hot keys.
     pub(super) fn ended(&mut self, request: Slow, asked: Asked, is_sampled: bool) {
         let is_slow = request.took >= SLOW;
         if !is_slow && !is_sampled {

@@ -1,25 +1,25 @@
-//! One core's figures at one moment, as they cross the mesh, and how those of all cores become one.
+//! A sample of one core's metrics, as it crosses the mesh, and the merging of the samples of all cores.
 
 use super::Times;
 use super::table::{Id, Kind, METRICS};
 
-/// A line of a metric: its labels' values, and its value or buckets.
+/// One series of a metric: its label values, and its value or buckets.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Series {
-    /// The place of the metric in the table.
+    /// The index of the metric in the table.
     #[prost(uint32, tag = "1")]
     metric: u32,
     #[prost(string, repeated, tag = "2")]
     pub labels: Vec<String>,
-    /// Of a histogram: the sum of its times, in seconds.
+    /// The value; for a histogram, the sum of its times in seconds.
     #[prost(double, tag = "3")]
     pub value: f64,
-    /// Of a histogram: how many times lie in each bucket, each time in one.
+    /// For a histogram, the count in each bucket. The counts are not cumulative.
     #[prost(uint64, repeated, tag = "4")]
     pub(crate) buckets: Vec<u64>,
 }
 
-/// All lines of a core.
+/// All series of one core.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct CoreSample {
     #[prost(message, repeated, tag = "1")]
@@ -42,20 +42,20 @@ impl CoreSample {
         Self { series, sequence: self.sequence }
     }
 
-    /// Adds a line whose value is a whole number.
+    /// Adds a series with an integer value.
     pub fn add(&mut self, id: Id, labels: &[&str], value: u64) {
-        // Exact up to 2^53, as Prometheus has it.
+        // Prometheus uses f64 too, which is exact up to 2^53.
         self.add_fraction(id, labels, value as f64);
     }
 
-    /// Adds a line.
+    /// Adds a series with a floating-point value.
     pub fn add_fraction(&mut self, id: Id, labels: &[&str], value: f64) {
         debug_assert_eq!(labels.len(), id.metric().labels.len(), "{}", id.metric().name);
         debug_assert_ne!(id.metric().kind, Kind::Histogram, "{}", id.metric().name);
         self.push(id, labels, value, Vec::new());
     }
 
-    /// Adds a histogram's line.
+    /// Adds a series of a histogram.
     pub(crate) fn add_times(&mut self, id: Id, labels: &[&str], times: &Times) {
         debug_assert_eq!(id.metric().kind, Kind::Histogram, "{}", id.metric().name);
         self.push(id, labels, times.sum_us.get() as f64 / 1e6, times.buckets());
@@ -66,7 +66,7 @@ impl CoreSample {
         self.series.push(Series { metric: id as u32, labels, value, buckets });
     }
 
-    /// Takes in the lines of another core: those with the same labels become their sum.
+    /// Adds the series of another core. Series with the same metric and labels are summed.
     pub fn merge(&mut self, other: Self) {
         self.series.extend(other.series);
         self.sort();
@@ -86,12 +86,12 @@ impl CoreSample {
         self.series.sort_by(|a, b| (a.metric, &a.labels).cmp(&(b.metric, &b.labels)));
     }
 
-    /// The lines of a metric.
+    /// The series of a metric.
     pub fn of(&self, id: Id) -> impl Iterator<Item = &Series> {
         self.series.iter().filter(move |series| series.metric == id as u32)
     }
 
-    /// The value of one line.
+    /// The value of one series.
     pub fn value(&self, id: Id, labels: &[&str]) -> Option<f64> {
         self.of(id).find(|series| series.labels == labels).map(|series| series.value)
     }

@@ -1,7 +1,7 @@
-//! Every metric: its name after Prometheus' conventions, type, labels and help. Base units are seconds and bytes; what
-//! only grows ends in `_total`.
+//! The table of all metrics: name, type, labels and help. Names follow the Prometheus conventions: the units are
+//! seconds and bytes, and counters end in `_total`.
 
-/// What a metric is, to Prometheus.
+/// The Prometheus type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
     /// Only grows, until the process ends.
@@ -27,7 +27,7 @@ pub(crate) struct Metric {
     pub(crate) help: &'static str,
 }
 
-/// Makes the enumeration of metrics and their table from one list.
+/// Generates the enum of metrics and their table from one list.
 macro_rules! metrics {
     ($($id:ident, $kind:ident, $name:literal, [$($label:literal),*], $help:literal;)*) => {
         /// The metrics, in the order of the table.
@@ -42,7 +42,7 @@ macro_rules! metrics {
         ];
 
         impl Id {
-            /// All of them, in order.
+            /// All metrics, in the order of the table.
             pub const ALL: &[Self] = &[$(Self::$id,)*];
         }
     };
@@ -222,7 +222,7 @@ metrics! {
 }
 
 impl Id {
-    /// Its row.
+    /// The metric's row in the table.
     pub(crate) fn metric(self) -> &'static Metric {
         &METRICS[self as usize]
     }

@@ -8,7 +8,7 @@ use super::table::{BUCKETS_US, Id, Kind, Metric};
 /// The content type of what [`render`] writes.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// All metrics that have lines.
+/// Renders every metric that has a series.
 pub fn render(sample: &CoreSample) -> String {
     let mut text = String::with_capacity(32 * 1024);
     for id in Id::ALL {
@@ -65,7 +65,7 @@ fn line(text: &mut String, metric: &Metric, suffix: &str, series: &Series, bound
     let _infallible = writeln!(text, " {value}");
 }
 
-/// Appends a label's value: backslashes, quotes and line feeds would end it.
+/// Appends a label value, with backslashes, quotes and line feeds escaped.
 fn escape(text: &mut String, value: &str) {
     for character in value.chars() {
         match character {

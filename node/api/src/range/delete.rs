@@ -19,7 +19,7 @@ use crate::request::malformed;
 /// report the keys that were deleted and have the client repeat the page.
 pub const CURSOR_TAG: &str = "d";
 
-/// A client's request to delete one page of a range, which the client may make.
+/// An authorized request to delete one page of a range.
 pub struct RangeDelete {
     /// May be empty.
     pub range: KeyRange,

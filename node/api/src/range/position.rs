@@ -1,4 +1,4 @@
-//! Places in a query's order, and the cursor that carries one from page to page. Plain data.
+//! Positions in a query's order, and the cursor that carries one from page to page. Plain data.
 //!
 //! A *sort key* is the key, or with `order_by` the term followed by the key. It is never empty. A cursor is base64url
 //! without padding, of these bytes:
@@ -26,7 +26,7 @@ pub enum Position {
     Start,
     /// Just after this sort key, in an ascending query.
     Ascending(Bytes),
-    /// The same in a descending query.
+    /// Just after this sort key, in a descending query.
     Descending(Reverse<Bytes>),
     End,
 }

@@ -24,7 +24,7 @@ use crate::operation::{KeyAccess, OperationKind};
 use crate::range::position::{CursorCodec, Position};
 use crate::request::{check_range, consistency, malformed};
 
-/// A client's request for one page, which the client may make.
+/// An authorized request for one page of a query.
 pub struct ClientQuery {
     pub query: Query,
     pub cursor: CursorCodec,
@@ -41,7 +41,7 @@ pub struct ClientQuery {
     permissions: Option<Rc<Permissions>>,
 }
 
-/// What a query asks for, whatever the page.
+/// The parts of a query that are the same for every page.
 pub struct Query {
     /// May be empty.
     pub range: KeyRange,

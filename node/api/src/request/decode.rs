@@ -98,7 +98,7 @@ impl ShardRequest {
     }
 }
 
-/// What a request's message says.
+/// The validated contents of a request's message.
 pub struct Checked {
     route: Route,
     operation: ShardOperation,
@@ -119,7 +119,7 @@ impl Checked {
 
 pub type Decoded = Result<Checked, Failure>;
 
-/// A newer client may know others: they must not be taken for one of these.
+/// Rejects unknown consistency levels, which a newer client may send, instead of treating them as the default.
 pub fn consistency(number: i32) -> Result<v1::Consistency, Failure> {
     v1::Consistency::try_from(number)
         .map_err(|_| Failure::invalid(format!("consistency level {number} is not supported by this node")))
@@ -380,7 +380,7 @@ fn condition(wire: Option<v1::Condition>) -> Result<Option<Condition>, Failure> 
         Some(v1::Condition { condition: Some(Kind::IfVersionNotIn(list)) }) => {
             Condition::version_not_in(list).map(Some)
         }
-        // A newer client may know others: they must not be ignored.
+        // A newer client may send an unknown condition, which must not be ignored.
         Some(v1::Condition { condition: None }) => {
             Err(Failure::invalid("the condition is empty or not supported by this node"))
         }

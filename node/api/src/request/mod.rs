@@ -41,7 +41,7 @@ use krita_node_meta::change::MetaChange;
 use krita_node_meta::order::Order;
 use krita_node_meta::recovery::Recovery;
 
-/// A checked request for one shard, with the frame it came in (for forwarding). Cheap to send to another core.
+/// A validated request for one shard, with its encoded frame for forwarding. It is cheap to send to another core.
 #[derive(Clone, Debug)]
 pub struct ShardRequest {
     /// The number of the shard that should serve it, by the map of the core that decoded it.
@@ -56,22 +56,22 @@ pub struct ShardRequest {
     /// Another node forwarded it; it is not forwarded again.
     pub forwarded: bool,
     pub timeout: Duration,
-    /// How fresh the answer of a read must be.
+    /// The consistency that a read requires.
     pub consistency: v1::Consistency,
-    /// The answer tells where its time went.
+    /// Whether the response must include a trace of the request's latency.
     pub is_traced: bool,
     /// The token whose share it uses.
     pub tenant: Tenant,
 }
 
-/// What is asked of the shard.
+/// What a request asks the shard to do.
 #[derive(Clone, Debug)]
 pub enum ShardOperation {
     Write(Write),
     Get {
         key: Bytes,
     },
-    /// Boxed, since every request is as large as the largest.
+    /// Read one page of keys. Boxed, to keep the enum small.
     Scan(Box<Scan>),
     /// Compare the replicas.
     Verify,
@@ -79,25 +79,25 @@ pub enum ShardOperation {
     Index(Box<IndexRequest>),
     /// Execute a step of a split or a merge.
     Transfer(Box<TransferRequest>),
-    /// Change the group, or tell who is in it.
+    /// Change or report the members of the shard's Raft group.
     Order(Order),
-    /// Go on with one replica.
+    /// Force the shard to continue with one replica.
     Recover(Box<Recovery>),
-    /// Read the cluster's own state.
+    /// Read the cluster's metadata.
     MetaRead {
         read: Box<v1::ClusterRead>,
     },
-    /// Change the cluster's own state.
+    /// Change the cluster's metadata.
     MetaChange(Box<MetaChange>),
-    /// Change keys of several shards, and decide whether.
+    /// Coordinate a transaction, which may span several shards.
     Transact(Box<Transaction>),
     /// Read keys for update, or release their locks.
     Lock(Box<LockRequest>),
-    /// Take a step of such a transaction.
+    /// Execute one step of a transaction on this shard.
     Step(Box<StepRequest>),
     /// Make the outcome of a write final.
     Settle(Settle),
-    /// Hold all shards as of one moment, for scans of these keys.
+    /// Take a snapshot of all shards, for scans of this range.
     Moment(KeyRange),
     /// Execute a round of a `Wait` or an `Acquire`.
     Round(Box<Round>),
@@ -105,20 +105,20 @@ pub enum ShardOperation {
     Claim(Box<Receipt>),
 }
 
-/// Changes to keys of one shard, all or none.
+/// Operations on the keys of one shard, which apply atomically.
 #[derive(Clone, Debug)]
 pub struct Write {
     pub operations: Vec<KeyOperation>,
     pub request_id: v1::RequestId,
-    /// A Batch is answered by a BatchReply, Put and Delete by a WriteReply.
+    /// Whether the response is a `BatchReply`. A `Put` or a `Delete` gets a `WriteReply`.
     pub is_batch: bool,
-    /// Of a batch of gets: the number of the atomic read that has locked its keys; 0 = none.
+    /// For a batch of gets: the number of the atomic read that has locked its keys; 0 = none.
     pub transaction: u64,
-    /// Of a write with an idempotency key.
+    /// Set if the write has an idempotency key.
     pub receipt: Option<Box<Receipt>>,
 }
 
-/// A write with such a value takes a while on slow lines and disks.
+/// A value of this size can take noticeable time to send and store.
 const LARGE_BYTES: usize = 1 << 20;
 
 impl Write {
@@ -157,11 +157,11 @@ pub type KeyOperation = command::Operation<Bytes, Option<Condition>>;
 /// What a [`KeyOperation`] does.
 pub type Action = command::Action<Bytes>;
 
-/// A request as its client names it, and what it asks for.
+/// What deduplicates a client's request: its id, digest, scope and receipt.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct ClientRequest {
     pub id: command::RequestId,
-    /// 0 = not told.
+    /// The digest of the request's operations; 0 = unknown.
     pub digest: u32,
     /// For a step: the hash range that the shard must own. Its first position selects the session's slice.
     pub scope: Option<HashRange>,
@@ -202,23 +202,23 @@ pub fn request_id(id: &v1::RequestId) -> command::RequestId {
     }
 }
 
-/// A write whose outcome is to be final.
+/// A request to make the outcome of a write final.
 #[derive(Clone, Debug)]
 pub struct Settle {
     pub request_id: v1::RequestId,
-    /// One of its keys, if that was told.
+    /// One of the write's keys; empty if the client did not send one.
     pub key: Bytes,
     /// The anchor of the write.
     pub position: u64,
-    /// How long ago it was first sent, if that was told.
+    /// How long ago the write was first sent, if the client reported that.
     pub age: Option<Duration>,
 }
 
-/// Stands for the applied index of earlier pages where another request has read them, maybe of another leader.
+/// The `applied_index` of a scan whose earlier pages were read by another request, possibly from another leader.
 /// Requires [`Feature::ResumedScans`](krita_proto::feature::Feature::ResumedScans).
 pub const RESUMED: u64 = u64::MAX;
 
-/// One page of keys in order.
+/// A request for one page of keys, in order.
 #[derive(Clone, Default, Debug)]
 pub struct Scan {
     /// Only keys at these positions are read. The shard, or the pinned view, must own all of them.
@@ -234,15 +234,15 @@ pub struct Scan {
     pub scan_id: u64,
     /// The applied index that the scan's earlier pages were read at; 0 = there were none, or see [`RESUMED`].
     pub applied_index: u64,
-    /// The view is kept after the last page, too.
+    /// Keep the view pinned after the last page.
     pub keep: bool,
     /// Reads nothing: the scan has ended, and its view is dropped.
     pub release: bool,
-    /// The view was taken for a moment of all shards: no other will do.
+    /// The view belongs to a snapshot, so no other view may replace it.
     pub of_moment: bool,
-    /// Values that are not newer are left out; 0 = none is.
+    /// Omit the values whose version is not above this; 0 = omit none.
     pub values_since: u64,
-    /// The node that has the view of a moment; 0 = not told.
+    /// The node that has the snapshot's view; 0 = unknown.
     pub held_by: u32,
     /// How many cores of that node do not have the view.
     pub cores_searched: u16,
@@ -274,7 +274,7 @@ impl ShardRequest {
         (scan.held_by != 0).then_some(scan.held_by)
     }
 
-    /// Whether only nodes may ask for it, of themselves.
+    /// Whether only nodes may send it, not clients.
     pub fn is_between_nodes(&self) -> bool {
         match &self.operation {
             ShardOperation::MetaChange(change) => change.is_between_nodes(),
@@ -297,7 +297,7 @@ impl ShardRequest {
         }
     }
 
-    /// Whether it only says that a scan has ended.
+    /// Whether it only releases the view of a scan.
     pub fn is_release(&self) -> bool {
         matches!(&self.operation, ShardOperation::Scan(scan) if scan.release)
     }
@@ -324,12 +324,12 @@ impl ShardRequest {
         }
     }
 
-    /// Whether a lost answer leaves the outcome open.
+    /// Whether a lost response leaves the outcome unknown.
     pub fn changes_data(&self) -> bool {
         match &self.operation {
             ShardOperation::Write(write) => write.changes_data(),
             ShardOperation::Get { .. } | ShardOperation::Scan(_) | ShardOperation::Verify => false,
-            // Whoever repeats one does no harm.
+            // These are safe to repeat.
             ShardOperation::Order(_)
             | ShardOperation::Index(_)
             | ShardOperation::Transfer(_)
@@ -348,7 +348,7 @@ impl ShardRequest {
 }
 
 impl Write {
-    /// False for a batch of nothing but gets.
+    /// False for a batch that has only gets.
     pub fn changes_data(&self) -> bool {
         self.operations.iter().any(|operation| !matches!(operation.action, Action::Get))
     }

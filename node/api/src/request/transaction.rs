@@ -19,13 +19,12 @@ use crate::request::{
     check_distinct, check_range, malformed,
 };
 
-/// Changes to keys of any shards, all or none.
+/// Operations on the keys of any shards, which apply atomically.
 #[derive(Clone, Debug)]
 pub struct Transaction {
-    /// Each with its place in the request. At least one of them is on the shard that is asked, unless there are ranges.
-    /// All are gets, or none.
+    /// Each with its index in the request. Either all of them are gets, or none is.
     pub operations: Vec<(usize, KeyOperation)>,
-    /// What it has scanned; not beside gets.
+    /// The ranges that it has scanned, each with its index in the request. Empty if the operations are gets.
     pub ranges: Vec<(usize, ScannedRange)>,
     pub request: ClientRequest,
     /// Its anchor: the owner of this position coordinates, and has its session.
@@ -40,7 +39,7 @@ pub struct Transaction {
 #[derive(Clone, Debug)]
 pub struct ScannedRange {
     pub range: KeyRange,
-    /// What must be there; of a part of the shards, no more than that.
+    /// The digest of the keys that the client saw. A subset of the shards must not have more keys than this.
     pub seen: RangeDigest,
 }
 
@@ -249,7 +248,7 @@ fn operations_of(wire: Vec<v1::Operation>) -> Result<Vec<KeyOperation>, Failure>
     Ok(operations)
 }
 
-/// A transaction's name on the wire.
+/// Converts a transaction's id to its protobuf message.
 pub fn id_to_wire(transaction: &TransactionId) -> v1::TransactionId {
     v1::TransactionId {
         deadline_ms: transaction.deadline_ms,

@@ -1,10 +1,10 @@
-//! What every core of a node knows of its cluster: members, where each shard's replicas are, and which core and log of
-//! this node own them. An immutable value; when shard 0 has applied a change, another takes its place on every core
-//! (`replication::metadata`). A node that follows late knows an older state: a shard's own configuration rules, and
-//! whatever is done by the map is checked there.
+//! What every core knows about its cluster: the members, the location of each shard's replicas, and which core and log
+//! of this node own them. The value is immutable: when shard 0 applies a change, every core receives a new one
+//! (`replication::metadata`). It may be outdated, so a shard's own Raft configuration is authoritative, and the shard
+//! validates whatever was decided from the map.
 //!
-//! Shard 0, the meta group, always lives in log 0, and so on core 0, which speaks for the node: whoever looks for it
-//! there needs no directory, and it never moves between logs.
+//! Shard 0, the meta group, is always in log 0 and therefore on core 0, which represents the node. It can be found
+//! without a lookup, and it never moves between logs.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use krita_runtime::CoreId;
 
 use crate::topology::replica_notes::{Note, ReplicaNotes};
 
-/// The log of every node that holds the meta group.
+/// The log that holds the meta group, on every node.
 pub const META_LOG: u16 = 0;
 
 /// The cluster as this node sees it. Data shards are numbered from 1; 0 is the meta group.
@@ -29,11 +29,11 @@ pub struct Cluster {
     pub identity: Identity,
     /// This node's number in the record.
     pub node_number: u32,
-    /// The state of the meta group when the cluster was formed: it follows from the record.
+    /// The state of the meta group when the cluster was formed. It is derived from the record.
     pub genesis: Arc<MetaState>,
     /// The newest state of the meta group that is applied here.
     pub state: Arc<MetaState>,
-    /// Which replicas this node holds, and held, when it started.
+    /// The replicas that this node held or had removed when it started.
     pub noted: Arc<ReplicaNotes>,
     /// By shard number: the log of this node that owns the shard, or would if the node had a replica of it. It covers
     /// every number in `state` and in `noted`, including those of removed shards.
@@ -42,7 +42,7 @@ pub struct Cluster {
     pub logs_total: u16,
     pub cores: u16,
     pub boot_id: u64,
-    /// By the configuration: after a restart the state may not name this node yet.
+    /// The address in the configuration. After a restart, `state` may not list this node yet.
     pub own_address: String,
 }
 
@@ -78,7 +78,7 @@ impl Cluster {
         CoreId(log % self.cores)
     }
 
-    /// The same with a newer state of the meta group; `None` if it is not newer.
+    /// A copy with a newer state of the meta group; `None` if `state` is not newer.
     pub fn with_state(&self, state: &Arc<MetaState>) -> Option<Self> {
         let is_newer = state.applied_index() > self.state.applied_index();
         let mut cluster = is_newer.then(|| Self { state: state.clone(), ..self.clone() })?;
@@ -102,7 +102,7 @@ impl Cluster {
         self.genesis.map().shard(ShardNumber(shard)).map(|of| placement_of(shard, of))
     }
 
-    /// The nodes whose replicas of the shard vote; whoever should lead comes first.
+    /// The nodes that have a voter of the shard, starting with the preferred leader.
     pub fn voting_nodes(&self, shard: u32) -> Vec<u32> {
         let Some(of) = self.state.map().shard(ShardNumber(shard)) else { return Vec::new() };
         let mut voters: Vec<&meta::Replica> =
@@ -116,7 +116,8 @@ impl Cluster {
         self.state.map().shard(ShardNumber(shard)).map(|of| of.preferred_leader)
     }
 
-    /// The same, but `None` while a job takes that replica out of the group: it must not be given what it gives away.
+    /// The preferred leader, unless a job is removing that replica: it must not get back the leadership that it hands
+    /// over.
     pub fn leader_to_be(&self, shard: u32) -> Option<ReplicaId> {
         let of = self.state.map().shard(ShardNumber(shard))?;
         let leaves = of.job.and_then(|job| self.state.job(job)).and_then(|job| match job.kind {
@@ -135,8 +136,8 @@ impl Cluster {
         Some(Configuration::new(placement.replicas.iter().map(|replica| ReplicaId(replica.replica_id)), []))
     }
 
-    /// Whether this node's replica was the only voter of the shard's group when that was made: nobody else can lead it
-    /// with what it has. A shard that a split created is assumed to have as many replicas as the cluster began with.
+    /// Whether this node's replica was the only voter when the shard's group was created, so that no other replica has
+    /// its data. A shard that a split created is assumed to have the cluster's initial replication factor.
     pub fn began_alone(&self, shard: u32) -> bool {
         if shard > self.record.founding_shards() {
             let is_first = self.noted.held(shard).is_some_and(|replica| meta::generation_of(replica) == 0);
@@ -149,12 +150,12 @@ impl Cluster {
         configuration.zip(own).is_some_and(|(all, own)| all.is_sole_voter(ReplicaId(own.replica_id)))
     }
 
-    /// The member with this number, unless its data directory is gone.
+    /// The member with this number, unless it is retired.
     pub fn member(&self, node_number: u32) -> Option<Member> {
         self.state.member(NodeNumber(node_number)).filter(|member| is_there(member)).map(as_member)
     }
 
-    /// Whether there is a member with this number whose data directory is not gone.
+    /// Whether a member has this number and is not retired.
     pub fn has_member(&self, node_number: u32) -> bool {
         self.state.member(NodeNumber(node_number)).is_some_and(is_there)
     }
@@ -165,7 +166,7 @@ impl Cluster {
         members.find(|member| member.node.node_uuid == node_uuid).map(|member| member.number.0)
     }
 
-    /// All members, by number.
+    /// All members that are not retired, by number.
     pub fn members(&self) -> impl Iterator<Item = Member> {
         self.state.members().filter(|member| is_there(member)).map(as_member)
     }
@@ -186,7 +187,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Who this node is, for a hello.
+    /// This node's identity, for a hello.
     pub fn identity(&self) -> v1::NodeIdentity {
         v1::NodeIdentity {
             node_id: self.identity.node_id.clone(),
@@ -208,7 +209,7 @@ pub fn default_log(shard: u32, logs_total: u16) -> u16 {
     ((shard - 1) % u32::from(logs_total)) as u16
 }
 
-/// Where every data shard of a cluster lives when it is formed: the same answer on every node.
+/// The initial placement of every data shard. All nodes compute the same result.
 pub fn placements(record: &ClusterRecord) -> Vec<ShardPlacement> {
     let candidates: Vec<Candidate> = record
         .members
@@ -228,7 +229,7 @@ fn placement_of(shard: u32, of: &meta::Shard) -> ShardPlacement {
     ShardPlacement { shard, replicas }
 }
 
-/// A retired member's data directory is gone: nobody can be it any more.
+/// A retired member's data directory is lost, so no node can have its identity again.
 fn is_there(member: &meta::Member) -> bool {
     member.state != MemberState::Retired
 }

@@ -1,19 +1,20 @@
-//! Which replicas this node holds, held, and must never hold again: a durable note of the newest replica of each shard.
+//! A durable record of this node's newest replica of each shard, and of whether it was removed. It prevents a removed
+//! replica from coming back.
 //!
-//! A log can lose a shard, and nothing in it tells a replica that was removed from one that was never there. So the
-//! notes stand beside the logs. What is noted only rises: a newer generation takes the place of an older one, and a
-//! replica that was removed stays removed. The order of two notes of one shard does not matter, therefore, nor in
-//! which log's file they stand; after a shard has moved between logs the older file may still have its older note, and
-//! the note is carried over before that file is written again.
+//! A log can lose a shard, and the log alone cannot distinguish a removed replica from one that never existed. So each
+//! log has a separate file with one **note** per shard. Notes only advance: a newer generation replaces an older one,
+//! and a removed replica stays removed. Notes can therefore be merged in any order and from any log's file. After a
+//! shard has moved between logs, the old log's file may still have its note, which is copied to the new log's file
+//! before the old one is rewritten.
 //!
-//! - A new replica is made in its log first, and noted as held before it says a word. If the power goes between the two
-//!   it has promised nothing: it is dropped at the next start.
-//! - A replica that was removed is noted as such before its data goes. From then on nothing brings that id back: no
-//!   late message, no data that is found at a start.
-//! - A replica that is noted as held and is not there has forgotten what it promised: it begins anew, as a suspect.
+//! - A new replica is created in its log first, and recorded as held before it sends any message. After a crash between
+//!   the two, it has promised nothing, and the next start drops it.
+//! - A removal is recorded before the replica's data is deleted. After that, neither a late message nor data found at
+//!   startup can restore that replica id.
+//! - A replica that is recorded as held but is missing has lost its Raft promises. It restarts empty, as a suspect.
 //!
-//! Each file stands twice ([`krita_node_base::twin_files`]). The founders' replicas follow from the cluster's record; a
-//! node that never saw a replica come or go has no file.
+//! Each file is stored twice ([`krita_node_base::twin_files`]). The initial replicas are derived from the cluster's
+//! record, so a node whose replicas have never changed has no file.
 //!
 //! ```text
 //! file `log-NNN.replicas`, little-endian
@@ -42,10 +43,10 @@ const NOTE_BYTES: usize = 9;
 const HELD: u8 = 1;
 const REMOVED: u8 = 2;
 
-/// As many notes as there may be shards.
+/// The size of a file with a note for every possible shard.
 const FILE_BYTES_MAX: usize = HEADER_BYTES + NOTE_BYTES * MAP_SHARDS_MAX;
 
-/// How the file's name ends.
+/// The suffix of the file's name.
 const FILE_SUFFIX: &str = ".replicas";
 
 /// The newest replica of a shard that this node has had.
@@ -68,7 +69,7 @@ pub struct ReplicaNotes {
 }
 
 impl ReplicaNotes {
-    /// Takes a note in, unless a newer one is known.
+    /// Adds a note, unless a newer one is known for its shard.
     pub fn note(&mut self, note: Note) {
         let known = self.by_shard.entry(shard_of(note.replica).0).or_insert(note);
         if known.order() < note.order() {
@@ -76,12 +77,12 @@ impl ReplicaNotes {
         }
     }
 
-    /// Takes all of another's notes in.
+    /// Adds all notes of `others`.
     pub fn merge(&mut self, others: &Self) {
         others.by_shard.values().for_each(|note| self.note(*note));
     }
 
-    /// The replica of the shard that this node is to hold.
+    /// The replica of the shard that this node should hold.
     pub fn held(&self, shard: u32) -> Option<ReplicaId> {
         self.by_shard.get(&shard).filter(|note| !note.is_removed).map(|note| note.replica)
     }
@@ -91,13 +92,13 @@ impl ReplicaNotes {
         self.by_shard.keys().next_back().copied().unwrap_or(0)
     }
 
-    /// Whether a replica that a leader speaks to may be opened: it is newer than all that this node has had.
+    /// Whether a replica that a leader addresses may be created: it must be newer than all that this node has had.
     pub fn may_open(&self, replica: ReplicaId) -> bool {
         let known = self.by_shard.get(&shard_of(replica).0);
         known.is_none_or(|known| generation_of(known.replica) < generation_of(replica))
     }
 
-    /// The notes of these shards alone.
+    /// Only the notes of the shards that match a predicate.
     pub fn of(&self, is_meant: impl Fn(u32) -> bool) -> Self {
         let meant = self.by_shard.iter().filter(|(shard, _)| is_meant(**shard));
         Self { by_shard: meant.map(|(shard, note)| (*shard, *note)).collect() }
@@ -154,10 +155,10 @@ fn path(config: &Config, log: u16) -> PathBuf {
     config.data_directory.join(format!("log-{log:03}{FILE_SUFFIX}"))
 }
 
-/// What the files of a data directory note, by log.
+/// Reads the notes in the data directory, by log.
 ///
 /// # Errors
-/// Neither a file nor its copy is whole: without them nobody knows what must not come back.
+/// Neither a file nor its copy is intact. Without them, the node cannot know which replicas were removed.
 pub async fn load<R: Runtime>(
     runtime: &R,
     config: &Config,
@@ -185,9 +186,9 @@ pub async fn load<R: Runtime>(
     Ok(notes)
 }
 
-/// Sees to it that each log's own file has what is known of the log's shards beyond what follows from the cluster's
-/// record (`founding`), before any log serves. A shard that was handed to another log has its note in the old log's
-/// file alone, which is about to be written without it.
+/// Before any log serves, writes each `known` note to the file of its shard's log, unless that file or the cluster's
+/// record (`founding`) already has it. A shard that has moved to another log has its note only in the old log's file,
+/// which is about to be rewritten without it.
 pub async fn carry_over<R: Runtime>(
     runtime: &R,
     config: &Config,

@@ -1,4 +1,4 @@
-//! What gossip says of the nodes at one moment.
+//! An immutable view of the state of all nodes, according to gossip.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,36 +12,36 @@ use krita_runtime::Instant;
 
 use crate::topology::cluster::Cluster;
 
-/// A node that answers others but not this one is reported after this time.
+/// A node that other nodes can reach, but this one cannot, is reported after this time.
 const UNREACHED_MIN: Duration = Duration::from_secs(5);
 
-/// How a node is, as far as gossip knows.
+/// The state of a node, according to gossip.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Standing {
-    /// It answers, and has not restarted since then.
+    /// It responds, and has not restarted since `since`.
     Up {
-        /// Since when this node has known so.
+        /// When this node learned that.
         since: Instant,
     },
-    /// Some node cannot reach it; it has a few seconds to contradict.
+    /// Some node cannot reach it. It has a few seconds to refute the suspicion.
     Suspect {
-        /// Since when this node has known so.
+        /// When this node learned that.
         since: Instant,
     },
-    /// It did not contradict, or was never heard.
+    /// It did not refute a suspicion, or has never responded.
     Dead {
-        /// Since when it has been gone.
+        /// When it went down.
         since: Instant,
     },
-    /// It said itself that it ends.
+    /// It announced its own shutdown.
     Left {
-        /// Since when it has been gone.
+        /// When it went down.
         since: Instant,
     },
 }
 
 impl Standing {
-    /// Since when the node has been down; `None`: it is up, or has time yet to say so.
+    /// When the node went down; `None` if it is up or only suspected.
     pub fn down_since(self) -> Option<Instant> {
         match self {
             Self::Up { .. } | Self::Suspect { .. } => None,
@@ -67,63 +67,62 @@ impl Standing {
     }
 }
 
-/// One node as gossip knows it.
+/// What gossip knows about one node.
 #[derive(Clone, Debug)]
 pub struct Sighting {
     pub standing: Standing,
-    /// What it says of itself: name, number, address, zone, capacity, versions, boot.
+    /// What the node reports about itself: name, number, address, zone, capacity, versions and boot id.
     pub profile: Arc<Profile>,
     pub incarnation: u64,
     pub vitals: Vitals,
-    /// Since when it has answered others, but not this node.
+    /// Since when other nodes have been able to reach it while this node has not.
     pub unreached_since: Option<Instant>,
 }
 
-/// What gossip says of the cluster at one moment. Immutable; the same value on all cores.
+/// The state of the cluster, according to gossip. It is immutable, and all cores share it.
 #[derive(Clone, Debug, Default)]
 pub struct View {
-    /// When this node began to gossip; `None`: it does not yet.
+    /// When this node started to gossip; `None` if it has not yet.
     pub started_at: Option<Instant>,
-    /// Every node that is known, this one included, members or not.
+    /// Every known node, including this one and those that are not members.
     pub nodes: BTreeMap<NodeUuid, Sighting>,
 }
 
 impl View {
-    /// Whether a node is up, and since when. `None`: gossip has not heard of it, which may be too early to mean
-    /// anything.
+    /// The state of a node. `None` if gossip does not know it, which may only mean that gossip has just started.
     pub fn standing(&self, node: NodeUuid) -> Option<Standing> {
         self.nodes.get(&node).map(|sighting| sighting.standing)
     }
 
-    /// Whether a member says that it cannot write: its disk is full, or does not answer.
+    /// Whether a member reports that it cannot write, because its disk is full or unresponsive.
     pub fn is_failing(&self, node_number: u32) -> bool {
         let mut saying = self.nodes.values().filter(|sighting| sighting.profile.node_number == node_number);
         saying.any(|sighting| sighting.vitals.health == Health::Failing)
     }
 
-    /// All nodes that are known, members or not, this one included.
+    /// Every known node, including this one and those that are not members.
     pub fn nodes(&self) -> impl Iterator<Item = (NodeUuid, &Sighting)> {
         self.nodes.iter().map(|(uuid, sighting)| (*uuid, sighting))
     }
 
-    /// Where a node answers that is not gone.
+    /// The address of a node, unless it is down.
     pub fn live_address(&self, node: NodeUuid) -> Option<&str> {
         let sighting = self.nodes.get(&node).filter(|sighting| sighting.standing.down_since().is_none())?;
         Some(&sighting.profile.address)
     }
 
-    /// Where nodes answer that are not gone.
+    /// The addresses of all nodes that are not down.
     pub fn live_addresses(&self) -> Vec<String> {
         let live = self.nodes.values().filter(|sighting| sighting.standing.down_since().is_none());
         live.map(|sighting| sighting.profile.address.clone()).collect()
     }
 
-    /// For a status.
+    /// All known nodes and all members, for a status report.
     pub fn to_wire(&self, now: Instant, cluster: &Cluster) -> Vec<v1::NodeSighting> {
         let mut sightings: Vec<v1::NodeSighting> =
             self.nodes().map(|(uuid, sighting)| sighting.to_wire(uuid, now)).collect();
         for sighting in &mut sightings {
-            // The cluster's state says who is a member.
+            // The cluster's metadata, not gossip, determines membership.
             let uuid = NodeUuid::from_bytes(&sighting.node_uuid);
             sighting.node_number = uuid.and_then(|uuid| cluster.number_of(uuid)).unwrap_or(0);
         }
@@ -141,7 +140,7 @@ impl View {
         sightings
     }
 
-    /// Problems to report: nodes that answer others, but not this one.
+    /// Describes the nodes that others can reach, but this one cannot.
     pub fn problems(&self, now: Instant) -> Vec<String> {
         let unreached = self.nodes.values().filter_map(|it| Some((it, now.since(it.unreached_since?))));
         let long =

@@ -1,6 +1,6 @@
-//! Protobuf's fields, read and written by hand: varints, fixed numbers and bytes with their length before them.
+//! Reads and writes protobuf fields by hand: varints, fixed-width numbers and length-delimited bytes.
 
-/// Room for the longest run of fields between two payloads.
+/// Enough for the longest run of fields between two payloads.
 const SHORT_BYTES: usize = 192;
 
 const KIND_VARINT: u32 = 0;
@@ -8,7 +8,7 @@ const KIND_FIXED64: u32 = 1;
 const KIND_BYTES: u32 = 2;
 const KIND_FIXED32: u32 = 5;
 
-/// Bytes that are no message of the kind that was expected.
+/// The bytes are not a valid message of the expected kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("cannot decode the message")]
 pub struct Malformed;
@@ -50,7 +50,7 @@ impl<'a> Fields<'a> {
 
     #[inline]
     fn varint(&mut self) -> Result<u64, Malformed> {
-        // Nearly all take one byte or two.
+        // Most varints have one or two bytes.
         match self.0 {
             [first @ ..0x80, rest @ ..] => {
                 self.0 = rest;
@@ -67,7 +67,7 @@ impl<'a> Fields<'a> {
     fn long_varint(&mut self) -> Result<u64, Malformed> {
         if let Some(word) = self.0.first_chunk() {
             let word = u64::from_le_bytes(*word);
-            // The high bit of a byte says that another one follows.
+            // The high bit of a byte is set if another byte follows.
             let last = !word & 0x8080_8080_8080_8080;
             if last != 0 {
                 let bits = last.trailing_zeros() + 1;
@@ -80,7 +80,7 @@ impl<'a> Fields<'a> {
             value |= u64::from(byte & 0x7f) << (7 * position);
             if byte & 0x80 == 0 {
                 self.0 = &self.0[position + 1..];
-                // The tenth byte has room for one bit.
+                // The tenth byte can hold only one bit of a u64.
                 return if position < 9 || *byte < 2 { Ok(value) } else { Err(Malformed) };
             }
         }
@@ -102,7 +102,8 @@ fn without_high_bits(word: u64) -> u64 {
     (word & 0x0fff_ffff) | ((word & 0x0fff_ffff_0000_0000) >> 4)
 }
 
-/// The numbers in fields 1 to `COUNT` of a message: 0 where there is none. Later fields are of a newer version.
+/// The numbers in fields 1 to `COUNT` of a message; 0 for an absent field. Ignores later fields, which are from a newer
+/// version.
 pub(super) fn numbers<const COUNT: usize>(message: &[u8]) -> Result<[u64; COUNT], Malformed> {
     let (mut fields, mut numbers) = (Fields(message), [0; COUNT]);
     while let Some((field, value)) = fields.next()? {
@@ -115,7 +116,7 @@ pub(super) fn numbers<const COUNT: usize>(message: &[u8]) -> Result<[u64; COUNT]
     Ok(numbers)
 }
 
-/// Fields of numbers, gathered so that they are appended in one piece.
+/// Buffers numeric fields, so that they are appended to the output in one copy.
 pub(super) struct Short {
     bytes: [u8; SHORT_BYTES],
     length: usize,
@@ -126,12 +127,12 @@ impl Short {
         Self { bytes: [0; SHORT_BYTES], length: 0 }
     }
 
-    /// What was gathered since the last call.
+    /// Returns the buffered bytes, and empties the buffer.
     pub(super) fn take(&mut self) -> &[u8] {
         &self.bytes[..std::mem::take(&mut self.length)]
     }
 
-    /// A number; 0 is not written.
+    /// Writes a varint field, unless the value is 0.
     pub(super) fn number(&mut self, field: u32, value: u64) {
         if value != 0 {
             self.varint(u64::from(field << 3 | KIND_VARINT));
@@ -139,7 +140,7 @@ impl Short {
         }
     }
 
-    /// A number of eight bytes; 0 is not written.
+    /// Writes a fixed64 field, unless the value is 0.
     pub(super) fn fixed(&mut self, field: u32, value: u64) {
         if value != 0 {
             self.varint(u64::from(field << 3 | KIND_FIXED64));
@@ -148,7 +149,7 @@ impl Short {
         }
     }
 
-    /// What stands before `length` bytes.
+    /// Writes the key and the length of a field with `length` bytes.
     pub(super) fn begin_bytes(&mut self, field: u32, length: usize) {
         self.varint(u64::from(field << 3 | KIND_BYTES));
         self.varint(length as u64);
@@ -175,7 +176,7 @@ pub(super) fn fixed_length(field: u32, value: u64) -> usize {
     if value == 0 { 0 } else { key_length(field) + 8 }
 }
 
-/// Bytes that a field of `length` bytes takes with what stands before them.
+/// The encoded size of a field with `length` bytes, including its key and length.
 pub(super) fn bytes_length(field: u32, length: usize) -> usize {
     key_length(field) + varint_length(length as u64) + length
 }
@@ -185,6 +186,6 @@ fn key_length(field: u32) -> usize {
 }
 
 fn varint_length(value: u64) -> usize {
-    // Seven bits in each byte; 0 takes one, too.
+    // Each byte holds seven bits, and 0 takes one byte.
     (u64::BITS - (value | 1).leading_zeros()).div_ceil(7) as usize
 }

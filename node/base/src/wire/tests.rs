@@ -1,4 +1,4 @@
-//! What is written by hand is what prost makes of the published `.proto`, and reads the same.
+//! Checks that the handwritten codec agrees with prost's code for the published `.proto` file.
 
 use krita_proto::v1::raft_message::Body as Wire;
 
@@ -28,7 +28,7 @@ fn entries() -> Vec<Entry<Payload>> {
     numbered.map(entry).collect()
 }
 
-/// Every kind of body, beside what it is in the published schema.
+/// Every kind of body, with its equivalent in the published schema.
 fn bodies() -> Vec<(Body<Payload>, Wire)> {
     let (last_index, last_term) = (Index(1 << 40), Term(3));
     let vote = |transfer| v1::RaftVote { last_index: 1 << 40, last_term: 3, transfer };

@@ -94,7 +94,7 @@ pub enum Expiry {
 /// What must be true of a key for the command to apply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Condition {
-    /// Nothing.
+    /// No condition.
     None,
     /// The key's version must be this; 0 = the key must be absent.
     IfVersion(u64),

@@ -6,7 +6,7 @@ use krita_runtime::ByteReader;
 
 use super::CommandError;
 
-/// Takes fields off the front of a payload, each with the name that an error gives it.
+/// Reads fields from the front of a payload. Each method takes the field's name, for its error.
 pub struct Reader<'a> {
     payload: &'a Bytes,
     bytes: ByteReader<'a>,

@@ -1,4 +1,4 @@
-//! Finds keys and values in the bytes of a command without taking it apart, for whoever looks through many.
+//! Finds keys and values in an encoded command without decoding it, for callers that inspect many commands.
 
 use krita_engine::KeyRegion;
 use krita_proto::routing::{ENTRY_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, value_checksum};
@@ -11,8 +11,8 @@ use super::{
     OPERATION_TOUCH, VALUE_LENGTH_BYTES,
 };
 
-/// Which keys a command's payload puts, and where: without decoding it whole, for whoever looks through many. Of bytes
-/// that are no command, what could be read before that showed; never a place outside of them.
+/// The locations of the keys and values that an encoded command puts. For a malformed payload, returns those before the
+/// first malformed operation. Every region is within the payload.
 pub fn regions_of(payload: &[u8]) -> Vec<KeyRegion> {
     operations_of(payload).filter_map(|(_, region)| region).collect()
 }
@@ -40,8 +40,8 @@ fn operations_of(payload: &[u8]) -> impl Iterator<Item = (u8, Option<KeyRegion>)
     })
 }
 
-/// Whether a payload is a command of one plain put whose value matches its checksum, without taking it apart. Of
-/// others it says nothing.
+/// Whether a payload is a valid command with one plain put, whose value matches its checksum. This is a fast path: if
+/// it returns false, the payload may still be another valid command.
 pub fn is_sound_put(payload: &[u8]) -> bool {
     let one = 1_u16.to_le_bytes();
     let is_one = is_write(payload)
@@ -64,7 +64,7 @@ pub fn is_sound_put(payload: &[u8]) -> bool {
         && value_checksum(key, value).to_le_bytes() == checksum
 }
 
-/// Whether bytes begin as a write of a known format does.
+/// Whether the payload starts like a write in a known format.
 pub(super) fn is_write(payload: &[u8]) -> bool {
     matches!(payload, [FORMAT_VERSION..=FORMAT_HAS_DIGEST | FORMAT_CLOCKED..=FORMAT_RECEIPT, KIND_WRITE, ..])
 }
@@ -73,7 +73,7 @@ fn is_step(payload: &[u8]) -> bool {
     matches!(payload, [FORMAT_VERSION..=FORMAT_RECEIPT, KIND_STEP, ..])
 }
 
-/// The operation at `position`: what it puts, if it does, and where it ends. `None`: there is none.
+/// The region that the operation at `position` puts, if any, and the operation's end. `None` if it is malformed.
 fn region_at(payload: &[u8], position: usize) -> Option<(Option<KeyRegion>, usize)> {
     let header = payload.get(position..position + OPERATION_HEADER_BYTES)?;
     let key = position + OPERATION_HEADER_BYTES;
@@ -89,7 +89,7 @@ fn region_at(payload: &[u8], position: usize) -> Option<(Option<KeyRegion>, usiz
             let offset = after_key + VALUE_LENGTH_BYTES;
             let end = offset + CHECKSUM_BYTES + u32::from_le_bytes(length) as usize;
             payload.get(offset..end)?;
-            // All within the payload, whose length is bounded.
+            // The casts are safe: all offsets are within the payload, whose length is bounded.
             let region = KeyRegion {
                 key_offset: key as u32,
                 key_length: key_length as u32,

@@ -1,9 +1,9 @@
-//! Steps of transactions over several shards, as commands carry them behind their operations; `machine::transactions`
-//! says what they do.
+//! The steps of cross-shard transactions, which a command carries after its operations. [`crate::transactions`]
+//! describes what they do.
 //!
 //! ```text
 //! offset  size  field, little-endian
-//!      0     1  step: 1 = prepare, 2 = commit, 3 = give up, 4 = decide, 5 = refuse, 6 = settle, 7 = forget,
+//!      0     1  step: 1 = prepare, 2 = commit, 3 = abort, 4 = decide, 5 = refuse, 6 = settle, 7 = forget,
 //!               8 = freeze, 9 = prepare with ranges; since feature version 10: 10 = commit at a version,
 //!               11 = decide above a version, 12 = advance the clock; since feature version 11:
 //!               13 = refuse an add; since feature version 12: 20 = expire (see `sweep`); 30 to 35: see `history`;
@@ -11,7 +11,7 @@
 //!               90 and 91: see `receipt`; since feature version 16: 21 = checkpoint leases; 82: see `transfer`
 //!  10, 11 and 12:
 //!      1     8  the version, not 0; then 10 continues like commit and 11 like decide, eight bytes further on
-//!  prepare, commit, give up, decide, settle, freeze, prepare with ranges:
+//!  prepare, commit, abort, decide, settle, freeze, prepare with ranges:
 //!      1    28  the transaction
 //!  then, for decide:
 //!     29     2  number of other shards; then 4 for each: its number
@@ -51,7 +51,7 @@ use super::{CommandError, Operation, Reader, Sweep, decode_add_error, encode_add
 use crate::FailedOperation;
 use crate::versions::VERSION_MAX;
 
-/// Most shards of one transaction, and most transactions that are forgotten at once.
+/// The most shards in one transaction, and the most transactions in one [`Step::Forget`].
 pub const SHARDS_MAX: usize = 1024;
 
 const PREPARE: u8 = 1;
@@ -75,19 +75,19 @@ const VERSION_BYTES: usize = 8;
 /// The bit that marks a read-only transaction in its encoded coordinator shard.
 const READ_ONLY: u32 = 1 << 31;
 
-/// Bytes of a transaction's id.
+/// The length of an encoded [`TransactionId`].
 pub(crate) const TRANSACTION_BYTES: usize = 28;
 
-/// Names one attempt to carry out a transaction. The order is that of their deadlines.
+/// Identifies one attempt of a transaction. Ids are ordered by deadline.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct TransactionId {
     /// The last log time, in milliseconds, at which a shard prepares or decides it.
     pub deadline_ms: u64,
-    /// Random.
+    /// A random number that distinguishes attempts.
     pub number: u64,
     /// The shard that decides it.
     pub coordinator: u32,
-    /// When the client's request began: of two that want the same key, the older one goes on.
+    /// When the client's request began. If two transactions conflict, the older one has priority.
     pub began_ms: u64,
     /// It writes nothing on any shard, so its locks may expire without a decision.
     pub read_only: bool,
@@ -111,7 +111,7 @@ impl TransactionId {
     }
 }
 
-/// Keys that lie side by side in order.
+/// A contiguous range of keys.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct KeyRange {
     /// Inclusive.
@@ -121,7 +121,7 @@ pub struct KeyRange {
 }
 
 impl KeyRange {
-    /// Whether the key is one of them.
+    /// Whether the key is in the range.
     pub fn contains(&self, key: &[u8]) -> bool {
         self.start <= *key && (self.end.is_empty() || *key < self.end[..])
     }
@@ -150,7 +150,7 @@ impl KeyRange {
         }
     }
 
-    /// With bytes of its own: a range that is kept keeps no frame in memory.
+    /// Copies the bounds, so that a stored range does not pin a frame in memory.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
         let mut bound = || {
             let length = usize::from(reader.u16("length of a range's bound")?);
@@ -190,18 +190,18 @@ impl Decision {
 /// What a command does for a transaction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
-    /// Checks the conditions, and keeps the keys for the transaction.
+    /// Checks the conditions, and locks the keys for the transaction.
     Prepare(TransactionId),
-    /// Applies what was prepared, or gives it up; frees the keys.
+    /// Applies or discards the prepared writes, and releases the locks.
     Finish {
-        /// Which.
+        /// The transaction to finish.
         transaction: TransactionId,
         /// What the coordinator decided.
         decision: Decision,
     },
-    /// Commits the transaction if the conditions of the operations hold, which are applied at once.
+    /// Commits the transaction and applies the command's operations, if their conditions hold.
     Decide {
-        /// Which.
+        /// The transaction to commit.
         transaction: TransactionId,
         /// The other shards, which have prepared it.
         others: Vec<u32>,
@@ -211,29 +211,29 @@ pub enum Step {
     },
     /// Ends the client's request: a condition did not hold on another shard.
     Refuse {
-        /// Which operation of the request.
+        /// The operation whose condition failed.
         operation: FailedOperation,
         /// Its key's version; 0 = absent.
         current_version: u64,
     },
     /// Ends the client's request: an add failed on another shard.
     RefuseAdd {
-        /// Which operation of the request.
+        /// The add that failed.
         operation: FailedOperation,
         /// Why it failed.
         error: AddError,
     },
-    /// Asks how the transaction was decided. If it was not, it never will be.
+    /// Returns the decision for the transaction, and aborts it if there is none yet.
     Settle(TransactionId),
-    /// All shards have finished these.
+    /// Deletes the decisions of transactions that all participants have finished.
     Forget(Vec<TransactionId>),
-    /// Keeps all keys of the shard from writers, until the transaction is finished.
+    /// Blocks all writes to the shard until the transaction finishes.
     Freeze(TransactionId),
-    /// Like [`Step::Prepare`], and keeps ranges from writers: keys that are there, and those that are not.
+    /// Like [`Step::Prepare`], but also locks ranges against writes, including writes of new keys.
     PrepareRanges {
-        /// Which.
+        /// The transaction to prepare.
         transaction: TransactionId,
-        /// What it has scanned.
+        /// The ranges that it has scanned.
         ranges: Vec<KeyRange>,
     },
     /// Maintains the change history. Belongs to no transaction.
@@ -283,7 +283,7 @@ impl Step {
         }
     }
 
-    /// Refuses what would not decode: no replica could apply it.
+    /// Rejects a step that exceeds a limit. No replica could decode it.
     pub(super) fn check(&self, operations: &[Operation]) -> Result<(), CommandError> {
         match self {
             Self::Expire(sweep) => sweep.check(),

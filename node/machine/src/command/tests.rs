@@ -61,7 +61,7 @@ fn the_bytes_are_those_of_the_table() {
     expected.extend_from_slice(&[2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 4, 0]);
     expected.extend_from_slice(b"gone");
     assert_eq!(bytes, expected);
-    // A cluster whose members all know it takes the second format.
+    // Once all members support it, the cluster uses the second format.
     expected[0] = 2;
     assert_eq!(command.clone().at_feature(Feature::SessionEviction.version()).encode(), expected);
     expected[0] = 3;
@@ -177,7 +177,7 @@ fn a_steps_digest_counts_for_the_length_of_its_entry() {
     assert_eq!(fits.encode().len(), ENTRY_BYTES_MAX);
     let one_more = of(room - DIGEST_BYTES + 1).with_request_digest(7);
     assert_eq!(one_more.clone().for_one_entry(), Err(CommandError::EntryLength(ENTRY_BYTES_MAX + 1)));
-    // One that was committed stops no replica.
+    // Such a command still decodes, so a committed one does not stop a replica.
     assert_eq!(WriteCommand::decode(&one_more.encode()), Ok(one_more));
 }
 
@@ -244,7 +244,7 @@ proptest! {
         prop_assert_eq!(WriteCommand::decode(&longer.into()), Err(CommandError::TrailingBytes(1)));
     }
 
-    /// One byte altered: an error, a value that fails its checksum, or another command that encodes to these bytes.
+    /// Altering one byte gives an error, a checksum mismatch, or another command that encodes to the altered bytes.
     #[test]
     fn an_altered_byte_never_panics(command in any_command(), at in any::<prop::sample::Index>(), change in 1..=255u8) {
         let mut bytes = command.encode().to_vec();

@@ -63,7 +63,7 @@ const CORRUPT: MachineError = MachineError("a history record is corrupt");
 const _: () =
     assert!(RECORD_BYTES_MAX / CHUNK_BYTES < u8::MAX as usize && OPERATIONS_MAX < u16::MAX as usize);
 
-/// A place in a shard's history.
+/// A position in a shard's history.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Position {
     /// The version of the change.

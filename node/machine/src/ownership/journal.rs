@@ -20,7 +20,7 @@ use crate::spaces::{HISTORY, JOURNAL, RECEIPTS};
 
 const POSITION_BYTES: usize = 8 + 4;
 
-/// A place in the journal. The default is before every item.
+/// A position in the journal. The default is before every item.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct JournalPosition {
     /// The index of the source's log entry.

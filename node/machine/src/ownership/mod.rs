@@ -70,13 +70,13 @@ pub enum Stage {
     Importing(Incoming),
     /// The source has kept the range.
     Cancelled,
-    /// The source has given the range away.
+    /// The source has released the range to the target.
     Released,
     /// The target owns the range.
     TakenOver,
-    /// The target never will own the range.
+    /// The target has discarded the import.
     Abandoned,
-    /// The shard was told what it owns, after a forced recovery.
+    /// A forced recovery has set the shard's range.
     Reset,
 }
 
@@ -198,7 +198,7 @@ impl Ownership {
     /// Reads what [`Self::encode`] returned.
     ///
     /// # Errors
-    /// Anything else.
+    /// The section is corrupt.
     pub fn decode(section: Option<&Bytes>) -> Result<Self, MachineError> {
         let Some(section) = section else { return Ok(Self::default()) };
         let mut reader = Reader::new(section);

@@ -33,7 +33,7 @@ const _: () = {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Remembered {
-    /// 0 = not told.
+    /// The write's digest; 0 = unknown.
     digest: u32,
     ended: Ended,
 }
@@ -168,7 +168,7 @@ impl Remembered {
             }
     }
 
-    /// The answer to a copy with this digest, or to what is no copy.
+    /// The outcome for a retry with this digest; [`Outcome::OtherRequest`] if the digest shows a different write.
     pub(super) fn outcome_for(&self, digest: u32) -> Outcome {
         if digest != self.digest && digest != 0 && self.digest != 0 {
             return Outcome::OtherRequest;
@@ -248,7 +248,7 @@ impl Ended {
             RESULT_APPLIED => {
                 let version = reader.u64().ok_or(TRUNCATED)?;
                 let count = usize::from(reader.u16().ok_or(TRUNCATED)?);
-                // None: a transaction was decided here that changed other shards alone.
+                // The count is 0 if this shard coordinated a transaction that changed only other shards.
                 if count > OPERATIONS_MAX {
                     return Err(MachineError("a stored session result has too many operations"));
                 }

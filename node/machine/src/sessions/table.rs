@@ -24,8 +24,8 @@ const CLOSED: u32 = 1 << 31;
 #[derive(Clone, Default, Debug)]
 pub(super) struct Table {
     by_id: BTreeMap<u64, Session>,
-    /// (use, id) of every session, by a use that was its last one once: where it stands is put right only when it comes
-    /// first and seems to have expired, not at each use.
+    /// The (`listed_ms`, id) of every session. To keep writes cheap, an entry is updated only when it is the oldest and
+    /// appears to have expired, not at each use.
     by_use: BTreeSet<(u64, u64)>,
     /// Sum of the encoded bytes of all remembered outcomes. Only an import takes it above RESULT_BYTES_MAX.
     result_bytes: usize,
@@ -35,7 +35,7 @@ pub(super) struct Table {
 pub(super) struct Session {
     /// Log time of the last command that named the session.
     last_used_ms: u64,
-    /// By which use it stands in [`Table::by_use`]: the last one or an earlier one.
+    /// The session's time in [`Table::by_use`]; at most `last_used_ms`.
     listed_ms: u64,
     /// >= 1; every remembered sequence is in watermark .. watermark + SEQUENCE_WINDOW.
     watermark: u64,
@@ -129,7 +129,7 @@ impl Table {
         assert!(earlier.is_none(), "a remembered sequence is never applied again");
     }
 
-    /// What to do with a command, as the table is now.
+    /// Decides whether to apply a command, without evicting or registering a session.
     fn judge(&mut self, asked: Asked, now_ms: u64, bytes_max: usize) -> Admission {
         let admission = match self.by_id.contains_key(&asked.request.session) {
             true => self.admit_known(asked, now_ms),
@@ -186,7 +186,7 @@ impl Table {
         Admission::Apply
     }
 
-    /// Forgets some of the expired sessions, and in any case `asked`, if that one has expired.
+    /// Forgets a few expired sessions, and always the session `requested` if it has expired.
     pub(super) fn expire(&mut self, asked: u64, now_ms: u64) {
         for _ in 0..EXPIRED_PER_COMMAND {
             let Some(id) = self.longest_unused(SESSION_TTL_MS, now_ms) else { break };
@@ -202,8 +202,8 @@ impl Table {
         self.longest_unused(IDLE_MS, now_ms).map(|id| self.forget(id)).is_some()
     }
 
-    /// The session that was not used for the longest time, if that is more than `limit_ms`. The same on every replica,
-    /// however their sessions are listed: none stands behind its last use.
+    /// The least recently used session, if it has been idle for more than `limit_ms`. The result is the same on every
+    /// replica even if their `by_use` differ, because no session is listed later than its last use.
     fn longest_unused(&mut self, limit_ms: u64, now_ms: u64) -> Option<u64> {
         loop {
             let (listed_ms, id) = *self.by_use.first()?;
@@ -277,7 +277,7 @@ impl Table {
     }
 }
 
-/// How sessions are listed is no part of the replicated state.
+/// Ignores `by_use`, which is not part of the replicated state.
 impl PartialEq for Table {
     fn eq(&self, other: &Self) -> bool {
         self.by_id == other.by_id

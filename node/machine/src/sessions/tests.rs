@@ -154,7 +154,7 @@ fn limits_apply_per_slice_and_an_import_may_exceed_them() {
 fn a_shard_at_its_byte_limit_rejects_writes_until_a_session_is_idle() {
     let mut sessions = Sessions::default();
     write(&mut sessions, 1, request(7, 1), NOW, 10);
-    // Stands for the full tables of other slices.
+    // Simulates the full tables of other slices.
     sessions.table_bytes += ADMITTED_BYTES_MAX - sessions.encoded_bytes() - 40;
     assert_eq!(write(&mut sessions, 2, request(8, 1), NOW, 20), Outcome::SessionsFull);
     let later = NOW + IDLE_MS + 1;

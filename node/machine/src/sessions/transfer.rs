@@ -20,7 +20,7 @@ use crate::sessions::table::{SESSION_BYTES, Session};
 use crate::sessions::{BY_SLICE_HEADER_BYTES, SESSIONS_BYTES_MAX, Sessions, UNSLICED};
 use crate::{MachineError, TRUNCATED};
 
-/// Most bytes of an encoded chunk.
+/// The most bytes of an encoded chunk.
 pub const SESSION_CHUNK_BYTES_MAX: usize = 384 << 10;
 
 /// A chunk takes no further session or outcome once it has this many bytes.
@@ -99,7 +99,7 @@ impl SessionChunk {
     /// Validates what [`Self::as_bytes`] returned.
     ///
     /// # Errors
-    /// Anything else.
+    /// The chunk is malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, MachineError> {
         Contents::decode(&bytes)?;
         Ok(Self(bytes))

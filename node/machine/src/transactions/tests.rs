@@ -119,7 +119,7 @@ fn what_is_decided_happens_on_both_shards_and_keys_wait_for_it() {
     let kept = other.machine.transactions().locks();
     assert_eq!((kept.writer(b"b"), kept.writer(b"read")), (Some(moved), None));
     assert_eq!((kept.writer_within(b"a", b"b"), kept.writer_within(b"a", b"")), (None, Some(moved)));
-    // Nobody changes what it writes or has read. Others may read that too.
+    // No other writer can change the keys that it writes or has read. Other transactions may read the latter.
     assert_eq!(other.put("b"), Outcome::Locked(moved));
     assert_eq!(other.put("read"), Outcome::Locked(moved));
     let reader = transaction(8);
@@ -150,7 +150,7 @@ fn what_was_settled_is_not_decided_any_more() {
     let late = transaction(7);
     assert_eq!(home.step(vec![], Step::Settle(late)), Outcome::Settled(Decision::Abort));
     assert_eq!(home.step(vec![put("a", Condition::None)], decide(late)), Outcome::Over);
-    // Nor after the deadline, when nothing is noted any more.
+    // The decision is also rejected after the deadline, when the abort is no longer recorded.
     let after = late.deadline_ms + 1;
     assert_eq!(home.step_at(after, vec![put("a", Condition::None)], decide(late)), Outcome::Over);
     assert_eq!(home.version("a"), 0);
@@ -161,7 +161,7 @@ fn what_was_settled_is_not_decided_any_more() {
 fn what_is_over_is_not_prepared_again() {
     let mut other = Shard::default();
     let (given_up, late) = (transaction(7), transaction(8));
-    // It was given up before it came to be prepared.
+    // The abort arrives before the prepare.
     assert_eq!(other.finish(given_up, false), Outcome::Finished);
     assert_eq!(other.step(vec![put("b", Condition::None)], Step::Prepare(given_up)), Outcome::Over);
     let after = late.deadline_ms + 1;
@@ -216,7 +216,7 @@ fn another_transaction_under_a_used_id_is_told_so_and_changes_nothing() {
     };
     let first = tried(17, 7);
     assert!(is_applied(&first));
-    // Its part on this shard may be the same, and that on the other one not.
+    // The two transactions may have the same operations on this shard, and differ on another.
     assert_eq!(tried(18, 8), Outcome::OtherRequest);
     assert_eq!(tried(17, 9), first);
     assert_eq!(home.version("a"), 1);
@@ -260,7 +260,7 @@ fn a_frozen_shard_takes_no_writes_but_what_was_prepared_before() {
     assert_eq!(shard.put("b"), Outcome::Locked(frozen));
     assert_eq!(shard.step(vec![put("b", Condition::None)], Step::Prepare(later)), Outcome::Locked(frozen));
     assert_eq!(shard.step(vec![put("b", Condition::None)], decide(later)), Outcome::Locked(frozen));
-    // Reading it disturbs nobody, and neither does another who freezes it.
+    // Reads and other freezes do not conflict with a freeze.
     let reads = vec![Operation::check("b".into(), 0)];
     assert!(is_prepared(&shard.step(reads, Step::Prepare(later))));
     assert!(is_prepared(&shard.step(vec![], Step::Freeze(transaction(10)))));
@@ -287,12 +287,12 @@ fn nobody_else_writes_where_a_transaction_has_scanned() {
     let own = vec![put("c", Condition::None), Operation::check("d".into(), 0)];
     assert!(is_prepared(&shard.step(own.clone(), scanned(scanner, "b", "e"))));
     assert!(is_prepared(&shard.step(own, scanned(scanner, "b", "e"))), "a copy changes nothing");
-    // Whether the key was there or not.
+    // The range lock also covers absent keys.
     assert_eq!(shard.put("b"), Outcome::Locked(scanner));
     assert_eq!(shard.step(vec![put("bb", Condition::None)], Step::Prepare(writer)), Outcome::Locked(scanner));
     assert_eq!(shard.step(vec![put("dd", Condition::None)], decide(writer)), Outcome::Locked(scanner));
     assert!(is_applied(&shard.put("a")) && is_applied(&shard.put("e")), "they lie outside");
-    // Others may look where nothing will be written.
+    // Other transactions may lock ranges that contain no pending write.
     assert!(is_prepared(&shard.step(vec![], scanned(reader, "d", ""))));
     assert_eq!(shard.step(vec![], scanned(writer, "a", "d")), Outcome::Locked(scanner));
     assert_eq!(shard.finish(scanner, true), Outcome::Finished);
@@ -310,7 +310,7 @@ fn a_decision_frees_what_the_home_has_scanned() {
     let own = vec![put("b", Condition::IfVersion(0))];
     assert!(is_prepared(&home.step(own, scanned(scanner, "", ""))));
     assert_eq!(home.put("a"), Outcome::Locked(scanner));
-    // It was prepared before, so it may end.
+    // The transaction prepared before the freeze, so it can still commit.
     assert!(is_prepared(&home.step(vec![], Step::Freeze(frozen))));
     assert!(is_applied(&home.step(vec![put("b", Condition::None)], decide(scanner))));
     assert!(home.version("b") > 0 && !home.machine.transactions().locks().holds_ranges(&scanner));
