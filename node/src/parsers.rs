@@ -6,7 +6,7 @@
 use bytes::{Bytes, BytesMut};
 use krita_raft::Message;
 
-use krita_node_api::topology::replica_notes::ReplicaNotes;
+use krita_node_api::topology::replica_registry::ReplicaRegistry;
 pub use krita_node_base::wire::Payload;
 use krita_node_base::wire::{Queued, put_burst, read_burst};
 use krita_node_meta::identity::{decode_cluster, decode_identity};
@@ -42,7 +42,7 @@ pub fn small_file(file: &[u8]) -> bool {
     // The checksum follows an 8-byte magic number and a 4-byte format version.
     let named = with_checksum(12);
     [
-        ReplicaNotes::decode(&named).is_ok(),
+        ReplicaRegistry::decode(&named).is_ok(),
         Ownership::decode(&named).is_ok(),
         LogMemory::decode(&with_checksum(0)).is_some(),
         decode_identity(file).is_ok(),

@@ -14,10 +14,10 @@ use krita_runtime::{Instant, Notify, Runtime, timeout};
 use prost::Message;
 use prost::encoding::message as field;
 
-use crate::metrics::{Measured, Milestones, Place};
+use crate::metrics::{Measured, Milestones, TracedCore};
 
 /// How long a response waits for buffer space if the request has no deadline.
-const ROOM_WAIT_MAX: Duration = Duration::from_secs(60);
+const SPACE_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// A response up to this size is never rejected for lack of memory.
 const SMALL_RESPONSE_BYTES: usize = 1 << 10;
@@ -112,9 +112,9 @@ impl Responder {
     /// Makes the response include a trace step for this core, if the request is measured here.
     #[inline]
     #[must_use]
-    pub fn traced(mut self, place: Option<Place>) -> Self {
-        if let (Some(measured), Some(place)) = (&mut self.measured, place) {
-            measured.trace(place);
+    pub fn traced(mut self, core: Option<TracedCore>) -> Self {
+        if let (Some(measured), Some(core)) = (&mut self.measured, core) {
+            measured.trace(core);
         }
         self
     }
@@ -150,12 +150,13 @@ impl Responder {
 
     /// Reserves buffer space for a response of `bytes`. Waits while unread responses fill the budgets, but not beyond
     /// the request's deadline.
-    pub async fn room<R: Runtime>(&self, runtime: &R, bytes: u64) -> Result<(), Failure> {
-        if let Some((sink, (room, memory))) =
+    pub async fn reserve_space<R: Runtime>(&self, runtime: &R, bytes: u64) -> Result<(), Failure> {
+        if let Some((sink, (budget, memory))) =
             self.sink.as_ref().and_then(|sink| Some((sink, sink.budgets()?)))
         {
-            let left = || self.deadline.map_or(ROOM_WAIT_MAX, |deadline| deadline.since(runtime.now()));
-            let share = timeout(runtime, left(), room.take(bytes)).await.map_err(|_| Failure::deadline())?;
+            let left = || self.deadline.map_or(SPACE_WAIT_MAX, |deadline| deadline.since(runtime.now()));
+            let share =
+                timeout(runtime, left(), budget.take(bytes)).await.map_err(|_| Failure::deadline())?;
             let mut reservation = None;
             if bytes as usize > UNMETERED_BYTES {
                 let bytes = bytes as usize + SMALL_RESPONSE_BYTES;
@@ -179,7 +180,7 @@ impl Responder {
 
     /// Responds with an encoded message.
     pub fn body(mut self, kind: FrameKind, body: Bytes) {
-        self.answer(kind, body);
+        self.respond(kind, body);
     }
 
     /// The error to send instead of a response with values that does not fit into the memory budget.
@@ -199,7 +200,7 @@ impl Responder {
         })
     }
 
-    fn answer(&mut self, mut kind: FrameKind, mut body: Bytes) {
+    fn respond(&mut self, mut kind: FrameKind, mut body: Bytes) {
         if body.len() > SMALL_RESPONSE_BYTES
             && let Some(failure) = self.rejection(kind, body.len())
         {
@@ -277,7 +278,7 @@ impl Drop for Responder {
                 false => Failure::unavailable("the node abandoned the request"),
             };
             let body = Bytes::from(failure.to_wire().encode_to_vec());
-            self.answer(FrameKind::Error, body);
+            self.respond(FrameKind::Error, body);
         }
     }
 }

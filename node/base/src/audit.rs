@@ -162,12 +162,14 @@ impl AuditLog {
         Self(Some(Arc::new(sink)))
     }
 
+    /// Passes a record to the sink, if there is one.
     pub fn take(&self, record: AuditRecord) {
         if let Some(sink) = &self.0 {
             sink.take(record);
         }
     }
 
+    /// How many records the sink has dropped since the start.
     pub fn dropped(&self) -> u64 {
         self.0.as_ref().map_or(0, |sink| sink.dropped())
     }

@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_its_random_bytes_in_base64url_behind_the_prefix() {
+    fn token_is_the_prefix_and_base64url_bytes() {
         let token = Token::generate(&[0xfb; 32]);
         assert_eq!(token.reveal(), "krita_-_v7-_v7-_v7-_v7-_v7-_v7-_v7-_v7-_v7-_v7-_s");
         assert_eq!(token.reveal().len(), TOKEN_PREFIX.len() + 43);
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn digests_are_sha_256_and_survive_hex() {
+    fn digests_are_sha_256_and_round_trip_as_hex() {
         let digest = TokenDigest::of("abc");
         let hex = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
         assert_eq!(digest.to_hex(), hex);

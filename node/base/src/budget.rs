@@ -14,6 +14,7 @@ pub struct Budget {
 }
 
 impl Budget {
+    /// Creates a budget with `bytes_max` free bytes.
     pub fn new(bytes_max: u64) -> Rc<Self> {
         Rc::new(Self { bytes_max, free: Cell::new(bytes_max), waiting: RefCell::default() })
     }
@@ -81,26 +82,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_are_given_in_order_and_come_back() {
+    fn shares_are_granted_in_order_and_returned() {
         let budget = Budget::new(10);
         let first = budget.take(6).now_or_never().expect("it is free");
         let mut large = Box::pin(budget.take(50));
         let mut small = Box::pin(budget.take(1));
         assert!(large.as_mut().now_or_never().is_none());
-        assert!(small.as_mut().now_or_never().is_none(), "nobody overtakes");
+        assert!(small.as_mut().now_or_never().is_none(), "the queue is first in, first out");
         drop(first);
-        let large = large.now_or_never().expect("all of it is free, and that is all one can have");
+        let large = large.now_or_never().expect("an oversize request takes the whole budget");
         assert!(small.as_mut().now_or_never().is_none());
         drop(large);
         drop(small.now_or_never().expect("it is free"));
         let gone = {
-            let held = budget.take(10).now_or_never().expect("all came back");
+            let held = budget.take(10).now_or_never().expect("every share was returned");
             let mut gone = Box::pin(budget.take(10));
             assert!(gone.as_mut().now_or_never().is_none());
             drop(held);
             gone
         };
         drop(gone);
-        assert_eq!(budget.free.get(), 10, "who went away keeps nothing");
+        assert_eq!(budget.free.get(), 10, "a cancelled waiter holds no share");
     }
 }

@@ -55,7 +55,7 @@ impl<T> ByShard<T> {
         if self.positions.len() <= shard as usize {
             self.positions.resize(shard as usize + 1, NONE);
         }
-        self.note_from(position);
+        self.reindex_from(position);
         before
     }
 
@@ -66,12 +66,12 @@ impl<T> ByShard<T> {
             return None;
         }
         let (_, removed) = self.all.remove(position as usize);
-        self.note_from(position as usize);
+        self.reindex_from(position as usize);
         Some(removed)
     }
 
     /// Updates `positions` for the values from `position` on, which have moved.
-    fn note_from(&mut self, position: usize) {
+    fn reindex_from(&mut self, position: usize) {
         for (position, (shard, _)) in (0..).zip(&self.all).skip(position) {
             self.positions[*shard as usize] = position;
         }
@@ -88,10 +88,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn is_as_a_map(steps in prop::collection::vec((any::<bool>(), 0..12_u32, any::<u8>()), 0..60)) {
+        fn behaves_like_a_btree_map(steps in prop::collection::vec((any::<bool>(), 0..12_u32, any::<u8>()), 0..60)) {
             let (mut by_shard, mut expected) = (ByShard::default(), BTreeMap::new());
-            for (comes, shard, value) in steps {
-                match comes {
+            for (is_insert, shard, value) in steps {
+                match is_insert {
                     true => prop_assert_eq!(by_shard.insert(shard, value), expected.insert(shard, value)),
                     false => prop_assert_eq!(by_shard.remove(shard), expected.remove(&shard)),
                 }

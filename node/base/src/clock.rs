@@ -15,19 +15,19 @@ use std::time::Duration;
 use krita_runtime::Instant;
 
 /// With at least this many clocks, the median is used.
-const ENOUGH: usize = 3;
+const MEDIAN_CLOCKS_MIN: usize = 3;
 
 /// For this long after its start, a node does not trust its own clock more than the first peer's.
-const STARTS_WITHIN: Duration = Duration::from_secs(10);
+const STARTUP_PERIOD: Duration = Duration::from_secs(10);
 
 /// How often clocks are compared.
 const SET_INTERVAL: Duration = Duration::from_millis(100);
 
 /// With too few clocks for a median, time is corrected by at most the elapsed time divided by this.
-const FOLLOWS_BY: i64 = 10;
+const SLEW_DIVISOR: i64 = 10;
 
 /// A shard whose log time is ahead runs at half speed until the clock has caught up.
-const AHEAD_SLOWER: u32 = 2;
+const AHEAD_DIVISOR: u32 = 2;
 
 /// One core's estimate of the cluster's time: the value at the last adjustment, plus the monotonic time since.
 #[derive(Clone, Copy, Debug)]
@@ -46,13 +46,13 @@ impl Clock {
     }
 
     /// The time now, in milliseconds since 1970.
-    pub fn tell(self, now: Instant) -> u64 {
+    pub fn now_ms(self, now: Instant) -> u64 {
         self.set_ms.saturating_add(milliseconds(now.since(self.at)))
     }
 
     /// Whether the node started less than ten seconds ago.
     pub fn is_starting(self, now: Instant) -> bool {
-        now.since(self.began) < STARTS_WITHIN
+        now.since(self.began) < STARTUP_PERIOD
     }
 
     /// Whether the next adjustment is due.
@@ -74,20 +74,21 @@ impl Clock {
         let (median_ms, clocks) = median_ahead_ms(
             ahead_ms.into_iter().inspect(|ahead| latest_ahead_ms = latest_ahead_ms.max(*ahead)),
         );
-        let steady = self.tell(now);
-        let told_ms = wall_ms.saturating_add_signed(median_ms);
+        let steady = self.now_ms(now);
+        let median_time_ms = wall_ms.saturating_add_signed(median_ms);
         // The log reflects the time of most nodes, so a clock that is far behind it is wrong.
-        let is_first_look =
-            clocks > self.clocks_max && self.is_starting(now) && told_ms.saturating_add(STEP_MS) >= log_ms;
-        let set_ms = match clocks >= ENOUGH || is_first_look {
-            true => told_ms,
+        let is_first_peer = clocks > self.clocks_max
+            && self.is_starting(now)
+            && median_time_ms.saturating_add(STEP_MS) >= log_ms;
+        let set_ms = match clocks >= MEDIAN_CLOCKS_MIN || is_first_peer {
+            true => median_time_ms,
             false => {
-                let most = (steady - self.set_ms) as i64 / FOLLOWS_BY;
+                let slew_max = (steady - self.set_ms) as i64 / SLEW_DIVISOR;
                 // Either of two clocks may be wrong. Following a slow one is unsafe too: time would jump forward
                 // when a third clock is back.
-                let target_ms = steady.clamp(told_ms, wall_ms.saturating_add_signed(latest_ahead_ms));
+                let target_ms = steady.clamp(median_time_ms, wall_ms.saturating_add_signed(latest_ahead_ms));
                 let error = target_ms.wrapping_sub(steady) as i64;
-                steady.saturating_add_signed(error.clamp(-most, most))
+                steady.saturating_add_signed(error.clamp(-slew_max, slew_max))
             }
         };
         Self { set_ms, at: now, clocks_max: self.clocks_max.max(clocks), began: self.began }
@@ -105,7 +106,7 @@ pub struct LogTime {
     /// When `last_ms` last changed.
     since: Instant,
     /// Since when this replica has led without a jump in log time; `None` if it has never led.
-    even_since: Option<Instant>,
+    steady_since: Option<Instant>,
     /// The smallest offset of log time from the monotonic clock since then, in milliseconds.
     ahead_min_ms: u64,
 }
@@ -115,7 +116,7 @@ impl LogTime {
     /// half of the time that has passed since.
     pub fn next(&mut self, now: Instant, applied_ms: u64, clock_ms: u64) -> u64 {
         self.observe(now, applied_ms);
-        let passed = milliseconds(now.since(self.since) / AHEAD_SLOWER);
+        let passed = milliseconds(now.since(self.since) / AHEAD_DIVISOR);
         clock_ms.max(self.last_ms.saturating_add(passed))
     }
 
@@ -132,7 +133,7 @@ impl LogTime {
             (self.last_ms, self.since) = (log_time_ms, now);
         }
         let ahead_ms = log_time_ms.saturating_sub(now.as_nanoseconds() / 1_000_000);
-        if let Some(since) = &mut self.even_since
+        if let Some(since) = &mut self.steady_since
             && ahead_ms > self.ahead_min_ms.saturating_add(STEP_MS)
         {
             (*since, self.ahead_min_ms) = (now, ahead_ms);
@@ -142,13 +143,13 @@ impl LogTime {
 
     /// Records that this replica has become the leader, and so chooses all later log times.
     pub fn leads(&mut self, now: Instant) {
-        (self.even_since, self.ahead_min_ms) = (Some(now), u64::MAX);
+        (self.steady_since, self.ahead_min_ms) = (Some(now), u64::MAX);
     }
 
     /// Whether this replica has chosen all log times since `then`, and they have gained at most [`STEP_MS`] on the
     /// monotonic clock.
-    pub fn is_even_since(&self, then: Instant) -> bool {
-        self.even_since.is_some_and(|since| since <= then)
+    pub fn is_steady_since(&self, then: Instant) -> bool {
+        self.steady_since.is_some_and(|since| since <= then)
     }
 }
 
@@ -176,30 +177,30 @@ mod tests {
     }
 
     #[test]
-    fn one_wrong_clock_of_three_says_nothing() {
+    fn one_wrong_clock_of_three_is_ignored() {
         for others in [[HOUR, 3], [-HOUR, 3], [3, 5]] {
             let clock = Clock::new(at(0), 1_000_000).set(at(1_000), 1_001_000, 0, others);
-            let told = clock.tell(at(2_000));
-            assert!(told.abs_diff(1_002_000) <= 5, "{told} beside {others:?}");
+            let time_ms = clock.now_ms(at(2_000));
+            assert!(time_ms.abs_diff(1_002_000) <= 5, "{time_ms} beside {others:?}");
         }
         // This node's own clock is wrong from the start.
         let clock = Clock::new(at(0), 9_000_000).set(at(1_000), 9_001_000, 0, [-8_000_000, -8_000_002]);
-        assert_eq!(clock.tell(at(1_000)), 1_001_000);
+        assert_eq!(clock.now_ms(at(1_000)), 1_001_000);
     }
 
     #[test]
-    fn of_the_first_two_clocks_the_earlier_one_counts() {
+    fn earlier_of_two_clocks_is_used_at_startup() {
         let hour = HOUR as u64;
         let clock = Clock::new(at(0), hour).set(at(1_000), hour + 1_000, 0, [-HOUR]);
-        assert_eq!(clock.tell(at(1_000)), 1_000);
+        assert_eq!(clock.now_ms(at(1_000)), 1_000);
         let clock = clock.set(at(2_000), hour + 2_000, 0, [-HOUR]);
-        assert_eq!(clock.tell(at(2_000)), 2_000, "from then on it runs steadily");
+        assert_eq!(clock.now_ms(at(2_000)), 2_000, "from then on it runs steadily");
         let clock =
             clock.set(at(3_000), hour + 3_000, 0, []).set(at(4_000), hour + 4_000, 0, [-HOUR, -HOUR + 5]);
-        assert_eq!(clock.tell(at(4_000)), 4_005);
+        assert_eq!(clock.now_ms(at(4_000)), 4_005);
         // The log time shows that the other clock is behind.
         let clock = Clock::new(at(0), hour).set(at(1_000), hour + 1_000, hour, [-HOUR]);
-        assert_eq!(clock.tell(at(1_000)), hour + 1_000);
+        assert_eq!(clock.now_ms(at(1_000)), hour + 1_000);
     }
 
     #[test]
@@ -210,23 +211,23 @@ mod tests {
         {
             let wall_ms = (start_ms + 20_000 + own) as u64;
             let clock = Clock::new(at(0), start_ms as u64).set(at(20_000), wall_ms, 0, [peer - own]);
-            assert_eq!(clock.tell(at(20_000)) as i64, start_ms + 20_000 + moved, "errors {own} and {peer}");
+            assert_eq!(clock.now_ms(at(20_000)) as i64, start_ms + 20_000 + moved, "errors {own} and {peer}");
         }
     }
 
     #[test]
-    fn alone_a_step_is_followed_slowly() {
+    fn single_node_follows_a_clock_jump_slowly() {
         let clock = Clock::new(at(0), 1_000_000).set(at(1_000), 1_001_000, 0, []);
-        assert_eq!(clock.tell(at(2_000)), 1_002_000);
+        assert_eq!(clock.now_ms(at(2_000)), 1_002_000);
         let clock = clock.set(at(2_000), 1_002_000 + HOUR as u64, 0, []);
-        assert_eq!(clock.tell(at(2_000)), 1_002_100);
+        assert_eq!(clock.now_ms(at(2_000)), 1_002_100);
         let clock = clock.set(at(3_000), 1_003_000, 0, [0]);
-        assert_eq!(clock.tell(at(3_000)), 1_003_000, "it is right again");
-        assert_eq!(clock.set(at(4_000), 0, 0, []).tell(at(4_000)), 1_003_900);
+        assert_eq!(clock.now_ms(at(3_000)), 1_003_000, "it is right again");
+        assert_eq!(clock.set(at(4_000), 0, 0, []).now_ms(at(4_000)), 1_003_900);
     }
 
     #[test]
-    fn log_time_goes_on_where_it_is_ahead() {
+    fn log_time_ahead_of_the_clock_runs_at_half_speed() {
         let mut time = LogTime::default();
         let ahead = HOUR as u64;
         assert_eq!(time.next(at(1_000), ahead, 1_000), ahead);
@@ -238,19 +239,19 @@ mod tests {
     }
 
     #[test]
-    fn a_step_of_log_time_is_noticed_and_a_long_pause_is_none() {
+    fn log_time_jump_is_detected_but_idleness_is_not_a_jump() {
         let mut time = LogTime::default();
         time.proposed(at(500), 1_000_500);
-        assert!(!time.is_even_since(at(600)), "it does not lead");
+        assert!(!time.is_steady_since(at(600)), "it does not lead");
         time.leads(at(1_000));
         time.proposed(at(2_000), 1_002_000);
         time.proposed(at(HOUR as u64), 1_000_000 + HOUR as u64);
-        assert!(time.is_even_since(at(1_000)) && !time.is_even_since(at(999)));
+        assert!(time.is_steady_since(at(1_000)) && !time.is_steady_since(at(999)));
         // It falls behind, and a little later catches up.
         let behind = HOUR as u64 + 60_000;
         time.proposed(at(behind), 1_000_000 + behind - 2 * STEP_MS);
-        assert!(time.is_even_since(at(1_000)));
+        assert!(time.is_steady_since(at(1_000)));
         time.proposed(at(behind + 5), 1_000_000 + behind);
-        assert!(!time.is_even_since(at(behind)) && time.is_even_since(at(behind + 5)));
+        assert!(!time.is_steady_since(at(behind)) && time.is_steady_since(at(behind + 5)));
     }
 }

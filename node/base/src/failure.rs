@@ -95,7 +95,7 @@ impl Failure {
     }
 
     /// Whether nothing was applied, and a retry may succeed once a leader is elected or the node is ready.
-    pub fn is_passing(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         match self.code {
             ErrorCode::NotLeader | ErrorCode::Unavailable | ErrorCode::NotReady => true,
             ErrorCode::InvalidArgument

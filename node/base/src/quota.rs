@@ -9,7 +9,9 @@ use crate::tenant::Tenant;
 /// The limits of a [`Quota`].
 #[derive(Clone, Copy, Debug)]
 pub struct QuotaLimits {
+    /// The most slots of one token.
     pub per_token: usize,
+    /// The most slots of all tokens together.
     pub total: usize,
 }
 
@@ -28,7 +30,9 @@ pub struct QuotaSlot {
 /// The limit that has been reached, with its value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum QuotaExceeded {
+    /// The token has all the slots that it may have.
     PerToken(usize),
+    /// All slots are taken.
     Total(usize),
 }
 
@@ -40,6 +44,7 @@ struct Counts {
 }
 
 impl Quota {
+    /// Creates a quota with all slots free.
     pub fn new(limits: QuotaLimits) -> Self {
         Self { limits, counts: Rc::default() }
     }

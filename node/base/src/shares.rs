@@ -39,7 +39,9 @@ pub struct ScanShares {
 /// Whether the memory budget has capacity for another scan.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ScanMemory {
+    /// Only the shares limit scans.
     Available,
+    /// Each token may run only a few scans.
     Exhausted,
 }
 

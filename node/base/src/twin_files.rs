@@ -18,10 +18,11 @@ const COPY_SUFFIX: &str = ".copy";
 /// The content of a file, or of its copy if the file is unusable.
 #[derive(Debug)]
 pub struct Twins<T> {
+    /// The decoded content.
     pub value: T,
     content: Vec<u8>,
     /// The file or copy that does not have this content, if any.
-    worn: Option<PathBuf>,
+    outdated: Option<PathBuf>,
 }
 
 impl<T> Twins<T> {
@@ -29,13 +30,13 @@ impl<T> Twins<T> {
     ///
     /// # Errors
     /// The disk failed, or is full.
-    pub async fn mend<R: Disk>(self, runtime: &R) -> io::Result<T> {
-        if let Some(worn) = &self.worn {
+    pub async fn repair<R: Disk>(self, runtime: &R) -> io::Result<T> {
+        if let Some(outdated) = &self.outdated {
             tracing::warn!(
-                path = %worn.display(),
+                path = %outdated.display(),
                 "file was missing, outdated or corrupt; restored it from its second copy"
             );
-            runtime.replace_small_file(worn, &self.content).await?;
+            runtime.replace_small_file(outdated, &self.content).await?;
         }
         Ok(self.value)
     }
@@ -85,9 +86,11 @@ pub async fn read<R: Disk, T, E>(
         (None, None) => Ok(None),
         (Some(Ok((value, content))), other) => {
             let is_same = matches!(&other, Some(Ok((_, others))) if *others == content);
-            Ok(Some(Twins { value, content, worn: (!is_same).then_some(copy) }))
+            Ok(Some(Twins { value, content, outdated: (!is_same).then_some(copy) }))
         }
-        (_, Some(Ok((value, content)))) => Ok(Some(Twins { value, content, worn: Some(path.to_owned()) })),
+        (_, Some(Ok((value, content)))) => {
+            Ok(Some(Twins { value, content, outdated: Some(path.to_owned()) }))
+        }
         (Some(Err(error)), _) | (None, Some(Err(error))) => Err(error),
     }
 }

@@ -11,7 +11,7 @@ use krita_raft::{
 };
 use prost::Message as _;
 
-use self::fields::{Fields, Short, Value, bytes_length, fixed_length, number_length, numbers};
+use self::fields::{FieldBuffer, Fields, Value, bytes_length, fixed_length, number_length, numbers};
 
 mod fields;
 
@@ -38,7 +38,9 @@ impl krita_raft::Payload for Payload {
 /// One message of one group, as a burst carries it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GroupMessage {
+    /// The shard whose Raft group the message belongs to.
     pub shard: u32,
+    /// The Raft message.
     pub message: Message<Payload>,
 }
 
@@ -185,37 +187,37 @@ impl GroupMessage {
     fn put(&self, out: &mut BytesMut, body_bytes: usize) {
         let Message { from, to, term, body, marks } = &self.message;
         let (field, numbers) = numbers_of(body);
-        let mut short = Short::new();
-        short.number(SHARD, self.shard.into());
-        short.number(FROM, from.0);
-        short.number(TO, to.0);
-        short.number(TERM, term.0);
-        short.begin_bytes(field, body_bytes);
-        let (before, behind) = numbers.split_at(ENTRIES as usize - 1);
-        (1..).zip(before).for_each(|(field, number)| short.number(field, *number));
+        let mut buffer = FieldBuffer::new();
+        buffer.number(SHARD, self.shard.into());
+        buffer.number(FROM, from.0);
+        buffer.number(TO, to.0);
+        buffer.number(TERM, term.0);
+        buffer.begin_bytes(field, body_bytes);
+        let (before, after) = numbers.split_at(ENTRIES as usize - 1);
+        (1..).zip(before).for_each(|(field, number)| buffer.number(field, *number));
         for entry in entries_of(body) {
-            short.begin_bytes(ENTRIES, entry_length(entry));
-            (1..).zip(entry_numbers(entry)).for_each(|(field, number)| short.number(field, number));
+            buffer.begin_bytes(ENTRIES, entry_length(entry));
+            (1..).zip(entry_numbers(entry)).for_each(|(field, number)| buffer.number(field, number));
             if !entry.payload.0.is_empty() {
-                short.begin_bytes(PAYLOAD, entry.payload.0.len());
+                buffer.begin_bytes(PAYLOAD, entry.payload.0.len());
             }
-            out.extend_from_slice(short.take());
+            out.extend_from_slice(buffer.take());
             out.extend_from_slice(&entry.payload.0);
         }
-        (ENTRIES..).zip(behind).for_each(|(field, number)| short.number(field, *number));
-        short.fixed(LIFE, marks.life);
-        short.number(DOUBTS, marks.doubts);
+        (ENTRIES..).zip(after).for_each(|(field, number)| buffer.number(field, *number));
+        buffer.fixed(LIFE, marks.life);
+        buffer.number(DOUBTS, marks.doubts);
         if let Some(mark) = marks.suspect {
-            short.begin_bytes(SUSPECT, suspect_length(mark));
-            short.fixed(1, mark.nonce);
-            short.number(2, mark.needs_snapshot.into());
+            buffer.begin_bytes(SUSPECT, suspect_length(mark));
+            buffer.fixed(1, mark.nonce);
+            buffer.number(2, mark.needs_snapshot.into());
         }
         if let Some(heal) = marks.heal {
-            short.begin_bytes(HEAL, heal_length(heal));
-            short.fixed(1, heal.nonce);
-            short.number(2, heal.through.0);
+            buffer.begin_bytes(HEAL, heal_length(heal));
+            buffer.fixed(1, heal.nonce);
+            buffer.number(2, heal.through.0);
         }
-        out.extend_from_slice(short.take());
+        out.extend_from_slice(buffer.take());
     }
 
     /// Decodes a `RaftMessage` that is part of `frame`. `None` if this version does not know its kind or shape.
@@ -340,6 +342,7 @@ pub struct Queued {
 }
 
 impl Queued {
+    /// Computes the encoded lengths of the message.
     pub fn new(message: GroupMessage) -> Self {
         let body_bytes = body_length(&message.message.body);
         Self { bytes: message.length(body_bytes), body_bytes, message }
@@ -356,27 +359,27 @@ impl Queued {
     }
 
     fn put(&self, out: &mut BytesMut) {
-        let mut short = Short::new();
-        short.begin_bytes(MESSAGES, self.bytes);
-        out.extend_from_slice(short.take());
+        let mut buffer = FieldBuffer::new();
+        buffer.begin_bytes(MESSAGES, self.bytes);
+        out.extend_from_slice(buffer.take());
         self.message.put(out, self.body_bytes);
     }
 }
 
 /// The encoded length of a burst. `header` is a `RaftBurst` without messages.
-pub fn burst_length(facts: &v1::RaftBurst, messages: &[Queued]) -> usize {
-    facts.encoded_len() + messages.iter().map(Queued::length).sum::<usize>()
+pub fn burst_length(header: &v1::RaftBurst, messages: &[Queued]) -> usize {
+    header.encoded_len() + messages.iter().map(Queued::length).sum::<usize>()
 }
 
 /// Appends a burst.
-pub fn put_burst(out: &mut BytesMut, facts: &v1::RaftBurst, messages: &[Queued]) {
-    facts.encode_raw(out);
+pub fn put_burst(out: &mut BytesMut, header: &v1::RaftBurst, messages: &[Queued]) {
+    header.encode_raw(out);
     messages.iter().for_each(|message| message.put(out));
 }
 
 /// Decodes a frame's body into the burst without its messages, and the messages.
 pub fn read_burst(frame: &Bytes) -> Result<(v1::RaftBurst, Vec<GroupMessage>), Malformed> {
-    let mut facts = v1::RaftBurst::default();
+    let mut header = v1::RaftBurst::default();
     let mut messages = Vec::with_capacity((frame.len() / MESSAGE_BYTES).min(MESSAGES_EXPECTED_MAX));
     let mut fields = Fields(frame);
     // Prost decodes each run of other fields between two messages in one call.
@@ -387,13 +390,13 @@ pub fn read_burst(frame: &Bytes) -> Result<(v1::RaftBurst, Vec<GroupMessage>), M
         if !matches!(next, None | Some((MESSAGES, _))) {
             continue;
         }
-        let piece = &between[..between.len() - before.len()];
-        if !piece.is_empty() {
-            facts.merge(piece).map_err(|_| Malformed)?;
+        let chunk = &between[..between.len() - before.len()];
+        if !chunk.is_empty() {
+            header.merge(chunk).map_err(|_| Malformed)?;
         }
         between = fields.0;
         match next {
-            None => return Ok((facts, messages)),
+            None => return Ok((header, messages)),
             Some((_, Value::Bytes(message))) => messages.extend(GroupMessage::read(frame, message)?),
             Some((_, Value::Number(_))) => return Err(Malformed),
         }

@@ -13,7 +13,7 @@ use krita_node_api::access::{Authorizer, Caller};
 use krita_node_api::context::{Lifecycle, LocalNode, RunningConfig};
 use krita_node_api::metrics;
 use krita_node_api::metrics::{CoreMetrics, Limit};
-use krita_node_base::addresses::{Place, Seat};
+use krita_node_base::addresses::{AddressSlot, ConnectionSlot};
 use krita_node_base::auth::Token;
 use krita_node_base::failure::Failure;
 use krita_node_base::log_throttle::LogThrottle;
@@ -60,14 +60,18 @@ impl<R: Runtime> Admission<R> {
     }
 
     /// Counts a connection that has not identified itself yet, until the result is dropped. `None`: there are too many.
-    pub(super) fn admit_connection(&self, address: Option<SocketAddr>) -> Option<Place> {
+    pub(super) fn admit_connection(&self, address: Option<SocketAddr>) -> Option<ConnectionSlot> {
         let input = self.node.input();
         let limit = self.client_limit().saturating_add(input.descriptors.handshakes_max());
-        self.report_if_full(input.addresses.take_place(limit), address)
+        self.report_if_full(input.addresses.take_slot(limit), address)
     }
 
     /// Counts the same connection as a client's. `None`: there are too many clients.
-    pub(super) fn admit_client(&self, slot: Place, address: Option<SocketAddr>) -> Option<Place> {
+    pub(super) fn admit_client(
+        &self,
+        slot: ConnectionSlot,
+        address: Option<SocketAddr>,
+    ) -> Option<ConnectionSlot> {
         self.report_if_full(slot.for_client(self.client_limit()), address)
     }
 
@@ -76,7 +80,7 @@ impl<R: Runtime> Admission<R> {
         let per_second_max = self.running.config().handshakes_per_address_max;
         let (Some(address), 1..) = (address, per_second_max) else { return true };
         let is_admitted =
-            self.node.input().addresses.shake_hands(address, self.runtime.now(), per_second_max);
+            self.node.input().addresses.admit_handshake(address, self.runtime.now(), per_second_max);
         if !is_admitted {
             self.report_limit(Limit::Handshakes, Some(address));
             metrics::count(&self.metrics.connections_refused);
@@ -89,7 +93,7 @@ impl<R: Runtime> Admission<R> {
     /// # Errors
     /// The address has too many connections. The rejected one is not counted, however long the rejection takes, so that
     /// clients that retry do not lock each other out.
-    pub(super) fn admit_address(&self, address: Option<SocketAddr>) -> Result<Option<Seat>, Failure> {
+    pub(super) fn admit_address(&self, address: Option<SocketAddr>) -> Result<Option<AddressSlot>, Failure> {
         let address_slot = self.node.input().addresses.enter(address);
         let limit = self.running.config().connections_per_address_max;
         if limit == 0 || address_slot.as_ref().is_none_or(|address_slot| address_slot.count() <= limit) {
@@ -206,7 +210,11 @@ impl<R: Runtime> Admission<R> {
         self.node.input().descriptors.clients_max(self.running.config().connections_max)
     }
 
-    fn report_if_full(&self, slot: Option<Place>, address: Option<SocketAddr>) -> Option<Place> {
+    fn report_if_full(
+        &self,
+        slot: Option<ConnectionSlot>,
+        address: Option<SocketAddr>,
+    ) -> Option<ConnectionSlot> {
         if slot.is_none() {
             self.report_limit(Limit::Connections, address);
             metrics::count(&self.metrics.connections_refused);
@@ -238,7 +246,7 @@ mod tests {
         run("connections_max: 16", async |server| {
             let admission = Admission::new(&server.handles());
             let client = || admission.admit_client(admission.admit_connection(None)?, None);
-            let clients: Vec<Place> = std::iter::from_fn(client).take(100).collect();
+            let clients: Vec<ConnectionSlot> = std::iter::from_fn(client).take(100).collect();
             assert_eq!((clients.len(), server.metrics.connections_refused.get()), (16, 1));
             assert!(admission.admit_connection(None).is_some());
         });

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use krita_net::RequestError;
 use krita_node_api::context::messages::NodeRequest;
-use krita_node_api::metrics::Place;
+use krita_node_api::metrics::TracedCore;
 use krita_node_api::readiness::Readiness;
 use krita_node_api::request::ShardRequest;
 use krita_node_api::request::long_poll::LongPoll;
@@ -55,7 +55,7 @@ pub trait Backend {
     fn cluster_status(&self, responder: Responder);
 
     /// Where this core appears in the trace of a request. `None`: the core does not serve yet.
-    fn trace_place(&self) -> Option<Place>;
+    fn trace_place(&self) -> Option<TracedCore>;
 
     /// Unpins the views of a finished scan on all shards, in the background.
     fn release_scan(&self, scan_id: u64);

@@ -187,7 +187,7 @@ impl<R: Runtime> Executor<R> {
         loop {
             let failure =
                 match self.attempt(backend, &request, deadline.since(self.runtime.now()), scope).await {
-                    Err(failure) if failure.is_passing() => failure,
+                    Err(failure) if failure.is_transient() => failure,
                     result => return result,
                 };
             let now = self.runtime.now();

@@ -11,7 +11,7 @@ use krita_node_api::context::messages::CoreMessage;
 use krita_node_api::context::{CoreMesh, Lifecycle};
 use krita_node_api::metrics;
 use krita_node_api::metrics::CoreMetrics;
-use krita_node_base::addresses::Place;
+use krita_node_base::addresses::ConnectionSlot;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_runtime::{Listener as _, Runtime, Stream as _, TaskClass, timeout};
@@ -100,7 +100,7 @@ impl<R: Runtime, B: Backend + Management + PeerHandler + Clone + 'static> Listen
         });
     }
 
-    async fn serve(&self, stream: R::Stream, received: Bytes, slot: Place) {
+    async fn serve(&self, stream: R::Stream, received: Bytes, slot: ConnectionSlot) {
         let address = stream.peer_address();
         let options = AcceptOptions::new(self.tls.clone(), self.runtime.core(), self.mesh.cores());
         match accept(&self.runtime, stream, received, &options).await {

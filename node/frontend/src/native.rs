@@ -18,7 +18,7 @@ use krita_node_api::metrics::{CoreMetrics, FrontEnd, Limit};
 use krita_node_api::request::ShardRequest;
 use krita_node_api::request::long_poll::LongPoll;
 use krita_node_api::responder::{ReplySink, Responder};
-use krita_node_base::addresses::Place;
+use krita_node_base::addresses::ConnectionSlot;
 use krita_node_base::budget::{Budget, Share};
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
@@ -123,7 +123,7 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
     }
 
     /// Replies to the hello, and serves the connection until it ends.
-    pub(super) async fn serve(&self, incoming: Incoming<R>, slot: Place) {
+    pub(super) async fn serve(&self, incoming: Incoming<R>, slot: ConnectionSlot) {
         let Incoming { mut connection, hello, correlation } = incoming;
         let (address, peer) = (connection.peer_address(), hello.node.as_ref());
         // A client is counted before its token is checked: a delayed rejection must not use the capacity of nodes.

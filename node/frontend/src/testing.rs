@@ -16,7 +16,7 @@ use krita_node_api::access::testing::{Records, audit_log, encode, state_with_tok
 use krita_node_api::access::{Auditor, Authorizer, Caller, Origin};
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::context::testing::{TestContext, run_with_config};
-use krita_node_api::metrics::{CoreMetrics, Place};
+use krita_node_api::metrics::{CoreMetrics, TracedCore};
 use krita_node_api::readiness::Readiness;
 use krita_node_api::request::ShardRequest;
 use krita_node_api::request::long_poll::LongPoll;
@@ -346,7 +346,7 @@ impl Backend for Rc<FakeBackend> {
         self.reply(responder);
     }
 
-    fn trace_place(&self) -> Option<Place> {
+    fn trace_place(&self) -> Option<TracedCore> {
         None
     }
 

@@ -85,7 +85,7 @@ use transfer::{RANGE_BYTES, put_range, take_range};
 pub const FORMAT_VERSION: u8 = 1;
 
 /// Has the same bytes as format 1, but the shard evicts idle sessions if its session table is full.
-const FORMAT_MAKES_ROOM: u8 = 2;
+const FORMAT_EVICTS_SESSIONS: u8 = 2;
 
 /// Also has the same bytes, but the session stores a [`digest`] of the write with its outcome.
 const FORMAT_HAS_DIGEST: u8 = 3;
@@ -141,7 +141,7 @@ const _: () = {
             + VALUE_BYTES_MAX
             + EXPIRY_BYTES
             <= ENTRY_BYTES_MAX,
-        "the longest key fits beside the longest value"
+        "one entry holds the longest key and the longest value"
     );
 };
 
@@ -336,13 +336,13 @@ impl WriteCommand {
         step: Step,
     ) -> Result<Self, CommandError> {
         let command = Self::build(log_time_ms, request, operations, Some(Box::new(step)))?;
-        Ok(Self { format: FORMAT_MAKES_ROOM, ..command })
+        Ok(Self { format: FORMAT_EVICTS_SESSIONS, ..command })
     }
 
     /// Adds the digest of the client's whole request to a step.
     #[must_use]
     pub fn with_request_digest(self, request_digest: u32) -> Self {
-        assert!(self.step.is_some(), "a write's digest is made of itself");
+        assert!(self.step.is_some(), "a plain write computes its own digest");
         Self { format: self.format.max(FORMAT_STEP_HAS_DIGEST), request_digest, ..self }
     }
 
@@ -410,7 +410,7 @@ impl WriteCommand {
             _ if version >= Feature::ClockVersions.version() => FORMAT_CLOCKED,
             _ if self.step.is_some() => self.format,
             _ if version >= Feature::WriteDigests.version() => FORMAT_HAS_DIGEST,
-            _ if version >= Feature::SessionEviction.version() => FORMAT_MAKES_ROOM,
+            _ if version >= Feature::SessionEviction.version() => FORMAT_EVICTS_SESSIONS,
             _ => FORMAT_VERSION,
         };
         Self { format, ..self }
@@ -426,8 +426,13 @@ impl WriteCommand {
     }
 
     /// Whether the command may evict idle sessions from a full session table.
+    pub fn may_evict_sessions(&self) -> bool {
+        self.format >= FORMAT_EVICTS_SESSIONS
+    }
+
+    #[doc(hidden)]
     pub fn makes_room(&self) -> bool {
-        self.format >= FORMAT_MAKES_ROOM
+        self.may_evict_sessions()
     }
 
     /// The leader's log time, in milliseconds since 1970.

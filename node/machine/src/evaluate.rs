@@ -22,13 +22,13 @@ pub(super) struct Evaluation<'a> {
     /// The shard's log time.
     pub(super) now_ms: u64,
     /// The log time at which expiry is checked. For keys that the transaction has locked, it is the time of the lock.
-    pub(super) judged_ms: u64,
+    pub(super) expiry_time_ms: u64,
     pub(super) transactions: &'a Transactions,
 }
 
 /// A key as an operation finds it. An absent or expired key, and the key of a blind write, have version 0.
 #[derive(Clone, Copy, Default)]
-struct Found {
+struct FoundKey {
     version: u64,
     deadline: Deadline,
 }
@@ -61,7 +61,7 @@ impl Evaluation<'_> {
                 )
             };
             let found =
-                if needs_version(operation) { self.find(&operation.key, keys)? } else { Found::default() };
+                if needs_version(operation) { self.find(&operation.key, keys)? } else { FoundKey::default() };
             if !holds(operation, found) {
                 return Err(Outcome::ConditionFailed {
                     operation: position(),
@@ -74,20 +74,20 @@ impl Evaluation<'_> {
         Ok(results)
     }
 
-    fn find(&self, key: &[u8], keys: &impl KeyVersions) -> Result<Found, Outcome> {
-        let Some(version) = keys.version(key) else { return Ok(Found::default()) };
+    fn find(&self, key: &[u8], keys: &impl KeyVersions) -> Result<FoundKey, Outcome> {
+        let Some(version) = keys.version(key) else { return Ok(FoundKey::default()) };
         assert!(
             (1..self.command_version).contains(&version),
             "a key's version comes from an earlier command"
         );
         let deadline = keys.deadline(key);
-        if !has_expired(deadline, self.judged_ms) {
-            return Ok(Found { version, deadline });
+        if !has_expired(deadline, self.expiry_time_ms) {
+            return Ok(FoundKey { version, deadline });
         }
         // A transaction that has seen the key must commit before anything sees it expired.
         match self.transactions.oldest_lock(key).filter(|lock| lock.precedes(deadline)) {
             Some(lock) => Err(Outcome::Locked(lock.holder)),
-            None => Ok(Found::default()),
+            None => Ok(FoundKey::default()),
         }
     }
 
@@ -95,7 +95,7 @@ impl Evaluation<'_> {
     fn perform(
         &self,
         Operation { key, action, .. }: &Operation,
-        found: Found,
+        found: FoundKey,
         keys: &impl KeyVersions,
         changes: &mut Changes,
     ) -> Result<OperationOutcome, AddError> {
@@ -156,16 +156,16 @@ impl Evaluation<'_> {
     /// A participant counts a TTL from the time of the commit version, because a fault can delay its own commit long
     /// after the acknowledgement. A lease must never be shorter than its replica's timer shows.
     fn ttl_start_ms(&self, expiry: Expiry) -> u64 {
-        let decided_ms = (self.version / VERSIONS_PER_MS).max(self.judged_ms);
+        let decided_ms = (self.version / VERSIONS_PER_MS).max(self.expiry_time_ms);
         if matches!(expiry, Expiry::Lease { .. }) { self.now_ms } else { self.now_ms.min(decided_ms) }
     }
 }
 
 /// Whether the operation's condition holds. A renewal also requires a lease.
-fn holds(operation: &Operation, found: Found) -> bool {
+fn holds(operation: &Operation, found: FoundKey) -> bool {
     let is_version_right = match operation.condition {
         Condition::None => true,
-        Condition::IfVersion(wanted) => wanted == found.version,
+        Condition::IfVersion(expected) => expected == found.version,
         Condition::IfNotVersion(excluded) => excluded != found.version,
     };
     is_version_right && (found.deadline.is_lease() || !operation.action.is_renewal())

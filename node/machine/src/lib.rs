@@ -288,18 +288,18 @@ impl Machine {
     fn write_unlocked(
         &mut self,
         command: &WriteCommand,
-        judged_ms: u64,
+        expiry_time_ms: u64,
         versions: &impl KeyVersions,
     ) -> Applied {
-        let (asked, operations) = (self.asked(command), command.operations());
-        match self.sessions.admit(asked, self.log_time_ms, command.makes_room()) {
+        let (incoming, operations) = (self.session_request(command), command.operations());
+        match self.sessions.admit(incoming, self.log_time_ms, command.may_evict_sessions()) {
             Admission::Apply => {}
-            Admission::Answer(outcome) => return outcome.alone(),
+            Admission::Respond(outcome) => return outcome.alone(),
         }
-        let mut applied = self.change(self.version(), judged_ms, operations, versions);
+        let mut applied = self.change(self.version(), expiry_time_ms, operations, versions);
         ranks::rank_failure(command, &mut applied.outcome);
         if !matches!(applied.outcome, Outcome::Locked(_)) {
-            self.sessions.remember(asked, applied.version, &applied.outcome);
+            self.sessions.remember(incoming, applied.version, &applied.outcome);
         }
         applied
     }
@@ -308,12 +308,12 @@ impl Machine {
     fn change(
         &mut self,
         version: u64,
-        judged_ms: u64,
+        expiry_time_ms: u64,
         operations: &[Operation],
         versions: &impl KeyVersions,
     ) -> Applied {
         let mut changes = Changes::with_capacity(operations.len());
-        match self.evaluation(version, judged_ms).run(operations, versions, &mut changes) {
+        match self.evaluation(version, expiry_time_ms).run(operations, versions, &mut changes) {
             Ok(results) => {
                 changes.iter().for_each(|change| self.record_change(version, change));
                 Applied { outcome: Outcome::Applied(results), changes, version, cause: Cause::Write }
@@ -322,9 +322,9 @@ impl Machine {
         }
     }
 
-    fn evaluation(&self, version: u64, judged_ms: u64) -> Evaluation<'_> {
+    fn evaluation(&self, version: u64, expiry_time_ms: u64) -> Evaluation<'_> {
         let (command_version, now_ms) = (self.version(), self.log_time_ms);
-        Evaluation { command_version, version, now_ms, judged_ms, transactions: &self.transactions }
+        Evaluation { command_version, version, now_ms, expiry_time_ms, transactions: &self.transactions }
     }
 
     /// Whether any key of the shard has ever had a deadline.

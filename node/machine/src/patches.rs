@@ -1,4 +1,4 @@
-//! Applies a batch whose merge patches the leader has resolved; see `crate::patch`.
+//! Applies a batch whose merge patches the leader has resolved; see the node's `writes::patch`.
 //!
 //! The leader's conclusion, a result or a rejection, holds only for the version that it read. If the key has another
 //! version now, or has expired, the outcome is [`Outcome::LostRace`]. The session does not record that, so the leader
@@ -16,11 +16,12 @@ impl Machine {
         command: &WriteCommand,
         versions: &impl KeyVersions,
     ) -> Applied {
-        let (asked, operations) = (self.asked(command), command.operations());
+        let (incoming, operations) = (self.session_request(command), command.operations());
         if let Some(holder) = self.transactions.locks().conflict(operations) {
             return Outcome::Locked(holder).alone();
         }
-        if let Admission::Answer(outcome) = self.sessions.admit(asked, self.log_time_ms, command.makes_room())
+        if let Admission::Respond(outcome) =
+            self.sessions.admit(incoming, self.log_time_ms, command.may_evict_sessions())
         {
             return outcome.alone();
         }
@@ -37,7 +38,7 @@ impl Machine {
                 Applied { outcome: rejected(*operation, *reason, operations), ..applied }
             }
         };
-        self.sessions.remember(asked, applied.version, &applied.outcome);
+        self.sessions.remember(incoming, applied.version, &applied.outcome);
         applied
     }
 }

@@ -70,7 +70,9 @@ mod tests;
 mod transfer;
 
 pub(super) use remembered::{LARGEST_BYTES as OUTCOME_BYTES_MAX, decode_outcome, encode_outcome};
-pub use transfer::{NoRoomForSessions, SESSION_CHUNK_BYTES_MAX, SessionChunk, SessionCursor};
+#[doc(hidden)]
+pub use transfer::SessionLimitReached as NoRoomForSessions;
+pub use transfer::{SESSION_CHUNK_BYTES_MAX, SessionChunk, SessionCursor, SessionLimitReached};
 
 /// The slice number of the only table of a shard that does not know what it owns.
 pub const UNSLICED: u32 = 0;
@@ -112,12 +114,12 @@ const BY_SLICE_HEADER_BYTES: usize = 4 + 8 + 4;
 const TABLE_HEADER_BYTES: usize = 4 + 4;
 
 const _: () = {
-    assert!(IDLE_MS > REGISTER_WINDOW_MAX_MS, "the proof above stands on this");
+    assert!(IDLE_MS > REGISTER_WINDOW_MAX_MS, "the proof above relies on this");
     assert!(SESSION_TTL_MS > IDLE_MS);
     assert!(EXPIRED_PER_COMMAND >= 2);
     assert!(
         SESSIONS_MAX * SESSION_BYTES + RESULT_BYTES_MAX < ADMITTED_BYTES_MAX / 2,
-        "one table never meets it"
+        "one table stays far below the shard's limit"
     );
 };
 
@@ -134,7 +136,7 @@ pub struct Sessions {
 
 /// The parts of a command that sessions need to deduplicate it.
 #[derive(Clone, Copy, Debug)]
-pub struct Asked {
+pub struct SessionRequest {
     request: RequestId,
     slice: u32,
     /// The most bytes that its outcome takes.
@@ -143,7 +145,7 @@ pub struct Asked {
     digest: u32,
 }
 
-impl Asked {
+impl SessionRequest {
     /// `slice` is that of the command's anchor, or [`UNSLICED`].
     pub fn of(command: &WriteCommand, slice: u32) -> Self {
         let digest = command.digest();
@@ -158,7 +160,7 @@ pub enum Admission {
     /// It is new: apply it, then [`Sessions::remember`] the outcome.
     Apply,
     /// Return this outcome, and apply nothing.
-    Answer(Outcome),
+    Respond(Outcome),
 }
 
 impl Sessions {
@@ -202,14 +204,14 @@ impl Sessions {
 
     /// Decides whether to apply a command at log time `now_ms`, and registers its session if necessary. If `may_evict`
     /// is set, a full table evicts idle sessions.
-    pub fn admit(&mut self, asked: Asked, now_ms: u64, makes_room: bool) -> Admission {
+    pub fn admit(&mut self, incoming: SessionRequest, now_ms: u64, may_evict: bool) -> Admission {
         if !self.is_unsliced() {
-            self.clean_up(asked, now_ms);
+            self.clean_up(incoming, now_ms);
         }
-        let room = ADMITTED_BYTES_MAX.saturating_sub(self.encoded_bytes() + TABLE_HEADER_BYTES);
-        self.update(asked.slice, |table| {
-            let bytes_max = table.bytes() + room;
-            table.admit(asked, now_ms, makes_room, bytes_max)
+        let free_bytes = ADMITTED_BYTES_MAX.saturating_sub(self.encoded_bytes() + TABLE_HEADER_BYTES);
+        self.update(incoming.slice, |table| {
+            let bytes_max = table.bytes() + free_bytes;
+            table.admit(incoming, now_ms, may_evict, bytes_max)
         })
     }
 
@@ -219,10 +221,10 @@ impl Sessions {
     }
 
     /// Remembers the outcome of a command that [`Sessions::admit`] admitted. `version` is that of its changes.
-    pub(crate) fn remember(&mut self, asked: Asked, version: u64, outcome: &Outcome) {
-        if asked.request.session != 0 {
-            let remembered = Remembered::new(asked.digest, version, outcome);
-            self.update(asked.slice, |table| table.remember(asked.request, remembered));
+    pub(crate) fn remember(&mut self, incoming: SessionRequest, version: u64, outcome: &Outcome) {
+        if incoming.request.session != 0 {
+            let remembered = Remembered::new(incoming.digest, version, outcome);
+            self.update(incoming.slice, |table| table.remember(incoming.request, remembered));
         }
     }
 
@@ -311,13 +313,13 @@ impl Sessions {
     }
 
     /// Forgets sessions of any slice, since an idle slice gets no commands that would do it.
-    fn clean_up(&mut self, asked: Asked, now_ms: u64) {
+    fn clean_up(&mut self, incoming: SessionRequest, now_ms: u64) {
         if self.tables.len() > 1 {
             // The choice must be the same on every replica, also after a restart.
-            let turn = now_ms.wrapping_add(asked.request.sequence) % self.tables.len() as u64;
+            let turn = now_ms.wrapping_add(incoming.request.sequence) % self.tables.len() as u64;
             self.update_at(turn as usize, |table| table.expire(0, now_ms));
         }
-        let needed = TABLE_HEADER_BYTES + SESSION_BYTES + asked.result_bytes;
+        let needed = TABLE_HEADER_BYTES + SESSION_BYTES + incoming.result_bytes;
         for _ in 0..EXPIRED_PER_COMMAND {
             if self.encoded_bytes() + needed <= ADMITTED_BYTES_MAX || !self.forget_idle(now_ms) {
                 break;

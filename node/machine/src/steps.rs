@@ -32,7 +32,7 @@ impl Machine {
                 }
             }
             Step::Finish { transaction, decision } => {
-                let judged_ms = self.judged_at(transaction);
+                let expiry_time_ms = self.expiry_time_of(transaction);
                 let was_prepared = self.transactions.finish(*transaction, now_ms);
                 self.mix_step(index, transaction, decision.commits());
                 let version = match decision {
@@ -42,7 +42,7 @@ impl Machine {
                 };
                 Applied {
                     outcome: Outcome::Finished,
-                    ..self.change(version, judged_ms, operations, versions)
+                    ..self.change(version, expiry_time_ms, operations, versions)
                 }
             }
             Step::Decide { transaction, others, .. } => {
@@ -88,19 +88,19 @@ impl Machine {
     }
 
     /// The log time at which a transaction's writes find their keys. A key does not expire while it is locked.
-    fn judged_at(&self, transaction: &TransactionId) -> u64 {
+    fn expiry_time_of(&self, transaction: &TransactionId) -> u64 {
         self.transactions.lock_time(transaction).map_or(self.log_time_ms, |lock| lock.at_ms)
     }
 
     /// Records the failure in the session, unless the request already has an outcome.
     fn refuse(&mut self, command: &WriteCommand, failure: Outcome) -> Outcome {
-        let asked = self.asked(command);
-        match self.sessions.admit(asked, self.log_time_ms, command.makes_room()) {
+        let incoming = self.session_request(command);
+        match self.sessions.admit(incoming, self.log_time_ms, command.may_evict_sessions()) {
             Admission::Apply => {
-                self.sessions.remember(asked, 0, &failure);
+                self.sessions.remember(incoming, 0, &failure);
                 failure
             }
-            Admission::Answer(outcome) => outcome,
+            Admission::Respond(outcome) => outcome,
         }
     }
 
@@ -126,7 +126,7 @@ impl Machine {
         // A transaction with ranges has prepared here too, so the locks on its keys are its own.
         let holds_locks = self.transactions.locks().holds_ranges(&transaction);
         let applied = match holds_locks {
-            true => self.write_unlocked(command, self.judged_at(&transaction), versions),
+            true => self.write_unlocked(command, self.expiry_time_of(&transaction), versions),
             false => self.write(command, versions),
         };
         if remembered.is_none() && matches!(applied.outcome, Outcome::Applied(_)) {

@@ -60,7 +60,7 @@ impl Shard {
     fn restart(&mut self) {
         let bytes = self.machine.encode();
         assert!(bytes.len() <= MACHINE_BYTES_MAX);
-        let decoded = Machine::decode(&bytes).expect("what was encoded decodes");
+        let decoded = Machine::decode(&bytes).expect("the encoding decodes");
         assert_eq!(decoded, self.machine);
         assert_eq!(decoded.encode(), bytes);
         self.machine = decoded;
@@ -84,7 +84,7 @@ fn applied(version: u64, existed: bool) -> Outcome {
 }
 
 #[test]
-fn another_write_under_a_used_id_is_told_so_and_changes_nothing() {
+fn different_write_with_a_used_request_id_is_rejected() {
     let write = |key: &str, value: &str, condition| {
         let operation =
             Operation::put(Bytes::copy_from_slice(key.as_bytes()), value.to_owned().into(), condition);
@@ -95,7 +95,7 @@ fn another_write_under_a_used_id_is_told_so_and_changes_nothing() {
     let mut shard = Shard::default();
     assert_eq!(shard.apply(&write("a", "1", Condition::None)).outcome, applied(1, false));
     // The digest also survives a checkpoint.
-    shard.machine = Machine::decode(&shard.machine.encode()).expect("what was written can be read");
+    shard.machine = Machine::decode(&shard.machine.encode()).expect("the encoding decodes");
     for other in [write("a", "2", Condition::None), write("b", "1", Condition::None)] {
         assert_eq!(shard.apply(&other).outcome, Outcome::OtherRequest);
     }
@@ -116,7 +116,7 @@ fn another_write_under_a_used_id_is_told_so_and_changes_nothing() {
 }
 
 #[test]
-fn a_retry_returns_the_first_answer_and_changes_nothing() {
+fn retry_returns_the_first_outcome_and_changes_nothing() {
     let mut shard = Shard::default();
     assert_eq!(shard.apply(&put(NOW, request(7, 1), "a")).outcome, applied(1, false));
     assert_eq!(shard.apply(&put(NOW, RequestId::default(), "a")).outcome, applied(2, false));
@@ -127,11 +127,11 @@ fn a_retry_returns_the_first_answer_and_changes_nothing() {
 }
 
 /// An index that allows reads of only one key.
-struct Only<'a>(&'a [u8], Option<u64>);
+struct SingleKey<'a>(&'a [u8], Option<u64>);
 
-impl KeyVersions for Only<'_> {
+impl KeyVersions for SingleKey<'_> {
     fn version(&self, key: &[u8]) -> Option<u64> {
-        assert_eq!(key, self.0, "a blind put asks nothing");
+        assert_eq!(key, self.0, "a blind put reads nothing");
         self.1
     }
 
@@ -141,20 +141,27 @@ impl KeyVersions for Only<'_> {
 }
 
 #[test]
-fn only_conditions_and_deletes_look_at_what_was_there() {
+fn only_conditions_and_deletes_read_the_key() {
     let key = Bytes::from_static;
     let operations = vec![
         Operation::put(key(b"blind"), key(b"1"), Condition::None),
-        Operation::put(key(b"asked"), key(b"2"), Condition::IfVersion(3)),
+        Operation::put(key(b"conditional"), key(b"2"), Condition::IfVersion(3)),
     ];
     let command = WriteCommand::new(NOW, RequestId::default(), operations).expect("valid");
     let mut machine = Machine { applied_index: 8, ..Machine::new() };
-    let applied = machine.apply(9, &command, &Only(b"asked", Some(3)));
+    let applied = machine.apply(9, &command, &SingleKey(b"conditional", Some(3)));
     let put = OperationOutcome { version: 9, existed: false, sum: None };
-    assert_eq!(applied.outcome, Outcome::Applied(vec![put, put]), "a put never says what was there");
-    let delete =
-        WriteCommand::new(NOW, RequestId::default(), vec![Operation::delete(key(b"asked"), Condition::None)]);
-    let applied = machine.apply(10, &delete.expect("valid"), &Only(b"asked", Some(9)));
+    assert_eq!(
+        applied.outcome,
+        Outcome::Applied(vec![put, put]),
+        "a put never reports whether its key existed"
+    );
+    let delete = WriteCommand::new(
+        NOW,
+        RequestId::default(),
+        vec![Operation::delete(key(b"conditional"), Condition::None)],
+    );
+    let applied = machine.apply(10, &delete.expect("valid"), &SingleKey(b"conditional", Some(9)));
     assert_eq!(
         applied.outcome,
         Outcome::Applied(vec![OperationOutcome { version: 10, existed: true, sum: None }])
@@ -162,7 +169,7 @@ fn only_conditions_and_deletes_look_at_what_was_there() {
 }
 
 #[test]
-fn conditions_of_a_batch_hold_together_or_nothing_is_applied() {
+fn batch_applies_only_if_all_conditions_hold() {
     let mut shard = Shard::default();
     shard.apply(&put(NOW, RequestId::default(), "a"));
     let key = Bytes::from_static;
@@ -216,7 +223,7 @@ fn an_unknown_session_is_registered_only_within_its_window() {
 }
 
 #[test]
-fn below_the_watermark_and_beyond_the_window_nothing_is_applied() {
+fn sequence_outside_the_window_is_not_applied() {
     let mut shard = Shard::default();
     for sequence in 1..=3 {
         shard.apply(&put(NOW, request(7, sequence), "a"));
@@ -270,7 +277,7 @@ fn a_restart_does_not_change_which_sessions_are_forgotten_first() {
 }
 
 #[test]
-fn a_full_table_refuses_newcomers_until_someone_expires() {
+fn full_table_rejects_new_sessions_until_one_expires() {
     let mut shard = Shard::default();
     for session in 1..=SESSIONS_MAX as u64 {
         shard.apply(&put(NOW, request(session, 1), "a"));
@@ -287,7 +294,7 @@ fn a_full_table_refuses_newcomers_until_someone_expires() {
 }
 
 #[test]
-fn idle_sessions_make_room_in_a_full_table() {
+fn full_table_evicts_idle_sessions() {
     let mut shard = Shard::default();
     for session in 1..=SESSIONS_MAX as u64 {
         shard.apply(&put(NOW + session / 2, request(session, 1), "a"));
@@ -314,7 +321,7 @@ fn idle_sessions_make_room_in_a_full_table() {
 }
 
 #[test]
-fn remembered_outcomes_take_bounded_room() {
+fn remembered_outcomes_are_bounded() {
     let mut shard = Shard::default();
     let many: Vec<Operation> = (0..10_000u32)
         .map(|number| Operation::delete(Bytes::copy_from_slice(&number.to_le_bytes()), Condition::None))
@@ -328,7 +335,7 @@ fn remembered_outcomes_take_bounded_room() {
     shard.restart();
     let acknowledging = RequestId { lowest_unacknowledged: fits, ..request(7, fits + 1) };
     let outcome = shard.apply(&put(NOW, acknowledging, "a")).outcome;
-    assert!(matches!(outcome, Outcome::Applied(_)), "acknowledging makes room");
+    assert!(matches!(outcome, Outcome::Applied(_)), "an acknowledgement frees capacity");
     shard.restart();
 }
 
@@ -377,21 +384,21 @@ fn command_of(copy: &Copy, now_ms: u64) -> WriteCommand {
 }
 
 /// The first outcome of each request.
-type Answers = BTreeMap<(u64, u64), Outcome>;
+type FirstOutcomes = BTreeMap<(u64, u64), Outcome>;
 
 /// Checks that no request is applied after it had an outcome, and that its outcomes agree.
-fn check(answers: &mut Answers, copy: &Copy, applied: &Applied) -> Result<(), TestCaseError> {
+fn check(outcomes: &mut FirstOutcomes, copy: &Copy, applied: &Applied) -> Result<(), TestCaseError> {
     if copy.session == 0 {
         return Ok(());
     }
     let request = (copy.session, copy.sequence);
     if !applied.changes.is_empty() {
-        let earlier = answers.get(&request);
+        let earlier = outcomes.get(&request);
         prop_assert!(earlier.is_none(), "{:?} was applied after it was answered {:?}", request, earlier);
     }
     match &applied.outcome {
         Outcome::Applied(_) | Outcome::ConditionFailed { .. } => {
-            let first = answers.entry(request).or_insert_with(|| applied.outcome.clone());
+            let first = outcomes.entry(request).or_insert_with(|| applied.outcome.clone());
             prop_assert_eq!(&*first, &applied.outcome);
         }
         Outcome::SessionUnknown | Outcome::SessionsFull | Outcome::SequenceOutOfWindow => {}
@@ -405,16 +412,17 @@ proptest! {
 
     /// Writes also apply at most once if a full table evicts idle sessions before they expire.
     #[test]
-    fn a_request_is_applied_at_most_once_in_a_crowd(
+    fn request_applies_at_most_once_despite_eviction(
         before in vec(any_copy(), 1..20),
         idle_ms in 0..3 * IDLE_MS,
         after in vec(any_copy(), 1..20),
     ) {
         let mut shard = Shard::default();
-        let (mut now_ms, mut answers) = (NOW, Answers::new());
+        let (mut now_ms, mut outcomes) = (NOW, FirstOutcomes::new());
         for copy in &before {
             now_ms += copy.passes_ms;
-            check(&mut answers, copy, &shard.apply(&command_of(copy, now_ms).at_feature(Feature::SessionEviction.version())))?;
+            let command = command_of(copy, now_ms).at_feature(Feature::SessionEviction.version());
+            check(&mut outcomes, copy, &shard.apply(&command))?;
         }
         now_ms += idle_ms;
         for session in 1..=SESSIONS_MAX as u64 {
@@ -424,7 +432,8 @@ proptest! {
         prop_assert_eq!(shard.machine.sessions().len(), SESSIONS_MAX);
         for copy in &after {
             now_ms += copy.passes_ms;
-            check(&mut answers, copy, &shard.apply(&command_of(copy, now_ms).at_feature(Feature::SessionEviction.version())))?;
+            let command = command_of(copy, now_ms).at_feature(Feature::SessionEviction.version());
+            check(&mut outcomes, copy, &shard.apply(&command))?;
         }
     }
 }
@@ -438,7 +447,7 @@ proptest! {
     fn a_request_is_applied_at_most_once(copies in vec(any_copy(), 1..120)) {
         let mut shard = Shard::default();
         let mut twin = Shard::default();
-        let (mut now_ms, mut answers) = (NOW, Answers::new());
+        let (mut now_ms, mut outcomes) = (NOW, FirstOutcomes::new());
         for copy in &copies {
             if copy.restart_before {
                 shard.restart();
@@ -446,14 +455,14 @@ proptest! {
             now_ms += copy.passes_ms;
             let command = command_of(copy, now_ms);
             let applied = shard.apply(&command);
-            prop_assert_eq!(&applied, &twin.apply(&command), "a restart must not show");
-            check(&mut answers, copy, &applied)?;
+            prop_assert_eq!(&applied, &twin.apply(&command), "a restart must not change the result");
+            check(&mut outcomes, copy, &applied)?;
         }
         prop_assert_eq!(shard, twin);
     }
 
     #[test]
-    fn equal_logs_make_equal_hashes_and_different_ones_do_not(copies in vec(any_copy(), 1..30), other in any_copy()) {
+    fn state_hashes_match_only_for_equal_states(copies in vec(any_copy(), 1..30), other in any_copy()) {
         let run = |copies: &[Copy]| {
             let mut shard = Shard::default();
             for copy in copies {
@@ -470,7 +479,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_machines_never_panic(
+    fn corrupt_state_never_panics(
         copies in vec(any_copy(), 0..40),
         at in any::<prop::sample::Index>(),
         byte in any::<u8>(),
@@ -491,7 +500,7 @@ proptest! {
     }
 
     #[test]
-    fn garbage_is_no_machine(bytes in vec(any::<u8>(), 0..200)) {
+    fn random_bytes_decode_only_if_canonical(bytes in vec(any::<u8>(), 0..200)) {
         let versioned = [&[FORMAT_VERSION][..], &bytes].concat();
         for garbage in [bytes, versioned] {
             // The encoding is canonical: bytes that decode must encode back to themselves.

@@ -2,7 +2,7 @@
 //!
 //! The protocol is two-phase commit over replicated groups, as in Spanner (Corbett et al., OSDI 2012, section 4.2),
 //! with the last-agent optimization (Samaras et al., "Two-Phase Commit Optimizations and Tradeoffs in the Commercial
-//! Environment", ICDE 1993). `crate::transaction` drives it; `machine::steps` applies its log entries.
+//! Environment", ICDE 1993). The node's `transaction` drives it; `crate::steps` applies its log entries.
 //!
 //! 1. Every participant except the coordinator **prepares**: one entry checks its conditions and locks its keys.
 //! 2. The coordinator **decides** in one entry, which checks and applies its own operations. This is the commit point:
@@ -37,7 +37,7 @@
 //! transaction read that `a` is absent, and puts `b` on the coordinator's shard. If `a` were unlocked early, a client
 //! could put `a` and then read that `b` is absent, and `b` would still appear. Each would have seen the state before
 //! the other. Only the coordinator can rule the decision out. A transaction that writes nothing is different: the
-//! time of its decision does not matter, so its locks may expire (see `crate::transaction::resolver`).
+//! time of its decision does not matter, so its locks may expire (see the node's `transaction::resolver`).
 //!
 //! # Bounds
 //!
@@ -214,7 +214,7 @@ impl Transactions {
         step: &Step,
         operations: &[Operation],
     ) -> bool {
-        let operations = operations.iter().map(Operation::kept).collect();
+        let operations = operations.iter().map(Operation::detached).collect();
         let Ok(command) = WriteCommand::of_step(at_ms, RequestId::default(), operations, step.clone()) else {
             return false;
         };

@@ -18,6 +18,7 @@ pub const VERSION_MAX: u64 = (1 << 53) - 1;
 /// Neither log time nor a restore moves a clock beyond this (the year 2223). The rest of the range is for counting.
 pub const CLOCK_MAX: u64 = 8_000_000_000_000_000;
 
+/// How many versions correspond to one millisecond of log time.
 pub const VERSIONS_PER_MS: u64 = 1_000;
 
 /// The lowest version that a command with this log time can get.

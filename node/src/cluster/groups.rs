@@ -2,8 +2,8 @@
 //! added, and deletes the replicas of removed shards. Every core runs it.
 //!
 //! A first replica is its group's only voter, so a second incarnation of it would be a second group. Two rules prevent
-//! that. The node records the replica durably before it runs (`replica_notes`), and never opens a recorded id again. In
-//! case the data directory was replaced by an older copy, it also acts only on a map that the leader of shard 0 has
+//! that. The node records the replica durably before it runs (`replica_registry`), and never opens a recorded id again.
+//! In case the data directory was replaced by an older copy, it also acts only on a map that the leader of shard 0 has
 //! confirmed to be no older than this process, and in which the group has never changed.
 
 use std::rc::Rc;

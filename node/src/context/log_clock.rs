@@ -21,7 +21,7 @@ impl<R: Runtime> LogClock<R> {
 
     /// The time in milliseconds since 1970.
     pub(crate) fn now_ms(&self) -> u64 {
-        self.clock.get().tell(self.runtime.now())
+        self.clock.get().now_ms(self.runtime.now())
     }
 
     /// The clock's state, for replicas to read.

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_node_api::request::ShardRequest;
 use krita_node_api::topology::cluster::Cluster;
-use krita_node_api::topology::replica_notes::ReplicaNotes;
+use krita_node_api::topology::replica_registry::ReplicaRegistry;
 use krita_node_base::by_shard::ByShard;
 use krita_node_base::failure::Failure;
 use krita_node_meta::identity::NodeUuid;
@@ -43,7 +43,7 @@ pub(crate) struct Serving<R: Runtime> {
     /// Removed replicas whose data is retained for open snapshots. They only serve pinned views and take checkpoints.
     pub(crate) retained: ByShard<Replica<R>>,
     /// Which replicas of this core's shards exist here, and which were removed permanently.
-    pub(crate) notes: ReplicaNotes,
+    pub(crate) notes: ReplicaRegistry,
     /// By shard: the nodes of the other replicas when the local one was removed.
     pub(crate) departed: BTreeMap<u32, Vec<u32>>,
 }

@@ -321,7 +321,7 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
         let reply = self.coordinator.host.send(shards[0], request, left + self.times.grace).await;
         // Only a shard's own NOT_READY concerns its index.
         let pages = reply.map(|reply| reply.shards).map_err(|failure| {
-            if failure.is_passing() { Failure::unavailable(failure.message) } else { failure }
+            if failure.is_transient() { Failure::unavailable(failure.message) } else { failure }
         });
         let results = numbers.into_iter().zip(fan_out::results(shards, pages));
         results.map(|(number, (from, result))| PartResult { number, from, result }).collect()

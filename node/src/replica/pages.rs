@@ -39,7 +39,7 @@ pub(super) async fn reserve_page_memory<R: Runtime>(
     match scan.keys_only {
         true => Ok(None),
         false => {
-            responder.room(&source.runtime, PAGE_BYTES_MAX as u64).await?;
+            responder.reserve_space(&source.runtime, PAGE_BYTES_MAX as u64).await?;
             reserve_read_memory(source, PAGE_BYTES_MAX as u64).await.map(Some)
         }
     }

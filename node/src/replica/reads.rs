@@ -410,7 +410,7 @@ async fn values_of<R: Runtime>(
         }
         let is_large = bytes > READING_COUNTED;
         if let (true, false, Some(responder)) = (is_large, has_memory, responder) {
-            Box::pin(responder.room(&source.runtime, bytes)).await?;
+            Box::pin(responder.reserve_space(&source.runtime, bytes)).await?;
             has_memory = true;
         }
         let _share = match is_large {

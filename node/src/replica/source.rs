@@ -141,7 +141,7 @@ impl<R: Runtime> Source<R> {
     pub(crate) fn deadline_to_wire(&self, deadline: Deadline, time: &ReadTime) -> Option<v1::Deadline> {
         (!deadline.is_none()).then(|| {
             let now = self.runtime.now();
-            let (now_ms, mut at_ms) = (self.clock.get().tell(now).max(time.reached_ms()), deadline.at_ms);
+            let (now_ms, mut at_ms) = (self.clock.get().now_ms(now).max(time.reached_ms()), deadline.at_ms);
             if deadline.is_lease() {
                 // After a restart or a clock jump, a lease outlasts its deadline.
                 let left_ms = u64::from(self.leases.borrow().remaining_ms(deadline, now));

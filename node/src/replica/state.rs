@@ -102,12 +102,12 @@ impl<R: Runtime> ShardState<R> {
 
     /// [`Self::log_time_at`] by the core's clock.
     pub(crate) fn log_time_now(&self, now: Instant) -> u64 {
-        self.log_time_at(now, self.source.clock.get().tell(now))
+        self.log_time_at(now, self.source.clock.get().now_ms(now))
     }
 
-    /// See [`LogTime::is_even_since`].
+    /// See [`LogTime::is_steady_since`].
     pub(crate) fn has_even_time_since(&self, then: Instant) -> bool {
-        self.log_time.is_even_since(then)
+        self.log_time.is_steady_since(then)
     }
 
     /// Approximately how many keys the shard owns. Does no I/O.

@@ -128,7 +128,7 @@ impl<R: Runtime> UnconfirmedReads<'_, R> {
             | ShardOperation::MetaChange(_)
             | ShardOperation::Transact(_)
             | ShardOperation::Settle(_)
-            | ShardOperation::Moment(_)
+            | ShardOperation::Snapshot(_)
             | ShardOperation::Claim(_)
             | ShardOperation::Lock(_)
             | ShardOperation::Round(_)

@@ -1,9 +1,9 @@
 //! Creates and deletes the replicas of one core as their Raft groups change.
 //!
 //! **Creation.** A replica is created when its group's leader first sends it a message. A replica ID names its node,
-//! and an ID that is newer than all that this node has had for the shard (`replica_notes`) is opened empty. It knows no
-//! members, so it does not campaign until its leader has sent it the log or a snapshot. The first replica of a
-//! shard that a split creates has no leader; `cluster::groups` requests it.
+//! and an ID that is newer than all that this node has had for the shard (`replica_registry`) is opened empty. It knows
+//! no members, so it does not campaign until its leader has sent it the log or a snapshot. The first replica of a shard
+//! that a split creates has no leader; `cluster::groups` requests it.
 //!
 //! **Removal.** A replica is removed once a configuration without it is committed. It learns that in one of three ways:
 //!
@@ -33,7 +33,7 @@ use krita_engine::LogError;
 use krita_node_api::context::{Lifecycle, LocalNode};
 use krita_node_api::responder::Responder;
 use krita_node_api::topology::cluster::Cluster;
-use krita_node_api::topology::replica_notes::Note;
+use krita_node_api::topology::replica_registry::ReplicaNote;
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_node_base::wire::GroupMessage;
@@ -186,7 +186,9 @@ impl<R: Runtime> ReplicaMembership<R> {
         if !store.shards().contains(&engine_shard) {
             store.create_shards(vec![new.clone()]).await.map_err(|error| error.to_string())?;
         }
-        self.record(Note { replica: id, is_removed: false }).await.ok_or("the node is shutting down")?;
+        self.record(ReplicaNote { replica: id, is_removed: false })
+            .await
+            .ok_or("the node is shutting down")?;
         let opened = Opened { shard: recovered_fresh(&new), is_new: true };
         let replica = self
             .opener
@@ -200,7 +202,7 @@ impl<R: Runtime> ReplicaMembership<R> {
     }
 
     /// Records durably that a replica was created or removed. Returns `None` if the core ended first.
-    async fn record(&self, note: Note) -> Option<()> {
+    async fn record(&self, note: ReplicaNote) -> Option<()> {
         let shard = shard_of(note.replica).0;
         self.replicas.serving_mut().as_mut()?.notes.note(note);
         while self.is_saving.get() {
@@ -266,7 +268,7 @@ impl<R: Runtime> ReplicaMembership<R> {
 
     /// Returns `None` if the core ended first. The next start then completes a removal that was recorded.
     async fn delete(&self, shard: u32, id: ReplicaId) -> Option<()> {
-        self.record(Note { replica: id, is_removed: true }).await?;
+        self.record(ReplicaNote { replica: id, is_removed: true }).await?;
         // Its pending writes must complete while the log still has the shard.
         loop {
             self.snapshot_receiver.abort_shards(&[shard]);

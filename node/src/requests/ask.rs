@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_node_api::access::Caller;
 use krita_node_api::context::messages::NodeRequest;
-use krita_node_api::metrics::Place;
+use krita_node_api::metrics::TracedCore;
 use krita_node_api::request::ShardRequest;
 use krita_node_api::request::long_poll::LongPoll;
 use krita_node_api::responder::Responder;
@@ -120,7 +120,7 @@ impl<R: Runtime> Backend for CoreBackend<R> {
         self.answer_cluster_status(responder);
     }
 
-    fn trace_place(&self) -> Option<Place> {
+    fn trace_place(&self) -> Option<TracedCore> {
         trace_place(self)
     }
 
@@ -136,7 +136,7 @@ impl<R: Runtime> Backend for CoreBackend<R> {
 }
 
 /// The node and core that a request's trace records. `None` if the core does not serve yet.
-pub(super) fn trace_place<R: Runtime>(core: &Core<R>) -> Option<Place> {
+pub(super) fn trace_place<R: Runtime>(core: &Core<R>) -> Option<TracedCore> {
     let node_number = core.replicas.serving().as_ref()?.cluster.node_number;
-    Some(Place { node_number, core: core.runtime.core().0 })
+    Some(TracedCore { node_number, core: core.runtime.core().0 })
 }

@@ -62,7 +62,7 @@ impl<R: Runtime> Core<R> {
                 Ok(answer) => return Ok(answer),
                 Err(failure) => failure,
             };
-            if !failure.is_passing() && failure.code != ErrorCode::DeadlineExceeded {
+            if !failure.is_transient() && failure.code != ErrorCode::DeadlineExceeded {
                 return Err(failure);
             }
             if self.runtime.now() + RETRY_INTERVAL >= search_until {

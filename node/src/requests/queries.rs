@@ -34,7 +34,7 @@ pub(super) fn serve<R: Runtime>(
     core.runtime.spawn(TaskClass::Foreground, "query", async move {
         let page = async {
             let page = owned.query_coordinator.page(&query, timeout).await?;
-            responder.room(&owned.runtime, page.encoded_len() as u64).await?;
+            responder.reserve_space(&owned.runtime, page.encoded_len() as u64).await?;
             Ok(page)
         };
         let page = page.await;

@@ -260,7 +260,7 @@ impl<R: Runtime> Core<R> {
                     settle_write(self.transactions.host.clone(), shard, settle, deadline, responder);
                 self.runtime.spawn(TaskClass::Foreground, "settle", settled);
             }
-            ShardOperation::Moment(_) => {
+            ShardOperation::Snapshot(_) => {
                 let open = self.transactions.snapshots.clone().open(tenant, shard, deadline, responder);
                 self.runtime.spawn(TaskClass::Foreground, "moment", open);
             }

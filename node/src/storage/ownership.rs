@@ -213,7 +213,7 @@ pub(crate) async fn prepare<R: Runtime>(
         Err(error) => Err(bad(&error)),
     };
     let mut ownership = match twin_files::read(runtime, &path, FILE_BYTES_MAX, decode).await? {
-        Some(found) => found.mend(runtime).await.map_err(|error| bad(&error))?,
+        Some(found) => found.repair(runtime).await.map_err(|error| bad(&error))?,
         None => {
             refuse_orphan_logs(runtime, config, OWNERSHIP_FILE).await?;
             let ownership = Ownership::new(has_replica, cores);

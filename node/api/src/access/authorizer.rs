@@ -145,9 +145,9 @@ impl Authorizer {
 
     /// Authorizes a request that concerns the node instead of a shard.
     pub fn authorize_node_request(&self, caller: &Caller, kind: FrameKind) -> Result<(), Failure> {
-        let wanted =
+        let required =
             OperationKind::of_frame(kind).map_or(Some(Rights::ADMINISTER), OperationKind::permission);
-        wanted.map_or(Ok(()), |wanted| self.authorize_everywhere(caller, wanted))
+        required.map_or(Ok(()), |required| self.authorize_everywhere(caller, required))
     }
 
     /// Authorizes a batch over many shards, before any shard is contacted. An error names the denied operation.
@@ -165,8 +165,8 @@ impl Authorizer {
     }
 
     /// Requires a permission on all keys.
-    pub fn authorize_everywhere(&self, caller: &Caller, wanted: Rights) -> Result<(), Failure> {
-        self.check(caller, |permissions| check_everywhere(permissions, wanted))
+    pub fn authorize_everywhere(&self, caller: &Caller, required: Rights) -> Result<(), Failure> {
+        self.check(caller, |permissions| check_everywhere(permissions, required))
     }
 
     /// Whether the caller may see the keys of other clients' requests.
@@ -259,7 +259,7 @@ impl Authorizer {
         let on_key = |kind, key| check_access(permissions, KeyAccess::key(kind, key));
         let on_range = |kind, start, end| check_access(permissions, KeyAccess::range(kind, start, end));
         let on_all_keys = |kind: OperationKind| {
-            kind.permission().map_or(Ok(()), |wanted| check_everywhere(permissions, wanted))
+            kind.permission().map_or(Ok(()), |required| check_everywhere(permissions, required))
         };
         match &request.operation {
             ShardOperation::Get { key } => on_key(OperationKind::Get, key),
@@ -272,7 +272,7 @@ impl Authorizer {
             // A release reads nothing.
             ShardOperation::Scan(scan) if scan.release => Ok(()),
             ShardOperation::Scan(scan) => on_range(OperationKind::Scan, &scan.start, &scan.end),
-            ShardOperation::Moment(range) => {
+            ShardOperation::Snapshot(range) => {
                 // A snapshot briefly blocks all writes, so even an empty range requires read permission on some prefix.
                 check_somewhere(permissions, Rights::READ, "take a snapshot")?;
                 on_range(OperationKind::Snapshot, &range.start, &range.end)
@@ -372,39 +372,43 @@ fn check_operation(permissions: &Permissions, index: usize, access: KeyAccess<'_
 
 fn check_access(permissions: &Permissions, access: KeyAccess<'_>) -> Result<(), Failure> {
     let KeyAccess { kind, key, range_end, reveals_value } = access;
-    let wanted = kind.permission().expect("an operation on keys requires a permission");
+    let required = kind.permission().expect("an operation on keys requires a permission");
     match range_end {
-        Some(end) => check_range(permissions, wanted, key, end)?,
-        None => check_key(permissions, wanted, key)?,
+        Some(end) => check_range(permissions, required, key, end)?,
+        None => check_key(permissions, required, key)?,
     }
     if reveals_value { check_key(permissions, Rights::READ, key) } else { Ok(()) }
 }
 
-fn check_key(permissions: &Permissions, wanted: Rights, key: &[u8]) -> Result<(), Failure> {
-    if permissions.may(wanted, key) {
+fn check_key(permissions: &Permissions, required: Rights, key: &[u8]) -> Result<(), Failure> {
+    if permissions.may(required, key) {
         return Ok(());
     }
-    Err(denied(if wanted == Rights::READ { "read this key" } else { "write this key" }, permissions, wanted))
+    Err(denied(
+        if required == Rights::READ { "read this key" } else { "write this key" },
+        permissions,
+        required,
+    ))
 }
 
-fn check_range(permissions: &Permissions, wanted: Rights, start: &[u8], end: &[u8]) -> Result<(), Failure> {
-    match permissions.may_range(wanted, start, end) {
+fn check_range(permissions: &Permissions, required: Rights, start: &[u8], end: &[u8]) -> Result<(), Failure> {
+    match permissions.may_range(required, start, end) {
         true => Ok(()),
-        false if wanted == Rights::READ => Err(denied("list all of these keys", permissions, wanted)),
-        false => Err(denied("write all of these keys", permissions, wanted)),
+        false if required == Rights::READ => Err(denied("list all of these keys", permissions, required)),
+        false => Err(denied("write all of these keys", permissions, required)),
     }
 }
 
 /// Requires a permission on at least one prefix.
-fn check_somewhere(permissions: &Permissions, wanted: Rights, action: &str) -> Result<(), Failure> {
-    permissions.with(wanted).next().map(drop).ok_or_else(|| denied(action, permissions, wanted))
+fn check_somewhere(permissions: &Permissions, required: Rights, action: &str) -> Result<(), Failure> {
+    permissions.with(required).next().map(drop).ok_or_else(|| denied(action, permissions, required))
 }
 
-fn check_everywhere(permissions: &Permissions, wanted: Rights) -> Result<(), Failure> {
-    if permissions.may_everywhere(wanted) {
+fn check_everywhere(permissions: &Permissions, required: Rights) -> Result<(), Failure> {
+    if permissions.may_everywhere(required) {
         return Ok(());
     }
-    let message = match wanted {
+    let message = match required {
         Rights::MONITOR => "this token may not view the cluster's status: it lacks the monitor permission",
         _ => "this token may not run this command: it lacks the admin permission on all keys",
     };
@@ -418,8 +422,8 @@ fn restrict_meta_read(permissions: &Permissions, request: &mut ShardRequest) -> 
         return Ok(());
     }
     let key_prefixes: Vec<Bytes> = permissions.with(Rights::ADMINISTER).cloned().collect();
-    if let (true, Some(wanted)) = (key_prefixes.is_empty(), OperationKind::ClusterRead.permission()) {
-        check_everywhere(permissions, wanted)?;
+    if let (true, Some(required)) = (key_prefixes.is_empty(), OperationKind::ClusterRead.permission()) {
+        check_everywhere(permissions, required)?;
     }
     let read = v1::ClusterRead::decode(request.body.clone())
         .map_err(|error| Failure::invalid(format!("cannot decode the request: {error}")))?;
@@ -432,13 +436,13 @@ fn restrict_meta_read(permissions: &Permissions, request: &mut ShardRequest) -> 
     Ok(())
 }
 
-fn denied(action: &str, permissions: &Permissions, wanted: Rights) -> Failure {
-    let verb = match wanted {
+fn denied(action: &str, permissions: &Permissions, required: Rights) -> Failure {
+    let verb = match required {
         Rights::READ => "read",
         Rights::WRITE => "write",
         _ => "administer",
     };
-    let message = format!("this token may not {action}: it may {verb} {}", permissions.describe(wanted));
+    let message = format!("this token may not {action}: it may {verb} {}", permissions.describe(required));
     Failure::new(ErrorCode::PermissionDenied, message)
 }
 

@@ -68,7 +68,7 @@ impl TestContext {
             identity: self.node.identity().clone(),
             node_number: 1,
             state: genesis.clone(),
-            noted: Arc::new(cluster::founding_notes(&genesis, 1)),
+            noted: Arc::new(cluster::founding_registry(&genesis, 1)),
             genesis,
             shard_logs: vec![Some(0); 3],
             logs_total: 2,

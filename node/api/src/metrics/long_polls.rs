@@ -7,7 +7,7 @@ use krita_proto::error::ErrorCode;
 
 use crate::metrics::sample::CoreSample;
 use crate::metrics::table::Id;
-use crate::metrics::{CODES, code_name, place_of};
+use crate::metrics::{CODES, code_name, counter_index};
 use crate::operation::OperationKind;
 
 /// By the name of the operation.
@@ -38,7 +38,7 @@ impl LongPollMetrics {
         let mut by_operation = self.0.borrow_mut();
         let counts = by_operation.entry(operation.event_name()).or_default();
         counts.open -= 1;
-        counts.ended[error.map_or(0, place_of)] += 1;
+        counts.ended[error.map_or(0, counter_index)] += 1;
     }
 
     pub(super) fn sample(&self, sample: &mut CoreSample) {

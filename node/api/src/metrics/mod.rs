@@ -27,7 +27,7 @@ use krita_runtime::Instant;
 use prost::Message as _;
 
 use self::hot_keys::RequestSampler;
-use self::noteworthy::{Asked, Noteworthy, Slow};
+use self::noteworthy::{Noteworthy, RequestKeys, Slow};
 use self::sample::CoreSample;
 use self::table::{BUCKETS_US, Id};
 use crate::operation::{Audit, OperationKind};
@@ -277,7 +277,11 @@ impl CoreMetrics {
     /// Starts to measure a request with this body. `None` if requests of its kind are not counted.
     pub fn begin(self: &Rc<Self>, front_end: FrontEnd, kind: FrameKind, body: &Bytes) -> Option<Measured> {
         let operation = measured_operation(kind)?;
-        Some(self.begin_request(front_end, operation, |is_sampled| Asked::new(operation, body, is_sampled)))
+        Some(
+            self.begin_request(front_end, operation, |is_sampled| {
+                RequestKeys::new(operation, body, is_sampled)
+            }),
+        )
     }
 
     /// `request_keys` receives whether the request is sampled for hot keys.
@@ -286,13 +290,13 @@ impl CoreMetrics {
         self: &Rc<Self>,
         front_end: FrontEnd,
         operation: OperationKind,
-        asked: impl FnOnce(bool) -> Asked,
+        request_keys: impl FnOnce(bool) -> RequestKeys,
     ) -> Measured {
         count(&self.in_flight);
         let is_sampled =
             front_end != FrontEnd::Peer && operation.has_single_keys() && self.sampler.sample_next();
         let mut measured =
-            Measured::new(self.clone(), Role::Request(front_end), operation, asked(is_sampled));
+            Measured::new(self.clone(), Role::Request(front_end), operation, request_keys(is_sampled));
         measured.is_sampled = is_sampled;
         measured
     }
@@ -300,12 +304,12 @@ impl CoreMetrics {
     /// Starts one attempt of a request that a [`RequestMeter`] counts, or of the node's own request. Only its stages are
     /// recorded.
     pub fn attempt(self: &Rc<Self>, kind: FrameKind) -> Option<Measured> {
-        Some(Measured::new(self.clone(), Role::Attempt, measured_operation(kind)?, Asked::Key(None)))
+        Some(Measured::new(self.clone(), Role::Attempt, measured_operation(kind)?, RequestKeys::Key(None)))
     }
 
     /// Starts to time a request that another core of this node has forwarded. That core counts the request.
     pub fn follow(self: &Rc<Self>, kind: FrameKind) -> Option<Measured> {
-        Some(Measured::new(self.clone(), Role::Trace, measured_operation(kind)?, Asked::Key(None)))
+        Some(Measured::new(self.clone(), Role::Trace, measured_operation(kind)?, RequestKeys::Key(None)))
     }
 
     /// A number that changes whenever this core answers a request other than a query.
@@ -405,8 +409,8 @@ impl CoreMetrics {
 }
 
 /// The label of the counter at this index; see [`CODES`].
-fn code_name(place: usize) -> &'static str {
-    match place.checked_sub(1) {
+fn code_name(index: usize) -> &'static str {
+    match index.checked_sub(1) {
         None => "OK",
         Some(row) => ERRORS[row].name,
     }
@@ -423,7 +427,7 @@ fn is_redirect(code: ErrorCode) -> bool {
     matches!(code, ErrorCode::NotLeader | ErrorCode::RangeMoved)
 }
 
-fn place_of(code: ErrorCode) -> usize {
+fn counter_index(code: ErrorCode) -> usize {
     ERRORS.iter().position(|row| row.code == code).map_or(0, |row| row + 1)
 }
 
@@ -444,15 +448,15 @@ pub struct Measured {
     metrics: Rc<CoreMetrics>,
     role: Role,
     operation: OperationKind,
-    asked: Asked,
+    request_keys: RequestKeys,
     /// Its keys count towards the hot keys, if it is served.
     is_sampled: bool,
     began: Instant,
     stages: v1::Stages,
     /// Set once only the response remains to be sent.
-    answering: Option<Answering>,
+    responding: Option<Responding>,
     /// This core, if the response must include a trace.
-    traced_at: Option<Place>,
+    traced_at: Option<TracedCore>,
 }
 
 /// What a [`Measured`] records.
@@ -468,30 +472,35 @@ enum Role {
 
 /// The kind of request that is in its last stage, and when that stage began.
 #[derive(Clone, Copy, Debug)]
-enum Answering {
+enum Responding {
     Write(Instant),
     Read(Instant),
 }
 
 /// Identifies a core in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Place {
+pub struct TracedCore {
     pub node_number: u32,
     pub core: u16,
 }
 
 impl Measured {
-    fn new(metrics: Rc<CoreMetrics>, role: Role, operation: OperationKind, asked: Asked) -> Self {
+    fn new(
+        metrics: Rc<CoreMetrics>,
+        role: Role,
+        operation: OperationKind,
+        request_keys: RequestKeys,
+    ) -> Self {
         let (began, stages) = ((metrics.now)(), v1::Stages::default());
         Self {
             metrics,
             role,
             operation,
-            asked,
+            request_keys,
             is_sampled: false,
             began,
             stages,
-            answering: None,
+            responding: None,
             traced_at: None,
         }
     }
@@ -518,12 +527,12 @@ impl Measured {
         let [queue_us, append_us, flush_us, replicate_us, apply_us] = took.map(stage_us);
         self.stages =
             v1::Stages { queue_us, append_us, flush_us, replicate_us, apply_us, ..Default::default() };
-        self.answering = Some(Answering::Write(now));
+        self.responding = Some(Responding::Write(now));
     }
 
     /// Records that a read was confirmed at this time, or now. Only the first call has an effect.
     pub fn confirmed(&mut self, at: Option<Instant>) {
-        if self.answering.is_some() {
+        if self.responding.is_some() {
             return;
         }
         let now = at.unwrap_or_else(&self.metrics.now);
@@ -532,21 +541,21 @@ impl Measured {
             self.metrics.read_stages[0].record(took);
         }
         self.stages.confirm_us = stage_us(took);
-        self.answering = Some(Answering::Read(now));
+        self.responding = Some(Responding::Read(now));
     }
 
     /// Enables tracing, so that [`Self::end`] returns a step for this core.
-    pub fn trace(&mut self, place: Place) {
-        self.traced_at = Some(place);
+    pub fn trace(&mut self, core: TracedCore) {
+        self.traced_at = Some(core);
     }
 
     /// Records the response, an encoded message of this kind. Returns this core's step if the request is traced.
     pub fn end(self, kind: FrameKind, body: &Bytes) -> Option<v1::TraceStep> {
         let now = (self.metrics.now)();
         let took = now.since(self.began);
-        let step = self.traced_at.map(|place| v1::TraceStep {
-            node_number: place.node_number,
-            core: u32::from(place.core),
+        let step = self.traced_at.map(|core| v1::TraceStep {
+            node_number: core.node_number,
+            core: u32::from(core.core),
             took_us: u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
             stages: Some(self.stages),
         });
@@ -554,11 +563,11 @@ impl Measured {
             if self.operation != OperationKind::Query {
                 count(&self.metrics.activity);
             }
-            match self.answering {
-                Some(Answering::Write(since)) => {
+            match self.responding {
+                Some(Responding::Write(since)) => {
                     self.metrics.write_stages[stages::OF_WRITES.len() - 1].record(now.since(since));
                 }
-                Some(Answering::Read(since)) => {
+                Some(Responding::Read(since)) => {
                     self.metrics.read_stages[stages::OF_READS.len() - 1].record(now.since(since));
                 }
                 None => {}
@@ -575,7 +584,7 @@ impl Measured {
 
     fn count(self, front_end: FrontEnd, took: Duration, error: Option<ErrorCode>) {
         let metrics = &self.metrics;
-        count(&metrics.requests[self.operation as usize][front_end as usize][error.map_or(0, place_of)]);
+        count(&metrics.requests[self.operation as usize][front_end as usize][error.map_or(0, counter_index)]);
         metrics.in_flight.set(metrics.in_flight.get().saturating_sub(1));
         // The node that forwarded a request records it, with the latency that its client saw.
         if front_end != FrontEnd::Peer {
@@ -585,7 +594,7 @@ impl Measured {
             let is_sampled = self.is_sampled && error.is_none_or(is_load);
             let (at, error) = (self.began + took, error.map_or(0, |code| code as u32));
             let slow = Slow { operation: self.operation, took, at, error, stages: self.stages };
-            metrics.noteworthy.borrow_mut().ended(slow, self.asked, is_sampled);
+            metrics.noteworthy.borrow_mut().ended(slow, self.request_keys, is_sampled);
         }
     }
 }
@@ -599,7 +608,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_cut_into_the_buckets_of_the_table() {
+    fn times_fall_into_the_fixed_buckets() {
         let times = Times::new();
         let (first, last) = (BUCKETS_US[0], BUCKETS_US[BUCKETS_US.len() - 1]);
         for microseconds in [1, first, first + first / 10, last, last * 2] {
@@ -613,12 +622,12 @@ mod tests {
             let times = Times::new();
             times.record(Duration::from_micros(bound));
             let bucket = times.buckets().iter().position(|count| *count == 1).unwrap();
-            assert_eq!(BUCKETS_US[bucket], bound, "what meets a bound lies within it");
+            assert_eq!(BUCKETS_US[bucket], bound, "a bucket includes its bound");
         }
     }
 
     #[test]
-    fn a_million_requests_are_a_million() {
+    fn counts_are_exact_for_a_million_requests() {
         let now = Cell::new(0);
         let metrics = CoreMetrics::new(move || {
             now.set(now.get() + 100_000);
@@ -672,7 +681,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_counts_once_when_it_is_answered() {
+    fn request_is_counted_once_at_its_response() {
         let now = Rc::new(Cell::new(1_000));
         let clock = now.clone();
         let metrics = CoreMetrics::new(move || Instant::from_nanoseconds(clock.get()));

@@ -37,7 +37,7 @@ pub(super) struct Slow {
 }
 
 /// What is retained of a request in case its keys are needed when it ends.
-pub(super) enum Asked {
+pub(super) enum RequestKeys {
     /// A small frame, which costs nothing to keep.
     Frame(OperationKind, Bytes),
     /// The key of a large frame.
@@ -46,7 +46,7 @@ pub(super) enum Asked {
     Keys(Vec<Bytes>),
 }
 
-impl Asked {
+impl RequestKeys {
     /// A large batch is decoded only if it is sampled.
     pub(super) fn new(kind: OperationKind, body: &Bytes, is_sampled: bool) -> Self {
         if body.len() <= FRAME_BYTES_KEPT {
@@ -96,12 +96,12 @@ pub(super) struct Noteworthy {
 
 impl Noteworthy {
     /// Records a completed request. If `is_sampled` is set, its keys count towards the hot keys.
-    pub(super) fn ended(&mut self, request: Slow, asked: Asked, is_sampled: bool) {
+    pub(super) fn ended(&mut self, request: Slow, request_keys: RequestKeys, is_sampled: bool) {
         let is_slow = request.took >= SLOW;
         if !is_slow && !is_sampled {
             return;
         }
-        let keys = asked.into_keys();
+        let keys = request_keys.into_keys();
         if is_slow {
             if self.slow.len() == SLOW_KEPT {
                 self.slow.pop_front();
@@ -143,9 +143,9 @@ fn truncated(key: &Bytes) -> Bytes {
 mod tests {
     use super::*;
 
-    fn get(key: &str) -> Asked {
+    fn get(key: &str) -> RequestKeys {
         let get = v1::Get { key: Bytes::copy_from_slice(key.as_bytes()), ..Default::default() };
-        Asked::new(OperationKind::Get, &get.encode_to_vec().into(), false)
+        RequestKeys::new(OperationKind::Get, &get.encode_to_vec().into(), false)
     }
 
     fn at(milliseconds: u64, took_ms: u64) -> Slow {
@@ -180,7 +180,7 @@ mod tests {
             let batch = v1::Batch { operations: operations.clone(), ..Default::default() }.encode_to_vec();
             let transaction = v1::Transact { operations, ..Default::default() }.encode_to_vec();
             for (kind, body) in [(OperationKind::Batch, batch), (OperationKind::Transact, transaction)] {
-                assert_eq!(Asked::new(kind, &body.into(), true).into_keys(), ["a"]);
+                assert_eq!(RequestKeys::new(kind, &body.into(), true).into_keys(), ["a"]);
             }
         }
     }

@@ -10,7 +10,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 
-use super::noteworthy::Asked;
+use super::noteworthy::RequestKeys;
 use super::{CoreMetrics, FrontEnd, Measured, measured_operation};
 use crate::operation::{Audit, OperationKind};
 
@@ -36,7 +36,7 @@ impl CoreMetrics {
         kind: FrameKind,
         keys: impl Iterator<Item = &'a Bytes>,
     ) -> RequestMeter {
-        let begin = |operation| self.begin_request(FrontEnd::Http, operation, |_| Asked::of_keys(keys));
+        let begin = |operation| self.begin_request(FrontEnd::Http, operation, |_| RequestKeys::of_keys(keys));
         RequestMeter::new(measured_operation(kind).map(begin))
     }
 }

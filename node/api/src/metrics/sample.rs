@@ -104,7 +104,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn cores_add_up_and_labels_keep_apart() {
+    fn merge_sums_series_with_equal_labels() {
         let core = |busy: f64| {
             let times = Times::new();
             times.record(Duration::from_micros(70));

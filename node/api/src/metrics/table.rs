@@ -248,8 +248,8 @@ mod tests {
         names.dedup();
         assert_eq!(names.len(), METRICS.len());
         assert!(BUCKETS_US.windows(2).all(|pair| pair[0] < pair[1]));
-        for (place, id) in Id::ALL.iter().enumerate() {
-            assert_eq!(*id as usize, place);
+        for (index, id) in Id::ALL.iter().enumerate() {
+            assert_eq!(*id as usize, index);
         }
     }
 }

@@ -84,7 +84,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn lines_look_as_prometheus_reads_them() {
+    fn output_is_in_the_prometheus_text_format() {
         let times = Times::new();
         times.record(Duration::from_micros(60));
         times.record(Duration::from_secs(30));

@@ -114,12 +114,12 @@ mod tests {
     }
 
     #[test]
-    fn damaged_cursors_are_rejected() {
+    fn corrupt_cursors_are_rejected() {
         let codec = CursorCodec::new(Direction::Forward, b"query");
         let text = codec.encode(&Position::after(Direction::Forward, "key".into()));
         let without_key = URL_SAFE_NO_PAD.encode(codec.checksum(b""));
-        for damaged in [&text[1..], &text[..text.len() - 2], "!", "AA", &without_key, &"A".repeat(1 << 20)] {
-            assert!(codec.decode(damaged).is_err());
+        for corrupt in [&text[1..], &text[..text.len() - 2], "!", "AA", &without_key, &"A".repeat(1 << 20)] {
+            assert!(codec.decode(corrupt).is_err());
         }
     }
 }

@@ -54,7 +54,7 @@ impl ShardRequest {
             FrameKind::Transact => transaction::decode(body, ring),
             FrameKind::TransactionStep => transaction::decode_step(body),
             FrameKind::Settle => decode_settle(body, ring),
-            FrameKind::Moment => decode_moment(body, ring),
+            FrameKind::Moment => decode_snapshot(body, ring),
             FrameKind::Wait | FrameKind::Acquire => {
                 long_poll::decode_round(kind, body, ring, timeout_default)
             }
@@ -283,12 +283,12 @@ fn decode_scan(body: &Bytes, ring: &Ring) -> Decoded {
     Ok(Checked { consistency, ..Checked::new(route, ShardOperation::Scan(Box::new(page)), scan.timeout_ms) })
 }
 
-fn decode_moment(body: &Bytes, ring: &Ring) -> Decoded {
-    let moment = v1::Moment::decode(body.clone()).map_err(malformed)?;
-    let route = Route::in_slice(ring, moment.shard, None)?.0;
-    check_range(&moment.start, &moment.end)?;
-    let range = KeyRange { start: moment.start, end: moment.end };
-    Ok(Checked::new(route, ShardOperation::Moment(range), moment.timeout_ms))
+fn decode_snapshot(body: &Bytes, ring: &Ring) -> Decoded {
+    let snapshot = v1::Moment::decode(body.clone()).map_err(malformed)?;
+    let route = Route::in_slice(ring, snapshot.shard, None)?.0;
+    check_range(&snapshot.start, &snapshot.end)?;
+    let range = KeyRange { start: snapshot.start, end: snapshot.end };
+    Ok(Checked::new(route, ShardOperation::Snapshot(range), snapshot.timeout_ms))
 }
 
 pub fn check_range(start: &[u8], end: &[u8]) -> Result<(), Failure> {

@@ -98,7 +98,7 @@ pub enum ShardOperation {
     /// Make the outcome of a write final.
     Settle(Settle),
     /// Take a snapshot of all shards, for scans of this range.
-    Moment(KeyRange),
+    Snapshot(KeyRange),
     /// Execute a round of a `Wait` or an `Acquire`.
     Round(Box<Round>),
     /// Bind an idempotency key to its request.
@@ -286,7 +286,7 @@ impl ShardRequest {
             ShardOperation::Transact(_)
             | ShardOperation::Settle(_)
             | ShardOperation::Lock(_)
-            | ShardOperation::Moment(_)
+            | ShardOperation::Snapshot(_)
             | ShardOperation::Write(_)
             | ShardOperation::Get { .. }
             | ShardOperation::Scan(_)
@@ -317,7 +317,7 @@ impl ShardRequest {
             | ShardOperation::Transact(_)
             | ShardOperation::Settle(_)
             | ShardOperation::Lock(_)
-            | ShardOperation::Moment(_)
+            | ShardOperation::Snapshot(_)
             | ShardOperation::Round(_)
             | ShardOperation::Claim(_)
             | ShardOperation::Step(_) => false,
@@ -337,7 +337,7 @@ impl ShardRequest {
             | ShardOperation::MetaRead { .. }
             | ShardOperation::Settle(_)
             | ShardOperation::Lock(_)
-            | ShardOperation::Moment(_)
+            | ShardOperation::Snapshot(_)
             | ShardOperation::Claim(_)
             | ShardOperation::Step(_) => false,
             ShardOperation::MetaChange(_) => true,

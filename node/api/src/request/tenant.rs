@@ -34,7 +34,7 @@ impl ShardRequest {
     /// Whether the node that serves the request needs its tenant.
     fn carries_tenant(&self) -> bool {
         match &self.operation {
-            ShardOperation::Scan(_) | ShardOperation::Moment(_) | ShardOperation::Round(_) => true,
+            ShardOperation::Scan(_) | ShardOperation::Snapshot(_) | ShardOperation::Round(_) => true,
             ShardOperation::Transact(transaction) if !transaction.ranges.is_empty() => true,
             // These only show that the token is active, which is not worth copying a large body for.
             ShardOperation::Get { .. } | ShardOperation::Write(_) | ShardOperation::Transact(_) => {

@@ -111,13 +111,13 @@ pub(super) fn decode(body: &Bytes, ring: &Ring) -> Decoded {
         let message = format!("a transaction must have 1 to {BATCH_OPERATIONS_MAX} operations, not {count}");
         return Err(Failure::invalid(message));
     }
-    let (mut places, mut of_keys, mut ranges) =
+    let (mut indexes, mut of_keys, mut ranges) =
         (Vec::with_capacity(count), Vec::with_capacity(count), vec![]);
-    for (place, operation) in message.operations.into_iter().enumerate() {
+    for (index, operation) in message.operations.into_iter().enumerate() {
         match operation.operation {
-            Some(v1::operation::Operation::CheckRange(range)) => ranges.push((place, scanned(range)?)),
+            Some(v1::operation::Operation::CheckRange(range)) => ranges.push((index, scanned(range)?)),
             _ => {
-                places.push(place);
+                indexes.push(index);
                 of_keys.push(operation);
             }
         }
@@ -150,7 +150,7 @@ pub(super) fn decode(body: &Bytes, ring: &Ring) -> Decoded {
         .within(HashRange::at(position));
     let receipt = receipt_of(body).filter(|_| operations.iter().any(KeyOperation::is_write));
     let request = ClientRequest { receipt, ..request };
-    let operations = places.into_iter().zip(operations).collect();
+    let operations = indexes.into_iter().zip(operations).collect();
     let lock_owner = message.lock_owner.filter(|owner| owner.began_ms != 0 && owner.id != 0);
     let transaction = Transaction { operations, ranges, request, position, lock_owner, recorded: None };
     let operation = ShardOperation::Transact(Box::new(transaction));

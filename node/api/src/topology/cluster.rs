@@ -17,7 +17,7 @@ use krita_proto::v1;
 use krita_raft::{Configuration, ReplicaId};
 use krita_runtime::CoreId;
 
-use crate::topology::replica_notes::{Note, ReplicaNotes};
+use crate::topology::replica_registry::{ReplicaNote, ReplicaRegistry};
 
 /// The log that holds the meta group, on every node.
 pub const META_LOG: u16 = 0;
@@ -34,7 +34,7 @@ pub struct Cluster {
     /// The newest state of the meta group that is applied here.
     pub state: Arc<MetaState>,
     /// The replicas that this node held or had removed when it started.
-    pub noted: Arc<ReplicaNotes>,
+    pub noted: Arc<ReplicaRegistry>,
     /// By shard number: the log of this node that owns the shard, or would if the node had a replica of it. It covers
     /// every number in `state` and in `noted`, including those of removed shards.
     pub shard_logs: Vec<Option<u16>>,
@@ -152,23 +152,23 @@ impl Cluster {
 
     /// The member with this number, unless it is retired.
     pub fn member(&self, node_number: u32) -> Option<Member> {
-        self.state.member(NodeNumber(node_number)).filter(|member| is_there(member)).map(as_member)
+        self.state.member(NodeNumber(node_number)).filter(|member| is_unretired(member)).map(as_member)
     }
 
     /// Whether a member has this number and is not retired.
     pub fn has_member(&self, node_number: u32) -> bool {
-        self.state.member(NodeNumber(node_number)).is_some_and(is_there)
+        self.state.member(NodeNumber(node_number)).is_some_and(is_unretired)
     }
 
     /// The number of the member with this data directory.
     pub fn number_of(&self, node_uuid: NodeUuid) -> Option<u32> {
-        let mut members = self.state.members().filter(|member| is_there(member));
+        let mut members = self.state.members().filter(|member| is_unretired(member));
         members.find(|member| member.node.node_uuid == node_uuid).map(|member| member.number.0)
     }
 
     /// All members that are not retired, by number.
     pub fn members(&self) -> impl Iterator<Item = Member> {
-        self.state.members().filter(|member| is_there(member)).map(as_member)
+        self.state.members().filter(|member| is_unretired(member)).map(as_member)
     }
 
     /// All members but this node.
@@ -230,7 +230,7 @@ fn placement_of(shard: u32, of: &meta::Shard) -> ShardPlacement {
 }
 
 /// A retired member's data directory is lost, so no node can have its identity again.
-fn is_there(member: &meta::Member) -> bool {
+fn is_unretired(member: &meta::Member) -> bool {
     member.state != MemberState::Retired
 }
 
@@ -250,11 +250,11 @@ fn first_meta_configuration(genesis: &MetaState) -> Configuration {
 }
 
 /// The replicas that a node holds when the cluster is formed.
-pub fn founding_notes(genesis: &MetaState, node_number: u32) -> ReplicaNotes {
-    let mut notes = ReplicaNotes::default();
+pub fn founding_registry(genesis: &MetaState, node_number: u32) -> ReplicaRegistry {
+    let mut notes = ReplicaRegistry::default();
     let replicas = genesis.map().shards().flat_map(|(_, shard)| &shard.replicas);
     for replica in replicas.filter(|replica| replica.node().0 == node_number) {
-        notes.note(Note { replica: replica.id, is_removed: false });
+        notes.note(ReplicaNote { replica: replica.id, is_removed: false });
     }
     notes
 }

@@ -1,5 +1,5 @@
 //! Immutable descriptions of the cluster, which core 0 shares with the other cores.
 
 pub mod cluster;
-pub mod replica_notes;
+pub mod replica_registry;
 pub mod view;

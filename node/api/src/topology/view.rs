@@ -96,8 +96,8 @@ impl View {
 
     /// Whether a member reports that it cannot write, because its disk is full or unresponsive.
     pub fn is_failing(&self, node_number: u32) -> bool {
-        let mut saying = self.nodes.values().filter(|sighting| sighting.profile.node_number == node_number);
-        saying.any(|sighting| sighting.vitals.health == Health::Failing)
+        let mut reports = self.nodes.values().filter(|sighting| sighting.profile.node_number == node_number);
+        reports.any(|sighting| sighting.vitals.health == Health::Failing)
     }
 
     /// Every known node, including this one and those that are not members.
@@ -126,8 +126,8 @@ impl View {
             let uuid = NodeUuid::from_bytes(&sighting.node_uuid);
             sighting.node_number = uuid.and_then(|uuid| cluster.number_of(uuid)).unwrap_or(0);
         }
-        let unheard = cluster.members().filter(|member| !self.nodes.contains_key(&member.node_uuid));
-        sightings.extend(unheard.map(|member| v1::NodeSighting {
+        let unknown = cluster.members().filter(|member| !self.nodes.contains_key(&member.node_uuid));
+        sightings.extend(unknown.map(|member| v1::NodeSighting {
             node_uuid: member.node_uuid.to_bytes(),
             node_number: member.number,
             node_id: member.node_id.clone(),
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_pair_is_a_problem_after_a_while() {
+    fn lasting_partial_partition_is_reported() {
         let up = Standing::Up { since: at(1) };
         let view = |standing| View {
             started_at: Some(at(0)),

@@ -1,7 +1,7 @@
 //! Reads and writes protobuf fields by hand: varints, fixed-width numbers and length-delimited bytes.
 
 /// Enough for the longest run of fields between two payloads.
-const SHORT_BYTES: usize = 192;
+const BUFFER_BYTES: usize = 192;
 
 const KIND_VARINT: u32 = 0;
 const KIND_FIXED64: u32 = 1;
@@ -117,14 +117,14 @@ pub(super) fn numbers<const COUNT: usize>(message: &[u8]) -> Result<[u64; COUNT]
 }
 
 /// Buffers numeric fields, so that they are appended to the output in one copy.
-pub(super) struct Short {
-    bytes: [u8; SHORT_BYTES],
+pub(super) struct FieldBuffer {
+    bytes: [u8; BUFFER_BYTES],
     length: usize,
 }
 
-impl Short {
+impl FieldBuffer {
     pub(super) fn new() -> Self {
-        Self { bytes: [0; SHORT_BYTES], length: 0 }
+        Self { bytes: [0; BUFFER_BYTES], length: 0 }
     }
 
     /// Returns the buffered bytes, and empties the buffer.
@@ -166,12 +166,12 @@ impl Short {
     }
 }
 
-/// Bytes that [`Short::number`] writes.
+/// Bytes that [`FieldBuffer::number`] writes.
 pub(super) fn number_length(field: u32, value: u64) -> usize {
     if value == 0 { 0 } else { key_length(field) + varint_length(value) }
 }
 
-/// Bytes that [`Short::fixed`] writes.
+/// Bytes that [`FieldBuffer::fixed`] writes.
 pub(super) fn fixed_length(field: u32, value: u64) -> usize {
     if value == 0 { 0 } else { key_length(field) + 8 }
 }

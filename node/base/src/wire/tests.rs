@@ -109,7 +109,7 @@ fn messages() -> (Vec<GroupMessage>, Vec<v1::RaftMessage>) {
     all.map(pair).unzip()
 }
 
-fn facts() -> v1::RaftBurst {
+fn header() -> v1::RaftBurst {
     let logs = vec![v1::LogMark { log: 1, nonce: 2, sequence: 3 }, v1::LogMark::default()];
     v1::RaftBurst { from_core: 3, boot_id: 1 << 60, free_bytes: 1 << 40, logs, ..Default::default() }
 }
@@ -117,13 +117,13 @@ fn facts() -> v1::RaftBurst {
 fn burst_of(messages: Vec<GroupMessage>) -> Bytes {
     let queued: Vec<Queued> = messages.into_iter().map(Queued::new).collect();
     let mut bytes = BytesMut::new();
-    put_burst(&mut bytes, &facts(), &queued);
-    assert_eq!(bytes.len(), burst_length(&facts(), &queued), "the length is known before");
+    put_burst(&mut bytes, &header(), &queued);
+    assert_eq!(bytes.len(), burst_length(&header(), &queued), "the computed length is exact");
     bytes.freeze()
 }
 
 #[test]
-fn a_message_has_the_bytes_that_the_schema_gives_it() {
+fn encoding_matches_prost() {
     let (messages, expected) = messages();
     for (message, expected) in messages.iter().zip(&expected) {
         let mut bytes = BytesMut::new();
@@ -133,19 +133,19 @@ fn a_message_has_the_bytes_that_the_schema_gives_it() {
         assert_eq!(queued.bytes, bytes.len());
     }
     let burst = v1::RaftBurst::decode(burst_of(messages)).expect("prost reads it");
-    assert_eq!(burst, v1::RaftBurst { messages: expected, ..facts() });
+    assert_eq!(burst, v1::RaftBurst { messages: expected, ..header() });
 }
 
 #[test]
-fn a_burst_is_read_as_it_was_written_whatever_the_order_of_its_fields() {
+fn burst_decodes_in_any_field_order() {
     let (messages, expected) = messages();
-    assert_eq!(read_burst(&burst_of(messages.clone())), Ok((facts(), messages.clone())));
-    let by_prost = Bytes::from(v1::RaftBurst { messages: expected, ..facts() }.encode_to_vec());
-    assert_eq!(read_burst(&by_prost), Ok((facts(), messages)));
+    assert_eq!(read_burst(&burst_of(messages.clone())), Ok((header(), messages.clone())));
+    let by_prost = Bytes::from(v1::RaftBurst { messages: expected, ..header() }.encode_to_vec());
+    assert_eq!(read_burst(&by_prost), Ok((header(), messages)));
 }
 
 #[test]
-fn only_a_large_payload_keeps_its_frame() {
+fn only_large_payloads_pin_their_frame() {
     let message = Message {
         from: ReplicaId(1),
         to: ReplicaId(2),
@@ -161,12 +161,12 @@ fn only_a_large_payload_keeps_its_frame() {
 }
 
 #[test]
-fn what_a_newer_version_says_is_passed_over() {
+fn unknown_fields_and_messages_are_skipped() {
     let unknown = |wire: v1::RaftMessage| {
-        let burst = v1::RaftBurst { messages: vec![wire], ..facts() };
+        let burst = v1::RaftBurst { messages: vec![wire], ..header() };
         read_burst(&Bytes::from(burst.encode_to_vec()))
     };
-    assert_eq!(unknown(v1::RaftMessage::default()), Ok((facts(), Vec::new())), "no body");
+    assert_eq!(unknown(v1::RaftMessage::default()), Ok((header(), Vec::new())), "no body");
     let entry = |kind| v1::RaftEntry { kind, ..Default::default() };
     let append = |previous_index, kind| v1::RaftMessage {
         body: Some(Wire::Append(v1::RaftAppend {
@@ -176,13 +176,13 @@ fn what_a_newer_version_says_is_passed_over() {
         })),
         ..Default::default()
     };
-    assert_eq!(unknown(append(1, 3)), Ok((facts(), Vec::new())), "an entry of another kind");
-    assert_eq!(unknown(append(u64::MAX, 0)), Ok((facts(), Vec::new())), "the end of the numbers");
+    assert_eq!(unknown(append(1, 3)), Ok((header(), Vec::new())), "an entry of another kind");
+    assert_eq!(unknown(append(u64::MAX, 0)), Ok((header(), Vec::new())), "the index would overflow");
     let last = unknown(append(u64::MAX - 2, 0)).expect("it is well formed").1;
     assert_eq!(
         entries_of(&last[0].message.body)[0].index,
         Index(u64::MAX - 1),
-        "the last that has a next one"
+        "the highest index that has a successor"
     );
     let (messages, _) = messages();
     let mut bytes = burst_of(messages[..1].to_vec()).to_vec();
@@ -191,24 +191,24 @@ fn what_a_newer_version_says_is_passed_over() {
     bytes.extend([0xa9, 0x06, 1, 2, 3, 4, 5, 6, 7, 8]);
     bytes.extend([0xb5, 0x06, 1, 2, 3, 4]);
     bytes.extend([0xba, 0x06, 2, b'a', b'b']);
-    assert_eq!(read_burst(&Bytes::from(bytes)), Ok((facts(), messages[..1].to_vec())));
+    assert_eq!(read_burst(&Bytes::from(bytes)), Ok((header(), messages[..1].to_vec())));
 }
 
 #[test]
-fn damaged_bytes_are_refused_or_say_something_else_but_never_panic() {
+fn corrupt_bytes_never_panic() {
     let (messages, _) = messages();
     let small = |message: &GroupMessage| Queued::new(message.clone()).bytes < 100;
-    let sound = burst_of(messages.into_iter().filter(small).collect()).to_vec();
-    for length in 0..sound.len() {
-        let cut = Bytes::copy_from_slice(&sound[..length]);
+    let intact = burst_of(messages.into_iter().filter(small).collect()).to_vec();
+    for length in 0..intact.len() {
+        let cut = Bytes::copy_from_slice(&intact[..length]);
         let (by_prost, by_hand) = (v1::RaftBurst::decode(cut.clone()), read_burst(&cut));
         assert_eq!(by_prost.is_ok(), by_hand.is_ok(), "cut to {length} bytes");
     }
     let mut refused = 0;
-    for position in 0..sound.len() * 8 {
-        let mut damaged = sound.clone();
-        damaged[position / 8] ^= 1 << (position % 8);
-        refused += usize::from(read_burst(&Bytes::from(damaged)).is_err());
+    for position in 0..intact.len() * 8 {
+        let mut corrupt = intact.clone();
+        corrupt[position / 8] ^= 1 << (position % 8);
+        refused += usize::from(read_burst(&Bytes::from(corrupt)).is_err());
     }
-    assert!(refused > sound.len(), "{refused} of {} damaged bits were noticed", sound.len() * 8);
+    assert!(refused > intact.len(), "{refused} of {} flipped bits were detected", intact.len() * 8);
 }

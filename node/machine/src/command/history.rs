@@ -1,5 +1,5 @@
 //! The log entries that maintain a shard's change history. They are encoded as steps, since feature version 13;
-//! `machine::history` applies them.
+//! [`crate::history`] applies them.
 //!
 //! ```text
 //! offset  size  field, little-endian

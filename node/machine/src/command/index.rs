@@ -1,5 +1,5 @@
 //! The log entries that maintain a shard's secondary indexes. They are encoded as steps, since feature version 14;
-//! `machine::indexes` applies them.
+//! [`crate::indexes`] applies them.
 //!
 //! ```text
 //! size  field, little-endian; a string follows its length (2 bytes)

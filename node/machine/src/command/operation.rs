@@ -272,7 +272,7 @@ impl Operation {
 
     /// A copy without the condition that owns its bytes, so that it pins no frame in memory.
     #[must_use]
-    pub fn kept(&self) -> Self {
+    pub fn detached(&self) -> Self {
         let copy =
             |put: PutValue| PutValue { value: Bytes::copy_from_slice(&put.value), payload_offset: 0, ..put };
         let action = self.action.clone().map_value(copy);

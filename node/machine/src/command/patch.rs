@@ -21,7 +21,7 @@ const REJECT: u8 = 61;
 /// The kinds of these steps.
 pub(super) const STEPS: RangeInclusive<u8> = APPLY..=REJECT;
 
-/// What the leader concluded from the versions that it read. `machine::patches` applies it.
+/// What the leader concluded from the versions that it read. `crate::patches` applies it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PatchStep {
     /// The operations are the batch's writes. Those at these positions, in ascending order, put the result of a patch,
@@ -57,6 +57,7 @@ pub enum PatchError {
 const REASON_CONDITION: u8 = 3;
 
 impl PatchError {
+    /// The error with this discriminant; `None` if it is unknown.
     pub fn decode(byte: u8) -> Option<Self> {
         [Self::NotJson, Self::TooLarge].into_iter().find(|error| *error as u8 == byte)
     }

@@ -13,6 +13,7 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
+    /// Starts at the first byte of `payload`.
     #[inline]
     pub fn new(payload: &'a Bytes) -> Self {
         Self { payload, bytes: ByteReader::new(payload) }
@@ -24,11 +25,13 @@ impl<'a> Reader<'a> {
         self.payload.len() - self.bytes.rest().len()
     }
 
+    /// Whether all bytes have been read.
     #[inline]
     pub fn is_at_end(&self) -> bool {
         self.bytes.is_empty()
     }
 
+    /// Reads `length` bytes without copying them.
     #[inline]
     pub fn slice(&mut self, length: usize, field: &'static str) -> Result<Bytes, CommandError> {
         let start = self.position();

@@ -1,5 +1,5 @@
 //! What a command carries for an idempotency key: a receipt, or a step that claims a key or deletes old records.
-//! [`crate::receipts`] says what they do.
+//! [`crate::receipts`] describes what they do.
 //!
 //! ```text
 //! size  a receipt, little-endian
@@ -32,6 +32,7 @@ pub const RECEIPT_BYTES: usize = ID_BYTES + 8 + 4 + 4;
 /// The most records that one sweep deletes.
 pub const SWEEP_RECORDS_MAX: usize = 1024;
 
+/// The length of a [`ReceiptId`].
 pub const ID_BYTES: usize = 16;
 
 pub(super) const STEPS: RangeInclusive<u8> = CLAIM..=SWEEP;

@@ -56,7 +56,7 @@ pub const SHARDS_MAX: usize = 1024;
 
 const PREPARE: u8 = 1;
 const COMMIT: u8 = 2;
-const GIVE_UP: u8 = 3;
+const ABORT: u8 = 3;
 const DECIDE: u8 = 4;
 const REFUSE: u8 = 5;
 const SETTLE: u8 = 6;
@@ -94,6 +94,7 @@ pub struct TransactionId {
 }
 
 impl TransactionId {
+    /// Appends the encoding that the module describes.
     pub fn encode(&self, out: &mut BytesMut) {
         out.put_u64_le(self.deadline_ms);
         out.put_u64_le(self.number);
@@ -101,6 +102,7 @@ impl TransactionId {
         out.put_u64_le(self.began_ms);
     }
 
+    /// Reads what [`Self::encode`] wrote.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
         let deadline_ms = reader.u64("transaction's deadline")?;
         let number = reader.u64("transaction's number")?;
@@ -143,6 +145,7 @@ impl KeyRange {
         2 + self.start.len() + 2 + self.end.len()
     }
 
+    /// Appends the encoding that the module describes.
     pub fn encode(&self, out: &mut BytesMut) {
         for bound in [&self.start, &self.end] {
             out.put_u16_le(bound.len() as u16); // At most a byte longer than a key, as requests are checked.
@@ -351,7 +354,7 @@ impl Step {
             Self::AdvanceClock(version) => put_versioned(out, ADVANCE_CLOCK, *version),
             Self::Finish { transaction, decision } => {
                 match decision {
-                    Decision::Abort => out.put_u8(GIVE_UP),
+                    Decision::Abort => out.put_u8(ABORT),
                     Decision::Commit { version: 0 } => out.put_u8(COMMIT),
                     Decision::Commit { version } => put_versioned(out, COMMIT_AT, *version),
                 }
@@ -420,8 +423,8 @@ impl Step {
             _ if transfer::STEPS.contains(&step) => Self::Transfer(TransferStep::decode(step, reader)?),
             _ if receipt::STEPS.contains(&step) => Self::Receipt(ReceiptStep::decode(step, reader)?),
             PREPARE => Self::Prepare(TransactionId::decode(reader)?),
-            COMMIT | COMMIT_AT | GIVE_UP => {
-                let decision = if step == GIVE_UP { Decision::Abort } else { Decision::Commit { version } };
+            COMMIT | COMMIT_AT | ABORT => {
+                let decision = if step == ABORT { Decision::Abort } else { Decision::Commit { version } };
                 Self::Finish { transaction: TransactionId::decode(reader)?, decision }
             }
             DECIDE | DECIDE_ABOVE => {

@@ -1,4 +1,4 @@
-//! The step with which a leader removes expired keys. [`crate::expiry`] says what it does.
+//! The step with which a leader removes expired keys. [`crate::expiry`] describes what it does.
 //!
 //! ```text
 //! offset  size  field, little-endian

@@ -40,7 +40,7 @@ fn one(operation: Operation) -> Result<WriteCommand, CommandError> {
 }
 
 #[test]
-fn the_bytes_are_those_of_the_table() {
+fn encoding_matches_the_documented_layout() {
     let request = RequestId { session: 2, sequence: 3, lowest_unacknowledged: 4, register_until_ms: 5 };
     let operations = vec![
         Operation::put(key("k"), key("value"), Condition::IfVersion(6)),
@@ -73,7 +73,7 @@ fn add() -> Operation {
 }
 
 #[test]
-fn an_add_is_encoded_as_in_the_table() {
+fn add_encoding_matches_the_documented_layout() {
     let mut expected = vec![4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, b'n'];
     expected.extend([-2, 1, i64::MAX].into_iter().flat_map(i64::to_le_bytes));
     assert_eq!(one(add()).expect("valid").encode()[HEADER_BYTES..], expected);
@@ -99,30 +99,30 @@ fn puts_and_adds_store_values_but_deletes_do_not() {
 }
 
 #[test]
-fn a_put_is_called_sound_only_where_it_decodes_and_its_value_is_whole() {
+fn fast_path_accepts_only_intact_puts() {
     for condition in [Condition::None, Condition::IfVersion(6)] {
         let sound = one(Operation::put(key("key"), key("value"), condition)).expect("valid").encode();
-        assert!(is_sound_put(&sound), "nearly every command need not be taken apart");
+        assert!(is_sound_put(&sound), "a plain put takes the fast path");
         let agrees = |payload: Vec<u8>| {
             let payload = Bytes::from(payload);
-            let is_whole =
+            let is_intact =
                 WriteCommand::decode(&payload).is_ok_and(|command| command.verify_values().is_ok());
-            assert!(is_whole || !is_sound_put(&payload), "{payload:?}");
+            assert!(is_intact || !is_sound_put(&payload), "{payload:?}");
         };
         for position in 0..sound.len() * 8 {
-            let mut damaged = sound.to_vec();
-            damaged[position / 8] ^= 1 << (position % 8);
-            agrees(damaged);
+            let mut corrupt = sound.to_vec();
+            corrupt[position / 8] ^= 1 << (position % 8);
+            agrees(corrupt);
         }
         (0..sound.len()).for_each(|length| agrees(sound[..length].to_vec()));
         agrees([&sound[..], b"more"].concat());
     }
     let delete = one(Operation::delete(key("key"), Condition::None)).expect("valid").encode();
-    assert!(!is_sound_put(&delete), "of others it says nothing");
+    assert!(!is_sound_put(&delete), "only a put takes the fast path");
 }
 
 #[test]
-fn what_comes_from_a_newer_version_is_told_apart_from_damage() {
+fn newer_formats_are_distinguished_from_corruption() {
     let bytes = one(Operation::delete(key("k"), Condition::None)).expect("valid").encode();
     let with = |position: usize, byte: u8| {
         let mut bytes = bytes.to_vec();
@@ -142,7 +142,7 @@ fn what_comes_from_a_newer_version_is_told_apart_from_damage() {
 }
 
 #[test]
-fn limits_hold_to_the_byte() {
+fn size_limits_are_exact() {
     let key_of = |length: usize| Bytes::from(vec![b'k'; length]);
     assert!(one(Operation::delete(key_of(KEY_BYTES_MAX), Condition::None)).is_ok());
     for length in [0, KEY_BYTES_MAX + 1] {
@@ -163,7 +163,7 @@ fn limits_hold_to_the_byte() {
 }
 
 #[test]
-fn a_steps_digest_counts_for_the_length_of_its_entry() {
+fn step_digest_counts_towards_the_entry_limit() {
     let largest = Operation::put(key("a"), vec![0; VALUE_BYTES_MAX].into(), Condition::None);
     let transaction =
         TransactionId { number: 1, coordinator: 1, deadline_ms: 0, began_ms: 0, read_only: false };
@@ -172,10 +172,10 @@ fn a_steps_digest_counts_for_the_length_of_its_entry() {
         let step = Step::Decide { transaction, others: Vec::new(), above: 0 };
         WriteCommand::of_step(0, RequestId::default(), vec![largest.clone(), second], step).expect("it fits")
     };
-    let room = ENTRY_BYTES_MAX - of(0).encoded_bytes();
-    let fits = of(room - DIGEST_BYTES).with_request_digest(7).for_one_entry().expect("it still fits");
+    let free_bytes = ENTRY_BYTES_MAX - of(0).encoded_bytes();
+    let fits = of(free_bytes - DIGEST_BYTES).with_request_digest(7).for_one_entry().expect("it still fits");
     assert_eq!(fits.encode().len(), ENTRY_BYTES_MAX);
-    let one_more = of(room - DIGEST_BYTES + 1).with_request_digest(7);
+    let one_more = of(free_bytes - DIGEST_BYTES + 1).with_request_digest(7);
     assert_eq!(one_more.clone().for_one_entry(), Err(CommandError::EntryLength(ENTRY_BYTES_MAX + 1)));
     // Such a command still decodes, so a committed one does not stop a replica.
     assert_eq!(WriteCommand::decode(&one_more.encode()), Ok(one_more));
@@ -212,7 +212,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
     #[test]
-    fn commands_survive_their_encoding_and_say_where_values_lie(command in any_command()) {
+    fn commands_round_trip_with_value_offsets(command in any_command()) {
         let payload = command.encode();
         let decoded = WriteCommand::decode(&payload).expect("decodes");
         prop_assert_eq!(&decoded, &command);
@@ -236,7 +236,7 @@ proptest! {
     }
 
     #[test]
-    fn a_cut_command_is_an_error(command in any_command(), at in any::<prop::sample::Index>()) {
+    fn truncated_command_is_rejected(command in any_command(), at in any::<prop::sample::Index>()) {
         let payload = command.encode();
         prop_assert!(WriteCommand::decode(&payload.slice(..at.index(payload.len()))).is_err());
         let mut longer = payload.to_vec();

@@ -1,4 +1,4 @@
-//! The steps that transfer a hash range from one shard to another. [`crate::ownership`] says what they do.
+//! The steps that transfer a hash range from one shard to another. [`crate::ownership`] describes what they do.
 //!
 //! The values of an import are the puts of its command, so the log and the engine find them like those of any write.
 //! The source's leader sends the encoded command to the target's leader, which only changes its log time.
@@ -433,6 +433,7 @@ impl TransferAction {
         self
     }
 
+    /// The step number that encodes the action.
     pub fn kind(&self) -> u8 {
         match self {
             Self::Accept(_) => ACCEPT,
@@ -453,11 +454,13 @@ impl TransferAction {
 }
 
 impl Outgoing {
+    /// Appends the range and the target shard.
     pub fn encode(&self, out: &mut BytesMut) {
         put_range(out, self.range);
         out.put_u32_le(self.target);
     }
 
+    /// Reads what [`Self::encode`] wrote.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
         Ok(Self { range: take_range(reader)?, target: reader.u32("target shard")? })
     }

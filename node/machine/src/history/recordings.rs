@@ -145,8 +145,8 @@ impl Recordings {
             }
         }
         for gap in self.gaps() {
-            if let Some(wanted) = gap.intersection(&range) {
-                let range = if is_exact { wanted } else { gap };
+            if let Some(expected) = gap.intersection(&range) {
+                let range = if is_exact { expected } else { gap };
                 self.0.push(Recording { range, coverage: Coverage { since: version, until_ms } });
             }
         }

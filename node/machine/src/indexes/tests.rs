@@ -161,7 +161,7 @@ fn a_put_that_overtakes_the_builder_keeps_its_entry() {
 }
 
 #[test]
-fn a_batch_counts_only_at_the_position_from_which_it_was_read() {
+fn build_batch_applies_only_at_its_start_position() {
     let mut shard = Shard::with_indexes(&[1]);
     shard.build(1, "a/5", "", Vec::new());
     for _ in 0..2 {

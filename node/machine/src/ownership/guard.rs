@@ -5,7 +5,7 @@ use krita_proto::ring::HashRange;
 use crate::command::step::Step;
 use crate::command::{RequestId, WriteCommand};
 use crate::ownership::Ownership;
-use crate::sessions::{Asked, UNSLICED};
+use crate::sessions::{SessionRequest, UNSLICED};
 use crate::{Machine, Outcome};
 
 impl Machine {
@@ -41,8 +41,9 @@ impl Machine {
     }
 
     #[inline]
-    pub fn asked(&self, command: &WriteCommand) -> Asked {
-        Asked::of(command, self.session_slice(command))
+    /// The parts of the command that sessions need.
+    pub fn session_request(&self, command: &WriteCommand) -> SessionRequest {
+        SessionRequest::of(command, self.session_slice(command))
     }
 
     /// The outcome of a command that must not be applied here; `None` if it may be.

@@ -126,6 +126,7 @@ impl Ledger {
         Some(out.freeze())
     }
 
+    /// Reads what [`Self::encode`] returned.
     pub fn decode(section: Option<&Bytes>) -> Result<Self, MachineError> {
         const INVALID: MachineError = MachineError("its counts of idempotency records are invalid");
         let Some(section) = section else { return Ok(Self::default()) };

@@ -133,7 +133,7 @@ fn a_retry_gets_the_first_outcome_until_its_record_expires() {
 }
 
 #[test]
-fn a_rejection_stands_when_the_write_would_succeed_later() {
+fn retry_gets_the_recorded_rejection() {
     let mut shard = Shard::default();
     let rejected = shard.write(receipt(1, 1), add("a", -1));
     assert!(matches!(rejected, Outcome::AddFailed { .. }));

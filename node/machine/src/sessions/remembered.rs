@@ -35,11 +35,11 @@ const _: () = {
 pub(super) struct Remembered {
     /// The write's digest; 0 = unknown.
     digest: u32,
-    ended: Ended,
+    result: FinalOutcome,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Ended {
+enum FinalOutcome {
     Applied { version: u64, results: Results },
     ConditionFailed { operation: FailedOperation, current_version: u64 },
     AddFailed { operation: FailedOperation, error: AddError },
@@ -115,7 +115,7 @@ pub(crate) fn encode_outcome(version: u64, outcome: &Outcome, out: &mut BytesMut
 pub(crate) fn decode_outcome(bytes: &[u8]) -> Option<Outcome> {
     let mut reader = ByteReader::new(bytes);
     let remembered = Remembered::decode(&mut reader).ok()?;
-    reader.is_empty().then(|| remembered.ended.outcome())
+    reader.is_empty().then(|| remembered.result.outcome())
 }
 
 fn digest_bytes(digest: u32) -> usize {
@@ -125,14 +125,16 @@ fn digest_bytes(digest: u32) -> usize {
 impl Remembered {
     /// The outcome of an admitted command. `version` is that of its changes.
     pub(super) fn new(digest: u32, version: u64, outcome: &Outcome) -> Self {
-        let ended = match outcome {
-            Outcome::Applied(operations) => Ended::Applied { version, results: Results::of(operations) },
-            Outcome::AddFailed { operation, error } => {
-                Ended::AddFailed { operation: *operation, error: *error }
+        let result = match outcome {
+            Outcome::Applied(operations) => {
+                FinalOutcome::Applied { version, results: Results::of(operations) }
             }
-            &Outcome::PatchFailed { operation, error } => Ended::PatchFailed { operation, error },
+            Outcome::AddFailed { operation, error } => {
+                FinalOutcome::AddFailed { operation: *operation, error: *error }
+            }
+            &Outcome::PatchFailed { operation, error } => FinalOutcome::PatchFailed { operation, error },
             Outcome::ConditionFailed { operation, current_version } => {
-                Ended::ConditionFailed { operation: *operation, current_version: *current_version }
+                FinalOutcome::ConditionFailed { operation: *operation, current_version: *current_version }
             }
             Outcome::SessionUnknown
             | Outcome::SessionsFull
@@ -150,7 +152,7 @@ impl Remembered {
                 unreachable!("a refusal is never the outcome of an admitted command")
             }
         };
-        Self { digest, ended }
+        Self { digest, result }
     }
 
     /// The most bytes that the outcome of a command with this digest and these operations takes.
@@ -161,10 +163,10 @@ impl Remembered {
 
     pub(super) fn encoded_bytes(&self) -> usize {
         digest_bytes(self.digest)
-            + match &self.ended {
-                Ended::Applied { results, .. } => RESULT_BYTES + results.as_slice().len(),
-                Ended::ConditionFailed { .. } => RESULT_BYTES,
-                Ended::AddFailed { .. } | Ended::PatchFailed { .. } => FAILED_BYTES,
+            + match &self.result {
+                FinalOutcome::Applied { results, .. } => RESULT_BYTES + results.as_slice().len(),
+                FinalOutcome::ConditionFailed { .. } => RESULT_BYTES,
+                FinalOutcome::AddFailed { .. } | FinalOutcome::PatchFailed { .. } => FAILED_BYTES,
             }
     }
 
@@ -173,32 +175,32 @@ impl Remembered {
         if digest != self.digest && digest != 0 && self.digest != 0 {
             return Outcome::OtherRequest;
         }
-        self.ended.outcome()
+        self.result.outcome()
     }
 
     pub(super) fn encode(&self, out: &mut BytesMut) {
-        let (kind, has_digest) = (self.ended.kind(), self.digest != 0);
+        let (kind, has_digest) = (self.result.kind(), self.digest != 0);
         out.put_u8(if has_digest { kind + HAS_DIGEST } else { kind });
         if has_digest {
             out.put_u32_le(self.digest);
         }
-        self.ended.encode(out);
+        self.result.encode(out);
     }
 
     pub(super) fn decode(reader: &mut ByteReader<'_>) -> Result<Self, MachineError> {
         let kind = reader.u8().ok_or(TRUNCATED)?;
         if kind <= HAS_DIGEST || kind == RESULT_ADD_FAILED || kind == RESULT_PATCH_FAILED {
-            return Ok(Self { digest: 0, ended: Ended::decode(kind, reader)? });
+            return Ok(Self { digest: 0, result: FinalOutcome::decode(kind, reader)? });
         }
         let digest = reader.u32().ok_or(TRUNCATED)?;
         if digest == 0 {
             return Err(MachineError("a stored session result has an empty digest"));
         }
-        Ok(Self { digest, ended: Ended::decode(kind - HAS_DIGEST, reader)? })
+        Ok(Self { digest, result: FinalOutcome::decode(kind - HAS_DIGEST, reader)? })
     }
 }
 
-impl Ended {
+impl FinalOutcome {
     fn kind(&self) -> u8 {
         match self {
             Self::Applied { .. } => RESULT_APPLIED,

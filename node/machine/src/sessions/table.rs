@@ -10,8 +10,8 @@ use krita_runtime::ByteReader;
 use crate::command::RequestId;
 use crate::sessions::remembered::Remembered;
 use crate::sessions::{
-    Admission, Asked, EXPIRED_PER_COMMAND, IDLE_MS, REGISTER_WINDOW_MAX_MS, RESULT_BYTES_MAX,
-    SEQUENCE_WINDOW, SESSION_TTL_MS, SESSIONS_MAX,
+    Admission, EXPIRED_PER_COMMAND, IDLE_MS, REGISTER_WINDOW_MAX_MS, RESULT_BYTES_MAX, SEQUENCE_WINDOW,
+    SESSION_TTL_MS, SESSIONS_MAX, SessionRequest,
 };
 use crate::{MachineError, Outcome, TRUNCATED};
 
@@ -77,25 +77,25 @@ impl Table {
     /// See [`super::Sessions::admit`]. The table may grow to `bytes_max`.
     pub(super) fn admit(
         &mut self,
-        asked: Asked,
+        incoming: SessionRequest,
         now_ms: u64,
-        makes_room: bool,
+        may_evict: bool,
         bytes_max: usize,
     ) -> Admission {
-        let request = asked.request;
+        let request = incoming.request;
         self.expire(request.session, now_ms);
         if request.session == 0 {
             return Admission::Apply;
         }
-        let mut admission = self.judge(asked, now_ms, bytes_max);
+        let mut admission = self.decide(incoming, now_ms, bytes_max);
         for _ in 0..EXPIRED_PER_COMMAND {
-            if !makes_room || admission != Admission::Answer(Outcome::SessionsFull) {
+            if !may_evict || admission != Admission::Respond(Outcome::SessionsFull) {
                 break;
             }
             if !self.forget_idle(now_ms) {
                 break;
             }
-            admission = self.judge(asked, now_ms, bytes_max);
+            admission = self.decide(incoming, now_ms, bytes_max);
         }
         match admission {
             Admission::Apply => {
@@ -112,7 +112,7 @@ impl Table {
                 }
                 Admission::Apply
             }
-            Admission::Answer(outcome) => Admission::Answer(outcome),
+            Admission::Respond(outcome) => Admission::Respond(outcome),
         }
     }
 
@@ -124,28 +124,29 @@ impl Table {
     pub(super) fn remember(&mut self, request: RequestId, remembered: Remembered) {
         let session = self.by_id.get_mut(&request.session).expect("an admitted command has a session");
         self.result_bytes += remembered.encoded_bytes();
-        assert!(self.result_bytes <= RESULT_BYTES_MAX, "admission has checked the room");
+        assert!(self.result_bytes <= RESULT_BYTES_MAX, "admission has checked the capacity");
         let earlier = session.results.insert(request.sequence, remembered);
         assert!(earlier.is_none(), "a remembered sequence is never applied again");
     }
 
     /// Decides whether to apply a command, without evicting or registering a session.
-    fn judge(&mut self, asked: Asked, now_ms: u64, bytes_max: usize) -> Admission {
-        let admission = match self.by_id.contains_key(&asked.request.session) {
-            true => self.admit_known(asked, now_ms),
-            false => self.admit_unknown(asked.request, now_ms),
+    fn decide(&mut self, incoming: SessionRequest, now_ms: u64, bytes_max: usize) -> Admission {
+        let admission = match self.by_id.contains_key(&incoming.request.session) {
+            true => self.admit_known(incoming, now_ms),
+            false => self.admit_unknown(incoming.request, now_ms),
         };
-        let fits = self.result_bytes + asked.result_bytes <= RESULT_BYTES_MAX
-            && self.bytes() + SESSION_BYTES + asked.result_bytes <= bytes_max;
+        let fits = self.result_bytes + incoming.result_bytes <= RESULT_BYTES_MAX
+            && self.bytes() + SESSION_BYTES + incoming.result_bytes <= bytes_max;
         match admission {
-            Admission::Apply if !fits => Admission::Answer(Outcome::SessionsFull),
+            Admission::Apply if !fits => Admission::Respond(Outcome::SessionsFull),
             admission => admission,
         }
     }
 
-    fn admit_known(&mut self, asked: Asked, now_ms: u64) -> Admission {
-        let request = asked.request;
-        let session = self.by_id.get_mut(&request.session).expect("the caller has looked");
+    fn admit_known(&mut self, incoming: SessionRequest, now_ms: u64) -> Admission {
+        let request = incoming.request;
+        let session =
+            self.by_id.get_mut(&request.session).expect("the caller has checked that the session exists");
         session.last_used_ms = now_ms;
         if request.lowest_unacknowledged > session.watermark {
             session.watermark = request.lowest_unacknowledged;
@@ -156,16 +157,16 @@ impl Table {
             }
         }
         if request.sequence < session.watermark {
-            return Admission::Answer(Outcome::SessionUnknown);
+            return Admission::Respond(Outcome::SessionUnknown);
         }
         if let Some(remembered) = session.results.get(&request.sequence) {
-            return Admission::Answer(remembered.outcome_for(asked.digest));
+            return Admission::Respond(remembered.outcome_for(incoming.digest));
         }
         if session.is_closed {
-            return Admission::Answer(Outcome::SessionUnknown);
+            return Admission::Respond(Outcome::SessionUnknown);
         }
         if request.sequence - session.watermark >= SEQUENCE_WINDOW {
-            return Admission::Answer(Outcome::SequenceOutOfWindow);
+            return Admission::Respond(Outcome::SequenceOutOfWindow);
         }
         Admission::Apply
     }
@@ -175,25 +176,25 @@ impl Table {
         let may_register = until != 0 && now_ms <= until && until - now_ms <= REGISTER_WINDOW_MAX_MS;
         let watermark = request.lowest_unacknowledged.max(1);
         if !may_register || request.sequence < watermark {
-            return Admission::Answer(Outcome::SessionUnknown);
+            return Admission::Respond(Outcome::SessionUnknown);
         }
         if request.sequence - watermark >= SEQUENCE_WINDOW {
-            return Admission::Answer(Outcome::SequenceOutOfWindow);
+            return Admission::Respond(Outcome::SequenceOutOfWindow);
         }
         if self.by_id.len() >= SESSIONS_MAX {
-            return Admission::Answer(Outcome::SessionsFull);
+            return Admission::Respond(Outcome::SessionsFull);
         }
         Admission::Apply
     }
 
     /// Forgets a few expired sessions, and always the session `requested` if it has expired.
-    pub(super) fn expire(&mut self, asked: u64, now_ms: u64) {
+    pub(super) fn expire(&mut self, requested: u64, now_ms: u64) {
         for _ in 0..EXPIRED_PER_COMMAND {
             let Some(id) = self.longest_unused(SESSION_TTL_MS, now_ms) else { break };
             self.forget(id);
         }
-        if self.by_id.get(&asked).is_some_and(|session| now_ms - session.last_used_ms > SESSION_TTL_MS) {
-            self.forget(asked);
+        if self.by_id.get(&requested).is_some_and(|session| now_ms - session.last_used_ms > SESSION_TTL_MS) {
+            self.forget(requested);
         }
     }
 

@@ -1,4 +1,4 @@
-//! Tests of sessions by slice, and of their transfer. `machine::tests` covers a single table.
+//! Tests of sessions by slice, and of their transfer. `crate::tests` covers a single table.
 
 use super::*;
 use crate::OperationOutcome;
@@ -17,13 +17,13 @@ fn applied(version: u64, operations: usize) -> Outcome {
 /// Admits a write that has this outcome if it is new, and returns the answer to its client.
 fn write_with(sessions: &mut Sessions, slice: u32, request: RequestId, now_ms: u64, new: Outcome) -> Outcome {
     let Outcome::Applied(results) = &new else { panic!("the tests write successfully") };
-    let asked = Asked { request, slice, result_bytes: 19 + 9 * results.len(), digest: 0 };
-    match sessions.admit(asked, now_ms, true) {
+    let incoming = SessionRequest { request, slice, result_bytes: 19 + 9 * results.len(), digest: 0 };
+    match sessions.admit(incoming, now_ms, true) {
         Admission::Apply => {
-            sessions.remember(asked, results[0].version, &new);
+            sessions.remember(incoming, results[0].version, &new);
             new
         }
-        Admission::Answer(outcome) => outcome,
+        Admission::Respond(outcome) => outcome,
     }
 }
 
@@ -163,7 +163,7 @@ fn a_shard_at_its_byte_limit_rejects_writes_until_a_session_is_idle() {
 
     sessions.table_bytes = SESSIONS_BYTES_MAX;
     let (chunk, _) = one_large_session().export(1..=1, SessionCursor::START, NOW);
-    assert_eq!(sessions.import(&chunk, None, later), Err(NoRoomForSessions));
+    assert_eq!(sessions.import(&chunk, None, later), Err(SessionLimitReached));
     assert!(sessions.knows(2, 8));
 }
 

@@ -47,7 +47,7 @@ pub struct SessionChunk(Bytes);
 
 /// The shard has too many live sessions to import a chunk. No session of the chunk was imported; retry later.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct NoRoomForSessions;
+pub struct SessionLimitReached;
 
 /// A decoded chunk.
 struct Contents {
@@ -173,14 +173,14 @@ impl Sessions {
         chunk: &SessionChunk,
         owned: Option<RangeInclusive<u32>>,
         now_ms: u64,
-    ) -> Result<(), NoRoomForSessions> {
+    ) -> Result<(), SessionLimitReached> {
         let contents = Contents::decode(&chunk.0).expect("a chunk is valid");
         assert!(contents.log_time_ms <= now_ms, "the log time is raised first");
         self.record_transfer(now_ms);
         // Each entry may start a table, whose header is shorter than the entry.
         while self.encoded_bytes() + BY_SLICE_HEADER_BYTES + 2 * chunk.0.len() > SESSIONS_BYTES_MAX {
             if !self.forget_idle(now_ms) {
-                return Err(NoRoomForSessions);
+                return Err(SessionLimitReached);
             }
         }
         self.close_missing(&contents);

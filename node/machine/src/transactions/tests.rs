@@ -11,7 +11,7 @@ use crate::{FailedOperation, KeyVersions, Machine, Outcome};
 
 const NOW: u64 = 1_800_000_000_000;
 
-const HOME: u32 = 1;
+const COORDINATOR: u32 = 1;
 const OTHER: u32 = 2;
 
 #[derive(Default)]
@@ -35,7 +35,7 @@ struct Shard {
 
 impl Shard {
     fn apply(&mut self, command: &WriteCommand) -> Outcome {
-        let decoded = WriteCommand::decode(&command.encode()).expect("what was encoded decodes");
+        let decoded = WriteCommand::decode(&command.encode()).expect("the encoding decodes");
         assert_eq!(&decoded, command);
         let at = self.machine.applied_index() + 1;
         let applied = self.machine.apply(at, &decoded, &self.index);
@@ -51,7 +51,7 @@ impl Shard {
             }
         }
         let bytes = self.machine.encode();
-        let restarted = Machine::decode(&bytes).expect("what was encoded decodes");
+        let restarted = Machine::decode(&bytes).expect("the encoding decodes");
         assert_eq!((&restarted, restarted.encode()), (&self.machine, bytes));
         self.machine = restarted;
         applied.outcome
@@ -90,7 +90,7 @@ fn transaction(number: u64) -> TransactionId {
     TransactionId {
         deadline_ms: NOW + ATTEMPT_TTL_MS,
         number,
-        coordinator: HOME,
+        coordinator: COORDINATOR,
         began_ms: NOW,
         read_only: false,
     }
@@ -109,16 +109,16 @@ fn is_applied(outcome: &Outcome) -> bool {
 }
 
 #[test]
-fn what_is_decided_happens_on_both_shards_and_keys_wait_for_it() {
-    let (mut home, mut other) = (Shard::default(), Shard::default());
+fn commit_applies_on_both_shards_and_releases_locks() {
+    let (mut coordinator, mut other) = (Shard::default(), Shard::default());
     other.put("b");
     let moved = transaction(7);
     let prepared = vec![put("b", Condition::IfVersion(1)), Operation::check("read".into(), 0)];
     assert!(is_prepared(&other.step(prepared.clone(), Step::Prepare(moved))));
     assert!(is_prepared(&other.step(prepared, Step::Prepare(moved))), "a copy changes nothing");
-    let kept = other.machine.transactions().locks();
-    assert_eq!((kept.writer(b"b"), kept.writer(b"read")), (Some(moved), None));
-    assert_eq!((kept.writer_within(b"a", b"b"), kept.writer_within(b"a", b"")), (None, Some(moved)));
+    let locks = other.machine.transactions().locks();
+    assert_eq!((locks.writer(b"b"), locks.writer(b"read")), (Some(moved), None));
+    assert_eq!((locks.writer_within(b"a", b"b"), locks.writer_within(b"a", b"")), (None, Some(moved)));
     // No other writer can change the keys that it writes or has read. Other transactions may read the latter.
     assert_eq!(other.put("b"), Outcome::Locked(moved));
     assert_eq!(other.put("read"), Outcome::Locked(moved));
@@ -127,9 +127,12 @@ fn what_is_decided_happens_on_both_shards_and_keys_wait_for_it() {
     assert!(is_prepared(&other.step(reads("read"), Step::Prepare(reader))));
     assert_eq!(other.step(reads("b"), Step::Prepare(transaction(9))), Outcome::Locked(moved));
 
-    assert!(is_applied(&home.step(vec![put("a", Condition::IfVersion(0))], decide(moved))));
-    assert_eq!((home.version("a"), other.version("b")), (1, 1));
-    assert_eq!(home.step(vec![], Step::Settle(moved)), Outcome::Settled(Decision::Commit { version: 0 }));
+    assert!(is_applied(&coordinator.step(vec![put("a", Condition::IfVersion(0))], decide(moved))));
+    assert_eq!((coordinator.version("a"), other.version("b")), (1, 1));
+    assert_eq!(
+        coordinator.step(vec![], Step::Settle(moved)),
+        Outcome::Settled(Decision::Commit { version: 0 })
+    );
     assert_eq!(other.finish(moved, true), Outcome::Finished);
     let at = other.machine.applied_index();
     assert_eq!(other.version("b"), at);
@@ -139,38 +142,38 @@ fn what_is_decided_happens_on_both_shards_and_keys_wait_for_it() {
     assert_eq!(other.put("read"), Outcome::Locked(reader), "one of two readers has ended");
     other.finish(reader, false);
     assert!(is_applied(&other.put("read")));
-    assert!(home.machine.transactions().is_decided(&moved));
-    home.step(vec![], Step::Forget(vec![moved]));
-    assert!(home.machine.transactions().is_empty());
+    assert!(coordinator.machine.transactions().is_decided(&moved));
+    coordinator.step(vec![], Step::Forget(vec![moved]));
+    assert!(coordinator.machine.transactions().is_empty());
 }
 
 #[test]
-fn what_was_settled_is_not_decided_any_more() {
-    let mut home = Shard::default();
+fn aborted_transaction_cannot_commit() {
+    let mut coordinator = Shard::default();
     let late = transaction(7);
-    assert_eq!(home.step(vec![], Step::Settle(late)), Outcome::Settled(Decision::Abort));
-    assert_eq!(home.step(vec![put("a", Condition::None)], decide(late)), Outcome::Over);
+    assert_eq!(coordinator.step(vec![], Step::Settle(late)), Outcome::Settled(Decision::Abort));
+    assert_eq!(coordinator.step(vec![put("a", Condition::None)], decide(late)), Outcome::Over);
     // The decision is also rejected after the deadline, when the abort is no longer recorded.
     let after = late.deadline_ms + 1;
-    assert_eq!(home.step_at(after, vec![put("a", Condition::None)], decide(late)), Outcome::Over);
-    assert_eq!(home.version("a"), 0);
-    assert!(home.machine.transactions().is_empty());
+    assert_eq!(coordinator.step_at(after, vec![put("a", Condition::None)], decide(late)), Outcome::Over);
+    assert_eq!(coordinator.version("a"), 0);
+    assert!(coordinator.machine.transactions().is_empty());
 }
 
 #[test]
-fn what_is_over_is_not_prepared_again() {
+fn ended_transaction_cannot_prepare() {
     let mut other = Shard::default();
-    let (given_up, late) = (transaction(7), transaction(8));
+    let (aborted, late) = (transaction(7), transaction(8));
     // The abort arrives before the prepare.
-    assert_eq!(other.finish(given_up, false), Outcome::Finished);
-    assert_eq!(other.step(vec![put("b", Condition::None)], Step::Prepare(given_up)), Outcome::Over);
+    assert_eq!(other.finish(aborted, false), Outcome::Finished);
+    assert_eq!(other.step(vec![put("b", Condition::None)], Step::Prepare(aborted)), Outcome::Over);
     let after = late.deadline_ms + 1;
     assert_eq!(other.step_at(after, vec![put("b", Condition::None)], Step::Prepare(late)), Outcome::Over);
     assert!(is_applied(&other.put("b")));
 }
 
 #[test]
-fn a_condition_that_fails_keeps_nothing() {
+fn failed_prepare_takes_no_locks() {
     let mut other = Shard::default();
     let failed = other.step(vec![put("b", Condition::IfVersion(3))], Step::Prepare(transaction(7)));
     assert_eq!(failed, Outcome::ConditionFailed { operation: FailedOperation::Index(0), current_version: 0 });
@@ -178,8 +181,8 @@ fn a_condition_that_fails_keeps_nothing() {
 }
 
 #[test]
-fn a_request_has_one_outcome_however_often_it_is_tried() {
-    let mut home = Shard::default();
+fn all_attempts_of_a_request_get_one_outcome() {
+    let mut coordinator = Shard::default();
     let request = |sequence| RequestId {
         session: 5,
         sequence,
@@ -187,7 +190,7 @@ fn a_request_has_one_outcome_however_often_it_is_tried() {
         register_until_ms: NOW + 20_000,
     };
     let mut tried = |sequence, operations, step| {
-        home.apply(
+        coordinator.apply(
             &WriteCommand::of_step(NOW, request(sequence), operations, step).expect("within the limits"),
         )
     };
@@ -200,31 +203,31 @@ fn a_request_has_one_outcome_however_often_it_is_tried() {
     let refused = Outcome::ConditionFailed { operation: FailedOperation::Index(3), current_version: 9 };
     assert_eq!(tried(2, vec![], refusal), refused);
     assert_eq!(tried(2, vec![put("b", Condition::None)], decide(transaction(9))), refused);
-    let known = home.machine.transactions();
+    let known = coordinator.machine.transactions();
     let decided = [7, 8, 9].map(|number| known.is_decided(&transaction(number)));
-    assert_eq!((decided, home.version("b")), ([true, false, false], 0));
+    assert_eq!((decided, coordinator.version("b")), ([true, false, false], 0));
 }
 
 #[test]
-fn another_transaction_under_a_used_id_is_told_so_and_changes_nothing() {
-    let mut home = Shard::default();
+fn different_transaction_with_a_used_request_id_is_rejected() {
+    let mut coordinator = Shard::default();
     let request = RequestId { session: 5, sequence: 1, lowest_unacknowledged: 1, register_until_ms: NOW };
     let mut tried = |digest, number| {
         let operations = vec![put("a", Condition::None)];
         let decision = WriteCommand::of_step(NOW, request, operations, decide(transaction(number)));
-        home.apply(&decision.expect("within the limits").with_request_digest(digest))
+        coordinator.apply(&decision.expect("within the limits").with_request_digest(digest))
     };
     let first = tried(17, 7);
     assert!(is_applied(&first));
     // The two transactions may have the same operations on this shard, and differ on another.
     assert_eq!(tried(18, 8), Outcome::OtherRequest);
     assert_eq!(tried(17, 9), first);
-    assert_eq!(home.version("a"), 1);
-    assert!(!home.machine.transactions().is_decided(&transaction(8)));
+    assert_eq!(coordinator.version("a"), 1);
+    assert!(!coordinator.machine.transactions().is_decided(&transaction(8)));
 }
 
 #[test]
-fn a_decision_for_too_many_shards_is_no_command() {
+fn decision_with_too_many_shards_is_rejected() {
     let decide = |count: usize| {
         let step =
             Step::Decide { transaction: transaction(7), others: (1..).take(count).collect(), above: 0 };
@@ -236,7 +239,7 @@ fn a_decision_for_too_many_shards_is_no_command() {
 }
 
 #[test]
-fn a_shard_keeps_a_bounded_amount() {
+fn prepared_bytes_are_bounded() {
     let mut other = Shard::default();
     let large = |number: u64| {
         let key = Bytes::from(number.to_string());
@@ -251,7 +254,7 @@ fn a_shard_keeps_a_bounded_amount() {
 }
 
 #[test]
-fn a_frozen_shard_takes_no_writes_but_what_was_prepared_before() {
+fn frozen_shard_applies_only_previously_prepared_writes() {
     let mut shard = Shard::default();
     let (earlier, frozen, later) = (transaction(7), transaction(8), transaction(9));
     assert!(is_prepared(&shard.step(vec![put("a", Condition::None)], Step::Prepare(earlier))));
@@ -265,9 +268,9 @@ fn a_frozen_shard_takes_no_writes_but_what_was_prepared_before() {
     assert!(is_prepared(&shard.step(reads, Step::Prepare(later))));
     assert!(is_prepared(&shard.step(vec![], Step::Freeze(transaction(10)))));
     assert_eq!(shard.finish(earlier, true), Outcome::Finished);
-    assert!(shard.version("a") > 0, "what was decided happens");
-    let moment = Step::Decide { transaction: frozen, others: vec![], above: 0 };
-    assert!(is_applied(&shard.step(vec![], moment)));
+    assert!(shard.version("a") > 0, "the earlier transaction commits");
+    let snapshot = Step::Decide { transaction: frozen, others: vec![], above: 0 };
+    assert!(is_applied(&shard.step(vec![], snapshot)));
     for ended in [frozen, transaction(10), later] {
         assert_eq!(shard.finish(ended, false), Outcome::Finished);
     }
@@ -281,7 +284,7 @@ fn scanned(transaction: TransactionId, start: &'static str, end: &'static str) -
 }
 
 #[test]
-fn nobody_else_writes_where_a_transaction_has_scanned() {
+fn range_lock_blocks_other_writers() {
     let mut shard = Shard::default();
     let (scanner, reader, writer) = (transaction(7), transaction(8), transaction(9));
     let own = vec![put("c", Condition::None), Operation::check("d".into(), 0)];
@@ -291,7 +294,7 @@ fn nobody_else_writes_where_a_transaction_has_scanned() {
     assert_eq!(shard.put("b"), Outcome::Locked(scanner));
     assert_eq!(shard.step(vec![put("bb", Condition::None)], Step::Prepare(writer)), Outcome::Locked(scanner));
     assert_eq!(shard.step(vec![put("dd", Condition::None)], decide(writer)), Outcome::Locked(scanner));
-    assert!(is_applied(&shard.put("a")) && is_applied(&shard.put("e")), "they lie outside");
+    assert!(is_applied(&shard.put("a")) && is_applied(&shard.put("e")), "they are outside the range");
     // Other transactions may lock ranges that contain no pending write.
     assert!(is_prepared(&shard.step(vec![], scanned(reader, "d", ""))));
     assert_eq!(shard.step(vec![], scanned(writer, "a", "d")), Outcome::Locked(scanner));
@@ -304,38 +307,44 @@ fn nobody_else_writes_where_a_transaction_has_scanned() {
 }
 
 #[test]
-fn a_decision_frees_what_the_home_has_scanned() {
-    let mut home = Shard::default();
+fn decision_releases_the_range_locks_of_the_coordinator() {
+    let mut coordinator = Shard::default();
     let (scanner, frozen) = (transaction(7), transaction(8));
     let own = vec![put("b", Condition::IfVersion(0))];
-    assert!(is_prepared(&home.step(own, scanned(scanner, "", ""))));
-    assert_eq!(home.put("a"), Outcome::Locked(scanner));
+    assert!(is_prepared(&coordinator.step(own, scanned(scanner, "", ""))));
+    assert_eq!(coordinator.put("a"), Outcome::Locked(scanner));
     // The transaction prepared before the freeze, so it can still commit.
-    assert!(is_prepared(&home.step(vec![], Step::Freeze(frozen))));
-    assert!(is_applied(&home.step(vec![put("b", Condition::None)], decide(scanner))));
-    assert!(home.version("b") > 0 && !home.machine.transactions().locks().holds_ranges(&scanner));
-    assert_eq!(home.step(vec![], scanned(scanner, "", "")), Outcome::Over, "a late copy keeps nothing");
-    home.finish(frozen, false);
-    assert!(is_applied(&home.put("a")));
+    assert!(is_prepared(&coordinator.step(vec![], Step::Freeze(frozen))));
+    assert!(is_applied(&coordinator.step(vec![put("b", Condition::None)], decide(scanner))));
+    assert!(
+        coordinator.version("b") > 0 && !coordinator.machine.transactions().locks().holds_ranges(&scanner)
+    );
+    assert_eq!(
+        coordinator.step(vec![], scanned(scanner, "", "")),
+        Outcome::Over,
+        "a late copy locks nothing"
+    );
+    coordinator.finish(frozen, false);
+    assert!(is_applied(&coordinator.put("a")));
 }
 
 #[test]
-fn a_decision_is_remembered_that_changes_nothing_here() {
-    let mut home = Shard::default();
+fn decision_without_local_writes_is_deduplicated() {
+    let mut coordinator = Shard::default();
     let request = RequestId { session: 5, sequence: 1, lowest_unacknowledged: 1, register_until_ms: NOW };
     let mut tried = |number| {
         let scanner = transaction(number);
-        assert!(is_prepared(&home.step(vec![], scanned(scanner, "", ""))));
+        assert!(is_prepared(&coordinator.step(vec![], scanned(scanner, "", ""))));
         let command = WriteCommand::of_step(NOW, request, vec![], decide(scanner));
-        let outcome = home.apply(&command.expect("within the limits"));
-        (outcome, home.machine.transactions().is_decided(&scanner))
+        let outcome = coordinator.apply(&command.expect("within the limits"));
+        (outcome, coordinator.machine.transactions().is_decided(&scanner))
     };
     assert_eq!(tried(7), (Outcome::Applied(vec![]), true));
     assert_eq!(tried(8), (Outcome::Applied(vec![]), false), "it was applied before");
 }
 
 #[test]
-fn a_shard_keeps_a_bounded_number_of_ranges() {
+fn range_locks_are_bounded() {
     let mut shard = Shard::default();
     let ranges = vec![KeyRange { start: "a".into(), end: "b".into() }; TRANSACTION_RANGES_MAX];
     let mut prepare = |number| {
@@ -348,13 +357,13 @@ fn a_shard_keeps_a_bounded_number_of_ranges() {
 }
 
 #[test]
-fn what_is_given_up_again_and_again_has_bounds() {
+fn aborted_transactions_are_bounded() {
     let mut transactions = Transactions::default();
     for number in 0..ENDED_MAX as u64 + 10 {
         let transaction = TransactionId {
             deadline_ms: NOW + 1,
             number,
-            coordinator: HOME,
+            coordinator: COORDINATOR,
             began_ms: NOW,
             read_only: false,
         };
@@ -363,13 +372,13 @@ fn what_is_given_up_again_and_again_has_bounds() {
     let mut bytes = BytesMut::new();
     transactions.encode(&mut bytes, CommitVersions::Omitted);
     assert_eq!(
-        Transactions::decode(&bytes, CommitVersions::Omitted).expect("a checkpoint comes back"),
+        Transactions::decode(&bytes, CommitVersions::Omitted).expect("the checkpoint decodes"),
         transactions
     );
 }
 
 #[test]
-fn transactions_of_shards_far_ahead_leave_room_for_others() {
+fn distant_deadlines_use_at_most_half_the_capacity() {
     let far = |number| TransactionId { deadline_ms: NOW + 3_600_000, ..transaction(number) };
     let mut transactions = Transactions::default();
     let mut number = 0;

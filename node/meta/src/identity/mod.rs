@@ -431,7 +431,7 @@ pub async fn load_or_create_identity<R: Disk + Rng>(
 ) -> Result<Identity, IdentityError> {
     let path = directory.join(IDENTITY_FILE);
     if let Some(found) = find_identity(runtime, directory, logs, node_id).await? {
-        return found.mend(runtime).await.map_err(|source| IdentityError::Io { path, source });
+        return found.repair(runtime).await.map_err(|source| IdentityError::Io { path, source });
     }
     let identity = Identity { node_id: node_id.to_owned(), node_uuid: NodeUuid::random(runtime) };
     write_checked(runtime, &path, &IDENTITY_MAGIC, &encode_identity(&identity)).await?;
@@ -467,7 +467,7 @@ pub async fn load_cluster<R: Disk>(runtime: &R, directory: &Path) -> Result<Opti
     let path = directory.join(CLUSTER_FILE);
     let found = read_checked(runtime, &path, &CLUSTER_MAGIC, decode_cluster).await?;
     let Some(found) = found else { return Ok(None) };
-    found.mend(runtime).await.map(Some).map_err(|source| IdentityError::Io { path, source })
+    found.repair(runtime).await.map(Some).map_err(|source| IdentityError::Io { path, source })
 }
 
 /// Replaces the cluster file; durable on return.

@@ -160,7 +160,7 @@ impl<H: Host> Relay<H> {
         let mut retry_until = None;
         loop {
             let failure = match self.attempt(poll, &message()).await {
-                Err(failure) if failure.is_passing() && poll.client.is_wanted() => failure,
+                Err(failure) if failure.is_transient() && poll.client.is_wanted() => failure,
                 result => return result,
             };
             if failure.is_redirect() && poll.client.deadline().is_some() {

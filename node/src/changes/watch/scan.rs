@@ -96,7 +96,8 @@ pub(super) async fn page(
 
 /// The poll repeats a page that has paused, with the ring of that time.
 fn interrupt(shard: u32, failure: Failure) -> Interrupt {
-    match failure.is_passing() || matches!(failure.code, ErrorCode::DeadlineExceeded | ErrorCode::RangeMoved)
+    match failure.is_transient()
+        || matches!(failure.code, ErrorCode::DeadlineExceeded | ErrorCode::RangeMoved)
     {
         true => Interrupt::Paused(vec![shard]),
         false => failure.into(),

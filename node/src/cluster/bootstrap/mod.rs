@@ -14,7 +14,7 @@ use std::time::Duration;
 use krita_node_api::context::messages::{CoreMessage, Serve};
 use krita_node_api::context::{CoreMesh, Lifecycle, LocalNode};
 use krita_node_api::topology::cluster::{Cluster, META_LOG};
-use krita_node_api::topology::{cluster, replica_notes};
+use krita_node_api::topology::{cluster, replica_registry};
 use krita_node_base::failure::{Failure, NodeFailure};
 use krita_node_meta::identity::forming::{Forming, FormingOptions};
 use krita_node_meta::identity::{ClusterRecord, ClusterState, Joined, Origin};
@@ -281,8 +281,8 @@ impl<R: Runtime> Bootstrap<R> {
         let config = self.node.config();
         let placements = cluster::placements(&record);
         let genesis = Arc::new(MetaState::formed(&record, &placements));
-        let founding = cluster::founding_notes(&genesis, node_number);
-        let files = replica_notes::load(&self.runtime, config).await?;
+        let founding = cluster::founding_registry(&genesis, node_number);
+        let files = replica_registry::load(&self.runtime, config).await?;
         let mut noted = founding.clone();
         files.values().for_each(|notes| noted.merge(notes));
         // The node may have replicas of shards that were created later, which `genesis` does not know.
@@ -294,7 +294,7 @@ impl<R: Runtime> Bootstrap<R> {
         let shard_logs: Vec<Option<u16>> =
             std::iter::once(Some(META_LOG)).chain(ownership.shard_logs).collect();
         let log_of = |shard: u32| shard_logs.get(shard as usize).copied().flatten();
-        replica_notes::carry_over(&self.runtime, config, &files, (&noted, &founding), log_of).await?;
+        replica_registry::carry_over(&self.runtime, config, &files, (&noted, &founding), log_of).await?;
         let mut cluster = Cluster {
             record,
             identity: self.node.identity().clone(),

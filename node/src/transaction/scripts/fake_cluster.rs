@@ -206,7 +206,7 @@ impl FakeCluster {
             ShardOperation::Lock(lock) => {
                 service.read_for_update.clone().serve(shard, *lock, deadline, responder).await
             }
-            ShardOperation::Moment(_) => {
+            ShardOperation::Snapshot(_) => {
                 service.snapshots.clone().open(request.tenant, shard, deadline, responder).await
             }
             ShardOperation::Settle(settle) => settle_write(host, shard, settle, deadline, responder).await,

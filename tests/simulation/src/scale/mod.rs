@@ -153,14 +153,16 @@ pub fn pauses(seed: u64) -> [Longest; 3] {
         // The planner may move a leadership and move it back, so every state counts, and not only the last.
         let mut rebalanced = BTreeSet::new();
         world.await_rest("the transfer ends", CHANGED_WITHIN, SHORT_REST, |state| {
-            let has_moved =
-                |shard: &usize| before.shards[*shard].preferred_leader != state.shards[*shard].preferred_leader;
+            let has_moved = |shard: &usize| {
+                before.shards[*shard].preferred_leader != state.shards[*shard].preferred_leader
+            };
             rebalanced.extend(others.iter().map(|(shard, _)| *shard).filter(has_moved));
             owners(state).len() == shards
         });
         let mut longest = Longest { moved: moved.longest(began, world.now()), ..Longest::default() };
         for (shard, load) in &others {
-            let so_far = if rebalanced.contains(shard) { &mut longest.rebalanced } else { &mut longest.other };
+            let so_far =
+                if rebalanced.contains(shard) { &mut longest.rebalanced } else { &mut longest.other };
             *so_far = load.longest(began, world.now()).max(*so_far);
         }
         longest

@@ -107,15 +107,15 @@ fn one_request_id_in_two_slices_keeps_both_outcomes_after_a_merge() {
 
 #[test]
 fn deleted_key_stays_deleted_when_its_range_returns() {
-    let [mut home, mut away] = plain_shards();
+    let [mut first, mut second] = plain_shards();
     let [key] = keys_in(slice(1));
-    home.write(put(&key));
-    transfer(1, slice(1), &mut home, &mut away);
-    away.write(Operation::delete(key.clone(), Condition::None));
-    assert_eq!(home.step(2, TransferAction::Accept(slice(1))), Outcome::NoRoom);
-    home.purge();
-    transfer(2, slice(1), &mut away, &mut home);
-    assert!(home.engine.keys.is_empty());
+    first.write(put(&key));
+    transfer(1, slice(1), &mut first, &mut second);
+    second.write(Operation::delete(key.clone(), Condition::None));
+    assert_eq!(first.step(2, TransferAction::Accept(slice(1))), Outcome::NoRoom);
+    first.purge();
+    transfer(2, slice(1), &mut second, &mut first);
+    assert!(first.engine.keys.is_empty());
 }
 
 #[test]

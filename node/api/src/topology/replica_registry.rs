@@ -51,12 +51,12 @@ const FILE_SUFFIX: &str = ".replicas";
 
 /// The newest replica of a shard that this node has had.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Note {
+pub struct ReplicaNote {
     pub replica: ReplicaId,
     pub is_removed: bool,
 }
 
-impl Note {
+impl ReplicaNote {
     fn order(&self) -> (u32, bool) {
         (generation_of(self.replica), self.is_removed)
     }
@@ -64,13 +64,13 @@ impl Note {
 
 /// The notes of a node, by shard.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct ReplicaNotes {
-    by_shard: BTreeMap<u32, Note>,
+pub struct ReplicaRegistry {
+    by_shard: BTreeMap<u32, ReplicaNote>,
 }
 
-impl ReplicaNotes {
+impl ReplicaRegistry {
     /// Adds a note, unless a newer one is known for its shard.
-    pub fn note(&mut self, note: Note) {
+    pub fn note(&mut self, note: ReplicaNote) {
         let known = self.by_shard.entry(shard_of(note.replica).0).or_insert(note);
         if known.order() < note.order() {
             *known = note;
@@ -99,9 +99,9 @@ impl ReplicaNotes {
     }
 
     /// Only the notes of the shards that match a predicate.
-    pub fn of(&self, is_meant: impl Fn(u32) -> bool) -> Self {
-        let meant = self.by_shard.iter().filter(|(shard, _)| is_meant(**shard));
-        Self { by_shard: meant.map(|(shard, note)| (*shard, *note)).collect() }
+    pub fn of(&self, is_selected: impl Fn(u32) -> bool) -> Self {
+        let selected = self.by_shard.iter().filter(|(shard, _)| is_selected(**shard));
+        Self { by_shard: selected.map(|(shard, note)| (*shard, *note)).collect() }
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -140,7 +140,7 @@ impl ReplicaNotes {
                 [REMOVED] => true,
                 _ => return Err("the file has a replica state that this version does not support"),
             };
-            decoded.note(Note { replica: ReplicaId(u64::from_le_bytes(*id)), is_removed });
+            decoded.note(ReplicaNote { replica: ReplicaId(u64::from_le_bytes(*id)), is_removed });
         }
         Ok(decoded)
     }
@@ -162,9 +162,9 @@ fn path(config: &Config, log: u16) -> PathBuf {
 pub async fn load<R: Runtime>(
     runtime: &R,
     config: &Config,
-) -> Result<BTreeMap<u16, ReplicaNotes>, NodeFailure> {
+) -> Result<BTreeMap<u16, ReplicaRegistry>, NodeFailure> {
     let directory = &config.data_directory;
-    let files = runtime.list_directory(directory).await.map_err(|error| bad(directory, &error))?;
+    let files = runtime.list_directory(directory).await.map_err(|error| file_error(directory, &error))?;
     let mut notes = BTreeMap::new();
     for name in files.iter().filter_map(|path| path.file_name()) {
         let name = name.to_string_lossy();
@@ -176,11 +176,11 @@ pub async fn load<R: Runtime>(
         }
         let path = path(config, log);
         let decode = |path: &Path, file: std::io::Result<&[u8]>| match file {
-            Ok(file) => ReplicaNotes::decode(file).map_err(|error| bad(path, &error)),
-            Err(error) => Err(bad(path, &error)),
+            Ok(file) => ReplicaRegistry::decode(file).map_err(|error| file_error(path, &error)),
+            Err(error) => Err(file_error(path, &error)),
         };
         if let Some(found) = twin_files::read(runtime, &path, FILE_BYTES_MAX, decode).await? {
-            notes.insert(log, found.mend(runtime).await.map_err(|error| bad(&path, &error))?);
+            notes.insert(log, found.repair(runtime).await.map_err(|error| file_error(&path, &error))?);
         }
     }
     Ok(notes)
@@ -192,11 +192,11 @@ pub async fn load<R: Runtime>(
 pub async fn carry_over<R: Runtime>(
     runtime: &R,
     config: &Config,
-    files: &BTreeMap<u16, ReplicaNotes>,
-    (known, founding): (&ReplicaNotes, &ReplicaNotes),
+    files: &BTreeMap<u16, ReplicaRegistry>,
+    (known, founding): (&ReplicaRegistry, &ReplicaRegistry),
     log_of: impl Fn(u32) -> Option<u16>,
 ) -> Result<(), NodeFailure> {
-    let mut lacking: BTreeMap<u16, ReplicaNotes> = BTreeMap::new();
+    let mut lacking: BTreeMap<u16, ReplicaRegistry> = BTreeMap::new();
     for (shard, note) in &known.by_shard {
         let Some(log) = log_of(*shard) else { continue };
         let is_there = [Some(founding), files.get(&log)]
@@ -209,12 +209,12 @@ pub async fn carry_over<R: Runtime>(
     }
     for (log, mut notes) in lacking {
         files.get(&log).into_iter().for_each(|file| notes.merge(file));
-        notes.store(runtime, config, log).await.map_err(|error| bad(&path(config, log), &error))?;
+        notes.store(runtime, config, log).await.map_err(|error| file_error(&path(config, log), &error))?;
     }
     Ok(())
 }
 
-fn bad(path: &Path, what: &dyn std::fmt::Display) -> NodeFailure {
+fn file_error(path: &Path, what: &dyn std::fmt::Display) -> NodeFailure {
     NodeFailure(format!("{}: {what}", path.display()))
 }
 
@@ -224,16 +224,16 @@ mod tests {
 
     use super::*;
 
-    fn note(shard: u32, generation: u32, is_removed: bool) -> Note {
-        Note { replica: replica_id(ShardNumber(shard), NodeNumber(3), generation), is_removed }
+    fn note(shard: u32, generation: u32, is_removed: bool) -> ReplicaNote {
+        ReplicaNote { replica: replica_id(ShardNumber(shard), NodeNumber(3), generation), is_removed }
     }
 
     #[test]
-    fn what_is_noted_only_rises_whatever_the_order() {
+    fn newest_note_wins_in_any_order() {
         let steps =
             [note(5, 0, false), note(5, 0, true), note(5, 2, false), note(5, 2, true), note(5, 7, false)];
         for last in 0..steps.len() {
-            let (mut forward, mut backward) = (ReplicaNotes::default(), ReplicaNotes::default());
+            let (mut forward, mut backward) = (ReplicaRegistry::default(), ReplicaRegistry::default());
             steps[..=last].iter().for_each(|note| forward.note(*note));
             steps[..=last].iter().rev().for_each(|note| backward.note(*note));
             assert_eq!(forward, backward);
@@ -244,20 +244,20 @@ mod tests {
                 assert_eq!(forward.may_open(id), generation > generation_of(newest.replica), "{generation}");
             }
         }
-        assert!(ReplicaNotes::default().may_open(note(1, 0, false).replica));
+        assert!(ReplicaRegistry::default().may_open(note(1, 0, false).replica));
     }
 
     #[test]
-    fn notes_survive_their_file_and_damage_is_seen() {
-        let mut notes = ReplicaNotes::default();
+    fn file_round_trips_and_corruption_is_detected() {
+        let mut notes = ReplicaRegistry::default();
         [note(0, 1, false), note(4, 0, true), note(9, 12, false)].into_iter().for_each(|one| notes.note(one));
         let file = notes.encode();
-        assert_eq!(ReplicaNotes::decode(&file), Ok(notes.clone()));
+        assert_eq!(ReplicaRegistry::decode(&file), Ok(notes.clone()));
         for position in 0..file.len() {
-            let mut damaged = file.clone();
-            damaged[position] ^= 1;
-            assert!(ReplicaNotes::decode(&damaged).is_err(), "byte {position}");
-            assert!(ReplicaNotes::decode(&file[..position]).is_err(), "cut at {position}");
+            let mut corrupt = file.clone();
+            corrupt[position] ^= 1;
+            assert!(ReplicaRegistry::decode(&corrupt).is_err(), "byte {position}");
+            assert!(ReplicaRegistry::decode(&file[..position]).is_err(), "cut at {position}");
         }
         assert_eq!(notes.of(|shard| shard == 4).by_shard.len(), 1);
     }
