@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use crate::simulate::Seeds;
 use crate::steps::{Steps, cargo, now};
+use crate::test::OPTIMIZED_TESTS;
 use crate::{minimum_rust, nextest, package, planted};
 
 /// The seeded simulations: a name, the arguments of `cargo test`, and the number of seeds that take about a minute on
@@ -25,8 +26,9 @@ const SIMULATIONS: [(&str, &[&str], u64); 9] = [
 ];
 
 /// The process tests that run longer with `KRITA_LONG`, and their total duration.
-const LONG_FORMS: [&str; 4] = ["grpc::", "kills::", "python::increments", "storage_soak::"];
-const LONG_FORMS_TAKE: Duration = Duration::from_secs(20 * 60);
+const LONG_FORMS: [&str; 5] =
+    ["grpc::", "kills::", "python::increments", "rest::rest_data", "storage_soak::"];
+const LONG_FORMS_TAKE: Duration = Duration::from_secs(25 * 60);
 
 /// Runs the tests that `.config/nextest.toml` leaves out and a simulated cluster of 50 nodes, builds with the minimum
 /// Rust version and checks the Debian package. Then runs simulations until half of `minutes` has passed, followed by
@@ -34,9 +36,12 @@ const LONG_FORMS_TAKE: Duration = Duration::from_secs(20 * 60);
 pub(crate) fn run(root: &Path, steps: &mut Steps, minutes: u64) {
     let (began, all) = (now(), Duration::from_secs(60 * minutes));
     let left = || all.saturating_sub(began.elapsed());
-    nextest::run(root, steps, &["--workspace", "--ignore-default-filter", "-E", "not default()"]);
+    let omitted = ["--ignore-default-filter", "-E", "not default()"];
+    nextest::run(root, steps, &[OPTIMIZED_TESTS, omitted].concat());
     let mut fifty_nodes = cargo(root, &["test", "--quiet", "-p", "krita-simulation", "scale::shards_follow"]);
     steps.run("fifty nodes", fifty_nodes.env("KRITA_LONG", "1"));
+    let mut growth = cargo(root, &["test", "--quiet", "-p", "krita-simulation", "growth::resizing"]);
+    steps.run("growth", growth.env("KRITA_LONG", "1"));
     minimum_rust::run(root, steps);
     package::lint(root, steps);
     let mut first = fresh_seed();

@@ -32,7 +32,7 @@ const TIME_MAX: Duration = Duration::from_secs(1_200);
 const SAYS_WHY_WITHIN: Duration = Duration::from_secs(5);
 
 /// These compile much faster without optimisation, and their tests hardly run slower.
-const NOT_OPTIMISED: [&str; 3] = ["krita-net", "krita-node", "krita-raft"];
+const NOT_OPTIMISED: [&str; 4] = ["krita-net", "krita-node", "krita-node-frontend", "krita-raft"];
 
 /// What to run.
 #[derive(Clone, Default, Debug)]

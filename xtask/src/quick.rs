@@ -9,8 +9,21 @@ use crate::nextest::{self, Test};
 use crate::steps::{Steps, cargo};
 
 /// The crates that are slow to optimize. All others keep the `dev` profile, and share their build with the full suite.
-const UNOPTIMIZED: [&str; 7] =
-    ["krita", "krita-client", "krita-fuzz", "krita-net", "krita-node", "krita-server", "krita-simulation"];
+const UNOPTIMIZED: [&str; 13] = [
+    "krita",
+    "krita-client",
+    "krita-fuzz",
+    "krita-net",
+    "krita-node",
+    "krita-node-api",
+    "krita-node-base",
+    "krita-node-config",
+    "krita-node-frontend",
+    "krita-node-machine",
+    "krita-node-meta",
+    "krita-server",
+    "krita-simulation",
+];
 
 /// The test programs to build. The Python module has no tests in Rust, and links only inside an interpreter.
 const TARGETS: [&str; 7] =
@@ -24,8 +37,7 @@ const TESTS: &str = "kind(lib) \
 /// Builds and runs the tests, and returns their results.
 pub(crate) fn run(root: &Path, steps: &mut Steps) -> Vec<Test> {
     let settings = UNOPTIMIZED.map(|name| format!("--config=profile.dev.package.{name}.opt-level=0"));
-    let mut settings: Vec<&str> = settings.iter().map(String::as_str).collect();
-    settings.push("--config=profile.dev.debug=false");
+    let settings: Vec<&str> = settings.iter().map(String::as_str).collect();
     if !steps.run("programs", cargo(root, &["build", "--workspace", "--bins"]).args(&settings)) {
         steps.not_run("tests", "the programs do not build");
         return Vec::new();

@@ -1,15 +1,22 @@
-//! Steps that run one command each, and the summary of how they ended.
+//! Runs commands as named steps, and prints a summary of their results and durations.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// How a step ended.
+/// Compiler settings for a build that is not edited afterwards. Incremental state, line tables and several codegen
+/// units per crate each cost CPU time, and pay off only in a later build or on many cores.
+const ONE_OFF_BUILD: [(&str, &str); 3] = [
+    ("CARGO_INCREMENTAL", "0"),
+    ("CARGO_PROFILE_DEV_DEBUG", "false"),
+    ("CARGO_PROFILE_DEV_CODEGEN_UNITS", "1"),
+];
+
+/// The result of a step.
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Ending {
-    /// It succeeded.
+enum StepResult {
     Pass,
-    /// It failed, in words.
+    /// With the reason.
     Fail(String),
 }
 
@@ -17,81 +24,89 @@ enum Ending {
 #[derive(Clone, Debug)]
 struct Step {
     name: String,
-    ending: Ending,
+    result: StepResult,
     took: Duration,
-    /// Processor time of what it started.
+    /// The CPU time of its processes.
     used: Duration,
 }
 
-/// When a step began, and what all earlier ones had used by then.
-struct Begun {
+/// When a step started, and the CPU time of all earlier steps.
+struct StepStart {
     at: Instant,
     used: Duration,
 }
 
-impl Begun {
+impl StepStart {
     fn now() -> Self {
         Self { at: now(), used: used_by_children() }
     }
 }
 
-/// Processor time of all that this program has started and that has ended, by the kernel's account; zero where there is
-/// none.
-#[allow(clippy::disallowed_methods, reason = "it reads what the kernel says of this process")]
+/// The CPU time of all child processes that have exited. Zero on systems without `/proc`.
+#[allow(clippy::disallowed_methods, reason = "it reads /proc")]
 fn used_by_children() -> Duration {
-    /// Behind the name of the program, which may have any character.
+    /// Counted from the end of the program's name, which may contain any character.
     const USER_AND_SYSTEM: std::ops::Range<usize> = 13..15;
-    const MILLISECONDS_A_TICK: u64 = 10;
+    const MILLISECONDS_PER_TICK: u64 = 10;
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
     let ticks =
         fields.get(USER_AND_SYSTEM).unwrap_or_default().iter().filter_map(|field| field.parse::<u64>().ok());
-    Duration::from_millis(ticks.sum::<u64>() * MILLISECONDS_A_TICK)
+    Duration::from_millis(ticks.sum::<u64>() * MILLISECONDS_PER_TICK)
 }
 
-/// Runs steps one after another and remembers how they ended.
+/// Runs steps one after another and records their results.
 #[derive(Debug, Default)]
 pub(crate) struct Steps {
     done: Vec<Step>,
     /// What could not run on this machine, and why.
     skips: Vec<String>,
+    /// Variables that every command receives.
+    environment: Vec<(&'static str, &'static str)>,
 }
 
 impl Steps {
+    /// Steps that compile with [`ONE_OFF_BUILD`], except for the variables that the user has set.
+    pub(crate) fn for_one_off_build() -> Self {
+        let unset = ONE_OFF_BUILD.into_iter().filter(|(name, _)| std::env::var_os(name).is_none());
+        Self { environment: unset.collect(), ..Self::default() }
+    }
+
     /// Runs a command as a step.
     pub(crate) fn run(&mut self, name: &str, command: &mut Command) -> bool {
+        command.envs(self.environment.iter().copied());
         println!("\n==> {name}: {}", describe(command));
-        let started = Begun::now();
-        let ending = match command.stdin(Stdio::null()).status() {
-            Ok(status) if status.success() => Ending::Pass,
-            Ok(status) => Ending::Fail(status.to_string()),
-            Err(error) => Ending::Fail(format!("cannot be started: {error}")),
+        let started = StepStart::now();
+        let result = match command.stdin(Stdio::null()).status() {
+            Ok(status) if status.success() => StepResult::Pass,
+            Ok(status) => StepResult::Fail(status.to_string()),
+            Err(error) => StepResult::Fail(format!("cannot be started: {error}")),
         };
-        self.note(name, ending, started)
+        self.record(name, result, started)
     }
 
     /// Runs a step that is not a command.
     pub(crate) fn work(&mut self, name: &str, work: impl FnOnce() -> bool) -> bool {
         println!("\n==> {name}");
-        let started = Begun::now();
-        let ending = if work() { Ending::Pass } else { Ending::Fail("see above".into()) };
-        self.note(name, ending, started)
+        let started = StepStart::now();
+        let result = if work() { StepResult::Pass } else { StepResult::Fail("see above".into()) };
+        self.record(name, result, started)
     }
 
-    fn note(&mut self, name: &str, ending: Ending, begun: Begun) -> bool {
-        let good = ending == Ending::Pass;
-        let used = used_by_children().saturating_sub(begun.used);
-        self.done.push(Step { name: name.into(), ending, took: begun.at.elapsed(), used });
+    fn record(&mut self, name: &str, result: StepResult, start: StepStart) -> bool {
+        let good = result == StepResult::Pass;
+        let used = used_by_children().saturating_sub(start.used);
+        self.done.push(Step { name: name.into(), result, took: start.at.elapsed(), used });
         good
     }
 
-    /// Notes a step that was not run because of another's failure.
+    /// Records a step that did not run because another failed.
     pub(crate) fn not_run(&mut self, name: &str, reason: &str) {
-        let ending = Ending::Fail(format!("not run: {reason}"));
-        self.done.push(Step { name: name.into(), ending, took: Duration::ZERO, used: Duration::ZERO });
+        let result = StepResult::Fail(format!("not run: {reason}"));
+        self.done.push(Step { name: name.into(), result, took: Duration::ZERO, used: Duration::ZERO });
     }
 
-    /// Notes why parts of a step could not run on this machine.
+    /// Records why parts of a step could not run on this machine.
     pub(crate) fn skipped(&mut self, reasons: impl IntoIterator<Item = String>) {
         self.skips.extend(reasons);
     }
@@ -99,21 +114,21 @@ impl Steps {
     /// Prints one line for each step and each skip. True if none failed, and, where skips are not allowed, none was
     /// skipped.
     pub(crate) fn summary(&self, skips_allowed: bool) -> bool {
-        println!("\nsummary: time that passed, and that of processors");
+        println!("\nsummary: elapsed time and CPU time");
         for reason in &self.skips {
             println!("SKIP  {reason}");
         }
         let times = |took: Duration, used: Duration| {
             format!("{:>7.1} s  {:>7.1} s", took.as_secs_f64(), used.as_secs_f64())
         };
-        for Step { name, ending, took, used } in &self.done {
-            let (word, remark) = match ending {
-                Ending::Pass => ("PASS", ""),
-                Ending::Fail(reason) => ("FAIL", reason.as_str()),
+        for Step { name, result, took, used } in &self.done {
+            let (word, remark) = match result {
+                StepResult::Pass => ("PASS", ""),
+                StepResult::Fail(reason) => ("FAIL", reason.as_str()),
             };
             println!("{word}  {}  {name:<12} {remark}", times(*took, *used));
         }
-        let passed = self.done.iter().all(|step| step.ending == Ending::Pass);
+        let passed = self.done.iter().all(|step| step.result == StepResult::Pass);
         let good = passed && (skips_allowed || self.skips.is_empty());
         let took = self.done.iter().map(|step| step.took).sum();
         let used = self.done.iter().map(|step| step.used).sum();
@@ -124,12 +139,12 @@ impl Steps {
 
 /// A cargo command in the workspace.
 pub(crate) fn cargo(root: &Path, arguments: &[&str]) -> Command {
-    // Cargo says which cargo it is, so that a pinned toolchain stays the same one.
+    // `CARGO` names the cargo that started this program, which preserves a pinned toolchain.
     let program = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(program);
     command.args(arguments).current_dir(root);
-    // What cargo has told this program of itself: a build script that looks at it (ring's does) would run anew each
-    // time, and all that stands on its crate be compiled anew.
+    // These variables describe xtask. A build script that reads them, as ring's does, would rerun each time, and all
+    // dependent crates would be recompiled.
     for (name, _) in std::env::vars_os() {
         let of_package =
             ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|start| name.to_string_lossy().starts_with(start));
@@ -150,7 +165,7 @@ pub(crate) fn succeed(command: &mut Command) -> Result<(), String> {
     }
 }
 
-/// What a command prints that has to succeed; its messages go where ours go.
+/// Runs a command that must succeed, and returns its standard output. It inherits standard error.
 pub(crate) fn text_of(command: &mut Command) -> Result<String, String> {
     let name = command.get_program().display().to_string();
     match command.stderr(Stdio::inherit()).output() {
@@ -160,19 +175,19 @@ pub(crate) fn text_of(command: &mut Command) -> Result<String, String> {
     }
 }
 
-/// Where cargo puts what it builds.
+/// Cargo's target directory.
 pub(crate) fn target(root: &Path) -> PathBuf {
     std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from)
 }
 
-/// The one place that reads the clock: steps are timed for people.
-#[allow(clippy::disallowed_methods, reason = "no Runtime here: a step's duration is for people")]
+/// Reads the real clock.
+#[allow(clippy::disallowed_methods, reason = "no Runtime here: steps are timed in real time")]
 pub(crate) fn now() -> Instant {
     Instant::now()
 }
 
-/// A pause between two looks at a server that starts, or until it has settled, within its bound.
-#[allow(clippy::disallowed_methods, reason = "no Runtime here: other programs are waited for")]
+/// Sleeps, for example between two polls of a server that is starting.
+#[allow(clippy::disallowed_methods, reason = "no Runtime here: it waits for other programs")]
 pub(crate) fn rest(duration: Duration) {
     std::thread::sleep(duration);
 }

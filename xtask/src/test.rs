@@ -9,8 +9,22 @@ use crate::nextest::{self, Test};
 use crate::steps::{Steps, cargo};
 use crate::{changed, long, quick};
 
-/// How many of the slowest tests are named.
+/// How many of the slowest tests the summary lists.
 const SLOWEST: usize = 10;
+
+/// The unit tests of these two crates instantiate most of the node once more, and run only briefly. Optimizing them
+/// would take minutes and save seconds.
+const UNOPTIMIZED_TESTS: [&str; 5] = [
+    "--lib",
+    "--package=krita-node",
+    "--package=krita-node-frontend",
+    "--config=profile.dev.package.krita-node.opt-level=0",
+    "--config=profile.dev.package.krita-node-frontend.opt-level=0",
+];
+
+/// All other tests.
+pub(crate) const OPTIMIZED_TESTS: [&str; 3] =
+    ["--workspace", "--exclude=krita-node", "--exclude=krita-node-frontend"];
 
 /// What to test.
 #[derive(Clone, Debug, Args)]
@@ -30,11 +44,11 @@ pub(crate) struct Options {
     quick: bool,
 }
 
-/// Runs all steps and prints a summary; true if all is well. Where the environment says `CI=true`, a test that
-/// says `SKIP: reason` counts as failed.
+/// Runs all steps and prints a summary; returns whether all passed. With `CI=true`, a test that prints
+/// `SKIP: reason` counts as failed.
 pub(crate) fn run(root: &Path, options: &Options) -> bool {
     let in_ci = std::env::var("CI").is_ok_and(|value| value == "true");
-    let mut steps = Steps::default();
+    let mut steps = if options.changed { Steps::default() } else { Steps::for_one_off_build() };
     steps.run("format", &mut cargo(root, &["fmt", "--all", "--check"]));
     let mut tests = if options.changed {
         changed::run(root, &mut steps)
@@ -46,8 +60,8 @@ pub(crate) fn run(root: &Path, options: &Options) -> bool {
     if options.long {
         long::run(root, &mut steps, options.minutes);
     }
-    name_slowest(&mut tests);
-    name_failed(&tests);
+    print_slowest(&mut tests);
+    print_failed(&tests);
     steps.summary(!in_ci)
 }
 
@@ -55,23 +69,25 @@ fn everything(root: &Path, steps: &mut Steps) -> Vec<Test> {
     steps.run("compiler", Command::new("cc").arg("--version").current_dir(root));
     let clippy = ["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"];
     steps.run("clippy", &mut cargo(root, &clippy));
-    steps.run("examples", &mut cargo(root, &["test", "--workspace", "--doc", "--quiet"]));
-    // Tests with real processes start these.
-    if steps.run("programs", &mut cargo(root, &["build", "--workspace", "--bins"])) {
-        return nextest::run(root, steps, &["--workspace"]);
+    // One command builds the tests and the programs that they start, so that no core is idle between two builds.
+    if !steps.run("build", cargo(root, &["build", "--bins", "--tests"]).args(OPTIMIZED_TESTS)) {
+        steps.not_run("tests", "the programs or the tests do not build");
+        return Vec::new();
     }
-    steps.not_run("tests", "the programs do not build");
-    Vec::new()
+    steps.run("examples", &mut cargo(root, &["test", "--workspace", "--doc", "--quiet"]));
+    let mut tests = nextest::run(root, steps, &UNOPTIMIZED_TESTS);
+    tests.extend(nextest::run(root, steps, &OPTIMIZED_TESTS));
+    tests
 }
 
-/// Once more, at the end, where it is looked for.
-fn name_failed(tests: &[Test]) {
+/// Repeats the failures at the end of the output, where they are easy to find.
+fn print_failed(tests: &[Test]) {
     for (test, reason) in tests.iter().filter_map(|test| Some((test, test.failure.as_ref()?))) {
         println!("\nfailed: {}\n    {}", test.name, reason.replace('\n', "\n    "));
     }
 }
 
-fn name_slowest(tests: &mut [Test]) {
+fn print_slowest(tests: &mut [Test]) {
     tests.sort_by_key(|test| std::cmp::Reverse(test.took));
     if !tests.is_empty() {
         println!("\nthe slowest of {} tests", tests.len());

@@ -1,25 +1,25 @@
-//! The walls between the parts of Krita: who may depend on whom, and who may touch the machine.
+//! Enforces the layering: which crates may depend on which, and which code may call the operating system.
 //!
-//! `bin → node → {engine, net, raft} → {runtime, proto}`; clients stand aside with `proto` alone. Only
-//! `runtime/src/glommio` names glommio, clocks, files, sockets and threads; `unsafe` stands only in `runtime`.
-//! Test code may look at the machine; product code above the runtime may not, or a run would not replay.
+//! `bin → node → {engine, net, raft} → {runtime, proto}`; the clients use only `proto` and `json`. Only
+//! `runtime/src/glommio` uses glommio, clocks, files, sockets and threads, and only `runtime` has `unsafe` code.
+//! Tests may call the operating system. Product code above the runtime may not, or a simulation would not replay.
 
 use std::collections::BTreeMap;
 
 use krita_tests::source::{SourceFile, assert_none, files, names};
 
-/// For each crate the crates of ours that it may depend on, and why no others.
+/// Each crate, the workspace crates that it may depend on, and the reason for excluding the others.
 const MAY_DEPEND_ON: [(&str, &[&str], &str); 29] = [
-    ("proto", &[], "the wire is read by everyone, so it drags nothing along"),
+    ("proto", &[], "every client and server depends on it"),
     ("json", &["proto"], "nodes and clients must agree on what a filter and a patch mean"),
-    ("runtime", &[], "the seam knows the machine, and nothing of Krita"),
+    ("runtime", &[], "it abstracts the operating system, and knows nothing about Krita"),
     ("raft", &[], "consensus is replayed and tested on its own"),
     ("engine", &["runtime"], "storage knows shards and records, but no elections and no peers"),
     ("net", &["proto", "runtime"], "connections know frames, but neither storage nor consensus"),
     ("node/base", &["proto", "raft", "runtime"], "utilities know nothing about shards or requests"),
     (
         "node/machine",
-        &["engine", "json", "proto", "runtime"],
+        &["engine", "json", "proto"],
         "applying a command must not depend on clocks, Raft or peers",
     ),
     (
@@ -90,7 +90,7 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 29] = [
     ),
     ("bin/server", &["cli", "client", "net", "node", "proto", "runtime"], "commands: the work is in node"),
     ("console", &[], "it only holds files, and changes to them must not recompile the server"),
-    ("bin/version", &[], "it is new with each commit, so only programs may stand on it"),
+    ("bin/version", &[], "it changes with each commit, so only programs may depend on it"),
     (
         "bin/krita",
         &["cli", "console", "runtime", "server", "version"],
@@ -104,15 +104,15 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 29] = [
     (
         "bin/bench",
         &["cli", "client", "net", "plot", "proto", "runtime", "version"],
-        "a load is a client: it sees no server",
+        "the load generator is only a client",
     ),
-    ("tests", &["client", "engine", "net", "proto", "runtime"], "real nodes are programs, which are started"),
+    ("tests", &["client", "engine", "net", "proto", "runtime"], "these tests start real nodes as processes"),
     (
         "tests/simulation",
         &["client", "engine", "net", "node", "proto", "raft", "runtime", "tests"],
         "simulated clusters see everything",
     ),
-    ("tests/features", &["runtime"], "it names crates of others"),
+    ("tests/features", &["runtime"], "it only unifies the features of third-party crates"),
     (
         "tests/fuzz",
         &[
@@ -128,17 +128,17 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 29] = [
             "simulation",
             "tests",
         ],
-        "it tries the parsers of everybody",
+        "it tests the parsers of all crates",
     ),
-    ("fuzz", &["fuzz"], "it hands them to libFuzzer"),
-    ("proto/generator", &[], "it makes what the others need"),
+    ("fuzz", &["fuzz"], "it only passes the fuzz targets to libFuzzer"),
+    ("proto/generator", &[], "it generates code for the other crates"),
     ("xtask", &["plot"], "it builds the rest, so it cannot need it"),
 ];
 
-/// Crates in which no async runtime but ours may stand.
+/// The directories whose crates must not depend on tokio.
 const ON_OUR_RUNTIME: [&str; 6] = ["proto", "runtime", "raft", "engine", "net", "node"];
 
-/// The dependencies that a manifest names, with the section they stand in.
+/// The dependencies that a manifest names, each with its section.
 fn dependencies(manifest: &SourceFile) -> Vec<(String, String)> {
     let mut section = String::new();
     let mut found = Vec::new();
@@ -220,7 +220,7 @@ fn only_the_runtime_brings_an_executor() {
 }
 
 #[test]
-fn unsafe_stands_only_in_the_runtime() {
+fn only_the_runtime_has_unsafe_code() {
     let mut findings = Vec::new();
     for (folder, manifest) in manifests() {
         if folder != "runtime" && !manifest.text.contains("[lints]\nworkspace = true") {
@@ -297,7 +297,7 @@ const MACHINE: [(&str, &str); 14] = [
 ];
 
 #[test]
-fn product_code_does_not_touch_the_machine() {
+fn product_code_does_not_call_the_operating_system() {
     let mut findings = Vec::new();
     for file in files(&[".rs"]) {
         let path = &file.path;

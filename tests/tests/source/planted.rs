@@ -1,7 +1,7 @@
-//! Each planted bug can be planted: its patch fits the code as it is. Whether a test catches it, `cargo xtask planted`
-//! tells.
+//! Checks, in the long suite, that each planted bug's patch still applies. `cargo xtask planted` checks that a test
+//! catches it.
 
-#![allow(clippy::disallowed_methods, reason = "it asks git")]
+#![allow(clippy::disallowed_methods, reason = "it runs git")]
 
 use std::fs;
 use std::process::Command;
@@ -10,16 +10,16 @@ use krita_tests::process::run;
 use krita_tests::source::{assert_none, root};
 
 #[test]
-fn planted_bugs_fit_the_code() {
-    let patches = fs::read_dir(root().join("tests/planted")).expect("the patches are there").flatten();
+fn planted_patches_apply() {
+    let patches = fs::read_dir(root().join("tests/planted")).expect("the folder exists").flatten();
     let mut count = 0;
     let mut findings = Vec::new();
     for path in patches.map(|entry| entry.path()) {
         count += 1;
         let mut apply = Command::new("git");
-        let answer = run(apply.args(["apply", "--check"]).arg(&path).current_dir(root()), &[]);
-        if answer.code != Some(0) {
-            findings.push(format!("{}: {}", path.display(), answer.stderr.trim()));
+        let result = run(apply.args(["apply", "--check"]).arg(&path).current_dir(root()), &[]);
+        if result.code != Some(0) {
+            findings.push(format!("{}: {}", path.display(), result.stderr.trim()));
         }
     }
     assert!(count > 50, "only {count} patches");

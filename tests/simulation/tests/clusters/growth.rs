@@ -16,7 +16,7 @@ fn run(seed: u64, faults: Faults) -> GrowthReport {
 
 #[test]
 fn resizing_moves_few_replicas_and_keeps_latency_low() {
-    for seed in seeds::chosen(1..4) {
+    for seed in seeds::chosen(if seeds::environment("KRITA_LONG").is_some() { 1..4 } else { 1..2 }) {
         let GrowthReport { calm_p99, growth, decline, calls } = run(seed, Faults::Calm);
         assert_eq!(calls.1, 0, "seed {seed}: a call failed");
         for Stage { moved, p99, .. } in [growth, decline] {

@@ -17,8 +17,8 @@ use super::base64url;
 /// The pinned version of the OpenAPI fuzzer.
 const SCHEMATHESIS: &str = "schemathesis==4.32.5";
 
-/// Examples of each operation in each phase.
-const EXAMPLES: &str = "15";
+/// The number of random requests for each operation, with `KRITA_LONG=1`.
+const EXAMPLES_LONG: &str = "15";
 
 pub(crate) fn server_matches_its_openapi_document(cluster: &Cluster, node: &Rest) {
     let directory = target().join("rest");
@@ -173,7 +173,7 @@ fn responses_match_the_document(cluster: &Cluster, checker: &Path, directory: &P
     command.current_dir(directory).arg("--config-file").arg(&configuration);
     command.arg("run").arg(format!("https://{}/v1/openapi.json", cluster.address(1)));
     command.arg("--tls-verify").arg(cluster.certificates().join("ca.crt"));
-    command.args(["-H", &format!("Authorization: Bearer {}", cluster.token()), "-n", EXAMPLES]);
+    command.args(["-H", &format!("Authorization: Bearer {}", cluster.token()), "-n", EXAMPLES_LONG]);
     // Random calls of these would disrupt the other checks. `admin_routes_change_the_cluster` tests them.
     for change in [
         "drainNode",
@@ -194,7 +194,9 @@ fn responses_match_the_document(cluster: &Cluster, checker: &Path, directory: &P
     command.args(["--exclude-operation-id", "openSnapshot"]);
     // Its response never ends; `watches` tests it.
     command.args(["--exclude-operation-id", "watch"]);
-    command.args(["--phases", "coverage,fuzzing", "--generation-deterministic", "--no-shrink", "--no-color"]);
+    // The coverage phase tries each parameter's boundary values. Random requests take minutes more.
+    let phases = if std::env::var_os("KRITA_LONG").is_some() { "coverage,fuzzing" } else { "coverage" };
+    command.args(["--phases", phases, "--generation-deterministic", "--no-shrink", "--no-color"]);
     let mut answer = run(&mut command, b"");
     if answer.code != Some(0) && answer.text().contains("503") {
         // A leader may have changed. The second run sends the same requests, so a real failure repeats.
