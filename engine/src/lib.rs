@@ -142,3 +142,6 @@ pub use types::{
     RecoveredShard, RegionsOf, ReplicaId, SPACE_KEY_BYTES_MAX, SegmentId, ShardId, Slot, SnapshotItem, Space,
     StateNow, Term, VALUE_CHECKSUM_BYTES, value_checksum,
 };
+
+/// For state machines, which decode their own formats but must not depend on the runtime.
+pub use krita_runtime::ByteReader;

@@ -5,8 +5,8 @@
 //! proposed. It also leaves a **mark**, which dates all renewals before it. Nothing is stored for a single lease.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use krita_engine::ByteReader;
 use krita_proto::expiry::LEASE_MS_MAX;
-use krita_runtime::ByteReader;
 
 use crate::{Applied, Machine, MachineError, Outcome, TRUNCATED};
 

@@ -13,9 +13,8 @@
 //! or none. No key occurs twice in a command, so operations cannot see one another.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use krita_engine::{Change, Deadline};
+use krita_engine::{ByteReader, Change, Deadline};
 use krita_proto::counter::AddError;
-use krita_runtime::ByteReader;
 use smallvec::SmallVec;
 use twox_hash::XxHash3_64;
 

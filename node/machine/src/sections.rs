@@ -10,7 +10,7 @@
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
-use krita_runtime::ByteReader;
+use krita_engine::ByteReader;
 
 use crate::{MachineError, TRUNCATED};
 

@@ -56,7 +56,7 @@
 use std::ops::RangeInclusive;
 
 use bytes::{BufMut, BytesMut};
-use krita_runtime::ByteReader;
+use krita_engine::ByteReader;
 
 use crate::command::{RequestId, WriteCommand};
 use crate::sessions::remembered::Remembered;

@@ -28,7 +28,8 @@ pub(crate) struct LeaderHandle<R: Runtime> {
     meta: Rc<MetaView>,
 }
 
-/// A task's access to one replica during one term. Every method fails with [`deposed`] once the term has ended.
+/// A task's access to one replica during one term. Every method fails with [`deposed`] once the term has ended. A
+/// leader can also step down within its term: Raft then rejects a `commit`, and `Replica::led_machine` is `None`.
 pub(crate) struct LeaderTerm<R: Runtime> {
     handle: LeaderHandle<R>,
     shard: u32,

@@ -194,7 +194,7 @@ impl Proposals {
         written.for_each(|proposal| proposal.written = Some((began, ended)));
     }
 
-    /// Records that the log is committed through this index.
+    /// Records that the log is committed, and durable on this node, through this index.
     pub(crate) fn record_replicated(&mut self, now: Instant, through: Index) {
         let replicated = self.through(through).take_while(|proposal| proposal.replicated_at.is_none());
         replicated.for_each(|proposal| proposal.replicated_at = Some(now));

@@ -1,7 +1,7 @@
 //! A shard's state at the last applied log entry: the state machine, the store, and what the replica derives from them
 //! in memory. Owned by the replica.
 //!
-//! Only `applying` and `install` change the state machine and the store. [`Source`] is the part that reads take with
+//! Only `applying` and `install` change the applied state. [`Source`] is the part that reads take with
 //! them into their own tasks.
 
 use std::rc::Rc;

@@ -2,7 +2,7 @@
 //! truncated field, and keys and values share the payload's memory.
 
 use bytes::Bytes;
-use krita_runtime::ByteReader;
+use krita_engine::ByteReader;
 
 use super::CommandError;
 

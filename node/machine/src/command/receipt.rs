@@ -17,8 +17,8 @@
 use std::ops::RangeInclusive;
 
 use bytes::{BufMut, BytesMut};
+use krita_engine::ByteReader;
 use krita_proto::ring::HashRange;
-use krita_runtime::ByteReader;
 use twox_hash::XxHash3_64;
 
 use super::step::Step;

@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use krita_runtime::ByteReader;
+use krita_engine::ByteReader;
 
 use super::{RECORD_KEY_BYTES, Record, RecordKey};
 use crate::command::receipt::TokenTag;

@@ -1,8 +1,8 @@
 //! The outcome of one write, as its session remembers and encodes it.
 
 use bytes::{BufMut, BytesMut};
+use krita_engine::ByteReader;
 use krita_proto::counter::AddError;
-use krita_runtime::ByteReader;
 
 use crate::command::patch::PatchError;
 use crate::command::{OPERATIONS_MAX, Operation, decode_add_error, encode_add_error};

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeBounds;
 
 use bytes::{BufMut, BytesMut};
-use krita_runtime::ByteReader;
+use krita_engine::ByteReader;
 
 use crate::command::RequestId;
 use crate::sessions::remembered::Remembered;

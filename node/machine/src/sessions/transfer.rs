@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::ops::{Bound, RangeInclusive};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use krita_runtime::ByteReader;
+use krita_engine::ByteReader;
 
 use crate::sessions::remembered::LARGEST_BYTES;
 use crate::sessions::table::{SESSION_BYTES, Session};
