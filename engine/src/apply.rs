@@ -14,8 +14,8 @@ use crate::shard::Shard;
 use crate::spaces::KeySpace;
 use crate::store::Store;
 use crate::types::{
-    BESIDE_BYTES_MAX, Change, Deadline, Extents, Held, Index, KEY_BYTES_MAX, ShardId, Slot, Space, StateNow,
-    VALUE_CHECKSUM_BYTES,
+    Change, Deadline, Extents, INLINE_VALUE_BYTES_MAX, Index, KEY_BYTES_MAX, ShardId, Slot, SlotContent,
+    Space, StateNow, VALUE_CHECKSUM_BYTES,
 };
 
 impl<R: Runtime> Store<R> {
@@ -108,29 +108,30 @@ impl<R: Runtime> Inner<R> {
     #[inline]
     fn apply_change(&self, shard: &mut Shard<R>, payload: &Extents, version: Index, change: Change) {
         match change {
-            Change::Put { key, payload_offset, payload_length, checksum, value, is_wanted, deadline } => {
+            Change::Put { key, payload_offset, payload_length, checksum, value, should_cache, deadline } => {
                 assert!(key.len() <= KEY_BYTES_MAX && payload_length >= VALUE_CHECKSUM_BYTES);
-                let held = if self.is_inline_length(value.len()) {
-                    Held::Here(value[..].into())
+                let content = if self.is_inline_length(value.len()) {
+                    SlotContent::Inline(value[..].into())
                 } else {
                     let region = payload.part(payload_offset, payload_length);
                     let region = region.expect("a value's region is inside its entry");
                     self.point_to(&region);
-                    if is_wanted {
+                    if should_cache {
                         self.cache.borrow_mut().insert_copy(region.as_slice()[0], &value);
                     }
-                    Held::InLog(region)
+                    SlotContent::InLog(region)
                 };
                 self.need_format_for(deadline);
-                shard.index.put(&key, Slot { version, checksum, held, deadline });
+                shard.index.put(&key, Slot { version, checksum, content, deadline });
             }
             Change::Computed { key, checksum, value, deadline } => {
-                assert!(key.len() <= KEY_BYTES_MAX && value.len() <= BESIDE_BYTES_MAX);
+                assert!(key.len() <= KEY_BYTES_MAX && value.len() <= INLINE_VALUE_BYTES_MAX);
                 self.need_format(VALUES_VERSION);
                 self.need_format_for(deadline);
-                shard
-                    .index
-                    .put(&key, Slot { version, checksum, held: Held::Here(value[..].into()), deadline });
+                shard.index.put(
+                    &key,
+                    Slot { version, checksum, content: SlotContent::Inline(value[..].into()), deadline },
+                );
             }
             Change::Delete { key } => shard.index.delete(&key, version),
             Change::Touch { key, deadline } => {

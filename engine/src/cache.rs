@@ -84,7 +84,7 @@ pub(crate) enum Lookup {
     Hit(Bytes),
     Miss,
     /// The cached bytes were corrupt or belonged to another key, and have been evicted.
-    Damaged,
+    Corrupt,
 }
 
 impl ValueCache {
@@ -110,7 +110,7 @@ impl ValueCache {
             return Lookup::Hit(value.clone());
         }
         self.0.items.remove(&location);
-        Lookup::Damaged
+        Lookup::Corrupt
     }
 
     /// Caches a value that was read, unless it is already cached or too large.
@@ -232,10 +232,10 @@ mod tests {
         cache.insert(location(1), &Bytes::from_static(b"v"));
         let sum = value_checksum(b"k", b"v");
         assert_eq!(cache.get(location(1), b"k", sum), Lookup::Hit(Bytes::from_static(b"v")));
-        assert_eq!(cache.get(location(1), b"other", sum), Lookup::Damaged);
+        assert_eq!(cache.get(location(1), b"other", sum), Lookup::Corrupt);
         assert_eq!(cache.get(location(1), b"k", sum), Lookup::Miss, "the value was evicted");
         cache.insert(location(1), &Bytes::from_static(b"v"));
-        assert_eq!(cache.get(location(1), b"k", sum + 1), Lookup::Damaged, "another value of the key");
+        assert_eq!(cache.get(location(1), b"k", sum + 1), Lookup::Corrupt, "another value of the key");
     }
 
     #[test]

@@ -93,7 +93,7 @@ pub(crate) struct Walker<'a, R: Runtime> {
     pub(crate) nonce: u64,
     pub(crate) segment_bytes: u32,
     /// Whether to treat an unreadable block as corrupt. Otherwise it makes opening the log fail.
-    pub(crate) unreadable_is_damage: bool,
+    pub(crate) unreadable_is_corrupt: bool,
 }
 
 /// What follows the end of the chain in a segment.
@@ -111,11 +111,11 @@ struct Window<R: Runtime> {
     path: PathBuf,
     bytes: Bytes,
     start: usize,
-    unreadable_is_damage: bool,
+    unreadable_is_corrupt: bool,
 }
 
 impl<R: Runtime> Window<R> {
-    /// Returns `length` bytes at `offset`, or fewer at the end of the file. With `unreadable_is_damage`, unreadable
+    /// Returns `length` bytes at `offset`, or fewer at the end of the file. With `unreadable_is_corrupt`, unreadable
     /// blocks are returned as zeros.
     async fn get(&mut self, offset: usize, length: usize) -> Result<Bytes, OpenError> {
         if offset < self.start || offset + length > self.start + self.bytes.len() {
@@ -139,7 +139,7 @@ impl<R: Runtime> Window<R> {
             let want = (end - position).min(BLOCK as usize);
             match file.read_at(position as u64, want).await {
                 Ok(bytes) => all.extend_from_slice(&bytes),
-                Err(error) if self.unreadable_is_damage && is_unreadable(&error) => {
+                Err(error) if self.unreadable_is_corrupt && is_unreadable(&error) => {
                     tracing::error!(path = %self.path.display(), position, %error, "cannot read a block");
                     all.resize(all.len() + want, 0);
                 }
@@ -161,7 +161,7 @@ impl<R: Runtime> Walker<'_, R> {
             path: self.path(file.number),
             bytes: Bytes::new(),
             start: 0,
-            unreadable_is_damage: self.unreadable_is_damage,
+            unreadable_is_corrupt: self.unreadable_is_corrupt,
         }
     }
 

@@ -84,7 +84,7 @@ pub struct Corruption {
 
 /// Corruption found by [`crate::Store::scrub`] or by a read, grouped by how it is repaired.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Damage {
+pub enum CorruptionReport {
     /// A value. [`crate::Store::repair_value`] repairs it with a copy from a peer.
     Value {
         /// The shard.
@@ -117,7 +117,7 @@ pub enum Damage {
 
 /// A shard whose checkpoint is corrupt.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct DamagedState {
+pub struct CorruptState {
     /// The shard.
     pub shard: ShardId,
     /// The local replica.
@@ -126,7 +126,7 @@ pub struct DamagedState {
     pub configuration: Bytes,
     /// The newest entry of each kind after the checkpoint, since one of them may have changed the membership. The
     /// payload is `None` if it is unreadable, or too long to be a membership change.
-    pub newest_behind: BTreeMap<u8, Option<Bytes>>,
+    pub newest_after_checkpoint: BTreeMap<u8, Option<Bytes>>,
     /// Where the corruption is.
     pub corruption: Corruption,
 }
@@ -149,9 +149,9 @@ pub enum OpenError {
     /// on disk. Move the directory aside and restart its replicas empty, as suspects.
     #[error("the manifest is missing or corrupt: {0}")]
     ManifestLost(Corruption),
-    /// Checkpoints are corrupt, and [`crate::Options::refuses_damaged_state`] is set. Nothing was changed on disk.
+    /// Checkpoints are corrupt, and [`crate::Options::refuses_corrupt_state`] is set. Nothing was changed on disk.
     #[error("corrupt checkpoints: {0:?}")]
-    StateDamaged(Vec<DamagedState>),
+    StateCorrupt(Vec<CorruptState>),
     /// The directory holds something else: another log, or a format that this version does not know.
     #[error("{}: {what}", path.display())]
     Mismatch {
@@ -162,7 +162,7 @@ pub enum OpenError {
     },
     /// The disk has no space for a segment, so neither writes nor compaction could proceed.
     #[error("cannot open {}: {available} bytes are free, {needed} are needed; free some disk space", path.display())]
-    NoRoom {
+    NoSpace {
         /// The log's directory.
         path: PathBuf,
         /// Bytes free on its file system, including the log's spare segments.
@@ -215,7 +215,7 @@ pub enum LogError {
 impl ReadError {
     /// Returns the corruption, if this error is one or a bad sector. Other errors, such as too many open files, may be
     /// transient and are returned unchanged.
-    pub fn damage(self) -> Result<Corruption, Self> {
+    pub fn into_corruption(self) -> Result<Corruption, Self> {
         match self {
             Self::Corruption(corruption) => Ok(corruption),
             Self::Io { file, cause } if cause.os_error.is_some_and(|number| UNREADABLE.contains(&number)) => {
@@ -295,7 +295,7 @@ mod tests {
     fn lack_of_resources_is_not_corruption() {
         let damage = |number| {
             let cause = IoFailure::from(&io::Error::from_raw_os_error(number));
-            ReadError::Io { file: PathBuf::from("run-1-2"), cause }.damage()
+            ReadError::Io { file: PathBuf::from("run-1-2"), cause }.into_corruption()
         };
         assert!(UNREADABLE.iter().all(|number| damage(*number).is_ok()));
         // ENOMEM, EMFILE.

@@ -7,33 +7,35 @@ use std::rc::Rc;
 use bytes::Bytes;
 use krita_runtime::{Notify, Runtime, TaskClass};
 
-use crate::error::{Corruption, Damage, LogError, ReadError};
+use crate::error::{Corruption, CorruptionReport, LogError, ReadError};
 use crate::index::Relocated;
 use crate::inner::Inner;
 use crate::manifest::ManifestChange;
 use crate::packed::Packer;
 use crate::salvage::REASON_BYTES_MAX;
 use crate::store::Store;
-use crate::types::{Headroom, Held, Index, KEY_BYTES_MAX, PAYLOAD_BYTES_MAX, ShardId, Slot, value_checksum};
+use crate::types::{
+    Headroom, Index, KEY_BYTES_MAX, PAYLOAD_BYTES_MAX, ShardId, Slot, SlotContent, value_checksum,
+};
 
 /// The most corruption reports that are queued.
-pub(crate) const DAMAGES_MAX: usize = 256;
+pub(crate) const REPORTS_MAX: usize = 256;
 
 /// The queue of corruption reports that the node has not fetched yet.
 #[derive(Default)]
-pub(crate) struct Damages {
-    found: RefCell<Vec<Damage>>,
+pub(crate) struct CorruptionReports {
+    found: RefCell<Vec<CorruptionReport>>,
     added: Notify,
     taken: Notify,
-    /// Whether a task has called `Store::damaged`, and so will drain the queue.
+    /// Whether a task has called `Store::corruption_found`, and so will drain the queue.
     is_watched: Cell<bool>,
 }
 
-impl Damages {
+impl CorruptionReports {
     /// Queues a report. Returns false if it is a duplicate or the queue is full.
-    pub(crate) fn add(&self, damage: Damage) -> bool {
+    pub(crate) fn add(&self, damage: CorruptionReport) -> bool {
         let mut found = self.found.borrow_mut();
-        if found.len() >= DAMAGES_MAX || found.contains(&damage) {
+        if found.len() >= REPORTS_MAX || found.contains(&damage) {
             return false;
         }
         found.push(damage);
@@ -48,7 +50,7 @@ impl Damages {
 
     /// Waits until the queue has capacity, unless no task drains it. Only one task may wait.
     pub(crate) async fn wait_for_capacity(&self) {
-        while self.is_watched() && self.found.borrow().len() >= DAMAGES_MAX {
+        while self.is_watched() && self.found.borrow().len() >= REPORTS_MAX {
             self.taken.notified().await;
         }
     }
@@ -56,19 +58,19 @@ impl Damages {
     /// Removes the reports of a repaired value.
     fn remove_repaired(&self, shard: ShardId, key: &[u8], slot: &Slot) {
         self.found.borrow_mut().retain(|damage| match damage {
-            Damage::Value { shard: damaged, key: at, slot: was, .. } => {
+            CorruptionReport::Value { shard: damaged, key: at, slot: was, .. } => {
                 (*damaged, &at[..]) != (shard, key) || !was.has_same_copy(slot)
             }
-            Damage::State { .. } | Damage::Log { .. } => true,
+            CorruptionReport::State { .. } | CorruptionReport::Log { .. } => true,
         });
     }
 }
 
 impl<R: Runtime> Inner<R> {
     /// Queues a corruption report for repair.
-    pub(crate) fn report(&self, damage: Damage) {
-        if self.damages.add(damage) {
-            self.statistics.borrow_mut().damages += 1;
+    pub(crate) fn report(&self, damage: CorruptionReport) {
+        if self.corruptions.add(damage) {
+            self.statistics.borrow_mut().corruptions += 1;
         }
     }
 
@@ -77,7 +79,7 @@ impl<R: Runtime> Inner<R> {
         let checkpoint = self.shards.borrow().get(&shard).map(|state| state.checkpoint.applied);
         if checkpoint.is_some_and(|applied| index > applied) {
             let (entries, corruption) = (Some((index, index)), corruption.clone());
-            self.report(Damage::Log { shard, entries, corruption });
+            self.report(CorruptionReport::Log { shard, entries, corruption });
         }
     }
 
@@ -90,12 +92,12 @@ impl<R: Runtime> Inner<R> {
         key: &Bytes,
         slot: &Slot,
         error: &ReadError,
-    ) -> Option<Damage> {
-        let corruption = self.value_damage(shard, slot, error)?;
+    ) -> Option<CorruptionReport> {
+        let corruption = self.value_corruption(shard, slot, error)?;
         let view = self.shards.borrow().get(&shard).map(|state| state.index.view())?;
         match view.get(key).await {
             Ok(Some(present)) if present.has_same_copy(slot) => {
-                let damage = Damage::Value { shard, key: key.clone(), slot: present, corruption };
+                let damage = CorruptionReport::Value { shard, key: key.clone(), slot: present, corruption };
                 self.report(damage.clone());
                 return Some(damage);
             }
@@ -110,8 +112,13 @@ impl<R: Runtime> Inner<R> {
     }
 
     /// The corruption, if any, that explains why the value of a live slot cannot be read.
-    pub(crate) fn value_damage(&self, shard: ShardId, slot: &Slot, error: &ReadError) -> Option<Corruption> {
-        match error.clone().damage() {
+    pub(crate) fn value_corruption(
+        &self,
+        shard: ShardId,
+        slot: &Slot,
+        error: &ReadError,
+    ) -> Option<Corruption> {
+        match error.clone().into_corruption() {
             Ok(corruption) => Some(corruption),
             Err(ReadError::Stale) => {
                 let place = slot.extents().first()?;
@@ -124,8 +131,8 @@ impl<R: Runtime> Inner<R> {
 
     /// Reports a corrupt index, if that is why a lookup failed. An unreadable block counts as corrupt.
     pub(crate) fn report_index(&self, shard: ShardId, error: &ReadError) {
-        if let Ok(corruption) = error.clone().damage() {
-            self.report(Damage::State { shard, corruption });
+        if let Ok(corruption) = error.clone().into_corruption() {
+            self.report(CorruptionReport::State { shard, corruption });
         }
     }
 }
@@ -133,17 +140,17 @@ impl<R: Runtime> Inner<R> {
 impl<R: Runtime> Store<R> {
     /// Returns the corruption that reads and scrubbing have found since the last call, up to 256 reports. Anything that
     /// is not repaired will be reported again.
-    pub fn take_damages(&self) -> Vec<Damage> {
-        let damages = &self.inner.damages;
-        damages.taken.notify();
-        damages.found.take()
+    pub fn take_corruption_reports(&self) -> Vec<CorruptionReport> {
+        let corruptions = &self.inner.corruptions;
+        corruptions.taken.notify();
+        corruptions.found.take()
     }
 
-    /// Waits until [`Store::take_damages`] has a report. Only one task may wait.
-    pub async fn damaged(&self) {
-        self.inner.damages.is_watched.set(true);
-        while self.inner.damages.found.borrow().is_empty() {
-            self.inner.damages.added.notified().await;
+    /// Waits until [`Store::take_corruption_reports`] has a report. Only one task may wait.
+    pub async fn corruption_found(&self) {
+        self.inner.corruptions.is_watched.set(true);
+        while self.inner.corruptions.found.borrow().is_empty() {
+            self.inner.corruptions.added.notified().await;
         }
     }
 
@@ -194,7 +201,7 @@ impl<R: Runtime> Store<R> {
     /// Returns the free bytes that upcoming work will use: the estimated output of the next checkpoints, and the most
     /// that one merge may write. For several logs on one disk, it suffices to count the largest merge. Concurrent
     /// merges use the reserve, and one that runs out of space is retried.
-    pub fn bytes_to_come(&self) -> (u64, u64) {
+    pub fn upcoming_bytes(&self) -> (u64, u64) {
         (self.inner.unwritten_bytes(), self.inner.merge_bytes_to_come())
     }
 
@@ -262,13 +269,13 @@ async fn repair<R: Runtime>(
     // `relocated` pins the copy's segment until a slot points to it.
     let mut relocated = None;
     let to = if inner.is_inline_length(value.len()) {
-        Held::Here(value[..].into())
+        SlotContent::Inline(value[..].into())
     } else {
         let mut packer = Packer::default();
         packer.add(&key, slot.version, &[&slot.checksum.to_le_bytes(), &value]);
         let moved = relocated.insert(inner.relocate(shard, replica, packer).await?);
         let Some((_, to)) = moved.slots.first() else { return Ok(()) };
-        to.held.clone()
+        to.content.clone()
     };
     loop {
         let view = inner.shards.borrow().get(&shard).map(|state| state.index.view());
@@ -283,7 +290,7 @@ async fn repair<R: Runtime>(
         match state.index.relocate(&key, &present, to.clone(), view.generation()) {
             Relocated::Done => {
                 state.index.record_hidden_corruption(&key);
-                inner.damages.remove_repaired(shard, &key, &slot);
+                inner.corruptions.remove_repaired(shard, &key, &slot);
                 done.set(true);
                 return Ok(());
             }

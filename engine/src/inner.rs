@@ -17,7 +17,7 @@ use crate::epochs::Epochs;
 use crate::error::{IoFailure, LogError, is_full};
 use crate::format::FORMAT_VERSION;
 use crate::gate::Gate;
-use crate::health::Damages;
+use crate::health::CorruptionReports;
 use crate::log::{Log, SpaceLimit};
 use crate::manifest::{AppendError, Manifest, ManifestChange, MetaFileRecord, ReplayRecord, Settled};
 use crate::publish::io_error;
@@ -71,7 +71,7 @@ pub(crate) struct Inner<R: Runtime> {
     pub(crate) next_number: Cell<u64>,
     pub(crate) statistics: RefCell<Statistics>,
     /// Corruption reports that the node has not fetched yet.
-    pub(crate) damages: Damages,
+    pub(crate) corruptions: CorruptionReports,
     /// The file system's free bytes at the last check.
     pub(crate) available: Cell<u64>,
     /// The last measurement of all memtables' size, with its time.
@@ -83,10 +83,10 @@ pub(crate) struct Inner<R: Runtime> {
     /// The shard of each snapshot installation in progress. The installation will free the log that the shard retains,
     /// so writers are not throttled for it.
     pub(crate) installing: RefCell<Vec<ShardId>>,
-    /// See `Store::want_room`.
+    /// See `Store::set_disk_low`.
     pub(crate) is_disk_low: Cell<bool>,
     /// The longest inline value; `None` if all values are stored in the log.
-    beside_bytes: Cell<Option<usize>>,
+    inline_value_bytes: Cell<Option<usize>>,
     /// The format version that the applied changes need. The next checkpoint converts the log to it.
     pub(crate) format_needed: Cell<u16>,
     /// The last handle was dropped.
@@ -121,7 +121,7 @@ impl<R: Runtime> Inner<R> {
     pub(crate) fn new(runtime: R, options: Options, parts: Parts<R>) -> Rc<Self> {
         let cache = RefCell::new(ValueCache::new(options.value_cache_bytes));
         let budgets = Cell::new(options.budgets());
-        let beside_bytes = parts.manifest.allows_values().then_some(options.beside_bytes);
+        let inline_value_bytes = parts.manifest.allows_values().then_some(options.inline_value_bytes);
         Rc::new(Self {
             runtime,
             options,
@@ -149,14 +149,14 @@ impl<R: Runtime> Inner<R> {
             poison: RefCell::new(None),
             next_number: Cell::new(parts.next_number),
             statistics: RefCell::default(),
-            damages: Damages::default(),
+            corruptions: CorruptionReports::default(),
             available: Cell::new(u64::MAX),
             unwritten_cached: Cell::new(None),
             merge_bytes: Cell::new(0),
             merge_began_with: Cell::new(None),
             installing: RefCell::default(),
             is_disk_low: Cell::new(false),
-            beside_bytes: Cell::new(beside_bytes),
+            inline_value_bytes: Cell::new(inline_value_bytes),
             format_needed: Cell::new(FORMAT_VERSION),
             closed: Cell::new(false),
             tasks: Cell::new(0),
@@ -196,7 +196,7 @@ impl<R: Runtime> Inner<R> {
 
     /// Whether a value of this length is stored inline.
     pub(crate) fn is_inline_length(&self, length: usize) -> bool {
-        self.beside_bytes.get().is_some_and(|longest| length <= longest)
+        self.inline_value_bytes.get().is_some_and(|longest| length <= longest)
     }
 
     /// Resizes the caches to their budgets, yielding between steps.
@@ -227,7 +227,7 @@ impl<R: Runtime> Inner<R> {
             appender.upgrade(&self.runtime, version).await.map_err(|error| self.append_failed(error))?;
         }
         // Every version after the first has inline values.
-        self.beside_bytes.set(Some(self.options.beside_bytes));
+        self.inline_value_bytes.set(Some(self.options.inline_value_bytes));
         Ok(())
     }
 

@@ -70,8 +70,8 @@
 //!
 //!     let key = Bytes::from_static(b"greeting");
 //!     let value = Bytes::from_static(b"hello");
-//!     let (is_wanted, deadline) = (false, Deadline::NONE);
-//!     let put = Change::Put { key, payload_offset: 0, payload_length: 9, checksum, value, is_wanted, deadline };
+//!     let (should_cache, deadline) = (false, Deadline::NONE);
+//!     let put = Change::Put { key, payload_offset: 0, payload_length: 9, checksum, value, should_cache, deadline };
 //!     store.apply(shard, index, vec![put]);
 //!     let slot = store.get(shard, b"greeting").await.unwrap().unwrap();
 //!     assert_eq!(slot.version, index);
@@ -89,6 +89,7 @@ mod compact;
 mod epochs;
 mod error;
 mod format;
+mod free_space;
 mod gate;
 mod health;
 mod index;
@@ -111,7 +112,6 @@ mod record;
 mod recovery;
 mod replay;
 mod replayed;
-mod room;
 mod run;
 mod salvage;
 mod scrub;
@@ -126,21 +126,23 @@ mod submission;
 mod tests_format;
 mod types;
 
-pub use error::{Corruption, Damage, DamagedState, IoFailure, LogError, OpenError, ReadError, is_unreadable};
+pub use error::{
+    CorruptState, Corruption, CorruptionReport, IoFailure, LogError, OpenError, ReadError, is_unreadable,
+};
+pub use free_space::{bytes_for_new_logs, reserve_bytes_for};
 pub use manual::DiskUsage;
 pub use mark::LogMark;
-pub use pinned::{KeptMemory, PinnedView};
+pub use pinned::{PinnedView, RetainedMemory};
 pub use range::{Direction, ScanPage, ScanRange};
-pub use room::{bytes_for_new_logs, reserve_bytes_for};
 pub use snapshot::{Installer, SnapshotSource};
 pub use statistics::Statistics;
 pub use store::{NewShard, Store, open};
 pub use submission::Batch;
 pub use types::{
-    BESIDE_BYTES_MAX, Budgets, Change, CheckpointMeta, Deadline, EntryRecord, Extent, Extents, FindAlive,
-    HardState, Headroom, Held, Index, KEY_BYTES_MAX, KeyRegion, KeyState, LogId, Options, PAYLOAD_BYTES_MAX,
-    RecoveredShard, RegionsOf, ReplicaId, SPACE_KEY_BYTES_MAX, SegmentId, ShardId, Slot, SnapshotItem, Space,
-    StateNow, Term, VALUE_CHECKSUM_BYTES, value_checksum,
+    Budgets, Change, CheckpointMeta, Deadline, EntryRecord, Extent, Extents, HardState, Headroom,
+    INLINE_VALUE_BYTES_MAX, Index, KEY_BYTES_MAX, KeyRegion, KeyState, LiveValueSearch, LogId, Options,
+    PAYLOAD_BYTES_MAX, RecoveredShard, RegionsOf, ReplicaId, SPACE_KEY_BYTES_MAX, SegmentId, ShardId, Slot,
+    SlotContent, SnapshotItem, Space, StateNow, Term, VALUE_CHECKSUM_BYTES, value_checksum,
 };
 
 /// For state machines, which decode their own formats but must not depend on the runtime.

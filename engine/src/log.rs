@@ -1,12 +1,12 @@
 //! The writer: one task that turns the queue into batches, with one write in flight at a time.
 //!
 //! While a write is in flight, the next batch accumulates, so group commit needs no timer. A batch takes complete
-//! records from the front of the queue, and at most one piece of one large payload. A large entry therefore takes only
+//! records from the front of the queue, and at most one chunk of one large payload. A large entry therefore takes only
 //! a share of each batch, and delays only its own shard.
 //!
 //! ```text
 //!   queue   [a: 5][b: 9][a: 6][c: 3, 16 MiB][b: 10][c: 4] …          c: 4 waits for c: 3
-//!   batch   │header│a: 5│b: 9│a: 6│b: 10│c: 3, piece 0│zeros│
+//!   batch   │header│a: 5│b: 9│a: 6│b: 10│c: 3, chunk 0│zeros│
 //! ```
 
 use std::cell::{Cell, RefCell};
@@ -29,8 +29,8 @@ use crate::types::{
     EntryRecord, Extent, Extents, HardState, Index, LogPosition, ReplicaId, SegmentId, ShardId, Term,
 };
 
-/// The shortest piece that is cut to fill the end of a segment.
-pub(crate) const PIECE_BYTES_MIN: usize = 16 << 10;
+/// The shortest chunk that is cut to fill the end of a segment.
+pub(crate) const CHUNK_BYTES_MIN: usize = 16 << 10;
 
 /// How often the writer checks whether entries are still throttled.
 const THROTTLE_POLL_INTERVAL: Duration = Duration::from_millis(8);
@@ -173,7 +173,7 @@ pub(crate) struct Log<R: Runtime> {
     pub(crate) head: Head<R>,
     queue: VecDeque<Item>,
     queue_bytes: usize,
-    /// The payload that is being written in pieces.
+    /// The payload that is being written in chunks.
     large: Option<Item>,
     /// When the current throttling delay began.
     throttled_since: Option<Instant>,
@@ -192,7 +192,7 @@ enum Throttled {
 
 /// A record and its position in the batch that is being built.
 struct Placed {
-    /// `None` means the next piece of `Log::large`.
+    /// `None` means the next chunk of `Log::large`.
     item: Option<Item>,
     /// Which part of the payload it holds.
     from: usize,
@@ -222,12 +222,12 @@ impl<R: Runtime> Log<R> {
         self.queue_bytes
     }
 
-    /// The first batch that holds a piece of an unfinished entry of `shard`.
+    /// The first batch that holds a chunk of an unfinished entry of `shard`.
     pub(crate) fn unfinished(&self, shard: ShardId) -> Option<LogPosition> {
         self.large.as_ref().filter(|item| item.shard == shard).and_then(|item| item.first)
     }
 
-    /// Segments with pieces of an unfinished payload.
+    /// Segments with chunks of an unfinished payload.
     pub(crate) fn unfinished_segments(&self) -> Vec<SegmentId> {
         let extents = self.large.iter().flat_map(|item| item.extents.iter());
         extents.map(|extent| extent.segment).collect()
@@ -264,7 +264,7 @@ impl<R: Runtime> Log<R> {
     /// Decides what to throttle now, so that entries wait for `write_delay` in total. Delays below
     /// [`THROTTLE_DELAY_MIN`] accumulate.
     fn throttle(&mut self, now: Instant, write_delay: Duration) -> Option<Throttled> {
-        // A partly written payload is never throttled: its pieces must be in consecutive batches.
+        // A partly written payload is never throttled: its chunks must be in consecutive batches.
         let grows = self.large.is_none() && self.queue.iter().any(|item| item.work.is_entry());
         if !grows || write_delay.is_zero() {
             (self.throttled_since, self.owed) = (None, Duration::ZERO);
@@ -304,7 +304,7 @@ impl<R: Runtime> Log<R> {
         for item in waiting {
             let follows = item.work.is_entry() && failed.contains(&item.shard);
             if item.space_limit == SpaceLimit::Reserve && !follows {
-                // A partly written payload restarts from its first piece, because its pieces must be in consecutive
+                // A partly written payload restarts from its first chunk, because its chunks must be in consecutive
                 // batches.
                 let item = Item { written: 0, extents: Vec::new(), first: None, ..item };
                 self.queue.push_back(item);
@@ -332,15 +332,15 @@ impl<R: Runtime> Log<R> {
 
     /// Takes the next batch's records off the queue; entries only if they are not `throttled`. Empty if nothing fits
     /// into `capacity` bytes.
-    fn collect(&mut self, capacity: usize, piece_bytes: usize, throttled: bool) -> (Vec<Placed>, usize) {
+    fn collect(&mut self, capacity: usize, chunk_bytes: usize, throttled: bool) -> (Vec<Placed>, usize) {
         let mut placed = Vec::with_capacity(self.queue.len());
         let mut used = BATCH_HEADER_BYTES;
         let mut blocked: BTreeSet<ShardId> = self.large.iter().map(|item| item.shard).collect();
         let mut waiting_shards: BTreeSet<ShardId> = BTreeSet::new();
-        let is_large = |item: &Item| item.work.payload_bytes() > piece_bytes;
-        // Reserve space for one piece, or small records could starve a large one.
+        let is_large = |item: &Item| item.work.payload_bytes() > chunk_bytes;
+        // Reserve space for one chunk, or small records could starve a large one.
         let has_large = self.large.is_some() || self.queue.iter().any(is_large);
-        let limit = if has_large { capacity.saturating_sub(record_bytes(piece_bytes)) } else { capacity };
+        let limit = if has_large { capacity.saturating_sub(record_bytes(chunk_bytes)) } else { capacity };
         let mut position = 0;
         while let Some(item) = self.queue.get(position) {
             if (throttled && !item.bypasses_throttle(&mut waiting_shards)) || blocked.contains(&item.shard) {
@@ -368,8 +368,8 @@ impl<R: Runtime> Log<R> {
         if let Some(large) = &self.large {
             let left = large.work.payload_bytes() - large.written;
             let fits = capacity.saturating_sub(used + RECORD_HEADER_BYTES + record::RECORD_ALIGNMENT);
-            let length = left.min(piece_bytes).min(fits);
-            if length == left || length >= PIECE_BYTES_MIN {
+            let length = left.min(chunk_bytes).min(fits);
+            if length == left || length >= CHUNK_BYTES_MIN {
                 placed.push(Placed { item: None, from: large.written, length, offset: length_u32(used) });
                 used += record_bytes(length);
             }
@@ -417,9 +417,9 @@ async fn write_next<R: Runtime>(inner: &Rc<Inner<R>>) {
         let _ = timeout(&inner.runtime, left.min(THROTTLE_POLL_INTERVAL), inner.log_wake.notified()).await;
         return;
     }
-    let piece_bytes = inner.options.piece_bytes as usize;
+    let chunk_bytes = inner.options.chunk_bytes as usize;
     let capacity = capacity(inner);
-    let (placed, used) = inner.log.borrow_mut().collect(capacity, piece_bytes, throttled.is_some());
+    let (placed, used) = inner.log.borrow_mut().collect(capacity, chunk_bytes, throttled.is_some());
     if placed.is_empty() {
         if let Err(error) = next_segment(inner, SpaceLimit::Ordinary).await {
             handle_no_segment(inner, error).await;
@@ -526,7 +526,7 @@ impl Placed {
             term,
             index,
             length: length_u32(self.length),
-            piece_offset: length_u32(self.from),
+            chunk_offset: length_u32(self.from),
             total: length_u32(item.work.payload_bytes()),
             offset: 0,
             segment: SegmentId(0),

@@ -40,7 +40,7 @@ pub(crate) const FRAME_HEADER_BYTES: usize = 64;
 /// "KMAN".
 pub(crate) const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"KMAN");
 /// Marks the first frame of a file, which holds the full state.
-pub(crate) const FLAG_WHOLE: u32 = 1;
+pub(crate) const FLAG_FULL_STATE: u32 = 1;
 /// Shortest manifest file.
 const FILE_BYTES_MIN: usize = 256 << 10;
 /// How often to retry an operation that lacks a file descriptor, and the delay between attempts.
@@ -193,7 +193,7 @@ impl<R: Runtime> Manifest<R> {
             sequence: 1,
             previous: 0,
             offset: 0,
-            flags: FLAG_WHOLE,
+            flags: FLAG_FULL_STATE,
         };
         let state = write_new_file(runtime, directory, header, Contents::default()).await?;
         Ok(Self::with(directory, identity, state))
@@ -308,12 +308,12 @@ impl<R: Runtime> Manifest<R> {
     }
 
     /// The segments in use, as of the last durable frame; newer ones may be in use too.
-    pub(crate) fn lives(&self) -> BTreeSet<SegmentId> {
-        self.state.borrow().contents.lives.clone()
+    pub(crate) fn generations(&self) -> BTreeSet<SegmentId> {
+        self.state.borrow().contents.generations.clone()
     }
 
     pub(crate) fn lists(&self, segment: SegmentId) -> bool {
-        self.state.borrow().contents.lives.contains(&segment)
+        self.state.borrow().contents.generations.contains(&segment)
     }
 
     /// See [`Contents::is_gone`].
@@ -417,7 +417,7 @@ impl<R: Runtime> Appender<'_, R> {
             assert!(contents.apply(change), "a change must fit the manifest's state");
         }
         let directory = &manifest.directory;
-        let first = FrameHeader { number: header.number + 1, offset: 0, flags: FLAG_WHOLE, ..header };
+        let first = FrameHeader { number: header.number + 1, offset: 0, flags: FLAG_FULL_STATE, ..header };
         let state = write_new_file(runtime, directory, first, contents).await?;
         let path = Manifest::<R>::path(directory, state.number);
         if !can_append(&state.file, &path, &state.next(manifest.identity)).await {
@@ -627,7 +627,7 @@ mod tests {
             ManifestChange::Suspect(ShardId(5), None),
             ManifestChange::Runs(ShardId(5), vec![run(9)]),
             ManifestChange::Remove(ShardId(5)),
-            ManifestChange::Lives { used: vec![SegmentId(7), SegmentId(9)], gone: vec![SegmentId(3)] },
+            ManifestChange::Generations { used: vec![SegmentId(7), SegmentId(9)], gone: vec![SegmentId(3)] },
         ];
         let identity = LogIdentity { log: LogId(1), nonce: 99, segment_bytes: 1 << 20 };
         let version = crate::format::SPACES_VERSION;

@@ -8,7 +8,9 @@ use krita_runtime::File;
 
 use crate::error::{Corruption, OpenError};
 use crate::format::{BLOCK, padded};
-use crate::manifest::{FLAG_WHOLE, Frame, FrameHeader, LogIdentity, decode_frame, file_bytes, other_version};
+use crate::manifest::{
+    FLAG_FULL_STATE, Frame, FrameHeader, LogIdentity, decode_frame, file_bytes, other_version,
+};
 use crate::manifest_record::Contents;
 
 /// The result of parsing a file.
@@ -112,7 +114,7 @@ fn parse(image: &Bytes, path: &Path, number: u64) -> Result<Option<ParsedFile>, 
         })
     };
     let is_first = |header: &FrameHeader| {
-        header.number == number && header.offset == 0 && header.flags & FLAG_WHOLE != 0
+        header.number == number && header.offset == 0 && header.flags & FLAG_FULL_STATE != 0
     };
     let mut repair = None;
     let mut use_copy = |(frame, found): (Frame, FrameRepair)| {

@@ -99,7 +99,7 @@ pub(crate) enum ManifestChange {
     /// Marks the shard's replica as suspect for this reason; `None` clears the mark.
     Suspect(ShardId, Option<String>),
     /// Adds segments that are now in use, and removes those that are about to be reused.
-    Lives {
+    Generations {
         /// Newly in use, ascending, all with higher numbers than any segment named before.
         used: Vec<SegmentId>,
         /// No longer in use.
@@ -141,10 +141,10 @@ impl ManifestChange {
                     put_spaces(out, runs);
                 }
             }
-            Self::Lives { used, gone } => {
+            Self::Generations { used, gone } => {
                 out.push(6);
-                put_lives(out, used);
-                put_lives(out, gone);
+                put_generations(out, used);
+                put_generations(out, gone);
             }
         }
     }
@@ -155,7 +155,10 @@ impl ManifestChange {
             2 => Some(Self::Advance(ShardId(reader.u32()?), ReplayRecord::decode(reader)?)),
             3 => Some(Self::Remove(ShardId(reader.u32()?))),
             4 => Some(Self::Suspect(ShardId(reader.u32()?), decode_reason(reader)?)),
-            6 => Some(Self::Lives { used: decode_lives(reader)?, gone: decode_lives(reader)? }),
+            6 => Some(Self::Generations {
+                used: decode_generations(reader)?,
+                gone: decode_generations(reader)?,
+            }),
             5 => Some(Self::Runs(ShardId(reader.u32()?), decode_runs(reader)?)),
             7 => {
                 let mut record = ShardRecord::decode(reader)?;
@@ -227,14 +230,14 @@ fn decode_floors(reader: &mut ByteReader<'_>) -> Option<BTreeMap<Space, Bytes>> 
 }
 
 /// A list of segments: their number (u32), then each segment.
-fn put_lives(out: &mut Vec<u8>, lives: &[SegmentId]) {
-    out.extend_from_slice(&length_u32(lives.len()).to_le_bytes());
-    for segment in lives {
+fn put_generations(out: &mut Vec<u8>, generations: &[SegmentId]) {
+    out.extend_from_slice(&length_u32(generations.len()).to_le_bytes());
+    for segment in generations {
         out.extend_from_slice(&segment.0.to_le_bytes());
     }
 }
 
-fn decode_lives(reader: &mut ByteReader<'_>) -> Option<Vec<SegmentId>> {
+fn decode_generations(reader: &mut ByteReader<'_>) -> Option<Vec<SegmentId>> {
     let count = reader.u32()?;
     (0..count).map(|_| Some(SegmentId(reader.counter()?))).collect()
 }
@@ -348,7 +351,7 @@ pub(crate) struct Contents {
     pub(crate) shards: BTreeMap<ShardId, ShardRecord>,
     /// The segments in use. The newest is never removed before a newer one is added. So an unlisted segment above the
     /// newest is new, and one below it has been reclaimed.
-    pub(crate) lives: BTreeSet<SegmentId>,
+    pub(crate) generations: BTreeSet<SegmentId>,
 }
 
 impl Contents {
@@ -372,31 +375,35 @@ impl Contents {
                 Some(record) => record.suspect = reason,
                 None => return false,
             },
-            ManifestChange::Lives { used, gone } => return self.change_lives(used, &gone),
+            ManifestChange::Generations { used, gone } => return self.change_generations(used, &gone),
         }
         true
     }
 
-    fn change_lives(&mut self, used: Vec<SegmentId>, gone: &[SegmentId]) -> bool {
+    fn change_generations(&mut self, used: Vec<SegmentId>, gone: &[SegmentId]) -> bool {
         for segment in used {
-            if self.lives.last().is_some_and(|newest| *newest >= segment) {
+            if self.generations.last().is_some_and(|newest| *newest >= segment) {
                 return false;
             }
-            self.lives.insert(segment);
+            self.generations.insert(segment);
         }
-        let newest = self.lives.last().copied();
-        gone.iter().all(|segment| Some(*segment) != newest && self.lives.remove(segment))
+        let newest = self.generations.last().copied();
+        gone.iter().all(|segment| Some(*segment) != newest && self.generations.remove(segment))
     }
 
     /// The changes that rebuild this state from an empty one.
     pub(crate) fn changes(&self) -> Vec<ManifestChange> {
-        let lives = ManifestChange::Lives { used: self.lives.iter().copied().collect(), gone: Vec::new() };
+        let generations = ManifestChange::Generations {
+            used: self.generations.iter().copied().collect(),
+            gone: Vec::new(),
+        };
         let shards = self.shards.values().map(|record| ManifestChange::Put(Box::new(record.clone())));
-        std::iter::once(lives).chain(shards).collect()
+        std::iter::once(generations).chain(shards).collect()
     }
 
     /// Whether a segment has been reclaimed. A reader with a slot that points into it must look the key up again.
     pub(crate) fn is_gone(&self, segment: SegmentId) -> bool {
-        self.lives.last().is_some_and(|newest| segment < *newest) && !self.lives.contains(&segment)
+        self.generations.last().is_some_and(|newest| segment < *newest)
+            && !self.generations.contains(&segment)
     }
 }

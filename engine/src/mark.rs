@@ -20,7 +20,7 @@ impl<R: Runtime> Store<R> {
     }
 
     /// The log's durable position when it was opened. Call it before the first write.
-    pub fn found_mark(&self) -> LogMark {
+    pub fn mark_at_open(&self) -> LogMark {
         // Opening a log may append a seal.
         let (mark, written) = (self.log_mark(), self.statistics().batches);
         LogMark { sequence: mark.sequence.saturating_sub(written), ..mark }

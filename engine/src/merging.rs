@@ -168,7 +168,7 @@ async fn merge<R: Runtime>(
     let made = made.map_err(|error| {
         if let WriteError::Read(error) = &error {
             inner.report_index(shard, error);
-            if let Ok(damage) = error.clone().damage() {
+            if let Ok(damage) = error.clone().into_corruption() {
                 runs.iter().for_each(|run| run.mark_corrupt(&damage));
             }
         }

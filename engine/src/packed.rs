@@ -5,7 +5,7 @@
 //!   payload   count u32 │ key length u16, region length u32, version u64, key, region │ … │
 //! ```
 //!
-//! A record with several values is never written in pieces; a value that is too long for that has its own record.
+//! A record with several values is never written in chunks; a value that is too long for that has its own record.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -18,7 +18,7 @@ use crate::format::length_u32;
 use crate::inner::Inner;
 use crate::log::{SpaceLimit, Work};
 use crate::segment::Pin;
-use crate::types::{Deadline, Extents, Held, Index, KEY_BYTES_MAX, ReplicaId, ShardId, Slot};
+use crate::types::{Deadline, Extents, Index, KEY_BYTES_MAX, ReplicaId, ShardId, Slot, SlotContent};
 
 /// The length of the payload's header.
 pub(crate) const PACKED_HEADER_BYTES: usize = 4;
@@ -81,7 +81,7 @@ impl Packer {
     }
 }
 
-/// The values in a record's payload, or those that start in its first piece. `None` if it does not parse.
+/// The values in a record's payload, or those that start in its first chunk. `None` if it does not parse.
 pub(crate) fn unpack(payload: &Bytes, total: u32) -> Option<Vec<PackedItem>> {
     let mut reader = ByteReader::new(payload);
     let count = reader.u32()?;
@@ -118,7 +118,7 @@ pub(crate) struct RelocatedValues {
 impl<R: Runtime> Inner<R> {
     /// The longest payload of a record with several values.
     pub(crate) fn packed_bytes_max(&self) -> usize {
-        self.options.piece_bytes as usize
+        self.options.chunk_bytes as usize
     }
 
     /// Queues one record of copies of existing values, which is durable once the future completes. It may use the disk
@@ -143,7 +143,7 @@ impl<R: Runtime> Inner<R> {
         let (payload, items) = packer.finish();
         let sum_of = |item: &PackedItem| ByteReader::new(&payload[item.offset as usize..]).u32();
         let checksums: Vec<u32> = items.iter().map(|item| sum_of(item).unwrap_or_default()).collect();
-        assert!(items.len() < 2 || payload.len() <= self.packed_bytes_max(), "several values fit one piece");
+        assert!(items.len() < 2 || payload.len() <= self.packed_bytes_max(), "several values fit one chunk");
         let placed: Rc<RefCell<Option<(Extents, Pin)>>> = Rc::default();
         let (result, pins, inner) = (placed.clone(), self.staged.clone(), Rc::downgrade(self));
         let done = Rc::new(move |payload: Extents| {
@@ -172,7 +172,7 @@ impl<R: Runtime> Inner<R> {
                     Slot {
                         version: item.version,
                         checksum,
-                        held: Held::InLog(region),
+                        content: SlotContent::InLog(region),
                         deadline: Deadline::NONE,
                     },
                 )

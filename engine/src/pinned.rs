@@ -17,9 +17,9 @@ use crate::types::{Index, ShardId, Slot, Space};
 /// A shard's keys as of one applied entry; see [`Store::pinned`]. While it is held, [`Store::value`] can read the
 /// slots that it returns.
 ///
-/// A view costs space: it retains overwritten versions and flushed memtables ([`PinnedView::bytes_held`]), and delays
-/// the reuse of segments that slots have pointed to. So hold it briefly, and drop it when [`Store::space_pressure`] is
-/// high.
+/// A view costs space: it retains overwritten versions and flushed memtables ([`PinnedView::retained_bytes`]), and
+/// delays the reuse of segments that slots have pointed to. So hold it briefly, and drop it when
+/// [`Store::space_pressure`] is high.
 pub struct PinnedView<R: Runtime> {
     inner: Rc<Inner<R>>,
     shard: ShardId,
@@ -32,7 +32,7 @@ pub struct PinnedView<R: Runtime> {
 /// Identifies the memory that a view retains. Views with equal values retain the same memory, except for versions that
 /// one of them saw before the index began a new memtable.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct KeptMemory(Generation, u64);
+pub struct RetainedMemory(Generation, u64);
 
 impl<R: Runtime> Store<R> {
     /// A fixed view of the shard as it is now.
@@ -131,13 +131,13 @@ impl<R: Runtime> PinnedView<R> {
     }
 
     /// Identifies the memory that this view may retain.
-    pub fn kept_memory(&self) -> KeptMemory {
+    pub fn retained_memory(&self) -> RetainedMemory {
         let flushes = self.spaces.iter().map(|space| space.index().generation().flushes()).sum();
-        KeptMemory(self.view.generation(), flushes)
+        RetainedMemory(self.view.generation(), flushes)
     }
 
     /// An upper bound of the bytes that only this view and equal ones retain: 0 until its memtables are flushed.
-    pub fn bytes_held(&self) -> usize {
+    pub fn retained_bytes(&self) -> usize {
         let shards = self.inner.shards.borrow();
         let is_current = |view: &IndexView<R>| {
             let mut indexes = shards.get(&self.shard).into_iter().flat_map(Shard::indexes);

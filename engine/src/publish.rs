@@ -71,7 +71,7 @@ impl<R: Runtime> Store<R> {
         let is_delay_over = |since: Instant| now.since(since) >= REPAIR_CHECKPOINT_DELAY;
         let repaired = || {
             let mut repaired =
-                intact().filter(|(_, shard)| shard.index.hides_damage_since().is_some_and(is_delay_over));
+                intact().filter(|(_, shard)| shard.index.hides_corruption_since().is_some_and(is_delay_over));
             repaired.next().map(|(id, _)| *id)
         };
         let may = |id| intact().any(|(intact, _)| *intact == id);
@@ -319,7 +319,7 @@ pub(crate) async fn run<R: Runtime>(
         }
         state.spaces.checkpointed(&started.floors, inner.runtime.now());
         state.update_segment_pins(&inner.run_pins);
-        let kept = inner.options.entries_kept;
+        let kept = inner.options.entries_retained;
         if let Some(old) = state.checkpointed(started.meta.clone(), meta.keep(), kept) {
             old.retired.set(true);
         }

@@ -15,8 +15,8 @@ use crate::record::{self, RECORD_HEADER_BYTES, RecordHeader, RecordKind};
 use crate::segment::Segments;
 use crate::shard::EntryLocation;
 use crate::types::{
-    EntryRecord, Extent, Held, Index, ReplicaId, SegmentId, ShardId, Slot, Space, VALUE_CHECKSUM_BYTES,
-    value_checksum,
+    EntryRecord, Extent, Index, ReplicaId, SegmentId, ShardId, Slot, SlotContent, Space,
+    VALUE_CHECKSUM_BYTES, value_checksum,
 };
 
 /// Reads of one shard's records are coalesced across gaps of up to this many bytes.
@@ -134,9 +134,11 @@ impl<R: Runtime> Inner<R> {
         key: &[u8],
         slot: &Slot,
     ) -> Result<(u32, Bytes), ReadError> {
-        let extents = match &slot.held {
-            Held::Here(value) => return Ok((slot.checksum, self.inline_value(shard, key, slot, value)?)),
-            Held::InLog(region) => region.as_slice(),
+        let extents = match &slot.content {
+            SlotContent::Inline(value) => {
+                return Ok((slot.checksum, self.inline_value(shard, key, slot, value)?));
+            }
+            SlotContent::InLog(region) => region.as_slice(),
         };
         let region = match extents {
             [one] => self.read_exact(one.segment, one.offset, one.length).await?,
@@ -168,9 +170,9 @@ pub(crate) async fn value<R: Runtime>(
     key: &[u8],
     slot: &Slot,
 ) -> Result<Bytes, ReadError> {
-    let place = match &slot.held {
-        Held::Here(value) => return inner.inline_value(shard, key, slot, value),
-        Held::InLog(region) => region.as_slice()[0],
+    let place = match &slot.content {
+        SlotContent::Inline(value) => return inner.inline_value(shard, key, slot, value),
+        SlotContent::InLog(region) => region.as_slice()[0],
     };
     let cached = inner.cache.borrow_mut().get(place, key, slot.checksum);
     match cached {
@@ -178,7 +180,7 @@ pub(crate) async fn value<R: Runtime>(
             inner.statistics.borrow_mut().cache_hits += 1;
             return Ok(value);
         }
-        Lookup::Damaged => {
+        Lookup::Corrupt => {
             tracing::error!(%shard, "a cached value is corrupt in memory; reading it from disk");
             inner.statistics.borrow_mut().cache_misses += 1;
         }
@@ -226,10 +228,10 @@ struct EntryRead {
 }
 
 /// One record of an entry to read.
-struct Piece {
+struct Chunk {
     wanted: usize,
     extent: Extent,
-    piece_offset: u32,
+    chunk_offset: u32,
 }
 
 /// Reads entries; see `Store::read_entries`.
@@ -304,17 +306,17 @@ async fn read_from_disk<R: Runtime>(
     replica: ReplicaId,
     wanted: Vec<EntryRead>,
 ) -> Result<Vec<EntryRecord>, ReadError> {
-    let mut pieces = Vec::new();
+    let mut chunks = Vec::new();
     for (position, wanted) in wanted.iter().enumerate() {
-        let mut piece_offset = 0;
+        let mut chunk_offset = 0;
         for extent in wanted.entry.payload.as_slice() {
-            pieces.push(Piece { wanted: position, extent: *extent, piece_offset });
-            piece_offset += extent.length;
+            chunks.push(Chunk { wanted: position, extent: *extent, chunk_offset });
+            chunk_offset += extent.length;
         }
     }
     let mut payloads: Vec<Vec<Bytes>> = wanted.iter().map(|_| Vec::new()).collect();
     let header_bytes = RECORD_HEADER_BYTES as u32;
-    let mut rest = pieces.as_slice();
+    let mut rest = chunks.as_slice();
     while let Some(first) = rest.first() {
         let start = first.extent.offset - header_bytes;
         let mut end = first.extent.offset + first.extent.length;
@@ -333,11 +335,11 @@ async fn read_from_disk<R: Runtime>(
         }
         let run = inner.read_exact(first.extent.segment, start, end - start).await?;
         let (together, others) = rest.split_at(count);
-        for piece in together {
-            let at = (piece.extent.offset - header_bytes - start) as usize;
-            let length = RECORD_HEADER_BYTES + piece.extent.length as usize;
+        for chunk in together {
+            let at = (chunk.extent.offset - header_bytes - start) as usize;
+            let length = RECORD_HEADER_BYTES + chunk.extent.length as usize;
             let record = run.slice(at..at + length);
-            let wanted = &wanted[piece.wanted];
+            let wanted = &wanted[chunk.wanted];
             let expected = RecordHeader {
                 kind: RecordKind::Entry,
                 entry_kind: wanted.entry.kind,
@@ -346,11 +348,11 @@ async fn read_from_disk<R: Runtime>(
                 replica,
                 term: wanted.entry.term,
                 index: wanted.index,
-                length: piece.extent.length,
-                piece_offset: piece.piece_offset,
+                length: chunk.extent.length,
+                chunk_offset: chunk.chunk_offset,
                 total: u32::try_from(wanted.entry.payload.length()).unwrap_or(u32::MAX),
-                offset: piece.extent.offset - header_bytes,
-                segment: piece.extent.segment,
+                offset: chunk.extent.offset - header_bytes,
+                segment: chunk.extent.segment,
             };
             if record::decode(&record, inner.nonce()).is_none_or(|(header, _)| header != expected) {
                 let what = format!("{shard}: the record of entry {} is corrupt", wanted.index);
@@ -358,7 +360,7 @@ async fn read_from_disk<R: Runtime>(
                 inner.report_entry(shard, wanted.index, &corruption);
                 return Err(corruption.into());
             }
-            payloads[piece.wanted].push(record.slice(RECORD_HEADER_BYTES..));
+            payloads[chunk.wanted].push(record.slice(RECORD_HEADER_BYTES..));
         }
         rest = others;
     }

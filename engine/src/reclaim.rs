@@ -180,7 +180,7 @@ impl<R: Runtime> Inner<R> {
         for (number, shard) in dropped {
             tracing::info!(log = %self.options.log, %shard, "no longer retaining the log for a slow snapshot");
             if let Some(state) = self.shards.borrow_mut().get_mut(&shard) {
-                state.release(number, self.options.entries_kept);
+                state.release(number, self.options.entries_retained);
             }
         }
     }
@@ -204,12 +204,12 @@ impl<R: Runtime> Inner<R> {
     /// The manifest change that adds newly used segments and removes those in `gone`; `None` if the manifest is up to
     /// date.
     pub(crate) fn segments_change(&self, gone: &[SegmentId]) -> Option<ManifestChange> {
-        let listed = self.manifest.lives();
+        let listed = self.manifest.generations();
         let segments = self.segments.borrow();
         let new = segments.used.keys().filter(|segment| listed.last().is_none_or(|newest| *segment > newest));
         let used: Vec<SegmentId> = new.copied().filter(|segment| !gone.contains(segment)).collect();
         let gone: Vec<SegmentId> = gone.iter().copied().filter(|segment| listed.contains(segment)).collect();
-        (!used.is_empty() || !gone.is_empty()).then_some(ManifestChange::Lives { used, gone })
+        (!used.is_empty() || !gone.is_empty()).then_some(ManifestChange::Generations { used, gone })
     }
 
     fn recycle(&self, segment: SegmentId) {
@@ -239,7 +239,7 @@ impl<R: Runtime> Inner<R> {
         for memtable in shards.values().flat_map(|shard| shard.index.memtables()) {
             in_memory.extend(memtable.segments().keys().copied());
         }
-        let mut candidates = self.manifest.lives();
+        let mut candidates = self.manifest.generations();
         candidates.extend(self.segments.borrow().used.keys());
         let mut reclaiming = self.reclaiming.borrow_mut();
         let Reclaiming { dead, evacuated, pointed } = &mut *reclaiming;

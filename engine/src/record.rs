@@ -16,7 +16,7 @@ pub(crate) const RECORD_ALIGNMENT: usize = 8;
 /// The kinds of records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RecordKind {
-    /// An entry, or a piece of one.
+    /// An entry, or a chunk of one.
     Entry,
     /// Entries after `index` are removed.
     Truncate,
@@ -57,9 +57,9 @@ pub(crate) struct RecordHeader {
     pub(crate) index: Index,
     /// Bytes of payload in this record.
     pub(crate) length: u32,
-    /// Where in the whole payload this piece starts.
-    pub(crate) piece_offset: u32,
-    /// Length of the whole payload; `piece_offset + length <= total`.
+    /// Where in the whole payload this chunk starts.
+    pub(crate) chunk_offset: u32,
+    /// Length of the whole payload; `chunk_offset + length <= total`.
     pub(crate) total: u32,
     /// Where this header starts in its segment.
     pub(crate) offset: u32,
@@ -83,7 +83,7 @@ pub(crate) fn encode(out: &mut [u8], header: &RecordHeader, payload: &[u8], nonc
     out[24..32].copy_from_slice(&header.term.0.to_le_bytes());
     out[32..40].copy_from_slice(&header.index.0.to_le_bytes());
     out[40..44].copy_from_slice(&header.length.to_le_bytes());
-    out[44..48].copy_from_slice(&header.piece_offset.to_le_bytes());
+    out[44..48].copy_from_slice(&header.chunk_offset.to_le_bytes());
     out[48..52].copy_from_slice(&header.total.to_le_bytes());
     out[52..56].copy_from_slice(&header.offset.to_le_bytes());
     out[56..64].copy_from_slice(&header.segment.0.to_le_bytes());
@@ -106,12 +106,12 @@ pub(crate) fn decode(bytes: &[u8], nonce: u64) -> Option<(RecordHeader, &[u8])> 
     let replica = ReplicaId(reader.u64()?);
     let term = Term(reader.u64()?);
     let index = Index(reader.u64()?);
-    let (length, piece_offset, total) = (reader.u32()?, reader.u32()?, reader.u32()?);
+    let (length, chunk_offset, total) = (reader.u32()?, reader.u32()?, reader.u32()?);
     let offset = reader.u32()?;
     let segment = SegmentId(reader.u64()?);
     let payload = reader.take(usize::try_from(length).ok()?)?;
     let covered = bytes.get(8..RECORD_HEADER_BYTES + payload.len())?;
-    if checksum(nonce, covered) != sum || piece_offset.checked_add(length)? > total {
+    if checksum(nonce, covered) != sum || chunk_offset.checked_add(length)? > total {
         return None;
     }
     let kind = RecordKind::from_code(kind)?;
@@ -124,7 +124,7 @@ pub(crate) fn decode(bytes: &[u8], nonce: u64) -> Option<(RecordHeader, &[u8])> 
         term,
         index,
         length,
-        piece_offset,
+        chunk_offset,
         total,
         offset,
         segment,

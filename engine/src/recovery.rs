@@ -12,12 +12,12 @@ use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt};
-use krita_runtime::{File, OpenOptions, Runtime, takes_no_flush};
+use krita_runtime::{File, OpenOptions, Runtime, is_flush_unsupported};
 
 use crate::chain::{End, Expected, UsedSegment, WalkItem, Walker};
 use crate::checkpoint::{self, CheckpointIdentity};
 use crate::epochs::Epochs;
-use crate::error::{Corruption, DamagedState, OpenError, ReadError, is_unreadable};
+use crate::error::{CorruptState, Corruption, OpenError, ReadError, is_unreadable};
 use crate::format::{BLOCK, CHECKPOINT_PREFIX, MANIFEST_PREFIX, SEGMENT_PREFIX, number_after};
 use crate::log::Head;
 use crate::manifest::{LogIdentity, Manifest, MetaLocation, ShardRecord};
@@ -35,7 +35,7 @@ type Opened<R> = Result<Vec<Rc<Run<R>>>, Corruption>;
 /// How many runs are opened at the same time.
 const RUNS_AT_ONCE: usize = 16;
 
-/// The longest payload that is reported in a [`DamagedState`]. A membership change is far shorter.
+/// The longest payload that is reported in a [`CorruptState`]. A membership change is far shorter.
 const SHORT_BYTES_MAX: u64 = 64 << 10;
 
 /// What was found on disk.
@@ -58,7 +58,7 @@ pub(crate) async fn recover<R: Runtime>(runtime: &R, options: &Options) -> Resul
     // The names of newly created directories must be durable as well.
     for ancestor in directory.ancestors().skip(1).filter(|ancestor| !ancestor.as_os_str().is_empty()) {
         match runtime.sync_directory(ancestor).await {
-            Err(error) if !takes_no_flush(&error) => return Err(OpenError::io(ancestor, error)),
+            Err(error) if !is_flush_unsupported(&error) => return Err(OpenError::io(ancestor, error)),
             Ok(()) | Err(_) => {}
         }
     }
@@ -148,8 +148,8 @@ impl<R: Runtime> Recovery<'_, R> {
         self.newest_known = self.newest_referred(&replaying);
         let end = self.scan(&found, &mut replaying).await?;
         // Nothing has been written yet.
-        if self.options.refuses_damaged_state {
-            self.refuse_damaged(&found, &replaying).await?;
+        if self.options.refuses_corrupt_state {
+            self.refuse_corrupt(&found, &replaying).await?;
         }
         let evaluated: Vec<EvaluatedShard<R>> = replaying.into_values().map(evaluate).collect();
         let orphans = self.orphans(&evaluated, &mut found).await?;
@@ -168,7 +168,7 @@ impl<R: Runtime> Recovery<'_, R> {
             log: self.options.log,
             nonce: self.nonce,
             segment_bytes: self.manifest.identity.segment_bytes,
-            unreadable_is_damage: self.options.unreadable_is_damage,
+            unreadable_is_corrupt: self.options.unreadable_is_corrupt,
         }
     }
 
@@ -200,7 +200,7 @@ impl<R: Runtime> Recovery<'_, R> {
         let file = self.runtime.open(&path, SEGMENT_OPEN).await.map_err(failed)?;
         let length = file.length().await.map_err(failed)?;
         let block = match file.read_at(0, BLOCK as usize).await {
-            Err(error) if self.options.unreadable_is_damage && is_unreadable(&error) => Bytes::new(),
+            Err(error) if self.options.unreadable_is_corrupt && is_unreadable(&error) => Bytes::new(),
             read => read.map_err(failed)?,
         };
         let file = SegmentFile { number, file };
@@ -237,7 +237,7 @@ impl<R: Runtime> Recovery<'_, R> {
     /// Classifies the files with invalid headers: each is a segment in use, or was left by a crash during its creation
     /// or reuse.
     async fn identify(&self, found: &mut SegmentFiles<R>) -> Result<(), OpenError> {
-        let lives = self.manifest.lives();
+        let generations = self.manifest.generations();
         let mut unknown = Vec::new();
         let has_full_length = |length| length >= u64::from(self.manifest.identity.segment_bytes);
         for (file, length) in std::mem::take(&mut found.unidentified) {
@@ -257,7 +257,7 @@ impl<R: Runtime> Recovery<'_, R> {
             }
         }
         let missing: Vec<SegmentId> =
-            lives.into_iter().filter(|segment| !found.used.contains_key(segment)).collect();
+            generations.into_iter().filter(|segment| !found.used.contains_key(segment)).collect();
         for segment in &missing {
             tracing::error!(log = %self.options.log, %segment, "the file of a segment in use is missing");
         }
@@ -295,7 +295,7 @@ impl<R: Runtime> Recovery<'_, R> {
         let available = free.saturating_add(found.spare.len() as u64 * segment);
         let needed = self.options.reserve_bytes.min(segment);
         if available < needed {
-            return Err(OpenError::NoRoom { path, available, needed });
+            return Err(OpenError::NoSpace { path, available, needed });
         }
         Ok(())
     }
@@ -381,7 +381,7 @@ impl<R: Runtime> Recovery<'_, R> {
 
     /// Fails if a checkpoint is newly found to be corrupt. A missing file is exempt: deleting it is taken as consent to
     /// discard the replica.
-    async fn refuse_damaged(
+    async fn refuse_corrupt(
         &self,
         found: &SegmentFiles<R>,
         shards: &BTreeMap<ShardId, Replaying<R>>,
@@ -393,20 +393,20 @@ impl<R: Runtime> Recovery<'_, R> {
             if opened.is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
                 continue;
             }
-            let mut newest_behind = BTreeMap::new();
-            for (kind, entry) in shard.newest_behind() {
-                newest_behind.insert(kind, self.short_payload(found, entry).await);
+            let mut newest_after_checkpoint = BTreeMap::new();
+            for (kind, entry) in shard.newest_after_checkpoint() {
+                newest_after_checkpoint.insert(kind, self.short_payload(found, entry).await);
             }
             let configuration = shard.checkpoint.configuration.clone();
-            damaged.push(DamagedState {
+            damaged.push(CorruptState {
                 shard: record.shard,
                 replica: record.replica,
                 configuration,
-                newest_behind,
+                newest_after_checkpoint,
                 corruption,
             });
         }
-        if damaged.is_empty() { Ok(()) } else { Err(OpenError::StateDamaged(damaged)) }
+        if damaged.is_empty() { Ok(()) } else { Err(OpenError::StateCorrupt(damaged)) }
     }
 
     /// Reads a replayed entry's payload from disk, if it is short. It may not have been retained in memory.
@@ -430,7 +430,7 @@ impl<R: Runtime> Recovery<'_, R> {
             Err(ReadError::Corruption(corruption)) => Ok(Err(corruption)),
             Err(ReadError::Io { file, cause }) => {
                 let source = io::Error::other(cause);
-                match self.options.unreadable_is_damage && is_unreadable(&source) {
+                match self.options.unreadable_is_corrupt && is_unreadable(&source) {
                     true => {
                         Ok(Err(Corruption { file, offset: 0, what: source.to_string(), sequences: None }))
                     }
@@ -450,7 +450,7 @@ impl<R: Runtime> Recovery<'_, R> {
         let replays = shards.values().map(|shard| shard.record.tail.replay.segment);
         let runs = shards.values().flat_map(|shard| shard.shard.index.runs());
         let slots = runs.filter_map(|run| run.segments().last_key_value().map(|(segment, _)| *segment));
-        replays.chain(slots).chain(self.manifest.lives()).max().unwrap_or_default()
+        replays.chain(slots).chain(self.manifest.generations()).max().unwrap_or_default()
     }
 
     /// Follows the chain of batches from the first segment that a shard needs to the end of the log.

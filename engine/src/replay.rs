@@ -14,9 +14,9 @@ use crate::types::{Extent, Extents, Index, LogPosition};
 pub(crate) struct Replaying<R: Runtime> {
     pub(crate) shard: Shard<R>,
     pub(crate) record: ShardRecord,
-    /// An entry whose last pieces are still to come.
+    /// An entry whose last chunks are still to come.
     partial: Option<Partial>,
-    /// Whether batches were missing, so that a later piece may appear without its first.
+    /// Whether batches were missing, so that a later chunk may appear without its first.
     is_lossy: bool,
     /// Set once records of the shard may be missing.
     pub(crate) loss: Option<PossibleLoss>,
@@ -24,7 +24,7 @@ pub(crate) struct Replaying<R: Runtime> {
     pub(crate) ahead_since: Option<u64>,
 }
 
-/// An entry of which some pieces were read.
+/// An entry of which some chunks were read.
 struct Partial {
     header: RecordHeader,
     extents: Vec<Extent>,
@@ -133,7 +133,7 @@ impl<R: Runtime> Replaying<R> {
             offset: header.offset + record::RECORD_HEADER_BYTES as u32,
             length: header.length,
         };
-        if header.piece_offset == 0 {
+        if header.chunk_offset == 0 {
             let (extents, written) = (vec![extent], header.length);
             self.partial = Some(Partial { header: *header, extents, written, first: place });
         } else {
@@ -142,7 +142,7 @@ impl<R: Runtime> Replaying<R> {
             };
             let begun = &partial.header;
             let same = (begun.index, begun.term, begun.total) == (header.index, header.term, header.total);
-            if !same || header.piece_offset != partial.written {
+            if !same || header.chunk_offset != partial.written {
                 return Err("a chunk belongs to another entry");
             }
             partial.extents.push(extent);

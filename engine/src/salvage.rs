@@ -214,10 +214,10 @@ impl<R: Runtime> Recovery<'_, R> {
         let head = if needs_new_segment { Some(self.begin_next_segment(segments, end).await?) } else { None };
         let mut changes = Vec::new();
         if let Some(head) = &head {
-            let newest = self.manifest.lives().last().copied();
+            let newest = self.manifest.generations().last().copied();
             let used =
                 segments.used.keys().copied().filter(|segment| newest.is_none_or(|newest| *segment > newest));
-            changes.push(ManifestChange::Lives { used: used.collect(), gone: Vec::new() });
+            changes.push(ManifestChange::Generations { used: used.collect(), gone: Vec::new() });
             let next = LogPosition { sequence: head.sequence, segment: head.segment };
             evaluated.iter_mut().for_each(|evaluated| evaluated.settle(next));
         }
@@ -234,7 +234,7 @@ impl<R: Runtime> Recovery<'_, R> {
 
     /// Opens a new segment with a higher ID than all known ones.
     async fn begin_next_segment(&self, segments: &mut Segments<R>, end: &End) -> io::Result<Head<R>> {
-        let newest = segments.used.keys().chain(&self.manifest.lives()).max().copied();
+        let newest = segments.used.keys().chain(&self.manifest.generations()).max().copied();
         let known = newest.unwrap_or_default().max(self.newest_known());
         // After a lost tail, the sequence number jumps too. Every shard's record accounts for that.
         let first_sequence = if end.open { end.sequence_max + SEQUENCE_JUMP } else { end.chain.sequence };

@@ -18,10 +18,10 @@ use krita_runtime::{File, Rate, Runtime, TaskClass};
 
 use crate::batch::{self, BATCH_HEADER_BYTES, CheckedHeader};
 use crate::checkpoint;
-use crate::error::{Corruption, Damage, ReadError};
+use crate::error::{Corruption, CorruptionReport, ReadError};
 use crate::format::{BLOCK, length_u32, padded};
 use crate::gate::detached;
-use crate::health::DAMAGES_MAX;
+use crate::health::REPORTS_MAX;
 use crate::inner::Inner;
 use crate::log::Head;
 use crate::manifest::{AppendError, ManifestChange};
@@ -57,27 +57,27 @@ impl CorruptRange {
 struct ScrubPass<R: Runtime> {
     inner: Rc<Inner<R>>,
     bytes_per_second: u64,
-    /// The first [`DAMAGES_MAX`] reports.
-    damages: Vec<Damage>,
+    /// The first [`REPORTS_MAX`] reports.
+    corruptions: Vec<CorruptionReport>,
     ranges: Vec<CorruptRange>,
 }
 
 impl<R: Runtime> Store<R> {
     /// Verifies the indexes, values, log and manifest once, at no more than `bytes_per_second`.
     ///
-    /// It repairs what it can rebuild locally. It reports other corruption through [`Store::take_damages`] as it finds
-    /// it, and returns the first 256 reports. If the report queue is full, it waits for the queue to drain, or ends
-    /// early if no task has ever called [`Store::damaged`].
-    pub async fn scrub(&self, bytes_per_second: u64) -> Vec<Damage> {
+    /// It repairs what it can rebuild locally. It reports other corruption through [`Store::take_corruption_reports`]
+    /// as it finds it, and returns the first 256 reports. If the report queue is full, it waits for the queue to drain,
+    /// or ends early if no task has ever called [`Store::corruption_found`].
+    pub async fn scrub(&self, bytes_per_second: u64) -> Vec<CorruptionReport> {
         let (bytes_per_second, inner) = (bytes_per_second.max(1), self.inner.clone());
-        let mut pass = ScrubPass { inner, bytes_per_second, damages: Vec::new(), ranges: Vec::new() };
+        let mut pass = ScrubPass { inner, bytes_per_second, corruptions: Vec::new(), ranges: Vec::new() };
         pass.states().await;
         pass.manifest().await;
         pass.segments().await;
         pass.entries().await;
         pass.values().await;
         self.inner.statistics.borrow_mut().scrub_passes += 1;
-        pass.damages
+        pass.corruptions
     }
 }
 
@@ -88,19 +88,19 @@ impl<R: Runtime> ScrubPass<R> {
 
     /// False once the store is closed, or the report queue is full and no task drains it.
     fn should_continue(&self) -> bool {
-        let is_taken = self.damages.len() < DAMAGES_MAX || self.inner.damages.is_watched();
+        let is_taken = self.corruptions.len() < REPORTS_MAX || self.inner.corruptions.is_watched();
         is_taken && !self.inner.closed.get()
     }
 
-    fn list(&mut self, damage: Damage) {
-        if self.damages.len() < DAMAGES_MAX {
-            self.damages.push(damage);
+    fn list(&mut self, damage: CorruptionReport) {
+        if self.corruptions.len() < REPORTS_MAX {
+            self.corruptions.push(damage);
         }
     }
 
     /// Reports corruption, once the queue has capacity.
-    async fn found(&mut self, damage: Damage) {
-        self.inner.damages.wait_for_capacity().await;
+    async fn found(&mut self, damage: CorruptionReport) {
+        self.inner.corruptions.wait_for_capacity().await;
         self.inner.report(damage.clone());
         self.list(damage);
     }
@@ -113,8 +113,8 @@ impl<R: Runtime> ScrubPass<R> {
     /// Checks every shard's runs and metadata.
     async fn states(&mut self) {
         for shard in self.shards() {
-            if let Err(Ok(corruption)) = self.state(shard).await.map_err(ReadError::damage) {
-                self.found(Damage::State { shard, corruption }).await;
+            if let Err(Ok(corruption)) = self.state(shard).await.map_err(ReadError::into_corruption) {
+                self.found(CorruptionReport::State { shard, corruption }).await;
             }
         }
     }
@@ -179,7 +179,7 @@ impl<R: Runtime> ScrubPass<R> {
             }
             match appender.verify(&inner.runtime).await {
                 Ok(true) => {}
-                Ok(false) => inner.statistics.borrow_mut().damages += 1,
+                Ok(false) => inner.statistics.borrow_mut().corruptions += 1,
                 Err(AppendError::NotWritten(error)) => {
                     tracing::warn!(log = %inner.options.log, %error, "cannot repair the corrupt manifest yet");
                 }
@@ -194,11 +194,13 @@ impl<R: Runtime> ScrubPass<R> {
     /// Checks every batch of every segment.
     async fn segments(&mut self) {
         let inner = self.inner.clone();
-        let lives: Vec<SegmentId> = inner.segments.borrow().used.keys().copied().collect();
-        for missing in inner.manifest.lives().into_iter().filter(|segment| !lives.contains(segment)) {
+        let generations: Vec<SegmentId> = inner.segments.borrow().used.keys().copied().collect();
+        for missing in
+            inner.manifest.generations().into_iter().filter(|segment| !generations.contains(segment))
+        {
             self.ranges.push(CorruptRange { segment: missing, from: 0, to: u32::MAX, batches: None });
         }
-        for segment in lives {
+        for segment in generations {
             if !self.should_continue() {
                 return;
             }
@@ -338,7 +340,7 @@ impl<R: Runtime> ScrubPass<R> {
         let (first_sequence, previous) = (first.header.sequence, first.header.previous);
         let header = SegmentHeader { log, file, segment, first_sequence, previous };
         tracing::error!(%log, %segment, file, "a segment header was corrupt; rewriting it");
-        self.inner.statistics.borrow_mut().damages += 1;
+        self.inner.statistics.borrow_mut().corruptions += 1;
         let (task, file) = (self.inner.clone(), reader.file.clone());
         let write = async move {
             if let Err(error) = write_header(&file, &header, task.nonce()).await {
@@ -357,13 +359,13 @@ impl<R: Runtime> ScrubPass<R> {
             let mut found = None;
             for index in affected {
                 let read = crate::read::entries_on_disk(&self.inner, shard, index).await;
-                if let Err(Ok(corruption)) = read.map_err(ReadError::damage) {
+                if let Err(Ok(corruption)) = read.map_err(ReadError::into_corruption) {
                     damaged = Some((damaged.map_or(index, |(first, _)| first), index));
                     found = found.or(Some(corruption));
                 }
             }
             if let Some(corruption) = found.or(in_replay) {
-                self.found(Damage::Log { shard, entries: damaged, corruption }).await;
+                self.found(CorruptionReport::Log { shard, entries: damaged, corruption }).await;
             }
         }
     }
@@ -465,7 +467,7 @@ impl<R: Runtime> ScrubPass<R> {
         match crate::read::uncached(&self.inner, shard, &key, &slot).await {
             Ok(_) => {}
             Err(error @ (ReadError::Corruption(_) | ReadError::Io { .. } | ReadError::Stale)) => {
-                self.inner.damages.wait_for_capacity().await;
+                self.inner.corruptions.wait_for_capacity().await;
                 let damage = self.inner.report_value(shard, &key, &slot, &error).await;
                 damage.into_iter().for_each(|damage| self.list(damage));
             }

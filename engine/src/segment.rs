@@ -1,7 +1,8 @@
-//! Segment files. A file is zero-filled once and then reused many times. Each use, or *life*, has a new `SegmentId`.
+//! Segment files. A file is zero-filled once and then reused many times. Each use, or *generation*, has a new
+//! `SegmentId`.
 //!
 //! ```text
-//!   made ──▶ spare ──▶ in use ──▶ dead ──┐      a life's number (SegmentId) is given when the file goes
+//!   made ──▶ spare ──▶ in use ──▶ dead ──┐      a generation's number (SegmentId) is given when the file goes
 //!              ▲       (SegmentId n)     │      into use, and is in its header block
 //!              └─────────────────────────┘
 //! ```

@@ -208,7 +208,7 @@ impl<R: Runtime> Shard<R> {
     }
 
     /// The newest entry of each kind after the checkpoint.
-    pub(crate) fn newest_behind(&self) -> BTreeMap<u8, &EntryLocation> {
+    pub(crate) fn newest_after_checkpoint(&self) -> BTreeMap<u8, &EntryLocation> {
         let numbered = (self.first.0..).zip(&self.entries);
         let behind = numbered.filter(|(index, _)| *index > self.checkpoint.applied.0);
         behind.map(|(_, entry)| (entry.kind, entry)).collect()
@@ -385,7 +385,7 @@ impl<R: Runtime> Shard<R> {
             terms,
             last_index: self.last(),
             suspect: self.suspect.clone(),
-            state_damaged: self.damaged.is_some(),
+            is_state_corrupt: self.damaged.is_some(),
         }
     }
 }

@@ -23,8 +23,8 @@ use crate::shard::{EntryLocation, Shard};
 use crate::spaces;
 use crate::store::{close_shard, drain, reopen_on_error, retire_files};
 use crate::types::{
-    BESIDE_BYTES_MAX, CheckpointMeta, EntryRecord, HardState, Held, Index, KEY_BYTES_MAX, LogPosition,
-    PAYLOAD_BYTES_MAX, ReplicaId, SPACE_KEY_BYTES_MAX, ShardId, Slot, SnapshotItem, Space,
+    CheckpointMeta, EntryRecord, HardState, INLINE_VALUE_BYTES_MAX, Index, KEY_BYTES_MAX, LogPosition,
+    PAYLOAD_BYTES_MAX, ReplicaId, SPACE_KEY_BYTES_MAX, ShardId, Slot, SlotContent, SnapshotItem, Space,
     VALUE_CHECKSUM_BYTES, value_checksum,
 };
 
@@ -109,7 +109,7 @@ impl<R: Runtime> SnapshotSource<R> {
 
     /// Raises the limit on the log that is retained during the transfer. Use it if the receiver's previous snapshot was
     /// useless because the following entries were gone.
-    pub fn keep_log(&self) {
+    pub fn retain_log(&self) {
         if let Some(floor) = self.inner.floors.borrow_mut().get_mut(&self.floor) {
             floor.is_extended = true;
         }
@@ -151,7 +151,7 @@ impl<R: Runtime> Drop for SnapshotSource<R> {
     fn drop(&mut self) {
         self.inner.floors.borrow_mut().remove(&self.floor);
         if let Some(state) = self.inner.shards.borrow_mut().get_mut(&self.shard) {
-            state.release(self.floor, self.inner.options.entries_kept);
+            state.release(self.floor, self.inner.options.entries_retained);
         }
         self.inner.maintenance_wake.notify();
     }
@@ -270,7 +270,7 @@ impl<R: Runtime> Staged<R> {
             }
             let (key_bytes_max, value_bytes_max) = match item.space {
                 Space::DATA => (KEY_BYTES_MAX, PAYLOAD_BYTES_MAX),
-                space if space.is_secondary() => (SPACE_KEY_BYTES_MAX, BESIDE_BYTES_MAX),
+                space if space.is_secondary() => (SPACE_KEY_BYTES_MAX, INLINE_VALUE_BYTES_MAX),
                 space => {
                     return Err(LogError::Refused(format!("the snapshot has an unknown key space: {space}")));
                 }
@@ -333,11 +333,11 @@ impl<R: Runtime> Staged<R> {
         let mut in_log = in_log.iter().flat_map(|values| &values.slots).peekable();
         for item in items.into_iter().filter(|item| !item.is_floor()) {
             let SnapshotItem { space, key, version, deadline, checksum, value } = item;
-            let held = match in_log.next_if(|(moved, _)| space == Space::DATA && *moved == key) {
-                Some((_, slot)) => slot.held.clone(),
-                None => Held::Here(value[..].into()),
+            let content = match in_log.next_if(|(moved, _)| space == Space::DATA && *moved == key) {
+                Some((_, slot)) => slot.content.clone(),
+                None => SlotContent::Inline(value[..].into()),
             };
-            let slot = Slot { version, checksum, held, deadline };
+            let slot = Slot { version, checksum, content, deadline };
             self.add_slot(space, &key, slot).await.map_err(|error| io_error("cannot write a run", &error))?;
         }
         Ok(())

@@ -58,7 +58,7 @@ pub struct Statistics {
     /// Index blocks that had to be read from disk.
     pub block_cache_misses: u64,
     /// Evacuated segments that cannot be reused yet.
-    pub segments_evacuated: u64,
+    pub segments_awaiting_reuse: u64,
     /// Segments that garbage collection has emptied.
     pub segments_compacted: u64,
     /// Values moved by compaction.
@@ -72,5 +72,5 @@ pub struct Statistics {
     /// Scrubbing passes finished.
     pub scrub_passes: u64,
     /// Corrupt locations found by scrubbing and by reads.
-    pub damages: u64,
+    pub corruptions: u64,
 }

@@ -9,12 +9,12 @@ use bytes::Bytes;
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::compact;
-use crate::error::{Damage, LogError, OpenError, ReadError};
+use crate::error::{CorruptionReport, LogError, OpenError, ReadError};
 use crate::format::VALUES_VERSION;
 use crate::gate::{Gate, GateGuard, detached};
 use crate::index::IndexView;
 use crate::inner::{self, Inner, Parts};
-use crate::log::{self, Log, PIECE_BYTES_MIN, SpaceLimit, Work};
+use crate::log::{self, CHUNK_BYTES_MIN, Log, SpaceLimit, Work};
 use crate::manifest::{ManifestChange, MetaLocation, ShardRecord};
 use crate::merging;
 use crate::publish::write_meta;
@@ -29,7 +29,7 @@ use crate::spaces;
 use crate::statistics::Statistics;
 use crate::submission::{self, Batch};
 use crate::types::{
-    BESIDE_BYTES_MAX, Budgets, CheckpointMeta, EntryRecord, HardState, Index, Options, RecoveredShard,
+    Budgets, CheckpointMeta, EntryRecord, HardState, INLINE_VALUE_BYTES_MAX, Index, Options, RecoveredShard,
     ReplicaId, ShardId, Slot, Term,
 };
 
@@ -108,30 +108,30 @@ fn check_options(options: &Options) -> Result<(), OpenError> {
     if !options.segment_bytes.is_multiple_of(block) || !options.batch_bytes_max.is_multiple_of(block) {
         return wrong("segment_bytes and batch_bytes_max must be multiples of 4096");
     }
-    if (options.piece_bytes as usize) < PIECE_BYTES_MIN {
-        return wrong("piece_bytes must be at least 16384");
+    if (options.chunk_bytes as usize) < CHUNK_BYTES_MIN {
+        return wrong("chunk_bytes must be at least 16384");
     }
-    if u64::from(options.batch_bytes_max) < 2 * u64::from(options.piece_bytes) + u64::from(block) {
-        return wrong("batch_bytes_max must be at least 2 * piece_bytes + 4096");
+    if u64::from(options.batch_bytes_max) < 2 * u64::from(options.chunk_bytes) + u64::from(block) {
+        return wrong("batch_bytes_max must be at least 2 * chunk_bytes + 4096");
     }
     if u64::from(options.segment_bytes) < u64::from(options.batch_bytes_max) + u64::from(SEGMENT_BODY) {
         return wrong("segment_bytes must be at least batch_bytes_max + 4096");
     }
-    if options.beside_bytes > BESIDE_BYTES_MAX {
-        return wrong("beside_bytes must be at most 4096");
+    if options.inline_value_bytes > INLINE_VALUE_BYTES_MAX {
+        return wrong("inline_value_bytes must be at most 4096");
     }
     Ok(())
 }
 
-/// Reduces the batch and piece sizes if an existing log has shorter segments than `options` assumes.
+/// Reduces the batch and chunk sizes if an existing log has shorter segments than `options` assumes.
 fn fitted(options: Options, segment_bytes: u32) -> Options {
     if options.batch_bytes_max <= segment_bytes - SEGMENT_BODY {
         return options;
     }
-    let (block, piece_bytes_min) = (crate::format::BLOCK, PIECE_BYTES_MIN as u32);
-    let batch_bytes_max = (segment_bytes / 4 / block * block).max(2 * piece_bytes_min + block);
-    let piece_bytes = options.piece_bytes.min(batch_bytes_max / 4).max(piece_bytes_min);
-    Options { batch_bytes_max, piece_bytes, ..options }
+    let (block, chunk_bytes_min) = (crate::format::BLOCK, CHUNK_BYTES_MIN as u32);
+    let batch_bytes_max = (segment_bytes / 4 / block * block).max(2 * chunk_bytes_min + block);
+    let chunk_bytes = options.chunk_bytes.min(batch_bytes_max / 4).max(chunk_bytes_min);
+    Options { batch_bytes_max, chunk_bytes, ..options }
 }
 
 /// Closes the store when its last user handle is dropped.
@@ -338,7 +338,7 @@ impl<R: Runtime> Store<R> {
         let read = read::value(&self.inner, shard, key, slot).await;
         let corruption = match &read {
             Err(error @ (ReadError::Corruption(_) | ReadError::Stale)) => {
-                self.inner.value_damage(shard, slot, error)
+                self.inner.value_corruption(shard, slot, error)
             }
             Ok(_) | Err(_) => None,
         };
@@ -346,7 +346,7 @@ impl<R: Runtime> Store<R> {
         // An outdated slot is only stale. If the index still points to this copy, it is corrupt.
         if let Some(slot) = Box::pin(self.get(shard, key)).await?.filter(|now| now.has_same_copy(slot)) {
             let key = Bytes::copy_from_slice(key);
-            self.inner.report(Damage::Value { shard, key, slot, corruption: corruption.clone() });
+            self.inner.report(CorruptionReport::Value { shard, key, slot, corruption: corruption.clone() });
             return Err(corruption.into());
         }
         read
@@ -393,8 +393,8 @@ impl<R: Runtime> Store<R> {
 
     /// Sets whether the disk is nearly full, counting all its users. While it is, the log frees as much space as it
     /// can, regardless of its own size.
-    pub fn want_room(&self, is_wanted: bool) {
-        if self.inner.is_disk_low.replace(is_wanted) != is_wanted {
+    pub fn set_disk_low(&self, is_low: bool) {
+        if self.inner.is_disk_low.replace(is_low) != is_low {
             self.inner.maintenance_wake.notify();
         }
     }
@@ -422,17 +422,17 @@ impl<R: Runtime> Store<R> {
         Ok(Installer::new(self.inner.clone(), shard, replica))
     }
 
-    /// Enables inline values, up to [`Options::beside_bytes`]. They take one read less, and compaction never moves
-    /// them. This permanently converts the log to format 4, which older releases cannot open. Durable on return, and
-    /// idempotent.
-    pub async fn keep_values_beside_keys(&self) -> Result<(), LogError> {
+    /// Enables inline values, up to [`Options::inline_value_bytes`]. They take one read less, and compaction never
+    /// moves them. This permanently converts the log to format 4, which older releases cannot open. Durable on return,
+    /// and idempotent.
+    pub async fn enable_inline_values(&self) -> Result<(), LogError> {
         let inner = self.inner.clone();
         let allow = async move { inner.upgrade_format(VALUES_VERSION).await };
         self.detached(TaskClass::Foreground, "new format", allow).await
     }
 
     /// Whether small values are stored inline.
-    pub fn keeps_values_beside_keys(&self) -> bool {
+    pub fn inlines_values(&self) -> bool {
         self.inner.manifest.allows_values()
     }
 
@@ -449,7 +449,7 @@ impl<R: Runtime> Store<R> {
         Statistics {
             segments: (segments.used.len() + segments.spare.len()) as u64,
             segments_spare: segments.spare.len() as u64,
-            segments_evacuated: inner.reclaiming.borrow().evacuated_count(),
+            segments_awaiting_reuse: inner.reclaiming.borrow().evacuated_count(),
             cache_bytes: inner.cache.borrow().bytes() as u64,
             queue_bytes: inner.log.borrow().queue_bytes() as u64,
             runs: runs().count() as u64,
@@ -638,5 +638,5 @@ pub(crate) fn retire_files<R: Runtime>(inner: &Rc<Inner<R>>, id: ShardId, shard:
     }
 }
 
-// One block holds a batch header and the headers of two records: an unsplit payload, and a piece of another.
+// One block holds a batch header and the headers of two records: an unsplit payload, and a chunk of another.
 const _: () = assert!(crate::batch::BATCH_HEADER_BYTES + 2 * (RECORD_HEADER_BYTES + 8) <= 4096);

@@ -3,7 +3,7 @@
 use crate::batch::{BATCH_HEADER_BYTES, BATCH_MAGIC, BatchHeader, seal_header};
 use crate::checkpoint::{CHECKPOINT_BLOCK_MAX, CHECKPOINT_HEADER_BYTES, CHECKPOINT_MAGIC};
 use crate::format::{BLOCK, FORMAT_VERSION, SPACES_VERSION, VALUES_VERSION};
-use crate::log::PIECE_BYTES_MIN;
+use crate::log::CHUNK_BYTES_MIN;
 use crate::manifest::{FRAME_HEADER_BYTES, FRAME_MAGIC};
 use crate::packed::{PACKED_HEADER_BYTES, PACKED_ITEM_BYTES};
 use crate::record::{
@@ -71,7 +71,7 @@ fn constants() {
         ("PACKED_ITEM_BYTES", PACKED_ITEM_BYTES),
         ("INLINE_BYTES_MAX", INLINE_BYTES_MAX),
         ("VALUE_CHECKSUM_BYTES", VALUE_CHECKSUM_BYTES as usize),
-        ("PIECE_BYTES_MIN", PIECE_BYTES_MIN),
+        ("CHUNK_BYTES_MIN", CHUNK_BYTES_MIN),
     ];
     for (name, value) in constants {
         assert!(DOCUMENT.contains(&format!("| {name} | {value} |")), "{name} is {value}");
@@ -155,7 +155,7 @@ fn headers() {
         term: Term(0x15),
         index: Index(0x16),
         length: 3,
-        piece_offset: 5,
+        chunk_offset: 5,
         total: 8,
         offset: 0x66,
         segment: SegmentId(0x33),
@@ -164,7 +164,7 @@ fn headers() {
     encode(&mut bytes, &record, b"abc", 9);
     let expected = [("kind", 1), ("entry_kind", 2), ("log", 0x11), ("shard", 0x13), ("replica", 0x14)];
     check("Record header", RECORD_HEADER_BYTES, &bytes, &expected);
-    let expected = [("term", 0x15), ("index", 0x16), ("length", 3), ("piece_offset", 5), ("total", 8)];
+    let expected = [("term", 0x15), ("index", 0x16), ("length", 3), ("chunk_offset", 5), ("total", 8)];
     check("Record header", RECORD_HEADER_BYTES, &bytes, &expected);
     check("Record header", RECORD_HEADER_BYTES, &bytes, &[("offset", 0x66), ("segment", 0x33)]);
 

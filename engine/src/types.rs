@@ -106,12 +106,12 @@ pub struct Options {
     pub segment_bytes: u32,
     /// How many ready (zero-filled or recycled) segments are kept ahead of the writer.
     pub segments_spare: usize,
-    /// Most bytes in one write to the log: a multiple of 4 KiB, and at least twice `piece_bytes` plus 4 KiB. It is
+    /// Most bytes in one write to the log: a multiple of 4 KiB, and at least twice `chunk_bytes` plus 4 KiB. It is
     /// reduced for an existing log with shorter segments.
     pub batch_bytes_max: u32,
-    /// Longer payloads are split into pieces of this length, one per batch, so that a large entry does not delay other
+    /// Longer payloads are split into chunks of this length, one per batch, so that a large entry does not delay other
     /// shards.
-    pub piece_bytes: u32,
+    pub chunk_bytes: u32,
     /// Budget of the value cache in bytes.
     pub value_cache_bytes: usize,
     /// A shard is due for a checkpoint once it has this many bytes of entries since the last one.
@@ -124,7 +124,7 @@ pub struct Options {
     pub replay_work_max: u64,
     /// How many applied entries from before its checkpoint a shard keeps readable, for followers that lag a little.
     /// Best effort: they never keep a segment from being reused, and a restart forgets them.
-    pub entries_kept: usize,
+    pub entries_retained: usize,
     /// How long the log must be idle before it is sealed: a seal after the last batch proves that the batch was
     /// durable.
     pub seal_after: Duration,
@@ -145,18 +145,18 @@ pub struct Options {
     /// How large the log may grow before compaction, as a multiple of the bytes that are certainly live.
     pub compaction_factor: f32,
     /// How compaction finds a segment's live values.
-    pub compaction_finds: FindAlive,
+    pub compaction_search: LiveValueSearch,
     /// Most bytes per second that compaction may read, and most that it may write.
     pub compaction_bytes_per_second: u64,
-    /// The longest inline value, once [`crate::Store::keep_values_beside_keys`] was called. At most
-    /// [`BESIDE_BYTES_MAX`].
-    pub beside_bytes: usize,
+    /// The longest inline value, once [`crate::Store::enable_inline_values`] was called. At most
+    /// [`INLINE_VALUE_BYTES_MAX`].
+    pub inline_value_bytes: usize,
     /// Whether recovery treats an unreadable run, checkpoint or log block as corrupt. Otherwise it fails, because the
     /// error may be transient.
-    pub unreadable_is_damage: bool,
-    /// Whether a corrupt checkpoint makes recovery fail with [`crate::OpenError::StateDamaged`], without changing the
+    pub unreadable_is_corrupt: bool,
+    /// Whether a corrupt checkpoint makes recovery fail with [`crate::OpenError::StateCorrupt`], without changing the
     /// disk. Otherwise the shard waits for a Raft snapshot, and its values in the log may be discarded.
-    pub refuses_damaged_state: bool,
+    pub refuses_corrupt_state: bool,
 }
 
 /// Those budgets of [`Options`] that may change while the store is open, in bytes.
@@ -171,7 +171,7 @@ pub struct Budgets {
 }
 
 /// The longest value that can be stored inline.
-pub const BESIDE_BYTES_MAX: usize = 4096;
+pub const INLINE_VALUE_BYTES_MAX: usize = 4096;
 
 /// Finds the keys and values that an entry of this kind puts, by its payload.
 pub type RegionsOf = fn(kind: u8, payload: &[u8]) -> Vec<KeyRegion>;
@@ -191,7 +191,7 @@ pub struct KeyRegion {
 
 /// How to find the live values of a segment. Tests force one way or the other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum FindAlive {
+pub enum LiveValueSearch {
     /// Whichever is less work.
     Cheaper,
     /// Walk the index for slots that point there.
@@ -218,12 +218,12 @@ impl Options {
             segment_bytes: 64 << 20,
             segments_spare: 2,
             batch_bytes_max: 4 << 20,
-            piece_bytes: 1 << 20,
+            chunk_bytes: 1 << 20,
             value_cache_bytes: 64 << 20,
             checkpoint_after_bytes: 32 << 20,
             replay_segments_max: 8,
             replay_work_max: 2 << 20,
-            entries_kept: 4096,
+            entries_retained: 4096,
             seal_after: Duration::from_millis(10),
             reserve_bytes: 64 << 20,
             memtable_bytes: 64 << 20,
@@ -232,11 +232,11 @@ impl Options {
             snapshot_floor_bytes: 256 << 20,
             regions_of: None,
             compaction_factor: 1.75,
-            compaction_finds: FindAlive::Cheaper,
+            compaction_search: LiveValueSearch::Cheaper,
             compaction_bytes_per_second: 64 << 20,
-            beside_bytes: 512,
-            unreadable_is_damage: false,
-            refuses_damaged_state: false,
+            inline_value_bytes: 512,
+            unreadable_is_corrupt: false,
+            refuses_corrupt_state: false,
         }
     }
 }
@@ -311,7 +311,7 @@ pub struct RecoveredShard {
     /// Whether the checkpoint is corrupt or missing; `suspect` has the reason. The shard refuses reads, checkpoints and
     /// outgoing snapshots until a snapshot at any index is installed. `checkpoint` has the index and term, but its
     /// configuration and machine state may be empty. The entries after it are recovered as usual.
-    pub state_damaged: bool,
+    pub is_state_corrupt: bool,
 }
 
 /// When a key expires. The engine stores it with the key and never interprets it.
@@ -383,7 +383,7 @@ pub enum Change {
         /// The value itself.
         value: Bytes,
         /// Whether to add the value to the cache, because it may be read soon.
-        is_wanted: bool,
+        should_cache: bool,
         /// When the key expires.
         deadline: Deadline,
     },
@@ -394,7 +394,7 @@ pub enum Change {
         key: Bytes,
         /// See [`value_checksum`].
         checksum: u32,
-        /// The value: at most [`BESIDE_BYTES_MAX`] bytes.
+        /// The value: at most [`INLINE_VALUE_BYTES_MAX`] bytes.
         value: Bytes,
         /// When the key expires.
         deadline: Deadline,
@@ -425,7 +425,7 @@ pub enum Change {
         space: Space,
         /// At most [`SPACE_KEY_BYTES_MAX`] bytes.
         key: Bytes,
-        /// At most [`BESIDE_BYTES_MAX`] bytes.
+        /// At most [`INLINE_VALUE_BYTES_MAX`] bytes.
         value: Bytes,
     },
     /// A key of a secondary space is deleted, if it exists.
@@ -456,7 +456,7 @@ pub struct Extent {
     pub length: u32,
 }
 
-/// The location of a region of bytes: one extent, or several if it was written in pieces.
+/// The location of a region of bytes: one extent, or several if it was written in chunks.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Extents {
     /// The usual case.
@@ -514,19 +514,19 @@ impl Extents {
 
 /// A value, or its location.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Held {
+pub enum SlotContent {
     /// An inline value.
-    Here(Rc<[u8]>),
+    Inline(Rc<[u8]>),
     /// The location of the region `[crc32 u32 LE][value]` in the log.
     InLog(Extents),
 }
 
-impl Held {
+impl SlotContent {
     /// The length of the value, with its checksum if it is in the log.
     #[inline]
     pub(crate) fn bytes(&self) -> u64 {
         match self {
-            Self::Here(value) => value.len() as u64,
+            Self::Inline(value) => value.len() as u64,
             Self::InLog(region) => region.length(),
         }
     }
@@ -534,7 +534,7 @@ impl Held {
     #[inline]
     pub(crate) fn extents(&self) -> &[Extent] {
         match self {
-            Self::Here(_) => &[],
+            Self::Inline(_) => &[],
             Self::InLog(region) => region.as_slice(),
         }
     }
@@ -549,7 +549,7 @@ pub struct Slot {
     /// a lost or misdirected write that leaves an intact older value of the same key.
     pub checksum: u32,
     /// The value, or where it is.
-    pub held: Held,
+    pub content: SlotContent,
     /// When the key expires.
     pub deadline: Deadline,
 }
@@ -562,29 +562,29 @@ impl Slot {
 
     /// Whether both slots refer to the same copy of a value. A touch or a renewal changes a slot, but not this.
     pub(crate) fn has_same_copy(&self, other: &Self) -> bool {
-        self.checksum == other.checksum && self.held == other.held
+        self.checksum == other.checksum && self.content == other.content
     }
 
     /// The length of the value in bytes.
     pub fn value_length(&self) -> u64 {
-        match &self.held {
-            Held::Here(value) => value.len() as u64,
-            Held::InLog(region) => region.length() - u64::from(VALUE_CHECKSUM_BYTES),
+        match &self.content {
+            SlotContent::Inline(value) => value.len() as u64,
+            SlotContent::InLog(region) => region.length() - u64::from(VALUE_CHECKSUM_BYTES),
         }
     }
 
     /// The value, if it is inline and matches its checksum. [`crate::Store::value`] reads any value, and reports
     /// corruption.
     pub fn inline_value(&self, key: &[u8]) -> Option<&[u8]> {
-        match &self.held {
-            Held::Here(value) if value_checksum(key, value) == self.checksum => Some(value),
-            Held::Here(_) | Held::InLog(_) => None,
+        match &self.content {
+            SlotContent::Inline(value) if value_checksum(key, value) == self.checksum => Some(value),
+            SlotContent::Inline(_) | SlotContent::InLog(_) => None,
         }
     }
 
     /// The value's extents in the log; empty if it is inline.
     pub fn extents(&self) -> &[Extent] {
-        self.held.extents()
+        self.content.extents()
     }
 }
 

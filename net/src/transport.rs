@@ -126,11 +126,11 @@ impl<S: Stream> Transport<S> {
         }
     }
 
-    /// See [`Stream::bear_stalls`].
-    pub(crate) fn bear_stalls(&self, longest: Duration) {
+    /// See [`Stream::set_stall_timeout`].
+    pub(crate) fn set_stall_timeout(&self, longest: Duration) {
         match self {
-            Self::Plain(stream) => stream.bear_stalls(longest),
-            Self::Tls(session) => session.get_ref().0.stream.bear_stalls(longest),
+            Self::Plain(stream) => stream.set_stall_timeout(longest),
+            Self::Tls(session) => session.get_ref().0.stream.set_stall_timeout(longest),
         }
     }
 

@@ -151,7 +151,7 @@ pub struct Restored {
     /// The members as of `applied`, as recorded in the checkpoint.
     pub membership: Membership,
     /// The memberships set by configuration entries after `applied`, in order.
-    pub memberships_behind: Vec<Membership>,
+    pub memberships_after_applied: Vec<Membership>,
     /// The entry before the first one that is still in the log, or the default if nothing was removed.
     pub log_start: Position,
     /// The terms of the log after `log_start`, as runs: ascending, from `log_start.index + 1`; empty for an empty log.
@@ -165,7 +165,7 @@ pub struct Restored {
     /// `None` only if it has certainly never run before.
     pub promised_before: Option<Duration>,
     /// Set if this replica may have lost an acknowledged entry or a vote: the driver has found corruption, at this
-    /// start or earlier, and no [`Change::Whole`](crate::Change::Whole) has been reported since.
+    /// start or earlier, and no [`Change::Healed`](crate::Change::Healed) has been reported since.
     pub suspect: Option<Suspicion>,
 }
 
@@ -175,7 +175,7 @@ impl Restored {
         Restored {
             hard_state: HardState::default(),
             membership: Membership::first(configuration),
-            memberships_behind: Vec::new(),
+            memberships_after_applied: Vec::new(),
             log_start: Position::default(),
             terms: Vec::new(),
             last: Index(0),

@@ -68,7 +68,7 @@ pub(crate) struct Core<P> {
     pub(crate) now: Time,
     /// When the last message from a leader arrived. Survives term changes, because it represents a promise to that
     /// leader.
-    pub(crate) heard_at: Option<Time>,
+    pub(crate) last_seen_at: Option<Time>,
     /// This replica refuses votes until then, to honor promises from before a restart or a timing change.
     pub(crate) votes_refused_until: Time,
     /// Set while a snapshot is being installed: nothing may be appended to the log.
@@ -77,9 +77,10 @@ pub(crate) struct Core<P> {
     pub(crate) suspect: Option<Suspect>,
     /// How often this replica has become suspect since it started.
     pub(crate) suspicions: u64,
-    /// The greatest [`Marks::doubts`] received from the leader of this term.
-    pub(crate) doubts_received: u64,
-    /// The [`Marks::doubts`] and [`Marks::heal`] to send to each member that this leader suspects or has suspected.
+    /// The greatest [`Marks::suspicion_epoch`] received from the leader of this term.
+    pub(crate) suspicion_epoch_received: u64,
+    /// The [`Marks::suspicion_epoch`] and [`Marks::heal`] to send to each member that this leader suspects or has
+    /// suspected.
     pub(crate) suspect_marks: BTreeMap<ReplicaId, (u64, Option<Heal>)>,
     random: Random,
     term: Term,
@@ -113,12 +114,12 @@ impl<P: Payload> Core<P> {
             memberships,
             log,
             now,
-            heard_at: None,
+            last_seen_at: None,
             votes_refused_until: Time(0),
             installing: None,
             suspect: None,
             suspicions: 0,
-            doubts_received: 0,
+            suspicion_epoch_received: 0,
             suspect_marks: BTreeMap::new(),
             outbox: Outbox::default(),
             outstanding: VecDeque::new(),
@@ -173,7 +174,7 @@ impl<P: Payload> Core<P> {
         assert!(term > self.term, "the term must increase, but went from {} to {term}", self.term);
         self.term = term;
         self.vote = None;
-        self.doubts_received = 0;
+        self.suspicion_epoch_received = 0;
         if let Some(suspect) = &mut self.suspect {
             suspect.enter_term();
         }
@@ -221,7 +222,9 @@ impl<P: Payload> Core<P> {
     /// Whether a leader may rely on this replica's promise.
     pub(crate) fn is_promised(&self) -> bool {
         self.now < self.votes_refused_until
-            || self.heard_at.is_some_and(|heard_at| self.now < heard_at.after(self.config.election_timeout))
+            || self
+                .last_seen_at
+                .is_some_and(|last_seen_at| self.now < last_seen_at.after(self.config.election_timeout))
     }
 
     /// Whether this replica's oldest write has been in flight for `write_stall_max`.
@@ -307,7 +310,7 @@ impl<P: Payload> Core<P> {
     /// Responds to a vote request, echoing the candidate's boot ID.
     pub(crate) fn send_vote_reply(&mut self, to: ReplicaId, granted: bool, boot: u64) {
         let mut message = self.message(to, self.term, Body::VoteReply { granted });
-        message.marks.life = boot;
+        message.marks.boot_id = boot;
         if granted {
             self.outbox.messages_after.push(message);
         } else {

@@ -1,7 +1,7 @@
 //! The follower: handles appends, heartbeats, leadership transfers and quiesce requests from the leader.
 
 use crate::configuration::Configuration;
-use crate::message::{AppendAnswer, Body};
+use crate::message::{AppendResult, Body};
 use crate::raft::{Raft, Role};
 use crate::suspect::Marks;
 use crate::types::{Entry, EntryKind, Index, Payload, Position, ReplicaId, Round, Term};
@@ -43,7 +43,7 @@ impl<P: Payload> Raft<P> {
             Role::Follower(follower) if follower.leader.is_some() => return false,
             Role::Follower(_) | Role::Candidate(_) => self.become_follower(Some(from)),
         }
-        self.core.heard_at = Some(self.core.now);
+        self.core.last_seen_at = Some(self.core.now);
         self.core.receive_marks(marks);
         let election_due = self.core.next_election();
         if let Role::Follower(follower) = &mut self.role {
@@ -79,17 +79,17 @@ impl<P: Payload> Raft<P> {
             // A stale append. Committed entries are equal on all replicas, so acknowledge up to the commit index.
             let matched = core.log.commit();
             core.matches_leader(matched);
-            core.send_after(from, Body::AppendReply { round, answer: AppendAnswer::Accepted { matched } });
+            core.send_after(from, Body::AppendReply { round, result: AppendResult::Accepted { matched } });
             return;
         }
         if !core.log.contains(previous) {
             let hint = core.log.last_at_most(previous.index.min(core.log.last()), previous.term);
-            let answer = AppendAnswer::Rejected {
+            let result = AppendResult::Rejected {
                 rejected_index: previous.index,
                 hint_index: hint.index,
                 hint_term: hint.term,
             };
-            core.send(from, Body::AppendReply { round, answer });
+            core.send(from, Body::AppendReply { round, result });
             return;
         }
         let matched = Index(previous.index.0 + append.entries.len() as u64);
@@ -105,7 +105,7 @@ impl<P: Payload> Raft<P> {
         }
         core.matches_leader(matched);
         core.log.set_commit(append.commit.min(matched));
-        core.send_after(from, Body::AppendReply { round, answer: AppendAnswer::Accepted { matched } });
+        core.send_after(from, Body::AppendReply { round, result: AppendResult::Accepted { matched } });
     }
 
     pub(crate) fn heartbeat(&mut self, from: ReplicaId, commit: Index, round: Round, marks: &Marks) {
@@ -158,7 +158,7 @@ impl<P: Payload> Raft<P> {
         match &mut self.role {
             Role::Leader(leader) => leader.wake(&mut self.core),
             Role::Follower(follower) if follower.quiesced => {
-                self.core.heard_at = Some(self.core.now);
+                self.core.last_seen_at = Some(self.core.now);
                 follower.quiesced = false;
                 follower.election_due = self.core.next_election();
             }

@@ -27,7 +27,7 @@ impl Leader {
     }
 
     /// Processes the marks on a response. Returns false if the response must be ignored: it reports a new suspicion, or
-    /// was sent before its sender saw the current [`Marks::doubts`], and so perhaps before the data loss.
+    /// was sent before its sender saw the current [`Marks::suspicion_epoch`], and so perhaps before the data loss.
     pub(crate) fn receive_marks<P: Payload>(
         &mut self,
         core: &mut Core<P>,
@@ -36,7 +36,7 @@ impl Leader {
         round: Round,
     ) -> bool {
         let Some(progress) = self.progress.get_mut(&from) else { return false };
-        if marks.doubts != progress.doubts {
+        if marks.suspicion_epoch != progress.suspicion_epoch {
             return false;
         }
         match (marks.suspect, progress.suspect) {
@@ -54,8 +54,8 @@ impl Leader {
             // The member is healed. Messages that it sent as a suspect are stale from now on.
             (None, Some(SuspectProgress { heal: Some(_), .. })) => {
                 progress.suspect = None;
-                progress.doubts += 1;
-                core.suspect_marks.insert(from, (progress.doubts, None));
+                progress.suspicion_epoch += 1;
+                core.suspect_marks.insert(from, (progress.suspicion_epoch, None));
                 true
             }
             // This leader has not sent a heal index, so the member cannot be healed yet.
@@ -69,16 +69,16 @@ impl Leader {
         let learned_index = core.log.last();
         let next = learned_index.next();
         let Some(progress) = self.progress.get_mut(&id) else { return };
-        progress.doubts += 1;
+        progress.suspicion_epoch += 1;
         progress.suspect =
             Some(SuspectProgress { nonce: mark.nonce, learned_round, learned_index, heal: None });
-        progress.heard_at = core.now;
+        progress.last_seen_at = core.now;
         progress.matched = Index(0);
         progress.acknowledged = Round(0);
         progress.snapshot_round = Round(0);
         progress.probe(next);
         progress.catch_up.start_over(core.log.last(), core.now);
-        core.suspect_marks.insert(id, (progress.doubts, None));
+        core.suspect_marks.insert(id, (progress.suspicion_epoch, None));
         if self.transfer.as_ref().is_some_and(|transfer| transfer.to == id) {
             self.transfer = None;
         }
@@ -142,7 +142,7 @@ impl Leader {
             {
                 suspect.heal = Some(through);
                 core.suspect_marks
-                    .insert(*id, (progress.doubts, Some(Heal { nonce: suspect.nonce, through })));
+                    .insert(*id, (progress.suspicion_epoch, Some(Heal { nonce: suspect.nonce, through })));
             }
         }
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
 use crate::core::Core;
-use crate::message::{AppendAnswer, Body};
+use crate::message::{AppendResult, Body};
 use crate::progress::Progress;
 use crate::ready::{LogLoad, ProposeError, ReadError, ReadOutcome};
 use crate::rounds::{Reads, Rounds};
@@ -180,7 +180,7 @@ impl Leader {
     fn acknowledge_round<P: Payload>(&mut self, core: &mut Core<P>, from: ReplicaId, round: Round) {
         let newest = self.rounds.newest();
         let Some(progress) = self.progress.get_mut(&from) else { return };
-        progress.heard_at = core.now;
+        progress.last_seen_at = core.now;
         if round > progress.acknowledged && round <= newest {
             progress.acknowledged = round;
             self.confirm(core);
@@ -245,7 +245,7 @@ impl Leader {
     fn woke_from_pause<P: Payload>(&mut self, core: &mut Core<P>) {
         self.rounds.void();
         for progress in self.progress.values_mut() {
-            progress.heard_at = core.now;
+            progress.last_seen_at = core.now;
         }
     }
 
@@ -253,17 +253,16 @@ impl Leader {
     pub(crate) fn timing_changed<P: Payload>(&mut self, core: &Core<P>) {
         self.heartbeat_due = self.heartbeat_due.min(core.now.after(core.config.heartbeat_interval));
         for progress in self.progress.values_mut() {
-            progress.heard_at = core.now;
+            progress.last_seen_at = core.now;
         }
     }
 
     fn has_recent_quorum<P: Payload>(&self, core: &Core<P>) -> bool {
         core.configuration().is_quorum(|id| {
             id == core.id()
-                || self
-                    .progress
-                    .get(&id)
-                    .is_some_and(|progress| core.now <= progress.heard_at.after(core.config.election_timeout))
+                || self.progress.get(&id).is_some_and(|progress| {
+                    core.now <= progress.last_seen_at.after(core.config.election_timeout)
+                })
         })
     }
 
@@ -387,12 +386,12 @@ impl Leader {
         core: &mut Core<P>,
         from: ReplicaId,
         round: Round,
-        answer: AppendAnswer,
+        result: AppendResult,
     ) -> Standing {
         self.acknowledge_round(core, from, round);
         let Some(progress) = self.progress.get_mut(&from) else { return Standing::Leads };
-        match answer {
-            AppendAnswer::Accepted { matched } if matched <= core.log.last() => {
+        match result {
+            AppendResult::Accepted { matched } if matched <= core.log.last() => {
                 if progress.mode == ReplicationMode::Snapshot && core.log.term_of(matched).is_some() {
                     // It has caught up without the snapshot that it seemed to need.
                     progress.probe(matched.next());
@@ -405,8 +404,8 @@ impl Leader {
                 self.try_commit(core);
                 self.check_transfer(core)
             }
-            AppendAnswer::Accepted { .. } => Standing::Leads,
-            AppendAnswer::Rejected { rejected_index, hint_index, hint_term } => {
+            AppendResult::Accepted { .. } => Standing::Leads,
+            AppendResult::Rejected { rejected_index, hint_index, hint_term } => {
                 let current = match progress.mode {
                     ReplicationMode::Probe => rejected_index.next() == progress.next,
                     ReplicationMode::Pipeline => rejected_index < progress.next,
@@ -558,7 +557,7 @@ impl Leader {
         let able =
             |id, progress: &Progress| core.configuration().voters.contains(id) && progress.suspect.is_none();
         let voters = self.progress.iter().filter(|(id, progress)| able(*id, progress));
-        voters.max_by_key(|(_, progress)| (progress.matched, progress.heard_at)).map(|(id, _)| *id)
+        voters.max_by_key(|(_, progress)| (progress.matched, progress.last_seen_at)).map(|(id, _)| *id)
     }
 
     // ---- quiescence ----------------------------------------------------------------------------------------
@@ -593,7 +592,7 @@ impl Leader {
 
     pub(crate) fn quiesce_reply<P: Payload>(&mut self, core: &mut Core<P>, from: ReplicaId, agrees: bool) {
         let Some(progress) = self.progress.get_mut(&from) else { return };
-        progress.heard_at = core.now;
+        progress.last_seen_at = core.now;
         let Quiescence::Requested { agreed, .. } = &mut self.quiescence else { return };
         if !agrees {
             self.idle_since = core.now;
@@ -622,7 +621,7 @@ impl Leader {
         self.quiescence = Quiescence::Awake;
         // The followers had no heartbeats to respond to in the meantime.
         for progress in self.progress.values_mut() {
-            progress.heard_at = core.now;
+            progress.last_seen_at = core.now;
         }
         self.heartbeat_due = core.now.after(core.config.heartbeat_interval);
         self.beat(core, true);
@@ -635,7 +634,7 @@ impl Leader {
             next: progress.next,
             mode: progress.mode,
             inflight: progress.inflight(),
-            heard_at: progress.heard_at,
+            last_seen_at: progress.last_seen_at,
             suspect: progress.suspect.is_some(),
             is_member: progress.departing.is_none(),
             is_caught_up: self.is_caught_up(core, progress),

@@ -148,7 +148,7 @@ mod types;
 pub use config::{Config, ConfigError, Restored, Timing};
 pub use configuration::{Configuration, LEARNERS_MAX, VOTERS_MAX};
 pub use membership::Membership;
-pub use message::{AppendAnswer, Body, Message};
+pub use message::{AppendResult, Body, Message};
 pub use raft::Raft;
 pub use ready::{
     CampaignError, Change, LogLoad, ProposeError, ReadError, ReadOutcome, Ready, SnapshotMeta,

@@ -69,7 +69,7 @@ pub enum Body<P> {
         /// The round of the append.
         round: Round,
         /// The result.
-        answer: AppendAnswer,
+        result: AppendResult,
     },
     /// Asserts leadership and carries the commit index. It does not check the follower's log.
     Heartbeat {
@@ -104,7 +104,7 @@ pub enum Body<P> {
 
 /// The result of an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AppendAnswer {
+pub enum AppendResult {
     /// The follower's log is durable and equal to the leader's up to here.
     Accepted {
         /// The last index for which this holds.

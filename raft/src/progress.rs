@@ -31,9 +31,9 @@ pub(crate) struct Progress {
     /// The newest round that it has acknowledged.
     pub(crate) acknowledged: Round,
     /// When its last response arrived, in this term.
-    pub(crate) heard_at: Time,
-    /// How often it has become suspect or been healed in this term; see `Marks::doubts`.
-    pub(crate) doubts: u64,
+    pub(crate) last_seen_at: Time,
+    /// How often it has become suspect or been healed in this term; see `Marks::suspicion_epoch`.
+    pub(crate) suspicion_epoch: u64,
     /// Set while it is suspect, and so does not count towards quorums.
     pub(crate) suspect: Option<SuspectProgress>,
     /// Only responses to rounds after this one can request a snapshot. Earlier ones refer to a snapshot that the member
@@ -57,8 +57,8 @@ impl Progress {
             waiting: false,
             loading: false,
             acknowledged: Round(0),
-            heard_at: now,
-            doubts: 0,
+            last_seen_at: now,
+            suspicion_epoch: 0,
             suspect: None,
             snapshot_round: Round(0),
             catch_up: CatchUp::new(next, now),

@@ -72,7 +72,7 @@ impl<P: Payload> Raft<P> {
             applied_bytes_max: config.applied_cache_bytes_max,
             window_bytes_max: config.entry_cache_bytes_max,
         });
-        let memberships = Memberships::new(restored.membership, restored.memberships_behind);
+        let memberships = Memberships::new(restored.membership, restored.memberships_after_applied);
         let mut core = Core::new(config, memberships, log, hard_state, now);
         if let Some(suspicion) = restored.suspect {
             if core.log.last_term() > core.term() {
@@ -104,8 +104,8 @@ impl<P: Payload> Raft<P> {
         let config = self.core.config.clone().with_timing(timing);
         config.validate()?;
         self.core.set_now(now);
-        if let Some(heard_at) = self.core.heard_at {
-            let promised_until = heard_at.after(self.core.config.election_timeout);
+        if let Some(last_seen_at) = self.core.last_seen_at {
+            let promised_until = last_seen_at.after(self.core.config.election_timeout);
             self.core.votes_refused_until = self.core.votes_refused_until.max(promised_until);
         }
         let before = std::mem::replace(&mut self.core.config, config);
@@ -236,18 +236,18 @@ impl<P: Payload> Raft<P> {
             (Body::PreVote { last_index: index, last_term }, _) => {
                 self.pre_vote(from, term, Position { index, term: last_term });
             }
-            (Body::PreVoteReply { granted }, _) => self.vote_reply(from, granted, false, marks.life),
+            (Body::PreVoteReply { granted }, _) => self.vote_reply(from, granted, false, marks.boot_id),
             (Body::Vote { last_index: index, last_term, .. }, _) => {
-                self.vote(from, Position { index, term: last_term }, marks.life);
+                self.vote(from, Position { index, term: last_term }, marks.boot_id);
             }
-            (Body::VoteReply { granted }, _) => self.vote_reply(from, granted, true, marks.life),
+            (Body::VoteReply { granted }, _) => self.vote_reply(from, granted, true, marks.boot_id),
             (Body::Append { previous_index: index, previous_term, commit, entries, round }, _) => {
                 let previous = Position { index, term: previous_term };
                 self.append(from, Append { previous, commit, entries, round }, &marks);
             }
-            (Body::AppendReply { round, answer }, Role::Leader(leader)) => {
+            (Body::AppendReply { round, result }, Role::Leader(leader)) => {
                 if leader.receive_marks(core, from, &marks, round) {
-                    let standing = leader.append_reply(core, from, round, answer);
+                    let standing = leader.append_reply(core, from, round, result);
                     self.keep_or_step_down(standing);
                 }
             }
@@ -366,8 +366,8 @@ impl<P: Payload> Raft<P> {
     }
 
     /// Reports that this replica's data is corrupt or lost. The replica does not count towards quorums until a leader
-    /// has healed it ([`Change::Whole`](crate::Change::Whole)). If it leads, it asks its best follower to campaign and
-    /// steps down. The driver must persist the suspicion before it starts to install a snapshot; see
+    /// has healed it ([`Change::Healed`](crate::Change::Healed)). If it leads, it asks its best follower to campaign
+    /// and steps down. The driver must persist the suspicion before it starts to install a snapshot; see
     /// [`Restored::suspect`].
     pub fn become_suspect(&mut self, now: Time, suspicion: Suspicion) {
         self.core.set_now(now);
@@ -617,7 +617,7 @@ impl<P: Payload> Raft<P> {
 }
 
 fn validate_restored(restored: &Restored) -> Result<(), ConfigError> {
-    let later = &restored.memberships_behind;
+    let later = &restored.memberships_after_applied;
     let are_well_formed = later.iter().all(|one| one.configuration.is_well_formed());
     if !restored.membership.configuration.is_well_formed() || !are_well_formed {
         return Err(ConfigError::Configuration);

@@ -134,7 +134,7 @@ pub enum Change {
     },
     /// This replica has been healed durably, and is no longer suspect. The driver may clear the persisted suspicion at
     /// any time: if it crashes first, the replica is just healed again.
-    Whole {
+    Healed {
         /// The term in which it was healed.
         term: Term,
     },

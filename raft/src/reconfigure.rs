@@ -237,9 +237,9 @@ impl Leader {
         for id in members.iter().filter(|id| **id != core.id()) {
             let progress = self.progress.entry(*id).or_insert_with(|| Progress::new(next, core.now));
             progress.departing = None;
-            if let Some((doubts, _)) = core.suspect_marks.get(id) {
+            if let Some((suspicion_epoch, _)) = core.suspect_marks.get(id) {
                 // If a removed member is added again, its responses from before the removal must stay stale.
-                progress.doubts = progress.doubts.max(*doubts);
+                progress.suspicion_epoch = progress.suspicion_epoch.max(*suspicion_epoch);
             }
         }
         let removed_by = core.membership().set_by.index;
@@ -253,12 +253,12 @@ impl Leader {
     /// Whether a member has caught up enough to become a voter.
     pub(crate) fn is_caught_up<P: Payload>(&self, core: &Core<P>, progress: &Progress) -> bool {
         let limit = core.config.election_timeout;
-        progress.catch_up.is_close(core.now, limit) && core.now <= progress.heard_at.after(limit)
+        progress.catch_up.is_close(core.now, limit) && core.now <= progress.last_seen_at.after(limit)
     }
 
     /// Whether a voter has responded recently and is not suspect.
     fn is_available<P: Payload>(&self, core: &Core<P>, id: ReplicaId) -> bool {
-        let is_recent = |one: &Progress| core.now <= one.heard_at.after(core.config.election_timeout);
+        let is_recent = |one: &Progress| core.now <= one.last_seen_at.after(core.config.election_timeout);
         self.progress.get(&id).is_some_and(|one| one.suspect.is_none() && is_recent(one))
     }
 

@@ -69,7 +69,7 @@ pub struct FollowerStatus {
     /// Appends in flight.
     pub inflight: usize,
     /// When its last response arrived.
-    pub heard_at: Time,
+    pub last_seen_at: Time,
     /// It has reported that it may have lost acknowledged data, so it does not count towards quorums.
     pub suspect: bool,
     /// False if it has been removed, and receives entries only to learn of that.

@@ -32,7 +32,7 @@
 //!
 //! The suspect is healed when, in that leader's term, its log is durable and matches the leader's up to that index, and
 //! the term is durable together with a vote: if it has not voted in this term, it votes for that leader. It then
-//! reports [`Change::Whole`].
+//! reports [`Change::Healed`].
 //!
 //! # Why nothing committed is lost
 //!
@@ -47,8 +47,8 @@
 //!
 //! *Candidacies.* R may have lost the record that it campaigned in a term above T. It may later enter that term again,
 //! with another log, while its old vote requests or their responses are still in flight. These carry R's boot ID
-//! ([`Marks::life`]), and R counts no vote that was requested under another one. If R had won that earlier election, a
-//! majority of the voters would have been in that term, and would not have responded in T.
+//! ([`Marks::boot_id`]), and R counts no vote that was requested under another one. If R had won that earlier election,
+//! a majority of the voters would have been in that term, and would not have responded in T.
 //!
 //! *Entries.* R may have lost an entry e that it acknowledged to a leader K of term k. If that acknowledgement helped,
 //! or will help, to commit e, then e is at or below C in the log of L, and R gets it back:
@@ -60,9 +60,9 @@
 //!   own term, so all of it is at or below C.
 //! - k = T: K is L. Whatever L counted before it learned of the suspicion is covered by C, which is read later. But
 //!   messages that R sent before the loss may arrive after that. They must not count, since they acknowledge entries
-//!   that R has lost. So the leader counts R's changes of status ([`Marks::doubts`]), and sends the count with every
-//!   message to R, which echoes it. The leader ignores a response with an older count. Once R is healed, the same rule
-//!   discards the messages that it sent as a suspect.
+//!   that R has lost. So the leader counts R's changes of status ([`Marks::suspicion_epoch`]), and sends the count with
+//!   every message to R, which echoes it. The leader ignores a response with an older count. Once R is healed, the same
+//!   rule discards the messages that it sent as a suspect.
 //!
 //! The responses in T need not be durable at their senders. A voter that loses T in an ordinary crash still does not
 //! lead or campaign in an earlier term again: it does not repeat the requests that it made there.
@@ -109,7 +109,7 @@
 //! A joint configuration commits and elects by majorities of both halves, but before it was entered, a majority of one
 //! half was enough. So the limit on suspects applies to each half, and L waits for the voters of both. A suspect cannot
 //! be promoted, but it can be removed, if the others are enough to commit that. The ID of a removed replica is never
-//! reused. If it returns within a term anyway, the leader still has its [`Marks::doubts`].
+//! reused. If it returns within a term anyway, the leader still has its [`Marks::suspicion_epoch`].
 //!
 //! # Other cases
 //!
@@ -137,7 +137,7 @@ use crate::types::{Index, Payload, ReplicaId};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Suspicion {
     /// It may have lost entries, votes and terms. The rest of its log and state is intact.
-    Forgetful,
+    LostWrites,
     /// Its state or its log is corrupt: nothing is applied or appended until a snapshot has replaced both.
     NeedsSnapshot,
 }
@@ -147,10 +147,10 @@ pub enum Suspicion {
 pub struct Marks {
     /// In a vote request: the candidate's boot ID ([`Config::boot`](crate::Config::boot)). The response echoes it.
     /// Otherwise 0.
-    pub life: u64,
+    pub boot_id: u64,
     /// In a leader's message: how often, in its term, it has seen the receiver become suspect or be healed. In a
     /// response: the greatest such count that the sender has received in this term.
-    pub doubts: u64,
+    pub suspicion_epoch: u64,
     /// Set if the sender is suspect.
     pub suspect: Option<SuspectMark>,
     /// Set if the receiver is suspect and the leader has confirmed what it needs to be healed.
@@ -190,7 +190,7 @@ pub struct SuspectStatus {
 impl fmt::Display for Suspicion {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
-            Suspicion::Forgetful => "it may have lost acknowledged entries",
+            Suspicion::LostWrites => "it may have lost acknowledged entries",
             Suspicion::NeedsSnapshot => "its state is corrupt",
         })
     }
@@ -217,7 +217,7 @@ impl Suspect {
 
     /// Records that a snapshot has replaced log and state.
     pub(crate) fn replaced(&mut self, index: Index) {
-        self.suspicion = Suspicion::Forgetful;
+        self.suspicion = Suspicion::LostWrites;
         self.matched = index;
     }
 }
@@ -229,7 +229,7 @@ impl<P: Payload> Core<P> {
         self.cancel_snapshots();
         let is_corrupt = self.needs_snapshot() || suspicion == Suspicion::NeedsSnapshot;
         self.suspect = Some(Suspect {
-            suspicion: if is_corrupt { Suspicion::NeedsSnapshot } else { Suspicion::Forgetful },
+            suspicion: if is_corrupt { Suspicion::NeedsSnapshot } else { Suspicion::LostWrites },
             nonce: nonce(self.config.boot, self.suspicions),
             matched: Index(0),
             heal_through: None,
@@ -258,7 +258,7 @@ impl<P: Payload> Core<P> {
 
     /// Processes the marks on a message from this term's leader.
     pub(crate) fn receive_marks(&mut self, marks: &Marks) {
-        self.doubts_received = self.doubts_received.max(marks.doubts);
+        self.suspicion_epoch_received = self.suspicion_epoch_received.max(marks.suspicion_epoch);
         if let Some(suspect) = &mut self.suspect
             && let Some(heal) = marks.heal
             && heal.nonce == suspect.nonce
@@ -269,14 +269,15 @@ impl<P: Payload> Core<P> {
 
     /// The marks for a message.
     pub(crate) fn marks(&self, to: ReplicaId, body: &Body<P>) -> Marks {
-        let (doubts, heal) = self.suspect_marks.get(&to).copied().unwrap_or((self.doubts_received, None));
+        let (suspicion_epoch, heal) =
+            self.suspect_marks.get(&to).copied().unwrap_or((self.suspicion_epoch_received, None));
         let mark = |suspect: &Suspect| SuspectMark {
             nonce: suspect.nonce,
             needs_snapshot: suspect.suspicion == Suspicion::NeedsSnapshot,
         };
         Marks {
-            life: if matches!(body, Body::Vote { .. }) { self.config.boot } else { 0 },
-            doubts,
+            boot_id: if matches!(body, Body::Vote { .. }) { self.config.boot } else { 0 },
+            suspicion_epoch,
             suspect: self.suspect.as_ref().map(mark),
             heal,
         }
@@ -320,7 +321,7 @@ impl<P: Payload> Raft<P> {
         }
         if core.vote_is_durable() {
             core.suspect = None;
-            core.change(Change::Whole { term: core.term() });
+            core.change(Change::Healed { term: core.term() });
         }
     }
 }

@@ -198,8 +198,8 @@ fn leader(configuration: Configuration) -> Raft<Vec<u8>> {
 }
 
 fn accepted(from: u64, matched: u64) -> Message<Vec<u8>> {
-    let answer = AppendAnswer::Accepted { matched: Index(matched) };
-    message(from, 1, 1, Body::AppendReply { round: Round(1), answer })
+    let result = AppendResult::Accepted { matched: Index(matched) };
+    message(from, 1, 1, Body::AppendReply { round: Round(1), result })
 }
 
 #[test]

@@ -19,7 +19,7 @@
 //! | `forget 3 after=2 votes`, `forget 3 all`, `forget 3 state` | while down, its disk loses this: it is suspect |
 //! | `suspect 2 memory`, `suspect 2 state` | while running, it detects lost entries or a corrupt state |
 //! | `crash 3`, `restart 3`, `checkpoint 1`, `snapshot 1->3` | a checkpoint also compacts the log |
-//! | `checkpoint 1 3`, `snapshot 1->3 unheard` | retains this many entries; loses the snapshot's response |
+//! | `checkpoint 1 3`, `snapshot 1->3 no-reply` | retains this many entries; loses the snapshot's response |
 //! | `join 4` | a new replica with an empty configuration |
 //! | `change 1 add=4`, `change 1 promote=4 remove=1,2 demote=3 [expected=5@1]` | proposes a membership change |
 //! | `status` | one line for each replica |

@@ -70,20 +70,20 @@ fn leader(configuration: Configuration, committers: &[u64]) -> Raft<Vec<u8>> {
 }
 
 fn accepted(from: u64, matched: u64) -> Message<Vec<u8>> {
-    let answer = AppendAnswer::Accepted { matched: Index(matched) };
-    message(from, 1, 1, Body::AppendReply { round: Round(1), answer })
+    let result = AppendResult::Accepted { matched: Index(matched) };
+    message(from, 1, 1, Body::AppendReply { round: Round(1), result })
 }
 
 fn heartbeat_reply(from: u64, round: u64) -> Message<Vec<u8>> {
     message(from, 1, 1, Body::HeartbeatReply { round: Round(round) })
 }
 
-fn suspect(nonce: u64, doubts: u64) -> Marks {
-    Marks { doubts, suspect: Some(SuspectMark { nonce, needs_snapshot: false }), ..Marks::default() }
+fn suspect(nonce: u64, suspicion_epoch: u64) -> Marks {
+    Marks { suspicion_epoch, suspect: Some(SuspectMark { nonce, needs_snapshot: false }), ..Marks::default() }
 }
 
-fn echoed(doubts: u64) -> Marks {
-    Marks { doubts, ..Marks::default() }
+fn echoed(suspicion_epoch: u64) -> Marks {
+    Marks { suspicion_epoch, ..Marks::default() }
 }
 
 /// The last heal index that the leader sent to `to`.
@@ -222,7 +222,7 @@ fn forgetful(boot: u64) -> Raft<Vec<u8>> {
         terms: vec![TermRun { first: Index(1), term: Term(1) }],
         last: Index(3),
         promised_before: Some(Duration::ZERO),
-        suspect: Some(Suspicion::Forgetful),
+        suspect: Some(Suspicion::LostWrites),
         ..Restored::first_start(plain(3))
     };
     Raft::new(config, restored, Time(0)).expect("a valid start")
@@ -253,7 +253,7 @@ fn suspect_is_healed_when_log_term_and_vote_are_durable() {
     let mut raft = forgetful(1);
     let nonce = mark_of(&mut raft).nonce;
     let heal = |nonce, through| Marks {
-        doubts: 1,
+        suspicion_epoch: 1,
         heal: Some(Heal { nonce, through: Index(through) }),
         ..Marks::default()
     };
@@ -273,7 +273,7 @@ fn suspect_is_healed_when_log_term_and_vote_are_durable() {
     assert_eq!(raft.status().commit, Index(4));
     raft.durable(Time(4), vote.number);
     let (_, changes) = drain(&mut raft, Time(4));
-    assert_eq!(changes, [Change::Whole { term: Term(2) }]);
+    assert_eq!(changes, [Change::Healed { term: Term(2) }]);
     raft.step(Time(5), message(1, 2, 2, Body::Heartbeat { commit: Index(4), round: Round(9) }));
     let (sent, _) = drain(&mut raft, Time(5));
     assert_eq!(sent[0].marks, echoed(1), "the response echoes the count, without a suspect mark");
@@ -283,14 +283,15 @@ fn suspect_is_healed_when_log_term_and_vote_are_durable() {
 fn new_term_discards_heal_index() {
     let mut raft = forgetful(1);
     let nonce = mark_of(&mut raft).nonce;
-    let heal = Marks { doubts: 1, heal: Some(Heal { nonce, through: Index(2) }), ..Marks::default() };
+    let heal =
+        Marks { suspicion_epoch: 1, heal: Some(Heal { nonce, through: Index(2) }), ..Marks::default() };
     raft.step(Time(1), marked(message(1, 2, 2, append((0, 0), vec![entry(1, 2)])), heal));
     drain(&mut raft, Time(1));
     raft.step(Time(2), message(3, 2, 3, append((1, 2), vec![entry(2, 3)])));
     let (sent, changes) = drain(&mut raft, Time(2));
-    assert!(!changes.iter().any(|change| matches!(change, Change::Whole { .. })));
-    let answer = sent.last().expect("an acknowledgement");
-    assert!(answer.marks.suspect.is_some() && answer.marks.doubts == 0);
+    assert!(!changes.iter().any(|change| matches!(change, Change::Healed { .. })));
+    let reply = sent.last().expect("an acknowledgement");
+    assert!(reply.marks.suspect.is_some() && reply.marks.suspicion_epoch == 0);
 }
 
 #[test]
@@ -361,9 +362,9 @@ fn vote_for_earlier_boot_is_ignored() {
     drain(&mut raft, Time(0));
     raft.step(Time(0), message(2, 1, 1, Body::PreVoteReply { granted: true }));
     let (sent, _) = drain(&mut raft, Time(0));
-    assert!(sent.iter().all(|message| message.marks.life == 5));
-    let vote = |life| {
-        marked(message(2, 1, 1, Body::VoteReply { granted: true }), Marks { life, ..Marks::default() })
+    assert!(sent.iter().all(|message| message.marks.boot_id == 5));
+    let vote = |boot_id| {
+        marked(message(2, 1, 1, Body::VoteReply { granted: true }), Marks { boot_id, ..Marks::default() })
     };
     raft.step(Time(1), vote(4));
     assert_eq!(raft.status().role, RoleKind::Candidate, "the vote is for an earlier boot");
@@ -377,9 +378,9 @@ fn vote_reply_echoes_boot_id() {
     let mut raft: Raft<Vec<u8>> =
         Raft::new(Config::new(ReplicaId(2)), restored, Time(0)).expect("a valid start");
     let request = Body::Vote { last_index: Index(0), last_term: Term(0), transfer: false };
-    raft.step(Time(1), marked(message(1, 2, 1, request), Marks { life: 9, ..Marks::default() }));
+    raft.step(Time(1), marked(message(1, 2, 1, request), Marks { boot_id: 9, ..Marks::default() }));
     let (sent, _) = drain(&mut raft, Time(1));
-    assert_eq!((&sent[0].body, sent[0].marks.life), (&Body::VoteReply { granted: true }, 9));
+    assert_eq!((&sent[0].body, sent[0].marks.boot_id), (&Body::VoteReply { granted: true }, 9));
 }
 
 #[test]
@@ -407,7 +408,7 @@ fn corrupt_replica_accepts_old_snapshot_but_no_appends() {
     raft.snapshot_installed(Time(5), old.clone());
     let status = raft.status();
     assert_eq!((status.last, status.commit, status.applied), (Index(2), Index(2), Index(2)));
-    assert_eq!(status.suspect.map(|suspect| suspect.suspicion), Some(Suspicion::Forgetful));
+    assert_eq!(status.suspect.map(|suspect| suspect.suspicion), Some(Suspicion::LostWrites));
     raft.step(Time(6), message(1, 2, 1, append((2, 1), vec![entry(3, 1)])));
     drain(&mut raft, Time(6));
     assert_eq!(raft.status().durable, Index(3));
@@ -417,9 +418,9 @@ fn corrupt_replica_accepts_old_snapshot_but_no_appends() {
 #[test]
 fn stale_response_does_not_resend_snapshot() {
     let mut raft = leader(plain(3), &[2]);
-    let corrupt = |doubts| Marks {
+    let corrupt = |suspicion_epoch| Marks {
         suspect: Some(SuspectMark { nonce: 7, needs_snapshot: true }),
-        doubts,
+        suspicion_epoch,
         ..Marks::default()
     };
     raft.step(Time(1), marked(heartbeat_reply(3, 1), corrupt(0)));

@@ -37,7 +37,7 @@ use std::time::Duration;
 
 use ::glommio::{Latency, Shares, TaskQueueHandle};
 
-use crate::{CoreFigures, CoreId, Instant, Rng, Runtime, Spawn, TaskClass, WallTime};
+use crate::{CoreId, CoreStatistics, Instant, Rng, Runtime, Spawn, TaskClass, WallTime};
 
 pub use disk::{GlommioBuffer, GlommioFile};
 pub use mesh::GlommioMesh;
@@ -152,13 +152,13 @@ impl Runtime for GlommioRuntime {
         self.inner.core
     }
 
-    fn core_figures(&self) -> CoreFigures {
+    fn core_statistics(&self) -> CoreStatistics {
         let executor = ::glommio::executor().executor_stats();
         let CoreState { busy, task_polls, .. } = &*self.inner;
         busy.set(busy.get() + executor.total_runtime());
         task_polls.set(task_polls.get() + executor.tasks_executed());
         let health = self.beat().health();
-        CoreFigures {
+        CoreStatistics {
             busy: busy.get(),
             task_polls: task_polls.get(),
             stalls: health.stalls,

@@ -75,12 +75,12 @@ pub trait Runtime: Clock + Disk + Network + Rng + Spawn + Clone + 'static {
     fn core(&self) -> CoreId;
 
     /// The statistics of this core's executor since it started.
-    fn core_figures(&self) -> CoreFigures;
+    fn core_statistics(&self) -> CoreStatistics;
 }
 
 /// The statistics of a core's executor. All are 0 in the simulator.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub struct CoreFigures {
+pub struct CoreStatistics {
     /// Time spent running tasks.
     pub busy: Duration,
     /// How often a task was run.
@@ -175,7 +175,7 @@ pub trait Disk {
 /// Whether an error means that this process can never flush the directory. That happens with parent directories, which
 /// may be inaccessible or on a read-only file system such as squashfs. The durability of what Krita creates below them
 /// does not depend on that flush.
-pub fn takes_no_flush(error: &io::Error) -> bool {
+pub fn is_flush_unsupported(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem, Unsupported};
     matches!(error.kind(), InvalidInput | PermissionDenied | ReadOnlyFilesystem | Unsupported)
 }
@@ -261,7 +261,7 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + 'static {
     fn peer_address(&self) -> Option<SocketAddr>;
 
     /// Sets how long the peer may leave sent data unread before the connection fails, in place of the default.
-    fn bear_stalls(&self, _longest: Duration) {}
+    fn set_stall_timeout(&self, _longest: Duration) {}
 }
 
 /// This core's endpoint on the mesh that connects all cores of a node.

@@ -52,8 +52,8 @@
 //! | fault | on request | by chance |
 //! |---|---|---|
 //! | power cut: unflushed sectors and names kept, lost or torn | [`Simulation::crash`], [`CrashOptions`] | always |
-//! | flushes that are acknowledged but not done | [`DiskControl::lie_about_syncs`] | |
-//! | lost, misdirected, repeated write | [`DiskControl::strike_next_write`] | yes |
+//! | flushes that are acknowledged but not done | [`DiskControl::ignore_syncs`] | |
+//! | lost, misdirected, repeated write | [`DiskControl::inject_write_fault`] | yes |
 //! | failed write, leaving a mixture of sectors | [`DiskControl::fail_writes`] | yes |
 //! | failed flush; the data is kept, forgotten or reverted | [`DiskControl::fail_syncs`], [`AfterFailedSync`] | yes |
 //! | the file system turns read-only | [`DiskControl::remount_read_only`] | after a failure |
@@ -66,7 +66,7 @@
 //! | hung disk | [`DiskControl::hang_for`], [`DiskControl::hang`] | yes |
 //! | read-only directory | [`DiskControl::set_read_only`] | |
 //!
-//! Corruption of stored data ([`DiskControl::damage_at_random`] lets the seed choose the location) affects both the
+//! Corruption of stored data ([`DiskControl::corrupt_at_random`] lets the seed choose the location) affects both the
 //! cache and the medium, and can be injected under a running node. Direct I/O has no cache that could hide it.
 //!
 //! As with a real kernel, a killed process keeps its locks until the disk has finished all its operations: if the
@@ -115,7 +115,7 @@ pub use options::{
     CrashOptions, DiskFaultOptions, DiskOptions, Latency, NetworkOptions, SimulationOptions, Survival,
 };
 pub use random::Random;
-pub use rot::{Damage, Damaged};
+pub use rot::{CorruptionKind, InjectedCorruption};
 pub use runtime::SimRuntime;
 pub use statistics::Statistics;
 pub use storage::{AfterFailedSync, ReadFault};

@@ -54,7 +54,7 @@ fn two_cores() -> NodeOptions {
 fn reading_the_core_statistics_does_not_reset_them() {
     run(async |runtime| {
         runtime.pause().await;
-        let (first, second) = (runtime.core_figures(), runtime.core_figures());
+        let (first, second) = (runtime.core_statistics(), runtime.core_statistics());
         assert!(first.task_polls > 0);
         assert_eq!((second.task_polls, second.busy), (first.task_polls, first.busy));
     });

@@ -24,13 +24,15 @@ use krita_runtime::{ByteReader, Instant, Runtime};
 
 use super::choose::{self, Candidate, WALK_ITEMS_PER_KEY};
 use super::scan::{Assembled, Assembly, SegmentScan, Step};
-use crate::error::{Corruption, Damage, LogError, ReadError};
+use crate::error::{Corruption, CorruptionReport, LogError, ReadError};
 use crate::index::{Generation, IndexView, Relocated};
 use crate::inner::Inner;
 use crate::packed::{self, Packer};
 use crate::record::{RecordHeader, RecordKind};
 use crate::run::{Entry, Use};
-use crate::types::{Extent, FindAlive, Held, SegmentId, ShardId, Slot, VALUE_CHECKSUM_BYTES, value_checksum};
+use crate::types::{
+    Extent, LiveValueSearch, SegmentId, ShardId, Slot, SlotContent, VALUE_CHECKSUM_BYTES, value_checksum,
+};
 
 /// The most keys and key bytes per round of lookups: about 20 MB of memory for 16-byte keys. Each round may read the
 /// entire index once.
@@ -88,7 +90,7 @@ pub(super) struct Outcome {
     /// The size of all copies, including those that became inline.
     pub(super) copied_bytes: u64,
     /// Corrupt values, which were not moved.
-    pub(super) damages: Vec<Damage>,
+    pub(super) corruptions: Vec<CorruptionReport>,
 }
 
 /// One pass over one segment.
@@ -170,13 +172,13 @@ impl<R: Runtime> Pass<R> {
         let holders = holders(&self.inner, self.victim.segment);
         let mut walk: BTreeSet<ShardId> = BTreeSet::new();
         let mut tails: BTreeSet<ShardId> = BTreeSet::new();
-        let is_walking = match self.inner.options.compaction_finds {
-            FindAlive::Cheaper => {
+        let is_walking = match self.inner.options.compaction_search {
+            LiveValueSearch::Cheaper => {
                 let (items, segment_bytes) = (items(&self.inner, &holders), self.inner.segment_bytes());
                 choose::is_walking_cheaper(items, self.live.0, self.victim, segment_bytes.into())
             }
-            FindAlive::ByIndex => true,
-            FindAlive::BySegment => false,
+            LiveValueSearch::ByIndex => true,
+            LiveValueSearch::BySegment => false,
         };
         if is_walking || !self.scan(&holders, &mut walk, &mut tails).await? {
             walk.clone_from(&holders);
@@ -223,7 +225,7 @@ impl<R: Runtime> Pass<R> {
                 }
                 match header.kind {
                     RecordKind::Truncate | RecordKind::HardState => {}
-                    RecordKind::Relocated if header.piece_offset > 0 => {
+                    RecordKind::Relocated if header.chunk_offset > 0 => {
                         tails.insert(header.shard);
                     }
                     RecordKind::Relocated => match packed::unpack(&payload, header.total) {
@@ -382,7 +384,7 @@ impl<R: Runtime> Pass<R> {
         self.slice_bytes += live.slot.value_length();
         match self.inner.read_value(live.shard, &live.key, &live.slot).await {
             Ok((_, value)) => self.move_value(live, &value).await,
-            Err(error) => match error.damage() {
+            Err(error) => match error.into_corruption() {
                 Ok(corruption) => {
                     // Only values in the log are moved, so the slot has an extent.
                     let offset = u64::from(live.slot.extents()[0].offset);
@@ -405,7 +407,7 @@ impl<R: Runtime> Pass<R> {
 
     fn damaged(&mut self, live: LiveValue, corruption: Corruption) {
         let LiveValue { shard, key, slot, .. } = live;
-        self.outcome.damages.push(Damage::Value { shard, key, slot, corruption });
+        self.outcome.corruptions.push(CorruptionReport::Value { shard, key, slot, corruption });
     }
 
     /// Moves a value into the index if it is short enough to be inline, and otherwise to the head of the log.
@@ -413,7 +415,7 @@ impl<R: Runtime> Pass<R> {
         if !self.inner.is_inline_length(value.len()) {
             return self.pack(live, value).await;
         }
-        if self.point_to(&live, Held::Here(value.into())).await? {
+        if self.point_to(&live, SlotContent::Inline(value.into())).await? {
             self.outcome.values += 1;
             self.outcome.bytes += value.len() as u64;
             self.outcome.copied_bytes += (value.len() + live.key.len()) as u64;
@@ -461,7 +463,7 @@ impl<R: Runtime> Pass<R> {
         for (list, copies) in lists.into_iter().zip(join_all(written).await) {
             let copies = copies?;
             for (position, (live, (_, to))) in list.iter().zip(&copies.slots).enumerate() {
-                if self.point_to(live, to.held.clone()).await? {
+                if self.point_to(live, to.content.clone()).await? {
                     let bytes = to.value_length() + u64::from(VALUE_CHECKSUM_BYTES);
                     let packed = bytes + (live.key.len() + packed::PACKED_ITEM_BYTES) as u64;
                     self.outcome.values += 1;
@@ -479,7 +481,7 @@ impl<R: Runtime> Pass<R> {
     }
 
     /// Points the key to the copy with a compare-and-set. Returns false if the key has been overwritten or deleted.
-    async fn point_to(&self, live: &LiveValue, to: Held) -> Result<bool, Failure> {
+    async fn point_to(&self, live: &LiveValue, to: SlotContent) -> Result<bool, Failure> {
         let (mut from, mut generation) = (live.slot.clone(), live.generation);
         loop {
             let relocated = self
@@ -490,7 +492,7 @@ impl<R: Runtime> Pass<R> {
                 .map(|state| state.index.relocate(&live.key, &from, to.clone(), generation));
             match relocated {
                 Some(Relocated::Done) => {
-                    if let (Some(from), Held::InLog(to)) = (live.slot.extents().first(), &to) {
+                    if let (Some(from), SlotContent::InLog(to)) = (live.slot.extents().first(), &to) {
                         self.inner.cache.borrow_mut().moved(*from, to.as_slice()[0]);
                     }
                     return Ok(true);

@@ -275,19 +275,19 @@ async fn evacuate<R: Runtime>(inner: &Rc<Inner<R>>, victim: Candidate, live: (u6
     let segment = victim.segment;
     let end = inner.compaction.borrow().end_of(segment);
     let (retry_after, why) = match Pass::new(inner, victim, end, live).run().await {
-        Ok(Outcome { values, bytes, live_bytes, packed_bytes, copied_bytes, damages }) => {
+        Ok(Outcome { values, bytes, live_bytes, packed_bytes, copied_bytes, corruptions }) => {
             inner.compaction.borrow_mut().overhead.learn(live_bytes, packed_bytes);
             let mut statistics = inner.statistics.borrow_mut();
             statistics.relocated_values += values;
             statistics.relocated_bytes += bytes;
-            statistics.segments_compacted += u64::from(damages.is_empty());
+            statistics.segments_compacted += u64::from(corruptions.is_empty());
             drop(statistics);
-            if damages.is_empty() {
+            if corruptions.is_empty() {
                 inner.evacuated(segment, copied_bytes);
                 return;
             }
-            let why = format!("{} values are corrupt", damages.len());
-            damages.into_iter().for_each(|damage| inner.report(damage));
+            let why = format!("{} values are corrupt", corruptions.len());
+            corruptions.into_iter().for_each(|damage| inner.report(damage));
             (RETRY_AFTER_CORRUPTION, why)
         }
         Err(Failure::Closed) => return,

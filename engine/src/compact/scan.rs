@@ -115,42 +115,42 @@ impl<R: Runtime> SegmentScan<R> {
     }
 }
 
-/// Reassembles a payload from its pieces in this segment.
+/// Reassembles a payload from its chunks in this segment.
 #[derive(Default)]
 pub(super) struct Assembly {
     begun: Option<(RecordHeader, BytesMut)>,
 }
 
-/// The result of adding a piece.
+/// The result of adding a chunk.
 pub(super) enum Assembled {
     /// This payload is complete.
     Whole(Bytes),
-    /// More pieces are to come.
+    /// More chunks are to come.
     More,
-    /// Earlier pieces are in another segment.
+    /// Earlier chunks are in another segment.
     Headless,
 }
 
 impl Assembly {
-    /// Adds the next piece, or a whole payload.
-    pub(super) fn add(&mut self, header: &RecordHeader, piece: &Bytes) -> Assembled {
+    /// Adds the next chunk, or a whole payload.
+    pub(super) fn add(&mut self, header: &RecordHeader, chunk: &Bytes) -> Assembled {
         if header.length == header.total {
-            return Assembled::Whole(piece.clone());
+            return Assembled::Whole(chunk.clone());
         }
-        if header.piece_offset == 0 {
+        if header.chunk_offset == 0 {
             // If another payload is unfinished, a crash interrupted it, and no slot points to it.
-            self.begun = Some((*header, BytesMut::from(&piece[..])));
+            self.begun = Some((*header, BytesMut::from(&chunk[..])));
             return Assembled::More;
         }
         let follows = |(begun, bytes): &(RecordHeader, BytesMut)| {
             let one = (begun.kind, begun.shard, begun.replica, begun.term, begun.index, begun.total);
             let other = (header.kind, header.shard, header.replica, header.term, header.index, header.total);
-            one == other && bytes.len() == header.piece_offset as usize && bytes.len() <= PAYLOAD_BYTES_MAX
+            one == other && bytes.len() == header.chunk_offset as usize && bytes.len() <= PAYLOAD_BYTES_MAX
         };
         let Some((begun, mut bytes)) = self.begun.take_if(|begun| follows(begun)) else {
             return Assembled::Headless;
         };
-        bytes.extend_from_slice(piece);
+        bytes.extend_from_slice(chunk);
         if bytes.len() == header.total as usize {
             return Assembled::Whole(bytes.freeze());
         }
@@ -158,7 +158,7 @@ impl Assembly {
         Assembled::More
     }
 
-    /// The payload whose last pieces are in another segment.
+    /// The payload whose last chunks are in another segment.
     pub(super) fn unfinished(&self) -> Option<&RecordHeader> {
         self.begun.as_ref().map(|(header, _)| header)
     }

@@ -28,7 +28,7 @@ use super::stored::Stored;
 use super::tombstones::Counts;
 use crate::range::Direction;
 use crate::run::Entry;
-use crate::types::{Extent, Extents, Held, SegmentId};
+use crate::types::{Extent, Extents, SegmentId, SlotContent};
 
 /// How many old versions are handled immediately when a view is dropped.
 const RELEASED_AT_ONCE: usize = 256;
@@ -71,8 +71,8 @@ struct ViewGroup {
 /// One memtable; see the module.
 pub(crate) struct Memtable {
     state: RefCell<State>,
-    /// See [`Memtable::hides_damage_since`].
-    hides_damage_since: Cell<Option<Instant>>,
+    /// See [`Memtable::hides_corruption_since`].
+    hides_corruption_since: Cell<Option<Instant>>,
 }
 
 struct State {
@@ -112,17 +112,17 @@ impl Memtable {
                 large: BTreeSet::new(),
                 segments: BTreeMap::new(),
             }),
-            hides_damage_since: Cell::new(None),
+            hides_corruption_since: Cell::new(None),
         }
     }
 
     /// Since when a key in this memtable is known to hide a corrupt value in a run, if any does.
-    pub(super) fn hides_damage_since(&self) -> Option<Instant> {
-        self.hides_damage_since.get()
+    pub(super) fn hides_corruption_since(&self) -> Option<Instant> {
+        self.hides_corruption_since.get()
     }
 
     pub(super) fn record_hidden_corruption(&self, now: Instant) {
-        self.hides_damage_since.set(Some(self.hides_damage_since.get().unwrap_or(now)));
+        self.hides_corruption_since.set(Some(self.hides_corruption_since.get().unwrap_or(now)));
     }
 
     /// Maps the key to `entry`. The key is copied, since the given bytes may be part of a frame.
@@ -135,7 +135,7 @@ impl Memtable {
         for (key, newest) in &self.state.borrow().newest {
             other.set(key.as_slice(), newest.entry.to_entry());
         }
-        if let Some(since) = self.hides_damage_since.get() {
+        if let Some(since) = self.hides_corruption_since.get() {
             other.record_hidden_corruption(since);
         }
     }
@@ -447,24 +447,24 @@ fn is_tombstone(entry: &Stored) -> bool {
 }
 
 fn data_bytes(key: &[u8], entry: &Stored) -> u64 {
-    entry.held().map_or(0, |held| key.len() as u64 + held.bytes())
+    entry.content().map_or(0, |content| key.len() as u64 + content.bytes())
 }
 
 /// Whether the entry's value has several extents.
 fn is_large(entry: &Stored) -> bool {
-    matches!(entry.held(), Some(Held::InLog(Extents::Many(_))))
+    matches!(entry.content(), Some(SlotContent::InLog(Extents::Many(_))))
 }
 
 /// An entry's heap memory: its deadline, and either its inline value or its extent list and its key in `large`.
 fn heap_bytes(entry: &Stored) -> usize {
-    let held_bytes = match entry.held() {
-        Some(Held::Here(value)) => value.len() + COUNTS_BYTES,
-        Some(Held::InLog(Extents::Many(extents))) => {
+    let content_bytes = match entry.content() {
+        Some(SlotContent::Inline(value)) => value.len() + COUNTS_BYTES,
+        Some(SlotContent::InLog(Extents::Many(extents))) => {
             size_of_val(&extents[..]) + COUNTS_BYTES + size_of::<Key>()
         }
-        Some(Held::InLog(Extents::One(_))) | None => 0,
+        Some(SlotContent::InLog(Extents::One(_))) | None => 0,
     };
-    held_bytes + entry.deadline_bytes()
+    content_bytes + entry.deadline_bytes()
 }
 
 /// What a key's value adds to each segment: its region there, and the key together with the first extent.

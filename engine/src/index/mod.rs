@@ -36,7 +36,7 @@ use crate::compact::{Layers, Newer};
 use crate::epochs::Epochs;
 use crate::range::{Direction, ScanRange};
 use crate::run::{Entry, Now, Run};
-use crate::types::{Deadline, Held, Index, KeyState, SegmentId, Slot};
+use crate::types::{Deadline, Index, KeyState, SegmentId, Slot, SlotContent};
 
 use known::PrefetchCache;
 pub(crate) use memtable::Memtable;
@@ -126,7 +126,13 @@ impl<R: Runtime> ShardIndex<R> {
 
     /// Points a key to `to`, if it still points to the same copy as `from`. The key keeps its current version and
     /// deadline, which a touch may have changed. `looked_up` is the generation in which a lookup returned `from`.
-    pub(crate) fn relocate(&mut self, key: &[u8], from: &Slot, to: Held, looked_up: Generation) -> Relocated {
+    pub(crate) fn relocate(
+        &mut self,
+        key: &[u8],
+        from: &Slot,
+        to: SlotContent,
+        looked_up: Generation,
+    ) -> Relocated {
         let present = match self.in_memtables(key) {
             Some(entry) => entry.into_slot(),
             // No flush has happened, so the runs still hold `from`.
@@ -140,7 +146,7 @@ impl<R: Runtime> ShardIndex<R> {
         let Some(present) = present.filter(|slot| slot.has_same_copy(from)) else {
             return Relocated::Superseded;
         };
-        self.put(key, Slot { held: to, ..present });
+        self.put(key, Slot { content: to, ..present });
         Relocated::Done
     }
 
@@ -186,8 +192,8 @@ impl<R: Runtime> ShardIndex<R> {
     }
 
     /// Since when a memtable has hidden a corrupt value in the runs, if any does.
-    pub(crate) fn hides_damage_since(&self) -> Option<Instant> {
-        self.memtables().filter_map(|memtable| memtable.hides_damage_since()).min()
+    pub(crate) fn hides_corruption_since(&self) -> Option<Instant> {
+        self.memtables().filter_map(|memtable| memtable.hides_corruption_since()).min()
     }
 
     /// A view of the current state. It is cheap, but retains overwritten versions in memory while it is held.
@@ -294,7 +300,7 @@ impl<R: Runtime> ShardIndex<R> {
     pub(crate) fn merge_due(&self, free_bytes: u64, is_short: bool) -> Option<Range<usize>> {
         let sizes: Vec<u64> = self.runs.iter().map(|run| run.record().length).collect();
         let fits = |range: &Range<usize>| sizes[range.clone()].iter().sum::<u64>() <= free_bytes;
-        if let Some(damaged) = self.runs.iter().position(|run| run.is_damaged()) {
+        if let Some(damaged) = self.runs.iter().position(|run| run.is_corrupt()) {
             // Leave the corrupt run, and merge only newer ones.
             return merge::merge_plan(&sizes[..=damaged], u64::MAX).filter(fits);
         }
@@ -337,7 +343,7 @@ impl<R: Runtime> ShardIndex<R> {
         let (_, young) = self.runs.split_last()?;
         let can_merge = |runs: &[Rc<Run<R>>]| {
             runs.iter().map(|run| run.record().length).sum::<u64>() <= free_bytes
-                && !runs.iter().any(|run| run.is_damaged())
+                && !runs.iter().any(|run| run.is_corrupt())
         };
         let all = counts_of(&self.runs);
         let is_due =
@@ -381,7 +387,7 @@ impl<R: Runtime> ShardIndex<R> {
 
     /// Whether no run is known to be corrupt.
     pub(crate) fn is_intact(&self) -> bool {
-        !self.runs.iter().any(|run| run.is_damaged())
+        !self.runs.iter().any(|run| run.is_corrupt())
     }
 
     /// Newest first.

@@ -4,14 +4,14 @@
 //! and checkpoints that much more frequent. So only a slot with a deadline pays for it, with an allocation.
 
 use crate::run::Entry;
-use crate::types::{Deadline, Extent, Held, Index, Slot};
+use crate::types::{Deadline, Extent, Index, Slot, SlotContent};
 
 const _: () = assert!(size_of::<Stored>() == 40);
 
 /// A compact [`Entry`].
 #[derive(Clone)]
 pub(super) enum Stored {
-    Plain { version: Index, checksum: u32, held: Held },
+    Plain { version: Index, checksum: u32, content: SlotContent },
     Expiring(Box<Slot>),
     Tombstone(Index),
 }
@@ -21,8 +21,8 @@ impl Stored {
     pub(super) fn new(entry: Entry) -> Self {
         match entry {
             Entry::Put(slot) if !slot.deadline.is_none() => Self::Expiring(Box::new(slot)),
-            Entry::Put(Slot { version, checksum, held, deadline: _ }) => {
-                Self::Plain { version, checksum, held }
+            Entry::Put(Slot { version, checksum, content, deadline: _ }) => {
+                Self::Plain { version, checksum, content }
             }
             Entry::Tombstone(version) => Self::Tombstone(version),
         }
@@ -31,8 +31,8 @@ impl Stored {
     #[inline]
     pub(super) fn to_entry(&self) -> Entry {
         match *self {
-            Self::Plain { version, checksum, ref held } => {
-                Entry::Put(Slot { version, checksum, held: held.clone(), deadline: Deadline::NONE })
+            Self::Plain { version, checksum, ref content } => {
+                Entry::Put(Slot { version, checksum, content: content.clone(), deadline: Deadline::NONE })
             }
             Self::Expiring(ref slot) => Entry::Put(Slot::clone(slot)),
             Self::Tombstone(version) => Entry::Tombstone(version),
@@ -41,10 +41,10 @@ impl Stored {
 
     /// The value or its location; none for a tombstone.
     #[inline]
-    pub(super) fn held(&self) -> Option<&Held> {
+    pub(super) fn content(&self) -> Option<&SlotContent> {
         match self {
-            Self::Plain { held, .. } => Some(held),
-            Self::Expiring(slot) => Some(&slot.held),
+            Self::Plain { content, .. } => Some(content),
+            Self::Expiring(slot) => Some(&slot.content),
             Self::Tombstone(_) => None,
         }
     }
@@ -52,7 +52,7 @@ impl Stored {
     /// The parts of the log where the value is.
     #[inline]
     pub(super) fn extents(&self) -> &[Extent] {
-        self.held().map_or(&[], Held::extents)
+        self.content().map_or(&[], SlotContent::extents)
     }
 
     /// The memory that a deadline takes, in bytes.

@@ -29,12 +29,12 @@ fn slot(number: u64, version: u64) -> Slot {
         offset: u32::try_from(4096 + number * 64 + part * 16).expect("tests are short"),
         length: 8 + u32::try_from(number % 7).expect("a remainder is small"),
     };
-    let held = match number % 11 {
-        0 => Held::InLog(Extents::from_vec((0..3).map(extent).collect())),
-        1..6 => Held::Here(number.to_le_bytes()[..].into()),
-        _ => Held::InLog(Extents::One(extent(0))),
+    let content = match number % 11 {
+        0 => SlotContent::InLog(Extents::from_vec((0..3).map(extent).collect())),
+        1..6 => SlotContent::Inline(number.to_le_bytes()[..].into()),
+        _ => SlotContent::InLog(Extents::One(extent(0))),
     };
-    Slot { version: Index(version), checksum: number as u32, held, deadline: Deadline::NONE }
+    Slot { version: Index(version), checksum: number as u32, content, deadline: Deadline::NONE }
 }
 
 fn key(number: u8) -> Bytes {
@@ -189,7 +189,7 @@ impl<R: Runtime> Bench<R> {
     /// Finishes the first pending relocation as compaction would.
     async fn relocate(&mut self) {
         let Some((key, mut from, mut generation)) = self.looked_up.pop() else { return };
-        let to = slot(self.take_number(), 0).held;
+        let to = slot(self.take_number(), 0).content;
         let alive = self.model.get(&key).filter(|slot| slot.has_same_copy(&from)).cloned();
         let outcome = loop {
             match self.index.relocate(&key, &from, to.clone(), generation) {
@@ -206,7 +206,7 @@ impl<R: Runtime> Bench<R> {
         };
         assert_eq!(outcome == Relocated::Done, alive.is_some(), "a relocation is a compare-and-set");
         if let Some(alive) = alive {
-            self.model.insert(key, Slot { held: to, ..alive });
+            self.model.insert(key, Slot { content: to, ..alive });
         }
     }
 
@@ -517,7 +517,7 @@ fn relocation_after_a_flush_may_need_another_lookup() {
         let generation = bench.index.view().generation();
         bench.index.freeze();
         bench.flush().await;
-        let to = slot(99, 0).held;
+        let to = slot(99, 0).content;
         let outcome = bench.index.relocate(b"k", &from, to.clone(), generation);
         // Unless the block is cached, the relocation needs another lookup.
         assert_ne!(outcome, Relocated::Superseded);
@@ -526,7 +526,7 @@ fn relocation_after_a_flush_may_need_another_lookup() {
             assert_eq!(bench.index.relocate(b"k", &from, to.clone(), generation), Relocated::Done);
         }
         let moved = bench.index.view().get(b"k").await.expect("the simulated disk does not fail");
-        assert_eq!(moved, Some(Slot { held: to.clone(), ..from.clone() }));
+        assert_eq!(moved, Some(Slot { content: to.clone(), ..from.clone() }));
         let generation = bench.index.view().generation();
         assert_eq!(bench.index.relocate(b"k", &from, to, generation), Relocated::Superseded);
     });

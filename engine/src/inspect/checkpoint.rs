@@ -80,7 +80,7 @@ pub fn inspect_checkpoint(
         let (sum, kind, payload) = match block(bytes, &report, context.nonce, position) {
             Ok(block) => block,
             Err(what) => {
-                report.findings.damage(name, position, what);
+                report.findings.add_corruption(name, position, what);
                 return Ok(report);
             }
         };
@@ -95,11 +95,11 @@ pub fn inspect_checkpoint(
     }
     if position != report.length {
         let what = format!("{} unexpected bytes after the last block", report.length - position);
-        report.findings.damage(name, position, what);
+        report.findings.add_corruption(name, position, what);
     }
     report.meta = decode_meta(&content);
     if report.meta.is_none() {
-        report.findings.damage(name, 0, "cannot parse the checkpoint's content");
+        report.findings.add_corruption(name, 0, "cannot parse the checkpoint's content");
     }
     Ok(report)
 }

@@ -6,7 +6,7 @@ pub enum Severity {
     /// Nothing is lost, and recovery ignores it: a torn tail, or bytes that nothing refers to.
     Notice,
     /// Written bytes are missing or corrupt. Recovery or a read would fail on them.
-    Damage,
+    Corruption,
 }
 
 /// One problem and its location.
@@ -31,7 +31,7 @@ pub const FINDINGS_MAX: usize = 1_000;
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Findings {
     kept: Vec<Finding>,
-    damages: usize,
+    corruptions: usize,
     notices: usize,
 }
 
@@ -39,7 +39,7 @@ impl Findings {
     /// Keeps a finding, or counts it if there are too many.
     pub fn add(&mut self, finding: Finding) {
         let count = match finding.severity {
-            Severity::Damage => &mut self.damages,
+            Severity::Corruption => &mut self.corruptions,
             Severity::Notice => &mut self.notices,
         };
         *count += 1;
@@ -48,8 +48,8 @@ impl Findings {
         }
     }
 
-    pub(crate) fn damage(&mut self, file: &str, offset: u64, what: impl Into<String>) {
-        self.note(Severity::Damage, file, offset, what, None);
+    pub(crate) fn add_corruption(&mut self, file: &str, offset: u64, what: impl Into<String>) {
+        self.note(Severity::Corruption, file, offset, what, None);
     }
 
     pub(crate) fn notice(&mut self, file: &str, offset: u64, what: impl Into<String>) {
@@ -69,13 +69,13 @@ impl Findings {
 
     /// Adds the findings of another inspection.
     pub fn append(&mut self, other: Findings) {
-        let (damages, notices) = (other.damages, other.notices);
+        let (corruptions, notices) = (other.corruptions, other.notices);
         let kept = |severity| other.kept.iter().filter(|it| it.severity == severity).count();
-        let (damages_kept, notices_kept) = (kept(Severity::Damage), kept(Severity::Notice));
+        let (reports_retained, notices_kept) = (kept(Severity::Corruption), kept(Severity::Notice));
         for finding in other.kept {
             self.add(finding);
         }
-        self.damages += damages - damages_kept;
+        self.corruptions += corruptions - reports_retained;
         self.notices += notices - notices_kept;
     }
 
@@ -87,13 +87,13 @@ impl Findings {
     /// How many findings of a severity there are, including those that were not kept.
     pub fn count(&self, severity: Severity) -> usize {
         match severity {
-            Severity::Damage => self.damages,
+            Severity::Corruption => self.corruptions,
             Severity::Notice => self.notices,
         }
     }
 
     /// Whether any finding is corruption.
-    pub fn damaged(&self) -> bool {
-        self.damages > 0
+    pub fn has_corruption(&self) -> bool {
+        self.corruptions > 0
     }
 }

@@ -117,14 +117,14 @@ fn find_manifest(
             return Ok(Some(found));
         }
         let has_later_files = number > 1 || names.iter().any(|name| is_of_a_log(name) && !is_manifest(name));
-        if numbered.is_empty() && has_later_files && !findings.damaged() {
-            findings.damage(name, 0, "the manifest's first frame is invalid");
+        if numbered.is_empty() && has_later_files && !findings.has_corruption() {
+            findings.add_corruption(name, 0, "the manifest's first frame is invalid");
         }
         damaged = damaged.or(Some(found).filter(|found| found.identity.is_some()));
     }
     if damaged.is_none() && !names.iter().any(|name| is_manifest(name)) {
         match names.iter().find(|name| is_of_a_log(name)) {
-            Some(name) => findings.damage(name, 0, "the directory has log files but no manifest"),
+            Some(name) => findings.add_corruption(name, 0, "the directory has log files but no manifest"),
             None => findings.notice("", 0, "the directory has no log files"),
         }
     }
@@ -155,9 +155,9 @@ impl LogReport {
             let file = directory.open(name)?;
             let mut window = Window::new(file.as_ref())?;
             let header = SegmentHeader::decode(window.get(0, BLOCK as usize)?, context.nonce);
-            let life = header.map(|header| header.segment).filter(|segment| *segment != SegmentId(0));
+            let generation = header.map(|header| header.segment).filter(|segment| *segment != SegmentId(0));
             // Files without a segment come last.
-            order.push((life.is_none(), life, name));
+            order.push((generation.is_none(), generation, name));
         }
         order.sort();
         for (_, _, name) in order {
@@ -201,7 +201,7 @@ impl LogReport {
                     stray.last, stray.last_offset
                 );
                 let sequences = Some((next_sequence, stray.last));
-                findings.note(Severity::Damage, &segment.file, 0, what, sequences);
+                findings.note(Severity::Corruption, &segment.file, 0, what, sequences);
             }
         }
         self.chain = newest.zip(used.first()).map(|(newest, oldest)| ChainSummary {
@@ -216,7 +216,7 @@ impl LogReport {
     /// Checks that each shard's replay segment exists, and every segment from the oldest of those to the newest.
     fn check_references(&mut self) {
         let Some(manifest) = &self.manifest else { return };
-        let lives: BTreeMap<SegmentId, &SegmentSummary> = self
+        let generations: BTreeMap<SegmentId, &SegmentSummary> = self
             .segments
             .iter()
             .filter(|segment| segment.state == SegmentState::Used)
@@ -226,8 +226,12 @@ impl LogReport {
         for shard in &manifest.shards {
             // Runs may hold hidden slots that point to reclaimed segments, so their segments are not checked here.
             let replay = shard.replay_segment;
-            if !lives.contains_key(&replay) {
-                findings.damage(name, 0, format!("{} needs {replay}, whose file is missing", shard.shard));
+            if !generations.contains_key(&replay) {
+                findings.add_corruption(
+                    name,
+                    0,
+                    format!("{} needs {replay}, whose file is missing", shard.shard),
+                );
             }
             let end = self.chain.map_or(0, |chain| chain.last_sequence);
             if shard.hard_state_sequence > end {
@@ -236,23 +240,23 @@ impl LogReport {
                     shard.shard, shard.hard_state_sequence
                 );
                 let sequences = Some((end.saturating_add(1), shard.hard_state_sequence));
-                findings.note(Severity::Damage, name, 0, what, sequences);
+                findings.note(Severity::Corruption, name, 0, what, sequences);
             }
         }
         let oldest = manifest.shards.iter().map(|shard| shard.replay_segment).min();
         if let (Some(oldest), Some(chain)) = (oldest, self.chain) {
             let mut expected = oldest;
             // Iterate over the existing segments, not over the range of IDs, because a corrupt ID may be huge.
-            for life in lives.range(oldest..).map(|(life, _)| *life) {
-                if life > expected && expected > oldest {
-                    let last = SegmentId(life.0 - 1);
+            for generation in generations.range(oldest..).map(|(generation, _)| *generation) {
+                if generation > expected && expected > oldest {
+                    let last = SegmentId(generation.0 - 1);
                     let what = format!(
                         "{expected} to {last} are missing, but the log continues up to {}",
                         chain.newest
                     );
-                    findings.damage(name, 0, what);
+                    findings.add_corruption(name, 0, what);
                 }
-                expected = SegmentId(life.0.saturating_add(1));
+                expected = SegmentId(generation.0.saturating_add(1));
             }
         }
     }
@@ -277,8 +281,8 @@ impl LogReport {
                     Ok(())
                 })?;
                 let recorded = (run.length, run.root, run.items);
-                if !found.findings.damaged() && (found.length, found.root, found.items) != recorded {
-                    findings.damage(&run.file, 0, "the run file does not match the manifest");
+                if !found.findings.has_corruption() && (found.length, found.root, found.items) != recorded {
+                    findings.add_corruption(&run.file, 0, "the run file does not match the manifest");
                 }
                 findings.append(std::mem::take(&mut found.findings));
                 self.runs.push(found);
@@ -293,8 +297,8 @@ impl LogReport {
             let meta = found.meta.as_ref().map(|meta| (meta.applied, meta.term, meta.generation));
             let right = (found.length, found.root) == (*length, *root)
                 && meta == Some((shard.applied, shard.term, shard.generation));
-            if !found.findings.damaged() && !right {
-                findings.damage(name, 0, "the checkpoint file does not match the manifest");
+            if !found.findings.has_corruption() && !right {
+                findings.add_corruption(name, 0, "the checkpoint file does not match the manifest");
             }
             findings.append(std::mem::take(&mut found.findings));
             self.checkpoints.push(found);
@@ -361,7 +365,7 @@ impl LostKeys<'_> {
             let what = format!(
                 "{count} keys of {shard} refer to parts of {segment} that hold no batch; the first is \"{first}\""
             );
-            findings.damage(file, 0, what);
+            findings.add_corruption(file, 0, what);
         }
         if self.omitted > 0 {
             let what = format!("up to {} more keys of {shard} may have lost their values", self.omitted);
@@ -380,7 +384,7 @@ fn open_named<'d>(
     match directory.open(name) {
         Ok(file) => Ok(Some(file)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            findings.damage(name, 0, format!("{shard} needs this file, but it is missing"));
+            findings.add_corruption(name, 0, format!("{shard} needs this file, but it is missing"));
             Ok(None)
         }
         Err(error) => Err(error),
@@ -391,7 +395,7 @@ fn open_named<'d>(
 fn check_succession(before: &SegmentSummary, after: &SegmentSummary, findings: &mut Findings) {
     let name = &before.file;
     if before.segment == after.segment {
-        findings.damage(&after.file, 0, format!("{} is also stored in {name}", after.segment));
+        findings.add_corruption(&after.file, 0, format!("{} is also stored in {name}", after.segment));
         return;
     }
     let torn = before.torn.clone();
@@ -411,6 +415,6 @@ fn check_succession(before: &SegmentSummary, after: &SegmentSummary, findings: &
             false => format!("the header of {} does not match the preceding batch", after.segment),
         };
         let sequences = Some((before.next_sequence, last.max(before.next_sequence)));
-        findings.note(Severity::Damage, name, before.end, what, sequences);
+        findings.note(Severity::Corruption, name, before.end, what, sequences);
     }
 }

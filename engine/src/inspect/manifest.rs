@@ -13,7 +13,7 @@ use crate::inspect::finding::Findings;
 use crate::inspect::segment::LogContext;
 use crate::inspect::source::{ReadAt, Window};
 use crate::manifest::{
-    self, FLAG_WHOLE, FRAME_HEADER_BYTES, FRAME_MAGIC, Frame, LogIdentity, ManifestChange, MetaLocation,
+    self, FLAG_FULL_STATE, FRAME_HEADER_BYTES, FRAME_MAGIC, Frame, LogIdentity, ManifestChange, MetaLocation,
     ShardRecord,
 };
 use crate::manifest_record::Contents;
@@ -149,7 +149,7 @@ impl ChangeInfo {
             ManifestChange::Runs(shard, _) => ("runs", *shard),
             ManifestChange::Suspect(shard, Some(_)) => ("suspect", *shard),
             ManifestChange::Suspect(shard, None) => ("trusted", *shard),
-            ManifestChange::Lives { .. } => return None,
+            ManifestChange::Generations { .. } => return None,
         };
         Some(Self { name, shard })
     }
@@ -165,13 +165,13 @@ pub struct FrameInfo {
     /// Its number, counted over all files.
     pub sequence: u64,
     /// Whether it holds the full state.
-    pub is_whole: bool,
+    pub is_full_state: bool,
     /// Its changes to shards.
     pub changes: Vec<ChangeInfo>,
     /// The segments that it adds.
     pub used: Vec<SegmentId>,
     /// The segments that it removes.
-    pub gone: Vec<SegmentId>,
+    pub freed: Vec<SegmentId>,
 }
 
 /// The immutable properties of a log.
@@ -216,7 +216,7 @@ pub struct ManifestReport {
     /// The number that the next frame would have.
     pub next_sequence: u64,
     /// The segments in use as of the last valid frame, as far as they were recorded by then.
-    pub lives: Vec<SegmentId>,
+    pub generations: Vec<SegmentId>,
     /// The shards as of the last valid frame.
     pub shards: Vec<ShardSummary>,
     /// The problems found.
@@ -244,7 +244,7 @@ pub fn inspect_manifest(
         frames: 0,
         end: 0,
         next_sequence: 0,
-        lives: Vec::new(),
+        generations: Vec::new(),
         shards: Vec::new(),
         findings: Findings::default(),
     };
@@ -266,7 +266,7 @@ impl FrameScan<'_> {
         let is_first = |frame: &Frame| {
             let header = &frame.header;
             let ours = number.is_none_or(|number| number == header.number);
-            ours && header.offset == 0 && header.flags & FLAG_WHOLE != 0
+            ours && header.offset == 0 && header.flags & FLAG_FULL_STATE != 0
         };
         let Some(first) = self.frame_or_copy(0, is_first)? else {
             self.without_first_frame()?;
@@ -284,12 +284,16 @@ impl FrameScan<'_> {
             for change in frame.changes {
                 if !contents.apply(change) {
                     let what = "a manifest frame refers to a shard or segment that does not exist";
-                    self.report.findings.damage(&self.report.file, u64::from(frame.header.offset), what);
+                    self.report.findings.add_corruption(
+                        &self.report.file,
+                        u64::from(frame.header.offset),
+                        what,
+                    );
                 }
             }
             next = self.frame_or_copy(self.report.end, self.follows(identity))?;
         }
-        self.report.lives = contents.lives.iter().copied().collect();
+        self.report.generations = contents.generations.iter().copied().collect();
         self.report.shards = contents.shards.values().map(ShardSummary::from).collect();
         self.check_after_end()?;
         Ok(self.report)
@@ -339,20 +343,20 @@ impl FrameScan<'_> {
 
     fn take(&mut self, frame: &Frame, visit: &mut VisitFrame<'_>) -> io::Result<()> {
         let offset = self.report.end;
-        let (mut used, mut gone) = (Vec::new(), Vec::new());
+        let (mut used, mut freed) = (Vec::new(), Vec::new());
         for change in &frame.changes {
-            if let ManifestChange::Lives { used: more, gone: less } = change {
+            if let ManifestChange::Generations { used: more, gone: less } = change {
                 used.extend_from_slice(more);
-                gone.extend_from_slice(less);
+                freed.extend_from_slice(less);
             }
         }
         visit(&FrameInfo {
             used,
-            gone,
+            freed,
             offset,
             length: frame.length as u64,
             sequence: frame.header.sequence,
-            is_whole: frame.header.flags & FLAG_WHOLE != 0,
+            is_full_state: frame.header.flags & FLAG_FULL_STATE != 0,
             changes: frame.changes.iter().filter_map(ChangeInfo::of).collect(),
         })?;
         let whole = padded(frame.length);
@@ -400,10 +404,10 @@ impl FrameScan<'_> {
                 self.report.identity = Some(frame.header.identity.into());
                 let why = why.map_or("no valid first frame".to_owned(), |(_, why)| why);
                 let what = format!("{why}, followed by a valid frame at byte {at}");
-                self.report.findings.damage(&self.report.file, 0, what);
+                self.report.findings.add_corruption(&self.report.file, 0, what);
             }
             None => match why {
-                Some((true, why)) => self.report.findings.damage(&self.report.file, 0, why),
+                Some((true, why)) => self.report.findings.add_corruption(&self.report.file, 0, why),
                 Some((false, _)) | None => {
                     let what = "no valid frame: the file was still being created, or is corrupt";
                     self.report.findings.notice(&self.report.file, 0, what);
@@ -419,10 +423,10 @@ impl FrameScan<'_> {
         if let Some((at, _)) = self.later_frame(end, Some(sequence))? {
             let why = why.map_or("no valid frame".to_owned(), |(_, why)| why);
             let what = format!("{why}, followed by a valid frame at byte {at}");
-            self.report.findings.damage(&self.report.file, end, what);
-        } else if let Some((is_damage, why)) = why {
-            match is_damage {
-                true => self.report.findings.damage(&self.report.file, end, why),
+            self.report.findings.add_corruption(&self.report.file, end, what);
+        } else if let Some((is_corruption, why)) = why {
+            match is_corruption {
+                true => self.report.findings.add_corruption(&self.report.file, end, why),
                 false => {
                     self.report.findings.notice(&self.report.file, end, format!("{why}: torn or corrupt"))
                 }

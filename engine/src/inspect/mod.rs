@@ -13,7 +13,7 @@
 //! let zeros = vec![0; 8192];
 //! let report = inspect_segment(&zeros, "segment-1", LogContext::with_nonce(7), &mut |_| Ok(())).unwrap();
 //! assert_eq!(report.summary.batches, 0);
-//! assert!(!report.findings.damaged(), "a segment of zeros was still being created");
+//! assert!(!report.findings.has_corruption(), "a segment of zeros was still being created");
 //! ```
 
 mod checkpoint;

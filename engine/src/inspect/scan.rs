@@ -179,14 +179,14 @@ impl Scan<'_, '_, '_> {
                 Err(what) => {
                     let what = format!("{what}, in a valid batch");
                     let offset = u64::from(header.offset) + position as u64;
-                    self.findings.note(Severity::Damage, &self.summary.file, offset, what, sequences);
+                    self.findings.note(Severity::Corruption, &self.summary.file, offset, what, sequences);
                     return Ok(());
                 }
             };
             let info = record_info(&record, payload);
             self.summary.records.count(&info);
             self.summary.shards.entry(info.shard).or_default().count(&info);
-            if record.kind == RecordKind::Relocated && !info.is_piece() {
+            if record.kind == RecordKind::Relocated && !info.is_chunk() {
                 self.check_values(&info, payload, sequences);
             }
             (self.visit)(SegmentItem::Record(&info, payload))?;
@@ -195,7 +195,7 @@ impl Scan<'_, '_, '_> {
         if position != bytes.len() {
             let offset = u64::from(header.offset) + position as u64;
             let what = "unexpected bytes after the last record of a batch";
-            self.findings.note(Severity::Damage, &self.summary.file, offset, what, sequences);
+            self.findings.note(Severity::Corruption, &self.summary.file, offset, what, sequences);
         }
         Ok(())
     }
@@ -204,7 +204,7 @@ impl Scan<'_, '_, '_> {
     fn check_values(&mut self, info: &RecordInfo, payload: &[u8], sequences: Option<(u64, u64)>) {
         let start = u64::from(info.offset) + RECORD_HEADER_BYTES as u64;
         let mut damage = |offset: u64, what: String| {
-            self.findings.note(Severity::Damage, &self.summary.file, offset, what, sequences);
+            self.findings.note(Severity::Corruption, &self.summary.file, offset, what, sequences);
         };
         let Some(items) = packed::unpack(&Bytes::copy_from_slice(payload), info.total) else {
             return damage(start, "cannot parse relocated values".to_owned());
@@ -243,7 +243,7 @@ impl Scan<'_, '_, '_> {
         let sequences = Some((summary.next_sequence, header.sequence - 1));
         let what = fault.what.clone().unwrap_or_else(|| "no valid batch".to_owned());
         let what = format!("{what}, followed by batch {} at byte {offset}", header.sequence);
-        self.findings.note(Severity::Damage, &summary.file, fault.offset, what, sequences);
+        self.findings.note(Severity::Corruption, &summary.file, fault.offset, what, sequences);
         if header.segment != summary.segment {
             return Ok(false);
         }
@@ -297,15 +297,15 @@ pub(super) fn strays(window: &mut Window<'_>, context: LogContext) -> io::Result
 fn resembles(head: &[u8], summary: &SegmentSummary) -> bool {
     let field = |from: usize, to: usize| head.get(from..to).unwrap_or(&[]);
     let offset = u32::try_from(summary.end).unwrap_or(u32::MAX);
-    let life = field(24, 32) == summary.segment.0.to_le_bytes();
+    let generation = field(24, 32) == summary.segment.0.to_le_bytes();
     let sequence = field(40, 48) == summary.next_sequence.to_le_bytes();
     let others = [
         field(16, 20) == BATCH_MAGIC.to_le_bytes(),
         field(32, 36) == offset.to_le_bytes(),
         field(48, 56) == summary.last_checksum.to_le_bytes(),
     ];
-    let matching = others.into_iter().chain([life, sequence]).filter(|matches| *matches).count();
-    (life || sequence) && matching >= 3
+    let matching = others.into_iter().chain([generation, sequence]).filter(|matches| *matches).count();
+    (generation || sequence) && matching >= 3
 }
 
 fn invalid_header(head: &[u8], sequence: u64) -> String {
@@ -340,7 +340,7 @@ fn record_info(record: &RecordHeader, payload: &[u8]) -> RecordInfo {
         term: record.term,
         index: record.index,
         length: record.length,
-        piece_offset: record.piece_offset,
+        chunk_offset: record.chunk_offset,
         total: record.total,
         offset: record.offset,
         hard_state,

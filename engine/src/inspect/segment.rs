@@ -35,7 +35,7 @@ impl LogContext {
 /// The kinds of records.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum RecordName {
-    /// An entry, or a piece of one.
+    /// An entry, or a chunk of one.
     Entry,
     /// Entries after `index` were removed.
     Truncation,
@@ -108,8 +108,8 @@ pub struct RecordInfo {
     pub index: Index,
     /// Bytes of payload in this record.
     pub length: u32,
-    /// Where in the whole payload this piece starts.
-    pub piece_offset: u32,
+    /// Where in the whole payload this chunk starts.
+    pub chunk_offset: u32,
     /// Length of the whole payload.
     pub total: u32,
     /// Where its header starts in the file.
@@ -119,30 +119,30 @@ pub struct RecordInfo {
 }
 
 impl RecordInfo {
-    /// Whether the payload was written in pieces, of which this is one.
-    pub fn is_piece(&self) -> bool {
+    /// Whether the payload was written in chunks, of which this is one.
+    pub fn is_chunk(&self) -> bool {
         self.length != self.total
     }
 
     /// Whether the payload is complete with this record.
     pub fn is_last(&self) -> bool {
-        u64::from(self.piece_offset) + u64::from(self.length) == u64::from(self.total)
+        u64::from(self.chunk_offset) + u64::from(self.length) == u64::from(self.total)
     }
 }
 
 /// How many records there are, by kind.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct RecordCounts {
-    /// Entries. One that is in pieces counts with its last piece.
+    /// Entries. One that is in chunks counts with its last chunk.
     pub entries: u64,
     /// Truncations.
     pub truncations: u64,
     /// Hard states.
     pub hard_states: u64,
-    /// Relocated values. One that is in pieces counts with its last piece.
+    /// Relocated values. One that is in chunks counts with its last chunk.
     pub relocated: u64,
-    /// Records that hold a piece of a longer payload.
-    pub pieces: u64,
+    /// Records that hold a chunk of a longer payload.
+    pub chunks: u64,
     /// Bytes of payload.
     pub payload_bytes: u64,
 }
@@ -156,7 +156,7 @@ impl RecordCounts {
             RecordName::HardState => self.hard_states += 1,
             RecordName::Relocated => self.relocated += whole,
         }
-        self.pieces += u64::from(record.is_piece());
+        self.chunks += u64::from(record.is_chunk());
         self.payload_bytes += u64::from(record.length);
     }
 
@@ -166,7 +166,7 @@ impl RecordCounts {
         self.truncations += other.truncations;
         self.hard_states += other.hard_states;
         self.relocated += other.relocated;
-        self.pieces += other.pieces;
+        self.chunks += other.chunks;
         self.payload_bytes += other.payload_bytes;
     }
 }
@@ -315,7 +315,7 @@ pub fn inspect_segment(
     }
     if let Some(stray) = summary.strays.iter().max_by_key(|stray| stray.last) {
         let what = format!("an invalid segment header, followed by batches of {}", stray.segment);
-        findings.note(Severity::Damage, name, 0, what, Some((stray.first, stray.last)));
+        findings.note(Severity::Corruption, name, 0, what, Some((stray.first, stray.last)));
     }
     Ok(SegmentReport { summary, findings })
 }
@@ -386,7 +386,7 @@ fn check_block(
     let log = context.log.unwrap_or(header.log);
     let number = number_after(name.as_ref(), SEGMENT_PREFIX).unwrap_or(u64::from(header.file));
     if (header.log, u64::from(header.file)) != (log, number) {
-        findings.damage(
+        findings.add_corruption(
             name,
             0,
             format!("a misplaced header: it belongs to file {} of {}", header.file, header.log),
@@ -396,7 +396,7 @@ fn check_block(
         && u64::from(segment_bytes) != summary.length
     {
         let what = format!("the file has {} bytes instead of {segment_bytes}", summary.length);
-        findings.damage(name, summary.length.min(u64::from(segment_bytes)), what);
+        findings.add_corruption(name, summary.length.min(u64::from(segment_bytes)), what);
     }
     let rest = block.get(SEGMENT_HEADER_BYTES..).unwrap_or(&[]);
     if let Some(position) = rest.iter().position(|byte| *byte != 0) {

@@ -23,10 +23,10 @@ use krita_runtime::{BLOCK_SIZE, ByteReader};
 use super::Entry;
 use super::envelope::{BlockKind, Envelope, RUN_HEADER_BYTES, reopen};
 use crate::format::{FORMAT_VERSION, SPACES_VERSION, VALUES_VERSION, padded};
-use crate::log::PIECE_BYTES_MIN;
+use crate::log::CHUNK_BYTES_MIN;
 use crate::types::{
-    BESIDE_BYTES_MAX, Deadline, Extent, Extents, Held, Index, PAYLOAD_BYTES_MAX, SPACE_KEY_BYTES_MAX,
-    SegmentId, Slot, VALUE_CHECKSUM_BYTES,
+    Deadline, Extent, Extents, INLINE_VALUE_BYTES_MAX, Index, PAYLOAD_BYTES_MAX, SPACE_KEY_BYTES_MAX,
+    SegmentId, Slot, SlotContent, VALUE_CHECKSUM_BYTES,
 };
 
 /// Items from one restart to the next.
@@ -45,10 +45,10 @@ const _: () = assert!(SPACE_KEY_BYTES_MAX < HAS_DEADLINE);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Malformed;
 
-// A restart offset fits into a u16: the longest item has the longest key and a value in the smallest pieces.
-const ITEM_BYTES_MAX: usize = 64 + SPACE_KEY_BYTES_MAX + 20 * (PAYLOAD_BYTES_MAX / PIECE_BYTES_MIN + 2);
+// A restart offset fits into a u16: the longest item has the longest key and a value in the smallest chunks.
+const ITEM_BYTES_MAX: usize = 64 + SPACE_KEY_BYTES_MAX + 20 * (PAYLOAD_BYTES_MAX / CHUNK_BYTES_MIN + 2);
 const _: () = assert!(ITEM_BYTES_MAX + BLOCK_SIZE <= u16::MAX as usize);
-const _: () = assert!(64 + SPACE_KEY_BYTES_MAX + BESIDE_BYTES_MAX <= ITEM_BYTES_MAX);
+const _: () = assert!(64 + SPACE_KEY_BYTES_MAX + INLINE_VALUE_BYTES_MAX <= ITEM_BYTES_MAX);
 
 /// Appends an unsigned LEB128 number.
 pub(super) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
@@ -126,8 +126,8 @@ impl<'a> Varints<'a> {
         let region = match head.form {
             FORM_INLINE => {
                 let length = self.length()?;
-                let held = Held::Here(self.take(length)?.into());
-                return Some(Entry::Put(Slot { version, checksum, held, deadline }));
+                let content = SlotContent::Inline(self.take(length)?.into());
+                return Some(Entry::Put(Slot { version, checksum, content, deadline }));
             }
             FORM_ONE => Extents::One(self.extent()?),
             FORM_MANY => {
@@ -141,7 +141,12 @@ impl<'a> Varints<'a> {
             _ => return None,
         };
         let has_checksum = region.length() >= u64::from(VALUE_CHECKSUM_BYTES);
-        has_checksum.then_some(Entry::Put(Slot { version, checksum, held: Held::InLog(region), deadline }))
+        has_checksum.then_some(Entry::Put(Slot {
+            version,
+            checksum,
+            content: SlotContent::InLog(region),
+            deadline,
+        }))
     }
 
     /// Skips an entry, which is cheaper than decoding it.
@@ -194,10 +199,10 @@ fn encode(out: &mut Vec<u8>, shared: usize, key: &[u8], entry: &Entry) {
     let suffix = &key[shared..];
     let form = match entry {
         Entry::Tombstone(_) => FORM_TOMBSTONE,
-        Entry::Put(slot) => match &slot.held {
-            Held::Here(_) => FORM_INLINE,
-            Held::InLog(region) if region.as_slice().len() == 1 => FORM_ONE,
-            Held::InLog(_) => FORM_MANY,
+        Entry::Put(slot) => match &slot.content {
+            SlotContent::Inline(_) => FORM_INLINE,
+            SlotContent::InLog(region) if region.as_slice().len() == 1 => FORM_ONE,
+            SlotContent::InLog(_) => FORM_MANY,
         },
     };
     let deadline = entry.state().map(|state| state.deadline).filter(|deadline| !deadline.is_none());
@@ -211,7 +216,7 @@ fn encode(out: &mut Vec<u8>, shared: usize, key: &[u8], entry: &Entry) {
     }
     let Entry::Put(slot) = entry else { return };
     out.extend_from_slice(&slot.checksum.to_le_bytes());
-    if let Held::Here(value) = &slot.held {
+    if let SlotContent::Inline(value) = &slot.content {
         put_varint(out, value.len() as u64);
         out.extend_from_slice(value);
     }
@@ -229,8 +234,8 @@ fn encode(out: &mut Vec<u8>, shared: usize, key: &[u8], entry: &Entry) {
 fn version_for(entry: &Entry) -> u16 {
     match entry {
         Entry::Put(slot) if !slot.deadline.is_none() => SPACES_VERSION,
-        Entry::Put(Slot { held: Held::Here(_), .. }) => VALUES_VERSION,
-        Entry::Put(Slot { held: Held::InLog(_), .. }) | Entry::Tombstone(_) => FORMAT_VERSION,
+        Entry::Put(Slot { content: SlotContent::Inline(_), .. }) => VALUES_VERSION,
+        Entry::Put(Slot { content: SlotContent::InLog(_), .. }) | Entry::Tombstone(_) => FORMAT_VERSION,
     }
 }
 

@@ -19,7 +19,7 @@ use crate::types::{LogId, ShardId};
 pub(crate) const RUN_HEADER_BYTES: usize = 48;
 /// "KRUN".
 pub(crate) const RUN_MAGIC: u32 = u32::from_le_bytes(*b"KRUN");
-/// Longest payload of a block after the data. Parts of a run that are always read in full are cut into pieces of this
+/// Longest payload of a block after the data. Parts of a run that are always read in full are cut into chunks of this
 /// length.
 pub(super) const PART_BYTES: usize = (64 << 10) - RUN_HEADER_BYTES;
 

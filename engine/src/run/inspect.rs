@@ -14,7 +14,7 @@ use crate::format::{is_readable, what_is_read};
 use crate::inspect::{Findings, LogContext, ReadAt, Window};
 use crate::types::{Index, LogId, SegmentId, ShardId, Slot, Space};
 
-/// The longest valid block: one item whose value is in the smallest pieces, or a chunk of a metadata part.
+/// The longest valid block: one item whose value is in the smallest chunks, or a chunk of a metadata part.
 const BLOCK_BYTES_MAX: usize = 1 << 20;
 
 /// The longest table of segments that is decoded.
@@ -114,7 +114,7 @@ pub fn inspect_run(
     let block = block.filter(|block| block.content.kind == BlockKind::Footer);
     let footer = block.as_ref().and_then(|block| Footer::decode(block.content.payload, length));
     let (Some(block), Some(footer)) = (block, footer) else {
-        report.findings.damage(name, position, without_footer(&last));
+        report.findings.add_corruption(name, position, without_footer(&last));
         return Ok(report);
     };
     report.is_valid = true;
@@ -196,7 +196,7 @@ impl Walk<'_, '_> {
     }
 
     fn damage(&mut self, position: u64, what: &str) {
-        self.report.findings.damage(&self.report.file, position, what);
+        self.report.findings.add_corruption(&self.report.file, position, what);
     }
 
     /// Reports corruption and returns the position of the next valid block.
@@ -279,7 +279,7 @@ impl Walk<'_, '_> {
     /// Compares the footer and the tables with the data, unless corruption was already found.
     fn compare(&mut self, data_root: u64) {
         let segments = std::mem::take(&mut self.sums.segments);
-        if !self.report.findings.damaged() {
+        if !self.report.findings.has_corruption() {
             let position = self.footer.index_end();
             if (self.sums.items, self.sums.tombstones) != (self.footer.items, self.footer.tombstones) {
                 self.damage(position, "the item count in the footer does not match the data blocks");

@@ -512,7 +512,7 @@ impl<R: Runtime> Run<R> {
     }
 
     /// Whether a merge could not read this run.
-    pub(crate) fn is_damaged(&self) -> bool {
+    pub(crate) fn is_corrupt(&self) -> bool {
         self.damaged.get()
     }
 

@@ -57,8 +57,8 @@ impl Sampler {
     /// Adds the next entry of the run.
     #[inline]
     pub(crate) fn add(&mut self, key: &[u8], entry: &Entry) {
-        if let Entry::Put(Slot { held, .. }) = entry {
-            self.bytes += key.len() as u64 + held.bytes();
+        if let Entry::Put(Slot { content, .. }) = entry {
+            self.bytes += key.len() as u64 + content.bytes();
             if self.next_point < self.bytes {
                 self.add_points(Bytes::copy_from_slice(key));
             }
@@ -161,7 +161,7 @@ impl<R: Runtime> Run<R> {
             while let Some(entry) = cursor.next().map_err(|Malformed| self.malformed(block))? {
                 sampler.add(cursor.key(), &entry);
                 if let Some(slot) = entry.into_slot().filter(|slot| !slot.extents().is_empty()) {
-                    log_bytes += cursor.key().len() as u64 + slot.held.bytes();
+                    log_bytes += cursor.key().len() as u64 + slot.content.bytes();
                 }
             }
         }
@@ -175,14 +175,14 @@ impl<R: Runtime> Run<R> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Deadline, Held, Index};
+    use crate::types::{Deadline, Index, SlotContent};
 
     /// The sample of keys of 8 bytes with values of these sizes.
     fn sample_of(value_bytes: impl Iterator<Item = usize>) -> Sample {
         let mut sampler = Sampler::default();
         for (key, bytes) in (0_u64..).zip(value_bytes) {
-            let held = Held::Here(vec![0; bytes].into());
-            let slot = Slot { version: Index(1), checksum: 0, held, deadline: Deadline::NONE };
+            let content = SlotContent::Inline(vec![0; bytes].into());
+            let slot = Slot { version: Index(1), checksum: 0, content, deadline: Deadline::NONE };
             sampler.add(&key.to_be_bytes(), &Entry::Put(slot));
         }
         sampler.finish()

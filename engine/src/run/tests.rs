@@ -12,7 +12,9 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::error::Corruption;
-use crate::types::{BESIDE_BYTES_MAX, Deadline, Extent, Extents, Held, SPACE_KEY_BYTES_MAX, value_checksum};
+use crate::types::{
+    Deadline, Extent, Extents, INLINE_VALUE_BYTES_MAX, SPACE_KEY_BYTES_MAX, SlotContent, value_checksum,
+};
 
 const DIRECTORY: &str = "/data/log0";
 const IDENTITY: RunIdentity =
@@ -146,19 +148,19 @@ fn put(number: u64) -> Entry {
     if number.is_multiple_of(3) {
         return inline(number, &number.to_string().repeat(1 + (number % 9) as usize));
     }
-    let held = Held::InLog(Extents::One(extent(number)));
-    Entry::Put(Slot { version: Index(number), checksum: number as u32, held, deadline: Deadline::NONE })
+    let content = SlotContent::InLog(Extents::One(extent(number)));
+    Entry::Put(Slot { version: Index(number), checksum: number as u32, content, deadline: Deadline::NONE })
 }
 
 /// An inline value without a valid checksum; see [`with_checksum`].
 fn inline(number: u64, value: &str) -> Entry {
-    let held = Held::Here(value.as_bytes().into());
-    Entry::Put(Slot { version: Index(number), checksum: 0, held, deadline: Deadline::NONE })
+    let content = SlotContent::Inline(value.as_bytes().into());
+    Entry::Put(Slot { version: Index(number), checksum: 0, content, deadline: Deadline::NONE })
 }
 
 /// Sets an inline value's checksum.
 fn with_checksum((key, mut entry): (Bytes, Entry)) -> (Bytes, Entry) {
-    if let Entry::Put(Slot { checksum, held: Held::Here(value), .. }) = &mut entry {
+    if let Entry::Put(Slot { checksum, content: SlotContent::Inline(value), .. }) = &mut entry {
         *checksum = value_checksum(&key, value);
     }
     (key, entry)
@@ -169,7 +171,7 @@ fn large(number: u64, extents: u64) -> Entry {
     Entry::Put(Slot {
         version: Index(number),
         checksum: number as u32,
-        held: Held::InLog(region),
+        content: SlotContent::InLog(region),
         deadline: Deadline::NONE,
     })
 }
@@ -204,17 +206,17 @@ fn entries() -> impl Strategy<Value = Entry> {
         offset,
         length,
     });
-    let held = prop_oneof![
-        4 => extent.clone().prop_map(Extents::One).prop_map(Held::InLog),
-        1 => proptest::collection::vec(extent, 1..400).prop_map(Extents::from_vec).prop_map(Held::InLog),
-        6 => proptest::collection::vec(any::<u8>(), 0..200).prop_map(|value| Held::Here(value.into())),
-        1 => (0..=BESIDE_BYTES_MAX).prop_map(|length| Held::Here(vec![7; length].into())),
+    let content = prop_oneof![
+        4 => extent.clone().prop_map(Extents::One).prop_map(SlotContent::InLog),
+        1 => proptest::collection::vec(extent, 1..400).prop_map(Extents::from_vec).prop_map(SlotContent::InLog),
+        6 => proptest::collection::vec(any::<u8>(), 0..200).prop_map(|value| SlotContent::Inline(value.into())),
+        1 => (0..=INLINE_VALUE_BYTES_MAX).prop_map(|length| SlotContent::Inline(vec![7; length].into())),
     ];
     prop_oneof![
         1 => any::<u64>().prop_map(|version| Entry::Tombstone(Index(version))),
-        4 => (any::<(u64, u32, Option<(u64, u32)>)>(), held).prop_map(|((version, checksum, deadline), held)| {
+        4 => (any::<(u64, u32, Option<(u64, u32)>)>(), content).prop_map(|((version, checksum, deadline), content)| {
             let deadline = deadline.map_or(Deadline::NONE, |(at_ms, lease_ms)| Deadline { at_ms, lease_ms });
-            Entry::Put(Slot { version: Index(version), checksum, held, deadline })
+            Entry::Put(Slot { version: Index(version), checksum, content, deadline })
         }),
     ]
 }

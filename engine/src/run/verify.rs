@@ -11,7 +11,7 @@ use super::envelope::{BlockKind, Checked, fold};
 use super::source::Walk;
 use super::{Entry, Run, count_segments, read_footer};
 use crate::error::ReadError;
-use crate::types::{Held, SegmentId, value_checksum};
+use crate::types::{SegmentId, SlotContent, value_checksum};
 
 /// What was counted in the data blocks.
 struct Sums {
@@ -88,7 +88,7 @@ impl<R: Runtime> Run<R> {
             match &entry {
                 Entry::Tombstone(_) => sums.tombstones += 1,
                 Entry::Put(slot) => {
-                    if let Held::Here(value) = &slot.held
+                    if let SlotContent::Inline(value) = &slot.content
                         && value_checksum(key, value) != slot.checksum
                     {
                         return Err("a value does not match its checksum");

@@ -27,7 +27,7 @@ use crate::index::ShardIndex;
 use crate::inner::Inner;
 use crate::run::Run;
 use crate::types::{
-    BESIDE_BYTES_MAX, Deadline, Held, Index, SPACE_KEY_BYTES_MAX, Slot, Space, value_checksum,
+    Deadline, INLINE_VALUE_BYTES_MAX, Index, SPACE_KEY_BYTES_MAX, Slot, SlotContent, Space, value_checksum,
 };
 use policy::RunSize;
 pub(crate) use policy::{Urgency, installed_run_bytes};
@@ -157,10 +157,10 @@ impl<R: Runtime> KeySpace<R> {
     }
 
     pub(crate) fn insert(&mut self, key: &[u8], value: &[u8]) {
-        assert!(key.len() <= SPACE_KEY_BYTES_MAX && value.len() <= BESIDE_BYTES_MAX);
+        assert!(key.len() <= SPACE_KEY_BYTES_MAX && value.len() <= INLINE_VALUE_BYTES_MAX);
         if *key >= *self.floor {
-            let (checksum, held) = (value_checksum(key, value), Held::Here(value.into()));
-            self.index.put(key, Slot { version: Index(0), checksum, held, deadline: Deadline::NONE });
+            let (checksum, content) = (value_checksum(key, value), SlotContent::Inline(value.into()));
+            self.index.put(key, Slot { version: Index(0), checksum, content, deadline: Deadline::NONE });
         }
     }
 
@@ -195,7 +195,7 @@ fn run_sizes<R: Runtime>(index: &ShardIndex<R>, floor: &[u8]) -> Vec<RunSize> {
     let size = |run: &Rc<Run<R>>| RunSize {
         bytes: run.record().length,
         trimmed_bytes: run.bytes_below(floor),
-        is_damaged: run.is_damaged(),
+        is_corrupt: run.is_corrupt(),
     };
     index.runs().iter().map(size).collect()
 }

@@ -48,7 +48,7 @@ pub(super) struct RunSize {
     /// The part below the floor. Equal to `bytes` if, and only if, all its keys are trimmed.
     pub(super) trimmed_bytes: u64,
     /// A merge could not read it.
-    pub(super) is_damaged: bool,
+    pub(super) is_corrupt: bool,
 }
 
 impl RunSize {
@@ -87,7 +87,7 @@ pub(super) fn reclaim(runs: &[RunSize], urgency: Urgency, output_bytes_max: u64)
 /// Which neighbouring runs to merge into at most `output_bytes_max`, so that their number stays small.
 pub(super) fn merge(runs: &[RunSize], output_bytes_max: u64) -> Option<Range<usize>> {
     let sealed = sealed_bytes(live_bytes(runs));
-    let small = runs.iter().take_while(|run| run.bytes < sealed && !run.is_damaged).count();
+    let small = runs.iter().take_while(|run| run.bytes < sealed && !run.is_corrupt).count();
     // Reuse the data index's policy, with the sealed runs as a base that is never merged.
     let sizes: Vec<u64> = runs[..small].iter().map(|run| run.bytes).chain([0]).collect();
     // If there are enough small runs, merge just enough of the oldest to make a sealed run. A larger one would be
@@ -111,7 +111,7 @@ fn live_bytes(runs: &[RunSize]) -> u64 {
 }
 
 fn can_merge(runs: &[RunSize], output_bytes_max: u64) -> bool {
-    live_bytes(runs) <= output_bytes_max && !runs.iter().any(|run| run.is_damaged)
+    live_bytes(runs) <= output_bytes_max && !runs.iter().any(|run| run.is_corrupt)
 }
 
 #[cfg(test)]
@@ -121,7 +121,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     fn run(bytes: u64, trimmed_bytes: u64) -> RunSize {
-        RunSize { bytes, trimmed_bytes, is_damaged: false }
+        RunSize { bytes, trimmed_bytes, is_corrupt: false }
     }
 
     /// Runs a queue of `queue_bytes` until ten times as much has passed through it. Returns its write amplification,
@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn trimmed_runs_are_dropped_without_disk_space_even_if_corrupt() {
-        let runs = [run(10, 0), run(10, 10), RunSize { is_damaged: true, ..run(20, 20) }, run(10, 9)];
+        let runs = [run(10, 0), run(10, 10), RunSize { is_corrupt: true, ..run(20, 20) }, run(10, 9)];
         assert_eq!(reclaim(&runs, Urgency::Normal, 0), Some(1..3));
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::common::node::*;
 use crate::common::*;
-use krita_engine::{Damage, FindAlive, Options, ShardId, Slot, Statistics};
+use krita_engine::{CorruptionReport, LiveValueSearch, Options, ShardId, Slot, Statistics};
 use krita_runtime::Clock;
 
 fn eager() -> Options {
@@ -57,7 +57,7 @@ fn overwrite(seed: u64, options: Options, segments: u64, value_bytes: u64, round
     let moved = (statistics.relocated_bytes - at_start.relocated_bytes) as f64;
     let checked = node.clone();
     world.run(async move { checked.check().await });
-    assert_eq!(node.store.take_damages(), []);
+    assert_eq!(node.store.take_corruption_reports(), []);
     let new_bytes = new_bytes as f64;
     println!(
         "{segments} live segments, {value_bytes} bytes a value: {files_max} segments at most; {:.2} bytes written for \
@@ -72,16 +72,16 @@ fn overwrite(seed: u64, options: Options, segments: u64, value_bytes: u64, round
 #[test]
 fn log_stays_below_twice_the_live_bytes_plus_four_segments() {
     let cases = [
-        (1, 16, 300, FindAlive::BySegment),
-        (2, 16, 3_000, FindAlive::BySegment),
-        (3, 40, 2_000, FindAlive::BySegment),
-        (4, 2, 1_000, FindAlive::BySegment),
-        (5, 3, 1_000, FindAlive::ByIndex),
-        (1, 16, 300, FindAlive::ByIndex),
-        (2, 16, 3_000, FindAlive::ByIndex),
+        (1, 16, 300, LiveValueSearch::BySegment),
+        (2, 16, 3_000, LiveValueSearch::BySegment),
+        (3, 40, 2_000, LiveValueSearch::BySegment),
+        (4, 2, 1_000, LiveValueSearch::BySegment),
+        (5, 3, 1_000, LiveValueSearch::ByIndex),
+        (1, 16, 300, LiveValueSearch::ByIndex),
+        (2, 16, 3_000, LiveValueSearch::ByIndex),
     ];
-    for (seed, segments, value_bytes, compaction_finds) in cases {
-        let options = Options { compaction_factor: 1.5, compaction_finds, ..options() };
+    for (seed, segments, value_bytes, compaction_search) in cases {
+        let options = Options { compaction_factor: 1.5, compaction_search, ..options() };
         let steady = overwrite(seed, options, segments, value_bytes, 6);
         assert!(steady.statistics.segments_compacted > 10);
         assert!(steady.files_max <= 2 * segments + 4, "{} segments", steady.files_max);
@@ -97,7 +97,7 @@ fn log_of_inline_values_stays_short_without_relocation() {
     let node = Node::create(Options { memtable_bytes: 128 << 10, ..options() }, &world);
     let (random, writer) = (world.simulation.random(), node.clone());
     let (mut files_max, mut run_bytes_max) = (0, 0);
-    world.run(async move { writer.store.keep_values_beside_keys().await.unwrap() });
+    world.run(async move { writer.store.enable_inline_values().await.unwrap() });
     for _ in 0..800 {
         let put = |_| put(&key(random.below(KEYS)), value(&random, VALUE_BYTES));
         let (puts, writer) = ((0..40).map(put).collect(), node.clone());
@@ -124,7 +124,7 @@ fn half_live_log_has_write_amplification_below_two() {
     let options = Options {
         segment_bytes: 1 << 20,
         batch_bytes_max: 512 << 10,
-        piece_bytes: 128 << 10,
+        chunk_bytes: 128 << 10,
         memtable_bytes: 256 << 10,
         checkpoint_after_bytes: 512 << 10,
         compaction_factor: 1.6,
@@ -231,7 +231,7 @@ fn deletes_alone_free_the_space_of_inline_values() {
     let node = Node::create(options(), &world);
     let (random, writer) = (world.simulation.random(), node.clone());
     world.run(async move {
-        writer.store.keep_values_beside_keys().await.unwrap();
+        writer.store.enable_inline_values().await.unwrap();
         for first in (0..3_000).step_by(10) {
             let puts = (first..first + 10).map(|number| put(&key(number), value(&random, 300)));
             writer.write_all(puts.collect()).await;
@@ -275,9 +275,9 @@ fn mostly_dead(world: &World, options: Options) -> Node {
 fn a_crash_at_any_point_loses_nothing() {
     let (mut points, mut moved, mut used_again) = (0u32, 0, 0);
     loop {
-        let compaction_finds =
-            if points.is_multiple_of(2) { FindAlive::ByIndex } else { FindAlive::BySegment };
-        let eager = || Options { compaction_finds, ..eager() };
+        let compaction_search =
+            if points.is_multiple_of(2) { LiveValueSearch::ByIndex } else { LiveValueSearch::BySegment };
+        let eager = || Options { compaction_search, ..eager() };
         let world = World::new(70 + u64::from(points % 3));
         // Write without compaction first, so that most values are still to be moved at the crash.
         let node = mostly_dead(&world, Options { regions_of: None, ..eager() });
@@ -453,11 +453,13 @@ fn corrupt_value_is_reported_and_repaired_instead_of_moved() {
         }
     });
     world.simulation.run_for(Duration::from_secs(10));
-    let damages = node.store.take_damages();
-    let [Damage::Value { shard: damaged_shard, key: damaged_key, slot, .. }] = damages.as_slice() else {
-        panic!("one value is damaged: {damages:?}");
+    let corruptions = node.store.take_corruption_reports();
+    let [CorruptionReport::Value { shard: corrupt_shard, key: corrupt_key, slot, .. }] =
+        corruptions.as_slice()
+    else {
+        panic!("one value is damaged: {corruptions:?}");
     };
-    assert_eq!((*damaged_shard, &damaged_key[..], slot), (shard, key.as_bytes(), &victim));
+    assert_eq!((*corrupt_shard, &corrupt_key[..], slot), (shard, key.as_bytes(), &victim));
     let (worker, replacement) = (node.clone(), state.borrow()[key.as_bytes()].1.clone());
     let (slot, name) = (victim.clone(), key.clone());
     world.run(async move {
@@ -482,7 +484,7 @@ fn corrupt_value_is_reported_and_repaired_instead_of_moved() {
     });
     world.simulation.run_for(Duration::from_secs(65));
     assert!(node.store.statistics().segments_compacted > compacted, "the repaired segment is evacuated");
-    assert_eq!(node.store.take_damages(), []);
+    assert_eq!(node.store.take_corruption_reports(), []);
 }
 
 #[test]
@@ -532,7 +534,7 @@ fn outgoing_snapshot_pins_evacuated_segments() {
     let worker = node.clone();
     world.run(async move { worker.checkpoint_all().await });
     world.simulation.run_for(Duration::from_secs(5));
-    let waited = before.segments_evacuated;
+    let waited = before.segments_awaiting_reuse;
     assert!(waited > 0, "segments waited for the snapshot");
     let freed = node.store.statistics().segments_recycled - before.segments_recycled;
     assert!(freed >= waited, "{waited} waited for the snapshot, {freed} were freed after it");

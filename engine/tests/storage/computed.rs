@@ -23,14 +23,14 @@ fn a_checkpoint_converts_the_log_and_makes_a_computed_value_durable() {
     let store = world.with_shard();
     world.run(async move {
         apply_computed(&store).await;
-        assert!(!store.keeps_values_beside_keys());
+        assert!(!store.inlines_values());
         checkpoint(&store).await;
         store.close().await;
     });
     let report = inspect_log(&image(&world), None, &mut |_| Ok(())).unwrap();
-    assert!(!report.findings.damaged(), "{:?}", report.findings);
+    assert!(!report.findings.has_corruption(), "{:?}", report.findings);
     let (store, _) = world.open();
-    assert!(store.keeps_values_beside_keys());
+    assert!(store.inlines_values());
     let expected = State::from([("counter".into(), (Index(1), "42".into()))]);
     assert_eq!(world.run(async move { content(&store, SHARD).await }), expected);
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_engine::{Change, Damage, Deadline, Index, KeyState, Options, StateNow};
+use krita_engine::{Change, CorruptionReport, Deadline, Index, KeyState, Options, StateNow};
 
 use crate::common::contents::*;
 use crate::common::*;
@@ -61,7 +61,7 @@ fn prefetched_slot_follows_a_moved_value() {
     let before = shard.store.slot_now(SHARD, &key("k", 0)).unwrap();
     shard.delete("k", 1..30);
     shard.compact().unwrap();
-    assert_ne!(shard.store.slot_now(SHARD, &key("k", 0)).unwrap().held, before.held);
+    assert_ne!(shard.store.slot_now(SHARD, &key("k", 0)).unwrap().content, before.content);
     shard.run(async |store| {
         apply_changes(&store, vec![Change::Renew { key: key("k", 0), deadline: LEASE }]).await;
         assert_eq!(content(&store, SHARD).await[&key("k", 0)].1.len(), 400_000);
@@ -110,9 +110,8 @@ fn repair_keeps_a_touch_that_came_after_the_corruption_was_found() {
         touch(&store, key.clone()).await;
         checkpoint(&store).await;
         assert!(store.value(SHARD, &key, &slot).await.is_err());
-        assert!(
-            matches!(&store.take_damages()[..], [Damage::Value { slot, .. }] if slot.version == Index(2))
-        );
+        let reports = store.take_corruption_reports();
+        assert!(matches!(&reports[..], [CorruptionReport::Value { slot, .. }] if slot.version == Index(2)));
         assert!(store.repair_value(SHARD, &key, &slot, vec![7; 9_000].into()).await.unwrap());
         let state = Contents::read(&store, SHARD).await.state(&key);
         assert_eq!(state, Some(KeyState { version: Index(2), deadline: LEASE }));

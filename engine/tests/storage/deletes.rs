@@ -14,7 +14,7 @@ pub(crate) fn roomy() -> Options {
     Options {
         segment_bytes: 4 << 20,
         batch_bytes_max: 1 << 20,
-        piece_bytes: 256 << 10,
+        chunk_bytes: 256 << 10,
         regions_of: Some(regions_of),
         reserve_bytes: 0,
         ..Options::new(DIRECTORY.into(), LogId(0))
@@ -36,7 +36,7 @@ impl Shard {
         let world = World::new(1);
         let store = create(&world, options);
         let shard = Self { world, store };
-        shard.run(async |store| store.keep_values_beside_keys().await.unwrap());
+        shard.run(async |store| store.enable_inline_values().await.unwrap());
         shard
     }
 

@@ -219,7 +219,7 @@ fn writes_that_free_space_may_use_the_reserve() {
     let leave = |bytes| disk.set_capacity(Some(disk.used_bytes() + bytes));
     leave(segment - BLOCK as u64);
     match open_with(&world, with_reserve()) {
-        Err(OpenError::NoRoom { available, needed, .. }) => {
+        Err(OpenError::NoSpace { available, needed, .. }) => {
             assert_eq!((available, needed), (segment - BLOCK as u64, segment));
         }
         Err(error) => panic!("{error}"),
@@ -405,10 +405,10 @@ fn segment_left_by_a_killed_process_is_flushed_before_use() {
 fn zeroing_is_paced_unless_the_writer_waits() {
     // A segment takes 32 slices of zeros, each at least 10 ms long.
     let slow = |segments_spare| {
-        let (segment_bytes, batch_bytes_max, piece_bytes) = (8 << 20, 2 << 20, 512 << 10);
+        let (segment_bytes, batch_bytes_max, chunk_bytes) = (8 << 20, 2 << 20, 512 << 10);
         let world = World::new(1);
         world.simulation.disk(world.host).slow(Duration::from_millis(10));
-        let options = Options { segments_spare, segment_bytes, batch_bytes_max, piece_bytes, ..unsealed() };
+        let options = Options { segments_spare, segment_bytes, batch_bytes_max, chunk_bytes, ..unsealed() };
         let store = create(&world, options);
         (world, store)
     };
@@ -442,10 +442,10 @@ fn manifest_survives_power_loss_after_a_failed_flush() {
         world.simulation.run_for(Duration::from_millis(200));
         let disk = world.simulation.disk(world.host);
         disk.fail_syncs(1);
-        disk.after_failed_syncs(AfterFailedSync::Forgotten);
+        disk.after_failed_syncs(AfterFailedSync::MarkedClean);
         let writer = store.clone();
         // The format upgrade writes a new manifest file.
-        let refused = world.run(async move { writer.keep_values_beside_keys().await });
+        let refused = world.run(async move { writer.enable_inline_values().await });
         assert!(matches!(refused, Err(LogError::Poisoned(_))), "{refused:?}");
         drop(store);
         world.simulation.kill(world.host);

@@ -99,7 +99,7 @@ fn log_stays_in_format_3_until_inline_values_are_enabled() {
     assert_eq!(versions("manifest-", 12), [3]);
     assert!(versions("run-", 12).iter().all(|version| *version == 3));
     world.run(async move {
-        store.keep_values_beside_keys().await.unwrap();
+        store.enable_inline_values().await.unwrap();
         write(6).await;
     });
     world.simulation.run_for(std::time::Duration::from_secs(1));

@@ -31,7 +31,7 @@ fn refused_after_deletes(seed: u64, value_bytes: u64, every: u64) -> Duration {
             writer.checkpoint_due().await;
             keys += 1;
         }
-        writer.store.want_room(true);
+        writer.store.set_disk_low(true);
         for number in (0..keys).step_by(every as usize) {
             writer.try_write_all(vec![Operation::Delete(key(number).into())], true).await.unwrap();
             writer.checkpoint_due().await;
@@ -72,7 +72,7 @@ fn inline_values_spare_the_reserve_and_deletes_free_their_space() {
         let (world, node) = on_a_small_disk(seed, &base, 32);
         let (random, writer) = (world.simulation.random(), node.clone());
         let keys = world.run(async move {
-            writer.store.keep_values_beside_keys().await.unwrap();
+            writer.store.enable_inline_values().await.unwrap();
             let mut keys = 0;
             while writer.store.headroom() != Headroom::Full {
                 let puts = (keys..keys + 10).map(|number| put(&key(number), value(&random, 300)));
@@ -90,7 +90,7 @@ fn inline_values_spare_the_reserve_and_deletes_free_their_space() {
 
         let (random, writer) = (world.simulation.random(), node.clone());
         let refused = world.simulation.block_on(world.host, async move |runtime| {
-            writer.store.want_room(true);
+            writer.store.set_disk_low(true);
             for number in (0..keys).step_by(every) {
                 writer.try_write_all(vec![Operation::Delete(key(number).into())], true).await.unwrap();
                 writer.checkpoint_due().await;
@@ -121,7 +121,7 @@ fn recycled_segments_do_not_let_puts_use_the_reserve() {
     let (random, writer) = (world.simulation.random(), node.clone());
     let disk = world.simulation.disk(world.host);
     world.simulation.block_on(world.host, async move |runtime| {
-        writer.store.keep_values_beside_keys().await.unwrap();
+        writer.store.enable_inline_values().await.unwrap();
         writer.write(put("a", "1")).await;
         runtime.sleep(Duration::from_secs(1)).await;
         assert!(writer.store.statistics().segments_spare > 0);
@@ -160,8 +160,8 @@ fn delete_inline_values(large_values: u64) {
             }
             writer.store.headroom() == Headroom::Full
         };
-        writer.store.keep_values_beside_keys().await.unwrap();
-        writer.store.want_room(true);
+        writer.store.enable_inline_values().await.unwrap();
+        writer.store.set_disk_low(true);
         let large = (0..large_values).map(|number| put(&format!("a{number}"), value(&random, 3_000)));
         writer.write_all(large.collect()).await;
         let mut keys = 0;
@@ -202,13 +202,13 @@ fn overwrite_all(keys: u64) {
     let (world, node) = on_a_small_disk(1, &base, 32);
     let (random, writer) = (world.simulation.random(), node.clone());
     world.simulation.block_on(world.host, async move |runtime| {
-        writer.store.keep_values_beside_keys().await.unwrap();
+        writer.store.enable_inline_values().await.unwrap();
         for round in 0..40 {
             for first in (0..keys).step_by(20) {
                 let began = runtime.now();
                 flush_directory(&runtime).await;
                 while writer.store.headroom() == Headroom::Full {
-                    writer.store.want_room(true);
+                    writer.store.set_disk_low(true);
                     writer.checkpoint_due().await;
                     flush_directory(&runtime).await;
                     runtime.sleep(Duration::from_millis(20)).await;
@@ -285,7 +285,7 @@ fn merge_is_retried_once_there_is_space() {
     let (world, node) = on_a_small_disk(1, &options(), 64);
     let (random, writer) = (world.simulation.random(), node.clone());
     world.run(async move {
-        writer.store.keep_values_beside_keys().await.unwrap();
+        writer.store.enable_inline_values().await.unwrap();
         for number in 0..3_000 {
             writer.write(put(&key(number), value(&random, 300))).await;
             writer.checkpoint_due().await;
@@ -301,7 +301,7 @@ fn merge_is_retried_once_there_is_space() {
     disk.set_capacity(Some(disk.used_bytes() + (160 << 10)));
     let writer = node.clone();
     world.run(async move { writer.checkpoint_all().await });
-    node.store.want_room(true);
+    node.store.set_disk_low(true);
     for _ in 0..4 {
         disk.set_capacity(Some(disk.used_bytes()));
         world.simulation.run_for(Duration::from_secs(1));
@@ -320,7 +320,7 @@ fn headroom_follows_the_reported_free_space() {
     let (world, node) = on_a_small_disk(1, &base, 32);
     let (random, writer) = (world.simulation.random(), node.clone());
     world.run(async move {
-        writer.store.keep_values_beside_keys().await.unwrap();
+        writer.store.enable_inline_values().await.unwrap();
         let mut keys = 0;
         while writer.store.headroom() != Headroom::Full {
             writer.write(put(&key(keys), value(&random, 300))).await;
@@ -339,14 +339,14 @@ fn incoming_snapshot_does_not_use_the_reserve() {
     let base = Options {
         segment_bytes: 4 << 20,
         batch_bytes_max: 1 << 20,
-        piece_bytes: 256 << 10,
+        chunk_bytes: 256 << 10,
         reserve_bytes: 4 << 20,
         ..options()
     };
     let (world, node) = on_a_small_disk(1, &base, 8);
     let disk = world.simulation.disk(world.host);
     let free = world.run(async move {
-        node.store.keep_values_beside_keys().await.unwrap();
+        node.store.enable_inline_values().await.unwrap();
         let mut installer = node.store.snapshot_installer(ShardId(1), ReplicaId(1)).await.unwrap();
         let item = |number: u64| {
             let (key, value) = (Bytes::from(format!("{number:08}")), Bytes::from(vec![1; 500]));

@@ -9,8 +9,8 @@ use crate::common::contents::snapshot_item;
 use crate::common::*;
 use bytes::Bytes;
 use krita_engine::{
-    CheckpointMeta, Damage, HardState, Index, LogError, LogId, OpenError, Options, ReadError, RecoveredShard,
-    ReplicaId, ShardId, Term,
+    CheckpointMeta, CorruptionReport, HardState, Index, LogError, LogId, OpenError, Options, ReadError,
+    RecoveredShard, ReplicaId, ShardId, Term,
 };
 
 pub(crate) const SEGMENT: &str = "/data/log0/segment-1";
@@ -105,7 +105,7 @@ fn entries_before_mid_log_corruption_are_kept() {
             let before = world.read(SEGMENT);
             let shard = suspect(&world, &format!("batch {victim}, byte {byte}"));
             assert_eq!(shard.last_index, Index(victim as u64));
-            assert!(!shard.state_damaged);
+            assert!(!shard.is_state_corrupt);
             let reason = shard.suspect.unwrap();
             assert!(reason.contains(SEGMENT) && reason.contains(&offsets[victim].to_string()), "{reason}");
             assert!(world.read(SEGMENT) == before, "the damaged segment is not written");
@@ -339,9 +339,9 @@ fn checkpointed(world: &World) -> PathBuf {
 
 /// Checks that the replica comes back without its state: no key can be read, and the file stays until a snapshot has
 /// replaced it.
-fn state_damaged(world: &World, path: &PathBuf, why: &str) {
+fn is_state_corrupt(world: &World, path: &PathBuf, why: &str) {
     let shard = suspect(world, why);
-    assert!(shard.state_damaged, "{why}");
+    assert!(shard.is_state_corrupt, "{why}");
     assert_eq!(shard.last_index, shard.checkpoint.applied);
     let was_there = world.files("").contains(path);
     let (store, _) = world.open();
@@ -365,7 +365,10 @@ fn state_damaged(world: &World, path: &PathBuf, why: &str) {
     });
     world.simulation.crash(world.host);
     let (store, shards) = world.open();
-    assert_eq!((shards[0].last_index, &shards[0].suspect, shards[0].state_damaged), (Index(1), &None, false));
+    assert_eq!(
+        (shards[0].last_index, &shards[0].suspect, shards[0].is_state_corrupt),
+        (Index(1), &None, false)
+    );
     assert!(!world.files("").contains(path), "{why}: the corrupt file is deleted");
     world.run(async move { assert_eq!(content(&store, SHARD).await.len(), 1) });
     world.simulation.crash(world.host);
@@ -390,17 +393,17 @@ fn corrupt_run_metadata_invalidates_the_shard_state() {
         let world = World::new(1);
         let path = checkpointed(&world);
         world.simulation.disk(world.host).flip_bit(&path, (block * BLOCK) as u64 + 40, 2);
-        state_damaged(&world, &path, &format!("block {block} of a run"));
+        is_state_corrupt(&world, &path, &format!("block {block} of a run"));
     }
     // The file is too short, or missing.
     let world = World::new(1);
     let path = checkpointed(&world);
     world.simulation.disk(world.host).truncate(&path, (blocks as u64 - 1) * BLOCK as u64);
-    state_damaged(&world, &path, "a run without its end");
+    is_state_corrupt(&world, &path, "a run without its end");
     let world = World::new(1);
     let path = checkpointed(&world);
     world.simulation.disk(world.host).remove(&path);
-    state_damaged(&world, &path, "a missing run");
+    is_state_corrupt(&world, &path, "a missing run");
 }
 
 #[test]
@@ -435,7 +438,9 @@ fn corrupt_data_block_is_never_returned() {
             assert!(store.scan(SHARD, b"", None, usize::MAX).await.is_err());
             assert!(store.get(SHARD, b"key-absent").await.is_ok());
             let found = store.scrub(u64::MAX).await;
-            assert!(found.iter().any(|damage| matches!(damage, Damage::State { shard: SHARD, .. })));
+            assert!(
+                found.iter().any(|damage| matches!(damage, CorruptionReport::State { shard: SHARD, .. }))
+            );
         });
     }
 }
@@ -465,14 +470,14 @@ fn corrupt_checkpoint_file_invalidates_the_shard_state() {
         let world = World::new(1);
         let path = with_file(&world);
         world.simulation.disk(world.host).flip_bit(&path, (block * BLOCK) as u64 + 40, 2);
-        state_damaged(&world, &path, &format!("checkpoint block {block}"));
+        is_state_corrupt(&world, &path, &format!("checkpoint block {block}"));
     }
     world.simulation.disk(world.host).truncate(&path, (blocks as u64 - 1) * BLOCK as u64);
-    state_damaged(&world, &path, "a checkpoint without its end");
+    is_state_corrupt(&world, &path, "a checkpoint without its end");
     let world = World::new(1);
     let path = with_file(&world);
     world.simulation.disk(world.host).remove(&path);
-    state_damaged(&world, &path, "a missing checkpoint");
+    is_state_corrupt(&world, &path, "a missing checkpoint");
 }
 
 /// The number of manifest frames, one block each, excluding the copy of the last.

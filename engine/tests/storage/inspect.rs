@@ -88,17 +88,17 @@ fn intact_log_is_reported_completely() {
         Ok(())
     })
     .unwrap();
-    assert!(!report.findings.damaged(), "{:?}", report.findings);
+    assert!(!report.findings.has_corruption(), "{:?}", report.findings);
     let chain = report.chain.unwrap();
     assert!(chain.newest.0 >= 3 && chain.sealed);
     assert_eq!(batches, chain.last_sequence - chain.first_sequence + 1);
     let one = report.shards[&SHARD];
     assert_eq!((one.entries, one.truncations, one.hard_states), (13, 0, 0));
-    assert!(one.pieces >= 3);
+    assert!(one.chunks >= 3);
     let two = report.shards[&ShardId(2)];
-    assert_eq!((two.entries, two.truncations, two.hard_states, two.pieces), (2, 1, 1, 0));
+    assert_eq!((two.entries, two.truncations, two.hard_states, two.chunks), (2, 1, 1, 0));
     let moved = one.relocated + two.relocated;
-    let counted = one.entries + one.pieces - 1 + two.entries + two.truncations + two.hard_states + moved;
+    let counted = one.entries + one.chunks - 1 + two.entries + two.truncations + two.hard_states + moved;
     assert_eq!(records, counted);
     let manifest = report.manifest.unwrap();
     let shard = manifest.shards.iter().find(|shard| shard.shard == SHARD).unwrap();
@@ -115,7 +115,7 @@ struct ByteRange {
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Expected {
     /// The bytes are known to have been durable.
-    Damage,
+    Corruption,
     /// Nothing can prove that they were durable, or nothing needs them.
     Notice,
     /// Nothing was written there, or it is dead.
@@ -135,7 +135,7 @@ fn byte_ranges(image: &Image) -> Vec<ByteRange> {
         };
         let is_named = report.runs.iter().any(|run| run.segments.contains_key(&segment.segment));
         let is_needed = segment.state == SegmentState::Used && (segment.segment >= needed || is_named);
-        add(0, 48, if is_needed { Expected::Damage } else { Expected::Notice });
+        add(0, 48, if is_needed { Expected::Corruption } else { Expected::Notice });
         add(
             48,
             4096,
@@ -150,7 +150,7 @@ fn byte_ranges(image: &Image) -> Vec<ByteRange> {
             if let SegmentItem::Batch(batch) = item {
                 let end = batch.offset + batch.length;
                 let is_last = batch.segment == newest && u64::from(end + batch.padding) == segment.end;
-                let expected = if is_last { Expected::Notice } else { Expected::Damage };
+                let expected = if is_last { Expected::Notice } else { Expected::Corruption };
                 add(batch.offset.into(), end.into(), expected);
                 add(end.into(), (end + batch.padding).into(), Expected::Notice);
             }
@@ -162,14 +162,14 @@ fn byte_ranges(image: &Image) -> Vec<ByteRange> {
     let runs = report.runs.iter().map(|run| (&run.file, run.length));
     let checkpoints = report.checkpoints.iter().map(|checkpoint| (&checkpoint.file, checkpoint.length));
     for (file, length) in runs.chain(checkpoints) {
-        byte_ranges.push(ByteRange { file: file.clone(), bytes: 0..length, expected: Expected::Damage });
+        byte_ranges.push(ByteRange { file: file.clone(), bytes: 0..length, expected: Expected::Corruption });
     }
     let bytes = &image[&manifest.file];
     let mut last_length = 0;
     inspect_manifest(bytes, &manifest.file, &mut |frame| {
         let (file, end) = (manifest.file.clone(), frame.offset + frame.length);
         let is_last = frame.sequence + 1 == manifest.next_sequence;
-        let expected = if is_last { Expected::Notice } else { Expected::Damage };
+        let expected = if is_last { Expected::Notice } else { Expected::Corruption };
         byte_ranges.push(ByteRange { file: file.clone(), bytes: frame.offset..end, expected });
         let whole = end.next_multiple_of(4096);
         byte_ranges.push(ByteRange { file, bytes: end..whole, expected: Expected::Notice });
@@ -206,11 +206,11 @@ fn corruption_of_any_used_byte_is_found() {
             image.get_mut(&file).unwrap()[at] ^= bit;
             let report = inspect(&image);
             image.get_mut(&file).unwrap()[at] ^= bit;
-            let damages = report.findings.count(Severity::Damage);
+            let corruptions = report.findings.count(Severity::Corruption);
             let what = format!("{file} byte {offset}: {expected:?}, found {:?}", report.findings);
             match expected {
-                Expected::Damage => assert!(damages > 0, "{what}"),
-                Expected::Notice => assert!(damages == 0 && report.findings != sound.findings, "{what}"),
+                Expected::Corruption => assert!(corruptions > 0, "{what}"),
+                Expected::Notice => assert!(corruptions == 0 && report.findings != sound.findings, "{what}"),
                 Expected::Nothing => assert_eq!(report.findings, sound.findings, "{what}"),
             }
         }
@@ -234,11 +234,11 @@ fn damage_names_the_file_the_byte_and_the_batches() {
     let (sequence, _, record) = places[0];
     image.get_mut(&segment.file).unwrap()[record as usize + 70] ^= 1;
     let report = inspect(&image);
-    let found = report.findings.iter().find(|it| it.severity == Severity::Damage).unwrap();
+    let found = report.findings.iter().find(|it| it.severity == Severity::Corruption).unwrap();
     assert_eq!((found.file.as_str(), found.offset), (segment.file.as_str(), record));
     assert_eq!(found.sequences, Some((sequence, sequence)));
     assert_eq!(
-        report.findings.count(Severity::Damage),
+        report.findings.count(Severity::Corruption),
         1,
         "the walk resumes after the corruption: {:?}",
         report.findings
@@ -256,7 +256,7 @@ fn missing_and_shortened_files_are_found() {
         let report = inspect(&image);
         let is_spare =
             inspect(&sound).segments.iter().any(|it| it.file == *name && it.state == SegmentState::Spare);
-        assert_eq!(report.findings.damaged(), !is_spare, "without {name}: {:?}", report.findings);
+        assert_eq!(report.findings.has_corruption(), !is_spare, "without {name}: {:?}", report.findings);
         for length in (0..bytes.len()).step_by(4096) {
             image.insert(name.clone(), bytes[..length].to_vec());
             let report = inspect(&image);
@@ -264,7 +264,11 @@ fn missing_and_shortened_files_are_found() {
             // may lack its empty end.
             let is_manifest = name.starts_with("manifest-");
             let may_pass = is_manifest || is_spare;
-            assert!(report.findings.damaged() || may_pass, "{name} cut to {length}: {:?}", report.findings);
+            assert!(
+                report.findings.has_corruption() || may_pass,
+                "{name} cut to {length}: {:?}",
+                report.findings
+            );
         }
     }
 }
@@ -275,7 +279,7 @@ fn a_log_without_manifest_is_read_with_its_nonce() {
     let sound = inspect(&image);
     image.retain(|name, _| !name.starts_with("manifest-"));
     let blind = inspect(&image);
-    assert!(blind.findings.damaged() && blind.segments.is_empty());
+    assert!(blind.findings.has_corruption() && blind.segments.is_empty());
     let nonce = sound.context.unwrap().nonce;
     let report = inspect_log(&image, Some(nonce), &mut |_| Ok(())).unwrap();
     assert_eq!(report.segments, sound.segments);
@@ -344,7 +348,7 @@ fn a_log_that_was_compacted_and_killed_is_sound() {
             world.simulation.run_for(Duration::from_millis(kill * 7));
             world.simulation.crash(world.host);
             let report = inspect(&image(&world));
-            assert!(!report.findings.damaged(), "seed {seed}, kill {kill}: {:?}", report.findings);
+            assert!(!report.findings.has_corruption(), "seed {seed}, kill {kill}: {:?}", report.findings);
         }
     }
     assert!(recycled > 20, "{recycled} segments were used again");

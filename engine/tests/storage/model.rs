@@ -236,7 +236,7 @@ impl Driver {
                 12..=19 => self.apply(id).await,
                 20 => self.snapshot(id, &known).await,
                 // Small values written before this stay in the log until they are moved.
-                21 if self.random.chance(0.1) => self.store.keep_values_beside_keys().await.unwrap(),
+                21 if self.random.chance(0.1) => self.store.enable_inline_values().await.unwrap(),
                 _ => self.write(id, &known).await,
             }
         }

@@ -97,7 +97,7 @@ fn corrupt_run_is_reported_in_both_directions() {
         for direction in DIRECTIONS {
             assert!(store.pinned(SHARD).unwrap().page(everything(direction), 1).await.is_err());
         }
-        assert!(!store.take_damages().is_empty());
+        assert!(!store.take_corruption_reports().is_empty());
     });
 }
 

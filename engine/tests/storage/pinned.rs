@@ -2,19 +2,19 @@
 
 use crate::common::*;
 use bytes::Bytes;
-use krita_engine::{Held, Index, Options, ReadError, Slot};
+use krita_engine::{Index, Options, ReadError, Slot, SlotContent};
 
 #[test]
 fn inline_value_is_verified_on_every_read() {
     let world = World::new(4);
     let store = create(&world, options());
     world.run(async move {
-        store.keep_values_beside_keys().await.unwrap();
+        store.enable_inline_values().await.unwrap();
         write_and_apply(&store, 1, &[put("key", "100")]).await;
         let slot = store.get(SHARD, b"key").await.unwrap().unwrap();
         assert_eq!(store.value(SHARD, b"key", &slot).await.unwrap(), "100");
         // A bit has changed in memory.
-        let flipped = Slot { held: Held::Here(b"900"[..].into()), ..slot.clone() };
+        let flipped = Slot { content: SlotContent::Inline(b"900"[..].into()), ..slot.clone() };
         let read = store.value(SHARD, b"key", &flipped).await;
         assert!(matches!(read, Err(ReadError::Corruption(_))), "{read:?}");
         let read = store.value(SHARD, b"other", &slot).await;
@@ -28,7 +28,7 @@ fn view_of_inline_values_retains_no_segment() {
     let world = World::new(3);
     let store = create(&world, options());
     world.run(async move {
-        store.keep_values_beside_keys().await.unwrap();
+        store.enable_inline_values().await.unwrap();
         let value = |round: u64| vec![round as u8; 300];
         let (mut index, mut view) = (0, None);
         for round in 1..=120 {
@@ -80,7 +80,7 @@ fn view_is_stable_and_releases_its_segments_when_dropped() {
         world.run(async move {
             let mut index = overwrite(&store, 0, 1).await;
             let view = store.pinned(SHARD).unwrap();
-            assert_eq!((view.applied(), view.bytes_held()), (Index(KEYS), 0));
+            assert_eq!((view.applied(), view.retained_bytes()), (Index(KEYS), 0));
             for round in 2..12 {
                 index = overwrite(&store, index, round).await;
                 // Page by page, as a scan reads it.
@@ -99,7 +99,7 @@ fn view_is_stable_and_releases_its_segments_when_dropped() {
                 }
                 assert_eq!(seen, KEYS);
             }
-            assert!(view.bytes_held() > 0, "the memtables that it sees are runs by now");
+            assert!(view.retained_bytes() > 0, "the memtables that it sees are runs by now");
             let held = store.statistics().segments;
             drop(view);
             for round in 12..40 {

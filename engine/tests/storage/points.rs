@@ -234,13 +234,13 @@ fn move_into_this_log_is_atomic() {
 #[test]
 fn format_upgrade_is_atomic() {
     let work = async |store: SimStore| {
-        store.keep_values_beside_keys().await.unwrap();
+        store.enable_inline_values().await.unwrap();
         write_and_apply(&store, 31, &[put("k0", "small"), put("k1", vec![31; 3_000])]).await;
         checkpoint(&store).await;
     };
     at_every_point(80, with_entries, work, |world, store, shards, done| {
         let last = shards[0].last_index;
-        assert!(!done || (store.keeps_values_beside_keys() && shards[0].checkpoint.applied == Index(31)));
+        assert!(!done || (store.inlines_values() && shards[0].checkpoint.applied == Index(31)));
         let reader = store.clone();
         let state = index_and_log(world, store, SHARD, last);
         let (_, small) = &state[&b"k0"[..]];

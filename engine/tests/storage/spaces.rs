@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_engine::inspect::inspect_log;
 use krita_engine::{
-    BESIDE_BYTES_MAX, Change, CheckpointMeta, Damage, HardState, Headroom, Index, LogError, Options,
-    SPACE_KEY_BYTES_MAX, ShardId, SnapshotItem, Space,
+    Change, CheckpointMeta, CorruptionReport, HardState, Headroom, INLINE_VALUE_BYTES_MAX, Index, LogError,
+    Options, SPACE_KEY_BYTES_MAX, ShardId, SnapshotItem, Space,
 };
 
 use crate::common::contents::*;
@@ -83,7 +83,7 @@ fn pinned_view_keeps_what_is_trimmed_after_it() {
         view
     });
     assert_eq!(shard.settle().runs, 1);
-    assert!(view.bytes_held() > 10 * VALUE_BYTES);
+    assert!(view.retained_bytes() > 10 * VALUE_BYTES);
     let seen = shard.run(async move |_| view.scan_space(QUEUE, b"", None, usize::MAX, usize::MAX).await);
     assert!(numbers(seen.unwrap()).into_iter().eq(0..210));
 }
@@ -119,7 +119,7 @@ fn trim_frees_a_full_disk() {
     let disk = shard.world.simulation.disk(shard.world.host);
     let used: u64 = disk.files().iter().map(|file| shard.world.read(file).len() as u64).sum();
     disk.set_capacity(Some(used + (64 << 10)));
-    shard.store.want_room(true);
+    shard.store.set_disk_low(true);
     shard.wait(Duration::from_secs(1));
     assert_eq!(shard.store.headroom(), Headroom::Full);
     shard.run(async |store| apply_changes(&store, trim(690)).await);
@@ -159,7 +159,7 @@ fn floor_survives_snapshots_and_restarts() {
     const COPY: ShardId = ShardId(2);
     let shard = with_runs(roomy(), 1);
     let key = Bytes::from(vec![9; SPACE_KEY_BYTES_MAX]);
-    let longest = Change::Insert { space: QUEUE, key, value: vec![1; BESIDE_BYTES_MAX].into() };
+    let longest = Change::Insert { space: QUEUE, key, value: vec![1; INLINE_VALUE_BYTES_MAX].into() };
     let emptied = Change::Trim { space: SPACES[1], below: queue_key(5) };
     let expected = shard.run(async move |store| {
         apply_changes(&store, [trim(98), trim(3), inserts(0..99), vec![longest, emptied]].concat()).await;
@@ -172,7 +172,7 @@ fn floor_survives_snapshots_and_restarts() {
     assert_eq!((expected.items.len(), expected.floors.len()), (3, 2));
     shard.world.simulation.crash(shard.world.host);
     let report = inspect_log(&image(&shard.world), None, &mut |_| Ok(())).unwrap();
-    assert!(!report.findings.damaged(), "{:?}", report.findings);
+    assert!(!report.findings.has_corruption(), "{:?}", report.findings);
     assert_eq!(report.manifest.unwrap().shards[1].floors, expected.floors);
     let (store, _) = open_with(&shard.world, roomy()).unwrap();
     shard.world.run(async move {
@@ -190,7 +190,7 @@ fn invalid_snapshot_items_are_rejected() {
     let (key, floor) = (Index(0), SnapshotItem::FLOOR_VERSION);
     let invalid = [
         vec![item(8, 1, key, 0)],
-        vec![item(1, 1, key, BESIDE_BYTES_MAX + 1)],
+        vec![item(1, 1, key, INLINE_VALUE_BYTES_MAX + 1)],
         vec![item(2, 1, key, 0), item(1, 2, key, 0)],
         vec![item(1, 1, key, 0), item(1, 2, floor, 0)],
         vec![item(1, 2, floor, 0), item(1, 1, key, 0)],
@@ -210,9 +210,15 @@ fn scans_and_scrubbing_report_a_corrupt_run() {
     shard.world.simulation.disk(shard.world.host).flip_bit(&shard.world.files("run-")[0], 100, 1);
     shard.run(async |store| {
         assert!(store.scan_space(SHARD, QUEUE, b"", None, 1, 1).await.is_err());
-        assert!(matches!(store.take_damages()[..], [Damage::State { shard: SHARD, .. }]));
+        assert!(matches!(
+            store.take_corruption_reports()[..],
+            [CorruptionReport::State { shard: SHARD, .. }]
+        ));
         store.scrub(u64::MAX).await;
-        assert!(matches!(store.take_damages()[..], [Damage::State { shard: SHARD, .. }]));
+        assert!(matches!(
+            store.take_corruption_reports()[..],
+            [CorruptionReport::State { shard: SHARD, .. }]
+        ));
     });
 }
 

@@ -84,7 +84,7 @@ fn removals_free_a_full_disk_before_they_are_dense() {
     let disk = shard.world.simulation.disk(shard.world.host);
     let used: u64 = disk.files().iter().map(|file| shard.world.read(file).len() as u64).sum();
     disk.set_capacity(Some(used + table_bytes + (512 << 10)));
-    shard.store.want_room(true);
+    shard.store.set_disk_low(true);
     shard.wait(Duration::from_secs(1));
     assert_eq!(shard.store.headroom(), Headroom::Full, "the space for the merge is set aside");
     write_run(&shard, (0..6_000).map(remove));

@@ -51,8 +51,8 @@ impl Gossip {
     pub(super) fn handle_body(&mut self, sender: &Record, body: Body, corrections: &[NodeUuid]) {
         match body {
             Body::Ping { sequence, target } => self.on_ping(sender, sequence, target, corrections),
-            Body::Doubt { sequence, subject, incarnation } => {
-                self.on_doubt(sender, sequence, subject, incarnation, corrections);
+            Body::WitnessRequest { sequence, subject, incarnation } => {
+                self.on_witness_request(sender, sequence, subject, incarnation, corrections);
             }
             Body::Exchange { sequence, records, wanted } => {
                 self.learn_page(&records);
@@ -86,8 +86,8 @@ impl Gossip {
                 self.on_exchange_reply(sender, sequence, &records, next);
                 self.send_corrections(sender, corrections);
             }
-            Body::DoubtReply { sequence, subject, incarnation, concurs } => {
-                self.on_doubt_reply(sender, sequence, subject, incarnation, concurs);
+            Body::WitnessReply { sequence, subject, incarnation, concurs } => {
+                self.on_witness_reply(sender, sequence, subject, incarnation, concurs);
                 self.send_corrections(sender, corrections);
             }
         }

@@ -76,7 +76,7 @@ impl Profile {
 pub enum Health {
     /// It is healthy.
     #[default]
-    Well,
+    Healthy,
     /// It works, but something needs attention.
     Impaired,
     /// It cannot do a part of its work.
@@ -193,7 +193,7 @@ pub struct Member {
     /// The newest vitals that are known.
     pub vitals: StampedVitals,
     /// When this node last received a message from it.
-    pub heard_at: Option<Instant>,
+    pub last_seen_at: Option<Instant>,
     /// When it died or left, if it has.
     pub gone_at: Option<Instant>,
     /// Since when it has responded to this node's probes only through helpers.
@@ -221,7 +221,7 @@ impl Member {
             state: record.state,
             profile: record.profile.clone(),
             vitals: record.vitals,
-            heard_at: None,
+            last_seen_at: None,
             gone_at: record.state.is_gone().then(|| now - record.gone_for),
             unreached_since: None,
         }

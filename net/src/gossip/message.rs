@@ -78,7 +78,7 @@ pub enum Body {
         next: Option<NodeUuid>,
     },
     /// Asks a witness whether it agrees that a suspect is dead.
-    Doubt {
+    WitnessRequest {
         /// The response echoes it.
         sequence: u64,
         /// The suspect.
@@ -87,7 +87,7 @@ pub enum Body {
         incarnation: u64,
     },
     /// A witness's response.
-    DoubtReply {
+    WitnessReply {
         /// The request's sequence number.
         sequence: u64,
         /// The suspect.

@@ -17,10 +17,10 @@
 //! - *Suspicion.* The suspect is notified first (Lifeguard's buddy system), and *refutes* the suspicion by raising its
 //!   *incarnation*, which only it may do. The timeout for that is long while only one node accuses it, and shrinks with
 //!   each independent accusation. A few of the nodes that learn of a suspicion probe the suspect immediately.
-//! - *Witnesses.* When the timeout expires, the node first asks witnesses ([`Body::Doubt`]). A witness with a newer
-//!   record returns it. To declare the suspect dead, two witnesses must have suspected it for a while without a message
-//!   from it. So a node that receives nothing cannot quickly declare all others dead; it decides alone only after a
-//!   much longer timeout. This costs one round trip, and a false positive needs three nodes to miss the same
+//! - *Witnesses.* When the timeout expires, the node first asks witnesses ([`Body::WitnessRequest`]). A witness with a
+//!   newer record returns it. To declare the suspect dead, two witnesses must have suspected it for a while without a
+//!   message from it. So a node that receives nothing cannot quickly declare all others dead; it decides alone only
+//!   after a much longer timeout. This costs one round trip, and a false positive needs three nodes to miss the same
 //!   refutation.
 //! - *Local health.* Failed probes without nacks from the helpers, being suspected, and late ticks lengthen this node's
 //!   own timeouts, up to nine times. A late tick also postpones all deadlines by its delay, since responses may be
@@ -31,7 +31,7 @@
 //! - *Full exchange* (anti-entropy), page by page: with the first node that responds, after contact with a node that
 //!   was unknown or considered dead, and periodically with a random node. Dead nodes and unresponsive seeds are retried
 //!   each second, so that the sides of a healed partition find each other.
-//! - *Tombstones.* A node that is *gone* (dead or left) is retained for [`Options::remember_gone`], which every node
+//! - *Tombstones.* A node that is *gone* (dead or left) is retained for [`Options::tombstone_ttl`], which every node
 //!   counts from the time of death. So stale news does not resurrect it, and its record eventually expires everywhere.
 //!   Left, which only the node itself announces, overrides dead.
 //! - *Identity.* A node is identified by its UUID. A wiped node with its old name and address is a new node. It
@@ -101,7 +101,7 @@ pub use member::{
 };
 pub use message::{Body, Destination, Message, Outgoing, Page};
 pub use options::Options;
-pub use wire::{RECORDS_MAX, Unfit};
+pub use wire::{InvalidMessage, RECORDS_MAX};
 
 use exchange::Exchange;
 use health::LocalHealth;
@@ -156,7 +156,7 @@ pub enum Refusal {
     NotTheSender,
     /// It has this node's own uuid: a seed leads back here, or a copy of its data directory is used elsewhere.
     #[error("the sender has the same UUID as this node (boot {boot_id:016x})")]
-    Myself {
+    OwnUuid {
         /// The sender's boot id: this node's own, or that of a copy.
         boot_id: u64,
     },
@@ -212,7 +212,7 @@ pub enum Event {
         id: ClusterId,
     },
     /// This node has refuted a record that called it suspect, dead or left, or that came from an earlier boot.
-    Contradicted {
+    Refuted {
         /// The state that was claimed.
         state: State,
     },
@@ -485,7 +485,7 @@ impl Gossip {
             return Err(Refusal::NotTheSender);
         }
         if from == self.own.uuid {
-            return Err(Refusal::Myself { boot_id: message.sender.profile.boot_id });
+            return Err(Refusal::OwnUuid { boot_id: message.sender.profile.boot_id });
         }
         if let (None, Some(id)) = (self.cluster.id, message.cluster_id) {
             self.cluster.id = Some(id);

@@ -131,7 +131,7 @@ impl Gossip {
         if matches!(record.state, State::Suspect | State::Dead) && same_boot {
             self.health.degrade(1);
         }
-        self.push_event(Event::Contradicted { state: record.state });
+        self.push_event(Event::Refuted { state: record.state });
         self.raise_incarnation(record.incarnation);
     }
 

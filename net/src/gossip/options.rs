@@ -25,9 +25,9 @@ pub struct Options {
     /// The number of confirmations at which the suspicion timeout reaches its minimum.
     pub confirmations: usize,
     /// Time between two rounds of asking witnesses.
-    pub doubt_interval: Duration,
+    pub witness_interval: Duration,
     /// How many witnesses are asked in a round.
-    pub doubt_fanout: usize,
+    pub witness_fanout: usize,
     /// How many witnesses must agree, or all of them if there are fewer.
     pub witnesses: usize,
     /// The worst local health score. This node's timeouts are multiplied by 1 + the score.
@@ -51,7 +51,7 @@ pub struct Options {
     /// The time between publications per member, so that the rate of the whole cluster stays constant.
     pub vitals_interval_per_member: Duration,
     /// How long the record of a dead or left node is retained, so that stale news does not resurrect it.
-    pub remember_gone: Duration,
+    pub tombstone_ttl: Duration,
     /// Maximum number of nodes in the table, including those that are gone. Further ones are refused.
     pub members_max: usize,
     /// How many bytes of news go into one message.
@@ -72,8 +72,8 @@ impl Default for Options {
             suspicion_min: Duration::from_secs(2),
             suspicion_max: Duration::from_secs(12),
             confirmations: 3,
-            doubt_interval: Duration::from_millis(200),
-            doubt_fanout: 4,
+            witness_interval: Duration::from_millis(200),
+            witness_fanout: 4,
             witnesses: 2,
             health_max: 8,
             late_after: Duration::from_millis(250),
@@ -85,7 +85,7 @@ impl Default for Options {
             reconnect_interval: Duration::from_secs(1),
             vitals_interval: Duration::from_secs(1),
             vitals_interval_per_member: Duration::from_millis(40),
-            remember_gone: Duration::from_secs(3600),
+            tombstone_ttl: Duration::from_secs(3600),
             members_max: 4096,
             news_bytes_max: 1400,
             vitals_bytes_max: 600,

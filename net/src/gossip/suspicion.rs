@@ -96,8 +96,9 @@ impl Gossip {
         let nodes = self.table.nodes();
         let confirmations = suspicion.accusers.len().saturating_sub(1);
         let after = suspicion.since + self.options.suspicion_timeout(nodes, confirmations);
-        let heard_at = self.table.get(uuid).and_then(|member| member.heard_at);
-        heard_at.map_or(after, |heard_at| after.max(heard_at + self.options.suspicion_min_for(nodes)))
+        let last_seen_at = self.table.get(uuid).and_then(|member| member.last_seen_at);
+        last_seen_at
+            .map_or(after, |last_seen_at| after.max(last_seen_at + self.options.suspicion_min_for(nodes)))
     }
 
     /// When a suspicion's next timer expires.
@@ -132,20 +133,20 @@ impl Gossip {
             return;
         }
         let incarnation = suspicion.incarnation;
-        let next_at = if others.is_empty() { alone_at } else { self.now + self.options.doubt_interval };
+        let next_at = if others.is_empty() { alone_at } else { self.now + self.options.witness_interval };
         let sequence = if suspicion.sequence == 0 { self.next_sequence() } else { suspicion.sequence };
         let suspicion = self.suspicions.get_mut(&subject).expect("the suspicion was found above");
         suspicion.next_at = next_at;
         suspicion.sequence = sequence;
-        self.random.choose(&mut others, self.options.doubt_fanout);
+        self.random.choose(&mut others, self.options.witness_fanout);
         for witness in others {
-            self.send_to(witness, Body::Doubt { sequence, subject, incarnation }, &[subject]);
+            self.send_to(witness, Body::WitnessRequest { sequence, subject, incarnation }, &[subject]);
         }
         self.start_probe(subject);
     }
 
     /// Responds as a witness.
-    pub(super) fn on_doubt(
+    pub(super) fn on_witness_request(
         &mut self,
         sender: &Record,
         sequence: u64,
@@ -163,15 +164,16 @@ impl Gossip {
             State::Alive => false,
             State::Suspect => self.suspicions.get(&subject).is_some_and(|suspicion| {
                 let for_long = self.now.since(suspicion.since) * 2 >= self.options.suspicion_min;
-                let has_contact = member.heard_at.is_some_and(|heard_at| heard_at >= suspicion.since);
+                let has_contact =
+                    member.last_seen_at.is_some_and(|last_seen_at| last_seen_at >= suspicion.since);
                 suspicion.incarnation >= incarnation && for_long && !has_contact
             }),
         });
-        let body = Body::DoubtReply { sequence, subject, incarnation, concurs: found_gone };
+        let body = Body::WitnessReply { sequence, subject, incarnation, concurs: found_gone };
         self.send(reply_to(sender), body, corrections);
     }
 
-    pub(super) fn on_doubt_reply(
+    pub(super) fn on_witness_reply(
         &mut self,
         sender: &Record,
         sequence: u64,

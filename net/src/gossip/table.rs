@@ -81,7 +81,7 @@ impl Table {
         random: &mut Random,
     ) -> Option<Change> {
         let gone = record.state.is_gone();
-        if gone && record.gone_for >= options.remember_gone {
+        if gone && record.gone_for >= options.tombstone_ttl {
             return None;
         }
         if self.members.len() >= options.members_max && (gone || !self.forget_oldest_gone()) {
@@ -111,10 +111,10 @@ impl Table {
         true
     }
 
-    /// Removes the members that have been gone for `remember_gone`, and returns them.
+    /// Removes the members that have been gone for `tombstone_ttl`, and returns them.
     pub(super) fn forget(&mut self, now: Instant, options: &Options) -> Vec<NodeUuid> {
         let expired = |member: &&Member| {
-            member.gone_at.is_some_and(|gone_at| now.since(gone_at) >= options.remember_gone)
+            member.gone_at.is_some_and(|gone_at| now.since(gone_at) >= options.tombstone_ttl)
         };
         let expired: Vec<NodeUuid> =
             self.members.values().filter(expired).map(|member| member.uuid).collect();
@@ -131,7 +131,7 @@ impl Table {
     /// Records the time of a member's last message.
     pub(super) fn record_contact(&mut self, uuid: NodeUuid, now: Instant) {
         if let Some(member) = self.members.get_mut(&uuid) {
-            member.heard_at = Some(now);
+            member.last_seen_at = Some(now);
         }
     }
 
@@ -205,7 +205,7 @@ mod tests {
             let mut random = Random::new(seed);
             let mut table = Table::new(NodeUuid([0; 16]));
             let options =
-                Options { members_max: 8, remember_gone: Duration::from_secs(60), ..Options::default() };
+                Options { members_max: 8, tombstone_ttl: Duration::from_secs(60), ..Options::default() };
             for second in 0..200 {
                 let now = Instant::from_nanoseconds(second * 1_000_000_000);
                 let received = record(&mut random);

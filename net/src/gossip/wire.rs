@@ -1,5 +1,5 @@
 //! Converts between typed values and the messages of `gossip.proto`. Messages from peers are checked first: any bytes
-//! lead to a valid value or to an [`Unfit`], never to a panic.
+//! lead to a valid value or to an [`InvalidMessage`], never to a panic.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,7 @@ const GONE_MS_MAX: u64 = 400 * 24 * 3600 * 1000;
 /// An invalid message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("invalid gossip message: {0}")]
-pub struct Unfit(pub &'static str);
+pub struct InvalidMessage(pub &'static str);
 
 impl Message {
     /// Converts the message for a frame.
@@ -41,16 +41,16 @@ impl Message {
     }
 
     /// Converts a message from a frame.
-    pub fn from_wire(message: v1::Gossip) -> Result<Self, Unfit> {
+    pub fn from_wire(message: v1::Gossip) -> Result<Self, InvalidMessage> {
         if message.cluster_name.len() > CLUSTER_NAME_BYTES_MAX {
-            return Err(Unfit("the cluster name is too long"));
+            return Err(InvalidMessage("the cluster name is too long"));
         }
         if message.news.len() > RECORDS_MAX || message.vitals.len() > RECORDS_MAX {
-            return Err(Unfit("too many updates"));
+            return Err(InvalidMessage("too many updates"));
         }
-        let sender = Record::from_wire(message.sender.ok_or(Unfit("the sender is missing"))?)?;
+        let sender = Record::from_wire(message.sender.ok_or(InvalidMessage("the sender is missing"))?)?;
         if !matches!(sender.state, State::Alive | State::Left) {
-            return Err(Unfit("the sender is neither alive nor leaving"));
+            return Err(InvalidMessage("the sender is neither alive nor leaving"));
         }
         Ok(Self {
             cluster_name: message.cluster_name.into(),
@@ -93,12 +93,12 @@ impl Body {
                 records: records.iter().map(Record::to_wire).collect(),
                 next: optional_bytes(*next),
             }),
-            Self::Doubt { sequence, subject, incarnation } => Wire::Doubt(v1::GossipDoubt {
+            Self::WitnessRequest { sequence, subject, incarnation } => Wire::Doubt(v1::GossipDoubt {
                 sequence: *sequence,
                 subject: bytes(*subject),
                 incarnation: *incarnation,
             }),
-            Self::DoubtReply { sequence, subject, incarnation, concurs } => {
+            Self::WitnessReply { sequence, subject, incarnation, concurs } => {
                 Wire::DoubtReply(v1::GossipDoubtReply {
                     sequence: *sequence,
                     subject: bytes(*subject),
@@ -109,7 +109,7 @@ impl Body {
         })
     }
 
-    fn from_wire(body: v1::gossip::Body) -> Result<Self, Unfit> {
+    fn from_wire(body: v1::gossip::Body) -> Result<Self, InvalidMessage> {
         use v1::gossip::Body as Wire;
         Ok(match body {
             Wire::Ping(it) => Self::Ping { sequence: it.sequence, target: optional_node(&it.target)? },
@@ -118,7 +118,7 @@ impl Body {
             }
             Wire::PingFor(it) => {
                 if it.address.is_empty() || it.address.len() > super::member::ADDRESS_BYTES_MAX {
-                    return Err(Unfit("an address is empty or too long"));
+                    return Err(InvalidMessage("an address is empty or too long"));
                 }
                 Self::PingFor { sequence: it.sequence, target: node(&it.target)?, address: it.address }
             }
@@ -134,12 +134,12 @@ impl Body {
                 next: optional_node(&it.next)?,
                 records: records(it.records)?,
             },
-            Wire::Doubt(it) => Self::Doubt {
+            Wire::Doubt(it) => Self::WitnessRequest {
                 sequence: it.sequence,
                 subject: node(&it.subject)?,
                 incarnation: incarnation(it.incarnation)?,
             },
-            Wire::DoubtReply(it) => Self::DoubtReply {
+            Wire::DoubtReply(it) => Self::WitnessReply {
                 sequence: it.sequence,
                 subject: node(&it.subject)?,
                 incarnation: incarnation(it.incarnation)?,
@@ -167,28 +167,30 @@ impl Record {
         }
     }
 
-    fn from_wire(record: v1::GossipRecord) -> Result<Self, Unfit> {
+    fn from_wire(record: v1::GossipRecord) -> Result<Self, InvalidMessage> {
         let state = match record.state {
             0 => State::Alive,
             1 => State::Suspect,
             2 => State::Dead,
             3 => State::Left,
-            _ => return Err(Unfit("unknown member state")),
+            _ => return Err(InvalidMessage("unknown member state")),
         };
         if record.accusers.len() > ACCUSERS_MAX {
-            return Err(Unfit("too many nodes suspect one member"));
+            return Err(InvalidMessage("too many nodes suspect one member"));
         }
         if record.gone_ms > GONE_MS_MAX {
-            return Err(Unfit("a member's time since failure is out of range"));
+            return Err(InvalidMessage("a member's time since failure is out of range"));
         }
         Ok(Self {
             uuid: node(&record.node_uuid)?,
             incarnation: incarnation(record.incarnation)?,
             state,
             profile: Arc::new(Profile::from_wire(
-                record.profile.ok_or(Unfit("a member's profile is missing"))?,
+                record.profile.ok_or(InvalidMessage("a member's profile is missing"))?,
             )?),
-            vitals: StampedVitals::from_wire(record.vitals.ok_or(Unfit("a member's status is missing"))?)?,
+            vitals: StampedVitals::from_wire(
+                record.vitals.ok_or(InvalidMessage("a member's status is missing"))?,
+            )?,
             accusers: record.accusers.iter().map(node).collect::<Result<_, _>>()?,
             gone_for: Duration::from_millis(record.gone_ms),
         })
@@ -214,7 +216,7 @@ impl Profile {
         }
     }
 
-    fn from_wire(profile: v1::GossipProfile) -> Result<Self, Unfit> {
+    fn from_wire(profile: v1::GossipProfile) -> Result<Self, InvalidMessage> {
         let profile = Self {
             node_id: profile.node_id,
             node_number: profile.node_number,
@@ -225,7 +227,7 @@ impl Profile {
             feature_version: profile.feature_version,
             boot_id: profile.boot_id,
         };
-        profile.check().map_err(Unfit)?;
+        profile.check().map_err(InvalidMessage)?;
         Ok(profile)
     }
 }
@@ -238,7 +240,7 @@ impl StampedVitals {
             load_per_mille: self.vitals.load_per_mille,
             stored_bytes: self.vitals.stored_bytes,
             health: match self.vitals.health {
-                Health::Well => 0,
+                Health::Healthy => 0,
                 Health::Impaired => 1,
                 Health::Failing => 2,
             },
@@ -247,7 +249,7 @@ impl StampedVitals {
         }
     }
 
-    fn from_wire(vitals: v1::GossipVitals) -> Result<Self, Unfit> {
+    fn from_wire(vitals: v1::GossipVitals) -> Result<Self, InvalidMessage> {
         Ok(Self {
             incarnation: incarnation(vitals.incarnation)?,
             sequence: vitals.sequence,
@@ -255,10 +257,10 @@ impl StampedVitals {
                 load_per_mille: vitals.load_per_mille,
                 stored_bytes: vitals.stored_bytes,
                 health: match vitals.health {
-                    0 => Health::Well,
+                    0 => Health::Healthy,
                     1 => Health::Impaired,
                     2 => Health::Failing,
-                    _ => return Err(Unfit("unknown health status")),
+                    _ => return Err(InvalidMessage("unknown health status")),
                 },
                 shard_map_epoch: vitals.shard_map_epoch,
                 settings_epoch: vitals.settings_epoch,
@@ -272,21 +274,26 @@ impl VitalsNews {
         v1::GossipVitalsNews { node_uuid: bytes(self.uuid), vitals: Some(self.vitals.to_wire()) }
     }
 
-    fn from_wire(news: v1::GossipVitalsNews) -> Result<Self, Unfit> {
-        let vitals = StampedVitals::from_wire(news.vitals.ok_or(Unfit("a member's status is missing"))?)?;
+    fn from_wire(news: v1::GossipVitalsNews) -> Result<Self, InvalidMessage> {
+        let vitals =
+            StampedVitals::from_wire(news.vitals.ok_or(InvalidMessage("a member's status is missing"))?)?;
         Ok(Self { uuid: node(&news.node_uuid)?, vitals })
     }
 }
 
-fn records(records: Vec<v1::GossipRecord>) -> Result<Vec<Record>, Unfit> {
+fn records(records: Vec<v1::GossipRecord>) -> Result<Vec<Record>, InvalidMessage> {
     if records.len() > RECORDS_MAX {
-        return Err(Unfit("too many records"));
+        return Err(InvalidMessage("too many records"));
     }
     records.into_iter().map(Record::from_wire).collect()
 }
 
-fn incarnation(number: u64) -> Result<u64, Unfit> {
-    if number > INCARNATION_MAX { Err(Unfit("an incarnation number is too high")) } else { Ok(number) }
+fn incarnation(number: u64) -> Result<u64, InvalidMessage> {
+    if number > INCARNATION_MAX {
+        Err(InvalidMessage("an incarnation number is too high"))
+    } else {
+        Ok(number)
+    }
 }
 
 fn bytes(uuid: NodeUuid) -> Bytes {
@@ -297,18 +304,18 @@ fn optional_bytes(uuid: Option<NodeUuid>) -> Bytes {
     uuid.map(bytes).unwrap_or_default()
 }
 
-fn node(bytes: &Bytes) -> Result<NodeUuid, Unfit> {
-    optional_node(bytes)?.ok_or(Unfit("a uuid is missing"))
+fn node(bytes: &Bytes) -> Result<NodeUuid, InvalidMessage> {
+    optional_node(bytes)?.ok_or(InvalidMessage("a uuid is missing"))
 }
 
-fn optional_node(bytes: &Bytes) -> Result<Option<NodeUuid>, Unfit> {
+fn optional_node(bytes: &Bytes) -> Result<Option<NodeUuid>, InvalidMessage> {
     Ok(optional_uuid(bytes)?.map(NodeUuid))
 }
 
 /// `None` for an empty field. Any other length than 16 bytes is an error.
-fn optional_uuid(bytes: &Bytes) -> Result<Option<[u8; 16]>, Unfit> {
+fn optional_uuid(bytes: &Bytes) -> Result<Option<[u8; 16]>, InvalidMessage> {
     if bytes.is_empty() {
         return Ok(None);
     }
-    bytes.as_ref().try_into().map(Some).map_err(|_| Unfit("a uuid is not 16 bytes"))
+    bytes.as_ref().try_into().map(Some).map_err(|_| InvalidMessage("a uuid is not 16 bytes"))
 }

@@ -121,7 +121,7 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
     pub async fn serve(self: &Rc<Self>, connection: HttpConnection<R>) -> Result<(), HttpEnd> {
         let HttpConnection { transport, received, version, is_surplus } = connection;
         // The monitor closes a connection that does not read, so the transport's own limit must be longer.
-        transport.bear_stalls(self.options.stall_timeout + 10 * CLOSE_TIMEOUT);
+        transport.set_stall_timeout(self.options.stall_timeout + 10 * CLOSE_TIMEOUT);
         let clock: Rc<dyn DynClock> = Rc::new(self.runtime.clone());
         let monitor = Rc::new(Monitor::new(clock, self.options.clone(), version));
         let number = self.connections_ever.get();

@@ -102,7 +102,7 @@ fn departed_node_is_not_suspected() {
 fn dead_node_is_forgotten_everywhere_after_retention() {
     for seed in seeds(2) {
         let mut world = World::new(seed);
-        world.options.remember_gone = secs(40);
+        world.options.tombstone_ttl = secs(40);
         for node in 0..6 {
             let seeds = if node == 0 { vec![] } else { vec![world.address(0)] };
             world.start(seeds);
@@ -207,7 +207,7 @@ fn foreign_messages_are_rejected() {
     let forged = message(2, vec![]);
     assert_eq!(gossip.step(now, NodeUuid([3; 16]), forged), Err(Refusal::NotTheSender));
     let copied = message(1, vec![]);
-    assert_eq!(gossip.step(now, NodeUuid([1; 16]), copied), Err(Refusal::Myself { boot_id: 1 }));
+    assert_eq!(gossip.step(now, NodeUuid([1; 16]), copied), Err(Refusal::OwnUuid { boot_id: 1 }));
     assert_eq!(gossip.members().count(), 0);
     assert_eq!(gossip.counters().refused, 4);
 }

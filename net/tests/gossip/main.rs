@@ -196,7 +196,7 @@ fn load(nodes: usize) -> (f64, f64) {
         for _ in 0..seconds {
             for node in 0..nodes {
                 let load_per_mille = u32::try_from(world.random.below(1000)).expect("small");
-                let vitals = Vitals { load_per_mille, health: Health::Well, ..Vitals::default() };
+                let vitals = Vitals { load_per_mille, health: Health::Healthy, ..Vitals::default() };
                 world.with(node, |now, gossip| gossip.set_vitals(now, vitals));
             }
             world.run(secs(1));
@@ -291,7 +291,7 @@ fn healed_partition_reconnects() {
             let took = world.until(secs(5), World::all_know_all);
             println!("seed {seed}: {nodes} nodes: healed after {took:?}");
             assert!(took.is_some(), "KRITA_SEED={seed}: {nodes} nodes");
-            let own_death = |event: &Event| matches!(event, Event::Contradicted { state: State::Dead });
+            let own_death = |event: &Event| matches!(event, Event::Refuted { state: State::Dead });
             assert!(world.events.iter().any(|it| own_death(&it.event)));
         }
     }

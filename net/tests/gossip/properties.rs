@@ -32,7 +32,7 @@ fn profile() -> impl Strategy<Value = Profile> {
 }
 
 fn vitals() -> impl Strategy<Value = StampedVitals> {
-    let health = prop_oneof![Just(Health::Well), Just(Health::Impaired), Just(Health::Failing)];
+    let health = prop_oneof![Just(Health::Healthy), Just(Health::Impaired), Just(Health::Failing)];
     (incarnation(), 0_u32..4, 0_u32..3, health).prop_map(|(incarnation, sequence, load_per_mille, health)| {
         StampedVitals {
             incarnation,
@@ -48,7 +48,7 @@ fn state() -> impl Strategy<Value = State> {
 
 fn record() -> impl Strategy<Value = Record> {
     let accusers = prop::collection::vec(uuid(), 0..4);
-    // Below `remember_gone`: an expired record updates a known member but adds none, so the order would matter.
+    // Below `tombstone_ttl`: an expired record updates a known member but adds none, so the order would matter.
     let gone = 0_u64..3_500_000;
     (uuid(), incarnation(), state(), profile(), vitals(), accusers, gone).prop_map(
         |(uuid, incarnation, state, profile, vitals, accusers, gone_ms)| Record {
@@ -89,13 +89,11 @@ fn body() -> impl Strategy<Value = Body> {
         ),
         (sequence(), records(), prop::option::of(uuid()))
             .prop_map(|(sequence, records, next)| Body::ExchangeReply { sequence, records, next }),
-        (sequence(), uuid(), incarnation()).prop_map(|(sequence, subject, incarnation)| Body::Doubt {
-            sequence,
-            subject,
-            incarnation
+        (sequence(), uuid(), incarnation()).prop_map(|(sequence, subject, incarnation)| {
+            Body::WitnessRequest { sequence, subject, incarnation }
         }),
         (sequence(), uuid(), incarnation(), any::<bool>()).prop_map(
-            |(sequence, subject, incarnation, concurs)| Body::DoubtReply {
+            |(sequence, subject, incarnation, concurs)| Body::WitnessReply {
                 sequence,
                 subject,
                 incarnation,

@@ -7,7 +7,7 @@
 use bytes::{Bytes, BytesMut};
 use krita_proto::v1;
 use krita_raft::{
-    AppendAnswer, Body, Entry, EntryKind, Heal, Index, Marks, Message, ReplicaId, Round, SuspectMark, Term,
+    AppendResult, Body, Entry, EntryKind, Heal, Index, Marks, Message, ReplicaId, Round, SuspectMark, Term,
 };
 use prost::Message as _;
 
@@ -94,12 +94,12 @@ fn numbers_of(body: &Body<Payload>) -> (u32, [u64; 6]) {
         Body::Append { previous_index, previous_term, commit, round, .. } => {
             (APPEND, [previous_index.0, previous_term.0, commit.0, 0, round.0, 0])
         }
-        Body::AppendReply { round, answer: AppendAnswer::Accepted { matched } } => {
+        Body::AppendReply { round, result: AppendResult::Accepted { matched } } => {
             (APPEND_REPLY, [1, matched.0, 0, 0, 0, round.0])
         }
         Body::AppendReply {
             round,
-            answer: AppendAnswer::Rejected { rejected_index, hint_index, hint_term },
+            result: AppendResult::Rejected { rejected_index, hint_index, hint_term },
         } => (APPEND_REPLY, [0, 0, rejected_index.0, hint_index.0, hint_term.0, round.0]),
         Body::Heartbeat { commit, round } => (HEARTBEAT, [commit.0, round.0, 0, 0, 0, 0]),
         Body::HeartbeatReply { round } => (HEARTBEAT_REPLY, [round.0, 0, 0, 0, 0, 0]),
@@ -120,15 +120,15 @@ fn body_of(field: u32, numbers: [u64; 6]) -> Option<Body<Payload>> {
         VOTE => Body::Vote { last_index, last_term, transfer: third != 0 },
         VOTE_REPLY => Body::VoteReply { granted: first != 0 },
         APPEND_REPLY => {
-            let answer = match first {
-                0 => AppendAnswer::Rejected {
+            let result = match first {
+                0 => AppendResult::Rejected {
                     rejected_index: Index(third),
                     hint_index: Index(fourth),
                     hint_term: Term(fifth),
                 },
-                _ => AppendAnswer::Accepted { matched: Index(second) },
+                _ => AppendResult::Accepted { matched: Index(second) },
             };
-            Body::AppendReply { round: Round(sixth), answer }
+            Body::AppendReply { round: Round(sixth), result }
         }
         HEARTBEAT => Body::Heartbeat { commit: Index(first), round: Round(second) },
         HEARTBEAT_REPLY => Body::HeartbeatReply { round: Round(first) },
@@ -177,8 +177,8 @@ impl GroupMessage {
         let Message { from, to, term, body, marks } = &self.message;
         numbers_length(&[self.shard.into(), from.0, to.0, term.0])
             + bytes_length(numbers_of(body).0, body_bytes)
-            + fixed_length(LIFE, marks.life)
-            + number_length(DOUBTS, marks.doubts)
+            + fixed_length(LIFE, marks.boot_id)
+            + number_length(DOUBTS, marks.suspicion_epoch)
             + marks.suspect.map_or(0, |mark| bytes_length(SUSPECT, suspect_length(mark)))
             + marks.heal.map_or(0, |heal| bytes_length(HEAL, heal_length(heal)))
     }
@@ -205,8 +205,8 @@ impl GroupMessage {
             out.extend_from_slice(&entry.payload.0);
         }
         (ENTRIES..).zip(after).for_each(|(field, number)| buffer.number(field, *number));
-        buffer.fixed(LIFE, marks.life);
-        buffer.number(DOUBTS, marks.doubts);
+        buffer.fixed(LIFE, marks.boot_id);
+        buffer.number(DOUBTS, marks.suspicion_epoch);
         if let Some(mark) = marks.suspect {
             buffer.begin_bytes(SUSPECT, suspect_length(mark));
             buffer.fixed(1, mark.nonce);
@@ -229,8 +229,8 @@ impl GroupMessage {
             match (field, value) {
                 (SHARD..=TERM, Value::Number(number)) => head[field as usize - 1] = number,
                 (PRE_VOTE..=WAKE, Value::Bytes(body)) => found = Some((field, body)),
-                (LIFE, Value::Number(life)) => marks.life = life,
-                (DOUBTS, Value::Number(doubts)) => marks.doubts = doubts,
+                (LIFE, Value::Number(life)) => marks.boot_id = life,
+                (DOUBTS, Value::Number(doubts)) => marks.suspicion_epoch = doubts,
                 (SUSPECT, Value::Bytes(mark)) => {
                     let [nonce, needs_snapshot] = numbers(mark)?;
                     marks.suspect = Some(SuspectMark { nonce, needs_snapshot: needs_snapshot != 0 });

@@ -178,7 +178,7 @@ pub(super) fn put(key: &Bytes, value: &PutValue, deadline: Deadline) -> Change {
         payload_length: value.payload_length(),
         checksum: value.checksum,
         value: value.value.clone(),
-        is_wanted: true,
+        should_cache: true,
         deadline,
     }
 }

@@ -290,7 +290,7 @@ impl<R: Runtime> Active<R> {
                 self.close_link(uuid);
             }
             Event::Updated { profile, .. } => changes_view = profile,
-            Event::Contradicted { state } => {
+            Event::Refuted { state } => {
                 changes_view = false;
                 tracing::info!(?state, "gossip: refuted an outdated or false report about this node");
             }
@@ -395,7 +395,7 @@ fn health_of(status: &v1::NodeStatusReply, storage: &v1::StorageStatus) -> Healt
     } else if status.state != condition::SERVING || storage.shards_suspect > 0 {
         Health::Impaired
     } else {
-        Health::Well
+        Health::Healthy
     }
 }
 

@@ -82,7 +82,7 @@ impl<R: Runtime> RecentMetrics<R> {
         for replica in self.replicas.serving().iter().flat_map(|serving| serving.replicas.values()) {
             replica.source().load.sample(now, replica.applied());
         }
-        let busy_us = self.runtime.core_figures().busy.as_micros() as u64;
+        let busy_us = self.runtime.core_statistics().busy.as_micros() as u64;
         let earlier = self.totals.replace(MetricsInterval { busy_us, ..self.metrics.totals() });
         let mut counted = interval::difference(&self.totals.borrow(), &earlier);
         // Core 0 has stalled, and has not ended the intervals in between.

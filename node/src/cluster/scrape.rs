@@ -128,7 +128,7 @@ impl<R: Runtime> Scraper<R> {
 
     fn sample_core(&self, sample: &mut CoreSample) {
         let core = self.runtime.core().0.to_string();
-        let usage = self.runtime.core_figures();
+        let usage = self.runtime.core_statistics();
         sample.add_fraction(Id::CoreBusy, &[&core], usage.busy.as_secs_f64());
         self.metrics.transactions.sample(&core, sample);
         self.metrics.idempotency.sample(&core, sample);
@@ -337,19 +337,19 @@ fn sample_storage(statistics: &Statistics, sample: &mut CoreSample) {
         block_cache_bytes,
         block_cache_hits,
         block_cache_misses,
-        segments_evacuated,
+        segments_awaiting_reuse,
         segments_compacted,
         relocated_values,
         relocated_bytes,
         dead_bytes,
         scrub_bytes,
         scrub_passes,
-        damages,
+        corruptions,
         tombstones,
         tombstones_skipped,
         entries_to_replay,
     } = *statistics;
-    let in_use = segments.saturating_sub(segments_spare).saturating_sub(segments_evacuated);
+    let in_use = segments.saturating_sub(segments_spare).saturating_sub(segments_awaiting_reuse);
     let block_indexes = run_memory_bytes.saturating_sub(filter_bytes);
     for (id, labels, value) in [
         (Id::LogWrites, &[][..], batches),
@@ -358,7 +358,7 @@ fn sample_storage(statistics: &Statistics, sample: &mut CoreSample) {
         (Id::LogQueue, &[], queue_bytes),
         (Id::LogSegments, &["used"], in_use),
         (Id::LogSegments, &["spare"], segments_spare),
-        (Id::LogSegments, &["evacuated"], segments_evacuated),
+        (Id::LogSegments, &["evacuated"], segments_awaiting_reuse),
         (Id::LogSegmentsRecycled, &[], segments_recycled),
         (Id::LogDead, &[], dead_bytes),
         (Id::Checkpoints, &[], checkpoints),
@@ -384,7 +384,7 @@ fn sample_storage(statistics: &Statistics, sample: &mut CoreSample) {
         (Id::CompactedBytes, &[], relocated_bytes),
         (Id::ScrubBytes, &[], scrub_bytes),
         (Id::ScrubPasses, &[], scrub_passes),
-        (Id::Damages, &[], damages),
+        (Id::Damages, &[], corruptions),
     ] {
         sample.add(id, labels, value);
     }

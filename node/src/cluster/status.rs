@@ -280,7 +280,7 @@ impl<R: Runtime> StatusReporter<R> {
             let statistics = log.store.statistics();
             status.scrub_passes += statistics.scrub_passes;
             status.scrub_bytes += statistics.scrub_bytes;
-            status.damages += statistics.damages;
+            status.damages += statistics.corruptions;
             let segments = statistics.segments - statistics.segments_spare;
             status.stored_bytes += segments * self.node.config().segment_bytes + statistics.run_bytes;
             status.logs += 1;

@@ -13,7 +13,7 @@ use krita_node_base::failure::NodeFailure;
 use krita_node_config::input::{NodeInput, Reload};
 use krita_node_meta::identity;
 use krita_node_meta::identity::Identity;
-use krita_runtime::{CoreId, Mesh, Runtime, TaskClass, takes_no_flush};
+use krita_runtime::{CoreId, Mesh, Runtime, TaskClass, is_flush_unsupported};
 
 use crate::cluster::status_log::StatusLogger;
 use crate::core::Core;
@@ -115,7 +115,7 @@ pub async fn claim_directory<R: Runtime>(runtime: &R, input: &NodeInput) -> Resu
     // The directory itself must survive a power cut, or its contents are lost.
     if let Some(parent) = directory.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         match runtime.sync_directory(parent).await {
-            Err(error) if !takes_no_flush(&error) => {
+            Err(error) if !is_flush_unsupported(&error) => {
                 return Err(bad(format!("cannot sync its parent directory: {error}")));
             }
             Ok(()) | Err(_) => {}

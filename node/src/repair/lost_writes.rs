@@ -148,7 +148,7 @@ impl<R: Runtime> LostWriteDetector<R> {
             serving.replicas.values_mut().filter(|replica| replica.log().position() == position);
         // Each peer reports at every connection. One repair per process is enough.
         for replica in of_this_log.filter(|replica| !replica.lifecycle().has_been_suspect()) {
-            self.suspects.suspect_replica(replica, Suspicion::Forgetful, &reason);
+            self.suspects.suspect_replica(replica, Suspicion::LostWrites, &reason);
         }
     }
 }

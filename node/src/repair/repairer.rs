@@ -10,7 +10,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_engine::{Damage, Index, ReadError, ShardId, Store, value_checksum};
+use krita_engine::{CorruptionReport, Index, ReadError, ShardId, Store, value_checksum};
 use krita_node_api::context::Lifecycle;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
@@ -45,8 +45,8 @@ impl<R: Runtime> Repairer<R> {
     /// Repairs the corruption in one log until the core ends.
     pub(crate) async fn run(self: Rc<Self>, store: Store<R>) {
         while !self.lifecycle.is_ending() {
-            store.damaged().await;
-            for damage in store.take_damages() {
+            store.corruption_found().await;
+            for damage in store.take_corruption_reports() {
                 self.repair(&store, damage).await;
             }
             self.runtime.sleep(REPAIR_INTERVAL).await;
@@ -80,18 +80,18 @@ impl<R: Runtime> Repairer<R> {
         });
     }
 
-    async fn repair(&self, store: &Store<R>, damage: Damage) {
+    async fn repair(&self, store: &Store<R>, damage: CorruptionReport) {
         match damage {
-            Damage::Value { shard, key, slot, corruption } => {
+            CorruptionReport::Value { shard, key, slot, corruption } => {
                 let source = self.replicas.inspect(shard.0, |replica| replica.source().clone());
                 if let Some(source) = source {
                     source.repair_from_peers(&key, &slot, &corruption).await;
                 }
             }
-            Damage::State { shard, corruption } => {
+            CorruptionReport::State { shard, corruption } => {
                 self.suspects.suspect(shard.0, Suspicion::NeedsSnapshot, &corruption.to_string());
             }
-            Damage::Log { shard, entries, corruption } => {
+            CorruptionReport::Log { shard, entries, corruption } => {
                 tracing::error!(%shard, ?entries, %corruption, "a part of the log is corrupt");
                 let last = entries.map_or(Index(0), |(_, last)| last);
                 let meta = self.replicas.with_replica(shard.0, |replica| {
@@ -159,7 +159,10 @@ mod tests {
         testing::run(async |context| {
             let repairer = repairer(&context).await;
             repairer
-                .repair(&context.store(), Damage::State { shard: ShardId(1), corruption: corruption() })
+                .repair(
+                    &context.store(),
+                    CorruptionReport::State { shard: ShardId(1), corruption: corruption() },
+                )
                 .await;
             assert!(is_quarantined(&context, 1));
             assert!(!is_quarantined(&context, 2));
@@ -171,7 +174,8 @@ mod tests {
         testing::run(async |context| {
             let repairer = repairer(&context).await;
             for (shard, entries) in [(1, None), (2, Some((Index(1), Index(1))))] {
-                let damage = Damage::Log { shard: ShardId(shard), entries, corruption: corruption() };
+                let damage =
+                    CorruptionReport::Log { shard: ShardId(shard), entries, corruption: corruption() };
                 repairer.repair(&context.store(), damage).await;
             }
             assert!(!is_quarantined(&context, 1));

@@ -235,8 +235,8 @@ impl<R: Runtime> Replica<R> {
                 // Clients read from the leader, so only the leader caches values.
                 let is_leader = self.role.is_some();
                 let changes = applied.changes.into_iter().map(|mut change| {
-                    if let Change::Put { is_wanted, .. } = &mut change {
-                        *is_wanted = is_leader;
+                    if let Change::Put { should_cache, .. } = &mut change {
+                        *should_cache = is_leader;
                     }
                     change
                 });

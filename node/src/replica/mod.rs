@@ -273,7 +273,7 @@ impl<R: Runtime> Replica<R> {
                 tracing::info!(shard, set_by = set_by.index.0, "Raft group membership changed");
                 self.state.source.others.replace(self.group.other_nodes());
             }
-            RaftChange::Whole { term } => {
+            RaftChange::Healed { term } => {
                 tracing::info!(shard, term = term.0, "this replica is repaired and no longer suspect");
                 self.lifecycle.suspect.clear();
             }

@@ -43,7 +43,7 @@ impl SuspectMark {
             Some(reason) => (true, reason),
             None => (is_state_corrupt, text.strip_prefix(FORGETFUL).unwrap_or(text)),
         };
-        let suspicion = if is_corrupt { Suspicion::NeedsSnapshot } else { Suspicion::Forgetful };
+        let suspicion = if is_corrupt { Suspicion::NeedsSnapshot } else { Suspicion::LostWrites };
         Self { is_durable: true, ..Self::new(suspicion, reason) }
     }
 
@@ -67,7 +67,7 @@ impl SuspectMark {
 
 /// The stored mark for a replica that lost log entries but whose state is intact.
 pub(crate) fn forgetful_text(reason: &str) -> String {
-    SuspectMark::new(Suspicion::Forgetful, reason).text()
+    SuspectMark::new(Suspicion::LostWrites, reason).text()
 }
 
 /// A replica's current mark, and the progress of saving it.
@@ -116,7 +116,7 @@ impl SuspectState {
 
     /// A snapshot has replaced the corrupt state. The replica stays suspect until its leader has repaired it.
     pub(super) fn end_quarantine(&mut self) {
-        self.mark.as_mut().expect("a quarantined replica is suspect").suspicion = Suspicion::Forgetful;
+        self.mark.as_mut().expect("a quarantined replica is suspect").suspicion = Suspicion::LostWrites;
         self.needs_save = true;
     }
 
@@ -159,7 +159,8 @@ impl<R: Runtime> Replica<R> {
         if self.group.is_alone() {
             if !self.lifecycle.is_suspect() {
                 // This mark is only for reports, and is never saved.
-                let mark = SuspectMark { is_durable: true, ..SuspectMark::new(Suspicion::Forgetful, reason) };
+                let mark =
+                    SuspectMark { is_durable: true, ..SuspectMark::new(Suspicion::LostWrites, reason) };
                 self.lifecycle.suspect.mark = Some(mark);
                 self.log_data_loss();
             }
@@ -246,7 +247,7 @@ mod tests {
 
     #[test]
     fn stored_mark_round_trips() {
-        for suspicion in [Suspicion::Forgetful, Suspicion::NeedsSnapshot] {
+        for suspicion in [Suspicion::LostWrites, Suspicion::NeedsSnapshot] {
             let mark = SuspectMark { is_durable: true, ..SuspectMark::new(suspicion, "its end is missing") };
             assert_eq!(SuspectMark::restored(&mark.text(), false), mark);
             assert_eq!(mark.suspicion(), suspicion);
@@ -262,13 +263,13 @@ mod tests {
 
     #[test]
     fn long_reason_is_truncated() {
-        assert!(SuspectMark::new(Suspicion::Forgetful, &"é".repeat(400)).text().len() < 512);
+        assert!(SuspectMark::new(Suspicion::LostWrites, &"é".repeat(400)).text().len() < 512);
     }
 
     #[test]
     fn mark_that_changes_during_a_save_is_not_durable() {
         let mut state = SuspectState::new(None);
-        state.set(SuspectMark::new(Suspicion::Forgetful, "lost entries"));
+        state.set(SuspectMark::new(Suspicion::LostWrites, "lost entries"));
         state.is_saving = true;
         let newer = SuspectMark::new(Suspicion::NeedsSnapshot, "bad block");
         state.set(newer.clone());

@@ -232,12 +232,14 @@ impl<R: Runtime> Views<R> {
         });
         // Views that were pinned between the same two flushes of a shard share their memory.
         let pins =
-            pinned.iter().filter(|(_, entry)| entry.view.keys.bytes_held() > 0).map(|(part, entry)| Pin {
-                key: *part,
-                tenant: entry.tenant,
-                memory: entry.view.keys.kept_memory(),
-                bytes: entry.view.keys.bytes_held(),
-                taken_at: entry.taken_at,
+            pinned.iter().filter(|(_, entry)| entry.view.keys.retained_bytes() > 0).map(|(part, entry)| {
+                Pin {
+                    key: *part,
+                    tenant: entry.tenant,
+                    memory: entry.view.keys.retained_memory(),
+                    bytes: entry.view.keys.retained_bytes(),
+                    taken_at: entry.taken_at,
+                }
             });
         for part in view_shares::to_evict(pins.collect(), self.pinned_bytes_max.get()) {
             pinned.remove(&part);

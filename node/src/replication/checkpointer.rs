@@ -129,9 +129,9 @@ impl<R: Runtime> Checkpointer<R> {
     async fn checkpoint_log(&self, log: usize) -> Vec<bool> {
         let store = self.replicas.serving().as_ref().map(|serving| serving.logs[log].store.clone());
         let Some(store) = store else { return Vec::new() };
-        if !store.keeps_values_beside_keys() && self.meta.feature() >= Feature::InlineValues.version() {
+        if !store.inlines_values() && self.meta.feature() >= Feature::InlineValues.version() {
             // The next round retries. A poisoned log ends the node.
-            if let Err(error) = store.keep_values_beside_keys().await {
+            if let Err(error) = store.enable_inline_values().await {
                 tracing::warn!(%error, "cannot upgrade the format of a log; will retry");
             }
         }

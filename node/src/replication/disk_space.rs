@@ -109,7 +109,7 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
         while !self.lifecycle.is_ending() {
             let space = self.measure().await;
             self.peers.set_own_space(space);
-            self.for_each_log(|store| store.want_room(!space.is_ample()));
+            self.for_each_log(|store| store.set_disk_low(!space.is_ample()));
             self.check_logs();
             if space.is_full() != was_full {
                 was_full = space.is_full();
@@ -146,10 +146,10 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
         self.for_each_log(|store| {
             store.set_available_bytes(free_bytes);
             // Inline values soon move from the log to a run, so spare segments are no capacity for them.
-            let has_inline_values = store.keeps_values_beside_keys();
+            let has_inline_values = store.inlines_values();
             let spare = if has_inline_values { 0 } else { store.statistics().segments_spare };
             spare_min = Some(spare_min.map_or(spare, |least: u64| least.min(spare)));
-            let (of_checkpoints, of_merge) = store.bytes_to_come();
+            let (of_checkpoints, of_merge) = store.upcoming_bytes();
             unwritten += of_checkpoints;
             merge = of_merge.max(merge);
         });

@@ -174,7 +174,9 @@ impl<R: Runtime> LogReader<R> {
             Err(error) => {
                 self.back_off_if_transient(&error).await;
                 let text = error.to_string();
-                return Err(error.damage().map_or(LoadError::Unavailable, |_| LoadError::Corrupt(text)));
+                return Err(error
+                    .into_corruption()
+                    .map_or(LoadError::Unavailable, |_| LoadError::Corrupt(text)));
             }
         };
         records.into_iter().map(raft_entry).collect::<Result<_, _>>().map_err(LoadError::Unsupported)
@@ -182,7 +184,7 @@ impl<R: Runtime> LogReader<R> {
 
     /// A read that failed transiently, for example for lack of memory, is retried as soon as this returns.
     async fn back_off_if_transient(&self, error: &ReadError) {
-        if matches!(error, ReadError::Io { .. }) && error.clone().damage().is_err() {
+        if matches!(error, ReadError::Io { .. }) && error.clone().into_corruption().is_err() {
             tracing::warn!(%error, "a disk read failed temporarily; retrying");
             self.runtime.sleep(READ_RETRY).await;
         }

@@ -176,7 +176,7 @@ impl<R: Runtime> SnapshotSender<R> {
             machine_bytes,
         };
         if is_urgent {
-            source.keep_log();
+            source.retain_log();
         }
         tracing::info!(
             shard,

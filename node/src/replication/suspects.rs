@@ -62,7 +62,7 @@ impl<R: Runtime> SuspectTracker<R> {
     /// Quarantines a replica if a read of its index failed because of corruption. Returns false if it cannot be
     /// repaired.
     pub(crate) fn on_index_error(self: &Rc<Self>, replica: &mut Replica<R>, error: &ReadError) -> bool {
-        match error.clone().damage() {
+        match error.clone().into_corruption() {
             Ok(_) => self.suspect_replica(replica, Suspicion::NeedsSnapshot, &error.to_string()),
             Err(_) => true,
         }

@@ -15,7 +15,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use krita_engine::{Corruption, DamagedState, LogError, OpenError, RecoveredShard, Store, is_unreadable};
+use krita_engine::{CorruptState, Corruption, LogError, OpenError, RecoveredShard, Store, is_unreadable};
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_base::failure::NodeFailure;
 use krita_node_base::wire;
@@ -110,7 +110,7 @@ pub(crate) async fn open<R: Runtime>(
     log: u16,
 ) -> Result<(Store<R>, Vec<RecoveredShard>, bool), NodeFailure> {
     let mut options = log_options(config, log, cluster.logs_total);
-    options.refuses_damaged_state = true;
+    options.refuses_corrupt_state = true;
     let failed = |error: &OpenError| NodeFailure(format!("cannot open log {log}: {error}"));
     let mut attempts = 0;
     let reason = loop {
@@ -119,8 +119,8 @@ pub(crate) async fn open<R: Runtime>(
             Err(OpenError::Corruption(corruption) | OpenError::ManifestLost(corruption)) => {
                 break describe(&corruption);
             }
-            Err(OpenError::StateDamaged(found)) => {
-                let is_only_copy = |state: &DamagedState| {
+            Err(OpenError::StateCorrupt(found)) => {
+                let is_only_copy = |state: &CorruptState| {
                     is_only_copy(state).unwrap_or_else(|| cluster.began_alone(state.shard.0))
                 };
                 if let Some(state) = found.iter().find(|state| is_only_copy(state)) {
@@ -128,12 +128,12 @@ pub(crate) async fn open<R: Runtime>(
                     return Err(only_copy_failure(log, &reason, state.shard.0, cluster.ring()));
                 }
                 // Other nodes have these shards, so their leaders will rebuild the replicas.
-                options.refuses_damaged_state = false;
+                options.refuses_corrupt_state = false;
             }
             Err(OpenError::Io { path, source }) if is_unreadable(&source) => {
                 attempts += 1;
                 let reason = format!("cannot read {}: {source}", path.display());
-                if options.unreadable_is_damage {
+                if options.unreadable_is_corrupt {
                     break reason;
                 }
                 if attempts == READ_ATTEMPTS {
@@ -141,9 +141,9 @@ pub(crate) async fn open<R: Runtime>(
                     if !affects_single_shards(&path) {
                         fail_if_only_copy(cluster, log, &reason)?;
                     }
-                    options.unreadable_is_damage = true;
+                    options.unreadable_is_corrupt = true;
                     // The next attempt may find more corrupt shards, which must be checked for other replicas too.
-                    options.refuses_damaged_state = true;
+                    options.refuses_corrupt_state = true;
                 }
                 runtime.sleep(READ_RETRY).await;
             }
@@ -169,9 +169,9 @@ fn describe(corruption: &Corruption) -> String {
 
 /// Whether this replica may be its shard's only copy. The newest membership in its log decides, or else that of its
 /// checkpoint; `None` if the checkpoint's is unreadable. Learners do not count, because they may still be empty.
-fn is_only_copy(state: &DamagedState) -> Option<bool> {
+fn is_only_copy(state: &CorruptState) -> Option<bool> {
     let is_sole = |members: &Configuration| members.is_sole_voter(ReplicaId(state.replica.0));
-    if let Some(newest) = state.newest_behind.get(&wire::kind_number(EntryKind::Configuration)) {
+    if let Some(newest) = state.newest_after_checkpoint.get(&wire::kind_number(EntryKind::Configuration)) {
         let newest = newest.as_deref().and_then(Configuration::decode);
         return Some(newest.as_ref().is_none_or(is_sole));
     }
@@ -259,11 +259,11 @@ mod tests {
             Configuration::new(of(voters), of(learners)).encode().into()
         };
         let is_only_copy = |checkpoint: Bytes, newest: Option<Option<Bytes>>| {
-            is_only_copy(&DamagedState {
+            is_only_copy(&CorruptState {
                 shard: krita_engine::ShardId(3),
                 replica: krita_engine::ReplicaId(1),
                 configuration: checkpoint,
-                newest_behind: newest
+                newest_after_checkpoint: newest
                     .map(|newest| (wire::kind_number(EntryKind::Configuration), newest))
                     .into_iter()
                     .collect(),

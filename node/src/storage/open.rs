@@ -51,7 +51,7 @@ pub(crate) fn log_options(config: &Config, log: u16, logs_total: u16) -> krita_e
     options.checkpoint_after_bytes = config.checkpoint_after_bytes;
     // Small segments need small batches, and a batch must hold two chunks and a block.
     options.batch_bytes_max = options.batch_bytes_max.min(options.segment_bytes / 4);
-    options.piece_bytes = options.piece_bytes.min(options.batch_bytes_max / 4);
+    options.chunk_bytes = options.chunk_bytes.min(options.batch_bytes_max / 4);
     options
 }
 
@@ -159,7 +159,7 @@ impl<R: Runtime> ReplicaOpener<R> {
     ) -> Result<(OpenedLog<R>, Vec<Opened>), NodeFailure> {
         let config = self.node.config();
         let (store, recovered, is_set_aside) = lost_logs::open(&self.runtime, config, cluster, log).await?;
-        let found = store.found_mark();
+        let found = store.mark_at_open();
         let mut owned = BTreeMap::new();
         for shard in recovered {
             let number = shard.shard.0;
@@ -227,14 +227,14 @@ impl<R: Runtime> ReplicaOpener<R> {
         store: &Store<R>,
         log: usize,
         opened: Opened,
-        memberships_behind: Vec<Membership>,
+        memberships_after_applied: Vec<Membership>,
         timing: Timing,
     ) -> Result<Replica<R>, NodeFailure> {
         let Opened { shard: recovered, is_new } = opened;
         let shard = recovered.shard.0;
         let bad = |what: &str| NodeFailure(format!("the checkpoint of shard {shard} has no valid {what}"));
         let mark = recovered.suspect.as_deref();
-        let mark = mark.map(|reason| SuspectMark::restored(reason, recovered.state_damaged));
+        let mark = mark.map(|reason| SuspectMark::restored(reason, recovered.is_state_corrupt));
         // A snapshot will replace the state, so it may be corrupt.
         let is_quarantined = mark.as_ref().is_some_and(SuspectMark::is_quarantined);
         let membership = match Membership::decode(&recovered.checkpoint.configuration) {
@@ -257,7 +257,7 @@ impl<R: Runtime> ReplicaOpener<R> {
                 commit: Index(recovered.hard_state.commit.0),
             },
             membership,
-            memberships_behind,
+            memberships_after_applied,
             log_start: Position { index: applied, term: applied_term },
             terms: recovered
                 .terms
@@ -320,7 +320,7 @@ async fn read_membership_changes<R: Runtime>(
     recovered: &RecoveredShard,
 ) -> Result<Vec<Membership>, NodeFailure> {
     let mut memberships = Vec::new();
-    if recovered.state_damaged {
+    if recovered.is_state_corrupt {
         // A snapshot replaces the log, including its membership changes.
         return Ok(memberships);
     }
@@ -385,7 +385,7 @@ pub(crate) fn recovered_fresh(shard: &NewShard) -> RecoveredShard {
         terms: Vec::new(),
         last_index: shard.meta.applied,
         suspect: None,
-        state_damaged: false,
+        is_state_corrupt: false,
     }
 }
 

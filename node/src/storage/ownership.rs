@@ -352,7 +352,7 @@ async fn open_sources<R: Runtime>(
     let mut sources: Vec<OpenLog<R>> = Vec::new();
     let mut problem = None;
     for log in 0..ownership.logs_total {
-        let options = Options { refuses_damaged_state: true, ..log_options(config, log, logs_total) };
+        let options = Options { refuses_corrupt_state: true, ..log_options(config, log, logs_total) };
         match krita_engine::open(runtime.clone(), options).await {
             Ok((store, shards)) => {
                 let was_created = exists(runtime, &marker(config, log)).await;
@@ -366,7 +366,7 @@ async fn open_sources<R: Runtime>(
             Err(OpenError::Corruption(corruption) | OpenError::ManifestLost(corruption)) => {
                 problem = Some(corruption.to_string());
             }
-            Err(error @ (OpenError::Io { .. } | OpenError::StateDamaged(_))) => {
+            Err(error @ (OpenError::Io { .. } | OpenError::StateCorrupt(_))) => {
                 problem = Some(error.to_string());
             }
             Err(error) => return Err(NodeFailure(format!("cannot open log {log}: {error}"))),
@@ -447,8 +447,8 @@ async fn fill_log<R: Runtime>(
         removed.map_err(|error| format!("cannot remove {} from log {to}: {error}", leftover.shard))?;
     }
     // If one log uses inline values, every node runs a release that can read them.
-    if sources.iter().any(|(source, _)| source.keeps_values_beside_keys()) {
-        target.keep_values_beside_keys().await.map_err(|error| format!("log {to}: {error}"))?;
+    if sources.iter().any(|(source, _)| source.inlines_values()) {
+        target.enable_inline_values().await.map_err(|error| format!("log {to}: {error}"))?;
     }
     let mut is_complete = true;
     for Handoff { shard, from, .. } in growth.handoffs.iter().filter(|handoff| handoff.to == to) {

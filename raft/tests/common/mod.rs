@@ -105,7 +105,7 @@ impl Disk {
         Restored {
             hard_state: self.hard_state,
             membership: self.checkpoint.membership.clone(),
-            memberships_behind: configurations.map(membership_of).collect(),
+            memberships_after_applied: configurations.map(membership_of).collect(),
             log_start: self.start,
             terms: self.term_runs(),
             last: self.last(),
@@ -248,7 +248,7 @@ impl Replica {
         self.disk.start = machine.position();
         self.disk.entries.clear();
         self.disk.checkpoint = machine.clone();
-        self.disk.suspect = self.disk.suspect.map(|_| Suspicion::Forgetful);
+        self.disk.suspect = self.disk.suspect.map(|_| Suspicion::LostWrites);
         self.raft.snapshot_installed(now, machine.meta());
         self.apply_through = machine.applied;
         self.machine = machine;

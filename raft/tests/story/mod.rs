@@ -85,7 +85,7 @@ impl ScriptedGroup {
                 self.replicas.get_mut(&number(id)).unwrap().checkpoint(number(keep));
             }
             ("snapshot", [word]) => self.snapshot(link(word), true),
-            ("snapshot", [word, "unheard"]) => self.snapshot(link(word), false),
+            ("snapshot", [word, "no-reply"]) => self.snapshot(link(word), false),
             ("status", []) => self.status(),
             ("join", [id]) => {
                 self.clocks.insert(number(id), Time(0));
@@ -148,7 +148,7 @@ impl ScriptedGroup {
     /// Makes a crashed replica lose part of its disk, and marks it as suspect.
     fn forget(&mut self, id: u64, losses: &[&str]) {
         let disk = self.crashed.get_mut(&id).expect("the replica is down");
-        disk.suspect = Some(Suspicion::Forgetful);
+        disk.suspect = Some(Suspicion::LostWrites);
         for loss in losses {
             match loss.split_once('=') {
                 Some(("after", index)) => disk.truncate(Index(number(index))),
@@ -198,7 +198,7 @@ impl ScriptedGroup {
             ("recover", []) => raft.recover_alone(now, Index(0)).err().map(|error| error.to_string()),
             ("suspect", [what]) => {
                 let suspicion =
-                    if *what == "state" { Suspicion::NeedsSnapshot } else { Suspicion::Forgetful };
+                    if *what == "state" { Suspicion::NeedsSnapshot } else { Suspicion::LostWrites };
                 raft.become_suspect(now, suspicion);
                 self.replicas.get_mut(&id).unwrap().disk.suspect = Some(suspicion);
                 None
@@ -294,7 +294,7 @@ impl ScriptedGroup {
                     Change::LeaderKnown { term, leader: Some(leader) } => {
                         format!("{id} follows {leader} in term {term}")
                     }
-                    Change::Whole { term } => format!("{id} is whole again in term {term}"),
+                    Change::Healed { term } => format!("{id} is healed in term {term}"),
                     Change::Membership { .. } => {
                         let configuration = self.replicas[&id].raft.configuration();
                         format!("{id} goes by {}", describe_members(configuration))
@@ -313,7 +313,7 @@ impl ScriptedGroup {
                 });
             }
             let replica = self.replicas.get_mut(&id).unwrap();
-            if ready.changes.iter().any(|change| matches!(change, Change::Whole { .. })) {
+            if ready.changes.iter().any(|change| matches!(change, Change::Healed { .. })) {
                 replica.clear_suspect_mark();
             }
             replica.take_records(&mut ready);
@@ -485,17 +485,17 @@ fn describe_message(message: &Message<Vec<u8>>) -> String {
             let entries = if entries.is_empty() { " nothing".to_string() } else { entries };
             format!("append after {previous_index}@{previous_term}:{entries}, commit {commit}")
         }
-        Body::AppendReply { answer: AppendAnswer::Accepted { matched }, .. } => {
+        Body::AppendReply { result: AppendResult::Accepted { matched }, .. } => {
             format!("durable up to {matched}")
         }
         Body::AppendReply {
-            answer: AppendAnswer::Rejected { rejected_index, hint_index, hint_term },
+            result: AppendResult::Rejected { rejected_index, hint_index, hint_term },
             ..
         } => {
             format!("nothing like {rejected_index} here, look at {hint_index}@{hint_term}")
         }
         Body::Heartbeat { commit, round } => format!("heartbeat {round}, commit {commit}"),
-        Body::HeartbeatReply { round } => format!("heard {round}"),
+        Body::HeartbeatReply { round } => format!("heartbeat reply {round}"),
         Body::TimeoutNow => "campaign now".to_string(),
         Body::Quiesce { last_index, .. } => format!("fall silent at {last_index}"),
         Body::QuiesceReply { agreed: true } => "silent".to_string(),
@@ -508,6 +508,6 @@ fn describe_message(message: &Message<Vec<u8>>) -> String {
         Some(SuspectMark { needs_snapshot: false, .. }) => " (I am suspect)",
         Some(SuspectMark { needs_snapshot: true, .. }) => " (I am suspect, and need a snapshot)",
     };
-    let heal = marks.heal.map_or(String::new(), |heal| format!(" (be whole at {})", heal.through));
+    let heal = marks.heal.map_or(String::new(), |heal| format!(" (heal through {})", heal.through));
     format!("{} -> {} term {}: {body}{suspect}{heal}", message.from, message.to, message.term)
 }

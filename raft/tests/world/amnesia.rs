@@ -84,12 +84,12 @@ impl World {
         node.disk_before_loss.get_or_insert(node.disk.clone());
         let hard_states = [node.disk.hard_state, HardState::default()];
         let disk = &mut node.disk;
-        disk.suspect = Some(disk.suspect.unwrap_or(Suspicion::Forgetful));
+        disk.suspect = Some(disk.suspect.unwrap_or(Suspicion::LostWrites));
         match chance.below(5) {
-            0 => *disk = Disk { has_run: true, suspect: Some(Suspicion::Forgetful), ..Disk::default() },
+            0 => *disk = Disk { has_run: true, suspect: Some(Suspicion::LostWrites), ..Disk::default() },
             1 | 2 if !node.past.is_empty() => {
                 let image = node.past[chance.below(node.past.len() as u64) as usize].clone();
-                let suspect = Some(image.suspect.unwrap_or(Suspicion::Forgetful));
+                let suspect = Some(image.suspect.unwrap_or(Suspicion::LostWrites));
                 *disk = Disk { suspect, ..image };
                 if chance.chance(60) {
                     disk.hard_state = hard_states[chance.below(2) as usize];
@@ -124,7 +124,7 @@ impl World {
         let Some(replica) = node.replica.as_mut().filter(|_| happens) else { return };
         // Writes in flight may still be acknowledged.
         node.disk_before_loss.get_or_insert(replica.disk_soon());
-        let suspicion = if all { Suspicion::NeedsSnapshot } else { Suspicion::Forgetful };
+        let suspicion = if all { Suspicion::NeedsSnapshot } else { Suspicion::LostWrites };
         let suspicion = if replica.disk.suspect == Some(Suspicion::NeedsSnapshot) {
             Suspicion::NeedsSnapshot
         } else {
@@ -284,8 +284,8 @@ impl World {
         let delay = amnesia.chance.below(300) * MILLISECOND;
         let node = self.nodes.get_mut(&id).unwrap();
         node.disk_before_loss = None;
-        let life = node.life;
+        let incarnation = node.incarnation;
         self.checks.durability_again();
-        self.at(delay, id, Event::ClearSuspectMark { life });
+        self.at(delay, id, Event::ClearSuspectMark { incarnation });
     }
 }

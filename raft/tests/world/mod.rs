@@ -33,10 +33,10 @@ enum Event {
     Tick,
     /// The replica's oldest write has completed. Ignored if the replica has restarted since.
     WriteDone {
-        life: u64,
+        incarnation: u64,
     },
     Loaded {
-        life: u64,
+        incarnation: u64,
         to: ReplicaId,
         entries: Vec<Entry<Vec<u8>>>,
     },
@@ -45,7 +45,7 @@ enum Event {
         machine: Machine,
     },
     Install {
-        life: u64,
+        incarnation: u64,
         from: ReplicaId,
         machine: Machine,
     },
@@ -64,7 +64,7 @@ enum Event {
     Scenario(Scenario),
     /// Clears the mark of a suspect that has been healed.
     ClearSuspectMark {
-        life: u64,
+        incarnation: u64,
     },
     /// The links of this replica work again.
     Reconnect,
@@ -76,7 +76,7 @@ struct Node {
     /// `None` while it is down; then its disk is in `disk`.
     replica: Option<Replica>,
     disk: Disk,
-    life: u64,
+    incarnation: u64,
     paused_until: u64,
     clock_offset: u64,
     /// In thousandths of true time.
@@ -256,7 +256,7 @@ impl World {
         let node = self.nodes.get_mut(&id).unwrap();
         let Some(replica) = node.replica.take() else { return };
         node.disk = replica.disk;
-        node.life += 1;
+        node.incarnation += 1;
         node.proposals.clear();
         node.reads.clear();
         node.reads_ready.clear();
@@ -313,7 +313,7 @@ impl World {
         }
         let now = self.clock(id);
         let node = self.nodes.get_mut(&id).unwrap();
-        let current_life = node.life;
+        let current_incarnation = node.incarnation;
         let Some(replica) = &mut node.replica else { return };
         match event {
             Event::Deliver(message) => {
@@ -332,14 +332,14 @@ impl World {
                     self.apply(id);
                 }
             }
-            Event::WriteDone { life } if life == current_life => {
+            Event::WriteDone { incarnation } if incarnation == current_incarnation => {
                 let write = replica.complete_write().expect("a write was in flight");
                 replica.raft.durable(now, write.number);
                 node.write_busy = false;
                 self.send(write.messages_after);
                 self.next_write(id);
             }
-            Event::Loaded { life, to, entries } if life == current_life => {
+            Event::Loaded { incarnation, to, entries } if incarnation == current_incarnation => {
                 if entries.is_empty() {
                     replica.raft.log_load_failed(now, to);
                 } else {
@@ -348,12 +348,18 @@ impl World {
             }
             Event::Snapshot { from, machine } => {
                 if replica.raft.snapshot_begin(now, &machine.meta()) {
-                    self.at(20 * MILLISECOND, id, Event::Install { life: current_life, from, machine });
+                    self.at(
+                        20 * MILLISECOND,
+                        id,
+                        Event::Install { incarnation: current_incarnation, from, machine },
+                    );
                 } else {
                     self.at(self.delay_max, from, Event::SnapshotResponse { from: id, installed: None });
                 }
             }
-            Event::Install { life, from, machine } if life == current_life => self.install(id, from, machine),
+            Event::Install { incarnation, from, machine } if incarnation == current_incarnation => {
+                self.install(id, from, machine)
+            }
             Event::SnapshotResponse { from, installed: Some(index) } => {
                 replica.raft.snapshot_sent(now, from, index)
             }
@@ -362,7 +368,9 @@ impl World {
                 replica.raft.peer_core_died(now, peer);
                 replica.raft.peer_unreachable(now, peer);
             }
-            Event::ClearSuspectMark { life } if life == current_life => replica.clear_suspect_mark(),
+            Event::ClearSuspectMark { incarnation } if incarnation == current_incarnation => {
+                replica.clear_suspect_mark()
+            }
             Event::ClearSuspectMark { .. }
             | Event::WriteDone { .. }
             | Event::Loaded { .. }
@@ -378,12 +386,12 @@ impl World {
     }
 
     fn install(&mut self, id: ReplicaId, from: ReplicaId, machine: Machine) {
-        let (now, life) = (self.clock(id), self.nodes[&id].life);
+        let (now, incarnation) = (self.clock(id), self.nodes[&id].incarnation);
         self.pump(id);
         let node = self.nodes.get_mut(&id).unwrap();
         let Some(replica) = &mut node.replica else { return };
         if !replica.writes.is_empty() {
-            return self.at(10 * MILLISECOND, id, Event::Install { life, from, machine });
+            return self.at(10 * MILLISECOND, id, Event::Install { incarnation, from, machine });
         }
         if self.random.chance(10) {
             replica.raft.snapshot_abandoned(now);
@@ -410,14 +418,14 @@ impl World {
             };
             self.totals.truncations += u64::from(ready.truncate_after.is_some());
             replica.take_records(&mut ready);
-            let life = node.life;
+            let incarnation = node.incarnation;
             for change in &ready.changes {
                 if let Change::BecameLeader { term } = change {
                     self.totals.elections += 1;
                     self.checks.elected(*term, id, &replica.raft);
                 }
             }
-            let is_healed = ready.changes.iter().any(|change| matches!(change, Change::Whole { .. }));
+            let is_healed = ready.changes.iter().any(|change| matches!(change, Change::Healed { .. }));
             let elected = ready.changes.iter().any(|change| matches!(change, Change::BecameLeader { .. }));
             self.checks.committed(&replica.raft);
             for outcome in &ready.reads {
@@ -451,7 +459,7 @@ impl World {
             for (to, entries) in loads {
                 self.totals.log_loads += 1;
                 let delay = self.random.below(20) * MILLISECOND;
-                self.at(delay, id, Event::Loaded { life, to, entries });
+                self.at(delay, id, Event::Loaded { incarnation, to, entries });
             }
             for needed in ready.snapshots {
                 let lost = self.cut.contains(&(id, needed.to)) || machine.applied == Index(0);
@@ -486,9 +494,9 @@ impl World {
             }
             if write.has_records() {
                 node.write_busy = true;
-                let (life, time) = (node.life, node.write_time);
+                let (incarnation, time) = (node.incarnation, node.write_time);
                 let delay = time / 2 + self.random.below(time);
-                return self.at(delay, id, Event::WriteDone { life });
+                return self.at(delay, id, Event::WriteDone { incarnation });
             }
             let write = replica.complete_write().expect("it is at the front");
             replica.raft.durable(now, write.number);
@@ -644,7 +652,7 @@ impl Node {
         Node {
             replica: None,
             disk,
-            life: 0,
+            incarnation: 0,
             paused_until: 0,
             clock_offset: 0,
             clock_rate: 1000,

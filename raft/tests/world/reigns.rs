@@ -21,7 +21,7 @@ pub(super) fn draw(seed: u64, base: &mut Config) -> Option<Random> {
 
 /// Whether a follower reports that it has entries.
 pub(super) fn is_acknowledgement(message: &Message<Vec<u8>>) -> bool {
-    matches!(message.body, Body::AppendReply { answer: AppendAnswer::Accepted { .. }, .. })
+    matches!(message.body, Body::AppendReply { result: AppendResult::Accepted { .. }, .. })
 }
 
 impl Event {

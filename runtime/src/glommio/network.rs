@@ -26,7 +26,7 @@ use crate::{Clock, Instant, Listener, Network, Stream, timeout};
 const BACKLOG: i32 = 1024;
 
 /// `TCP_USER_TIMEOUT`: a connection fails if data stays unacknowledged, or the peer's window stays full, for this long.
-/// [`Stream::bear_stalls`] overrides it.
+/// [`Stream::set_stall_timeout`] overrides it.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(10);
 
 /// TCP keepalive: the idle time before the first probe, the interval, and the number of probes.
@@ -145,7 +145,7 @@ impl Stream for GlommioStream {
         self.peer
     }
 
-    fn bear_stalls(&self, longest: Duration) {
+    fn set_stall_timeout(&self, longest: Duration) {
         // SAFETY: the stream owns the descriptor, and outlives this borrow of it.
         let socket = unsafe { BorrowedFd::borrow_raw(self.stream.as_raw_fd()) };
         if let Err(error) = SockRef::from(&socket).set_tcp_user_timeout(Some(longest)) {

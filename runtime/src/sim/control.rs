@@ -10,7 +10,7 @@ use super::disk::DiskState;
 use super::host::Host;
 use super::network::{Connection, Side};
 use super::random::nanoseconds;
-use super::rot::{Damage, Damaged};
+use super::rot::{CorruptionKind, InjectedCorruption};
 use super::storage::{AfterFailedSync, Inode, ReadFault, normalize};
 use super::world::World;
 use super::write_fault::WriteFault;
@@ -163,7 +163,7 @@ impl DiskControl {
     }
 
     /// Makes all of a file readable again.
-    pub fn mend_reads_of(&self, path: impl AsRef<Path>) {
+    pub fn clear_read_faults(&self, path: impl AsRef<Path>) {
         self.inode(path.as_ref()).make_readable();
     }
 
@@ -200,24 +200,24 @@ impl DiskControl {
     }
 
     /// While `lying` is true, flushes and durable writes succeed without making anything durable.
-    pub fn lie_about_syncs(&self, lying: bool) {
+    pub fn ignore_syncs(&self, lying: bool) {
         self.disk().faults.borrow_mut().lying = lying;
     }
 
     /// Acknowledges the next write, to one file or to any, but applies this fault to it. Several faults may be
     /// waiting; each takes a write of its own.
-    pub fn strike_next_write(&self, path: Option<&Path>, fault: WriteFault) {
+    pub fn inject_write_fault(&self, path: Option<&Path>, fault: WriteFault) {
         self.disk().faults.borrow_mut().next_writes.push((path.map(normalize), fault));
     }
 
     /// The next write succeeds but is lost.
     pub fn lose_next_write(&self) {
-        self.strike_next_write(None, WriteFault::Lost);
+        self.inject_write_fault(None, WriteFault::Lost);
     }
 
     /// The next write succeeds, but lands `blocks` blocks away in the same file.
     pub fn misdirect_next_write(&self, blocks: i64) {
-        self.strike_next_write(None, WriteFault::MovedBy(blocks));
+        self.inject_write_fault(None, WriteFault::MovedBy(blocks));
     }
 
     /// Flips one bit of a file everywhere: in the cache, on the medium, and in unflushed writes. Works at rest and
@@ -263,10 +263,10 @@ impl DiskControl {
         self.world.count(|statistics| statistics.misplaced_blocks += u64::from(changed));
     }
 
-    /// Corrupts a file that the seed chooses among those that [`DiskFaultOptions::spares`] does not exclude. `None` if
-    /// nothing changed.
-    pub fn damage_at_random(&self, damage: Damage) -> Option<Damaged> {
-        self.disk().damage(&self.world, damage)
+    /// Corrupts a file that the seed chooses among those that [`DiskFaultOptions::is_exempt`] does not exclude. `None`
+    /// if nothing changed.
+    pub fn corrupt_at_random(&self, kind: CorruptionKind) -> Option<InjectedCorruption> {
+        self.disk().corrupt(&self.world, kind)
     }
 
     /// Replaces bytes of a file in the cache and on the medium, and extends the file if necessary.

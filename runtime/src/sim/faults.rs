@@ -81,7 +81,7 @@ impl DiskState {
             return false;
         }
         let path = inode.and_then(|inode| self.storage.borrow().path_of(inode).cloned());
-        let spared = path.is_some_and(|path| (self.options.borrow().faults.spares)(&path));
+        let spared = path.is_some_and(|path| (self.options.borrow().faults.is_exempt)(&path));
         !spared && self.chance.chance(chance)
     }
 

@@ -202,7 +202,7 @@ pub struct DiskFaultOptions {
     /// How long a hang by chance lasts.
     pub hang_time: Latency,
     /// Files that none of these faults affects, except hangs.
-    pub spares: fn(&Path) -> bool,
+    pub is_exempt: fn(&Path) -> bool,
 }
 
 impl Default for DiskFaultOptions {
@@ -224,7 +224,7 @@ impl Default for DiskFaultOptions {
             deleted_file: 0.0,
             hang: 0.0,
             hang_time: Latency::millis(1_000, 60_000),
-            spares: |_| false,
+            is_exempt: |_| false,
         }
     }
 }

@@ -14,7 +14,7 @@ const DRAWS_MAX: usize = 16;
 
 /// A kind of corruption to a stored file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Damage {
+pub enum CorruptionKind {
     /// One bit is flipped.
     FlippedBit,
     /// A block becomes zeros.
@@ -27,7 +27,7 @@ pub enum Damage {
     DeletedFile,
 }
 
-impl Damage {
+impl CorruptionKind {
     /// Every kind.
     pub const ALL: [Self; 5] =
         [Self::FlippedBit, Self::ZeroedBlock, Self::MisplacedBlock, Self::TruncatedFile, Self::DeletedFile];
@@ -45,9 +45,9 @@ impl Damage {
 
 /// A corruption that was injected.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Damaged {
+pub struct InjectedCorruption {
     /// What was done.
-    pub damage: Damage,
+    pub kind: CorruptionKind,
     /// The file.
     pub path: PathBuf,
     /// The first corrupt byte, or the new length of a truncated file.
@@ -57,36 +57,36 @@ pub struct Damaged {
 impl DiskState {
     /// Injects corruption during an operation, by chance.
     pub(crate) fn rot(&self, world: &World) {
-        for damage in Damage::ALL {
-            if self.draws_fault(|chances| damage.chance(chances), None) {
-                self.damage(world, damage);
+        for kind in CorruptionKind::ALL {
+            if self.draws_fault(|chances| kind.chance(chances), None) {
+                self.corrupt(world, kind);
             }
         }
     }
 
     /// Corrupts a random file that is not excluded. `None` if nothing changed.
-    pub(crate) fn damage(&self, world: &World, damage: Damage) -> Option<Damaged> {
+    pub(crate) fn corrupt(&self, world: &World, kind: CorruptionKind) -> Option<InjectedCorruption> {
         let (path, inode) = self.draw_file(|inode| inode.block_count() > 0 && inode.length() > 0)?;
-        let offset = match damage {
-            Damage::FlippedBit => {
+        let offset = match kind {
+            CorruptionKind::FlippedBit => {
                 let block = self.draw_block(&inode)?;
                 let length = inode.length().saturating_sub(block).min(BLOCK_SIZE as u64);
                 let offset = block + self.chance.below(length.max(1));
                 let bit = self.chance.below(8);
                 inode.patch(offset, 1, |_, byte| byte ^ (1 << bit)).then_some(offset)?
             }
-            Damage::ZeroedBlock => {
+            CorruptionKind::ZeroedBlock => {
                 let block = self.draw_block(&inode)?;
                 inode.patch(block, BLOCK_SIZE, |_, _| 0).then_some(block)?
             }
-            Damage::MisplacedBlock => {
+            CorruptionKind::MisplacedBlock => {
                 let (_, from) = self.draw_file(|inode| inode.block_count() > 0 && inode.length() > 0)?;
                 let source = from.read(self.draw_block(&from)?, BLOCK_SIZE);
                 let block = self.draw_block(&inode)?;
                 let content = |index| source.get(index).copied().unwrap_or(0);
                 inode.patch(block, BLOCK_SIZE, |index, _| content(index)).then_some(block)?
             }
-            Damage::TruncatedFile => {
+            CorruptionKind::TruncatedFile => {
                 // Half of the time, truncate at a block boundary, where it is hardest to detect.
                 let length = self.chance.below(inode.length());
                 let is_aligned = self.chance.chance(0.5);
@@ -94,24 +94,24 @@ impl DiskState {
                 inode.truncate(length);
                 length
             }
-            Damage::DeletedFile => self.storage.borrow_mut().erase(&path).is_ok().then_some(0)?,
+            CorruptionKind::DeletedFile => self.storage.borrow_mut().erase(&path).is_ok().then_some(0)?,
         };
-        world.count(|statistics| match damage {
-            Damage::FlippedBit => statistics.flipped_bits += 1,
-            Damage::ZeroedBlock => statistics.zeroed_blocks += 1,
-            Damage::MisplacedBlock => statistics.misplaced_blocks += 1,
-            Damage::TruncatedFile => statistics.truncated_files += 1,
-            Damage::DeletedFile => statistics.deleted_files += 1,
+        world.count(|statistics| match kind {
+            CorruptionKind::FlippedBit => statistics.flipped_bits += 1,
+            CorruptionKind::ZeroedBlock => statistics.zeroed_blocks += 1,
+            CorruptionKind::MisplacedBlock => statistics.misplaced_blocks += 1,
+            CorruptionKind::TruncatedFile => statistics.truncated_files += 1,
+            CorruptionKind::DeletedFile => statistics.deleted_files += 1,
         });
-        tracing::info!(?damage, path = %path.display(), offset, "a file is damaged");
-        Some(Damaged { damage, path, offset })
+        tracing::info!(?kind, path = %path.display(), offset, "a file is damaged");
+        Some(InjectedCorruption { kind, path, offset })
     }
 
     fn draw_file(&self, fits: impl Fn(&Inode) -> bool) -> Option<(PathBuf, Rc<Inode>)> {
         let storage = self.storage.borrow();
-        let spares = self.options.borrow().faults.spares;
+        let is_exempt = self.options.borrow().faults.is_exempt;
         let files: Vec<(&PathBuf, &Rc<Inode>)> =
-            storage.named_files().filter(|(path, inode)| fits(inode) && !spares(path)).collect();
+            storage.named_files().filter(|(path, inode)| fits(inode) && !is_exempt(path)).collect();
         if files.is_empty() {
             return None;
         }

@@ -19,7 +19,8 @@ use super::storage::normalize;
 use super::stream::{SimHandoff, SimListener, SimStream};
 use super::world::{Event, TimerState, World};
 use crate::{
-    Clock, CoreFigures, CoreId, Disk, Instant, Network, OpenOptions, Rng, Runtime, Spawn, TaskClass, WallTime,
+    Clock, CoreId, CoreStatistics, Disk, Instant, Network, OpenOptions, Rng, Runtime, Spawn, TaskClass,
+    WallTime,
 };
 
 /// One core of one process on a simulated host. Once that process has died, calls to this handle have no effect.
@@ -62,9 +63,9 @@ impl Runtime for SimRuntime {
         self.inner.core.id
     }
 
-    fn core_figures(&self) -> CoreFigures {
+    fn core_statistics(&self) -> CoreStatistics {
         // Virtual time does not advance while a task runs, so there is nothing to measure.
-        CoreFigures::default()
+        CoreStatistics::default()
     }
 }
 

@@ -52,7 +52,7 @@ pub struct Statistics {
     /// Directory changes that a crash lost.
     pub lost_directory_changes: u64,
     /// Writes that a disk acknowledged but lost, and that would have changed something.
-    pub forgotten_writes: u64,
+    pub silently_lost_writes: u64,
     /// Writes that went to other blocks than they should have.
     pub misdirected_writes: u64,
     /// Duplicated writes that changed something.

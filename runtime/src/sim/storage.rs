@@ -13,9 +13,9 @@ use super::options::{CrashOptions, Survival};
 use super::random::Random;
 use crate::BLOCK_SIZE;
 
-mod damage;
+mod corruption;
 
-pub use damage::ReadFault;
+pub use corruption::ReadFault;
 
 /// A disk writes this many bytes completely or not at all.
 pub(crate) const SECTOR_SIZE: usize = 512;
@@ -87,7 +87,7 @@ pub enum AfterFailedSync {
     /// The kernel keeps it, and the next flush makes it durable.
     Kept,
     /// The kernel regards it as written: reads show it, but no later flush makes it durable (ext4, XFS).
-    Forgotten,
+    MarkedClean,
     /// The kernel drops it: reads return at once what was durable before (btrfs).
     Reverted,
 }
@@ -464,7 +464,7 @@ impl Inode {
         match after {
             AfterFailedSync::BySeed => self.fail_sync_by_seed(mark, random),
             AfterFailedSync::Kept => {}
-            AfterFailedSync::Forgotten => self.forget_pending(mark),
+            AfterFailedSync::MarkedClean => self.forget_pending(mark),
             AfterFailedSync::Reverted => {
                 self.forget_pending(mark);
                 let mut content = self.content.borrow_mut();

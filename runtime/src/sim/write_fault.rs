@@ -107,7 +107,7 @@ impl DiskState {
         match self.fault_for(write) {
             None => write.land(is_durable),
             Some(ResolvedFault::Lost) => {
-                world.count(|statistics| statistics.forgotten_writes += u64::from(write.matters()));
+                world.count(|statistics| statistics.silently_lost_writes += u64::from(write.matters()));
             }
             Some(ResolvedFault::Moved(target)) => {
                 let counted = write.matters() | target.write(&write.bytes);
@@ -198,10 +198,10 @@ impl DiskState {
     /// A random wrong location for a write, half of the time in its own file.
     fn draw_target(&self, write: &Write) -> Option<WriteTarget> {
         let storage = self.storage.borrow();
-        let spares = self.options.borrow().faults.spares;
+        let is_exempt = self.options.borrow().faults.is_exempt;
         let mut files: Vec<&Rc<Inode>> = storage
             .named_files()
-            .filter(|(path, inode)| inode.length() > 0 && !spares(path))
+            .filter(|(path, inode)| inode.length() > 0 && !is_exempt(path))
             .map(|(_, inode)| inode)
             .collect();
         if self.chance.chance(0.5) {

@@ -357,10 +357,10 @@ fn silent_write_faults_take_effect() {
         assert_eq!(file.read_at(BLOCK_SIZE as u64, 1).await.unwrap()[0], 1);
         assert_eq!(file.read_at(3 * BLOCK_SIZE as u64, 1).await.unwrap()[0], 3);
         file.sync_data().await.unwrap();
-        disk.lie_about_syncs(true);
+        disk.ignore_syncs(true);
         write(&file, 0, 4, 4).await.unwrap();
         file.sync_data().await.unwrap();
-        disk.lie_about_syncs(false);
+        disk.ignore_syncs(false);
     });
     simulation.crash(host);
     let first_bytes: Vec<u8> =

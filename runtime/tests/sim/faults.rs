@@ -7,8 +7,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_runtime::sim::{
-    AfterFailedSync, Damage, DiskFaultOptions, DiskOptions, HostId, Latency, ReadFault, SimFile, SimRuntime,
-    Simulation, SimulationOptions, Statistics, WriteFault,
+    AfterFailedSync, CorruptionKind, DiskFaultOptions, DiskOptions, HostId, Latency, ReadFault, SimFile,
+    SimRuntime, Simulation, SimulationOptions, Statistics, WriteFault,
 };
 use krita_runtime::{BLOCK_SIZE, Disk, File, OpenOptions};
 
@@ -71,13 +71,13 @@ fn a_lost_write_is_acknowledged_and_counted_if_it_mattered() {
     let (simulation, host) = healthy(1);
     let disk = simulation.disk(host);
     let statistics = run(&simulation, host, move |_, file| async move {
-        disk.strike_next_write(Some(Path::new(FILE)), WriteFault::Lost);
-        disk.strike_next_write(Some(Path::new(FILE)), WriteFault::Lost);
+        disk.inject_write_fault(Some(Path::new(FILE)), WriteFault::Lost);
+        disk.inject_write_fault(Some(Path::new(FILE)), WriteFault::Lost);
         write(&file, 0, 1, 9).await.unwrap();
         write(&file, 1, 1, 1).await.unwrap();
         write(&file, 2, 1, 9).await.unwrap();
     });
-    assert_eq!(statistics.forgotten_writes, 1, "the second lost write changed nothing");
+    assert_eq!(statistics.silently_lost_writes, 1, "the second lost write changed nothing");
     simulation.crash(host);
     assert_eq!(first_bytes(&simulation, host, FILE), [1, 1, 9, 1, 1, 1, 1, 1]);
 }
@@ -87,7 +87,7 @@ fn misdirected_write_does_not_extend_its_target() {
     let (simulation, host) = healthy(1);
     let disk = simulation.disk(host);
     let statistics = run(&simulation, host, move |_, file| async move {
-        disk.strike_next_write(Some(Path::new(FILE)), WriteFault::MovedTo(OTHER.into(), 6));
+        disk.inject_write_fault(Some(Path::new(FILE)), WriteFault::MovedTo(OTHER.into(), 6));
         write(&file, 0, 4, 9).await.unwrap();
     });
     assert_eq!(statistics.misdirected_writes, 1);
@@ -101,8 +101,8 @@ fn duplicated_write_overwrites_newer_data() {
     let (simulation, host) = healthy(1);
     let disk = simulation.disk(host);
     let statistics = run(&simulation, host, move |_, file| async move {
-        disk.strike_next_write(None, WriteFault::RepeatedAfter(Duration::from_secs(5)));
-        disk.strike_next_write(None, WriteFault::RepeatedAt(OTHER.into(), 1));
+        disk.inject_write_fault(None, WriteFault::RepeatedAfter(Duration::from_secs(5)));
+        disk.inject_write_fault(None, WriteFault::RepeatedAt(OTHER.into(), 1));
         write(&file, 0, 2, 9).await.unwrap();
         write(&file, 1, 1, 8).await.unwrap();
     });
@@ -156,7 +156,7 @@ fn read_faults_last_as_configured() {
         };
         disk.fail_reads_of(FILE, 0..1, ReadFault::Once);
         disk.fail_reads_of(FILE, BLOCK..2 * BLOCK, ReadFault::UntilWritten);
-        disk.fail_reads_of(FILE, 2 * BLOCK..4 * BLOCK, ReadFault::Forever);
+        disk.fail_reads_of(FILE, 2 * BLOCK..4 * BLOCK, ReadFault::Permanent);
         assert!(
             runtime.read_small_file(Path::new(FILE), 1 << 20).await.is_err(),
             "the read covers the bad blocks"
@@ -164,7 +164,7 @@ fn read_faults_last_as_configured() {
         assert!(!fails(0).await && fails(1).await && fails(2).await && fails(3).await && !fails(4).await);
         write(&file, 1, 2, 7).await.unwrap();
         assert!(!fails(1).await && fails(2).await);
-        disk.mend_reads_of(FILE);
+        disk.clear_read_faults(FILE);
         assert!(!fails(2).await);
         disk.fail_reads_of(FILE, BLOCK..2 * BLOCK, ReadFault::UntilWritten);
     });
@@ -180,7 +180,7 @@ fn read_faults_last_as_configured() {
 fn failed_flush_keeps_loses_or_reverts_data() {
     let cases = [
         (AfterFailedSync::Kept, 9, 9),
-        (AfterFailedSync::Forgotten, 9, 1),
+        (AfterFailedSync::MarkedClean, 9, 1),
         (AfterFailedSync::Reverted, 1, 1),
     ];
     for (after, seen, durable) in cases {
@@ -379,7 +379,7 @@ fn random_faults_match_their_probability() {
     let rare = |faults: DiskFaultOptions, counter: &dyn Fn(&Statistics) -> u64| by_chance(&faults, counter);
     // Three seeds make 1,200 writes, 1,200 reads, 1,200 flushes and 4,800 operations.
     let counts = [
-        rare(DiskFaultOptions { lost_write: 0.1, ..none() }, &|counts| counts.forgotten_writes),
+        rare(DiskFaultOptions { lost_write: 0.1, ..none() }, &|counts| counts.silently_lost_writes),
         rare(DiskFaultOptions { misdirected_write: 0.1, ..none() }, &|counts| counts.misdirected_writes),
         rare(DiskFaultOptions { duplicated_write: 0.1, ..none() }, &|counts| counts.duplicated_writes),
         rare(DiskFaultOptions { failed_write: 0.1, ..none() }, &|counts| counts.failed_writes),
@@ -419,7 +419,7 @@ fn spared_files_are_not_hit() {
         zeroed_block: 0.5,
         misplaced_block: 0.5,
         truncated_file: 0.1,
-        spares: |path| path.ends_with("log"),
+        is_exempt: |path| path.ends_with("log"),
         ..DiskFaultOptions::default()
     };
     let (simulation, host) = healthy(5);
@@ -437,23 +437,27 @@ fn spared_files_are_not_hit() {
 #[test]
 fn random_corruption_reports_its_file() {
     for seed in 0..20 {
-        for damage in Damage::ALL {
+        for kind in CorruptionKind::ALL {
             let (simulation, host) = healthy(seed);
             run(&simulation, host, |_, _| async {});
             let disk = simulation.disk(host);
             let before = [FILE, OTHER].map(|path| disk.read(path));
-            let damaged = disk.damage_at_random(damage);
+            let injected = disk.corrupt_at_random(kind);
             let after = [FILE, OTHER].map(|path| disk.read(path));
             // Replacing a block with an identical one is not corruption.
-            assert_eq!(damaged.is_some(), before != after, "{damage:?}");
-            let Some(damaged) = damaged else { continue };
-            assert_eq!(damaged.damage, damage);
+            assert_eq!(injected.is_some(), before != after, "{kind:?}");
+            let Some(injected) = injected else { continue };
+            assert_eq!(injected.kind, kind);
             let changed = if before[0] == after[0] { OTHER } else { FILE };
-            assert_eq!(damaged.path, Path::new(changed));
+            assert_eq!(injected.path, Path::new(changed));
         }
     }
     let (simulation, host) = healthy(1);
-    assert_eq!(simulation.disk(host).damage_at_random(Damage::FlippedBit), None, "the disk has no files");
+    assert_eq!(
+        simulation.disk(host).corrupt_at_random(CorruptionKind::FlippedBit),
+        None,
+        "the disk has no files"
+    );
 }
 
 #[test]

@@ -30,7 +30,7 @@ fn options() -> Options {
         segment_bytes: 128 << 10,
         segments_spare: 1,
         batch_bytes_max: 64 << 10,
-        piece_bytes: 16 << 10,
+        chunk_bytes: 16 << 10,
         value_cache_bytes: 1 << 20,
         reserve_bytes: 0,
         memtable_bytes: 1 << 20,
@@ -71,7 +71,7 @@ async fn fill(store: &Store<SimRuntime>) {
                 payload_length,
                 checksum,
                 value,
-                is_wanted: false,
+                should_cache: false,
                 deadline,
             },
         };
@@ -80,7 +80,7 @@ async fn fill(store: &Store<SimRuntime>) {
         if [KEYS / 2, KEYS * 3 / 4].contains(&number) {
             let meta = CheckpointMeta { applied: index, term, ..meta.clone() };
             store.checkpoint(SHARD, meta).await.expect("the disk has no faults");
-            store.keep_values_beside_keys().await.expect("the disk has no faults");
+            store.enable_inline_values().await.expect("the disk has no faults");
         }
     }
 }
@@ -184,7 +184,7 @@ fn seal_batch(file: &mut [u8], start: usize, end: usize, nonce: u64) {
 pub fn files(input: &[u8]) {
     let image = changed(input);
     let report = inspect_log(&image, None, &mut |_| Ok(())).expect("memory does not fail");
-    assert!(!input.is_empty() || !report.findings.damaged(), "{:?}", report.findings);
+    assert!(!input.is_empty() || !report.findings.has_corruption(), "{:?}", report.findings);
 }
 
 /// Edits of header fields in each file.

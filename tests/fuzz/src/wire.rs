@@ -88,8 +88,8 @@ pub fn gossip_examples() -> Vec<Vec<u8>> {
         Body::NotHere { sequence },
         Body::Exchange { sequence, wanted: Some(Page { after: None }), records: vec![sender.clone()] },
         Body::ExchangeReply { sequence, next: Some(node), records: vec![sender.clone()] },
-        Body::Doubt { sequence, subject: node, incarnation: 1 },
-        Body::DoubtReply { sequence, subject: node, incarnation: 1, concurs: true },
+        Body::WitnessRequest { sequence, subject: node, incarnation: 1 },
+        Body::WitnessReply { sequence, subject: node, incarnation: 1, concurs: true },
     ];
     let message = |body| GossipMessage {
         cluster_name: "demo".into(),

@@ -499,7 +499,7 @@ impl Run {
                 + world.misplaced_blocks
                 + world.truncated_files
                 + world.deleted_files,
-            faulty_writes: world.forgotten_writes + world.misdirected_writes + world.duplicated_writes,
+            faulty_writes: world.silently_lost_writes + world.misdirected_writes + world.duplicated_writes,
             failed_reads: world.failed_reads,
             full_disks: world.full_disk_refusals,
             torn_writes: world.torn_writes,

@@ -43,7 +43,7 @@ fn lose(is_unreadable: bool) {
 
     let length = disk.read(&run).expect("the run exists").len() as u64;
     match is_unreadable {
-        true => disk.fail_reads_of(&run, length - 1..length, ReadFault::Forever),
+        true => disk.fail_reads_of(&run, length - 1..length, ReadFault::Permanent),
         // In the footer, which takes the last block.
         false => disk.flip_bit(&run, length - 4_000, 1),
     }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use krita_runtime::BLOCK_SIZE;
-use krita_runtime::sim::{Damage, DiskControl, DiskFaultOptions, Random};
+use krita_runtime::sim::{CorruptionKind, DiskControl, DiskFaultOptions, Random};
 
 /// Mean pause between two faults of the disk.
 const CALM_MEAN_MS: u64 = 6_000;
@@ -16,7 +16,7 @@ const WORLDS_PERCENT: u64 = 50;
 /// A fault of the bad disk, which is either instant or lasts for a while.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
-    Damage(Damage),
+    Corrupt(CorruptionKind),
     LostWrites,
     MisdirectedWrites,
     RepeatedWrites,
@@ -29,11 +29,11 @@ enum Fault {
 
 /// The relative frequency of each fault.
 const WEIGHTS: [(Fault, u64); 13] = [
-    (Fault::Damage(Damage::FlippedBit), 12),
-    (Fault::Damage(Damage::ZeroedBlock), 6),
-    (Fault::Damage(Damage::MisplacedBlock), 6),
-    (Fault::Damage(Damage::TruncatedFile), 2),
-    (Fault::Damage(Damage::DeletedFile), 2),
+    (Fault::Corrupt(CorruptionKind::FlippedBit), 12),
+    (Fault::Corrupt(CorruptionKind::ZeroedBlock), 6),
+    (Fault::Corrupt(CorruptionKind::MisplacedBlock), 6),
+    (Fault::Corrupt(CorruptionKind::TruncatedFile), 2),
+    (Fault::Corrupt(CorruptionKind::DeletedFile), 2),
     (Fault::LostWrites, 4),
     (Fault::MisdirectedWrites, 4),
     (Fault::RepeatedWrites, 4),
@@ -52,7 +52,7 @@ pub(crate) struct Rot {
 
 /// Whether a file is exempt from faults: it cannot be restored, or is the second copy of a duplicated file. With both
 /// copies corrupt, the node would rightly refuse to start. A file that is being replaced has the suffix `.new`.
-fn spares(path: &Path) -> bool {
+fn is_exempt(path: &Path) -> bool {
     let name = path.file_name().map(|name| name.to_string_lossy()).unwrap_or_default();
     let name = name.strip_suffix(".new").unwrap_or(&name);
     name == "lock" || name.ends_with(".created") || name.ends_with(".copy")
@@ -84,19 +84,19 @@ impl Rot {
     pub(crate) fn strike(&self, disk: &DiskControl) -> Duration {
         let fault = self.draw_fault();
         tracing::info!(?fault, node = self.position + 1, "the disk is bad");
-        let faults = DiskFaultOptions { spares, ..DiskFaultOptions::default() };
+        let faults = DiskFaultOptions { is_exempt, ..DiskFaultOptions::default() };
         disk.set_faults(match fault {
             Fault::LostWrites => DiskFaultOptions { lost_write: 0.1, ..faults },
             Fault::MisdirectedWrites => DiskFaultOptions { misdirected_write: 0.1, ..faults },
             Fault::RepeatedWrites => DiskFaultOptions { duplicated_write: 0.1, ..faults },
             Fault::FailedReads => DiskFaultOptions { failed_read: 0.2, ..faults },
             Fault::UnreadableBlocks => DiskFaultOptions { unreadable_block: 0.1, ..faults },
-            Fault::Damage(_) | Fault::Full | Fault::Slow | Fault::Hang => faults,
+            Fault::Corrupt(_) | Fault::Full | Fault::Slow | Fault::Hang => faults,
         });
         let duration = Duration::from_millis(self.random.between(200, 3_000));
         match fault {
-            Fault::Damage(_) if lacks_second_copy(disk) => {}
-            Fault::Damage(damage) => drop(disk.damage_at_random(damage)),
+            Fault::Corrupt(_) if lacks_second_copy(disk) => {}
+            Fault::Corrupt(kind) => drop(disk.corrupt_at_random(kind)),
             Fault::Full => {
                 let free_bytes = self.random.below(64) * BLOCK_SIZE as u64;
                 disk.set_capacity(Some(disk.used_bytes() + free_bytes));

@@ -34,7 +34,7 @@ fn sample_log() -> TestDirectory {
             segment_bytes: 64 << 10,
             segments_spare: 1,
             batch_bytes_max: 36 << 10,
-            piece_bytes: 16 << 10,
+            chunk_bytes: 16 << 10,
             reserve_bytes: 0,
             ..Options::new(PathBuf::from("/log-000"), LogId(0))
         };
@@ -92,7 +92,7 @@ async fn put(store: &Store<SimRuntime>, index: u64, key: Vec<u8>, length: usize)
         payload_length,
         checksum,
         value,
-        is_wanted: false,
+        should_cache: false,
         deadline: Deadline::NONE,
     };
     store.apply(SHARD, Index(index), vec![change]);

@@ -192,7 +192,7 @@ fn changes(payload: &Bytes) -> Vec<Change> {
                 payload_length,
                 checksum,
                 value,
-                is_wanted: false,
+                should_cache: false,
                 deadline: Deadline::NONE,
             }]
         }
@@ -300,7 +300,7 @@ fn options(parameters: &Parameters) -> Options {
     Options {
         segment_bytes: u32::try_from(parameters.scale.segment_bytes).expect("segments are small"),
         batch_bytes_max: 1 << 20,
-        piece_bytes: 256 << 10,
+        chunk_bytes: 256 << 10,
         value_cache_bytes: 1 << 20,
         block_cache_bytes: 1 << 20,
         memtable_bytes: 4 << 20,
@@ -335,7 +335,7 @@ impl Writer {
         }
         let (store, shards) =
             open(runtime.clone(), options(parameters)).await.unwrap_or_else(|error| panic!("{error}"));
-        store.keep_values_beside_keys().await.expect("the manifest can be written");
+        store.enable_inline_values().await.expect("the manifest can be written");
         if shards.is_empty() {
             let new = (0..SHARDS).map(|shard| NewShard {
                 shard: ShardId(shard),
@@ -450,7 +450,7 @@ impl Writer {
         let segments = json!({
             "all": seen.segments,
             "spare": seen.segments_spare,
-            "evacuated": seen.segments_evacuated,
+            "evacuated": seen.segments_awaiting_reuse,
             "dead_bytes": seen.dead_bytes,
         });
         // Measure the disk usage at the same time as the live bytes.

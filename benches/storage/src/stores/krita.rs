@@ -105,7 +105,7 @@ fn change(payload: &Bytes) -> Result<Change, Failure> {
         payload_length: u32::try_from(payload.len() - region)?,
         checksum: u32::from_le_bytes(payload[region..region + 4].try_into()?),
         value: payload.slice(value..),
-        is_wanted: true,
+        should_cache: true,
         deadline: Deadline::NONE,
     })
 }
@@ -138,7 +138,7 @@ impl Opener for OpenKrita {
             });
             store.create_shards(new.collect()).await?;
         }
-        store.keep_values_beside_keys().await?;
+        store.enable_inline_values().await?;
         shards.sort_by_key(|shard| shard.shard);
         let mut last = vec![Index(0); SHARDS as usize];
         for shard in &shards {

@@ -116,14 +116,14 @@ fn log(files: &FileArguments, records: bool, print: &mut Printer<'_>) -> Result<
         let which = if records { Which::All } else { Which::None };
         let mut lister = Lister { print: &mut *print, which, listing: false, has_listed: false };
         let report = inspect_log(&Folder(path.clone()), files.nonce, &mut |item| lister.show(item))?;
-        if report.context.is_none() && !report.findings.damaged() {
+        if report.context.is_none() && !report.findings.has_corruption() {
             let what = format!(
                 "{}: no log found; specify a log directory such as log-000, or a data directory",
                 path.display()
             );
             return Err(Failure::Refused(what));
         }
-        damaged |= report.findings.damaged();
+        damaged |= report.findings.has_corruption();
         let path = path.display().to_string();
         print.item(|out| text::log(out, &path, &report), || json::log(&path, &report))?;
     }
@@ -172,7 +172,7 @@ fn segment(files: &FileArguments, which: Which, print: &mut Printer<'_>) -> Resu
         },
         || verdict(json::segment(&report.summary), &report.findings),
     )?;
-    Ok(report.findings.damaged())
+    Ok(report.findings.has_corruption())
 }
 
 fn verdict(mut value: serde_json::Value, findings: &Findings) -> serde_json::Value {
@@ -189,7 +189,7 @@ fn run_file(files: &FileArguments, keys: bool, print: &mut Printer<'_>) -> Resul
         true => print.item(|out| text::run_item(out, &item), || json::run_item(&item)),
     })?;
     print.item(|out| text::run(out, &report), || verdict(json::run(&report), &report.findings))?;
-    Ok(report.findings.damaged())
+    Ok(report.findings.has_corruption())
 }
 
 fn checkpoint(files: &FileArguments, print: &mut Printer<'_>) -> Result<bool, Failure> {
@@ -200,7 +200,7 @@ fn checkpoint(files: &FileArguments, print: &mut Printer<'_>) -> Result<bool, Fa
         |out| text::checkpoint(out, &report),
         || verdict(json::checkpoint(&report), &report.findings),
     )?;
-    Ok(report.findings.damaged())
+    Ok(report.findings.has_corruption())
 }
 
 fn manifest(files: &FileArguments, frames: bool, print: &mut Printer<'_>) -> Result<bool, Failure> {
@@ -217,5 +217,5 @@ fn manifest(files: &FileArguments, frames: bool, print: &mut Printer<'_>) -> Res
         },
         || verdict(json::manifest(&report), &report.findings),
     )?;
-    Ok(report.findings.damaged())
+    Ok(report.findings.has_corruption())
 }

@@ -5,7 +5,7 @@ use krita_engine::inspect::{
     BatchInfo, CheckpointReport, CheckpointSummary, Findings, FrameInfo, LogReport, ManifestReport,
     RecordCounts, RecordInfo, RunItem, RunReport, SegmentSummary, Severity, ShardSummary,
 };
-use krita_engine::{Extent, HardState, Held, Slot};
+use krita_engine::{Extent, HardState, Slot, SlotContent};
 use serde_json::{Map, Value, json};
 
 use crate::output::insert_bytes;
@@ -17,14 +17,14 @@ fn hex(number: u64) -> String {
 /// Adds the findings to a report, and whether it is free of corruption.
 pub(super) fn verdict(report: &mut Value, findings: &Findings) {
     let Value::Object(object) = report else { return };
-    object.insert("sound".to_owned(), (!findings.damaged()).into());
-    object.insert("damages".to_owned(), findings.count(Severity::Damage).into());
+    object.insert("sound".to_owned(), (!findings.has_corruption()).into());
+    object.insert("damages".to_owned(), findings.count(Severity::Corruption).into());
     object.insert("notices".to_owned(), findings.count(Severity::Notice).into());
     let all: Vec<Value> = findings
         .iter()
         .map(|finding| {
             let severity = match finding.severity {
-                Severity::Damage => "damage",
+                Severity::Corruption => "damage",
                 Severity::Notice => "notice",
             };
             json!({
@@ -75,7 +75,7 @@ fn counts(counts: &RecordCounts) -> Value {
         "truncations": counts.truncations,
         "hard_states": counts.hard_states,
         "relocated": counts.relocated,
-        "pieces": counts.pieces,
+        "pieces": counts.chunks,
         "payload_bytes": counts.payload_bytes,
     })
 }
@@ -131,7 +131,7 @@ pub(super) fn record(record: &RecordInfo) -> Value {
         "index": record.index.0,
         "entry_kind": record.entry_kind,
         "length": record.length,
-        "piece_offset": record.piece_offset,
+        "piece_offset": record.chunk_offset,
         "total": record.total,
         "hard_state": record.hard_state.as_ref().map(hard_state),
     })
@@ -212,7 +212,7 @@ pub(super) fn frame(frame: &FrameInfo) -> Value {
         "frame": frame.sequence,
         "offset": frame.offset,
         "length": frame.length,
-        "whole": frame.is_whole,
+        "whole": frame.is_full_state,
         "changes": changes.collect::<Vec<_>>(),
     })
 }
@@ -258,7 +258,7 @@ pub(super) fn run_item(item: &RunItem<'_>) -> Value {
     object.insert("deleted".to_owned(), item.slot.is_none().into());
     let extents = item.slot.into_iter().flat_map(Slot::extents).map(extent).collect::<Vec<_>>();
     object.insert("extents".to_owned(), extents.into());
-    if let Some(Slot { held: Held::Here(value), .. }) = item.slot {
+    if let Some(Slot { content: SlotContent::Inline(value), .. }) = item.slot {
         object.insert("value_bytes".to_owned(), value.len().into());
     }
     if let Some(deadline) = item.slot.map(|slot| slot.deadline).filter(|deadline| !deadline.is_none()) {

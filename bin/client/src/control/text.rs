@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use krita_engine::Held;
+use krita_engine::SlotContent;
 use krita_engine::inspect::{
     BatchInfo, ChainSummary, CheckpointReport, CheckpointSummary, Findings, FrameInfo, LogReport,
     ManifestReport, RecordCounts, RecordInfo, RecordName, RunItem, RunReport, SegmentState, SegmentSummary,
@@ -50,7 +50,7 @@ fn counts(counts: &RecordCounts) -> String {
         counts.truncations,
         counts.hard_states,
         counts.relocated,
-        counts.pieces,
+        counts.chunks,
         counts.payload_bytes
     )
 }
@@ -59,7 +59,7 @@ fn counts(counts: &RecordCounts) -> String {
 pub(super) fn findings(out: &mut dyn Write, findings: &Findings) -> io::Result<()> {
     for finding in findings.iter() {
         let severity = match finding.severity {
-            Severity::Damage => "DAMAGE",
+            Severity::Corruption => "DAMAGE",
             Severity::Notice => "notice",
         };
         let place = if finding.file.is_empty() { String::new() } else { format!(" {}", finding.file) };
@@ -69,14 +69,14 @@ pub(super) fn findings(out: &mut dyn Write, findings: &Findings) -> io::Result<(
         }
         writeln!(out, ": {}", finding.what)?;
     }
-    let more = [Severity::Damage, Severity::Notice].map(|severity| {
+    let more = [Severity::Corruption, Severity::Notice].map(|severity| {
         let kept = findings.iter().filter(|finding| finding.severity == severity).count();
         findings.count(severity) - kept
     });
     if more != [0, 0] {
         writeln!(out, "and {} more corruptions, {} more notices", more[0], more[1])?;
     }
-    match findings.count(Severity::Damage) {
+    match findings.count(Severity::Corruption) {
         0 => writeln!(out, "sound"),
         1 => writeln!(out, "damaged in 1 place"),
         count => writeln!(out, "damaged in {count} places"),
@@ -138,9 +138,9 @@ pub(super) fn record(out: &mut dyn Write, record: &RecordInfo) -> io::Result<()>
         },
         RecordName::Relocated => {}
     }
-    if record.is_piece() {
-        let end = record.piece_offset.saturating_add(record.length);
-        writeln!(out, ", bytes {} to {end} of {}", record.piece_offset, record.total)
+    if record.is_chunk() {
+        let end = record.chunk_offset.saturating_add(record.length);
+        writeln!(out, ", bytes {} to {end} of {}", record.chunk_offset, record.total)
     } else {
         writeln!(out, ", {} bytes", record.length)
     }
@@ -208,7 +208,7 @@ fn shard_lines(out: &mut dyn Write, shard: &ShardSummary) -> io::Result<()> {
 
 /// A frame of a manifest.
 pub(super) fn frame(out: &mut dyn Write, frame: &FrameInfo) -> io::Result<()> {
-    let whole = if frame.is_whole { ", full state" } else { "" };
+    let whole = if frame.is_full_state { ", full state" } else { "" };
     write!(out, "frame {} at byte {}: {} bytes{whole}", frame.sequence, frame.offset, frame.length)?;
     for change in &frame.changes {
         write!(out, "; {} {}", change.name, change.shard)?;
@@ -257,7 +257,7 @@ pub(super) fn run_item(out: &mut dyn Write, item: &RunItem<'_>) -> io::Result<()
     if slot.deadline.is_lease() {
         write!(out, " lease {} ms", slot.deadline.lease_ms)?;
     }
-    if let Held::Here(value) = &slot.held {
+    if let SlotContent::Inline(value) = &slot.content {
         return writeln!(out, " inline value of {} bytes", value.len());
     }
     for extent in slot.extents() {

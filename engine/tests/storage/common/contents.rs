@@ -61,9 +61,9 @@ fn queue_changes(index: Index) -> impl Iterator<Item = Change> {
 
 impl Contents {
     /// Applies an entry to the model and returns its changes. The store must have prefetched [`touched_by`].
-    pub fn apply(&mut self, entry: &EntryRecord, is_wanted: bool) -> Vec<Change> {
+    pub fn apply(&mut self, entry: &EntryRecord, should_cache: bool) -> Vec<Change> {
         let index = entry.index;
-        let mut changes = changes(index, &entry.payload, &mut self.keys, is_wanted);
+        let mut changes = changes(index, &entry.payload, &mut self.keys, should_cache);
         if entry.kind == EXTENDED {
             for (purpose, change) in (100..).zip(&mut changes) {
                 if let Change::Put { deadline: of_put, .. } = change {

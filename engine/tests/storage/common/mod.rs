@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::{
-    Change, CheckpointMeta, Deadline, EntryRecord, FindAlive, HardState, Index, KeyRegion, LogId, OpenError,
-    Options, ReadError, RecoveredShard, ReplicaId, ShardId, Store, Term, open, value_checksum,
+    Change, CheckpointMeta, Deadline, EntryRecord, HardState, Index, KeyRegion, LiveValueSearch, LogId,
+    OpenError, Options, ReadError, RecoveredShard, ReplicaId, ShardId, Store, Term, open, value_checksum,
 };
 use krita_runtime::sim::{HostId, SimRuntime, Simulation, SimulationOptions};
 
@@ -33,11 +33,11 @@ pub fn options() -> Options {
         segment_bytes: 128 << 10,
         segments_spare: 1,
         batch_bytes_max: 48 << 10,
-        piece_bytes: 16 << 10,
+        chunk_bytes: 16 << 10,
         value_cache_bytes: 64 << 10,
         checkpoint_after_bytes: 64 << 10,
         replay_segments_max: 4,
-        entries_kept: 8,
+        entries_retained: 8,
         seal_after: Duration::from_millis(1),
         reserve_bytes: 0,
         memtable_bytes: 16 << 10,
@@ -45,7 +45,7 @@ pub fn options() -> Options {
         snapshot_floor_bytes: 256 << 10,
         regions_of: Some(regions_of),
         compaction_factor: 0.5,
-        compaction_finds: FindAlive::BySegment,
+        compaction_search: LiveValueSearch::BySegment,
         ..Options::new(PathBuf::from(DIRECTORY), LogId(0))
     }
 }
@@ -54,19 +54,20 @@ pub struct World {
     pub simulation: Simulation,
     pub host: HostId,
     /// Even seeds walk the index, and odd seeds scan the segment.
-    compaction_finds: FindAlive,
+    compaction_search: LiveValueSearch,
 }
 
 impl World {
     pub fn new(seed: u64) -> Self {
         let simulation = Simulation::new(seed, SimulationOptions::default());
         let host = simulation.add_host("node1");
-        let compaction_finds = if seed.is_multiple_of(2) { FindAlive::ByIndex } else { FindAlive::BySegment };
-        Self { simulation, host, compaction_finds }
+        let compaction_search =
+            if seed.is_multiple_of(2) { LiveValueSearch::ByIndex } else { LiveValueSearch::BySegment };
+        Self { simulation, host, compaction_search }
     }
 
     pub fn try_open(&self) -> Opened {
-        let options = Options { compaction_finds: self.compaction_finds, ..options() };
+        let options = Options { compaction_search: self.compaction_search, ..options() };
         self.simulation.block_on(self.host, |runtime| open(runtime, options))
     }
 
@@ -171,7 +172,7 @@ pub fn changes(index: Index, payload: &Bytes, state: &mut State, warm: bool) -> 
             payload_length: 4 + length as u32,
             checksum: u32::from_le_bytes(payload[position..position + 4].try_into().unwrap()),
             value,
-            is_wanted: warm,
+            should_cache: warm,
             deadline: Deadline::NONE,
         });
         position += 4 + length;

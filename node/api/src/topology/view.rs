@@ -174,7 +174,7 @@ impl Sighting {
             load_per_mille: vitals.load_per_mille,
             stored_bytes: vitals.stored_bytes,
             health: match vitals.health {
-                Health::Well => "well",
+                Health::Healthy => "well",
                 Health::Impaired => "impaired",
                 Health::Failing => "failing",
             }

@@ -40,7 +40,7 @@ fn bodies() -> Vec<(Body<Payload>, Wire)> {
     let wire_append =
         |entries| v1::RaftAppend { previous_index: 7, previous_term: 2, commit: 6, entries, round: u64::MAX };
     let rejected =
-        AppendAnswer::Rejected { rejected_index: Index(5), hint_index: Index(4), hint_term: Term(1) };
+        AppendResult::Rejected { rejected_index: Index(5), hint_index: Index(4), hint_term: Term(1) };
     let wire_rejected = v1::RaftAppendReply {
         rejected_index: 5,
         hint_index: 4,
@@ -48,7 +48,7 @@ fn bodies() -> Vec<(Body<Payload>, Wire)> {
         round: 128,
         ..Default::default()
     };
-    let accepted = AppendAnswer::Accepted { matched: Index(127) };
+    let accepted = AppendResult::Accepted { matched: Index(127) };
     let wire_accepted = v1::RaftAppendReply { accepted: true, matched: 127, ..Default::default() };
     vec![
         (Body::PreVote { last_index, last_term }, Wire::PreVote(vote(false))),
@@ -57,8 +57,8 @@ fn bodies() -> Vec<(Body<Payload>, Wire)> {
         (Body::VoteReply { granted: false }, Wire::VoteReply(v1::RaftVoteReply { granted: false })),
         (append(entries()), Wire::Append(wire_append(wire_entries.collect()))),
         (append(Vec::new()), Wire::Append(wire_append(Vec::new()))),
-        (Body::AppendReply { round: Round(128), answer: rejected }, Wire::AppendReply(wire_rejected)),
-        (Body::AppendReply { round: Round(0), answer: accepted }, Wire::AppendReply(wire_accepted)),
+        (Body::AppendReply { round: Round(128), result: rejected }, Wire::AppendReply(wire_rejected)),
+        (Body::AppendReply { round: Round(0), result: accepted }, Wire::AppendReply(wire_accepted)),
         (
             Body::Heartbeat { commit: Index(9), round: Round(5) },
             Wire::Heartbeat(v1::RaftHeartbeat { commit: 9, round: 5 }),
@@ -79,8 +79,8 @@ fn messages() -> (Vec<GroupMessage>, Vec<v1::RaftMessage>) {
     let marks = [
         Marks::default(),
         Marks {
-            life: u64::MAX,
-            doubts: 7,
+            boot_id: u64::MAX,
+            suspicion_epoch: 7,
             suspect: Some(SuspectMark { nonce: 1 << 63, needs_snapshot: true }),
             heal: Some(Heal { nonce: 9, through: Index(1 << 40) }),
         },
@@ -97,8 +97,8 @@ fn messages() -> (Vec<GroupMessage>, Vec<v1::RaftMessage>) {
             to: to.0,
             term: 3,
             body: Some(wire.clone()),
-            life: marks.life,
-            doubts: marks.doubts,
+            life: marks.boot_id,
+            doubts: marks.suspicion_epoch,
             suspect: marks
                 .suspect
                 .map(|mark| v1::RaftSuspect { nonce: mark.nonce, needs_snapshot: mark.needs_snapshot }),

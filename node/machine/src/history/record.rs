@@ -26,7 +26,7 @@
 //! Keys with the same ring position are always on the same shard, so no two imported changes have the same key.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use krita_engine::{BESIDE_BYTES_MAX, Change, Deadline};
+use krita_engine::{Change, Deadline, INLINE_VALUE_BYTES_MAX};
 use krita_proto::ring::HashRange;
 use krita_proto::routing::{KEY_BYTES_MAX, ring_position};
 use krita_proto::v1::{self, ChangeKind};
@@ -50,7 +50,7 @@ const IMPORTED: [u8; 2] = [0xff; 2];
 const HEADER_BYTES: usize = 1 + 2 + 4;
 const DEADLINE_BYTES: usize = 8 + 4;
 const RECORD_BYTES_MAX: usize = HEADER_BYTES + DEADLINE_BYTES + KEY_BYTES_MAX + COPIED_VALUE_BYTES_MAX;
-const CHUNK_BYTES: usize = BESIDE_BYTES_MAX;
+const CHUNK_BYTES: usize = INLINE_VALUE_BYTES_MAX;
 
 const PUT: u8 = 1;
 const PUT_OMITTED: u8 = 2;

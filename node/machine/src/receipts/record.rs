@@ -15,7 +15,7 @@
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
-use krita_engine::{BESIDE_BYTES_MAX, Change};
+use krita_engine::{Change, INLINE_VALUE_BYTES_MAX};
 
 use crate::Outcome;
 use crate::command::receipt::{ID_BYTES, Receipt, ReceiptId, TokenTag};
@@ -38,7 +38,7 @@ const HAS_TAG: u64 = 1 << 63;
 const ITEM_OVERHEAD_BYTES: usize = 32;
 
 const RECORD_BYTES_MAX: usize = HEADER_BYTES + TAG_BYTES + OUTCOME_BYTES_MAX;
-const CHUNKS_MAX: usize = RECORD_BYTES_MAX.div_ceil(BESIDE_BYTES_MAX);
+const CHUNKS_MAX: usize = RECORD_BYTES_MAX.div_ceil(INLINE_VALUE_BYTES_MAX);
 
 const _: () = {
     assert!(CHUNKS_MAX < u8::MAX as usize && CHUNKS_MAX < RECORD_PAGE_ITEMS_MAX);
@@ -142,7 +142,7 @@ impl Record {
 
     /// The record whose first item has this value; `None` if more chunks may follow.
     pub fn of_first_chunk(key: RecordKey, value: Bytes) -> Option<Self> {
-        (value.len() < BESIDE_BYTES_MAX).then_some(Self { key, value })
+        (value.len() < INLINE_VALUE_BYTES_MAX).then_some(Self { key, value })
     }
 
     /// Its address.
@@ -183,11 +183,11 @@ impl Record {
     }
 
     pub(super) fn chunks(&self) -> usize {
-        self.value.len().div_ceil(BESIDE_BYTES_MAX)
+        self.value.len().div_ceil(INLINE_VALUE_BYTES_MAX)
     }
 
     pub(super) fn inserts(&self) -> impl Iterator<Item = Change> {
-        self.value.chunks(BESIDE_BYTES_MAX).enumerate().map(|(number, chunk)| Change::Insert {
+        self.value.chunks(INLINE_VALUE_BYTES_MAX).enumerate().map(|(number, chunk)| Change::Insert {
             space: RECEIPTS,
             key: self.key.item(number),
             value: self.value.slice_ref(chunk),

@@ -94,7 +94,7 @@ impl Fixture {
                 ..Profile::default()
             }),
             incarnation: 1,
-            vitals: Vitals { health: Health::Well, ..Vitals::default() },
+            vitals: Vitals { health: Health::Healthy, ..Vitals::default() },
             unreached_since: None,
         };
         let nodes = nodes.iter().map(|number| (NodeUuid([*number; 16]), sighting(*number))).collect();

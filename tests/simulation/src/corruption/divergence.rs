@@ -74,7 +74,7 @@ async fn forge(runtime: SimRuntime) -> Result<(), String> {
     let failed = |what: &dyn std::fmt::Display| what.to_string();
     let mut options = Options::new(Path::new("/data/log-000").to_owned(), LogId(0));
     // These sizes fit this cluster's small segments.
-    (options.batch_bytes_max, options.piece_bytes) = (64 << 10, 16 << 10);
+    (options.batch_bytes_max, options.chunk_bytes) = (64 << 10, 16 << 10);
     let (store, _) = krita_engine::open(runtime, options).await.map_err(|error| failed(&error))?;
     let target = ShardId(TARGET);
     let meta = next_meta(&store, target).ok_or("there is no entry after the checkpoint")?;

@@ -309,7 +309,7 @@ impl Image {
                 self.spot(&used.max_by_key(|segment| segment.segment.0)?.file, 26)
             }
             Location::Spare => {
-                let lives = &self.report.manifest.as_ref()?.lives;
+                let lives = &self.report.manifest.as_ref()?.generations;
                 // A used segment is spare too once the manifest no longer lists its generation.
                 let is_over = |generation: &SegmentId| {
                     lives.last().is_some_and(|newest| generation < newest) && !lives.contains(generation)

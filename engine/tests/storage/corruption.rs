@@ -7,10 +7,10 @@ use std::time::Duration;
 use crate::common::*;
 use bytes::Bytes;
 use krita_engine::{
-    CheckpointMeta, Damage, EntryRecord, HardState, Index, OpenError, ReadError, RecoveredShard, ReplicaId,
-    ShardId, Term, open,
+    CheckpointMeta, CorruptionReport, EntryRecord, HardState, Index, OpenError, ReadError, RecoveredShard,
+    ReplicaId, ShardId, Term, open,
 };
-use krita_runtime::sim::{Damage as Blow, Damaged, Random};
+use krita_runtime::sim::{CorruptionKind, InjectedCorruption, Random};
 
 const SHARDS: u32 = 4;
 
@@ -120,7 +120,7 @@ fn outcome(shards: &[RecoveredShard]) -> Vec<RecoveredShard> {
     shards.iter().map(without_reason).collect()
 }
 
-fn check_shard(found: &RecoveredShard, model: &Model, faults: &[Damaged]) {
+fn check_shard(found: &RecoveredShard, model: &Model, faults: &[InjectedCorruption]) {
     let why = format!("{} {faults:?}", found.shard);
     assert!(found.last_index <= model.last(), "{why}");
     for (index, term) in &found.terms {
@@ -131,7 +131,7 @@ fn check_shard(found: &RecoveredShard, model: &Model, faults: &[Damaged]) {
         let hard = (found.hard_state.term, found.hard_state.vote);
         assert_eq!(hard, (model.hard_state.term, model.hard_state.vote), "{why}");
     }
-    assert!(!found.state_damaged || found.suspect.is_some(), "{why}");
+    assert!(!found.is_state_corrupt || found.suspect.is_some(), "{why}");
 }
 
 /// Applies the entries after the checkpoint, and compares everything readable with the model. Unless the shard is
@@ -184,11 +184,11 @@ async fn check_content(store: SimStore, found: RecoveredShard, model: Model, rep
 async fn repair_all(store: SimStore, models: Vec<Model>) -> BTreeSet<ShardId> {
     let mut lost = BTreeSet::new();
     for round in 0.. {
-        let damages = store.scrub(u64::MAX).await;
+        let corruptions = store.scrub(u64::MAX).await;
         let mut repaired = 0;
-        for damage in damages {
+        for damage in corruptions {
             match damage {
-                Damage::Value { shard, key, slot, .. } => {
+                CorruptionReport::Value { shard, key, slot, .. } => {
                     let state = models[shard.0 as usize - 1].entries[slot.version.0 as usize - 1].clone();
                     let mut at_version = State::new();
                     changes(state.index, &state.payload, &mut at_version, false);
@@ -198,11 +198,11 @@ async fn repair_all(store: SimStore, models: Vec<Model>) -> BTreeSet<ShardId> {
                     assert_eq!(store.value(shard, &key, &slot).await.unwrap(), value);
                     repaired += 1;
                 }
-                Damage::Log { shard, .. } => {
+                CorruptionReport::Log { shard, .. } => {
                     take_checkpoint(&store, shard, 10).await;
                     repaired += 1;
                 }
-                Damage::State { shard, .. } => {
+                CorruptionReport::State { shard, .. } => {
                     lost.insert(shard);
                 }
             }
@@ -215,14 +215,16 @@ async fn repair_all(store: SimStore, models: Vec<Model>) -> BTreeSet<ShardId> {
     lost
 }
 
-fn inject_faults(world: &World, random: &Random, count: u64) -> Vec<Damaged> {
+fn inject_faults(world: &World, random: &Random, count: u64) -> Vec<InjectedCorruption> {
     let disk = world.simulation.disk(world.host);
-    let fault = |_| disk.damage_at_random(Blow::ALL[random.below(Blow::ALL.len() as u64) as usize]);
+    let fault = |_| {
+        disk.corrupt_at_random(CorruptionKind::ALL[random.below(CorruptionKind::ALL.len() as u64) as usize])
+    };
     (0..count).filter_map(fault).collect()
 }
 
 /// A world with a corrupt log, determined by the seed.
-fn corrupt_world(seed: u64) -> (World, Random, Vec<Model>, Vec<Damaged>) {
+fn corrupt_world(seed: u64) -> (World, Random, Vec<Model>, Vec<InjectedCorruption>) {
     let (world, random) = (World::new(seed), Random::new(seed));
     let models = build(&world, &random);
     let count = 1 + u64::from(seed % 4 == 3);
@@ -268,7 +270,7 @@ fn corruption_affects_only_the_data_that_it_hits() {
         for (found, model) in shards.iter().zip(&models) {
             check_shard(found, model, &faults);
             counts.suspects += u64::from(found.suspect.is_some());
-            counts.states += u64::from(found.state_damaged);
+            counts.states += u64::from(found.is_state_corrupt);
             counts.sound += u64::from(found.suspect.is_none());
         }
         let (checked, all, known) = (store.clone(), shards.clone(), models.clone());
@@ -318,7 +320,7 @@ fn crash_during_recovery_does_not_change_its_outcome() {
 
 #[test]
 fn online_repairs_survive_a_restart() {
-    let kinds = [Blow::FlippedBit, Blow::ZeroedBlock, Blow::MisplacedBlock];
+    let kinds = [CorruptionKind::FlippedBit, CorruptionKind::ZeroedBlock, CorruptionKind::MisplacedBlock];
     let (mut states, mut intact) = (0, 0);
     for_seeds("damage", 30, |seed| {
         let (world, random) = (World::new(seed), Random::new(seed));
@@ -339,8 +341,8 @@ fn online_repairs_survive_a_restart() {
             }
         });
         let disk = world.simulation.disk(world.host);
-        let faults: Vec<Damaged> = (0..random.between(1, 4))
-            .filter_map(|_| disk.damage_at_random(kinds[random.below(3) as usize]))
+        let faults: Vec<InjectedCorruption> = (0..random.between(1, 4))
+            .filter_map(|_| disk.corrupt_at_random(kinds[random.below(3) as usize]))
             .collect();
         let (repairer, known) = (store.clone(), models.clone());
         world.run(async move {
@@ -357,7 +359,7 @@ fn online_repairs_survive_a_restart() {
             })
             .into_iter()
             .map(|damage| match damage {
-                Damage::State { shard, .. } => shard,
+                CorruptionReport::State { shard, .. } => shard,
                 other => panic!("{faults:?}: {other:?} is left"),
             })
             .collect();

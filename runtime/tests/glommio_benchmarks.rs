@@ -1,5 +1,5 @@
 //! Microbenchmarks of the production runtime. They assert nothing, since machines differ. Run them with
-//! `cargo test -p krita-runtime --test glommio_figures -- --ignored --nocapture --test-threads=1`.
+//! `cargo test -p krita-runtime --test glommio_benchmarks -- --ignored --nocapture --test-threads=1`.
 #![cfg(feature = "glommio")]
 #![allow(missing_docs)]
 

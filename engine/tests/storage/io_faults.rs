@@ -8,7 +8,8 @@ use crate::common::node::{Node, key, with};
 use crate::common::*;
 use crate::images::{SEGMENT, all_files, five_entries, manifest_frames};
 use krita_engine::{
-    CheckpointMeta, Damage, HardState, Index, LogError, OpenError, Options, ReplicaId, ShardId, open,
+    CheckpointMeta, CorruptionReport, HardState, Index, LogError, OpenError, Options, ReplicaId, ShardId,
+    open,
 };
 use krita_runtime::Disk;
 use krita_runtime::sim::{CrashOptions, ReadFault, Survival, WriteFault};
@@ -24,7 +25,7 @@ fn a_disk_that_loses_a_new_manifest_is_refused() {
         // The first write preallocates the file with zeros.
         for is_lost in [are_zeros_lost, is_frame_lost] {
             let much_later = WriteFault::RepeatedAfter(Duration::from_secs(3600));
-            disk.strike_next_write(None, if is_lost { WriteFault::Lost } else { much_later });
+            disk.inject_write_fault(None, if is_lost { WriteFault::Lost } else { much_later });
         }
         let refused = world.try_open().err().expect("the lost write is detected");
         assert!(refused.to_string().contains("the disk loses writes"), "{refused}");
@@ -72,10 +73,10 @@ fn unrepairable_last_frame_moves_to_a_new_manifest_file() {
         five_entries(&world);
         let (disk, start) = (world.simulation.disk(world.host), (frame * BLOCK) as u64);
         if is_unreadable {
-            disk.fail_reads_of(MANIFEST, start..start + BLOCK as u64, ReadFault::Forever);
+            disk.fail_reads_of(MANIFEST, start..start + BLOCK as u64, ReadFault::Permanent);
         } else {
             disk.flip_bit(MANIFEST, start + 20, 1);
-            disk.strike_next_write(Some(Path::new(MANIFEST)), WriteFault::Lost);
+            disk.inject_write_fault(Some(Path::new(MANIFEST)), WriteFault::Lost);
         }
         let (store, _) = world.open();
         world.run(async move {
@@ -135,9 +136,9 @@ fn old_manifest_stays_until_the_new_one_is_verified() {
     let store = create(&world, unsealed());
     let (disk, next) = (world.simulation.disk(world.host), Path::new("/data/log0/manifest-2"));
     // The first write preallocates the file with zeros.
-    disk.strike_next_write(Some(next), WriteFault::RepeatedAfter(Duration::from_secs(3600)));
-    disk.strike_next_write(Some(next), WriteFault::Lost);
-    let refused = world.run(async move { store.keep_values_beside_keys().await });
+    disk.inject_write_fault(Some(next), WriteFault::RepeatedAfter(Duration::from_secs(3600)));
+    disk.inject_write_fault(Some(next), WriteFault::Lost);
+    let refused = world.run(async move { store.enable_inline_values().await });
     assert!(matches!(refused, Err(LogError::Poisoned(_))), "{refused:?}");
     world.simulation.crash(world.host);
     assert_eq!(world.open().1.len(), 1);
@@ -159,7 +160,7 @@ fn with_runs(world: &World) {
 fn lose_run(world: &World, shard: u32) -> PathBuf {
     let run = world.files(&format!("run-{shard}-")).remove(0);
     let length = world.read(&run).len() as u64;
-    world.simulation.disk(world.host).fail_reads_of(&run, length - 1..length, ReadFault::Forever);
+    world.simulation.disk(world.host).fail_reads_of(&run, length - 1..length, ReadFault::Permanent);
     run
 }
 
@@ -169,7 +170,7 @@ fn unreadable_run_affects_only_its_shard() {
     with_runs(&world);
     let run = lose_run(&world, 2);
     assert!(matches!(world.try_open(), Err(OpenError::Io { .. })), "it may be readable later");
-    let (store, shards) = with(Options { unreadable_is_damage: true, ..options() }, &world);
+    let (store, shards) = with(Options { unreadable_is_corrupt: true, ..options() }, &world);
     let affected: Vec<bool> = shards.iter().map(|shard| shard.suspect.is_some()).collect();
     assert_eq!(affected, [false, true, false]);
     assert_eq!(world.files("run-2-"), std::slice::from_ref(&run), "the file stays until it is replaced");
@@ -191,10 +192,10 @@ fn unreadable_tail_is_not_treated_as_torn() {
         disk.fail_reads_of(SEGMENT, end, ReadFault::UntilWritten);
         assert!(matches!(world.try_open(), Err(OpenError::Io { .. })), "it may be readable later");
         if is_permanent {
-            let (_, shards) = with(Options { unreadable_is_damage: true, ..options() }, &world);
+            let (_, shards) = with(Options { unreadable_is_corrupt: true, ..options() }, &world);
             assert_eq!(shards[0].last_index, Index(3));
         } else {
-            disk.mend_reads_of(SEGMENT);
+            disk.clear_read_faults(SEGMENT);
             let (_, shards) = world.open();
             assert!(shards[0].suspect.is_none() && shards[0].last_index == Index(5), "{shards:?}");
         }
@@ -208,7 +209,7 @@ fn strict_recovery_fails_until_the_corrupt_run_is_deleted() {
     with_runs(&world);
     let (store, shards) = world.open();
     let (last, term) = (shards[1].last_index.0, shards[1].checkpoint.term.0);
-    // One is written in several pieces.
+    // One is written in several chunks.
     let late = [(1, 1), (2, 100_000), (3, 1)]
         .map(|(number, length)| entry(last + number, term, &[put("late", vec![number as u8; length])]));
     let newest = BTreeMap::from([(late[2].kind, Some(late[2].payload.clone()))]);
@@ -221,21 +222,21 @@ fn strict_recovery_fails_until_the_corrupt_run_is_deleted() {
     let (run, disk) = (world.files("run-2-").remove(0), world.simulation.disk(world.host));
     let footer = world.read(&run).len() - BLOCK;
     disk.flip_bit(&run, footer as u64 + 60, 1);
-    let strict = || Options { refuses_damaged_state: true, ..options() };
+    let strict = || Options { refuses_corrupt_state: true, ..options() };
     let before = all_files(&world);
     let found = match open_with(&world, strict()) {
-        Err(OpenError::StateDamaged(found)) => found,
+        Err(OpenError::StateCorrupt(found)) => found,
         Err(error) => panic!("{error}"),
         Ok(_) => panic!("it was opened"),
     };
     let named: Vec<_> =
         found.iter().map(|state| (state.shard, state.replica, &state.corruption.file)).collect();
     assert_eq!(named, [(ShardId(2), ReplicaId(2), &run)]);
-    assert_eq!(found[0].newest_behind, newest, "these entries may change the membership");
+    assert_eq!(found[0].newest_after_checkpoint, newest, "these entries may change the membership");
     assert!(before == all_files(&world), "a refusal changes nothing");
     disk.remove(&run);
     let (_, shards) = with(strict(), &world);
-    let affected: Vec<bool> = shards.iter().map(|shard| shard.state_damaged).collect();
+    let affected: Vec<bool> = shards.iter().map(|shard| shard.is_state_corrupt).collect();
     assert_eq!(affected, [false, true, false]);
 }
 
@@ -245,7 +246,7 @@ fn open_error_is_not_corruption_for_recovery() {
     let world = World::new(1);
     with_runs(&world);
     lose_run(&world, 2);
-    let tolerant = || Options { unreadable_is_damage: true, ..options() };
+    let tolerant = || Options { unreadable_is_corrupt: true, ..options() };
     // A directory in the place of a run cannot be opened either. A crash undoes this.
     let run = world.files("run-3-").remove(0);
     world.simulation.block_on(world.host, |runtime| async move {
@@ -292,14 +293,14 @@ fn lost_write_of_a_new_run_can_be_retried() {
     world
         .simulation
         .disk(world.host)
-        .strike_next_write(Some(Path::new("/data/log0/run-1-1")), WriteFault::Lost);
+        .inject_write_fault(Some(Path::new("/data/log0/run-1-1")), WriteFault::Lost);
     world.run(async move {
         write_and_apply(&store, 1, &[put("a", "1")]).await;
         let failed = checkpoint_with_file(&store).await;
         assert!(matches!(failed, Err(LogError::Io(_))), "the replica's state is intact: {failed:?}");
         checkpoint_with_file(&store).await.unwrap();
         assert_eq!(content(&store, SHARD).await.len(), 1);
-        assert!(store.take_damages().is_empty());
+        assert!(store.take_corruption_reports().is_empty());
     });
 }
 
@@ -343,12 +344,12 @@ fn unreadable_value_is_reported_as_corrupt() {
     });
     let disk = world.simulation.disk(world.host);
     let inside = |place: usize| u64::from(places[place].offset) + 5_000;
-    disk.fail_reads_of(SEGMENT, inside(0)..inside(0) + 1, ReadFault::Forever);
+    disk.fail_reads_of(SEGMENT, inside(0)..inside(0) + 1, ReadFault::Permanent);
     disk.flip_bit(SEGMENT, inside(2), 1);
-    let damages = world.run(async move { store.scrub(u64::MAX).await });
-    let keys = damages.iter().filter_map(|damage| match damage {
-        Damage::Value { key, .. } => Some(&key[..]),
-        Damage::State { .. } | Damage::Log { .. } => None,
+    let corruptions = world.run(async move { store.scrub(u64::MAX).await });
+    let keys = corruptions.iter().filter_map(|damage| match damage {
+        CorruptionReport::Value { key, .. } => Some(&key[..]),
+        CorruptionReport::State { .. } | CorruptionReport::Log { .. } => None,
     });
     assert_eq!(keys.collect::<Vec<_>>(), [b"a", b"c"]);
 }

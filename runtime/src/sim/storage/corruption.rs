@@ -16,7 +16,7 @@ pub enum ReadFault {
     /// Reads fail until the block is written, when the device remaps it.
     UntilWritten,
     /// Reads always fail.
-    Forever,
+    Permanent,
 }
 
 impl Inode {

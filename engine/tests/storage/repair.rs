@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::common::*;
 use crate::images::SEGMENT;
 use bytes::Bytes;
-use krita_engine::{Damage, Index, Options, ReadError};
+use krita_engine::{CorruptionReport, Index, Options, ReadError};
 use krita_runtime::{Clock, Spawn, TaskClass};
 
 /// All of the shard's values, read through a snapshot.
@@ -43,12 +43,12 @@ fn value_that_fails_a_snapshot_is_intact_in_the_next() {
                 write_and_apply(&store, 4, &[put("b", value(4))]).await;
             }
             assert!(matches!(snapshot(&store).await, Err(ReadError::Corruption(_))));
-            match &store.take_damages()[..] {
-                [Damage::Value { key, slot: damaged, .. }] if !is_overwritten => {
+            match &store.take_corruption_reports()[..] {
+                [CorruptionReport::Value { key, slot: damaged, .. }] if !is_overwritten => {
                     assert_eq!((&key[..], damaged), (&b"b"[..], &slot));
                     assert!(store.repair_value(SHARD, b"b", &slot, value(2)).await.unwrap());
                 }
-                damages => assert!(is_overwritten && damages.is_empty(), "{damages:?}"),
+                corruptions => assert!(is_overwritten && corruptions.is_empty(), "{corruptions:?}"),
             }
             assert_eq!(store.checkpoint_due(|_| true), None, "the checkpoint waits for further repairs");
             runtime.sleep(Duration::from_secs(1)).await;
@@ -74,7 +74,10 @@ fn a_run_that_a_snapshot_cannot_read_is_reported() {
     world.simulation.disk(world.host).flip_bit(&world.files("run-")[0], 100, 1);
     world.run(async move {
         assert!(matches!(snapshot(&store).await, Err(ReadError::Corruption(_))));
-        assert!(matches!(store.take_damages()[..], [Damage::State { shard: SHARD, .. }]));
+        assert!(matches!(
+            store.take_corruption_reports()[..],
+            [CorruptionReport::State { shard: SHARD, .. }]
+        ));
     });
 }
 
@@ -153,9 +156,9 @@ fn one_scrub_repairs_all_values_of_a_lost_segment() {
         let count = repaired.clone();
         runtime.spawn(TaskClass::Background, "mending", async move {
             loop {
-                watched.damaged().await;
-                for damage in watched.take_damages() {
-                    let Damage::Value { key, slot, .. } = damage else { panic!("{damage:?}") };
+                watched.corruption_found().await;
+                for damage in watched.take_corruption_reports() {
+                    let CorruptionReport::Value { key, slot, .. } = damage else { panic!("{damage:?}") };
                     let is_repaired = watched.repair_value(SHARD, &key, &slot, value(&key)).await.unwrap();
                     count.set(count.get() + u64::from(is_repaired));
                 }
