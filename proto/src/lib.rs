@@ -21,6 +21,7 @@ pub mod paths;
 pub mod ring;
 pub mod routing;
 pub mod settings;
+pub mod sharding;
 pub mod stages;
 pub mod text;
 pub mod yaml;

@@ -8,6 +8,7 @@ use krita_node_machine::{FailedOperation, Outcome};
 use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::{ENTRY_BYTES_MAX, PATCH_BYTES_MAX};
+use krita_proto::sharding::ShardNumber;
 
 /// The error for a write that arrives after it was settled as not applied.
 pub fn was_settled() -> Failure {
@@ -61,7 +62,7 @@ fn patch_failed(error: PatchError) -> Failure {
 
 /// The error for a request that stopped waiting for a lock on the key of the operation at `position`. `coordinator` is
 /// the coordinator shard of the transaction that holds the lock, if a prepared transaction does.
-pub fn lock_timeout(position: usize, key: &[u8], coordinator: Option<u32>) -> Failure {
+pub fn lock_timeout(position: usize, key: &[u8], coordinator: Option<ShardNumber>) -> Failure {
     let cause = match coordinator {
         Some(shard) => format!(
             "it is locked by a transaction that coordinator shard {shard} has not finished; if this persists, check \

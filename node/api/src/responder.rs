@@ -9,6 +9,7 @@ use krita_net::{Lane, MemoryBudget, Reservation};
 use krita_node_base::budget::{Budget, Share};
 use krita_node_base::failure::Failure;
 use krita_proto::frame::{FrameKind, FrameMessage};
+use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Notify, Runtime, timeout};
 use prost::Message;
@@ -70,14 +71,21 @@ pub struct Responder {
     deadline: Option<Instant>,
     /// Counts the response, if this core measures the request.
     measured: Option<Measured>,
-    /// Replaces the shard's number in the reply's `served_by.shard`; 0 = nothing does.
-    slice: u32,
+    /// Replaces the shard's number in the reply's `served_by.shard`, unless it is [`SliceNumber::NONE`].
+    slice: SliceNumber,
 }
 
 impl Responder {
     /// Creates a responder for `ticket`, which is the frame's correlation id or a number that the sink chose.
     pub fn new(sink: Rc<dyn ReplySink>, ticket: u64, changes_data: bool) -> Self {
-        Self { sink: Some(sink), ticket, changes_data, deadline: None, measured: None, slice: 0 }
+        Self {
+            sink: Some(sink),
+            ticket,
+            changes_data,
+            deadline: None,
+            measured: None,
+            slice: SliceNumber::NONE,
+        }
     }
 
     /// Sets the deadline, after which the caller no longer waits for the response.
@@ -91,7 +99,7 @@ impl Responder {
     /// Makes the reply, or the hint of a failure, name the request's slice. Clients look up leaders by slice.
     #[inline]
     #[must_use]
-    pub fn for_slice(mut self, slice: u32) -> Self {
+    pub fn for_slice(mut self, slice: SliceNumber) -> Self {
         self.slice = slice;
         self
     }
@@ -171,7 +179,7 @@ impl Responder {
 
     /// Responds with a message.
     pub fn message<M: FrameMessage>(self, message: &M) {
-        let body = match served_by_field(M::KIND).filter(|_| self.slice != 0) {
+        let body = match served_by_field(M::KIND).filter(|_| self.slice != SliceNumber::NONE) {
             Some(number) => with_slice(message, number, self.slice),
             None => message.encode_to_vec(),
         };
@@ -230,8 +238,8 @@ impl Responder {
     /// Responds with a failure.
     pub fn fail(self, failure: &Failure) {
         let mut error = failure.to_wire();
-        if let Some(hint) = error.hint.as_mut().filter(|_| self.slice != 0) {
-            hint.shard = self.slice;
+        if let Some(hint) = error.hint.as_mut().filter(|_| self.slice != SliceNumber::NONE) {
+            hint.shard = self.slice.0;
         }
         self.message(&error);
     }
@@ -250,8 +258,8 @@ fn served_by_field(kind: FrameKind) -> Option<u32> {
 }
 
 /// Encodes a reply, followed by a second `served_by` with only the slice. Protobuf decoders merge the two.
-fn with_slice(message: &impl Message, number: u32, slice: u32) -> Vec<u8> {
-    let served_by = v1::ServedBy { shard: slice, ..Default::default() };
+fn with_slice(message: &impl Message, number: u32, slice: SliceNumber) -> Vec<u8> {
+    let served_by = v1::ServedBy { shard: slice.0, ..Default::default() };
     let mut body = Vec::with_capacity(message.encoded_len() + field::encoded_len(number, &served_by));
     message.encode_raw(&mut body);
     field::encode(number, &served_by, &mut body);
@@ -300,7 +308,7 @@ mod tests {
 
     fn received<M: FrameMessage>(respond: impl FnOnce(Responder)) -> M {
         let sink = Rc::new(RefCell::new(Bytes::new()));
-        respond(Responder::new(sink.clone(), 0, false).for_slice(3));
+        respond(Responder::new(sink.clone(), 0, false).for_slice(SliceNumber(3)));
         M::decode(sink.take()).unwrap()
     }
 

@@ -1,6 +1,8 @@
 //! A map from shard numbers to values, with constant-time lookup. Each message, write and flush looks up its replica
 //! several times.
 
+use krita_proto::sharding::ShardNumber;
+
 /// Marks a shard without a value in `positions`.
 const NONE: u32 = u32::MAX;
 
@@ -8,7 +10,7 @@ const NONE: u32 = u32::MAX;
 #[derive(Debug)]
 pub struct ByShard<T> {
     /// Sorted by shard.
-    all: Vec<(u32, T)>,
+    all: Vec<(ShardNumber, T)>,
     /// Each shard's index in `all`, by shard number.
     positions: Vec<u32>,
 }
@@ -26,14 +28,14 @@ impl<T> ByShard<T> {
     }
 
     /// The shard's value.
-    pub fn get(&self, shard: u32) -> Option<&T> {
-        let position = *self.positions.get(shard as usize)?;
+    pub fn get(&self, shard: ShardNumber) -> Option<&T> {
+        let position = *self.positions.get(shard.0 as usize)?;
         self.all.get(position as usize).map(|(_, value)| value)
     }
 
     /// The shard's value, mutably.
-    pub fn get_mut(&mut self, shard: u32) -> Option<&mut T> {
-        let position = *self.positions.get(shard as usize)?;
+    pub fn get_mut(&mut self, shard: ShardNumber) -> Option<&mut T> {
+        let position = *self.positions.get(shard.0 as usize)?;
         self.all.get_mut(position as usize).map(|(_, value)| value)
     }
 
@@ -48,20 +50,20 @@ impl<T> ByShard<T> {
     }
 
     /// Sets the shard's value, and returns the previous one. This and [`ByShard::remove`] take linear time.
-    pub fn insert(&mut self, shard: u32, value: T) -> Option<T> {
+    pub fn insert(&mut self, shard: ShardNumber, value: T) -> Option<T> {
         let before = self.remove(shard);
         let position = self.all.partition_point(|(other, _)| *other < shard);
         self.all.insert(position, (shard, value));
-        if self.positions.len() <= shard as usize {
-            self.positions.resize(shard as usize + 1, NONE);
+        if self.positions.len() <= shard.0 as usize {
+            self.positions.resize(shard.0 as usize + 1, NONE);
         }
         self.reindex_from(position);
         before
     }
 
     /// Removes and returns the shard's value.
-    pub fn remove(&mut self, shard: u32) -> Option<T> {
-        let position = std::mem::replace(self.positions.get_mut(shard as usize)?, NONE);
+    pub fn remove(&mut self, shard: ShardNumber) -> Option<T> {
+        let position = std::mem::replace(self.positions.get_mut(shard.0 as usize)?, NONE);
         if position == NONE {
             return None;
         }
@@ -73,7 +75,7 @@ impl<T> ByShard<T> {
     /// Updates `positions` for the values from `position` on, which have moved.
     fn reindex_from(&mut self, position: usize) {
         for (position, (shard, _)) in (0..).zip(&self.all).skip(position) {
-            self.positions[*shard as usize] = position;
+            self.positions[shard.0 as usize] = position;
         }
     }
 }
@@ -92,15 +94,15 @@ mod tests {
             let (mut by_shard, mut expected) = (ByShard::default(), BTreeMap::new());
             for (is_insert, shard, value) in steps {
                 match is_insert {
-                    true => prop_assert_eq!(by_shard.insert(shard, value), expected.insert(shard, value)),
-                    false => prop_assert_eq!(by_shard.remove(shard), expected.remove(&shard)),
+                    true => prop_assert_eq!(by_shard.insert(ShardNumber(shard), value), expected.insert(shard, value)),
+                    false => prop_assert_eq!(by_shard.remove(ShardNumber(shard)), expected.remove(&shard)),
                 }
                 prop_assert_eq!(by_shard.len(), expected.len());
                 prop_assert!(by_shard.values().eq(expected.values()));
                 prop_assert!(by_shard.values_mut().eq(expected.values_mut()));
                 for shard in 0..13 {
-                    prop_assert_eq!(by_shard.get(shard), expected.get(&shard));
-                    prop_assert_eq!(by_shard.get_mut(shard), expected.get_mut(&shard));
+                    prop_assert_eq!(by_shard.get(ShardNumber(shard)), expected.get(&shard));
+                    prop_assert_eq!(by_shard.get_mut(ShardNumber(shard)), expected.get_mut(&shard));
                 }
             }
         }

@@ -5,6 +5,7 @@
 //! prost's types, and the tests compare the two. Most bodies are a few numbers in fields from 1 on; see [`numbers_of`].
 
 use bytes::{Bytes, BytesMut};
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::{
     AppendResult, Body, Entry, EntryKind, Heal, Index, Marks, Message, ReplicaId, Round, SuspectMark, Term,
@@ -39,7 +40,7 @@ impl krita_raft::Payload for Payload {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GroupMessage {
     /// The shard whose Raft group the message belongs to.
-    pub shard: u32,
+    pub shard: ShardNumber,
     /// The Raft message.
     pub message: Message<Payload>,
 }
@@ -175,7 +176,7 @@ impl GroupMessage {
     /// The encoded length of the `RaftMessage`, given that of its body.
     fn length(&self, body_bytes: usize) -> usize {
         let Message { from, to, term, body, marks } = &self.message;
-        numbers_length(&[self.shard.into(), from.0, to.0, term.0])
+        numbers_length(&[self.shard.0.into(), from.0, to.0, term.0])
             + bytes_length(numbers_of(body).0, body_bytes)
             + fixed_length(LIFE, marks.boot_id)
             + number_length(DOUBTS, marks.suspicion_epoch)
@@ -188,7 +189,7 @@ impl GroupMessage {
         let Message { from, to, term, body, marks } = &self.message;
         let (field, numbers) = numbers_of(body);
         let mut buffer = FieldBuffer::new();
-        buffer.number(SHARD, self.shard.into());
+        buffer.number(SHARD, self.shard.0.into());
         buffer.number(FROM, from.0);
         buffer.number(TO, to.0);
         buffer.number(TERM, term.0);
@@ -254,7 +255,7 @@ impl GroupMessage {
         let shard = shard as u32;
         let message =
             |body| Message { from: ReplicaId(from), to: ReplicaId(to), term: Term(term), body, marks };
-        Ok(body.map(|body| Self { shard, message: message(body) }))
+        Ok(body.map(|body| Self { shard: ShardNumber(shard), message: message(body) }))
     }
 }
 

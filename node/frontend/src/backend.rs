@@ -16,7 +16,7 @@ use krita_node_api::topology::cluster::Cluster;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_proto::frame::{Frame, FrameKind, RequestMessage};
-use krita_proto::ring::Ring;
+use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 
 use crate::range_request::RangeRequest;
@@ -25,7 +25,7 @@ use crate::range_request::RangeRequest;
 /// later.
 pub trait Backend {
     /// Which shard owns which hash range, as far as this core knows. `None`: the core does not serve yet.
-    fn ring(&self) -> Option<Arc<Ring>>;
+    fn ring(&self) -> Option<Arc<ShardRing>>;
 
     /// [`ShardRequest::decode`] with that ring. Fails if the core does not serve yet.
     fn decode(

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 
 use krita_node_api::rejection::is_divided;
 use krita_node_base::failure::Failure;
-use krita_proto::ring::{Ring, slice_of};
 use krita_proto::routing::TRANSACTION_BYTES_MAX;
+use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 
 use crate::batching::{is_get, key_of};
@@ -33,7 +33,7 @@ pub(super) enum Identity {
 /// One request of a plan.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Part {
-    pub(super) slice: u32,
+    pub(super) slice: SliceNumber,
     /// The positions of its operations in the batch, in ascending order.
     pub(super) positions: Vec<usize>,
     pub(super) record: Record,
@@ -66,8 +66,9 @@ impl<'a> Plan<'a> {
     }
 
     /// The parts of the whole batch.
-    pub(super) fn parts(&self, ring: &Ring) -> Vec<Part> {
-        let by_slice = self.group(0..self.operations.len(), |key| slice_of(key, ring.slice_count()));
+    pub(super) fn parts(&self, ring: &ShardRing) -> Vec<Part> {
+        let by_slice =
+            self.group(0..self.operations.len(), |key| SliceNumber::of_key(key, ring.slice_count()));
         let parts = by_slice.into_iter().map(|(slice, positions)| {
             let is_recorded = self.identity != Identity::None && !self.are_gets(&positions);
             Part { slice, positions, record: if is_recorded { Record::OfBatch } else { Record::None } }
@@ -79,7 +80,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Divides a part by shard. Writes that share a [`Record`] stay together.
-    pub(super) fn fit(&self, ring: &Ring, part: Part) -> Vec<Part> {
+    pub(super) fn fit(&self, ring: &ShardRing, part: Part) -> Vec<Part> {
         let by_shard = self.group(part.positions.iter().copied(), |key| ring.shard_of(key));
         if by_shard.len() == 1 {
             return vec![part];
@@ -121,12 +122,12 @@ impl<'a> Plan<'a> {
         positions.iter().all(|position| is_get(&self.operations[*position]))
     }
 
-    fn group(
+    fn group<G: Ord>(
         &self,
         positions: impl Iterator<Item = usize>,
-        group_of: impl Fn(&[u8]) -> u32,
-    ) -> BTreeMap<u32, Vec<usize>> {
-        let mut groups: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
+        group_of: impl Fn(&[u8]) -> G,
+    ) -> BTreeMap<G, Vec<usize>> {
+        let mut groups: BTreeMap<G, Vec<usize>> = BTreeMap::new();
         for position in positions {
             groups.entry(group_of(key_of(&self.operations[position]))).or_default().push(position);
         }
@@ -148,13 +149,14 @@ mod tests {
     use krita_node_api::rejection::was_divided;
     use krita_proto::error::ErrorCode;
     use krita_proto::ring::HashRange;
+    use krita_proto::sharding::ShardNumber;
     use krita_proto::v1::operation::Operation as Kind;
 
     use super::*;
 
     /// One slice, whose halves belong to two shards.
-    fn divided_ring() -> Ring {
-        Ring::new(1, vec![(0, 1), (1 << 63, 2)]).unwrap()
+    fn divided_ring() -> ShardRing {
+        ShardRing::new(1, vec![(0, ShardNumber(1)), (1 << 63, ShardNumber(2))]).unwrap()
     }
 
     /// A delete and a get in the first half of the ring, and the same in the second.
@@ -172,14 +174,14 @@ mod tests {
     }
 
     fn part(positions: &[usize], record: Record) -> Part {
-        Part { slice: 1, positions: positions.to_vec(), record }
+        Part { slice: SliceNumber(1), positions: positions.to_vec(), record }
     }
 
     #[test]
     fn recorded_writes_stay_together_and_gets_are_split_off() {
         let operations = operations();
         let parts = |identity, ring| Plan::new(&operations, identity).parts(&ring);
-        assert_eq!(parts(Identity::RequestId, Ring::plain(1)), [part(&[0, 1, 2, 3], Record::OfBatch)]);
+        assert_eq!(parts(Identity::RequestId, ShardRing::plain(1)), [part(&[0, 1, 2, 3], Record::OfBatch)]);
         assert_eq!(
             parts(Identity::RequestId, divided_ring()),
             [part(&[1], Record::None), part(&[3], Record::None), part(&[0, 2], Record::OfBatch)]

@@ -16,8 +16,9 @@ use krita_proto::counter::{self, COUNTER_BYTES_MAX};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
-use krita_proto::ring::{HashRange, Ring, slice_of};
+use krita_proto::ring::HashRange;
 use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, coordinator_key, ring_position};
+use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
 use krita_proto::v1::operation::Operation as Kind;
@@ -29,7 +30,7 @@ use crate::batch_plan::{Identity, Next, Plan, Record};
 use crate::deadline::Deadline;
 use crate::executor::Scope;
 use crate::gateway::Gateway;
-use crate::settling::{atomic_id, session_shard};
+use crate::settling::{atomic_id, session_slice};
 use crate::{batch_plan, idempotency, locking};
 
 /// How many parts are in flight at once. It is lower with gets, whose responses may each be as large as an entry.
@@ -122,9 +123,15 @@ async fn execute_one<R: Runtime>(
     limit: Option<Duration>,
 ) -> Result<(v1::OperationResult, Option<v1::ServedBy>), Failure> {
     let operation = v1::Operation { operation: Some(operation) };
-    let shard = slice_of(operation.key().expect("the operation has a key"), gateway.slice_count()?);
-    let batch =
-        v1::Batch { shard, operations: vec![operation], request_id, timeout_ms, ..Default::default() };
+    let slice =
+        SliceNumber::of_key(operation.key().expect("the operation has a key"), gateway.slice_count()?);
+    let batch = v1::Batch {
+        shard: slice.0,
+        operations: vec![operation],
+        request_id,
+        timeout_ms,
+        ..Default::default()
+    };
     let mut reply = gateway.execute_within(caller, &batch, limit).await?;
     Ok((reply.results.pop().ok_or_else(missing_result)?, reply.served_by))
 }
@@ -153,35 +160,44 @@ async fn transact<R: Runtime>(
         // An older node would send a retry or a settle to a different shard.
         return Err(Failure::needs_upgrade("request ids with coordinate_by_key"));
     }
-    // A range has keys on all shards, which is reported as shard 0.
-    let of_key = |operation: &v1::Operation| operation.key().map_or(0, |key| slice_of(key, slice_count));
-    let shards: Vec<u32> = operations.iter().map(of_key).collect();
-    let shard = coordinator(&operations, &coordinator_key, request_id.as_ref(), slice_count);
-    let request =
-        v1::Transact { shard, operations, request_id, timeout_ms, lock_owner, trace: false, position: None };
+    // A range has keys in all slices, which is reported as slice 0.
+    let of_key = |operation: &v1::Operation| {
+        operation.key().map_or(SliceNumber::NONE, |key| SliceNumber::of_key(key, slice_count))
+    };
+    let slices: Vec<SliceNumber> = operations.iter().map(of_key).collect();
+    let slice = coordinator_slice(&operations, &coordinator_key, request_id.as_ref(), slice_count);
+    let request = v1::Transact {
+        shard: slice.0,
+        operations,
+        request_id,
+        timeout_ms,
+        lock_owner,
+        trace: false,
+        position: None,
+    };
     let results = gateway.execute_part(caller, &request, limit, Scope::MainPart).await?.results;
     // Only a transaction of gets has results.
     let mut results = results.into_iter().chain(std::iter::repeat_with(v1::OperationResult::default));
-    let outcomes = shards.into_iter().map(|shard| {
+    let outcomes = slices.into_iter().map(|slice| {
         let outcome = results.next().map(Outcome::Result);
-        v1::KeyOutcome { shard, outcome, stale_at: 0 }
+        v1::KeyOutcome { shard: slice.0, outcome, stale_at: 0 }
     });
     Ok(v1::KeyBatchReply { outcomes: outcomes.collect(), lock_owner: None })
 }
 
-/// The shard that coordinates an atomic batch. It records the request id, so it depends only on the request: a retry on
-/// any node reaches the same shard. By default a request id chooses the shard, so that settle can find it.
-fn coordinator(
+/// The slice whose shard coordinates an atomic batch. That shard records the request id, so the slice depends only on
+/// the request: a retry on any node reaches it. By default a request id chooses the slice, so that settle can find it.
+fn coordinator_slice(
     operations: &[v1::Operation],
     named_key: &Bytes,
     request_id: Option<&v1::RequestId>,
     slice_count: u32,
-) -> u32 {
+) -> SliceNumber {
     if let Some(id) = request_id.filter(|id| !id.coordinate_by_key) {
-        return session_shard(id, slice_count);
+        return session_slice(id, slice_count);
     }
     let key = Some(named_key).filter(|key| !key.is_empty()).or_else(|| coordinator_key(operations));
-    slice_of(key.expect("a validated batch has a key or a range"), slice_count)
+    SliceNumber::of_key(key.expect("a validated batch has a key or a range"), slice_count)
 }
 
 /// Executes the parts of a batch that is not atomic, in rounds: a part whose hash range has moved is planned again.
@@ -198,8 +214,9 @@ async fn execute_by_slice<R: Runtime>(
     let mut audited = AuditedBatch::new(gateway.auditor(), caller, operations);
     let outcomes = &mut audited.outcomes;
     let claimed = idempotency::claim_batch(gateway, caller, operations, request_id, deadline).await;
-    let caller = &claimed
-        .inspect_err(|failure| outcomes.insert_error(0, &Vec::from_iter(0..operations.len()), failure))?;
+    let caller = &claimed.inspect_err(|failure| {
+        outcomes.insert_error(SliceNumber::NONE, &Vec::from_iter(0..operations.len()), failure)
+    })?;
     let identity = match caller.idempotency() {
         Some(_) => Identity::IdempotencyKey,
         None if request_id.is_some_and(|id| id.session != 0) => Identity::RequestId,
@@ -253,7 +270,7 @@ async fn execute_by_slice<R: Runtime>(
 
 fn batch_for(request: &v1::KeyBatch, part: &batch_plan::Part) -> v1::Batch {
     v1::Batch {
-        shard: part.slice,
+        shard: part.slice.0,
         operations: part.positions.iter().map(|position| request.operations[*position].clone()).collect(),
         request_id: request.request_id.filter(|_| part.record == Record::OfBatch),
         timeout_ms: request.timeout_ms,
@@ -265,13 +282,14 @@ fn batch_for(request: &v1::KeyBatch, part: &batch_plan::Part) -> v1::Batch {
 /// Divides a hash range by shard, in ring order, and assigns each operation at `positions` to the part that contains
 /// its key. A part may have no operations.
 pub(super) fn divide(
-    ring: &Ring,
+    ring: &ShardRing,
     range: HashRange,
     positions: &[usize],
     operations: &[v1::Operation],
 ) -> Vec<(HashRange, Part<v1::Operation>)> {
-    let empty =
-        |(_, range): (u32, HashRange)| (range, Part { positions: Vec::new(), operations: Vec::new() });
+    let empty = |(_, range): (ShardNumber, HashRange)| {
+        (range, Part { positions: Vec::new(), operations: Vec::new() })
+    };
     let mut parts: Vec<_> = ring.parts(range).map(empty).collect();
     for position in positions {
         let operation = &operations[*position];
@@ -399,7 +417,7 @@ impl Outcomes {
 
     /// Stores the results of a part. A value that does not fit is replaced by an error. A counter always fits, so an
     /// add that was applied is never reported as failed.
-    pub(super) fn insert_reply(&mut self, shard: u32, positions: &[usize], reply: v1::BatchReply) {
+    pub(super) fn insert_reply(&mut self, slice: SliceNumber, positions: &[usize], reply: v1::BatchReply) {
         let stale_at = if reply.stale { reply.applied_index } else { 0 };
         for (position, result) in positions.iter().zip(reply.results) {
             let bytes = self.bytes + result.encoded_len();
@@ -410,15 +428,16 @@ impl Outcomes {
                 self.bytes = bytes;
                 Outcome::Result(result)
             };
-            self.outcomes[*position] = v1::KeyOutcome { shard, outcome: Some(outcome), stale_at };
+            self.outcomes[*position] = v1::KeyOutcome { shard: slice.0, outcome: Some(outcome), stale_at };
         }
     }
 
     /// Stores the same error for every operation of a part.
-    pub(super) fn insert_error(&mut self, shard: u32, positions: &[usize], failure: &Failure) {
+    pub(super) fn insert_error(&mut self, slice: SliceNumber, positions: &[usize], failure: &Failure) {
         let outcome = Some(Outcome::Error(failure.to_wire()));
         for position in positions {
-            self.outcomes[*position] = v1::KeyOutcome { shard, outcome: outcome.clone(), stale_at: 0 };
+            self.outcomes[*position] =
+                v1::KeyOutcome { shard: slice.0, outcome: outcome.clone(), stale_at: 0 };
         }
     }
 
@@ -439,6 +458,7 @@ mod tests {
     use std::cell::Cell;
 
     use krita_proto::error::ErrorCode;
+    use krita_proto::ring::slice_of;
     use krita_runtime::sim::{Simulation, SimulationOptions};
 
     use super::*;
@@ -448,12 +468,12 @@ mod tests {
         v1::Operation { operation: Some(kind) }
     }
 
-    fn put_on(shard: u32) -> v1::Operation {
-        operation(Kind::Put(v1::OperationPut { key: key_on(shard), ..Default::default() }))
+    fn put_on(slice: u32) -> v1::Operation {
+        operation(Kind::Put(v1::OperationPut { key: key_on(slice), ..Default::default() }))
     }
 
-    fn add_on(shard: u32, delta: i64) -> v1::Operation {
-        operation(Kind::Add(v1::OperationAdd { key: key_on(shard), delta, ..Default::default() }))
+    fn add_on(slice: u32, delta: i64) -> v1::Operation {
+        operation(Kind::Add(v1::OperationAdd { key: key_on(slice), delta, ..Default::default() }))
     }
 
     fn id(session: u64) -> v1::RequestId {
@@ -468,8 +488,8 @@ mod tests {
     fn coordinator_is_the_named_key_or_else_the_increment() {
         let payment = [put_on(1), add_on(2, -5), add_on(3, 5)];
         for id in (1..20).map(|session| Some(id_by_key(session))).chain([None]) {
-            assert_eq!(coordinator(&payment, &Bytes::new(), id.as_ref(), SHARD_COUNT), 3);
-            assert_eq!(coordinator(&payment, &key_on(1), id.as_ref(), SHARD_COUNT), 1);
+            assert_eq!(coordinator_slice(&payment, &Bytes::new(), id.as_ref(), SHARD_COUNT).0, 3);
+            assert_eq!(coordinator_slice(&payment, &key_on(1), id.as_ref(), SHARD_COUNT).0, 1);
         }
     }
 
@@ -478,7 +498,10 @@ mod tests {
         let operations = [put_on(2), add_on(1, 5)];
         for session in 1..20_u64 {
             let expected = slice_of(&session.to_be_bytes(), SHARD_COUNT);
-            assert_eq!(coordinator(&operations, &Bytes::new(), Some(&id(session)), SHARD_COUNT), expected);
+            assert_eq!(
+                coordinator_slice(&operations, &Bytes::new(), Some(&id(session)), SHARD_COUNT).0,
+                expected
+            );
         }
     }
 
@@ -501,7 +524,7 @@ mod tests {
             );
             let [sent] = &server.backend.messages::<v1::Transact>()[..] else { panic!("not one request") };
             let id = atomic_id(id(7));
-            assert_eq!((sent.shard, sent.request_id), (session_shard(&id, SHARD_COUNT), Some(id)));
+            assert_eq!((sent.shard, sent.request_id), (session_slice(&id, SHARD_COUNT).0, Some(id)));
             assert_eq!(sent.lock_owner, lock_owner);
         });
     }
@@ -577,7 +600,7 @@ mod tests {
             result(vec![0; 100].into()),
         ];
         let mut outcomes = Outcomes::new(3);
-        outcomes.insert_reply(1, &[0, 1, 2], v1::BatchReply { results, ..Default::default() });
+        outcomes.insert_reply(SliceNumber(1), &[0, 1, 2], v1::BatchReply { results, ..Default::default() });
         let is_result = |outcome: &v1::KeyOutcome| matches!(outcome.outcome, Some(Outcome::Result(_)));
         assert_eq!(
             outcomes.into_reply().outcomes.iter().map(is_result).collect::<Vec<_>>(),
@@ -624,8 +647,9 @@ mod tests {
             };
             let consistency = consistency as i32;
             let part = |slice| batch_plan::Part { slice, positions: Vec::new(), record: Record::None };
-            let batches =
-                (1..=64).map(|shard| (part(shard), v1::Batch { shard, consistency, ..Default::default() }));
+            let batches = (1..=64).map(|shard| {
+                (part(SliceNumber(shard)), v1::Batch { shard, consistency, ..Default::default() })
+            });
             let began = runtime.now();
             let deadline = Deadline::within(&runtime, Duration::from_secs(1));
             let parts = Parts { batches, at_once: 8, falls_back: false };

@@ -18,8 +18,8 @@ use krita_node_base::shares::{ScanMemory, ScanShares, ScanSlot};
 use krita_node_meta::Setting;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, RequestMessage};
-use krita_proto::ring::Ring;
 use krita_proto::routing::PAGE_BYTES_MAX;
+use krita_proto::sharding::ShardRing;
 use krita_runtime::Runtime;
 use prost::Message as _;
 
@@ -218,7 +218,7 @@ impl<R: Runtime> Gateway<R> {
     }
 
     /// Which shard owns which hash range, or an error if the core does not serve yet.
-    pub(super) fn ring(&self) -> Result<Arc<Ring>, Failure> {
+    pub(super) fn ring(&self) -> Result<Arc<ShardRing>, Failure> {
         self.backend.ring().ok_or_else(|| self.backend.not_serving())
     }
 
@@ -230,7 +230,7 @@ impl<R: Runtime> Gateway<R> {
         &self,
         failure: Failure,
         deadline: Deadline,
-    ) -> Result<Arc<Ring>, Failure> {
+    ) -> Result<Arc<ShardRing>, Failure> {
         if failure.code != ErrorCode::RangeMoved {
             return Err(failure);
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use krita_node_api::access::{Authorizer, Caller};
 use krita_node_base::failure::Failure;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 use prost::Message as _;
@@ -55,8 +56,8 @@ impl<R: Runtime> IndexLister<R> {
             return Ok(v1::ListIndexesReply::default());
         }
         let owners = survey.ring().shards().map(|(shard, _)| shard).collect();
-        let progress =
-            survey.send_to_shards(owners, |shard, timeout_ms| v1::IndexProgress { shard, timeout_ms });
+        let progress = survey
+            .send_to_shards(owners, |shard, timeout_ms| v1::IndexProgress { shard: shard.0, timeout_ms });
         let mut shards: Vec<_> = progress.collect().await;
         shards.sort_unstable_by_key(|(shard, _)| *shard);
         Ok(v1::ListIndexesReply {
@@ -66,7 +67,10 @@ impl<R: Runtime> IndexLister<R> {
 }
 
 /// Each shard has the same weight in the progress.
-fn summarize(index: v1::MetaIndex, shards: &[(u32, Option<v1::IndexProgressReply>)]) -> v1::IndexInfo {
+fn summarize(
+    index: v1::MetaIndex,
+    shards: &[(ShardNumber, Option<v1::IndexProgressReply>)],
+) -> v1::IndexInfo {
     let replies = shards.iter().filter_map(|(_, reply)| reply.as_ref());
     let parts = replies.filter_map(|reply| reply.indexes.iter().find(|part| part.id == index.id));
     let (shards_total, shards_ready) =
@@ -79,7 +83,7 @@ fn summarize(index: v1::MetaIndex, shards: &[(u32, Option<v1::IndexProgressReply
         unreachable_shards: shards
             .iter()
             .filter(|(_, reply)| reply.is_none())
-            .map(|(shard, _)| *shard)
+            .map(|(shard, _)| shard.0)
             .collect(),
         keys_built: parts.fold(0, |keys, part| keys.saturating_add(part.keys_built)),
         progress_per_mille: progress / shards_total.max(1),

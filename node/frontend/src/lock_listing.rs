@@ -9,6 +9,7 @@ use futures_util::StreamExt as _;
 use krita_node_api::access::{Authorizer, Caller};
 use krita_node_api::operation::{KeyAccess, OperationKind};
 use krita_node_base::failure::Failure;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 use prost::Message as _;
@@ -52,7 +53,8 @@ impl<R: Runtime> LockLister<R> {
             .map_err(|error| Failure::invalid(format!("cannot decode the request: {error}")))?;
         let survey = self.surveyor.begin(request.timeout_ms, limit)?;
         let shards = survey.all_shards();
-        if let Some(shard) = request.involving_shard.filter(|shard| !shards.contains(shard)) {
+        if let Some(shard) = request.involving_shard.map(ShardNumber).filter(|shard| !shards.contains(shard))
+        {
             return Err(Failure::invalid(format!(
                 "there is no shard {shard}: `kritactl shard list` shows the shards"
             )));
@@ -61,7 +63,7 @@ impl<R: Runtime> LockLister<R> {
         let rows = listing.rows_per_shard();
         let mut results = survey.send_to_shards(shards, |shard, timeout_ms| {
             let step = Some(v1::transaction_step::Step::ListLocks(rows));
-            v1::TransactionStep { shard, step, timeout_ms, ..Default::default() }
+            v1::TransactionStep { shard: shard.0, step, timeout_ms, ..Default::default() }
         });
         while let Some((shard, reply)) = results.next().await {
             listing.add(shard, reply.map(|reply| reply.locks));
@@ -81,14 +83,18 @@ impl<R: Runtime> LockLister<R> {
 struct Listing {
     /// `reply.locks.len() <= limit <= ROWS_MAX`.
     limit: u32,
-    involving_shard: Option<u32>,
+    involving_shard: Option<ShardNumber>,
     reply: v1::ListLocksReply,
 }
 
 impl Listing {
     fn new(request: &v1::ListLocks) -> Self {
         let limit = if request.limit == 0 { ROWS_DEFAULT } else { request.limit.min(ROWS_MAX) };
-        Self { limit, involving_shard: request.involving_shard, reply: v1::ListLocksReply::default() }
+        Self {
+            limit,
+            involving_shard: request.involving_shard.map(ShardNumber),
+            reply: v1::ListLocksReply::default(),
+        }
     }
 
     /// How many rows to request from each shard. One more than the limit reveals a truncation. Shards do not filter.
@@ -97,8 +103,8 @@ impl Listing {
     }
 
     /// Merges the rows of a shard. `None`: it did not respond.
-    fn add(&mut self, shard: u32, locks: Option<Vec<v1::LockInfo>>) {
-        let Some(mut locks) = locks else { return self.reply.unreachable_shards.push(shard) };
+    fn add(&mut self, shard: ShardNumber, locks: Option<Vec<v1::LockInfo>>) {
+        let Some(mut locks) = locks else { return self.reply.unreachable_shards.push(shard.0) };
         self.reply.truncated |= locks.len() >= self.rows_per_shard() as usize;
         locks.retain(|lock| self.involving_shard.is_none_or(|shard| involves(lock, shard)));
         let merged = &mut self.reply.locks;
@@ -116,10 +122,10 @@ impl Listing {
 
 /// Whether the shard coordinates the row's transaction or participates in it. A read for update has no coordinator, and
 /// is not a transaction yet.
-fn involves(lock: &v1::LockInfo, shard: u32) -> bool {
-    lock.coordinator_shard == shard
-        || lock.participants.contains(&shard)
-        || (lock.shard == shard && lock.coordinator_shard != 0)
+fn involves(lock: &v1::LockInfo, shard: ShardNumber) -> bool {
+    lock.coordinator_shard == shard.0
+        || lock.participants.contains(&shard.0)
+        || (lock.shard == shard.0 && lock.coordinator_shard != 0)
 }
 
 #[cfg(test)]
@@ -141,9 +147,9 @@ mod tests {
     #[test]
     fn oldest_locks_are_kept_up_to_the_limit() {
         let mut listing = Listing::new(&v1::ListLocks { limit: 2, ..Default::default() });
-        listing.add(1, Some(vec![lock(1, 3, 30), lock(1, 3, 10)]));
+        listing.add(ShardNumber(1), Some(vec![lock(1, 3, 30), lock(1, 3, 10)]));
         assert!(!listing.reply.truncated);
-        listing.add(2, Some(vec![lock(2, 3, 20)]));
+        listing.add(ShardNumber(2), Some(vec![lock(2, 3, 20)]));
         assert_eq!((ages(&listing.reply), listing.reply.truncated), (vec![30, 20], true));
     }
 
@@ -151,8 +157,8 @@ mod tests {
     fn filter_selects_the_transactions_of_a_shard() {
         let mut listing = Listing::new(&v1::ListLocks { involving_shard: Some(2), ..Default::default() });
         let committed = v1::LockInfo { participants: vec![2], ..lock(1, 1, 40) };
-        listing.add(1, Some(vec![committed, lock(1, 2, 30), lock(1, 3, 25)]));
-        listing.add(2, Some(vec![lock(2, 3, 20), lock(2, 0, 10)]));
+        listing.add(ShardNumber(1), Some(vec![committed, lock(1, 2, 30), lock(1, 3, 25)]));
+        listing.add(ShardNumber(2), Some(vec![lock(2, 3, 20), lock(2, 0, 10)]));
         assert_eq!(ages(&listing.finish()), [40, 30, 20]);
     }
 

@@ -7,7 +7,8 @@ use futures_util::stream::{self, StreamExt as _};
 use krita_node_api::access::Caller;
 use krita_node_base::failure::Failure;
 use krita_proto::batch::Part;
-use krita_proto::ring::{HashRange, Ring, slice_of};
+use krita_proto::ring::HashRange;
+use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
@@ -45,7 +46,7 @@ pub(super) async fn read_for_update<R: Runtime>(
                 // The first shard assigns the owner's priority, which the others must share.
                 lock_owner = reply.lock_owner.or(lock_owner);
                 lock.owner = lock_owner.or(lock.owner);
-                outcomes.insert_reply(batch.shard, &positions, reply);
+                outcomes.insert_reply(SliceNumber(batch.shard), &positions, reply);
                 continue;
             }
             Err(failure) => failure,
@@ -60,7 +61,7 @@ pub(super) async fn read_for_update<R: Runtime>(
                 if lock_owner.is_none() || remaining.is_empty() {
                     return Err(failure);
                 }
-                outcomes.insert_error(batch.shard, &remaining, &failure);
+                outcomes.insert_error(SliceNumber(batch.shard), &remaining, &failure);
                 break;
             }
         }
@@ -93,7 +94,7 @@ pub(super) async fn release<R: Runtime>(
                 Ok(_) => Ok(None),
                 Err(failure) => gateway.ring_after(failure, deadline).await.map(Some),
             };
-            (batch.shard, range, part.positions, moved)
+            (SliceNumber(batch.shard), range, part.positions, moved)
         });
         let mut results = stream::iter(releases).buffer_unordered(PARTS_AT_ONCE);
         while let Some((slice, range, positions, moved)) = results.next().await {
@@ -133,14 +134,14 @@ struct Plan<'a> {
 }
 
 impl Plan<'_> {
-    fn all(&self, ring: &Ring) -> Vec<(HashRange, Part<v1::Operation>)> {
+    fn all(&self, ring: &ShardRing) -> Vec<(HashRange, Part<v1::Operation>)> {
         self.parts(ring, HashRange::ALL, &(0..self.gets.len()).collect::<Vec<_>>())
     }
 
     /// The parts of a hash range that has the gets at `positions`, in the order of the ring.
     fn parts(
         &self,
-        ring: &Ring,
+        ring: &ShardRing,
         range: HashRange,
         positions: &[usize],
     ) -> Vec<(HashRange, Part<v1::Operation>)> {
@@ -151,15 +152,15 @@ impl Plan<'_> {
 
     /// An empty batch for a part.
     fn batch(&self, range: HashRange) -> v1::Batch {
-        let shard = *range.slices(self.slice_count).start();
-        v1::Batch { shard, hash_range: Some(range.to_wire()), ..Default::default() }
+        let slice = SliceNumber::at(range.first(), self.slice_count);
+        v1::Batch { shard: slice.0, hash_range: Some(range.to_wire()), ..Default::default() }
     }
 
     /// The response, in which each outcome names the slice of its key.
     fn reply(&self, outcomes: Outcomes) -> v1::KeyBatchReply {
         let mut reply = outcomes.into_reply();
         for (outcome, get) in reply.outcomes.iter_mut().zip(self.gets) {
-            outcome.shard = slice_of(key_of(get), self.slice_count);
+            outcome.shard = SliceNumber::of_key(key_of(get), self.slice_count).0;
         }
         reply
     }

@@ -6,15 +6,16 @@ use bytes::Bytes;
 use futures_util::future::join;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
-use krita_proto::ring::{HashRange, Ring};
+use krita_proto::ring::HashRange;
 use krita_proto::routing::ring_position;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
 use krita_proto::v1::operation::Operation;
 
 use crate::batching::batch;
 use crate::scanning::{PageSize, ScanIdentity, ScanRange, Scanner};
-use crate::settling::{atomic_id, session_shard, settle};
+use crate::settling::{atomic_id, session_slice, settle};
 use crate::testing::{SHARD_COUNT, TestServer, key_on, run};
 
 const ID: v1::RequestId = v1::RequestId {
@@ -25,13 +26,13 @@ const ID: v1::RequestId = v1::RequestId {
     coordinate_by_key: false,
 };
 
-fn one_shard() -> Option<Ring> {
-    Ring::new(SHARD_COUNT, vec![(0, 9)])
+fn one_shard() -> Option<ShardRing> {
+    ShardRing::new(SHARD_COUNT, vec![(0, ShardNumber(9))])
 }
 
 /// Shard 9 owns the positions before `position`, and shard 10 the others.
-fn split_at(position: u64) -> Option<Ring> {
-    Ring::new(SHARD_COUNT, vec![(0, 9), (position, 10)])
+fn split_at(position: u64) -> Option<ShardRing> {
+    ShardRing::new(SHARD_COUNT, vec![(0, ShardNumber(9)), (position, ShardNumber(10))])
 }
 
 fn put(key: Bytes) -> v1::Operation {
@@ -46,7 +47,7 @@ fn written(count: usize) -> v1::BatchReply {
 async fn while_moving<T>(
     server: &TestServer,
     failure: Failure,
-    to: Option<Ring>,
+    to: Option<ShardRing>,
     request: impl Future<Output = T>,
 ) -> T {
     server.backend.respond_first(&failure.to_wire());
@@ -119,7 +120,7 @@ fn request_id_is_never_used_for_two_parts_of_a_slice() {
 #[test]
 fn atomic_batch_is_settled_where_it_was_coordinated() {
     run("", async |server| {
-        let slice = session_shard(&atomic_id(ID), SHARD_COUNT);
+        let slice = session_slice(&atomic_id(ID), SHARD_COUNT).0;
         server.backend.set_ring(split_at(ring_position(&key_on(slice))));
         server.backend.respond(&v1::TransactReply::default());
         server.backend.respond(&v1::SettleReply { applied: true, ..Default::default() });

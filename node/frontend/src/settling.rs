@@ -12,7 +12,7 @@ use krita_node_api::access::Caller;
 use krita_node_api::request::check_key;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
-use krita_proto::ring::{HashRange, slice_of};
+use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
@@ -30,9 +30,9 @@ pub(super) fn atomic_id(id: v1::RequestId) -> v1::RequestId {
     v1::RequestId { session: if session == 0 { ATOMIC } else { session }, ..id }
 }
 
-/// The default coordinator of an atomic batch with this id. It depends only on the session.
-pub(super) fn session_shard(id: &v1::RequestId, slice_count: u32) -> u32 {
-    slice_of(&id.session.to_be_bytes(), slice_count)
+/// The slice that coordinates an atomic batch with this id by default. It depends only on the session.
+pub(super) fn session_slice(id: &v1::RequestId, slice_count: u32) -> SliceNumber {
+    SliceNumber::of_key(&id.session.to_be_bytes(), slice_count)
 }
 
 /// Returns whether a write was applied; if not, it never will be. The request names a shard or a key of the write.
@@ -86,24 +86,27 @@ async fn settle_atomic<R: Runtime>(
     slice_count: u32,
     deadline: Deadline,
 ) -> Result<v1::SettleReply, Failure> {
-    let settle_on = async |caller: &Caller, shard: u32| {
+    let settle_on = async |caller: &Caller, slice: SliceNumber| {
         let left = deadline.left(gateway.runtime())?;
         // An atomic batch is coordinated at the start of its slice, wherever in that slice the key is.
-        let position = Some(HashRange::of_slice(shard, slice_count).first());
-        gateway.execute_within(caller, &v1::Settle { shard, position, ..request.clone() }, Some(left)).await
+        let position = Some(slice.range(slice_count).first());
+        gateway
+            .execute_within(caller, &v1::Settle { shard: slice.0, position, ..request.clone() }, Some(left))
+            .await
     };
     let id = request.request_id.unwrap_or_default();
-    let of_session = session_shard(&id, slice_count);
+    let of_session = session_slice(&id, slice_count);
     let mut outcome = settle_on(caller, of_session).await;
     if is_conclusive(&outcome) || !id.coordinate_by_key {
         return outcome;
     }
-    let of_key = slice_of(&request.key, slice_count);
-    let (likely, others): (Vec<u32>, Vec<u32>) =
-        (1..=slice_count).filter(|shard| *shard != of_session).partition(|shard| *shard == of_key);
-    for shards in [likely, others] {
+    let of_key = SliceNumber::of_key(&request.key, slice_count);
+    let (likely, others): (Vec<SliceNumber>, Vec<SliceNumber>) = SliceNumber::all(slice_count)
+        .filter(|slice| *slice != of_session)
+        .partition(|slice| *slice == of_key);
+    for slices in [likely, others] {
         // The first request has authorized and audited the client.
-        let settles = shards.into_iter().map(|shard| settle_on(&Caller::Node, shard));
+        let settles = slices.into_iter().map(|slice| settle_on(&Caller::Node, slice));
         let mut results = stream::iter(settles).buffer_unordered(PARTS_AT_ONCE);
         while let Some(result) = results.next().await {
             match result {
@@ -129,6 +132,8 @@ fn is_unknown(failure: &Failure) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use krita_proto::ring::slice_of;
+
     use super::*;
     use crate::testing::{SHARD_COUNT, TestServer, key_on, run};
 
@@ -151,7 +156,7 @@ mod tests {
                 Err(code) => server.backend.respond(&Failure::new(code, "").to_wire()),
             }
         }
-        let key = key_on(session_shard(&atomic_id(ID), SHARD_COUNT) % SHARD_COUNT + 1);
+        let key = key_on(session_slice(&atomic_id(ID), SHARD_COUNT).0 % SHARD_COUNT + 1);
         let request = v1::Settle { key, request_id: Some(ID), ..Default::default() };
         let result = settle(&server.gateway(), &server.admin(), request, Some(true), None).await;
         assert_eq!(server.backend.executed().len(), responses.len());

@@ -15,7 +15,7 @@ use krita_node_base::failure::Failure;
 use krita_node_meta::change::real_change;
 use krita_node_meta::{META_SHARD, ShardMap};
 use krita_proto::frame::FrameKind;
-use krita_proto::ring::{HashRange, Ring};
+use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::node_order::Order;
@@ -28,7 +28,7 @@ pub(super) enum Adaptation {
     ClusterRead,
     /// The request named this slice, and went to its owner.
     Verify {
-        slice: u32,
+        slice: SliceNumber,
     },
 }
 
@@ -51,7 +51,7 @@ pub(super) fn applies_to(kind: FrameKind) -> bool {
 /// # Errors
 /// The request would act on a data shard, or names a slice that does not exist.
 pub(super) fn adapt_request(
-    ring: &Ring,
+    ring: &ShardRing,
     kind: FrameKind,
     body: &mut Bytes,
 ) -> Result<Option<Adaptation>, Failure> {
@@ -85,11 +85,11 @@ impl ReplySink for AdaptingSink {
     fn reply(&self, ticket: u64, kind: FrameKind, body: Bytes) {
         let body = match (self.adaptation, kind) {
             (Adaptation::Verify { slice }, FrameKind::Error) => rewrite(body, |error: &mut v1::Error| {
-                error.hint.iter_mut().for_each(|hint| hint.shard = slice);
+                error.hint.iter_mut().for_each(|hint| hint.shard = slice.0);
             }),
             (Adaptation::NodeStatus | Adaptation::ClusterRead, FrameKind::Error) => body,
             (Adaptation::Verify { slice }, _) => {
-                rewrite(body, |reply: &mut v1::VerifyReply| reply.shard = slice)
+                rewrite(body, |reply: &mut v1::VerifyReply| reply.shard = slice.0)
             }
             (Adaptation::NodeStatus, _) => match self.meta.state().as_ref() {
                 Some(state) => rewrite(body, |status| adapt_node_status(state.map(), status)),
@@ -107,15 +107,15 @@ impl ReplySink for AdaptingSink {
     }
 }
 
-fn adapt_verify(ring: &Ring, body: &mut Bytes) -> Result<Option<Adaptation>, Failure> {
+fn adapt_verify(ring: &ShardRing, body: &mut Bytes) -> Result<Option<Adaptation>, Failure> {
     let verify = v1::Verify::decode(body.clone()).ok().filter(|verify| verify.shard != META_SHARD.0);
     let Some(verify) = verify else { return Ok(None) };
-    let (slice, count) = (verify.shard, ring.slice_count());
-    if slice > count {
+    let (slice, count) = (SliceNumber(verify.shard), ring.slice_count());
+    if !slice.exists(count) {
         return Err(Failure::invalid(format!("there is no shard {slice}: shards are numbered 1 to {count}")));
     }
-    let shard = ring.shard_at(HashRange::of_slice(slice, count).first());
-    *body = v1::Verify { shard, ..verify }.encode_to_vec().into();
+    let shard = ring.shard_at(slice.range(count).first());
+    *body = v1::Verify { shard: shard.0, ..verify }.encode_to_vec().into();
     Ok(Some(Adaptation::Verify { slice }))
 }
 
@@ -146,14 +146,14 @@ fn changed_shard(change: Change) -> Option<u32> {
 
 /// Expands each replica's row into one row per slice. `needed` is added to the needed nodes of every data shard's
 /// leader.
-fn rows_by_slice(ring: &Ring, needed: &[u32], replicas: Vec<v1::ShardStatus>) -> Vec<v1::ShardStatus> {
+fn rows_by_slice(ring: &ShardRing, needed: &[u32], replicas: Vec<v1::ShardStatus>) -> Vec<v1::ShardStatus> {
     let mut rows = Vec::new();
     for mut replica in replicas {
         if replica.shard == META_SHARD.0 {
             rows.push(replica);
             continue;
         }
-        let Some(range) = ring.range_of(replica.shard) else { continue };
+        let Some(range) = ring.range_of(ShardNumber(replica.shard)) else { continue };
         let is_leader = replica.copies_wanted > 0;
         if is_leader && !needed.is_empty() {
             replica.needed_nodes.extend(needed);
@@ -162,7 +162,7 @@ fn rows_by_slice(ring: &Ring, needed: &[u32], replicas: Vec<v1::ShardStatus>) ->
         }
         let slices = range.slices(ring.slice_count());
         replica.keys /= slices.clone().count() as u64;
-        rows.extend(slices.map(|shard| v1::ShardStatus { shard, ..replica.clone() }));
+        rows.extend(slices.map(|slice| v1::ShardStatus { shard: slice, ..replica.clone() }));
     }
     rows.sort_by_key(|row| row.shard);
     rows
@@ -172,16 +172,16 @@ fn rows_by_slice(ring: &Ring, needed: &[u32], replicas: Vec<v1::ShardStatus>) ->
 fn adapt_metadata(state: &mut v1::MetaSnapshot) {
     let data_shards = (0..).zip(&state.shards).skip(1);
     let owners = data_shards.filter(|(_, shard)| !shard.owns_nothing && !shard.replica_ids.is_empty());
-    let starts = owners.map(|(number, shard)| (shard.arc_start, number)).collect();
+    let starts = owners.map(|(number, shard)| (shard.arc_start, ShardNumber(number))).collect();
     let count =
         if state.slice_count == 0 { state.shards.len().saturating_sub(1) as u32 } else { state.slice_count };
     // There is no ring if the shards were not requested.
-    let Some(ring) = Ring::new(count, starts) else { return };
-    let of_slice = |slice| {
-        let arc_start = HashRange::of_slice(slice, count).first();
-        v1::MetaShard { arc_start, ..state.shards[ring.shard_at(arc_start) as usize].clone() }
+    let Some(ring) = ShardRing::new(count, starts) else { return };
+    let of_slice = |slice: SliceNumber| {
+        let arc_start = slice.range(count).first();
+        v1::MetaShard { arc_start, ..state.shards[ring.shard_at(arc_start).0 as usize].clone() }
     };
-    let slices: Vec<v1::MetaShard> = (1..=count).map(of_slice).collect();
+    let slices: Vec<v1::MetaShard> = SliceNumber::all(count).map(of_slice).collect();
     state.shards.truncate(1);
     state.shards.extend(slices);
 }
@@ -202,11 +202,11 @@ mod tests {
     use super::*;
 
     /// Shard 7 owns the slices 1 to 3, and shard 2 owns slice 4.
-    fn ring() -> Ring {
-        Ring::new(4, vec![(0, 7), (3 << 62, 2)]).unwrap()
+    fn ring() -> ShardRing {
+        ShardRing::new(4, vec![(0, ShardNumber(7)), (3 << 62, ShardNumber(2))]).unwrap()
     }
 
-    fn is_refused<M: FrameMessage>(ring: &Ring, request: &M) -> bool {
+    fn is_refused<M: FrameMessage>(ring: &ShardRing, request: &M) -> bool {
         assert!(applies_to(M::KIND));
         adapt_request(ring, M::KIND, &mut encode(request)).is_err()
     }
@@ -219,7 +219,9 @@ mod tests {
     #[test]
     fn command_for_a_data_shard_is_refused_unless_the_ring_is_plain() {
         let change = |change| v1::ClusterChange { change: Some(change), timeout_ms: 0 };
-        for (ring, shard, expected) in [(ring(), 2, true), (ring(), 0, false), (Ring::plain(4), 2, false)] {
+        for (ring, shard, expected) in
+            [(ring(), 2, true), (ring(), 0, false), (ShardRing::plain(4), 2, false)]
+        {
             let lead = v1::ClusterLead { shard, node: 1 };
             let trial = v1::ClusterTrial { change: Some(v1::cluster_trial::Change::Lead(lead)) };
             let compact = Order::Compact(v1::NodeCompact { start: true, shard: Some(shard) });
@@ -239,7 +241,7 @@ mod tests {
     fn verify_goes_to_the_owner_of_the_slice() {
         let mut body = encode(&v1::Verify { shard: 2, timeout_ms: 9 });
         let adaptation = adapt_request(&ring(), FrameKind::Verify, &mut body).unwrap();
-        assert_eq!(adaptation, Some(Adaptation::Verify { slice: 2 }));
+        assert_eq!(adaptation, Some(Adaptation::Verify { slice: SliceNumber(2) }));
         assert_eq!(v1::Verify::decode(body), Ok(v1::Verify { shard: 7, timeout_ms: 9 }));
         assert!(is_refused(&ring(), &v1::Verify { shard: 7, timeout_ms: 0 }));
     }

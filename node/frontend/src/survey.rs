@@ -11,7 +11,7 @@ use krita_node_api::access::Caller;
 use krita_node_api::context::MetaView;
 use krita_node_base::failure::Failure;
 use krita_proto::frame::RequestMessage;
-use krita_proto::ring::Ring;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_runtime::{Runtime, timeout};
 
 use crate::Handles;
@@ -52,7 +52,7 @@ pub(super) struct Surveyor<R: Runtime> {
 /// One listing in progress. Its requests have the node's own permissions.
 pub(super) struct Survey<'a, R: Runtime> {
     surveyor: &'a Surveyor<R>,
-    ring: Arc<Ring>,
+    ring: Arc<ShardRing>,
     deadline: Deadline,
     _in_progress: Rc<()>,
 }
@@ -90,14 +90,14 @@ impl<R: Runtime> Surveyor<R> {
 
 impl<R: Runtime> Survey<'_, R> {
     /// Which shard owned which hash range when the survey began.
-    pub(super) fn ring(&self) -> &Ring {
+    pub(super) fn ring(&self) -> &ShardRing {
         &self.ring
     }
 
     /// The data shards, including those that own nothing: a merged shard may still coordinate transactions.
-    pub(super) fn all_shards(&self) -> BTreeSet<u32> {
+    pub(super) fn all_shards(&self) -> BTreeSet<ShardNumber> {
         let state = self.surveyor.meta.state();
-        let in_map = state.iter().flat_map(|state| state.map().data_shard_numbers()).map(|shard| shard.0);
+        let in_map = state.iter().flat_map(|state| state.map().data_shard_numbers());
         self.ring.shards().map(|(shard, _)| shard).chain(in_map).collect()
     }
 
@@ -119,9 +119,9 @@ impl<R: Runtime> Survey<'_, R> {
     /// `request` gets the shard and the timeout.
     pub(super) fn send_to_shards<M: RequestMessage>(
         &self,
-        shards: BTreeSet<u32>,
-        request: impl Fn(u32, u32) -> M + Copy,
-    ) -> impl Stream<Item = (u32, Option<M::Reply>)> {
+        shards: BTreeSet<ShardNumber>,
+        request: impl Fn(ShardNumber, u32) -> M + Copy,
+    ) -> impl Stream<Item = (ShardNumber, Option<M::Reply>)> {
         let send = move |shard| async move {
             (shard, self.send(SHARD_TIMEOUT, |timeout_ms| request(shard, timeout_ms)).await.ok())
         };

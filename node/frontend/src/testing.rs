@@ -29,7 +29,8 @@ use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::receipt::Receipt;
 use krita_node_meta::Rights;
 use krita_proto::frame::{Frame, FrameKind, FrameMessage, PROTOCOL_VERSION};
-use krita_proto::ring::{Ring, slice_of};
+use krita_proto::ring::slice_of;
+use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, Network as _, Spawn as _, TaskClass, WallTime};
@@ -112,7 +113,7 @@ pub(super) fn run(settings: &str, test: impl AsyncFnOnce(TestServer) + 'static) 
         let socket = runtime.listen(config.bind_address).await.unwrap();
         let server = TestServer {
             backend: Rc::new(FakeBackend {
-                ring: RefCell::new(Some(Arc::new(Ring::plain(SHARD_COUNT)))),
+                ring: RefCell::new(Some(Arc::new(ShardRing::plain(SHARD_COUNT)))),
                 ..FakeBackend::default()
             }),
             executor: Rc::new(executor),
@@ -132,9 +133,9 @@ pub(super) fn run(settings: &str, test: impl AsyncFnOnce(TestServer) + 'static) 
 }
 
 /// A key in this slice.
-pub(super) fn key_on(shard: u32) -> Bytes {
+pub(super) fn key_on(slice: u32) -> Bytes {
     let mut keys = (0..1000).map(|number| Bytes::from(format!("shop/{number}")));
-    keys.find(|key| slice_of(key, SHARD_COUNT) == shard).unwrap()
+    keys.find(|key| slice_of(key, SHARD_COUNT) == slice).unwrap()
 }
 
 impl TestServer {
@@ -224,7 +225,7 @@ impl TestServer {
 /// Records requests, and replies with scripted responses. Without one, it never replies.
 #[derive(Default)]
 pub(super) struct FakeBackend {
-    ring: RefCell<Option<Arc<Ring>>>,
+    ring: RefCell<Option<Arc<ShardRing>>>,
     cluster: RefCell<Option<Arc<Cluster>>>,
     responses: RefCell<VecDeque<(FrameKind, Bytes)>>,
     requests: RefCell<Vec<ShardRequest>>,
@@ -246,7 +247,7 @@ impl FakeBackend {
 
     /// The shards to which the requests so far were routed.
     pub(super) fn shards(&self) -> Vec<u32> {
-        self.requests.borrow().iter().map(|request| request.shard).collect()
+        self.requests.borrow().iter().map(|request| request.shard.0).collect()
     }
 
     /// The kinds of the shard requests so far.
@@ -283,7 +284,7 @@ impl FakeBackend {
         self.pending.take()
     }
 
-    pub(super) fn set_ring(&self, ring: Option<Ring>) {
+    pub(super) fn set_ring(&self, ring: Option<ShardRing>) {
         self.ring.replace(ring.map(Arc::new));
     }
 
@@ -296,7 +297,7 @@ impl FakeBackend {
 }
 
 impl Backend for Rc<FakeBackend> {
-    fn ring(&self) -> Option<Arc<Ring>> {
+    fn ring(&self) -> Option<Arc<ShardRing>> {
         self.ring.borrow().clone()
     }
 

@@ -57,6 +57,7 @@ use std::ops::RangeInclusive;
 
 use bytes::{BufMut, BytesMut};
 use krita_engine::ByteReader;
+use krita_proto::sharding::SliceNumber;
 
 use crate::command::{RequestId, WriteCommand};
 use crate::sessions::remembered::Remembered;
@@ -75,7 +76,7 @@ pub use transfer::SessionLimitReached as NoRoomForSessions;
 pub use transfer::{SESSION_CHUNK_BYTES_MAX, SessionChunk, SessionCursor, SessionLimitReached};
 
 /// The slice number of the only table of a shard that does not know what it owns.
-pub const UNSLICED: u32 = 0;
+pub const UNSLICED: SliceNumber = SliceNumber::NONE;
 
 /// A session is registered only if its `register_until_ms` is at most this far ahead of the log time.
 pub const REGISTER_WINDOW_MAX_MS: u64 = 30_000;
@@ -127,7 +128,7 @@ const _: () = {
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Sessions {
     /// Sorted by slice, and none is empty. [`UNSLICED`] occurs only alone.
-    tables: Vec<(u32, Table)>,
+    tables: Vec<(SliceNumber, Table)>,
     /// The sum of [`Table::bytes`].
     table_bytes: usize,
     /// The log time at which sessions or a hash range last arrived from another shard; 0 = never.
@@ -138,7 +139,7 @@ pub struct Sessions {
 #[derive(Clone, Copy, Debug)]
 pub struct SessionRequest {
     request: RequestId,
-    slice: u32,
+    slice: SliceNumber,
     /// The most bytes that its outcome takes.
     result_bytes: usize,
     /// See [`WriteCommand::digest`].
@@ -147,7 +148,7 @@ pub struct SessionRequest {
 
 impl SessionRequest {
     /// `slice` is that of the command's anchor, or [`UNSLICED`].
-    pub fn of(command: &WriteCommand, slice: u32) -> Self {
+    pub fn of(command: &WriteCommand, slice: SliceNumber) -> Self {
         let digest = command.digest();
         let result_bytes = Remembered::bytes_max(digest, command.operations());
         Self { request: command.request(), slice, result_bytes, digest }
@@ -170,7 +171,7 @@ impl Sessions {
     }
 
     /// Whether the shard remembers this session in this slice.
-    pub fn knows(&self, slice: u32, session: u64) -> bool {
+    pub fn knows(&self, slice: SliceNumber, session: u64) -> bool {
         self.table(slice).is_some_and(|table| table.knows(session))
     }
 
@@ -190,14 +191,14 @@ impl Sessions {
     }
 
     /// Makes the [`UNSLICED`] table that of `slice`, when the shard learns what it owns.
-    pub fn assign_to(&mut self, slice: u32) {
+    pub fn assign_to(&mut self, slice: SliceNumber) {
         if let [(only @ UNSLICED, _)] = &mut self.tables[..] {
             *only = slice;
         }
     }
 
     /// Drops the tables of all slices but those of which the shard still owns a part.
-    pub fn retain(&mut self, owned: Option<RangeInclusive<u32>>) {
+    pub fn retain(&mut self, owned: Option<RangeInclusive<SliceNumber>>) {
         self.tables.retain(|(slice, _)| owned.as_ref().is_some_and(|owned| owned.contains(slice)));
         self.table_bytes = self.tables.iter().map(|(_, table)| table.bytes()).sum();
     }
@@ -216,7 +217,7 @@ impl Sessions {
     }
 
     /// The outcome that a request had when it was applied, if that is still remembered. Changes nothing.
-    pub fn remembered(&self, slice: u32, request: RequestId, digest: u32) -> Option<Outcome> {
+    pub fn remembered(&self, slice: SliceNumber, request: RequestId, digest: u32) -> Option<Outcome> {
         self.table(slice)?.remembered(request, digest)
     }
 
@@ -246,7 +247,7 @@ impl Sessions {
         out.put_u64_le(self.transferred_ms);
         out.put_u32_le(self.tables.len() as u32);
         for (slice, table) in &self.tables {
-            out.put_u32_le(*slice);
+            out.put_u32_le(slice.0);
             table.encode(out);
         }
     }
@@ -265,7 +266,8 @@ impl Sessions {
         *reader = ByteReader::new(rest);
         sessions.transferred_ms = reader.u64().ok_or(TRUNCATED)?;
         for _ in 0..reader.u32().ok_or(TRUNCATED)? {
-            let (slice, decoded) = (reader.u32().ok_or(TRUNCATED)?, Table::decode(reader, now_ms)?);
+            let (slice, decoded) =
+                (SliceNumber(reader.u32().ok_or(TRUNCATED)?), Table::decode(reader, now_ms)?);
             if decoded.is_empty() || slice <= sessions.tables.last().map_or(UNSLICED, |(last, _)| *last) {
                 return Err(MachineError("session tables are empty or not in order"));
             }
@@ -284,16 +286,16 @@ impl Sessions {
         self.transferred_ms == 0 && self.tables.last().is_none_or(|(slice, _)| *slice == UNSLICED)
     }
 
-    fn position(&self, slice: u32) -> Result<usize, usize> {
+    fn position(&self, slice: SliceNumber) -> Result<usize, usize> {
         self.tables.binary_search_by_key(&slice, |(slice, _)| *slice)
     }
 
-    fn table(&self, slice: u32) -> Option<&Table> {
+    fn table(&self, slice: SliceNumber) -> Option<&Table> {
         self.position(slice).ok().map(|position| &self.tables[position].1)
     }
 
     /// Changes a slice's table, which exists only while it has sessions.
-    fn update<T>(&mut self, slice: u32, change: impl FnOnce(&mut Table) -> T) -> T {
+    fn update<T>(&mut self, slice: SliceNumber, change: impl FnOnce(&mut Table) -> T) -> T {
         let position = self.position(slice).unwrap_or_else(|position| {
             self.tables.insert(position, (slice, Table::default()));
             position

@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 
 use krita_engine::Change;
+use krita_proto::sharding::ShardNumber;
 
 use crate::command::step::{Decision, Step, TransactionId};
 use crate::command::{Action, Expiry, Operation, PutValue, WriteCommand};
@@ -108,7 +109,7 @@ impl Machine {
         &mut self,
         index: u64,
         transaction: TransactionId,
-        others: &[u32],
+        others: &[ShardNumber],
         command: &WriteCommand,
         versions: &impl KeyVersions,
     ) -> Applied {

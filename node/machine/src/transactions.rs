@@ -48,6 +48,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::Deadline;
 use krita_proto::routing::TRANSACTION_RANGES_MAX;
+use krita_proto::sharding::ShardNumber;
 
 use crate::MachineError;
 use crate::command::step::{Decision, SHARDS_MAX, Step, TRANSACTION_BYTES, TransactionId};
@@ -94,7 +95,7 @@ pub(super) enum CommitVersions {
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Committed {
     /// The other participants.
-    others: Vec<u32>,
+    others: Vec<ShardNumber>,
     /// See [`Decision::Commit`].
     version: u64,
 }
@@ -174,7 +175,7 @@ impl Transactions {
     }
 
     /// The commits that some participant has not finished yet, each with its participants.
-    pub fn decided(&self) -> impl Iterator<Item = (TransactionId, &[u32])> {
+    pub fn decided(&self) -> impl Iterator<Item = (TransactionId, &[ShardNumber])> {
         self.decided.iter().map(|(transaction, committed)| (*transaction, &committed.others[..]))
     }
 
@@ -260,12 +261,12 @@ impl Transactions {
     }
 
     /// Whether one more decision fits.
-    pub(super) fn can_decide(&self, others: &[u32]) -> bool {
+    pub(super) fn can_decide(&self, others: &[ShardNumber]) -> bool {
         self.decided_bytes + decided_bytes(others) <= DECIDED_BYTES_MAX
     }
 
     /// Records a commit for the participants that must still finish it.
-    pub(super) fn decide(&mut self, transaction: TransactionId, others: &[u32], version: u64) {
+    pub(super) fn decide(&mut self, transaction: TransactionId, others: &[ShardNumber], version: u64) {
         if !others.is_empty() {
             self.decided_bytes += decided_bytes(others);
             let before = self.decided.insert(transaction, Committed { others: others.to_vec(), version });
@@ -293,7 +294,7 @@ impl Transactions {
         for (transaction, Committed { others, version }) in &self.decided {
             transaction.encode(out);
             out.put_u16_le(others.len() as u16);
-            others.iter().for_each(|shard| out.put_u32_le(*shard));
+            others.iter().for_each(|shard| out.put_u32_le(shard.0));
             match versions {
                 CommitVersions::Included => out.put_u64_le(*version),
                 CommitVersions::Omitted => assert_eq!(*version, 0, "a commit version starts the clock"),
@@ -342,7 +343,8 @@ impl Transactions {
         for _ in 0..reader.u32("number").map_err(corrupt)? {
             let transaction = TransactionId::decode(&mut reader).map_err(corrupt)?;
             let count = usize::from(reader.u16("number of shards").map_err(corrupt)?);
-            let others: Result<Vec<u32>, _> = (0..count).map(|_| reader.u32("shard")).collect();
+            let others: Result<Vec<ShardNumber>, _> =
+                (0..count).map(|_| reader.u32("shard").map(ShardNumber)).collect();
             let others = others.map_err(corrupt)?;
             let version = match versions {
                 CommitVersions::Included => reader.u64("commit version").map_err(corrupt)?,
@@ -364,7 +366,7 @@ impl Transactions {
     }
 }
 
-fn decided_bytes(others: &[u32]) -> usize {
+fn decided_bytes(others: &[ShardNumber]) -> usize {
     TRANSACTION_BYTES + 2 + 4 * others.len()
 }
 

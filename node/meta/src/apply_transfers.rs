@@ -3,7 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, HashRange, slice_at};
+use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, HashRange};
+use krita_proto::sharding::SliceNumber;
 
 use crate::job::{JobKind, JobState};
 use crate::map::Shard;
@@ -238,8 +239,7 @@ impl MetaState {
         let what = "the position must be within its hash range, after the first position";
         let parts = owned.split_at(position).ok_or(Refusal::Configuration { shard, what })?;
         let slice_count = self.map.ring().slice_count();
-        let is_slice_boundary =
-            HashRange::of_slice(slice_at(position, slice_count), slice_count).first() == position;
+        let is_slice_boundary = SliceNumber::at(position, slice_count).range(slice_count).first() == position;
         match is_slice_boundary || self.may_divide_slices() {
             true => Ok(parts),
             false => Err(Refusal::InsideSlice(shard)),

@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use krita_proto::ring::{HashRange, Ring};
+use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardRing;
 use krita_raft::ReplicaId;
 
 use crate::placement::NODE_NUMBER_MAX;
@@ -191,7 +192,7 @@ pub struct ShardMap {
     /// The lowest number that a split may assign. Numbers are never reused, and a skipped one counts as removed.
     next_number: ShardNumber,
     /// Derived from `shards`.
-    ring: Arc<Ring>,
+    ring: Arc<ShardRing>,
 }
 
 impl ShardMap {
@@ -298,7 +299,7 @@ impl ShardMap {
         shard.arc_start = Some(shard.arc_start.map_or(range.first(), |start| start.min(range.first())));
         self.ring =
             Arc::new(ring_of(self.ring.slice_count(), &self.shards).expect("the ranges cover the ring"));
-        assert_eq!(self.ring.owner_of(range), Some(target.0), "the target owns the range");
+        assert_eq!(self.ring.owner_of(range), Some(target), "the target owns the range");
         self.epoch += 1;
     }
 
@@ -311,11 +312,11 @@ impl ShardMap {
 
     /// The data shard whose hash range contains a ring position.
     pub fn shard_at(&self, position: u64) -> ShardNumber {
-        ShardNumber(self.ring.shard_at(position))
+        self.ring.shard_at(position)
     }
 
     /// Which shard owns which hash range.
-    pub fn ring(&self) -> &Arc<Ring> {
+    pub fn ring(&self) -> &Arc<ShardRing> {
         &self.ring
     }
 
@@ -337,9 +338,9 @@ impl ShardMap {
 
 const NOT_A_PARTITION: &str = "the shards' hash ranges do not partition the ring";
 
-fn ring_of(slice_count: u32, shards: &BTreeMap<ShardNumber, Shard>) -> Option<Ring> {
-    let starts = shards.iter().filter_map(|(number, shard)| Some((shard.arc_start?, number.0)));
-    Ring::new(slice_count, starts.collect())
+fn ring_of(slice_count: u32, shards: &BTreeMap<ShardNumber, Shard>) -> Option<ShardRing> {
+    let starts = shards.iter().filter_map(|(number, shard)| Some((shard.arc_start?, *number)));
+    ShardRing::new(slice_count, starts.collect())
 }
 
 fn check_shard(number: ShardNumber, shard: &Shard) -> Result<(), &'static str> {

@@ -11,6 +11,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use krita_proto::sharding::ShardNumber;
 use twox_hash::XxHash3_64;
 
 /// A node that may hold replicas. The initial placement ignores weights and zones.
@@ -26,7 +27,7 @@ pub struct Candidate {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ShardPlacement {
     /// The shard, from 1.
-    pub shard: u32,
+    pub shard: ShardNumber,
     /// Distinct nodes; the first is the preferred leader.
     pub replicas: Vec<PlacedReplica>,
 }
@@ -42,9 +43,9 @@ pub struct PlacedReplica {
 
 /// The id of the initial replica of `shard` on a node: `shard << 16 | node_number`. It is unique, because the initial
 /// placement gives a node at most one replica of a shard. These ids are generation 0 of [`crate::replica_id`].
-pub fn static_replica_id(shard: u32, node_number: u32) -> u64 {
+pub fn static_replica_id(shard: ShardNumber, node_number: u32) -> u64 {
     assert!((1..=NODE_NUMBER_MAX).contains(&node_number), "node numbers fit 16 bits");
-    u64::from(shard) << 16 | u64::from(node_number)
+    u64::from(shard.0) << 16 | u64::from(node_number)
 }
 
 /// The highest node number that fits in a replica id.
@@ -85,7 +86,7 @@ impl Table {
         let mut scores = Vec::with_capacity(shard_count as usize);
         let mut holders = Vec::with_capacity(shard_count as usize);
         for shard in 1..=shard_count {
-            let of_shard: Vec<u64> = members.iter().map(|member| score(shard, member)).collect();
+            let of_shard: Vec<u64> = members.iter().map(|member| score(ShardNumber(shard), member)).collect();
             let mut ranking: Vec<usize> = (0..members.len()).collect();
             ranking.sort_by_key(|member| (std::cmp::Reverse(of_shard[*member]), *member));
             ranking.truncate(replicas);
@@ -189,7 +190,7 @@ impl Table {
     }
 
     fn into_placements(self, members: &[Candidate]) -> Vec<ShardPlacement> {
-        let place = |(shard, holders): (u32, Vec<usize>)| ShardPlacement {
+        let place = |(shard, holders): (ShardNumber, Vec<usize>)| ShardPlacement {
             shard,
             replicas: holders
                 .into_iter()
@@ -200,14 +201,14 @@ impl Table {
                 })
                 .collect(),
         };
-        (1..).zip(self.holders).map(place).collect()
+        (1..).map(ShardNumber).zip(self.holders).map(place).collect()
     }
 }
 
 /// The rendezvous score of a member for a shard: the highest ones hold it.
-fn score(shard: u32, member: &Candidate) -> u64 {
+fn score(shard: ShardNumber, member: &Candidate) -> u64 {
     let mut bytes = [0u8; 20];
-    bytes[..4].copy_from_slice(&shard.to_le_bytes());
+    bytes[..4].copy_from_slice(&shard.0.to_le_bytes());
     bytes[4..].copy_from_slice(&member.node_uuid);
     XxHash3_64::oneshot(&bytes)
 }
@@ -253,7 +254,7 @@ mod tests {
     fn single_node_holds_and_leads_every_shard() {
         let placements = place(&candidates(1, 1), 5, 3);
         let expected = |shard: u32| ShardPlacement {
-            shard,
+            shard: ShardNumber(shard),
             replicas: vec![PlacedReplica { node_number: 1, replica_id: u64::from(shard) << 16 | 1 }],
         };
         assert_eq!(placements, (1..=5).map(expected).collect::<Vec<_>>());
@@ -285,7 +286,7 @@ mod tests {
             let replicas = factor.min(nodes) as usize;
             let mut ids = Vec::new();
             for (number, placement) in (1..).zip(&placements) {
-                prop_assert_eq!(placement.shard, number);
+                prop_assert_eq!(placement.shard.0, number);
                 let mut holders: Vec<u32> = placement.replicas.iter().map(|replica| replica.node_number).collect();
                 holders.sort_unstable();
                 holders.dedup();

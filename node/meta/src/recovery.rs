@@ -19,12 +19,12 @@ pub struct Recovery {
 
 impl Recovery {
     /// Decodes and validates a command.
-    pub fn from_wire(shard: u32, wire: &v1::ShardRecovery) -> Result<Self, Failure> {
+    pub fn from_wire(shard: ShardNumber, wire: &v1::ShardRecovery) -> Result<Self, Failure> {
         let replica = ReplicaId(wire.replica_id);
-        if shard_of(replica) != ShardNumber(shard) || node_of(replica).0 == 0 {
+        if shard_of(replica) != shard || node_of(replica).0 == 0 {
             return Err(Failure::invalid(format!("{replica} is not a replica id of shard {shard}")));
         }
-        if shard != META_SHARD.0 && !wire.lost_nodes.is_empty() {
+        if shard != META_SHARD && !wire.lost_nodes.is_empty() {
             return Err(Failure::invalid("lost nodes must be reported to shard 0: retire the node"));
         }
         let lost_nodes = wire.lost_nodes.iter().copied().map(NodeNumber).collect();
@@ -55,11 +55,11 @@ mod tests {
             last_index: 7,
             lost_nodes: lost_nodes.to_vec(),
         };
-        assert!(Recovery::from_wire(5, &wire(id(6), &[])).is_err(), "another shard's replica");
-        assert!(Recovery::from_wire(5, &wire(id(5), &[2])).is_err());
+        assert!(Recovery::from_wire(ShardNumber(5), &wire(id(6), &[])).is_err(), "another shard's replica");
+        assert!(Recovery::from_wire(ShardNumber(5), &wire(id(5), &[2])).is_err());
         let state = formed(3, 8, 3);
-        let of_data = Recovery::from_wire(5, &wire(id(5), &[])).expect("valid");
-        let of_meta = Recovery::from_wire(0, &wire(id(0), &[2, 3])).expect("valid");
+        let of_data = Recovery::from_wire(ShardNumber(5), &wire(id(5), &[])).expect("valid");
+        let of_meta = Recovery::from_wire(ShardNumber(0), &wire(id(0), &[2, 3])).expect("valid");
         let lost = |recovery: &Recovery| {
             (1..=4).filter(|node| recovery.is_lost(&state, NodeNumber(*node))).collect::<Vec<_>>()
         };

@@ -1,7 +1,8 @@
 //! An operator's request to split or merge a shard: its defaults, its command, and the steps that a dry run lists.
 
 use krita_node_base::failure::Failure;
-use krita_proto::ring::{HashRange, slice_at};
+use krita_proto::ring::HashRange;
+use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
 
 use crate::{
@@ -72,7 +73,7 @@ impl Resharding {
 pub(crate) fn split_position(range: HashRange, slice_count: u32) -> u64 {
     // At most 2^63.
     let middle = range.first() + (range.width() / 2) as u64;
-    let slice = HashRange::of_slice(slice_at(middle, slice_count), slice_count);
+    let slice = SliceNumber::at(middle, slice_count).range(slice_count);
     let boundaries = [Some(slice.first()), slice.last().checked_add(1)].into_iter().flatten();
     let inside = boundaries.filter(|position| range.split_at(*position).is_some());
     inside.min_by_key(|position| position.abs_diff(middle)).unwrap_or(middle)

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use krita_proto::feature::Feature;
-use krita_proto::ring::HashRange;
+use krita_proto::sharding::SliceNumber;
 use krita_raft::ReplicaId;
 
 use crate::access::{AccessRole, Token};
@@ -478,9 +478,9 @@ fn first_shard(placement: &ShardPlacement, record: &ClusterRecord) -> Shard {
     let preferred_leader = replicas[0].id;
     replicas.sort_unstable();
     // Both factors are at most SHARDS_MAX, and the first is below it.
-    let slices_before = (placement.shard - 1) * record.shard_count / record.founding_shards();
+    let slices_before = (placement.shard.0 - 1) * record.shard_count / record.founding_shards();
     Shard::new(
-        Some(HashRange::of_slice(slices_before + 1, record.shard_count).first()),
+        Some(SliceNumber(slices_before + 1).range(record.shard_count).first()),
         replicas,
         preferred_leader,
     )

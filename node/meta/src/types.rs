@@ -3,6 +3,7 @@
 use std::fmt;
 
 pub use krita_proto::feature::{FEATURE_MAX, FEATURE_MIN};
+pub use krita_proto::sharding::ShardNumber;
 use krita_raft::ReplicaId;
 
 use crate::placement::NODE_NUMBER_MAX;
@@ -45,10 +46,6 @@ macro_rules! number {
 number! {
     /// A member's number, from 1. Never reused.
     NodeNumber(u32)
-}
-number! {
-    /// A shard's number. 0 is the meta group; data shards count from 1.
-    ShardNumber(u32)
 }
 number! {
     /// A job's number, from 1. Never reused.
@@ -116,7 +113,7 @@ mod tests {
     fn static_replicas_are_generation_zero() {
         for (shard, node) in [(1, 1), (64, 3), (65_536, 65_535)] {
             let id = replica_id(ShardNumber(shard), NodeNumber(node), 0);
-            assert_eq!(id.0, static_replica_id(shard, node));
+            assert_eq!(id.0, static_replica_id(ShardNumber(shard), node));
         }
     }
 }

@@ -74,7 +74,7 @@ impl<R: Runtime, H: ShardRequests> ShardGroups<R, H> {
     /// The first replicas that this core should have.
     fn first_replicas(&self) -> Vec<ReplicaId> {
         let Some(cluster) = self.replicas.cluster() else { return Vec::new() };
-        let is_here = |id: &ReplicaId| cluster.core_of(shard_of(*id).0) == Some(self.runtime.core());
+        let is_here = |id: &ReplicaId| cluster.core_of(shard_of(*id)) == Some(self.runtime.core());
         unchanged_groups(&cluster.state, NodeNumber(cluster.node_number)).filter(is_here).collect()
     }
 

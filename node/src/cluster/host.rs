@@ -10,6 +10,7 @@ use krita_node_base::failure::Failure;
 use krita_node_meta::{Command, Effect, MetaState, Outcome};
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::Term;
 use krita_runtime::{CoreId, Instant, Runtime};
@@ -58,7 +59,7 @@ pub(crate) trait ShardRequests {
     /// Makes every later version in a data shard greater than `floor`. Fails unless the shard owns the hash range.
     async fn advance_versions(
         &self,
-        part: (u32, HashRange),
+        part: (ShardNumber, HashRange),
         floor: u64,
         timeout: Duration,
     ) -> Result<(), Failure>;

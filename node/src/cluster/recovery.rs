@@ -53,7 +53,7 @@ impl<R: Runtime> ShardRecovery<R> {
     pub(crate) async fn recover(
         &self,
         group: &impl MetaGroup,
-        shard: u32,
+        shard: ShardNumber,
         recovery: &Recovery,
         deadline: Instant,
     ) -> Result<v1::ShardView, Failure> {
@@ -67,7 +67,7 @@ impl<R: Runtime> ShardRecovery<R> {
         let forced = self.replicas.with_replica(shard, |replica| force_group(replica, now, recovery, &state));
         let index = forced.ok_or_else(closed)??;
         tracing::warn!(
-            shard,
+            shard = shard.0,
             replica = recovery.replica.0,
             last_index = recovery.last_index.0,
             lost_nodes = ?recovery.lost_nodes,
@@ -137,7 +137,7 @@ fn force_group<R: Runtime>(
     // The leader of a quiesced group has not noticed that it lost its quorum.
     replica.raft_mut().step_down(raft_time(now));
     // The map orders configurations by their index, so the new one must follow the one that it knows.
-    let in_map = state.map().shard(ShardNumber(shard)).map_or(0, |shard| shard.configuration_index);
+    let in_map = state.map().shard(shard).map_or(0, |shard| shard.configuration_index);
     let beyond = Index(in_map.max(last.0 + LOST_ENTRIES));
     replica
         .raft_mut()

@@ -93,7 +93,7 @@ impl<R: Runtime, H: MembershipFollower> MembershipRefresher<R, H> {
         let guard = self.replicas.serving();
         let Some(serving) = guard.as_ref() else { return true };
         let is_member = serving.cluster.has_member(serving.cluster.node_number);
-        let replica = serving.replicas.get(META_SHARD.0);
+        let replica = serving.replicas.get(META_SHARD);
         is_member
             && replica.is_some_and(|replica| replica.is_leader() || replica.group().leader_node().is_some())
     }

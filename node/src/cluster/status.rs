@@ -15,7 +15,8 @@ use krita_node_base::failure::Failure;
 use krita_node_meta::identity::Member;
 use krita_node_meta::planner::{admission, factor};
 use krita_node_meta::{META_SHARD, MetaState, ShardNumber};
-use krita_proto::ring::{HashRange, Ring};
+use krita_proto::ring::HashRange;
+use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::{condition, v1};
 use krita_raft::RoleKind;
 use krita_runtime::{CoreId, Runtime};
@@ -77,14 +78,14 @@ impl<R: Runtime> StatusReporter<R> {
             let places = part.map(|part| part.shards).unwrap_or_default();
             leaders.extend(places.into_iter().map(|place| (place.shard, place.leader_node)));
         }
-        let place_of = |shard: u32| {
-            let leader_node = leaders.get(&shard).copied().unwrap_or(0);
+        let place_of = |shard: ShardNumber| {
+            let leader_node = leaders.get(&shard.0).copied().unwrap_or(0);
             let leader_core = match leader_node == cluster.node_number {
                 true => cluster.core_of(shard).map(|core| core.0),
                 false => self.peers.core_of_shard(leader_node, shard),
             };
             v1::ShardPlace {
-                shard,
+                shard: shard.0,
                 nodes: cluster.voting_nodes(shard),
                 leader_node,
                 leader_core_plus_one: leader_core.map_or(0, |core| u32::from(core) + 1),
@@ -102,7 +103,7 @@ impl<R: Runtime> StatusReporter<R> {
             log_time_ms: self.clock.now_ms(),
             sightings: self.sightings(&cluster),
             ranges,
-            empty_shards: empty.map(|(number, _)| place_of(number.0)).collect(),
+            empty_shards: empty.map(|(number, _)| place_of(number)).collect(),
         })
     }
 
@@ -116,7 +117,7 @@ impl<R: Runtime> StatusReporter<R> {
         let guard = self.replicas.serving();
         let replicas = guard.iter().flat_map(|serving| serving.replicas.values());
         let shards = replicas.map(|replica| v1::ShardPlace {
-            shard: replica.shard(),
+            shard: replica.shard().0,
             leader_node: replica.group().leader_node().unwrap_or(0),
             ..Default::default()
         });
@@ -221,7 +222,7 @@ impl<R: Runtime> StatusReporter<R> {
         reply.shards_under_replicated = under_replicated(&self.peers, &gossip, serving);
         for replica in serving.replicas.values() {
             // The counts cover only data shards.
-            if replica.shard() != META_SHARD.0 {
+            if replica.shard() != META_SHARD {
                 reply.shards_total += 1;
                 reply.shards_led += u32::from(replica.is_leader());
                 // A replica that is not a voter does not need a leader.
@@ -242,7 +243,7 @@ impl<R: Runtime> StatusReporter<R> {
     /// How long this core's replica of shard 0 has been without a leader. `None`: it has had none yet.
     fn metadata_age(&self) -> Option<Duration> {
         let now = self.runtime.now();
-        self.replicas.inspect(META_SHARD.0, |replica| match replica.group().is_led(now) {
+        self.replicas.inspect(META_SHARD, |replica| match replica.group().is_led(now) {
             true => Some(Duration::ZERO),
             false => replica.group().led_until().map(|until| now.since(until)),
         })?
@@ -307,19 +308,19 @@ impl<R: Runtime> StatusReporter<R> {
 /// The placement of each slice and, unless the ring is plain, of each shard. Released clients use the number of slices
 /// to hash keys.
 fn places(
-    ring: &Ring,
-    place_of: impl Fn(u32) -> v1::ShardPlace,
+    ring: &ShardRing,
+    place_of: impl Fn(ShardNumber) -> v1::ShardPlace,
 ) -> (Vec<v1::ShardPlace>, Vec<v1::ShardRange>) {
-    let of_slice = |slice| {
-        let first = HashRange::of_slice(slice, ring.slice_count()).first();
-        v1::ShardPlace { shard: slice, ..place_of(ring.shard_at(first)) }
+    let of_slice = |slice: SliceNumber| {
+        let first = slice.range(ring.slice_count()).first();
+        v1::ShardPlace { shard: slice.0, ..place_of(ring.shard_at(first)) }
     };
-    let of_shard = |(shard, range): (u32, HashRange)| v1::ShardRange {
+    let of_shard = |(shard, range): (ShardNumber, HashRange)| v1::ShardRange {
         hash_range: Some(range.to_wire()),
         place: Some(place_of(shard)),
     };
     let ranges = ring.shards().filter(|_| !ring.is_plain()).map(of_shard).collect();
-    ((1..=ring.slice_count()).map(of_slice).collect(), ranges)
+    (SliceNumber::all(ring.slice_count()).map(of_slice).collect(), ranges)
 }
 
 /// The fewest voters that a shard with a hash range has.
@@ -353,7 +354,7 @@ fn shard_status<R: Runtime>(
     let checkpoint = replica.store().checkpoint_meta(replica.engine_shard());
     let load = replica.source().load.rates();
     v1::ShardStatus {
-        shard: replica.shard(),
+        shard: replica.shard().0,
         core: u32::from(core.0),
         role: match status.role {
             RoleKind::Follower => "follower",
@@ -395,8 +396,7 @@ fn shard_status<R: Runtime>(
 
 /// The progress of a transfer that has not started, because its target lacks replicas.
 fn waiting_transfer<R: Runtime>(state: &MetaState, replica: &Replica<R>) -> Option<v1::TransferProgress> {
-    let job =
-        admission::job_without_voters(state, ShardNumber(replica.shard())).filter(|_| replica.is_leader())?;
+    let job = admission::job_without_voters(state, replica.shard()).filter(|_| replica.is_leader())?;
     let phase = admission::WAITING_FOR_REPLICAS.to_owned();
     Some(v1::TransferProgress { job: job.0, phase, ..Default::default() })
 }
@@ -451,12 +451,13 @@ mod tests {
 
     #[test]
     fn status_has_a_row_for_each_slice_and_a_range_for_each_shard() {
-        let place = |shard| v1::ShardPlace { shard, leader_node: shard, ..Default::default() };
-        assert!(places(&Ring::plain(4), place).1.is_empty());
-        let (slices, ranges) = places(&Ring::new(4, vec![(0, 7), (1 << 63, 5)]).unwrap(), place);
+        let place = |ShardNumber(shard)| v1::ShardPlace { shard, leader_node: shard, ..Default::default() };
+        assert!(places(&ShardRing::plain(4), place).1.is_empty());
+        let (slices, ranges) =
+            places(&ShardRing::new(4, vec![(0, ShardNumber(7)), (1 << 63, ShardNumber(5))]).unwrap(), place);
         let slices: Vec<_> = slices.iter().map(|row| (row.shard, row.leader_node)).collect();
         assert_eq!(slices, [(1, 7), (2, 7), (3, 5), (4, 5)]);
         let shards: Vec<_> = ranges.into_iter().filter_map(|range| range.place).collect();
-        assert_eq!(shards, [place(7), place(5)]);
+        assert_eq!(shards, [7, 5].map(ShardNumber).map(place));
     }
 }

@@ -13,6 +13,7 @@ use std::time::Duration;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::Backoff;
 
@@ -25,21 +26,21 @@ pub(crate) const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2),
 /// Where the replicas of the shards are.
 pub(crate) trait Topology {
     /// The nodes that can lead a shard, the preferred one first.
-    fn voters(&self, shard: u32) -> Vec<u32>;
+    fn voters(&self, shard: ShardNumber) -> Vec<u32>;
 
     /// The core of a node that owns a shard, as far as is known.
-    fn core_of(&self, node: u32, shard: u32) -> u16;
+    fn core_of(&self, node: u32, shard: ShardNumber) -> u16;
 }
 
 /// By shard: the node to which the next request goes.
 #[derive(Default)]
-pub(crate) struct LeaderCache(RefCell<BTreeMap<u32, u32>>);
+pub(crate) struct LeaderCache(RefCell<BTreeMap<ShardNumber, u32>>);
 
 /// A shard, and the node to which its request goes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Destination {
     pub(crate) node: u32,
-    pub(crate) shard: u32,
+    pub(crate) shard: ShardNumber,
 }
 
 /// The shards of one request, which one core of the node owns.
@@ -52,15 +53,15 @@ pub(crate) struct Batch<P> {
 /// One shard's part of the response to a batch.
 pub(crate) trait ShardResponse {
     /// The shard that the part names, if any.
-    fn shard(&self) -> Option<u32>;
+    fn shard(&self) -> Option<ShardNumber>;
 
     /// Removes the shard's error, if it has failed.
     fn take_error(&mut self) -> Option<v1::Error>;
 }
 
 impl ShardResponse for v1::ShardHistory {
-    fn shard(&self) -> Option<u32> {
-        self.next.map(|next| next.shard)
+    fn shard(&self) -> Option<ShardNumber> {
+        self.next.map(|next| ShardNumber(next.shard))
     }
 
     fn take_error(&mut self) -> Option<v1::Error> {
@@ -69,8 +70,8 @@ impl ShardResponse for v1::ShardHistory {
 }
 
 impl ShardResponse for v1::ShardPage {
-    fn shard(&self) -> Option<u32> {
-        Some(self.shard)
+    fn shard(&self) -> Option<ShardNumber> {
+        Some(ShardNumber(self.shard))
     }
 
     fn take_error(&mut self) -> Option<v1::Error> {
@@ -80,7 +81,7 @@ impl ShardResponse for v1::ShardPage {
 
 impl LeaderCache {
     /// The node that is believed to lead the shard.
-    pub(crate) fn leader(&self, topology: &impl Topology, shard: u32) -> Destination {
+    pub(crate) fn leader(&self, topology: &impl Topology, shard: ShardNumber) -> Destination {
         let preferred = || topology.voters(shard).first().copied().unwrap_or(0);
         Destination { node: *self.0.borrow_mut().entry(shard).or_insert_with(preferred), shard }
     }
@@ -132,17 +133,17 @@ pub(crate) fn results<T: ShardResponse>(
 /// The part of the ring that a request reads from a shard; `None` if it is not valid. A node of an earlier release
 /// names none, and means the shard's slice.
 pub(crate) fn requested_part(
-    shard: u32,
+    shard: ShardNumber,
     named: Option<&v1::HashRange>,
     slice_count: u32,
 ) -> Option<HashRange> {
     match named {
         Some(named) => HashRange::from_wire(named),
-        None => (1..=slice_count).contains(&shard).then(|| HashRange::of_slice(shard, slice_count)),
+        None => shard.plain_slice().checked_range(slice_count),
     }
 }
 
-fn result_of<T: ShardResponse>(shard: u32, part: Option<T>) -> Result<T, Failure> {
+fn result_of<T: ShardResponse>(shard: ShardNumber, part: Option<T>) -> Result<T, Failure> {
     let part = part.filter(|part| part.shard() == Some(shard));
     let mut part = part.ok_or_else(|| Failure::new(ErrorCode::Internal, "the response lacks a shard"))?;
     part.take_error().map_or(Ok(part), |error| Err(Failure::from_wire(error)))
@@ -156,17 +157,17 @@ mod tests {
     struct ThreeNodes;
 
     impl Topology for ThreeNodes {
-        fn voters(&self, _: u32) -> Vec<u32> {
+        fn voters(&self, _: ShardNumber) -> Vec<u32> {
             vec![1, 2, 3]
         }
 
-        fn core_of(&self, _: u32, shard: u32) -> u16 {
-            (shard % 2) as u16
+        fn core_of(&self, _: u32, shard: ShardNumber) -> u16 {
+            (shard.0 % 2) as u16
         }
     }
 
     fn to(node: u32, shard: u32) -> Destination {
-        Destination { node, shard }
+        Destination { node, shard: ShardNumber(shard) }
     }
 
     fn page(shard: u32) -> v1::ShardPage {
@@ -183,7 +184,7 @@ mod tests {
     fn failures_rotate_through_the_voters() {
         let cache = LeaderCache::default();
         let tried = [(); 4].map(|()| {
-            let leader = cache.leader(&ThreeNodes, 7);
+            let leader = cache.leader(&ThreeNodes, ShardNumber(7));
             cache.on_failure(&ThreeNodes, leader, &Failure::deadline());
             leader.node
         });
@@ -194,12 +195,12 @@ mod tests {
     fn failure_of_another_node_does_not_change_the_leader() {
         let cache = LeaderCache::default();
         cache.on_failure(&ThreeNodes, to(2, 7), &Failure::deadline());
-        assert_eq!(cache.leader(&ThreeNodes, 7).node, 1);
+        assert_eq!(cache.leader(&ThreeNodes, ShardNumber(7)).node, 1);
     }
 
     #[test]
     fn shards_are_grouped_by_node_and_core() {
-        let routed = [to(2, 1), to(1, 2), to(1, 3), to(1, 4)].map(|to| (to, to.shard));
+        let routed = [to(2, 1), to(1, 2), to(1, 3), to(1, 4)].map(|to| (to, to.shard.0));
         let groups: Vec<_> =
             batches(&ThreeNodes, routed).into_iter().map(|batch| (batch.node, batch.positions)).collect();
         assert_eq!(groups, [(1, vec![2, 4]), (1, vec![3]), (2, vec![1])]);

@@ -11,6 +11,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::Operation;
 use krita_node_machine::command::step::Step;
+use krita_proto::sharding::ShardNumber;
 use krita_raft::Term;
 use krita_runtime::{Instant, Runtime};
 
@@ -32,7 +33,7 @@ pub(crate) struct LeaderHandle<R: Runtime> {
 /// leader can also step down within its term: Raft then rejects a `commit`, and `Replica::led_machine` is `None`.
 pub(crate) struct LeaderTerm<R: Runtime> {
     handle: LeaderHandle<R>,
-    shard: u32,
+    shard: ShardNumber,
     term: Term,
 }
 
@@ -56,7 +57,7 @@ impl<R: Runtime> LeaderHandle<R> {
     /// core has no replica of the shard.
     pub(crate) fn with_stamp<T>(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         propose: impl FnOnce(&mut Replica<R>, Stamp) -> T,
     ) -> Option<T> {
         let stamp = self.stamp();
@@ -66,7 +67,7 @@ impl<R: Runtime> LeaderHandle<R> {
     /// Proposes a step. Returns `None` if this core has no replica of the shard.
     pub(crate) fn propose(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         request: ClientRequest,
         operations: Vec<Operation>,
         step: Step,
@@ -84,7 +85,7 @@ impl<R: Runtime> LeaderHandle<R> {
 }
 
 impl<R: Runtime> LeaderTerm<R> {
-    pub(crate) fn shard(&self) -> u32 {
+    pub(crate) fn shard(&self) -> ShardNumber {
         self.shard
     }
 
@@ -140,11 +141,13 @@ mod tests {
     async fn lead(context: &TestContext) -> LeaderTerm<SimRuntime> {
         context.serve(1).await;
         context.drive_data_shards(Replication::new(&context.handles(), context.opener.clone()));
-        while context.replicas.inspect(1, |replica| replica.led_machine().is_none()) == Some(true) {
+        while context.replicas.inspect(ShardNumber(1), |replica| replica.led_machine().is_none())
+            == Some(true)
+        {
             context.runtime.sleep(Duration::from_millis(10)).await;
         }
         let handle = LeaderHandle::new(&context.handles());
-        context.replicas.inspect(1, |replica| handle.term_of(replica)).unwrap()
+        context.replicas.inspect(ShardNumber(1), |replica| handle.term_of(replica)).unwrap()
     }
 
     #[test]
@@ -164,9 +167,11 @@ mod tests {
             let leader = lead(&context).await;
             let (now, sweep) = (context.runtime.now(), || Step::Expire(Sweep::default()));
             let deadline = now + Duration::from_secs(60);
-            let mut pending =
-                leader.handle.propose(1, ClientRequest::default(), Vec::new(), sweep(), deadline).unwrap();
-            context.replicas.with_replica(1, |replica| {
+            let mut pending = leader
+                .handle
+                .propose(ShardNumber(1), ClientRequest::default(), Vec::new(), sweep(), deadline)
+                .unwrap();
+            context.replicas.with_replica(ShardNumber(1), |replica| {
                 assert!(replica.role_mut().is_some());
                 let (from, to, term) = (ReplicaId(99), replica.id(), Term(leader.term().0 + 1));
                 let body = Body::Heartbeat { commit: Index(0), round: Round(1) };
@@ -181,7 +186,9 @@ mod tests {
                 leader.commit(sweep(), Vec::new(), deadline).await.unwrap_err().code,
                 ErrorCode::Unavailable
             );
-            context.replicas.with_replica(1, |replica| replica.expire(now + Duration::from_secs(1)));
+            context
+                .replicas
+                .with_replica(ShardNumber(1), |replica| replica.expire(now + Duration::from_secs(1)));
             assert_eq!(pending.await.unwrap().unwrap_err().code, ErrorCode::UnknownOutcome);
         });
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use krita_engine::{Batch, LogMark, ShardId, Store};
 use krita_node_base::wire;
 use krita_node_base::wire::Payload;
+use krita_proto::sharding::ShardNumber;
 use krita_raft::{Entry, HardState, Index, Message, ReadyNumber};
 use krita_runtime::{Instant, Runtime};
 
@@ -52,7 +53,7 @@ pub(crate) struct OpenedLog<R: Runtime> {
 
 /// A ready whose records are in the batch.
 pub(crate) struct PendingReady {
-    pub(crate) shard: u32,
+    pub(crate) shard: ShardNumber,
     pub(crate) number: ReadyNumber,
     /// Sent once the ready is durable.
     pub(crate) messages_after: Vec<Message<Payload>>,

@@ -17,7 +17,7 @@ use krita_node_base::by_shard::ByShard;
 use krita_node_base::failure::Failure;
 use krita_node_meta::identity::NodeUuid;
 use krita_proto::frame::FrameKind;
-use krita_proto::ring::Ring;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::{Instant, Notify, Runtime};
 
@@ -30,7 +30,7 @@ pub(crate) struct ReplicaSet<R: Runtime> {
     /// `None` until the cluster is formed and this core's logs are open.
     serving: RefCell<Option<Serving<R>>>,
     /// The shards whose replicas may have output, each at most once.
-    dirty: RefCell<Vec<u32>>,
+    dirty: RefCell<Vec<ShardNumber>>,
     round: Notify,
     status: RefCell<ServingStatus>,
 }
@@ -45,7 +45,7 @@ pub(crate) struct Serving<R: Runtime> {
     /// Which replicas of this core's shards exist here, and which were removed permanently.
     pub(crate) notes: ReplicaRegistry,
     /// By shard: the nodes of the other replicas when the local one was removed.
-    pub(crate) departed: BTreeMap<u32, Vec<u32>>,
+    pub(crate) departed: BTreeMap<ShardNumber, Vec<u32>>,
 }
 
 /// The state of the node as operators and clients see it.
@@ -60,7 +60,7 @@ pub(crate) struct ServingStatus {
 
 impl<R: Runtime> Serving<R> {
     /// The replica whose data this core stores for a shard, even if it has been removed.
-    pub(crate) fn stored(&self, shard: u32) -> Option<&Replica<R>> {
+    pub(crate) fn stored(&self, shard: ShardNumber) -> Option<&Replica<R>> {
         self.replicas.get(shard).or_else(|| self.retained.get(shard))
     }
 }
@@ -105,22 +105,30 @@ impl<R: Runtime> ReplicaSet<R> {
     }
 
     /// The ring as this core knows it, for a request that was accepted while the core served.
-    pub(crate) fn serving_ring(&self) -> Arc<Ring> {
+    pub(crate) fn serving_ring(&self) -> Arc<ShardRing> {
         self.serving.borrow().as_ref().expect("a core that serves continues to").cluster.ring().clone()
     }
 
     /// Reads the replica of a shard, if this core has one.
-    pub(crate) fn inspect<T>(&self, shard: u32, read: impl FnOnce(&Replica<R>) -> T) -> Option<T> {
+    pub(crate) fn inspect<T>(&self, shard: ShardNumber, read: impl FnOnce(&Replica<R>) -> T) -> Option<T> {
         self.serving.borrow().as_ref()?.replicas.get(shard).map(read)
     }
 
     /// Like [`Self::inspect`], but also finds a removed replica whose data is retained.
-    pub(crate) fn inspect_stored<T>(&self, shard: u32, read: impl FnOnce(&Replica<R>) -> T) -> Option<T> {
+    pub(crate) fn inspect_stored<T>(
+        &self,
+        shard: ShardNumber,
+        read: impl FnOnce(&Replica<R>) -> T,
+    ) -> Option<T> {
         self.serving.borrow().as_ref()?.stored(shard).map(read)
     }
 
     /// Changes the replica of a shard, if this core has one, and marks it dirty.
-    pub(crate) fn with_replica<T>(&self, shard: u32, change: impl FnOnce(&mut Replica<R>) -> T) -> Option<T> {
+    pub(crate) fn with_replica<T>(
+        &self,
+        shard: ShardNumber,
+        change: impl FnOnce(&mut Replica<R>) -> T,
+    ) -> Option<T> {
         let mut guard = self.serving.borrow_mut();
         let replica = guard.as_mut()?.replicas.get_mut(shard)?;
         let result = change(replica);
@@ -129,7 +137,12 @@ impl<R: Runtime> ReplicaSet<R> {
     }
 
     /// Waits until the shard has confirmed and applied everything that was acknowledged before `now`.
-    pub(crate) async fn barrier(&self, shard: u32, now: Instant, deadline: Instant) -> Result<AsOf, Failure> {
+    pub(crate) async fn barrier(
+        &self,
+        shard: ShardNumber,
+        now: Instant,
+        deadline: Instant,
+    ) -> Result<AsOf, Failure> {
         let (sender, receiver) = oneshot::channel();
         let read = PendingRead { read: Read::Barrier(sender), deadline };
         self.with_replica(shard, |replica| replica.read(now, read))
@@ -171,12 +184,12 @@ impl<R: Runtime> ReplicaSet<R> {
     }
 
     /// Takes the dirty shards for one round. The caller clears each replica's dirty flag.
-    pub(crate) fn take_dirty(&self) -> Vec<u32> {
+    pub(crate) fn take_dirty(&self) -> Vec<ShardNumber> {
         self.dirty.take()
     }
 
     /// Reuses the allocation of a drained list from [`Self::take_dirty`], unless the next round has begun.
-    pub(crate) fn recycle_dirty(&self, drained: Vec<u32>) {
+    pub(crate) fn recycle_dirty(&self, drained: Vec<ShardNumber>) {
         let mut next = self.dirty.borrow_mut();
         if next.is_empty() {
             *next = drained;

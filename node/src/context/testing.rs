@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use krita_net::MemoryBudget;
 use krita_node_api::context::testing;
+use krita_proto::sharding::ShardNumber;
 use krita_raft::Timing;
 use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, Disk as _, Spawn as _, TaskClass, timeout};
@@ -91,7 +92,9 @@ impl TestContext {
             loop {
                 replicas.take_dirty();
                 if let Some(serving) = replicas.serving_mut().as_mut() {
-                    for replica in serving.replicas.values_mut().filter(|replica| replica.shard() != 0) {
+                    for replica in
+                        serving.replicas.values_mut().filter(|replica| replica.shard() != ShardNumber(0))
+                    {
                         replica.clear_dirty();
                         replica.raft_mut().tick(raft_time(runtime.now()));
                         while let Some(mut ready) = replica.ready(runtime.now()) {

@@ -14,6 +14,7 @@ use krita_node_machine::command::step::TransactionId;
 use krita_node_meta::{Command, META_SHARD, MetaState, Outcome};
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::Term;
 use krita_runtime::{Instant, Runtime};
@@ -89,18 +90,18 @@ impl<R: Runtime> MetaGroup for Rc<Core<R>> {
         let read = |replica: &Replica<R>| {
             Some((replica.machine().meta_state()?.clone(), replica.group().served_by()))
         };
-        self.replicas.inspect(META_SHARD.0, read)?
+        self.replicas.inspect(META_SHARD, read)?
     }
 
     async fn read_barrier(&self, deadline: Instant) -> Result<(), Failure> {
-        self.barrier(META_SHARD.0, deadline).await.map(drop)
+        self.barrier(META_SHARD, deadline).await.map(drop)
     }
 
     async fn propose_command(&self, command: &Command) -> Result<Outcome, Failure> {
         let now = self.runtime.now();
         let outcome = self
             .replicas
-            .with_replica(META_SHARD.0, |replica| {
+            .with_replica(META_SHARD, |replica| {
                 replica.proposer().propose_meta(now, command, now + PROPOSE_TIMEOUT)
             })
             .ok_or_else(|| Failure::not_ready("shard 0 (cluster metadata) is not open on this node"))?;
@@ -117,7 +118,7 @@ impl<R: Runtime> ShardRequests for Rc<Core<R>> {
 
     async fn advance_versions(
         &self,
-        part: (u32, HashRange),
+        part: (ShardNumber, HashRange),
         floor: u64,
         timeout: Duration,
     ) -> Result<(), Failure> {

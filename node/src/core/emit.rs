@@ -4,6 +4,7 @@
 use std::rc::Rc;
 
 use krita_node_meta::META_SHARD;
+use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime};
 
 use crate::context::Serving;
@@ -33,7 +34,7 @@ impl<R: Runtime> Core<R> {
         let mut dirty = self.replicas.take_dirty();
         let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else { return };
-        let is_meta = dirty.contains(&META_SHARD.0);
+        let is_meta = dirty.contains(&META_SHARD);
         let now = self.runtime.now();
         // Two passes, so that the code of each stays in the CPU's instruction cache.
         for shard in &dirty {
@@ -105,7 +106,7 @@ impl<R: Runtime> Core<R> {
 /// The replica of a shard and its log, if the replica may emit.
 fn emitting<R: Runtime>(
     serving: &mut Serving<R>,
-    shard: u32,
+    shard: ShardNumber,
 ) -> Option<(&mut Replica<R>, &mut LogWriter<R>)> {
     let replica = serving.replicas.get_mut(shard).filter(|replica| replica.lifecycle().may_emit())?;
     let log = &mut serving.logs[replica.log().position()];

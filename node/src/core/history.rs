@@ -9,7 +9,7 @@ use krita_node_api::access::Caller;
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_base::failure::Failure;
 use krita_proto::feature::Feature;
-use krita_proto::ring::Ring;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
@@ -43,7 +43,7 @@ impl<R: Runtime> Host for ShardCores<R> {
         &self.runtime
     }
 
-    fn ring(&self) -> Arc<Ring> {
+    fn ring(&self) -> Arc<ShardRing> {
         self.replicas.serving_ring()
     }
 
@@ -57,7 +57,13 @@ impl<R: Runtime> Host for ShardCores<R> {
             return Err(Failure::needs_upgrade("watches"));
         }
         let shard = request.positions.first().map_or(0, |position| position.shard);
-        self.request(Destination { node, shard }, request, NodeRequest::ReadHistory, limit).await
+        self.request(
+            Destination { node, shard: ShardNumber(shard) },
+            request,
+            NodeRequest::ReadHistory,
+            limit,
+        )
+        .await
     }
 
     async fn get(&self, key: Bytes) -> Result<v1::GetReply, Failure> {

@@ -11,6 +11,7 @@ use krita_node_api::context::MetaView;
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_base::failure::Failure;
 use krita_proto::frame::RequestMessage;
+use krita_proto::sharding::ShardNumber;
 use krita_runtime::{CoreId, Runtime};
 
 use crate::context::fan_out::{Destination, Topology};
@@ -87,11 +88,11 @@ impl<R: Runtime> ShardCores<R> {
 }
 
 impl<R: Runtime> Topology for ShardCores<R> {
-    fn voters(&self, shard: u32) -> Vec<u32> {
+    fn voters(&self, shard: ShardNumber) -> Vec<u32> {
         self.replicas.cluster().map(|cluster| cluster.voting_nodes(shard)).unwrap_or_default()
     }
 
-    fn core_of(&self, node: u32, shard: u32) -> u16 {
+    fn core_of(&self, node: u32, shard: ShardNumber) -> u16 {
         let core = match self.replicas.serving().as_ref() {
             Some(serving) if serving.cluster.node_number == node => {
                 serving.cluster.core_of(shard).map(|core| core.0)

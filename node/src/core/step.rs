@@ -53,7 +53,7 @@ impl<R: Runtime> Core<R> {
         let Some(replica) = serving.replicas.get_mut(message.shard) else { return };
         let message = message.message;
         let is_sender_valid =
-            node_of(message.from).0 == node_number && shard_of(message.from).0 == replica.shard();
+            node_of(message.from).0 == node_number && shard_of(message.from) == replica.shard();
         if !is_sender_valid || !replica.lifecycle().may_step() {
             return;
         }
@@ -66,7 +66,7 @@ impl<R: Runtime> Core<R> {
         };
         if let Err(error) = verified {
             tracing::warn!(
-                shard = replica.shard(),
+                shard = replica.shard().0,
                 node_number,
                 error,
                 "dropped log entries that were corrupted in transit"

@@ -19,8 +19,9 @@ use krita_node_machine::expiry::Queue;
 use krita_node_machine::{Machine, command};
 use krita_node_meta::ShardNumber;
 use krita_proto::frame::FrameKind;
-use krita_proto::ring::{HashRange, Ring};
+use krita_proto::ring::HashRange;
 use krita_proto::routing::RangeDigest;
+use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
@@ -57,7 +58,7 @@ impl<R: Runtime> TransactionHost<R> {
         self.core.upgrade().ok_or_else(|| Failure::not_ready("the node is shutting down"))
     }
 
-    fn check_owns_keys(&self, shard: u32, operations: &[KeyOperation]) -> Result<(), Failure> {
+    fn check_owns_keys(&self, shard: ShardNumber, operations: &[KeyOperation]) -> Result<(), Failure> {
         let owns = self.inspect(shard, |shard| {
             operations.iter().all(|operation| shard.machine().ownership().owns_key(&operation.key))
         });
@@ -84,14 +85,14 @@ impl<R: Runtime> Host for TransactionHost<R> {
         self.meta.feature()
     }
 
-    fn ring(&self) -> Result<Arc<Ring>, Failure> {
+    fn ring(&self) -> Result<Arc<ShardRing>, Failure> {
         let ring = self.replicas.serving().as_ref().map(|serving| serving.cluster.ring().clone());
         ring.ok_or_else(|| self.replicas.not_serving())
     }
 
-    fn is_removed(&self, shard: u32) -> bool {
+    fn is_removed(&self, shard: ShardNumber) -> bool {
         let serving = self.replicas.serving();
-        serving.as_ref().is_some_and(|serving| serving.cluster.state.map().is_removed(ShardNumber(shard)))
+        serving.as_ref().is_some_and(|serving| serving.cluster.state.map().is_removed(shard))
     }
 
     fn clock_ms(&self) -> u64 {
@@ -102,7 +103,7 @@ impl<R: Runtime> Host for TransactionHost<R> {
         self.lifecycle.is_ending()
     }
 
-    fn inspect<T>(&self, shard: u32, inspect: impl FnOnce(&dyn Shard) -> T) -> Option<T> {
+    fn inspect<T>(&self, shard: ShardNumber, inspect: impl FnOnce(&dyn Shard) -> T) -> Option<T> {
         self.replicas.inspect(shard, |replica| DataShard::of(replica).map(|shard| inspect(&shard))).flatten()
     }
 
@@ -114,7 +115,7 @@ impl<R: Runtime> Host for TransactionHost<R> {
 
     fn propose(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         request: ClientRequest,
         operations: Vec<command::Operation>,
         step: Step,
@@ -123,7 +124,7 @@ impl<R: Runtime> Host for TransactionHost<R> {
         self.leader.propose(shard, request, operations, step, deadline)
     }
 
-    async fn await_proposals(&self, shard: u32, deadline: Instant) -> Result<(), Failure> {
+    async fn await_proposals(&self, shard: ShardNumber, deadline: Instant) -> Result<(), Failure> {
         let (sender, applied) = oneshot::channel();
         let read = PendingRead { read: Read::Barrier(sender), deadline };
         self.replicas.with_replica(shard, |replica| replica.read_after_proposals(read));
@@ -132,7 +133,7 @@ impl<R: Runtime> Host for TransactionHost<R> {
 
     fn check_disk_space<'a>(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         operations: impl Iterator<Item = &'a KeyOperation>,
     ) -> Result<(), Failure> {
         let core = self.core()?;
@@ -142,13 +143,13 @@ impl<R: Runtime> Host for TransactionHost<R> {
         refusal.flatten().map_or(Ok(()), Err)
     }
 
-    async fn barrier(&self, shard: u32, deadline: Instant) -> Result<(), Failure> {
+    async fn barrier(&self, shard: ShardNumber, deadline: Instant) -> Result<(), Failure> {
         self.core()?.barrier(shard, deadline).await.map(drop)
     }
 
     async fn resolve_conditions(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         operations: Vec<KeyOperation>,
         deadline: Instant,
     ) -> Result<Vec<KeyOperation>, Failure> {
@@ -173,7 +174,7 @@ impl<R: Runtime> Host for TransactionHost<R> {
 
     async fn digest_ranges(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         transaction: &TransactionId,
         part: HashRange,
         ranges: &[ScannedRange],

@@ -11,6 +11,7 @@ use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_proto::frame::FrameKind;
 use krita_proto::routing::ring_position;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Notify, Runtime};
 
@@ -55,7 +56,7 @@ impl<R: Runtime> Host for WaiterHost<R> {
         self.replicas.decode(kind, body, false, Duration::ZERO).expect("a round is a request to a shard")
     }
 
-    fn is_on_other_core(&self, shard: u32) -> bool {
+    fn is_on_other_core(&self, shard: ShardNumber) -> bool {
         let owner = self.replicas.serving().as_ref().and_then(|serving| serving.cluster.core_of(shard));
         owner.is_some_and(|core| core != self.runtime.core())
     }
@@ -67,11 +68,11 @@ impl<R: Runtime> Host for WaiterHost<R> {
         }
     }
 
-    fn subscribe(&self, shard: u32, key: &Bytes, wake: &Notify) -> Option<Subscription> {
+    fn subscribe(&self, shard: ShardNumber, key: &Bytes, wake: &Notify) -> Option<Subscription> {
         self.replicas.inspect(shard, |replica| replica.subscriptions().subscribe(key.clone(), wake.clone()))
     }
 
-    fn has_outcome(&self, shard: u32, key: &[u8], id: &v1::RequestId) -> bool {
+    fn has_outcome(&self, shard: ShardNumber, key: &[u8], id: &v1::RequestId) -> bool {
         let request = ClientRequest { id: request_id(id), ..ClientRequest::default() };
         self.replicas
             .inspect(shard, |replica| replica.state().remembered(ring_position(key), request).is_some())

@@ -18,6 +18,7 @@ use krita_node_machine::Outcome;
 use krita_node_machine::command::{DueKey, SWEEP_KEYS_MAX, Sweep};
 use krita_node_machine::expiry::{Queue, parse_queue_item, queue_item};
 use krita_proto::feature::Feature;
+use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Notify, Runtime, TaskClass};
 
 use crate::context::{Handles, LeaderHandle, ReplicaSet};
@@ -51,7 +52,7 @@ pub(crate) struct Sweeper<R: Runtime> {
     /// By [`Queue`].
     wake: [Notify; Queue::ALL.len()],
     /// The queues that must not be swept now, by shard.
-    unavailable: RefCell<BTreeMap<(u32, Queue), Unavailable>>,
+    unavailable: RefCell<BTreeMap<(ShardNumber, Queue), Unavailable>>,
 }
 
 #[derive(Clone, Copy)]
@@ -129,7 +130,7 @@ impl<R: Runtime> Sweeper<R> {
         }
     }
 
-    fn due_shards(&self, queue: Queue) -> Vec<u32> {
+    fn due_shards(&self, queue: Queue) -> Vec<ShardNumber> {
         let (now, mut unavailable) = (self.runtime.now(), self.unavailable.borrow_mut());
         unavailable.retain(|_, reason| match reason {
             Unavailable::InFlight => true,
@@ -150,7 +151,7 @@ impl<R: Runtime> Sweeper<R> {
     }
 
     /// Runs one round on a shard. Returns how long to pause.
-    async fn sweep(self: &Rc<Self>, shard: u32, queue: Queue) -> Duration {
+    async fn sweep(self: &Rc<Self>, shard: ShardNumber, queue: Queue) -> Duration {
         let begin = |replica: &mut Replica<R>| {
             let from_ms = replica.deadlines_mut().begin_reading_queue(queue);
             (replica.source().clone(), from_ms, replica.machine().log_time_ms())
@@ -196,7 +197,7 @@ impl<R: Runtime> Sweeper<R> {
         self.pace.borrow().pause_after(queue, front.items, lag_ms)
     }
 
-    fn rest(&self, shard: u32, queue: Queue, duration: Duration) {
+    fn rest(&self, shard: ShardNumber, queue: Queue, duration: Duration) {
         self.unavailable
             .borrow_mut()
             .insert((shard, queue), Unavailable::Until(self.runtime.now() + duration));

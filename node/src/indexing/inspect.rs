@@ -11,6 +11,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::{Phase, ShardIndex, split};
 use krita_proto::feature::Feature;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
@@ -29,7 +30,7 @@ impl<R: Runtime> Indexer<R> {
     /// Responds to a request for a shard that this core leads.
     pub(crate) async fn serve(
         self: Rc<Self>,
-        shard: u32,
+        shard: ShardNumber,
         request: IndexRequest,
         deadline: Instant,
         responder: Responder,
@@ -47,7 +48,7 @@ impl<R: Runtime> Indexer<R> {
 
     pub(super) async fn progress(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         deadline: Instant,
     ) -> Result<v1::IndexProgressReply, Failure> {
         self.read_confirmed(shard, deadline, |replica| {
@@ -60,7 +61,7 @@ impl<R: Runtime> Indexer<R> {
     /// Checks that the next keys have their entries. Stale entries are no error.
     pub(super) async fn verify(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         name: &str,
         start: Bytes,
         deadline: Instant,
@@ -92,7 +93,7 @@ impl<R: Runtime> Indexer<R> {
     /// Reads the replica once it has applied everything that was acknowledged before.
     async fn read_confirmed<T>(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         deadline: Instant,
         read: impl FnOnce(&Replica<R>) -> T,
     ) -> Result<T, Failure> {

@@ -21,6 +21,7 @@ use krita_node_api::metrics::CoreMetrics;
 use krita_node_base::budget::Budget;
 use krita_node_machine::indexes::IndexId;
 use krita_proto::feature::Feature;
+use krita_proto::sharding::ShardNumber;
 use krita_runtime::{RateLimiter, Runtime, TaskClass};
 
 use crate::context::{Handles, LeaderHandle, ReplicaSet};
@@ -52,7 +53,7 @@ pub(crate) struct Indexer<R: Runtime> {
     disk_space: Rc<DiskSpaceMonitor<R>>,
     reading: Rc<Budget>,
     /// The shards that have a task.
-    working: RefCell<BTreeSet<u32>>,
+    working: RefCell<BTreeSet<ShardNumber>>,
     /// Builds and the removal of dropped indexes share one rate, and sweeps have another.
     bulk_limiter: RateLimiter,
     sweep_limiter: RateLimiter,

@@ -48,7 +48,7 @@ impl<R: Runtime> Worker<R> {
             for job in jobs {
                 if let Err(failure) = self.execute(job).await {
                     tracing::debug!(
-                        shard = self.leader.shard(),
+                        shard = self.leader.shard().0,
                         reason = %failure.message,
                         "cannot maintain an index now"
                     );

@@ -13,6 +13,7 @@ use krita_node_frontend::Handles;
 use krita_node_frontend::backend::{Management, MemberReply};
 use krita_node_frontend::listener::Listener;
 use krita_node_frontend::long_polls::LongPolls;
+use krita_node_meta::META_SHARD;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
@@ -98,7 +99,8 @@ impl<R: Runtime> Management for CoreBackend<R> {
     }
 
     fn member_cluster_status(&self, node_number: u32, limit: Duration) -> MemberReply<'_, v1::ClusterStatus> {
-        async move { self.peers.request(node_number, 0, &v1::ClusterStatus {}, limit).await }.boxed_local()
+        async move { self.peers.request(node_number, META_SHARD, &v1::ClusterStatus {}, limit).await }
+            .boxed_local()
     }
 
     fn member_status(
@@ -107,7 +109,7 @@ impl<R: Runtime> Management for CoreBackend<R> {
         request: v1::NodeStatus,
         limit: Duration,
     ) -> MemberReply<'_, v1::NodeStatus> {
-        async move { self.peers.request(node_number, 0, &request, limit).await }.boxed_local()
+        async move { self.peers.request(node_number, META_SHARD, &request, limit).await }.boxed_local()
     }
 
     fn member_command(
@@ -116,6 +118,6 @@ impl<R: Runtime> Management for CoreBackend<R> {
         command: v1::NodeOrder,
         limit: Duration,
     ) -> MemberReply<'_, v1::NodeOrder> {
-        async move { self.peers.request(node_number, 0, &command, limit).await }.boxed_local()
+        async move { self.peers.request(node_number, META_SHARD, &command, limit).await }.boxed_local()
     }
 }

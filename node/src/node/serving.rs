@@ -44,7 +44,7 @@ impl<R: Runtime> Core<R> {
         for replica in serving.replicas.values() {
             if let Some(mark) = replica.lifecycle().suspect_mark() {
                 tracing::error!(
-                    shard = replica.shard(),
+                    shard = replica.shard().0,
                     reason = mark.reason(),
                     "this replica is suspect (it may have lost data) and cannot vote until it is repaired"
                 );

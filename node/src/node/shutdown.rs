@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::select;
 use krita_node_meta::node_of;
+use krita_proto::sharding::ShardNumber;
 use krita_raft::{ReplicationMode, Term};
 use krita_runtime::{Instant, Runtime};
 
@@ -77,7 +78,7 @@ impl<R: Runtime> Core<R> {
     /// Starts every possible leadership transfer. Returns how many shards are being transferred, or have responses
     /// pending that their next leader will resolve. `transferred` holds the term of each shard's first transfer: a
     /// leadership that returns is not transferred again, or nodes that stop together would pass it around forever.
-    fn transfer_leaderships(&self, now: Instant, transferred: &mut BTreeMap<u32, Term>) -> usize {
+    fn transfer_leaderships(&self, now: Instant, transferred: &mut BTreeMap<ShardNumber, Term>) -> usize {
         let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else { return 0 };
         let mut unfinished = 0;

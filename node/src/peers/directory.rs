@@ -1,6 +1,7 @@
 //! Which core of another node owns which shard, according to that node's last hello.
 
 use krita_node_api::topology::cluster::default_log;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 
 /// It stays valid until the node restarts, also for shards that are created meanwhile.
@@ -26,8 +27,8 @@ impl Directory {
     }
 
     /// The core that owns a data shard, if it is known.
-    pub(super) fn core_of(&self, shard: u32) -> Option<u16> {
-        match self.shard_cores.get((shard as usize).checked_sub(1)?) {
+    pub(super) fn core_of(&self, shard: ShardNumber) -> Option<u16> {
+        match self.shard_cores.get((shard.0 as usize).checked_sub(1)?) {
             Some(core) => u16::try_from(*core).ok().filter(|core| *core < self.cores),
             None if self.logs == 0 => None,
             None => default_log(shard, self.logs).checked_rem(self.cores),
@@ -41,7 +42,7 @@ mod tests {
 
     fn cores_of_shards(cores: u32, logs: u32) -> Vec<Option<u16>> {
         let reply = v1::HelloReply { cores, logs, shard_cores: vec![1, 0], ..Default::default() };
-        (1..=6).map(|shard| Directory::new(&reply).core_of(shard)).collect()
+        (1..=6).map(|shard| Directory::new(&reply).core_of(ShardNumber(shard))).collect()
     }
 
     #[test]

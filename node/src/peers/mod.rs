@@ -25,6 +25,7 @@ use krita_node_config::input::NodeInput;
 use krita_node_meta::META_SHARD;
 use krita_node_meta::identity::Member;
 use krita_proto::frame::{Frame, FrameKind, RequestMessage};
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
@@ -447,7 +448,7 @@ impl<R: Runtime> Peers<R> {
     }
 
     /// The free space that the core which owns a shard on another node last reported.
-    pub(crate) fn space_of(&self, node_number: u32, shard: u32) -> FreeSpace {
+    pub(crate) fn space_of(&self, node_number: u32, shard: ShardNumber) -> FreeSpace {
         let state = self.state.borrow();
         let core = state.core_of_shard(node_number, shard).unwrap_or(0);
         state.contacts.get(&PeerCore { node_number, core }).map(|contact| contact.space).unwrap_or_default()
@@ -517,7 +518,7 @@ impl<R: Runtime> Peers<R> {
     }
 
     /// Whether the core that owns a shard on another node has been silent for an election timeout.
-    pub(crate) fn is_silent_for_shard(&self, node_number: u32, shard: u32) -> bool {
+    pub(crate) fn is_silent_for_shard(&self, node_number: u32, shard: ShardNumber) -> bool {
         let state = self.state.borrow();
         let contact = state
             .core_of_shard(node_number, shard)
@@ -533,7 +534,7 @@ impl<R: Runtime> Peers<R> {
     }
 
     /// The core that owns the shard on another node, as far as is known.
-    pub(crate) fn core_of_shard(&self, node_number: u32, shard: u32) -> Option<u16> {
+    pub(crate) fn core_of_shard(&self, node_number: u32, shard: ShardNumber) -> Option<u16> {
         self.state.borrow().core_of_shard(node_number, shard)
     }
 
@@ -552,7 +553,7 @@ impl<R: Runtime> Peers<R> {
     pub(crate) async fn request<Q: RequestMessage>(
         &self,
         node_number: u32,
-        shard: u32,
+        shard: ShardNumber,
         request: &Q,
         limit: Duration,
     ) -> Result<Q::Reply, RequestError> {
@@ -564,7 +565,7 @@ impl<R: Runtime> Peers<R> {
     pub(crate) async fn forward(
         &self,
         node_number: u32,
-        shard: u32,
+        shard: ShardNumber,
         kind: FrameKind,
         body: &Bytes,
         limit: Duration,
@@ -577,7 +578,7 @@ impl<R: Runtime> Peers<R> {
     fn link_for_shard(
         &self,
         node_number: u32,
-        shard: u32,
+        shard: ShardNumber,
         bytes: usize,
     ) -> Result<PeerLink<R>, RequestError> {
         let peer = PeerCore { node_number, core: self.core_of_shard(node_number, shard).unwrap_or(0) };
@@ -668,8 +669,8 @@ impl<R: Runtime> State<R> {
         gone.iter().filter_map(|peer| self.links.remove(peer)).collect()
     }
 
-    fn core_of_shard(&self, node_number: u32, shard: u32) -> Option<u16> {
-        if shard == META_SHARD.0 {
+    fn core_of_shard(&self, node_number: u32, shard: ShardNumber) -> Option<u16> {
+        if shard == META_SHARD {
             // Every node stores shard 0 in its first log.
             return Some(0);
         }

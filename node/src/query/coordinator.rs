@@ -21,8 +21,8 @@ use krita_node_meta::MetaState;
 use krita_node_meta::indexes::NamedIndex;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
-use krita_proto::ring::Ring;
 use krita_proto::routing::PAGE_BYTES_MAX;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1::{self, Consistency};
 use krita_runtime::{Instant, Runtime};
 
@@ -38,7 +38,7 @@ const PAGE_TIME_MAX: Duration = Duration::from_secs(1);
 /// What the coordinator needs from its core.
 pub(crate) trait Host: Topology {
     /// Which shard owns which hash range, as far as the core knows. Only called once the core serves.
-    fn ring(&self) -> Arc<Ring>;
+    fn ring(&self) -> Arc<ShardRing>;
 
     /// Sends a request to the core of a node, which may be this one, that owns the request's first shard.
     async fn send(
@@ -55,7 +55,7 @@ pub(crate) trait Host: Topology {
     fn leader_search_max(&self, consistency: Consistency) -> Option<Duration>;
 
     /// Reports that a shard is read without a quorum after this failure.
-    fn record_fallback(&self, shard: u32, failure: &Failure);
+    fn record_fallback(&self, shard: ShardNumber, failure: &Failure);
 }
 
 /// The queries of one core's clients.
@@ -82,11 +82,11 @@ struct Page<'a, R: Runtime, H> {
     index_id: u64,
     times: Times,
     /// The shards that have failed in this page.
-    failures: BTreeMap<u32, Failed>,
+    failures: BTreeMap<ShardNumber, Failed>,
     /// The shards that any replica may serve although the query asked for a confirmed read.
-    fallen_back: BTreeSet<u32>,
+    fallen_back: BTreeSet<ShardNumber>,
     /// By shard: whether one of its parts came from the index.
-    used_index: BTreeMap<u32, bool>,
+    used_index: BTreeMap<ShardNumber, bool>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -302,8 +302,10 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
             if consistency == Consistency::Any { self.times.deadline } else { self.times.confirm_by };
         let left = deadline.since(self.coordinator.runtime.now());
         let (numbers, positions): (Vec<_>, Vec<_>) = positions.into_iter().unzip();
-        let shards: Vec<_> =
-            positions.iter().map(|position| Destination { node, shard: position.shard }).collect();
+        let shards: Vec<_> = positions
+            .iter()
+            .map(|position| Destination { node, shard: ShardNumber(position.shard) })
+            .collect();
         let query = v1::Query {
             consistency: consistency.into(),
             timeout_ms: (left.as_millis() as u32).max(1),
@@ -363,7 +365,7 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
     }
 
     /// The level that the shard is asked for, which is never `Available`.
-    fn consistency(&self, shard: u32) -> Consistency {
+    fn consistency(&self, shard: ShardNumber) -> Consistency {
         match self.request.query.consistency == Consistency::Any || self.fallen_back.contains(&shard) {
             true => Consistency::Any,
             false => Consistency::Linearizable,
@@ -385,7 +387,7 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
 
 fn position(part: &Part, after: &Position) -> v1::QueryPosition {
     v1::QueryPosition {
-        shard: part.shard,
+        shard: part.shard.0,
         after: after.to_wire(),
         applied_index: part.view.as_ref().map_or(0, |view| view.applied_index),
         hash_range: Some(part.hash_range.to_wire()),
@@ -394,7 +396,7 @@ fn position(part: &Part, after: &Position) -> v1::QueryPosition {
 
 fn snapshot_parts(
     snapshot: &v1::MomentReply,
-    ring: &Ring,
+    ring: &ShardRing,
     cluster: &Cluster,
     state: &MetaState,
 ) -> Result<Vec<Part>, Failure> {

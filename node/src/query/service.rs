@@ -17,6 +17,7 @@ use krita_node_machine::indexes::IndexId;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::{PAGE_BYTES_MAX, SCAN_ITEMS_MAX, TIMEOUT_MS_MAX};
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass, timeout};
 
@@ -162,7 +163,7 @@ impl<R: Runtime> QueryService<R> {
         };
         let Some(keys) = keys else { return Ok(v1::ShardPage::default()) };
         let part = requested_part(
-            position.shard,
+            ShardNumber(position.shard),
             position.hash_range.as_ref(),
             self.replicas.serving_ring().slice_count(),
         );
@@ -171,12 +172,12 @@ impl<R: Runtime> QueryService<R> {
         loop {
             let view = match pinned {
                 Pinned::Now(view) => view,
-                Pinned::Later(view) => self.await_view(position.shard, view, *deadline).await?,
+                Pinned::Later(view) => self.await_view(ShardNumber(position.shard), view, *deadline).await?,
             };
             if !view.owns(part) {
                 return Err(Failure::range_moved(part));
             }
-            let index = self.index_access(request, position.shard, &view)?;
+            let index = self.index_access(request, ShardNumber(position.shard), &view)?;
             let stop_at = self.runtime.now() + READ_TIME_MAX.min(request.timeout / 4);
             let read = ShardRead::new(
                 query,
@@ -209,15 +210,19 @@ impl<R: Runtime> QueryService<R> {
     ) -> Result<(Rc<Source<R>>, Pinned<R>), Failure> {
         let (now, mut guard) = (self.runtime.now(), self.replicas.serving_mut());
         let serving = guard.as_mut().expect("a core that serves continues to");
-        if let Some((id, replica)) = request.snapshot_id.zip(serving.stored(position.shard)) {
+        if let Some((id, replica)) = request.snapshot_id.zip(serving.stored(ShardNumber(position.shard))) {
             let view = replica.unconfirmed_reads().snapshot_view(now, id, position.applied_index, part)?;
             return Ok((replica.source().clone(), Pinned::Now(view)));
         }
-        let here =
-            serving.replicas.get_mut(position.shard).filter(|replica| !replica.lifecycle().is_removing());
+        let here = serving
+            .replicas
+            .get_mut(ShardNumber(position.shard))
+            .filter(|replica| !replica.lifecycle().is_removing());
         let Some(replica) = here else {
-            let is_elsewhere =
-                serving.cluster.core_of(position.shard).is_some_and(|core| core != self.runtime.core());
+            let is_elsewhere = serving
+                .cluster
+                .core_of(ShardNumber(position.shard))
+                .is_some_and(|core| core != self.runtime.core());
             return Err(match request.snapshot_id {
                 Some(_) if !is_elsewhere => snapshot_ended(),
                 Some(_) | None => Failure::new(ErrorCode::NotLeader, "this core has no replica of the shard"),
@@ -240,7 +245,7 @@ impl<R: Runtime> QueryService<R> {
 
     async fn await_view(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         view: PendingView<R>,
         deadline: Instant,
     ) -> Result<Rc<ShardView<R>>, Failure> {
@@ -263,7 +268,7 @@ impl<R: Runtime> QueryService<R> {
     fn index_access<'a>(
         &self,
         request: &'a Request,
-        shard: u32,
+        shard: ShardNumber,
         view: &ShardView<R>,
     ) -> Result<Option<IndexAccess<'a>>, Failure> {
         let terms_at = |log_index| {

@@ -12,6 +12,7 @@ use krita_node_api::context::Lifecycle;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_meta::node_of;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::{ReplicaId, Suspicion};
 use krita_runtime::{Instant, Runtime};
@@ -102,7 +103,10 @@ impl<R: Runtime> DivergenceChecker<R> {
     }
 
     /// The local hashes of the selected shards that this core leads.
-    fn leader_hashes(&self, is_selected: impl Fn(u32) -> bool) -> BTreeMap<u32, HashesByIndex> {
+    fn leader_hashes(
+        &self,
+        is_selected: impl Fn(ShardNumber) -> bool,
+    ) -> BTreeMap<ShardNumber, HashesByIndex> {
         let guard = self.replicas.serving();
         let replicas = guard.as_ref().map(|serving| serving.replicas.values()).into_iter().flatten();
         let led = replicas.filter(|replica| replica.is_leader() && is_selected(replica.shard()));
@@ -117,15 +121,15 @@ impl<R: Runtime> DivergenceChecker<R> {
     /// Adds the hashes at the same indexes from the other replicas that respond.
     async fn collect_hashes(
         &self,
-        mut reported: BTreeMap<u32, HashesByIndex>,
-    ) -> BTreeMap<u32, HashesByIndex> {
-        let mut requests: BTreeMap<(u32, u16), (u32, v1::CompareHashes)> = BTreeMap::new();
+        mut reported: BTreeMap<ShardNumber, HashesByIndex>,
+    ) -> BTreeMap<ShardNumber, HashesByIndex> {
+        let mut requests: BTreeMap<(u32, u16), (ShardNumber, v1::CompareHashes)> = BTreeMap::new();
         for (shard, points) in &reported {
             for node in self.other_nodes(*shard) {
                 let core = self.peers.core_of_shard(node, *shard).unwrap_or(0);
                 let (_, request) = requests.entry((node, core)).or_insert((*shard, Default::default()));
                 let point = |(index, hashes): (&u64, &Vec<(ReplicaId, u64)>)| v1::AppliedHash {
-                    shard: *shard,
+                    shard: shard.0,
                     index: *index,
                     state_hash: hashes[0].1,
                 };
@@ -138,8 +142,10 @@ impl<R: Runtime> DivergenceChecker<R> {
         for (node, reply) in futures_util::future::join_all(replies).await {
             let Ok(reply) = reply else { continue };
             for point in reply.hashes {
-                let Some(replica) = self.replica_on(point.shard, node) else { continue };
-                let at = reported.get_mut(&point.shard).and_then(|reported| reported.get_mut(&point.index));
+                let Some(replica) = self.replica_on(ShardNumber(point.shard), node) else { continue };
+                let at = reported
+                    .get_mut(&ShardNumber(point.shard))
+                    .and_then(|reported| reported.get_mut(&point.index));
                 if let Some(hashes) = at.filter(|hashes| hashes.iter().all(|(known, _)| *known != replica)) {
                     hashes.push((replica, point.state_hash));
                 }
@@ -148,18 +154,18 @@ impl<R: Runtime> DivergenceChecker<R> {
         reported
     }
 
-    fn other_nodes(&self, shard: u32) -> Vec<u32> {
+    fn other_nodes(&self, shard: ShardNumber) -> Vec<u32> {
         let guard = self.replicas.serving();
         let replica = guard.as_ref().and_then(|serving| serving.replicas.get(shard));
         replica.map(|replica| replica.source().others.borrow().clone()).unwrap_or_default()
     }
 
-    fn replica_on(&self, shard: u32, node: u32) -> Option<ReplicaId> {
+    fn replica_on(&self, shard: ShardNumber, node: u32) -> Option<ReplicaId> {
         let guard = self.replicas.serving();
         guard.as_ref()?.replicas.get(shard)?.group().member_on(node)
     }
 
-    async fn handle_divergence(&self, shard: u32, reported: &HashesByIndex) {
+    async fn handle_divergence(&self, shard: ShardNumber, reported: &HashesByIndex) {
         let voters =
             self.replicas.inspect(shard, |replica| replica.raft().configuration().all_voters().collect());
         let Some(voters): Option<Vec<ReplicaId>> = voters else { return };
@@ -169,7 +175,7 @@ impl<R: Runtime> DivergenceChecker<R> {
                 Verdict::Undecided => {
                     self.count_divergence();
                     tracing::error!(
-                        shard,
+                        shard = shard.0,
                         index,
                         ?hashes,
                         "replicas have diverged, and no majority agrees on the state"
@@ -179,7 +185,7 @@ impl<R: Runtime> DivergenceChecker<R> {
                 Verdict::Minority { hash, replicas } => {
                     self.count_divergence();
                     tracing::error!(
-                        shard,
+                        shard = shard.0,
                         index,
                         ?hashes,
                         ?replicas,
@@ -196,9 +202,9 @@ impl<R: Runtime> DivergenceChecker<R> {
     }
 
     /// Quarantines the replicas that differ from the majority's hash.
-    async fn quarantine(&self, shard: u32, index: u64, hash: u64, replicas: &[ReplicaId]) {
+    async fn quarantine(&self, shard: ShardNumber, index: u64, hash: u64, replicas: &[ReplicaId]) {
         let Some(own) = self.replicas.inspect(shard, |replica| replica.id()) else { return };
-        let point = v1::AppliedHash { shard, index, state_hash: hash };
+        let point = v1::AppliedHash { shard: shard.0, index, state_hash: hash };
         for replica in replicas {
             if *replica == own {
                 self.on_divergence(&point);
@@ -207,7 +213,7 @@ impl<R: Runtime> DivergenceChecker<R> {
                 let request = v1::CompareHashes { hashes: Vec::new(), diverged: vec![point] };
                 if let Err(error) = self.peers.request(node, shard, &request, COMPARE_TIMEOUT).await {
                     // The next comparison finds the same divergence.
-                    tracing::warn!(shard, node, %error, "cannot notify a diverged replica");
+                    tracing::warn!(shard = shard.0, node, %error, "cannot notify a diverged replica");
                 }
             }
         }
@@ -218,7 +224,7 @@ impl<R: Runtime> DivergenceChecker<R> {
         let differs = |replica: &Replica<R>| {
             replica.state().hashes().at(point.index).is_some_and(|own| own != point.state_hash)
         };
-        self.replicas.with_replica(point.shard, |replica| {
+        self.replicas.with_replica(ShardNumber(point.shard), |replica| {
             if differs(replica) {
                 let reason =
                     format!("the replica's state differs from the majority's at entry {}", point.index);
@@ -234,7 +240,7 @@ impl<R: Runtime> DivergenceChecker<R> {
         }
         let guard = self.replicas.serving();
         let own = |point: &v1::AppliedHash| {
-            let replica = guard.as_ref()?.replicas.get(point.shard)?;
+            let replica = guard.as_ref()?.replicas.get(ShardNumber(point.shard))?;
             let known =
                 replica.state().hashes().at(point.index).filter(|_| !replica.lifecycle().is_quarantined())?;
             Some(v1::AppliedHash { state_hash: known, ..*point })
@@ -245,12 +251,16 @@ impl<R: Runtime> DivergenceChecker<R> {
 
     /// Compares the replicas of one shard that this core leads, in a state that includes every write that was
     /// acknowledged before the call.
-    pub(crate) async fn verify(self: Rc<Self>, shard: u32, deadline: Instant, responder: Responder) {
+    pub(crate) async fn verify(self: Rc<Self>, shard: ShardNumber, deadline: Instant, responder: Responder) {
         responder.result(self.compare_current_state(shard, deadline).await);
     }
 
     /// Of the recent enough indexes, chooses the one for which most replicas have a hash.
-    async fn compare_current_state(&self, shard: u32, deadline: Instant) -> Result<v1::VerifyReply, Failure> {
+    async fn compare_current_state(
+        &self,
+        shard: ShardNumber,
+        deadline: Instant,
+    ) -> Result<v1::VerifyReply, Failure> {
         let deposed = || Failure::unavailable("the shard's leader has changed");
         let current = |replica: &Replica<R>| {
             let index = replica.applied().0;
@@ -293,7 +303,7 @@ impl<R: Runtime> DivergenceChecker<R> {
             })
             .collect();
         let equal = compare(&hashes, &[]) == Verdict::Equal;
-        Ok(v1::VerifyReply { shard, index, replicas, equal })
+        Ok(v1::VerifyReply { shard: shard.0, index, replicas, equal })
     }
 }
 
@@ -310,7 +320,7 @@ mod tests {
     /// A checker whose replica of shard 1 is a follower with the hash 5 at index 1.
     async fn checker(context: &TestContext) -> Rc<DivergenceChecker<SimRuntime>> {
         context.serve(3).await;
-        context.replicas.with_replica(1, |replica| replica.hashes_mut().reset(1, 5));
+        context.replicas.with_replica(ShardNumber(1), |replica| replica.hashes_mut().reset(1, 5));
         new_checker(context)
     }
 
@@ -352,7 +362,7 @@ mod tests {
         testing::run(async |context| {
             assert_eq!(request(&*checker(&context).await, vec![point(1, 6)]), []);
             assert_eq!(
-                context.replicas.inspect(1, |replica| replica.lifecycle().is_quarantined()),
+                context.replicas.inspect(ShardNumber(1), |replica| replica.lifecycle().is_quarantined()),
                 Some(true)
             );
         });
@@ -362,7 +372,10 @@ mod tests {
     fn a_follower_cannot_verify() {
         testing::run(async |context| {
             let responses = Rc::new(Responses::default());
-            checker(&context).await.verify(1, context.runtime.now(), responses.responder()).await;
+            checker(&context)
+                .await
+                .verify(ShardNumber(1), context.runtime.now(), responses.responder())
+                .await;
             assert_eq!(
                 responses.take::<v1::Error>().expect("a response").code,
                 ErrorCode::Unavailable as u32
@@ -375,12 +388,12 @@ mod tests {
         testing::run(async |context| {
             context.serve(1).await;
             context.drive_data_shards(Replication::new(&context.handles(), context.opener.clone()));
-            while context.replicas.inspect(1, Replica::is_leader) != Some(true) {
+            while context.replicas.inspect(ShardNumber(1), Replica::is_leader) != Some(true) {
                 context.runtime.sleep(Duration::from_micros(10)).await;
             }
-            assert_eq!(context.replicas.inspect(1, |replica| replica.applied().0), Some(0));
+            assert_eq!(context.replicas.inspect(ShardNumber(1), |replica| replica.applied().0), Some(0));
             let deadline = context.runtime.now() + Duration::from_secs(5);
-            let reply = new_checker(&context).compare_current_state(1, deadline).await.unwrap();
+            let reply = new_checker(&context).compare_current_state(ShardNumber(1), deadline).await.unwrap();
             assert_eq!((reply.index, reply.equal), (1, true));
         });
     }

@@ -169,6 +169,7 @@ fn evidence_of_loss(found: LogMark, reported: LogMark, was_replaced: bool) -> Op
 
 #[cfg(test)]
 mod tests {
+    use krita_proto::sharding::ShardNumber;
     use krita_runtime::Mesh as _;
     use krita_runtime::sim::SimRuntime;
 
@@ -194,7 +195,8 @@ mod tests {
     }
 
     fn is_suspect(context: &TestContext) -> bool {
-        let is_suspect = context.replicas.inspect(1, |replica| replica.lifecycle().suspect_mark().is_some());
+        let is_suspect =
+            context.replicas.inspect(ShardNumber(1), |replica| replica.lifecycle().suspect_mark().is_some());
         is_suspect.expect("the replica exists")
     }
 

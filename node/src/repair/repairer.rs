@@ -14,6 +14,7 @@ use krita_engine::{CorruptionReport, Index, ReadError, ShardId, Store, value_che
 use krita_node_api::context::Lifecycle;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::Suspicion;
 use krita_runtime::{Runtime, TaskClass};
@@ -56,7 +57,7 @@ impl<R: Runtime> Repairer<R> {
     /// Responds to another replica that cannot read its copy of a value.
     pub(crate) fn on_fetch_value(&self, request: v1::FetchValue, responder: Responder) {
         let shard = ShardId(request.shard);
-        let store = self.replicas.inspect(request.shard, |replica| {
+        let store = self.replicas.inspect(ShardNumber(request.shard), |replica| {
             // Applied entries are committed, so a version identifies one value. A corrupt state must not spread.
             (!replica.lifecycle().is_quarantined()).then(|| replica.store().clone())
         });
@@ -83,18 +84,22 @@ impl<R: Runtime> Repairer<R> {
     async fn repair(&self, store: &Store<R>, damage: CorruptionReport) {
         match damage {
             CorruptionReport::Value { shard, key, slot, corruption } => {
-                let source = self.replicas.inspect(shard.0, |replica| replica.source().clone());
+                let source = self.replicas.inspect(ShardNumber(shard.0), |replica| replica.source().clone());
                 if let Some(source) = source {
                     source.repair_from_peers(&key, &slot, &corruption).await;
                 }
             }
             CorruptionReport::State { shard, corruption } => {
-                self.suspects.suspect(shard.0, Suspicion::NeedsSnapshot, &corruption.to_string());
+                self.suspects.suspect(
+                    ShardNumber(shard.0),
+                    Suspicion::NeedsSnapshot,
+                    &corruption.to_string(),
+                );
             }
             CorruptionReport::Log { shard, entries, corruption } => {
                 tracing::error!(%shard, ?entries, %corruption, "a part of the log is corrupt");
                 let last = entries.map_or(Index(0), |(_, last)| last);
-                let meta = self.replicas.with_replica(shard.0, |replica| {
+                let meta = self.replicas.with_replica(ShardNumber(shard.0), |replica| {
                     if last.0 > replica.applied().0 {
                         self.suspects.suspect_replica(
                             replica,
@@ -146,7 +151,7 @@ mod tests {
     fn is_quarantined(context: &TestContext, shard: u32) -> bool {
         context
             .replicas
-            .inspect(shard, |replica| replica.lifecycle().is_quarantined())
+            .inspect(ShardNumber(shard), |replica| replica.lifecycle().is_quarantined())
             .expect("the replica exists")
     }
 
@@ -198,7 +203,7 @@ mod tests {
     fn a_quarantined_replica_serves_no_values() {
         testing::run(async |context| {
             let (repairer, responses) = (repairer(&context).await, Rc::new(Responses::default()));
-            repairer.suspects.suspect(1, Suspicion::NeedsSnapshot, "a run is corrupt");
+            repairer.suspects.suspect(ShardNumber(1), Suspicion::NeedsSnapshot, "a run is corrupt");
             repairer.on_fetch_value(fetch(1), responses.responder());
             assert_eq!(responses.take::<v1::Error>().expect("a response").code, ErrorCode::NotReady as u32);
         });

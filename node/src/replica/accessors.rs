@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use krita_engine::{ShardId, Store};
 use krita_node_base::wire::Payload;
+use krita_proto::sharding::ShardNumber;
 use krita_raft::{Index, Raft, ReplicaId};
 use krita_runtime::Runtime;
 
@@ -24,7 +25,7 @@ use crate::replica::subscriptions::Subscriptions;
 use crate::replica::transfer::TransferState;
 
 impl<R: Runtime> Replica<R> {
-    pub(crate) fn shard(&self) -> u32 {
+    pub(crate) fn shard(&self) -> ShardNumber {
         self.group.shard()
     }
 

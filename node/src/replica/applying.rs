@@ -140,7 +140,7 @@ impl<R: Runtime> Replica<R> {
                 }
                 Err(reason) => {
                     tracing::error!(
-                        shard = self.shard(),
+                        shard = self.shard().0,
                         index = entry.index.0,
                         reason,
                         "stopping the replica: cannot apply a log entry"

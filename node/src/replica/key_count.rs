@@ -32,6 +32,7 @@ mod tests {
     use krita_node_machine::command::WriteCommand;
     use krita_node_machine::command::transfer::{Outgoing, TransferAction, TransferId, TransferStep};
     use krita_node_machine::{KeyVersions, Machine};
+    use krita_proto::sharding::ShardNumber;
 
     use super::*;
 
@@ -51,7 +52,7 @@ mod tests {
     pub(super) fn estimates<const STEPS: usize>(steps: [(TransferAction, u64); STEPS]) -> [u64; STEPS] {
         let (mut machine, mut count) = (Machine::new(), KeyCount::default());
         steps.map(|(action, stored)| {
-            let step = TransferStep { id: TransferId(1), shard: 1, slice_count: 2, action };
+            let step = TransferStep { id: TransferId(1), shard: ShardNumber(1), slice_count: 2, action };
             let command = WriteCommand::of_transfer(0, step, Vec::new()).unwrap();
             machine.apply(machine.applied_index() + 1, &command, &NoKeys);
             count.observe(machine.ownership(), stored);
@@ -61,7 +62,8 @@ mod tests {
 
     #[test]
     fn source_stops_counting_a_range_when_it_seals_it() {
-        let offer = TransferAction::Offer(Outgoing { range: HashRange::of_slice(1, 8), target: 3 });
+        let offer =
+            TransferAction::Offer(Outgoing { range: HashRange::of_slice(1, 8), target: ShardNumber(3) });
         let steps = [(offer, 800), (TransferAction::Seal, 1_000), (TransferAction::Release, 1_000)];
         assert_eq!(estimates(steps), [800, 750, 750]);
     }

@@ -97,7 +97,7 @@ impl<R: Runtime> Replica<R> {
     }
 
     pub(super) fn become_leader(&mut self, term: Term, now: Instant) {
-        tracing::debug!(name: events::BECAME_LEADER, shard = self.shard(), term = term.0, "became leader");
+        tracing::debug!(name: events::BECAME_LEADER, shard = self.shard().0, term = term.0, "became leader");
         self.group.set_leader(Some(self.id()), now);
         self.state.log_time.leads(now);
         self.role = Some(LeaderRole::new(self.state.machine.data(), now));
@@ -106,7 +106,7 @@ impl<R: Runtime> Replica<R> {
 
     /// Ends the role that this replica had in `term`.
     pub(super) fn step_down(&mut self, term: Term, now: Instant) {
-        tracing::debug!(shard = self.shard(), term = term.0, "lost leadership");
+        tracing::debug!(shard = self.shard().0, term = term.0, "lost leadership");
         // This wakes the reads of the history.
         self.role = None;
         self.subscriptions.notify_all();

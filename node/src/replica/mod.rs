@@ -19,6 +19,7 @@
 use krita_engine::CheckpointMeta;
 use krita_node_base::failure::Failure;
 use krita_node_base::wire::Payload;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::{Change as RaftChange, Index, Position, Raft, Ready, ReadyNumber, Term, Time};
 use krita_runtime::{Instant, Runtime};
@@ -99,7 +100,7 @@ pub(crate) struct Replica<R: Runtime> {
 
 /// The parts of a new replica.
 pub(crate) struct ReplicaParts<R: Runtime> {
-    pub(crate) shard: u32,
+    pub(crate) shard: ShardNumber,
     pub(crate) log: usize,
     pub(crate) raft: Raft<Payload>,
     pub(crate) machine: ShardMachine,
@@ -270,11 +271,15 @@ impl<R: Runtime> Replica<R> {
                 self.lifecycle.on_leader_known(leader);
             }
             RaftChange::Membership { set_by } => {
-                tracing::info!(shard, set_by = set_by.index.0, "Raft group membership changed");
+                tracing::info!(shard = shard.0, set_by = set_by.index.0, "Raft group membership changed");
                 self.state.source.others.replace(self.group.other_nodes());
             }
             RaftChange::Healed { term } => {
-                tracing::info!(shard, term = term.0, "this replica is repaired and no longer suspect");
+                tracing::info!(
+                    shard = shard.0,
+                    term = term.0,
+                    "this replica is repaired and no longer suspect"
+                );
                 self.lifecycle.suspect.clear();
             }
         }

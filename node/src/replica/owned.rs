@@ -7,6 +7,7 @@ use std::rc::Rc;
 use krita_node_base::failure::Failure;
 use krita_node_machine::ownership::Ownership;
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
 
 /// Which keys of a replica's store may be read.
 pub(crate) struct Owned {
@@ -22,8 +23,8 @@ pub(crate) struct Owned {
 
 impl Owned {
     /// `ownership` is `None` for the meta group.
-    pub(crate) fn new(shard: u32, slice_count: u32, ownership: Option<&Ownership>) -> Self {
-        let slice = (1..=slice_count).contains(&shard).then(|| HashRange::of_slice(shard, slice_count));
+    pub(crate) fn new(shard: ShardNumber, slice_count: u32, ownership: Option<&Ownership>) -> Self {
+        let slice = shard.plain_slice().checked_range(slice_count);
         let nothing = Rc::new(Ownership::new(slice_count, None));
         let slice = Rc::new(Ownership::new(slice_count, slice));
         let owned =

@@ -13,6 +13,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::{PAGE_BYTES_MAX, RangeDigest};
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
@@ -52,9 +53,9 @@ pub(super) async fn pinned_page<R: Runtime>(
     scan: &Scan,
 ) -> Option<v1::ScanReply> {
     let page = page_of(source, view, scan, Effort::Bounded).await.ok();
-    let is_continuation = source.views.is_continuation(source.shard.0, scan);
+    let is_continuation = source.views.is_continuation(ShardNumber(source.shard.0), scan);
     if page.as_ref().is_none_or(|page| !page.more && !scan.keep) {
-        source.views.release(source.shard.0, scan);
+        source.views.release(ShardNumber(source.shard.0), scan);
     }
     page.map(|page| v1::ScanReply { held: is_continuation, ..page })
 }
@@ -74,7 +75,7 @@ pub(super) async fn read_page<R: Runtime>(
     let (view, is_owned) = (source.pinned(time), source.owned.owns(scan.part));
     let _share = reserve_page_memory(source, scan, responder).await?;
     let wanted = if confirmed.is_stale() { ViewKind::Any } else { ViewKind::Confirmed };
-    if let Some(pinned) = source.views.find(source.shard.0, scan, wanted, source.runtime.now())
+    if let Some(pinned) = source.views.find(ShardNumber(source.shard.0), scan, wanted, source.runtime.now())
         && let Some(page) = pinned_page(source, &pinned, scan).await
     {
         return Ok(page);

@@ -20,6 +20,7 @@ use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::ENTRY_BYTES_MAX;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass, timeout};
 
@@ -228,7 +229,7 @@ pub(super) fn postpone<R: Runtime>(source: &Source<R>, read: Read, postponed: Po
         Read::Barrier(_) => unreachable!("a barrier reads no key"),
     };
     let read = Blocked::Read { read: PendingRead { read, deadline }, since: source.runtime.now() };
-    source.postponed.push(source.shard.0, read, postponed);
+    source.postponed.push(ShardNumber(source.shard.0), read, postponed);
 }
 
 /// Serves a page of a scan from its pinned view. It never falls back to the current state, which no quorum has
@@ -240,7 +241,7 @@ pub(crate) fn serve_pinned<R: Runtime>(
     mut responder: Responder,
 ) {
     let (runtime, source) = (&source.runtime, source.clone());
-    let view = source.views.find(source.shard.0, &scan, ViewKind::Confirmed, runtime.now());
+    let view = source.views.find(ShardNumber(source.shard.0), &scan, ViewKind::Confirmed, runtime.now());
     run(runtime, "held-scan", async move {
         responder.confirmed(None);
         let page = match (reserve_page_memory(&source, &scan, &responder).await, view) {
@@ -276,7 +277,7 @@ pub(crate) fn complete_batch<R: Runtime>(
             Err(Stopped::Postponed(postponed)) => {
                 let deadline = batch.responder.deadline().unwrap_or_default();
                 return source.postponed.push(
-                    source.shard.0,
+                    ShardNumber(source.shard.0),
                     Blocked::Gets { gets: batch, deadline },
                     postponed,
                 );

@@ -11,6 +11,7 @@ use krita_node_machine::transactions::Transactions;
 use krita_node_machine::{MACHINE_BYTES_MAX, Machine, Outcome};
 use krita_node_meta::replicated::{META_MACHINE_BYTES_MAX, MetaMachine};
 use krita_node_meta::{META_SHARD, MetaState};
+use krita_proto::sharding::ShardNumber;
 
 /// The state machine to which a shard's committed entries are applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -30,8 +31,8 @@ pub(crate) struct ShardMachineError(String);
 impl ShardMachine {
     /// The initial state of a shard's replicas. It depends only on how the cluster was formed: a shard that was created
     /// later owns nothing.
-    pub(crate) fn first(cluster: &Cluster, shard: u32) -> Self {
-        if shard == META_SHARD.0 {
+    pub(crate) fn first(cluster: &Cluster, shard: ShardNumber) -> Self {
+        if shard == META_SHARD {
             return Self::Meta(MetaMachine::new(cluster.genesis.clone()));
         }
         let ring = cluster.genesis.map().ring();
@@ -45,8 +46,8 @@ impl ShardMachine {
     ///
     /// # Errors
     /// The bytes are corrupt, or from a newer version.
-    pub(crate) fn decode(shard: u32, bytes: &[u8]) -> Result<Self, ShardMachineError> {
-        match shard == META_SHARD.0 {
+    pub(crate) fn decode(shard: ShardNumber, bytes: &[u8]) -> Result<Self, ShardMachineError> {
+        match shard == META_SHARD {
             true => MetaMachine::decode(bytes).map(Self::Meta).map_err(|error| error.to_string()),
             false => Machine::decode(bytes).map(Self::Keys).map_err(|error| error.to_string()),
         }
@@ -147,6 +148,6 @@ impl ShardMachine {
 }
 
 /// The maximum size of a shard's encoded state machine.
-pub(crate) fn machine_bytes_max(shard: u32) -> usize {
-    if shard == META_SHARD.0 { META_MACHINE_BYTES_MAX } else { MACHINE_BYTES_MAX }
+pub(crate) fn machine_bytes_max(shard: ShardNumber) -> usize {
+    if shard == META_SHARD { META_MACHINE_BYTES_MAX } else { MACHINE_BYTES_MAX }
 }

@@ -15,6 +15,7 @@ use krita_node_base::clock::Clock;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::ownership::Ownership;
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
@@ -125,7 +126,7 @@ impl<R: Runtime> Source<R> {
     /// Follows the state machine's ownership; `None` while the store is being replaced.
     pub(crate) fn set_ownership(&self, ownership: Option<&Ownership>) {
         if self.owned.update(ownership) {
-            self.views.supersede(self.shard.0);
+            self.views.supersede(ShardNumber(self.shard.0));
         }
     }
 
@@ -185,7 +186,7 @@ impl<R: Runtime> Source<R> {
             v1::FetchValue { shard: self.shard.0, key: Bytes::copy_from_slice(key), version: slot.version.0 };
         let others = self.others.borrow().clone();
         for node in &others {
-            let reply = self.peers.request(*node, self.shard.0, &request, FETCH_TIMEOUT).await;
+            let reply = self.peers.request(*node, ShardNumber(self.shard.0), &request, FETCH_TIMEOUT).await;
             match reply {
                 Ok(reply) if reply.found && value_checksum(key, &reply.value) == slot.checksum => {
                     // Copy it, because a slice would keep the whole frame in memory.

@@ -9,6 +9,7 @@
 use krita_node_base::failure::Failure;
 use krita_node_meta::META_SHARD;
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::RepairSource;
 use krita_raft::{Suspicion, Time};
 use krita_runtime::Runtime;
@@ -169,7 +170,7 @@ impl<R: Runtime> Replica<R> {
         if self.lifecycle.is_quarantined() {
             return Marked::AlreadyQuarantined;
         }
-        tracing::error!(shard = self.shard(), reason, "this replica is suspect: {suspicion}");
+        tracing::error!(shard = self.shard().0, reason, "this replica is suspect: {suspicion}");
         self.raft_mut().become_suspect(now, suspicion);
         self.lifecycle.suspect.set(SuspectMark::new(suspicion, reason));
         // Another replica must serve these: a snapshot may replace the state with one that is older than they must see.
@@ -183,7 +184,7 @@ impl<R: Runtime> Replica<R> {
     /// Logs which data is lost, if the replica is suspect and cannot be repaired.
     pub(crate) fn log_data_loss(&self) {
         let Some(problem) = self.data_loss() else { return };
-        tracing::error!(shard = self.shard(), "{problem}");
+        tracing::error!(shard = self.shard().0, "{problem}");
     }
 
     /// Where the replica's repair must come from, for the node's status.
@@ -213,7 +214,7 @@ impl<R: Runtime> Replica<R> {
         let mark = self.lifecycle.suspect_mark().filter(|_| self.group.is_alone())?;
         let status = self.raft().status();
         let range = self.machine().data().and_then(|machine| match machine.ownership().is_plain() {
-            true => Some(HashRange::of_slice(self.shard(), self.state.slice_count)),
+            true => Some(self.shard().plain_slice().range(self.state.slice_count)),
             false => machine.ownership().range(),
         });
         Some(format!(
@@ -229,9 +230,9 @@ impl<R: Runtime> Replica<R> {
 }
 
 /// Describes the keys of a shard, for reports of lost data. The range may be outdated: the current one may be lost too.
-pub(crate) fn key_range(shard: u32, range: Option<HashRange>) -> String {
+pub(crate) fn key_range(shard: ShardNumber, range: Option<HashRange>) -> String {
     match range {
-        _ if shard == META_SHARD.0 => "the cluster's members, shard map, settings and jobs".to_owned(),
+        _ if shard == META_SHARD => "the cluster's members, shard map, settings and jobs".to_owned(),
         Some(range) => format!(
             "keys with an XXH3-64 hash from {:016x} to {:016x}, unless the shard has split or merged",
             range.first(),
@@ -281,7 +282,7 @@ mod tests {
 
     #[test]
     fn key_range_covers_the_hashes_of_the_shard() {
-        let described = key_range(2, Some(HashRange::of_slice(2, 4)));
+        let described = key_range(ShardNumber(2), Some(HashRange::of_slice(2, 4)));
         assert!(described.starts_with("keys with an XXH3-64 hash from 4000000000000000 to 7fffffffffffffff"));
     }
 }

@@ -18,6 +18,7 @@ use krita_node_api::request::{RESUMED, Scan};
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime};
 
 use crate::replica::source::{ShardView, Source};
@@ -56,7 +57,7 @@ pub(crate) enum ViewKind {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Part {
     scan_id: u64,
-    shard: u32,
+    shard: ShardNumber,
     range: HashRange,
 }
 
@@ -100,7 +101,7 @@ impl<R: Runtime> Views<R> {
     }
 
     /// Whether [`Self::find`] would find a view.
-    pub(crate) fn has(&self, shard: u32, scan: &Scan, kind: ViewKind) -> bool {
+    pub(crate) fn has(&self, shard: ShardNumber, scan: &Scan, kind: ViewKind) -> bool {
         let pinned = self.pinned.borrow();
         covering(&pinned, shard, scan).is_some_and(|(_, entry)| {
             let is_same_state = match scan.applied_index {
@@ -115,7 +116,7 @@ impl<R: Runtime> Views<R> {
     /// The view from which the scan's earlier pages were read, if it is still pinned.
     pub(crate) fn find(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         scan: &Scan,
         kind: ViewKind,
         now: Instant,
@@ -131,14 +132,14 @@ impl<R: Runtime> Views<R> {
     }
 
     /// Whether the scan's earlier pages were certainly read from the view that [`Self::find`] returns.
-    pub(crate) fn is_continuation(&self, shard: u32, scan: &Scan) -> bool {
+    pub(crate) fn is_continuation(&self, shard: ShardNumber, scan: &Scan) -> bool {
         let pinned = self.pinned.borrow();
         scan.applied_index != RESUMED
             || covering(&pinned, shard, scan).is_some_and(|(_, entry)| !entry.is_later)
     }
 
     /// The shard on this core that has a view for some of the page's hash range.
-    pub(crate) fn shard_of(&self, scan: &Scan) -> Option<u32> {
+    pub(crate) fn shard_of(&self, scan: &Scan) -> Option<ShardNumber> {
         let pinned = self.pinned.borrow();
         let found =
             parts_of(&pinned, scan.scan_id).find(|(part, _)| part.range.intersection(scan.part).is_some());
@@ -146,7 +147,7 @@ impl<R: Runtime> Views<R> {
     }
 
     /// Marks the shard's views as superseded. Called when the replica becomes the leader, or its hash range changes.
-    pub(crate) fn supersede(&self, shard: u32) {
+    pub(crate) fn supersede(&self, shard: ShardNumber) {
         for (_, entry) in self.pinned.borrow_mut().iter_mut().filter(|(part, _)| part.shard == shard) {
             entry.is_superseded = true;
         }
@@ -164,7 +165,7 @@ impl<R: Runtime> Views<R> {
         is_confirmed: bool,
     ) -> Result<(), Failure> {
         let now = source.runtime.now();
-        let part = Part { scan_id: scan.scan_id, shard: source.shard.0, range: scan.part };
+        let part = Part { scan_id: scan.scan_id, shard: ShardNumber(source.shard.0), range: scan.part };
         let mut pinned = self.pinned.borrow_mut();
         if covering(&pinned, part.shard, scan)
             .is_some_and(|(_, other)| !other.is_superseded && other.view.version > view.version)
@@ -206,17 +207,17 @@ impl<R: Runtime> Views<R> {
     }
 
     /// Releases a part that the scan has finished. A view is dropped with the last of its hash range.
-    pub(crate) fn release(&self, shard: u32, scan: &Scan) {
+    pub(crate) fn release(&self, shard: ShardNumber, scan: &Scan) {
         subtract(&mut self.pinned.borrow_mut(), Part { scan_id: scan.scan_id, shard, range: scan.part });
     }
 
     /// Drops all views of a shard whose replica is removed.
-    pub(crate) fn release_shard(&self, shard: u32) {
+    pub(crate) fn release_shard(&self, shard: ShardNumber) {
         self.pinned.borrow_mut().retain(|part, _| part.shard != shard);
     }
 
     /// Whether a view of the shard belongs to a snapshot.
-    pub(crate) fn has_snapshot_of(&self, shard: u32) -> bool {
+    pub(crate) fn has_snapshot_of(&self, shard: ShardNumber) -> bool {
         self.pinned.borrow().iter().any(|(part, entry)| part.shard == shard && entry.of_snapshot)
     }
 
@@ -263,14 +264,14 @@ fn parts_of<R: Runtime>(
     pinned: &PinnedParts<R>,
     scan_id: u64,
 ) -> impl Iterator<Item = (&Part, &PinnedPart<R>)> {
-    let first = Part { scan_id, shard: 0, range: HashRange::at(0) };
+    let first = Part { scan_id, shard: ShardNumber(0), range: HashRange::at(0) };
     pinned.range(first..).take_while(move |(part, _)| part.scan_id == scan_id)
 }
 
 /// The part that has all of the page's hash range.
 fn covering<'a, R: Runtime>(
     pinned: &'a PinnedParts<R>,
-    shard: u32,
+    shard: ShardNumber,
     scan: &Scan,
 ) -> Option<(&'a Part, &'a PinnedPart<R>)> {
     parts_of(pinned, scan.scan_id).find(|(part, _)| part.shard == shard && part.range.covers(scan.part))

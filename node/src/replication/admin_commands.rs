@@ -11,6 +11,7 @@ use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_meta::order::Order;
 use krita_node_meta::{META_SHARD, NodeNumber};
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::OrderOutcome;
 use krita_runtime::{Instant, Runtime};
@@ -41,7 +42,7 @@ impl<R: Runtime> AdminCommands<R> {
     /// Executes a command, and replies with its outcome and the shard's resulting membership.
     pub(crate) async fn execute(
         self: Rc<Self>,
-        shard: u32,
+        shard: ShardNumber,
         command: Order,
         deadline: Instant,
         responder: Responder,
@@ -58,7 +59,12 @@ impl<R: Runtime> AdminCommands<R> {
         }
     }
 
-    async fn run(&self, shard: u32, command: Order, deadline: Instant) -> Result<v1::ShardView, Failure> {
+    async fn run(
+        &self,
+        shard: ShardNumber,
+        command: Order,
+        deadline: Instant,
+    ) -> Result<v1::ShardView, Failure> {
         let gone = || Failure::unavailable("the shard is no longer open on this node");
         let Order::Act { configuration_index, action } = command else {
             return self.describe(shard).ok_or_else(gone);
@@ -92,11 +98,11 @@ impl<R: Runtime> AdminCommands<R> {
         }
     }
 
-    fn describe(&self, shard: u32) -> Option<v1::ShardView> {
+    fn describe(&self, shard: ShardNumber) -> Option<v1::ShardView> {
         let now = raft_time(self.runtime.now());
         self.replicas.with_replica(shard, |replica| {
             let has_learners = !replica.raft().configuration().learners.is_empty();
-            if has_learners && shard != META_SHARD.0 {
+            if has_learners && shard != META_SHARD {
                 // The sender is waiting for the learners, whose progress a quiescent leader would not see.
                 replica.raft_mut().wake(now);
             }

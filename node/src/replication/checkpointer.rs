@@ -11,6 +11,7 @@ use krita_engine::{LogError, LogMark, ShardId, Store};
 use krita_node_api::context::{Lifecycle, MetaView};
 use krita_node_meta::node_of;
 use krita_proto::feature::Feature;
+use krita_proto::sharding::ShardNumber;
 use krita_raft::Suspicion;
 use krita_runtime::{Backoff, Runtime};
 
@@ -148,29 +149,34 @@ impl<R: Runtime> Checkpointer<R> {
     }
 
     fn may_checkpoint(&self, shard: ShardId) -> bool {
-        self.replicas.inspect_stored(shard.0, |replica| replica.lifecycle().may_checkpoint()) == Some(true)
+        self.replicas.inspect_stored(ShardNumber(shard.0), |replica| replica.lifecycle().may_checkpoint())
+            == Some(true)
     }
 
     /// Checkpoints a shard at its applied index. A failure is logged here.
     async fn checkpoint_shard(&self, store: &Store<R>, shard: ShardId) -> Result<(), LogError> {
-        let meta = self.replicas.inspect_stored(shard.0, Replica::checkpoint_meta);
+        let meta = self.replicas.inspect_stored(ShardNumber(shard.0), Replica::checkpoint_meta);
         let meta = meta.ok_or(LogError::UnknownShard(shard))?;
         if let Err(error) = store.checkpoint(shard, meta).await {
             // The log retains what the checkpoint would have freed. A poisoned log ends the node.
             tracing::warn!(shard = shard.0, %error, "checkpoint failed");
             if let LogError::Corruption(corruption) = &error {
-                self.suspects.suspect(shard.0, Suspicion::NeedsSnapshot, &corruption.to_string());
+                self.suspects.suspect(
+                    ShardNumber(shard.0),
+                    Suspicion::NeedsSnapshot,
+                    &corruption.to_string(),
+                );
             }
             return Err(error);
         }
-        self.replicas.with_replica(shard.0, Replica::update_log_start);
+        self.replicas.with_replica(ShardNumber(shard.0), Replica::update_log_start);
         Ok(())
     }
 
     /// After a restart, the entries that a checkpoint covers are gone. A replica that is down now would then need a
     /// snapshot of the whole shard instead of the entries that it has missed, which costs far more than replaying them.
     fn are_all_replicas_connected(&self, shard: ShardId) -> bool {
-        let are_connected = self.replicas.inspect(shard.0, |replica| {
+        let are_connected = self.replicas.inspect(ShardNumber(shard.0), |replica| {
             let mut others =
                 replica.raft().configuration().members().into_iter().filter(|id| *id != replica.id());
             others.all(|id| self.peers.is_connected(node_of(id).0))

@@ -55,9 +55,9 @@ impl Copies {
 }
 
 /// How many replicas a shard should have, at most one for each node.
-fn wanted(cluster: &Cluster, shard: u32, configuration: &Configuration) -> u32 {
+fn wanted(cluster: &Cluster, shard: ShardNumber, configuration: &Configuration) -> u32 {
     // The planner sizes the meta group itself, and a shard without a range has no data to lose.
-    let owns_nothing = cluster.state.map().shard(ShardNumber(shard)).is_none_or(|it| it.arc_start.is_none());
+    let owns_nothing = cluster.state.map().shard(shard).is_none_or(|it| it.arc_start.is_none());
     (if owns_nothing { configuration.voters.len() } else { factor::target(&cluster.state) }) as u32
 }
 
@@ -97,7 +97,7 @@ pub(crate) fn copies<R: Runtime>(
 /// How many of the shards that this core leads have fewer copies than they should.
 pub(crate) fn under_replicated<R: Runtime>(peers: &Peers<R>, view: &View, serving: &Serving<R>) -> u32 {
     // Only shards with data count.
-    let data = serving.replicas.values().filter(|replica| replica.shard() != META_SHARD.0);
+    let data = serving.replicas.values().filter(|replica| replica.shard() != META_SHARD);
     let copies = data.filter_map(|replica| copies(peers, view, &serving.cluster, replica));
     copies.filter(Copies::are_too_few).count() as u32
 }

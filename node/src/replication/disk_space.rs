@@ -205,7 +205,7 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
             let Some(to) = self.best_successor(replica) else { continue };
             if replica.raft_mut().transfer_leadership(raft_time(now), to).is_ok() {
                 tracing::info!(
-                    shard = replica.shard(),
+                    shard = replica.shard().0,
                     to = to.0,
                     "the disk is full; transferring leadership to a node with free space"
                 );

@@ -87,7 +87,7 @@ impl<R: Runtime> GroupCommit<R> {
         if let Some(index) = ready.truncate_after {
             tracing::info!(
                 name: events::LOG_TRUNCATED,
-                shard = replica.shard(),
+                shard = replica.shard().0,
                 after = index.0,
                 "truncating uncommitted log entries from a previous leader"
             );

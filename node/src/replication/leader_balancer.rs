@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use krita_node_api::context::{Lifecycle, RunningConfig};
 use krita_node_meta::node_of;
+use krita_proto::sharding::ShardNumber;
 use krita_raft::Term;
 use krita_runtime::{Instant, Runtime};
 
@@ -103,7 +104,7 @@ impl<R: Runtime> LeaderBalancer<R> {
 
     /// Returns whether a shard that this core should lead still has neither a leader nor an election. `first_terms`
     /// holds the term in which each shard was first seen.
-    fn campaign_for_leaderless(&self, first_terms: &mut BTreeMap<u32, Term>) -> bool {
+    fn campaign_for_leaderless(&self, first_terms: &mut BTreeMap<ShardNumber, Term>) -> bool {
         let now = raft_time(self.runtime.now());
         let mut guard = self.replicas.serving_mut();
         let Some(Serving { cluster, replicas, .. }) = guard.as_mut() else { return false };

@@ -7,6 +7,7 @@ use std::time::Duration;
 use krita_engine::{ReadError, ShardId, Store};
 use krita_node_base::wire;
 use krita_node_base::wire::Payload;
+use krita_proto::sharding::ShardNumber;
 use krita_raft::{Entry, Index, LogLoad, Suspicion, Term};
 use krita_runtime::{Runtime, TaskClass};
 
@@ -80,7 +81,7 @@ impl<R: Runtime> LogReader<R> {
         let (reader, store, shard) = (self.clone(), replica.store().clone(), replica.shard());
         let from = replica.applied().next();
         self.runtime.spawn(TaskClass::Foreground, "fetch-to-apply", async move {
-            let fetched = wanted.read(&store, ShardId(shard)).await;
+            let fetched = wanted.read(&store, ShardId(shard.0)).await;
             if let Err(error) = &fetched {
                 reader.back_off_if_transient(error).await;
             }
@@ -121,7 +122,7 @@ impl<R: Runtime> LogReader<R> {
                     // The entries are applied, so a snapshot can replace them once a checkpoint covers them.
                     Err(LoadError::Corrupt(reason)) if load.through <= replica.applied() => {
                         tracing::error!(
-                            shard,
+                            shard = shard.0,
                             reason,
                             "a follower needs a corrupt part of the log; sending a snapshot instead"
                         );
@@ -146,16 +147,20 @@ impl<R: Runtime> LogReader<R> {
     }
 
     /// Writes a checkpoint that covers `through`, if there is none and the replica has applied that entry.
-    async fn checkpoint_through(&self, store: &Store<R>, shard: u32, through: Index) {
+    async fn checkpoint_through(&self, store: &Store<R>, shard: ShardNumber, through: Index) {
         let exists = has_checkpoint_through(store, shard, through);
         let meta = self.replicas.inspect(shard, |replica| {
             let is_possible = replica.lifecycle().has_valid_state() && through <= replica.applied();
             (is_possible && !exists).then(|| replica.checkpoint_meta())
         });
         if let Some(meta) = meta.flatten()
-            && let Err(error) = store.checkpoint(ShardId(shard), meta).await
+            && let Err(error) = store.checkpoint(ShardId(shard.0), meta).await
         {
-            tracing::warn!(shard, %error, "cannot write a checkpoint, so the corrupt part of the log is still needed");
+            tracing::warn!(
+                shard = shard.0,
+                %error,
+                "cannot write a checkpoint, so the corrupt part of the log is still needed"
+            );
             self.runtime.sleep(READ_RETRY).await;
         }
     }
@@ -163,13 +168,13 @@ impl<R: Runtime> LogReader<R> {
     async fn read_entries(
         &self,
         store: &Store<R>,
-        shard: u32,
+        shard: ShardNumber,
         from: Index,
         through: Index,
         bytes_max: usize,
     ) -> Result<Vec<Entry<Payload>>, LoadError> {
         let (from, through) = (krita_engine::Index(from.0), krita_engine::Index(through.0));
-        let records = match store.read_entries(ShardId(shard), from, through, bytes_max).await {
+        let records = match store.read_entries(ShardId(shard.0), from, through, bytes_max).await {
             Ok(records) => records,
             Err(error) => {
                 self.back_off_if_transient(&error).await;
@@ -191,8 +196,8 @@ impl<R: Runtime> LogReader<R> {
     }
 }
 
-fn has_checkpoint_through<R: Runtime>(store: &Store<R>, shard: u32, through: Index) -> bool {
-    store.checkpoint_meta(ShardId(shard)).is_some_and(|meta| meta.applied.0 >= through.0)
+fn has_checkpoint_through<R: Runtime>(store: &Store<R>, shard: ShardNumber, through: Index) -> bool {
+    store.checkpoint_meta(ShardId(shard.0)).is_some_and(|meta| meta.applied.0 >= through.0)
 }
 
 fn raft_entry(record: krita_engine::EntryRecord) -> Result<Entry<Payload>, String> {

@@ -88,7 +88,7 @@ pub(crate) struct ReplicaMembership<R: Runtime> {
     timing: Rc<RaftTiming<R>>,
     snapshot_receiver: Rc<SnapshotReceiver<R>>,
     /// The shards whose replica is being opened, removed or retained.
-    changing: RefCell<BTreeSet<u32>>,
+    changing: RefCell<BTreeSet<ShardNumber>>,
     /// A task is writing a log's list of replicas.
     is_saving: Cell<bool>,
 }
@@ -124,10 +124,10 @@ impl<R: Runtime> ReplicaMembership<R> {
         message: &GroupMessage,
     ) {
         let (to, from) = (message.message.to, message.message.from);
-        let is_of_shard = shard_of(to).0 == message.shard && shard_of(from).0 == message.shard;
+        let is_of_shard = shard_of(to) == message.shard && shard_of(from) == message.shard;
         let is_from_leader = matches!(message.message.body, Body::Append { .. } | Body::Heartbeat { .. });
         let is_ours = node_of(to).0 == serving.cluster.node_number && node_of(from).0 == node_number;
-        let is_in_map = serving.cluster.state.map().shard(ShardNumber(message.shard)).is_some();
+        let is_in_map = serving.cluster.state.map().shard(message.shard).is_some();
         if !is_of_shard
             || !is_in_map
             || !is_from_leader
@@ -152,7 +152,7 @@ impl<R: Runtime> ReplicaMembership<R> {
 
     /// Does nothing while too many replicas are changing; the caller retries.
     fn spawn_creation(self: &Rc<Self>, serving: &Serving<R>, id: ReplicaId, members: Membership) {
-        let shard = shard_of(id).0;
+        let shard = shard_of(id);
         if serving.retained.get(shard).is_some() {
             // The group's redundancy matters more than a snapshot.
             return self.views.release_shard(shard);
@@ -162,7 +162,7 @@ impl<R: Runtime> ReplicaMembership<R> {
             let membership = self.clone();
             self.runtime.spawn(TaskClass::Foreground, "open-replica", async move {
                 if let Err(reason) = membership.create(id, &members).await {
-                    tracing::warn!(shard, replica = id.0, reason, "cannot open a new replica");
+                    tracing::warn!(shard = shard.0, replica = id.0, reason, "cannot open a new replica");
                     membership.runtime.sleep(RETRY).await;
                 }
                 membership.changing.borrow_mut().remove(&shard);
@@ -172,7 +172,7 @@ impl<R: Runtime> ReplicaMembership<R> {
 
     /// Creates an empty replica.
     async fn create(&self, id: ReplicaId, members: &Membership) -> Result<(), String> {
-        let shard = shard_of(id).0;
+        let shard = shard_of(id);
         let place = || {
             let guard = self.replicas.serving();
             let serving = guard.as_ref()?;
@@ -182,7 +182,7 @@ impl<R: Runtime> ReplicaMembership<R> {
         };
         let (cluster, position, store) = place().ok_or("its log is not open on this core")?;
         let new = new_shard(&cluster, id, members).ok_or("there is no such shard")?;
-        let engine_shard = krita_engine::ShardId(shard);
+        let engine_shard = krita_engine::ShardId(shard.0);
         if !store.shards().contains(&engine_shard) {
             store.create_shards(vec![new.clone()]).await.map_err(|error| error.to_string())?;
         }
@@ -194,7 +194,7 @@ impl<R: Runtime> ReplicaMembership<R> {
             .opener
             .restore(&cluster, &store, position, opened, Vec::new(), self.timing.current())
             .map_err(|failure| failure.0)?;
-        tracing::info!(name: events::REPLICA_CREATED, shard, replica = id.0, "created a new, empty replica");
+        tracing::info!(name: events::REPLICA_CREATED, shard = shard.0, replica = id.0, "created a new, empty replica");
         if let Some(serving) = self.replicas.serving_mut().as_mut() {
             serving.replicas.insert(shard, replica);
         }
@@ -203,7 +203,7 @@ impl<R: Runtime> ReplicaMembership<R> {
 
     /// Records durably that a replica was created or removed. Returns `None` if the core ended first.
     async fn record(&self, note: ReplicaNote) -> Option<()> {
-        let shard = shard_of(note.replica).0;
+        let shard = shard_of(note.replica);
         self.replicas.serving_mut().as_mut()?.notes.note(note);
         while self.is_saving.get() {
             self.runtime.sleep(POLL_INTERVAL).await;
@@ -214,7 +214,7 @@ impl<R: Runtime> ReplicaMembership<R> {
         saved
     }
 
-    async fn save_list(&self, shard: u32) -> Option<()> {
+    async fn save_list(&self, shard: ShardNumber) -> Option<()> {
         while !self.lifecycle.is_ending() {
             let (log, notes) = {
                 let guard = self.replicas.serving();
@@ -241,8 +241,8 @@ impl<R: Runtime> ReplicaMembership<R> {
     /// Removes the replicas of the shards that the map says were removed.
     pub(crate) fn drop_removed_shards(self: &Rc<Self>, serving: &mut Serving<R>) {
         let map = serving.cluster.state.map();
-        serving.departed.retain(|shard, _| !map.is_removed(ShardNumber(*shard)));
-        for replica in serving.replicas.values_mut().filter(|it| map.is_removed(ShardNumber(it.shard()))) {
+        serving.departed.retain(|shard, _| !map.is_removed(*shard));
+        for replica in serving.replicas.values_mut().filter(|it| map.is_removed(it.shard())) {
             self.remove(replica, "its shard was removed");
         }
     }
@@ -256,18 +256,23 @@ impl<R: Runtime> ReplicaMembership<R> {
         // No new replica of the shard may be opened until the data is deleted.
         self.changing.borrow_mut().insert(shard);
         replica.lifecycle_mut().begin_removal();
-        tracing::info!(shard, replica = replica.id().0, reason, "removing this replica");
+        tracing::info!(shard = shard.0, replica = replica.id().0, reason, "removing this replica");
         let (membership, id) = (self.clone(), replica.id());
         self.runtime.spawn(TaskClass::Foreground, "drop-replica", async move {
             if membership.delete(shard, id).await.is_some() {
                 membership.changing.borrow_mut().remove(&shard);
-                tracing::info!(name: events::REPLICA_DELETED, shard, replica = id.0, "deleted the removed replica");
+                tracing::info!(
+                    name: events::REPLICA_DELETED,
+                    shard = shard.0,
+                    replica = id.0,
+                    "deleted the removed replica"
+                );
             }
         });
     }
 
     /// Returns `None` if the core ended first. The next start then completes a removal that was recorded.
-    async fn delete(&self, shard: u32, id: ReplicaId) -> Option<()> {
+    async fn delete(&self, shard: ShardNumber, id: ReplicaId) -> Option<()> {
         self.record(ReplicaNote { replica: id, is_removed: true }).await?;
         // Its pending writes must complete while the log still has the shard.
         loop {
@@ -298,10 +303,10 @@ impl<R: Runtime> ReplicaMembership<R> {
         self.views.release_shard(shard);
         let store = self.replicas.serving_mut().as_mut()?.retained.remove(shard)?.store().clone();
         loop {
-            match store.remove_shard(krita_engine::ShardId(shard)).await {
+            match store.remove_shard(krita_engine::ShardId(shard.0)).await {
                 Ok(()) | Err(LogError::UnknownShard(_)) => return Some(()),
                 Err(error) => {
-                    tracing::warn!(shard, %error, "cannot delete the data of a removed replica yet")
+                    tracing::warn!(shard = shard.0, %error, "cannot delete the data of a removed replica yet")
                 }
             }
             if self.lifecycle.is_ending() || store.poisoned().is_some() {
@@ -330,10 +335,10 @@ impl<R: Runtime> ReplicaMembership<R> {
     }
 
     /// The queries by node and core, each with a shard that routes the request to that core.
-    fn queries(&self, includes_quiescent: bool) -> BTreeMap<(u32, u16), (u32, v1::AskMembership)> {
+    fn queries(&self, includes_quiescent: bool) -> BTreeMap<(u32, u16), (ShardNumber, v1::AskMembership)> {
         let now = self.runtime.now();
         let guard = self.replicas.serving();
-        let mut requests: BTreeMap<(u32, u16), (u32, v1::AskMembership)> = BTreeMap::new();
+        let mut requests: BTreeMap<(u32, u16), (ShardNumber, v1::AskMembership)> = BTreeMap::new();
         let Some(serving) = guard.as_ref() else { return requests };
         let members: Vec<u32> = serving.cluster.others().map(|member| member.number).collect();
         for replica in serving.replicas.values() {
@@ -363,9 +368,9 @@ impl<R: Runtime> ReplicaMembership<R> {
         let (mut removed, mut with_empty_member) = (Vec::new(), Vec::new());
         if let Some(serving) = self.replicas.serving().as_ref() {
             for question in request.questions.iter().take(QUERIES_MAX) {
-                let Some(replica) = serving.replicas.get(question.shard) else { continue };
+                let Some(replica) = serving.replicas.get(ShardNumber(question.shard)) else { continue };
                 if replica.group().is_query_from_empty_member(question) {
-                    with_empty_member.push(question.shard);
+                    with_empty_member.push(ShardNumber(question.shard));
                 }
                 removed.extend(
                     replica
@@ -385,7 +390,7 @@ impl<R: Runtime> ReplicaMembership<R> {
     /// Handles another replica's confirmation that a local one was removed.
     fn on_removal_confirmed(self: &Rc<Self>, removed: &v1::RemovedReplica) {
         let now = self.runtime.now();
-        self.replicas.with_replica(removed.shard, |replica| {
+        self.replicas.with_replica(ShardNumber(removed.shard), |replica| {
             if replica.group().accepts_removal(now, removed) && !replica.lifecycle().is_removing() {
                 tracing::debug!(name: events::REMOVAL_MISSED, shard = removed.shard, "this replica missed its removal");
                 self.remove(replica, "it was removed from its Raft group while it was unreachable");

@@ -71,7 +71,7 @@ impl<R: Runtime> MetadataPublisher<R> {
     /// The term and the applied state of shard 0, if this core leads it.
     pub(crate) fn leader_state(&self) -> Option<(Term, Arc<MetaState>)> {
         let guard = self.replicas.serving();
-        let replica = guard.as_ref()?.replicas.get(META_SHARD.0).filter(|replica| replica.is_leader())?;
+        let replica = guard.as_ref()?.replicas.get(META_SHARD).filter(|replica| replica.is_leader())?;
         Some((replica.raft().term(), replica.machine().meta_state()?.clone()))
     }
 
@@ -80,7 +80,7 @@ impl<R: Runtime> MetadataPublisher<R> {
         let state = {
             let guard = self.replicas.serving();
             let Some(serving) = guard.as_ref() else { return };
-            let state = serving.replicas.get(META_SHARD.0).and_then(|replica| replica.machine().meta_state());
+            let state = serving.replicas.get(META_SHARD).and_then(|replica| replica.machine().meta_state());
             let known = serving.cluster.state.applied_index();
             state.filter(|state| state.applied_index() > known).cloned()
         };

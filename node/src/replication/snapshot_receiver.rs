@@ -13,6 +13,7 @@ use krita_engine::{CheckpointMeta, Deadline, Installer, ShardId, SnapshotItem, S
 use krita_node_api::responder::Responder;
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::{Index, Membership, Position, ReplicaId, SnapshotMeta, Term};
 use krita_runtime::{Instant, Runtime, TaskClass};
@@ -42,7 +43,7 @@ pub(crate) struct SnapshotReceiver<R: Runtime> {
 
 /// A partially received snapshot.
 struct Incoming<R: Runtime> {
-    shard: u32,
+    shard: ShardNumber,
     /// `None` while a chunk is being written.
     installer: Option<Installer<R>>,
     meta: SnapshotMeta,
@@ -81,12 +82,12 @@ impl<R: Runtime> SnapshotReceiver<R> {
     }
 
     /// Aborts the snapshots of these shards, unless a chunk is being written.
-    pub(crate) fn abort_shards(&self, shards: &[u32]) {
+    pub(crate) fn abort_shards(&self, shards: &[ShardNumber]) {
         self.abort_where(|incoming| shards.contains(&incoming.shard));
     }
 
     /// Like [`Self::abort_shards`] for `superseded`, and also aborts the snapshots whose senders have gone silent.
-    pub(crate) fn abort_stale(&self, now: Instant, superseded: &[u32]) {
+    pub(crate) fn abort_stale(&self, now: Instant, superseded: &[ShardNumber]) {
         self.abort_where(|incoming| {
             incoming.active_at <= now - IDLE_MAX || superseded.contains(&incoming.shard)
         });
@@ -95,22 +96,22 @@ impl<R: Runtime> SnapshotReceiver<R> {
     async fn begin(&self, begin: v1::SnapshotBegin) -> Result<v1::SnapshotReply, Failure> {
         let membership = Membership::decode(&begin.configuration)
             .ok_or_else(|| Failure::invalid("cannot decode the snapshot's membership"))?;
-        let machine = MachineParts::begin(begin.shard, &begin.machine, begin.machine_bytes)
+        let machine = MachineParts::begin(ShardNumber(begin.shard), &begin.machine, begin.machine_bytes)
             .ok_or_else(|| Failure::invalid("the snapshot's state machine is too large"))?;
         if machine.is_complete() {
             // Reject a bad snapshot before it disturbs the replica.
-            ShardMachine::decode(begin.shard, &machine.bytes).map_err(undecodable_machine)?;
+            ShardMachine::decode(ShardNumber(begin.shard), &machine.bytes).map_err(undecodable_machine)?;
         }
         let position = Position { index: Index(begin.index), term: Term(begin.index_term) };
         let meta = SnapshotMeta { position, membership };
-        self.abort_shards(&[begin.shard]);
+        self.abort_shards(&[ShardNumber(begin.shard)]);
         if self.incoming.borrow().len() >= INCOMING_MAX {
             return Err(Failure::overloaded(
                 "this core is already receiving the maximum number of snapshots",
             ));
         }
         let now = raft_time(self.runtime.now());
-        let offered = self.replicas.with_replica(begin.shard, |replica| {
+        let offered = self.replicas.with_replica(ShardNumber(begin.shard), |replica| {
             let offer = match replica.id() == ReplicaId(begin.to) {
                 true => replica.begin_install(now, ReplicaId(begin.from), &meta),
                 false => SnapshotOffer::Rejected,
@@ -131,7 +132,7 @@ impl<R: Runtime> SnapshotReceiver<R> {
         let installer = match installer {
             Ok(installer) => installer,
             Err(error) => {
-                self.abort_install(begin.shard);
+                self.abort_install(ShardNumber(begin.shard));
                 return Err(Failure::unavailable(error.to_string()));
             }
         };
@@ -143,7 +144,7 @@ impl<R: Runtime> SnapshotReceiver<R> {
             generation,
         };
         let incoming = Incoming {
-            shard: begin.shard,
+            shard: ShardNumber(begin.shard),
             installer: Some(installer),
             meta,
             checkpoint,
@@ -257,7 +258,13 @@ impl<R: Runtime> SnapshotReceiver<R> {
         }
         let now = raft_time(self.runtime.now());
         self.replicas.with_replica(shard, |replica| replica.finish_install(now, machine, meta));
-        tracing::info!(name: events::SNAPSHOT_INSTALLED, shard, index = index.0, items, "installed a snapshot");
+        tracing::info!(
+            name: events::SNAPSHOT_INSTALLED,
+            shard = shard.0,
+            index = index.0,
+            items,
+            "installed a snapshot"
+        );
         Ok(v1::SnapshotReply { accepted: next_sequence, installed: true })
     }
 
@@ -280,7 +287,7 @@ impl<R: Runtime> SnapshotReceiver<R> {
         }
     }
 
-    fn abort_install(&self, shard: u32) {
+    fn abort_install(&self, shard: ShardNumber) {
         let now = raft_time(self.runtime.now());
         self.replicas.with_replica(shard, |replica| replica.abort_install(now));
     }
@@ -294,7 +301,7 @@ struct MachineParts {
 
 impl MachineParts {
     /// A `bytes_total` of 0 means that `first` is the only part. Returns `None` if the total is too large.
-    fn begin(shard: u32, first: &[u8], bytes_total: u64) -> Option<Self> {
+    fn begin(shard: ShardNumber, first: &[u8], bytes_total: u64) -> Option<Self> {
         let bytes_total = match bytes_total {
             0 => first.len(),
             total => usize::try_from(total).ok()?,
@@ -341,17 +348,17 @@ mod tests {
 
     #[test]
     fn state_machine_is_reassembled() {
-        let mut parts = MachineParts::begin(1, b"ab", 5).expect("it fits");
+        let mut parts = MachineParts::begin(ShardNumber(1), b"ab", 5).expect("it fits");
         assert!(!parts.is_complete());
         parts.add(b"cde").expect("it fits");
         assert!(parts.is_complete() && parts.bytes == b"abcde"[..]);
-        assert!(MachineParts::begin(1, b"ab", 0).expect("a single part").is_complete());
+        assert!(MachineParts::begin(ShardNumber(1), b"ab", 0).expect("a single part").is_complete());
     }
 
     #[test]
     fn oversized_state_machine_is_rejected() {
-        assert!(MachineParts::begin(1, &[], MACHINE_BYTES_MAX as u64 + 1).is_none());
-        assert!(MachineParts::begin(1, &[7; 9], 8).is_none());
-        assert_eq!(MachineParts::begin(1, &[7; 7], 8).expect("it fits").add(&[7; 2]), None);
+        assert!(MachineParts::begin(ShardNumber(1), &[], MACHINE_BYTES_MAX as u64 + 1).is_none());
+        assert!(MachineParts::begin(ShardNumber(1), &[7; 9], 8).is_none());
+        assert_eq!(MachineParts::begin(ShardNumber(1), &[7; 7], 8).expect("it fits").add(&[7; 2]), None);
     }
 }

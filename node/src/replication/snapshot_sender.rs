@@ -19,6 +19,7 @@ use krita_net::RequestError;
 use krita_node_api::context::Lifecycle;
 use krita_node_meta::node_of;
 use krita_proto::routing::{PAGE_BYTES_MAX, VALUE_BYTES_MAX};
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::{Index, ReplicaId, ReplicationMode};
 use krita_runtime::{Instant, Rate, RateLimiter, Runtime, TaskClass};
@@ -101,7 +102,7 @@ impl<R: Runtime> SnapshotSender<R> {
                 match &sent {
                     Ok(source) => replica.raft_mut().snapshot_sent(now, to, Index(source.meta().applied.0)),
                     Err(reason) => {
-                        tracing::info!(shard, to = to.0, reason, "cannot send a snapshot");
+                        tracing::info!(shard = shard.0, to = to.0, reason, "cannot send a snapshot");
                         replica.raft_mut().snapshot_failed(now, to);
                     }
                 }
@@ -155,16 +156,16 @@ impl<R: Runtime> SnapshotSender<R> {
             return Err("the shard is no longer open on this node".to_owned());
         };
         let node = node_of(to).0;
-        if store.checkpoint_meta(ShardId(shard)).is_none_or(|meta| meta.applied.0 == 0) {
-            store.checkpoint(ShardId(shard), fresh).await.map_err(|error| error.to_string())?;
+        if store.checkpoint_meta(ShardId(shard.0)).is_none_or(|meta| meta.applied.0 == 0) {
+            store.checkpoint(ShardId(shard.0), fresh).await.map_err(|error| error.to_string())?;
         }
-        let mut source = store.snapshot_source(ShardId(shard)).await.map_err(|error| error.to_string())?;
+        let mut source = store.snapshot_source(ShardId(shard.0)).await.map_err(|error| error.to_string())?;
         let meta = source.meta().clone();
         let snapshot = self.runtime.random_u64();
         let mut machine = meta.machine.clone();
         let machine_bytes = machine.len() as u64;
         let begin = v1::SnapshotBegin {
-            shard,
+            shard: shard.0,
             from: from.0,
             to: to.0,
             term: term.0,
@@ -179,7 +180,7 @@ impl<R: Runtime> SnapshotSender<R> {
             source.retain_log();
         }
         tracing::info!(
-            shard,
+            shard = shard.0,
             node,
             index = meta.applied.0,
             items_estimate = source.items_estimate(),
@@ -236,7 +237,7 @@ impl<R: Runtime> SnapshotSender<R> {
     async fn send_chunk(
         &self,
         node: u32,
-        shard: u32,
+        shard: ShardNumber,
         chunk: &v1::SnapshotChunk,
     ) -> Result<v1::SnapshotReply, String> {
         let until = self.runtime.now() + RESUME_WITHIN;
@@ -249,7 +250,7 @@ impl<R: Runtime> SnapshotSender<R> {
             if !is_lost || self.runtime.now() >= until || self.lifecycle.is_ending() {
                 return Err(error.to_string());
             }
-            tracing::debug!(shard, node, sequence = chunk.sequence, %error, "resending a snapshot chunk");
+            tracing::debug!(shard = shard.0, node, sequence = chunk.sequence, %error, "resending a snapshot chunk");
             self.runtime.sleep(RESUME_PAUSE).await;
         }
     }
@@ -258,7 +259,7 @@ impl<R: Runtime> SnapshotSender<R> {
 /// One attempt to send a snapshot.
 #[derive(Clone, Copy, Debug)]
 struct Transfer {
-    shard: u32,
+    shard: ShardNumber,
     to: ReplicaId,
     number: u64,
     /// The previous snapshot arrived, but the log after it was gone before the follower had caught up.
@@ -269,7 +270,7 @@ struct Transfer {
 /// has restarted. Only the newest continues; otherwise they would interrupt each other indefinitely.
 #[derive(Default)]
 struct Transfers {
-    newest: RefCell<BTreeMap<(u32, ReplicaId), Newest>>,
+    newest: RefCell<BTreeMap<(ShardNumber, ReplicaId), Newest>>,
     next_number: Cell<u64>,
 }
 
@@ -280,7 +281,7 @@ struct Newest {
 }
 
 impl Transfers {
-    fn begin(&self, shard: u32, to: ReplicaId) -> Transfer {
+    fn begin(&self, shard: ShardNumber, to: ReplicaId) -> Transfer {
         let number = self.next_number.replace(self.next_number.get() + 1);
         let replaced = self.newest.borrow_mut().insert((shard, to), Newest { number, is_next_urgent: false });
         Transfer { shard, to, number, is_urgent: replaced.is_some_and(|replaced| replaced.is_next_urgent) }
@@ -370,7 +371,8 @@ mod tests {
     #[test]
     fn newer_transfer_replaces_the_older_one() {
         let transfers = Transfers::default();
-        let [first, other_shard, second] = [1, 2, 1].map(|shard| transfers.begin(shard, FOLLOWER));
+        let [first, other_shard, second] =
+            [1, 2, 1].map(|shard| transfers.begin(ShardNumber(shard), FOLLOWER));
         assert!(!second.is_urgent && !transfers.is_newest(first));
         transfers.end(first);
         assert!(transfers.is_newest(second) && transfers.is_newest(other_shard));
@@ -379,12 +381,12 @@ mod tests {
     #[test]
     fn transfer_is_urgent_if_the_follower_did_not_catch_up_after_the_last() {
         let transfers = Transfers::default();
-        transfers.make_next_urgent(transfers.begin(1, FOLLOWER));
-        let second = transfers.begin(1, FOLLOWER);
+        transfers.make_next_urgent(transfers.begin(ShardNumber(1), FOLLOWER));
+        let second = transfers.begin(ShardNumber(1), FOLLOWER);
         assert!(second.is_urgent);
         transfers.make_next_urgent(second);
         transfers.end(second);
-        assert!(!transfers.begin(1, FOLLOWER).is_urgent, "the follower caught up");
+        assert!(!transfers.begin(ShardNumber(1), FOLLOWER).is_urgent, "the follower caught up");
     }
 
     #[test]

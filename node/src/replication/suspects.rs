@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use krita_engine::{ReadError, ShardId, Store};
 use krita_node_api::context::Lifecycle;
+use krita_proto::sharding::ShardNumber;
 use krita_raft::Suspicion;
 use krita_runtime::{Runtime, TaskClass};
 
@@ -36,7 +37,7 @@ impl<R: Runtime> SuspectTracker<R> {
     }
 
     /// Marks the replica of a shard as suspect immediately, and saves the mark in the background.
-    pub(crate) fn suspect(self: &Rc<Self>, shard: u32, suspicion: Suspicion, reason: &str) {
+    pub(crate) fn suspect(self: &Rc<Self>, shard: ShardNumber, suspicion: Suspicion, reason: &str) {
         self.replicas.with_replica(shard, |replica| self.suspect_replica(replica, suspicion, reason));
     }
 
@@ -84,17 +85,17 @@ impl<R: Runtime> SuspectTracker<R> {
     }
 
     /// Returns false if the write failed or the mark changed meanwhile, so that the caller must try again.
-    async fn try_save_mark(&self, shard: u32, store: &Store<R>) -> bool {
+    async fn try_save_mark(&self, shard: ShardNumber, store: &Store<R>) -> bool {
         let mark =
             self.replicas.inspect(shard, |replica| replica.lifecycle().suspect_mark().map(SuspectMark::text));
         let Some(mark) = mark else { return true };
         let saved = match &mark {
-            _ if store.suspect(ShardId(shard)) == mark => Ok(()),
-            Some(text) => store.mark_suspect(ShardId(shard), text).await,
-            None => store.clear_suspect(ShardId(shard)).await,
+            _ if store.suspect(ShardId(shard.0)) == mark => Ok(()),
+            Some(text) => store.mark_suspect(ShardId(shard.0), text).await,
+            None => store.clear_suspect(ShardId(shard.0)).await,
         };
         if let Err(error) = saved {
-            tracing::warn!(shard, %error, "cannot save the replica's suspect state yet");
+            tracing::warn!(shard = shard.0, %error, "cannot save the replica's suspect state yet");
             self.runtime.sleep(SAVE_RETRY).await;
             // A poisoned log ends the node.
             return store.poisoned().is_some();

@@ -32,7 +32,7 @@ use crate::replica::{Replica, raft_time};
 use crate::replication::metadata::MetadataObserver;
 use crate::replication::node_removal::REMOVED_FILE;
 
-const SHARD: u32 = 1;
+const SHARD: ShardNumber = ShardNumber(1);
 const SNAPSHOT_INDEX: u64 = 50;
 
 /// Node 1 of a new cluster.
@@ -51,7 +51,7 @@ fn run(nodes: u8, test: impl AsyncFnOnce(Fixture) + 'static) {
 }
 
 fn id(node: u32, generation: u32) -> ReplicaId {
-    replica_id(ShardNumber(SHARD), NodeNumber(node), generation)
+    replica_id(SHARD, NodeNumber(node), generation)
 }
 
 /// A heartbeat from the replica on node 2.
@@ -127,7 +127,7 @@ impl Fixture {
         self.emit();
         let meta = self.replica(|replica| replica.checkpoint_meta());
         let begin = v1::SnapshotBegin {
-            shard: SHARD,
+            shard: SHARD.0,
             from: id(2, 0).0,
             to: to.0,
             term: 1,
@@ -195,7 +195,7 @@ impl Fixture {
     }
 
     fn checkpointed(&self) -> u64 {
-        self.context.store().checkpoint_meta(ShardId(SHARD)).expect("the shard exists").applied.0
+        self.context.store().checkpoint_meta(ShardId(SHARD.0)).expect("the shard exists").applied.0
     }
 }
 
@@ -205,7 +205,7 @@ fn replay_applies_an_add_whose_entry_and_counter_are_both_only_on_disk() {
         node.elect().await;
         node.write(Operation::put("k".into(), "40".into(), Condition::None)).await;
         let meta = node.replica(|replica| replica.checkpoint_meta());
-        node.context.store().checkpoint(ShardId(SHARD), meta).await.unwrap();
+        node.context.store().checkpoint(ShardId(SHARD.0), meta).await.unwrap();
         node.write(Operation::add("k".into(), Addition::new(2, None, None))).await;
 
         let store = node.context.store();
@@ -214,7 +214,7 @@ fn replay_applies_an_add_whose_entry_and_counter_are_both_only_on_disk() {
         node.context.serve(1).await;
         node.run_rounds(12).await;
 
-        let slot = node.context.store().get(ShardId(SHARD), b"k").await.unwrap().unwrap();
+        let slot = node.context.store().get(ShardId(SHARD.0), b"k").await.unwrap().unwrap();
         assert_eq!(slot.inline_value(b"k"), Some(&b"42"[..]));
     });
 }
@@ -254,7 +254,7 @@ fn suspect_mark_is_saved() {
         node.replication.suspects.suspect(SHARD, Suspicion::NeedsSnapshot, "bad block");
         assert!(node.replica(|replica| !replica.lifecycle().may_serve() && replica.is_using_store()));
         node.settle().await;
-        assert_eq!(node.context.store().suspect(ShardId(SHARD)).as_deref(), Some("damaged: bad block"));
+        assert_eq!(node.context.store().suspect(ShardId(SHARD.0)).as_deref(), Some("damaged: bad block"));
         assert!(!node.replica(|replica| replica.is_using_store()));
     });
 }
@@ -267,7 +267,7 @@ fn sole_replica_reports_its_loss_and_keeps_serving() {
         assert!(
             node.replica(|replica| replica.lifecycle().may_serve() && replica.suspect_problem().is_some())
         );
-        assert_eq!(node.context.store().suspect(ShardId(SHARD)), None);
+        assert_eq!(node.context.store().suspect(ShardId(SHARD.0)), None);
     });
 }
 
@@ -296,7 +296,7 @@ fn snapshot_replaces_the_state() {
         node.send_chunk(1, Some(1)).await;
         assert!(node.snapshot_reply().installed && !node.is_installing());
         assert_eq!(node.replica(|replica| replica.applied()), Index(SNAPSHOT_INDEX));
-        let slot = node.context.store().get(ShardId(SHARD), b"k").await.expect("the disk works");
+        let slot = node.context.store().get(ShardId(SHARD.0), b"k").await.expect("the disk works");
         assert_eq!(slot.expect("the key exists").version.0, 9);
     });
 }
@@ -361,7 +361,7 @@ fn idle_snapshot_is_aborted() {
 fn newer_replica_replaces_the_older_one() {
     run(3, async |node| {
         assert_eq!(node.contact(2, id(1, 1)).await, None);
-        assert!(!node.context.store().shards().contains(&ShardId(SHARD)));
+        assert!(!node.context.store().shards().contains(&ShardId(SHARD.0)));
         assert_eq!(node.contact(2, id(1, 1)).await, Some(id(1, 1)));
         assert!(node.replica(|replica| replica.raft().configuration().members().is_empty()));
     });
@@ -395,11 +395,12 @@ fn removed_replica_is_retained_for_a_snapshot_until_the_node_needs_a_new_one() {
         assert_eq!(node.contact(2, id(1, 1)).await, None);
         assert!(waiter.notified().now_or_never().is_some(), "a wait must continue on another replica");
         assert_eq!(node.context.replicas.inspect_stored(SHARD, Replica::id), Some(id(1, 0)));
-        assert!(node.context.store().shards().contains(&ShardId(SHARD)));
+        assert!(node.context.store().shards().contains(&ShardId(SHARD.0)));
 
         assert_eq!(node.contact(2, id(1, 1)).await, None);
         assert!(
-            !source.views.has_snapshot_of(SHARD) && !node.context.store().shards().contains(&ShardId(SHARD))
+            !source.views.has_snapshot_of(SHARD)
+                && !node.context.store().shards().contains(&ShardId(SHARD.0))
         );
         assert_eq!(node.contact(2, id(1, 1)).await, Some(id(1, 1)));
     });
@@ -425,7 +426,7 @@ fn misrouted_message_removes_no_replica() {
 fn removal_is_confirmed_only_by_a_replica_that_has_applied_enough() {
     run(3, async |node| {
         let query = |replica: ReplicaId, configuration_index| v1::MembershipQuestion {
-            shard: SHARD,
+            shard: SHARD.0,
             replica_id: replica.0,
             configuration_index,
             is_member: true,
@@ -443,7 +444,7 @@ fn checkpoint_covers_the_applied_entries() {
         node.elect().await;
         assert_eq!(node.checkpointed(), 0);
         let store = node.context.store();
-        node.replication.checkpointer.checkpoint_now(&store, ShardId(SHARD)).await.expect("the disk works");
+        node.replication.checkpointer.checkpoint_now(&store, ShardId(SHARD.0)).await.expect("the disk works");
         assert_eq!(node.checkpointed(), 1);
     });
 }

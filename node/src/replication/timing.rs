@@ -65,7 +65,7 @@ impl<R: Runtime> RaftTiming<R> {
             self.replicas.serving_mut().iter_mut().flat_map(|serving| serving.replicas.values_mut())
         {
             if let Err(error) = replica.raft_mut().set_timing(now, timing) {
-                tracing::error!(shard = replica.shard(), %error, "cannot apply the configured Raft timeouts");
+                tracing::error!(shard = replica.shard().0, %error, "cannot apply the configured Raft timeouts");
             }
             self.replicas.mark_dirty(replica);
         }

@@ -17,7 +17,7 @@ use krita_node_base::tenant::Tenant;
 use krita_node_frontend::backend::Backend;
 use krita_node_frontend::range_request::RangeRequest;
 use krita_proto::frame::{FrameKind, RequestMessage};
-use krita_proto::ring::Ring;
+use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
 use krita_runtime::{Runtime, TaskClass};
@@ -61,7 +61,7 @@ impl<R: Runtime> Core<R> {
 }
 
 impl<R: Runtime> Backend for CoreBackend<R> {
-    fn ring(&self) -> Option<Arc<Ring>> {
+    fn ring(&self) -> Option<Arc<ShardRing>> {
         self.replicas.serving().as_ref().map(|serving| serving.cluster.ring().clone())
     }
 

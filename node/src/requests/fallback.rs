@@ -11,6 +11,7 @@ use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
@@ -86,12 +87,16 @@ impl<R: Runtime> Core<R> {
         if has_just_failed { OUTAGE_SEARCH_MAX } else { Duration::MAX }
     }
 
-    pub(super) fn record_fallback(&self, shard: u32, failure: &Failure) {
+    pub(super) fn record_fallback(&self, shard: ShardNumber, failure: &Failure) {
         metrics::count(&self.metrics.reads_fallen_back);
         let now = self.runtime.now();
         if self.fell_back_at.get().is_none_or(|last| now.since(last) >= LOG_INTERVAL) {
             self.fell_back_at.set(Some(now));
-            tracing::warn!(shard, reason = failure.message, "serving a possibly stale read without a quorum");
+            tracing::warn!(
+                shard = shard.0,
+                reason = failure.message,
+                "serving a possibly stale read without a quorum"
+            );
         }
     }
 }

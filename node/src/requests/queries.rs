@@ -10,7 +10,7 @@ use krita_node_api::range::query::ClientQuery;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_meta::indexes::NamedIndex;
-use krita_proto::ring::Ring;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1::{self, Consistency};
 use krita_runtime::{Runtime, TaskClass};
 use prost::Message as _;
@@ -43,7 +43,7 @@ pub(super) fn serve<R: Runtime>(
 }
 
 impl<R: Runtime> Host for ShardCores<R> {
-    fn ring(&self) -> Arc<Ring> {
+    fn ring(&self) -> Arc<ShardRing> {
         self.replicas.serving_ring()
     }
 
@@ -73,7 +73,7 @@ impl<R: Runtime> Host for ShardCores<R> {
         core.may_fall_back(consistency).then(|| core.leader_search_max())
     }
 
-    fn record_fallback(&self, shard: u32, failure: &Failure) {
+    fn record_fallback(&self, shard: ShardNumber, failure: &Failure) {
         if let Ok(core) = self.core() {
             core.record_fallback(shard, failure);
         }

@@ -17,6 +17,7 @@ use krita_node_meta::{ShardMap, ShardNumber};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::frame::{Frame, FrameKind};
+use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
 use krita_runtime::{CoreId, Instant, Runtime, TaskClass};
 use prost::Message as _;
@@ -105,7 +106,7 @@ impl<R: Runtime> Core<R> {
         {
             return self.take_hop(hop, request, responder);
         }
-        if request.slice != request.shard && request.slice != 0 {
+        if request.slice != request.shard.plain_slice() && request.slice != SliceNumber::NONE {
             responder = responder.for_slice(request.slice);
         }
         let now = self.runtime.now();
@@ -211,7 +212,7 @@ impl<R: Runtime> Core<R> {
     pub(super) fn begin_task(
         self: &Rc<Self>,
         tenant: Tenant,
-        shard: u32,
+        shard: ShardNumber,
         operation: ShardOperation,
         deadline: Instant,
         responder: Responder,
@@ -348,7 +349,7 @@ impl<R: Runtime> Core<R> {
         let (guard, shard) = (self.replicas.serving(), request.shard);
         let serving = guard.as_ref().ok_or_else(|| self.replicas.not_serving())?;
         let map = serving.cluster.state.map();
-        if map.shard(ShardNumber(shard)).is_none() {
+        if map.shard(shard).is_none() {
             return Err(no_such_shard(map, request));
         }
         let voting = serving.cluster.voting_nodes(shard);
@@ -379,7 +380,7 @@ impl<R: Runtime> Core<R> {
             {
                 Ok(frame) => match not_leader_hint(&frame) {
                     // The group's leader itself has refused, so the request must be routed again.
-                    Some(Some(leader)) if refused.contains(&leader) && request.slice != 0 => {
+                    Some(Some(leader)) if refused.contains(&leader) && request.slice != SliceNumber::NONE => {
                         return responder.fail(&Failure::not_owner());
                     }
                     Some(hint) => {
@@ -401,7 +402,7 @@ impl<R: Runtime> Core<R> {
             self.replicas.cluster().map(|cluster| cluster.voting_nodes(request.shard)).unwrap_or_default();
         // A shard with one replica has no follower that would name its leader.
         let all_refused = !voters.is_empty() && voters.iter().all(|node| refused.contains(node));
-        if all_refused && request.slice != 0 && failure.code != ErrorCode::UnknownOutcome {
+        if all_refused && request.slice != SliceNumber::NONE && failure.code != ErrorCode::UnknownOutcome {
             failure = Failure::not_owner();
         }
         responder.fail(&failure);
@@ -446,7 +447,7 @@ impl<R: Runtime> Core<R> {
 
     /// Completes when `target` is silent and another node leads the shard, in two consecutive checks. A node that is
     /// frozen or partitioned would never respond.
-    async fn await_new_leader(&self, shard: u32, target: u32) {
+    async fn await_new_leader(&self, shard: ShardNumber, target: u32) {
         let mut has_moved = false;
         loop {
             self.runtime.sleep(LEADER_CHECK_INTERVAL).await;
@@ -478,7 +479,7 @@ fn limit(request: &ShardRequest) -> Duration {
 /// The failure for a shard number that is not in this node's map.
 fn no_such_shard(map: &ShardMap, request: &ShardRequest) -> Failure {
     let shard = request.shard;
-    match (map.is_removed(ShardNumber(shard)), request.is_between_nodes()) {
+    match (map.is_removed(shard), request.is_between_nodes()) {
         (true, true) => Failure::new(ErrorCode::RangeMoved, format!("shard {shard} has been removed")),
         (true, false) => Failure::invalid(format!("there is no shard {shard}: it has been removed")),
         (false, true) => Failure::unavailable(format!("this node does not know shard {shard} yet")),

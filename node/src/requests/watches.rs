@@ -10,7 +10,7 @@ use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
-use krita_proto::ring::Ring;
+use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
@@ -41,7 +41,7 @@ pub(super) fn serve<R: Runtime>(core: &Rc<Core<R>>, request: v1::Watch, responde
 }
 
 impl<R: Runtime> ShardScanner for Rc<Core<R>> {
-    fn ring(&self) -> Arc<Ring> {
+    fn ring(&self) -> Arc<ShardRing> {
         self.replicas.serving_ring()
     }
 

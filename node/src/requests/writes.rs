@@ -9,6 +9,7 @@ use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
+use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::core::Core;
@@ -88,7 +89,7 @@ impl<R: Runtime> Core<R> {
     /// Serves a batch of gets, or waits for a write's keys and then proposes it.
     async fn resolve_and_propose(
         self: Rc<Self>,
-        shard: u32,
+        shard: ShardNumber,
         mut write: Write,
         deadline: Instant,
         responder: Responder,
@@ -135,7 +136,7 @@ impl<R: Runtime> Core<R> {
     /// Waits for the write's keys, and resolves its conditions on values. The guard holds the keys until it is dropped.
     async fn wait_and_resolve(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         write: &mut Write,
         deadline: Instant,
     ) -> Result<impl Sized + use<R>, Failure> {
@@ -154,7 +155,7 @@ impl<R: Runtime> Core<R> {
     /// In that case, the condition is replaced by one that never holds.
     pub(crate) async fn resolve(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         as_of: AsOf,
         write: &mut Write,
         deadline: Instant,
@@ -196,7 +197,7 @@ impl<R: Runtime> Core<R> {
     }
 
     /// Waits until no transaction has a write lock on the key, since that transaction may already have committed.
-    async fn await_unlocked(&self, shard: u32, key: &[u8], deadline: Instant) -> Result<(), Failure> {
+    async fn await_unlocked(&self, shard: ShardNumber, key: &[u8], deadline: Instant) -> Result<(), Failure> {
         while self.replicas.inspect(shard, |replica| replica.machine().is_written(key)) == Some(true) {
             if self.runtime.now() > deadline {
                 return Err(Failure::deadline());
@@ -207,7 +208,7 @@ impl<R: Runtime> Core<R> {
     }
 
     /// Waits until the shard has confirmed and applied everything acknowledged before this call.
-    pub(crate) async fn barrier(&self, shard: u32, deadline: Instant) -> Result<AsOf, Failure> {
+    pub(crate) async fn barrier(&self, shard: ShardNumber, deadline: Instant) -> Result<AsOf, Failure> {
         self.replicas.barrier(shard, self.runtime.now(), deadline).await
     }
 }

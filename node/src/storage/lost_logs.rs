@@ -20,7 +20,7 @@ use krita_node_api::topology::cluster::Cluster;
 use krita_node_base::failure::NodeFailure;
 use krita_node_base::wire;
 use krita_node_config::Config;
-use krita_proto::ring::Ring;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_raft::{Configuration, EntryKind, Membership, ReplicaId};
 use krita_runtime::Runtime;
 
@@ -121,11 +121,11 @@ pub(crate) async fn open<R: Runtime>(
             }
             Err(OpenError::StateCorrupt(found)) => {
                 let is_only_copy = |state: &CorruptState| {
-                    is_only_copy(state).unwrap_or_else(|| cluster.began_alone(state.shard.0))
+                    is_only_copy(state).unwrap_or_else(|| cluster.began_alone(ShardNumber(state.shard.0)))
                 };
                 if let Some(state) = found.iter().find(|state| is_only_copy(state)) {
                     let reason = describe(&state.corruption);
-                    return Err(only_copy_failure(log, &reason, state.shard.0, cluster.ring()));
+                    return Err(only_copy_failure(log, &reason, ShardNumber(state.shard.0), cluster.ring()));
                 }
                 // Other nodes have these shards, so their leaders will rebuild the replicas.
                 options.refuses_corrupt_state = false;
@@ -199,7 +199,7 @@ pub(crate) fn fail_if_only_copy(cluster: &Cluster, log: u16, reason: &str) -> Re
 
 /// The error for a corrupt file that belongs to a shard's only replica. The file may still be recoverable, and no other
 /// shard needs it, so the operator decides whether to discard the shard's data.
-fn only_copy_failure(log: u16, reason: &str, shard: u32, ring: &Ring) -> NodeFailure {
+fn only_copy_failure(log: u16, reason: &str, shard: ShardNumber, ring: &ShardRing) -> NodeFailure {
     NodeFailure(format!(
         "cannot open log {log}: {reason}. Nothing was changed. Only shard {shard} needs that file ({}), but as far as \
          this node knows, no other node has a replica of it. Replace the file with a fresh copy of itself, so that it \
@@ -242,7 +242,7 @@ async fn unused_aside_path<R: Runtime>(runtime: &R, config: &Config, log: u16) -
 }
 
 /// The reason for suspecting a log in which shards that were once created are missing.
-pub(crate) fn missing_reason(log: u16, missing: &[u32]) -> String {
+pub(crate) fn missing_reason(log: u16, missing: &[ShardNumber]) -> String {
     format!("{} shards are missing from log {log}: its files were deleted or replaced", missing.len())
 }
 
@@ -295,8 +295,12 @@ mod tests {
         let is_confined = |name: &str| affects_single_shards(&Path::new("/data/log-000").join(name));
         assert_eq!(["run-3-17", "checkpoint-12-5", "segment-2"].map(is_confined), [true; 3]);
         assert!(!is_confined("manifest-1"));
-        let NodeFailure(text) =
-            only_copy_failure(0, "/data/log-000/run-3-17 cannot be read: bad", 3, &Ring::plain(4));
+        let NodeFailure(text) = only_copy_failure(
+            0,
+            "/data/log-000/run-3-17 cannot be read: bad",
+            ShardNumber(3),
+            &ShardRing::plain(4),
+        );
         for part in [
             "/data/log-000/run-3-17",
             "Only shard 3",

@@ -16,6 +16,7 @@ use krita_node_base::wire;
 use krita_node_config::Config;
 use krita_node_machine::command;
 use krita_node_meta::{META_SHARD, shard_of};
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::{
     Configuration, EntryKind, HardState, Index, Membership, Position, Raft, ReplicaId, Restored, Term,
@@ -162,27 +163,36 @@ impl<R: Runtime> ReplicaOpener<R> {
         let found = store.mark_at_open();
         let mut owned = BTreeMap::new();
         for shard in recovered {
-            let number = shard.shard.0;
+            let number = ShardNumber(shard.shard.0);
             let is_held = cluster.noted.held(number) == Some(ReplicaId(shard.replica.0));
             if cluster.log_of(number) == Some(log) && is_held {
                 owned.insert(number, Opened { shard, is_new: false });
             } else {
                 // The shard moved to another log, or its replica was removed, or its creation was interrupted before it
                 // sent any message.
-                tracing::info!(log, shard = number, "deleting a leftover replica that was moved or removed");
+                tracing::info!(
+                    log,
+                    shard = number.0,
+                    "deleting a leftover replica that was moved or removed"
+                );
                 store.remove_shard(shard.shard).await.map_err(|error| failure(log, &error))?;
             }
         }
-        let missing: Vec<u32> = cluster.shards_of(log).filter(|shard| !owned.contains_key(shard)).collect();
+        let missing: Vec<ShardNumber> =
+            cluster.shards_of(log).filter(|shard| !owned.contains_key(shard)).collect();
         let marker = ownership::marker(config, log);
         let is_marked = ownership::exists(&self.runtime, &marker).await;
         let gains_meta = log == META_LOG && !ownership::exists(&self.runtime, &meta_marker(config)).await;
-        let lacks_shards = missing.iter().any(|shard| *shard != META_SHARD.0 || !gains_meta);
+        let lacks_shards = missing.iter().any(|shard| *shard != META_SHARD || !gains_meta);
         if !missing.is_empty() {
             if is_marked && lacks_shards {
                 let reason = lost_logs::missing_reason(log, &missing);
                 lost_logs::fail_if_only_copy(cluster, log, &reason)?;
-                tracing::error!(log, ?missing, "{reason}; the replicas will be rebuilt from their leaders");
+                tracing::error!(
+                    log,
+                    missing = ?missing.iter().map(|shard| shard.0).collect::<Vec<_>>(),
+                    "{reason}; the replicas will be rebuilt from their leaders"
+                );
                 lost_logs::write_suspect_file(&self.runtime, config, log, &reason).await?;
             }
             self.create_shards(cluster, log, &store, missing, &mut owned).await?;
@@ -207,15 +217,15 @@ impl<R: Runtime> ReplicaOpener<R> {
         cluster: &Cluster,
         log: u16,
         store: &Store<R>,
-        missing: Vec<u32>,
-        owned: &mut BTreeMap<u32, Opened>,
+        missing: Vec<ShardNumber>,
+        owned: &mut BTreeMap<ShardNumber, Opened>,
     ) -> Result<(), NodeFailure> {
         let held = missing.iter().filter_map(|shard| cluster.noted.held(*shard));
         let fresh: Vec<NewShard> = held
             .filter_map(|replica| new_shard(cluster, replica, &first_membership(cluster, replica)))
             .collect();
         for shard in &fresh {
-            owned.insert(shard.shard.0, Opened { shard: recovered_fresh(shard), is_new: true });
+            owned.insert(ShardNumber(shard.shard.0), Opened { shard: recovered_fresh(shard), is_new: true });
         }
         store.create_shards(fresh).await.map_err(|error| failure(log, &error))
     }
@@ -231,7 +241,7 @@ impl<R: Runtime> ReplicaOpener<R> {
         timing: Timing,
     ) -> Result<Replica<R>, NodeFailure> {
         let Opened { shard: recovered, is_new } = opened;
-        let shard = recovered.shard.0;
+        let shard = ShardNumber(recovered.shard.0);
         let bad = |what: &str| NodeFailure(format!("the checkpoint of shard {shard} has no valid {what}"));
         let mark = recovered.suspect.as_deref();
         let mark = mark.map(|reason| SuspectMark::restored(reason, recovered.is_state_corrupt));
@@ -299,11 +309,11 @@ impl<R: Runtime> ReplicaOpener<R> {
             },
             now: self.runtime.now(),
             served_by: v1::ServedBy {
-                shard,
+                shard: shard.0,
                 node_number: cluster.node_number,
                 core: u32::from(self.runtime.core().0),
                 epoch: cluster.epoch(),
-                shard_number: shard,
+                shard_number: shard.0,
             },
             applied,
             applied_term,
@@ -351,13 +361,13 @@ fn failure(log: u16, error: &krita_engine::LogError) -> NodeFailure {
 /// The initial state of a replica; `None` if there is no such shard.
 pub(crate) fn new_shard(cluster: &Cluster, replica: ReplicaId, members: &Membership) -> Option<NewShard> {
     let shard = shard_of(replica).0;
-    cluster.log_of(shard)?;
+    cluster.log_of(ShardNumber(shard))?;
     Some(NewShard {
         shard: ShardId(shard),
         replica: krita_engine::ReplicaId(replica.0),
         meta: CheckpointMeta {
             configuration: members.encode().into(),
-            machine: ShardMachine::first(cluster, shard).encode(),
+            machine: ShardMachine::first(cluster, ShardNumber(shard)).encode(),
             generation: 1,
             ..CheckpointMeta::default()
         },
@@ -368,7 +378,7 @@ pub(crate) fn new_shard(cluster: &Cluster, replica: ReplicaId, members: &Members
 /// The initial membership: complete for a replica with which the cluster was formed, and empty for any other. That
 /// includes the first replica of a split's target: if it was lost, it must not become the only voter again.
 fn first_membership(cluster: &Cluster, replica: ReplicaId) -> Membership {
-    let founders = cluster.first_configuration(shard_of(replica).0);
+    let founders = cluster.first_configuration(shard_of(replica));
     match founders.filter(|founders| founders.is_member(replica)) {
         Some(founders) => Membership::first(founders),
         None => Membership::default(),
@@ -408,7 +418,9 @@ mod tests {
 
     fn suspect_shards(context: &TestContext) -> Vec<u32> {
         let is_suspect = |shard: &u32| {
-            context.replicas.inspect(*shard, |replica| replica.lifecycle().suspect_mark().is_some())
+            context
+                .replicas
+                .inspect(ShardNumber(*shard), |replica| replica.lifecycle().suspect_mark().is_some())
         };
         (0..3).filter(|shard| is_suspect(shard).expect("the replica exists")).collect()
     }

@@ -43,6 +43,7 @@ use krita_node_api::topology::cluster::default_log;
 use krita_node_base::failure::NodeFailure;
 use krita_node_base::{events, twin_files};
 use krita_node_config::Config;
+use krita_proto::sharding::ShardNumber;
 use krita_runtime::Runtime;
 
 use crate::replica::suspect::forgetful_text;
@@ -72,7 +73,7 @@ pub(crate) struct Ownership {
 /// The move of one shard from one log to another.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Handoff {
-    shard: u32,
+    shard: ShardNumber,
     from: u16,
     to: u16,
 }
@@ -131,7 +132,7 @@ impl Ownership {
                 };
                 let Some(shard) = owned[usize::from(from)].pop() else { break };
                 owned[usize::from(to)].push(shard);
-                moves.push(Handoff { shard, from, to });
+                moves.push(Handoff { shard: ShardNumber(shard), from, to });
             }
         }
         moves
@@ -229,7 +230,7 @@ pub(crate) async fn prepare<R: Runtime>(
     }
     // The default depends on the number of logs, so it must be fixed before a handoff changes that.
     let (later, logs_total) = (listed as u32 + 1..=has_replica.len() as u32, ownership.logs_total);
-    ownership.shard_logs.extend(later.map(|shard| Some(default_log(shard, logs_total))));
+    ownership.shard_logs.extend(later.map(|shard| Some(default_log(ShardNumber(shard), logs_total))));
     if ownership.fill(has_replica) {
         save(runtime, &path, &ownership).await?;
     }
@@ -315,7 +316,7 @@ async fn hand_off<R: Runtime>(
     let Some(sources) = sources else { return Ok(()) };
     // All originals are intact, so the copies from an earlier attempt are not needed.
     remove_copies(runtime, config, ownership.logs_total, Copies::All).await;
-    let is_held = |handoff: &&Handoff| has_replica[handoff.shard as usize - 1];
+    let is_held = |handoff: &&Handoff| has_replica[handoff.shard.0 as usize - 1];
     let growth = Growth {
         config,
         generation,
@@ -332,7 +333,7 @@ async fn hand_off<R: Runtime>(
         source.close().await;
     }
     for handoff in &handoffs {
-        ownership.shard_logs[handoff.shard as usize - 1] = Some(handoff.to);
+        ownership.shard_logs[handoff.shard.0 as usize - 1] = Some(handoff.to);
     }
     ownership.generation = generation;
     ownership.logs_total = logs_total;
@@ -422,7 +423,7 @@ async fn check_disk_space<R: Runtime>(
     sources: &[OpenLog<R>],
 ) -> Result<(), String> {
     let Growth { config, new_logs, handoffs, .. } = growth;
-    let of = |handoff: &Handoff| sources[usize::from(handoff.from)].0.copy_bytes(ShardId(handoff.shard));
+    let of = |handoff: &Handoff| sources[usize::from(handoff.from)].0.copy_bytes(ShardId(handoff.shard.0));
     let copies: u64 = handoffs.iter().map(of).sum();
     let logs = bytes_for_new_logs(new_logs.len() as u64, config.segment_bytes);
     let needed = copies + logs + config.disk_reserve_bytes;
@@ -453,7 +454,7 @@ async fn fill_log<R: Runtime>(
     let mut is_complete = true;
     for Handoff { shard, from, .. } in growth.handoffs.iter().filter(|handoff| handoff.to == to) {
         let (source, shards) = &sources[usize::from(*from)];
-        let Some(recovered) = shards.iter().find(|found| found.shard.0 == *shard) else {
+        let Some(recovered) = shards.iter().find(|found| found.shard.0 == shard.0) else {
             // The node's first start was interrupted before it created this shard. There is nothing to copy, and the
             // new log creates the shard when it is opened.
             is_complete = false;
@@ -603,7 +604,7 @@ mod tests {
         ownership.shard_logs[7] = None;
         assert!(ownership.fill(&held) && ownership.shard_logs[7].is_some());
         for handoff in ownership.handoffs(8, &held) {
-            ownership.shard_logs[handoff.shard as usize - 1] = Some(handoff.to);
+            ownership.shard_logs[handoff.shard.0 as usize - 1] = Some(handoff.to);
         }
         assert!((0..8).all(|log| count(&ownership, log, true) == 4));
     }

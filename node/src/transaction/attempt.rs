@@ -9,7 +9,8 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
 use krita_node_machine::{FailedOperation, Outcome, ranks};
 use krita_proto::error::ErrorCode;
-use krita_proto::ring::{HashRange, Ring, slice_at, slice_of};
+use krita_proto::ring::HashRange;
+use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 
 use crate::replica::proposer::command_operation;
@@ -35,14 +36,14 @@ pub(super) struct Attempt<'a, H: Host> {
     pub(super) request: &'a Request,
     pub(super) id: TransactionId,
     /// The plan of this attempt. The shards check it.
-    pub(super) ring: &'a Ring,
+    pub(super) ring: &'a ShardRing,
 }
 
 /// What the deciding entry contains.
 struct Commit<H: Host> {
     operations: Vec<KeyOperation>,
     /// The participants for which the coordinator must remember the commit.
-    writers: Vec<u32>,
+    writers: Vec<ShardNumber>,
     /// The version that the commit version must exceed.
     above: u64,
     /// Holds the keys of `operations` until they are proposed.
@@ -114,11 +115,11 @@ impl<H: Host> Attempt<'_, H> {
 
     fn writers(
         &self,
-        parts: &BTreeMap<u32, Part>,
+        parts: &BTreeMap<ShardNumber, Part>,
         is_writer: impl Fn(&Part) -> bool,
-    ) -> Result<Vec<u32>, Failure> {
+    ) -> Result<Vec<ShardNumber>, Failure> {
         let writers = parts.iter().filter(|(shard, part)| **shard != self.request.shard && is_writer(part));
-        let writers: Vec<u32> = writers.map(|(shard, _)| *shard).collect();
+        let writers: Vec<ShardNumber> = writers.map(|(shard, _)| *shard).collect();
         match writers.len() > SHARDS_MAX {
             true => Err(Failure::invalid(format!(
                 "a transaction must involve at most {SHARDS_MAX} shards besides its coordinator shard"
@@ -129,7 +130,7 @@ impl<H: Host> Attempt<'_, H> {
 
     /// Fails early if a version condition on the coordinator's shard is stale, so that no participant prepares in vain.
     /// A transaction with advisory locks prepares anyway, because that releases them.
-    fn check_own_versions(&self, own: &Part, participants: &[u32]) -> Result<(), AttemptError> {
+    fn check_own_versions(&self, own: &Part, participants: &[ShardNumber]) -> Result<(), AttemptError> {
         if participants.is_empty() || self.request.transaction.lock_owner.is_some() {
             return Ok(());
         }
@@ -143,9 +144,9 @@ impl<H: Host> Attempt<'_, H> {
     /// The usual way: the coordinator takes no replicated lock, and checks its operations in the deciding entry.
     async fn prepare_others(
         &self,
-        parts: &BTreeMap<u32, Part>,
+        parts: &BTreeMap<ShardNumber, Part>,
         own: &Part,
-        writers: Vec<u32>,
+        writers: Vec<ShardNumber>,
     ) -> Result<Commit<H>, AttemptError> {
         let Request { shard, deadline, .. } = *self.request;
         let above = match parts.is_empty() {
@@ -202,9 +203,9 @@ impl<H: Host> Attempt<'_, H> {
     /// and the decision only proves that the transaction was not aborted, so that no lock was released early.
     async fn prepare_everywhere(
         &self,
-        parts: &BTreeMap<u32, Part>,
+        parts: &BTreeMap<ShardNumber, Part>,
         own: &Part,
-        writers: Vec<u32>,
+        writers: Vec<ShardNumber>,
     ) -> Result<Commit<H>, AttemptError> {
         let began = self.host.now();
         let above = prepare_all(self.host, self.request, self.id, self.ring, parts).await?;
@@ -242,7 +243,7 @@ impl<H: Host> Attempt<'_, H> {
     }
 
     /// Proposes the deciding entry, and delivers its outcome to the participants.
-    async fn decide(&self, commit: Commit<H>, mut participants: Vec<u32>) -> AttemptResult {
+    async fn decide(&self, commit: Commit<H>, mut participants: Vec<ShardNumber>) -> AttemptResult {
         let Commit { operations, writers, above, guard, results } = commit;
         let (Request { shard, deadline, .. }, id) = (self.request, self.id);
         let operations = operations.into_iter().filter_map(command_operation).collect();
@@ -304,10 +305,10 @@ fn position_in_request(request: &Request, operation: FailedOperation) -> usize {
     let (operations, anchor) = (&request.transaction.operations, request.transaction.position);
     match operation {
         FailedOperation::Index(index) => {
-            let slice = slice_at(anchor, request.slice_count);
+            let slice = SliceNumber::at(anchor, request.slice_count);
             let mut in_slice = operations
                 .iter()
-                .filter(|(_, operation)| slice_of(&operation.key, request.slice_count) == slice);
+                .filter(|(_, operation)| SliceNumber::of_key(&operation.key, request.slice_count) == slice);
             in_slice.nth(usize::from(index)).map_or(0, |(position, _)| *position)
         }
         FailedOperation::Rank(rank) => {

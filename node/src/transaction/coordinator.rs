@@ -19,7 +19,8 @@ use krita_node_machine::{FailedOperation, Outcome};
 use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
-use krita_proto::ring::{HashRange, slice_of};
+use krita_proto::ring::HashRange;
+use krita_proto::sharding::{ShardNumber, SliceNumber};
 use krita_proto::v1;
 use krita_runtime::{Backoff, Clock as _, Instant, Rng as _, jitter, timeout};
 
@@ -69,7 +70,7 @@ impl<H: Host> Coordinator<H> {
     pub(crate) async fn transact(
         self: Rc<Self>,
         tenant: Tenant,
-        shard: u32,
+        shard: ShardNumber,
         mut transaction: Transaction,
         deadline: Instant,
         responder: Responder,
@@ -94,7 +95,7 @@ impl<H: Host> Coordinator<H> {
     }
 
     /// Whether the shard knows the session, or will still register it when an attempt is decided.
-    fn accepts_session(&self, shard: u32, transaction: &Transaction) -> bool {
+    fn accepts_session(&self, shard: ShardNumber, transaction: &Transaction) -> bool {
         let (id, anchor) = (transaction.request.id, transaction.position);
         self.host.inspect(shard, |shard| shard.machine().knows_session(anchor, id.session)) == Some(true)
             || id.register_until_ms > self.host.log_time_ms(shard) + ATTEMPT_TTL_MS
@@ -217,7 +218,7 @@ impl<H: Host> Coordinator<H> {
         let operation = request.transaction.operations.iter().find(|(at, _)| *at == position);
         let Some((_, operation)) = operation else { return conflict() };
         let scan = v1::Scan {
-            shard: slice_of(&operation.key, request.slice_count),
+            shard: SliceNumber::of_key(&operation.key, request.slice_count).0,
             hash_range: Some(HashRange::of_key(&operation.key).to_wire()),
             start: operation.key.clone(),
             end: [&operation.key[..], b"\0"].concat().into(),

@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 use krita_node_api::request::ClientRequest;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_runtime::{Backoff, Clock as _, Instant, Spawn as _, TaskClass};
@@ -27,7 +28,7 @@ pub(super) struct Finisher<H: Host> {
     /// The transactions whose decision a task is delivering.
     delivering: RefCell<BTreeSet<TransactionId>>,
     /// Commits that all participants have finished, by coordinator shard.
-    finished: RefCell<BTreeMap<u32, Vec<TransactionId>>>,
+    finished: RefCell<BTreeMap<ShardNumber, Vec<TransactionId>>>,
 }
 
 impl<H: Host> Finisher<H> {
@@ -36,7 +37,12 @@ impl<H: Host> Finisher<H> {
     }
 
     /// Delivers a decision to the participants, in a new task.
-    pub(super) fn broadcast(self: &Rc<Self>, id: TransactionId, participants: Vec<u32>, decision: Decision) {
+    pub(super) fn broadcast(
+        self: &Rc<Self>,
+        id: TransactionId,
+        participants: Vec<ShardNumber>,
+        decision: Decision,
+    ) {
         if participants.is_empty() || !self.delivering.borrow_mut().insert(id) {
             return;
         }
@@ -50,7 +56,12 @@ impl<H: Host> Finisher<H> {
     }
 
     /// Returns whether every participant has finished.
-    async fn deliver(&self, id: TransactionId, mut participants: Vec<u32>, decision: Decision) -> bool {
+    async fn deliver(
+        &self,
+        id: TransactionId,
+        mut participants: Vec<ShardNumber>,
+        decision: Decision,
+    ) -> bool {
         for attempt in 1..=ATTEMPTS_MAX {
             // A shard is removed only after all its locks are released.
             participants.retain(|shard| !self.host.is_removed(*shard));
@@ -74,7 +85,7 @@ impl<H: Host> Finisher<H> {
     /// Applies or discards the prepared writes on a shard that this core leads, and releases the locks.
     pub(super) async fn finish(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         transaction: TransactionId,
         decision: Decision,
         deadline: Instant,

@@ -5,21 +5,21 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use krita_node_base::failure::Failure;
-use krita_proto::ring::{Ring, slice_at};
 use krita_proto::routing::{ENTRY_BYTES_MAX, ring_position};
+use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use prost::Message as _;
 
 /// Sends batches like `template` in parallel, and merges their replies as if one batch had read all keys.
 pub(super) async fn get_all<F: Future<Output = Result<v1::BatchReply, Failure>>>(
-    ring: &Ring,
+    ring: &ShardRing,
     keys: &[&Bytes],
     template: v1::Batch,
     send: impl Fn(v1::Batch) -> F,
 ) -> Result<v1::BatchReply, Failure> {
-    let mut batches: BTreeMap<(u32, u32), Vec<usize>> = BTreeMap::new();
+    let mut batches: BTreeMap<(SliceNumber, ShardNumber), Vec<usize>> = BTreeMap::new();
     for (index, position) in keys.iter().map(|key| ring_position(key)).enumerate() {
-        let (slice, shard) = (slice_at(position, ring.slice_count()), ring.shard_at(position));
+        let (slice, shard) = (SliceNumber::at(position, ring.slice_count()), ring.shard_at(position));
         batches.entry((slice, shard)).or_default().push(index);
     }
     let get = |index: &usize| {
@@ -27,7 +27,7 @@ pub(super) async fn get_all<F: Future<Output = Result<v1::BatchReply, Failure>>>
         v1::Operation { operation: Some(v1::operation::Operation::Get(get)) }
     };
     let requests = batches.iter().map(|((slice, _), indexes)| {
-        send(v1::Batch { shard: *slice, operations: indexes.iter().map(get).collect(), ..template.clone() })
+        send(v1::Batch { shard: slice.0, operations: indexes.iter().map(get).collect(), ..template.clone() })
     });
     let (mut merged, mut results) = (v1::BatchReply::default(), BTreeMap::new());
     for (indexes, reply) in batches.values().zip(join_all(requests).await) {

@@ -16,8 +16,9 @@ use krita_node_machine::transactions::Transactions;
 use krita_node_machine::{Machine, Outcome, command};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
-use krita_proto::ring::{HashRange, Ring};
+use krita_proto::ring::HashRange;
 use krita_proto::routing::RangeDigest;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
@@ -73,11 +74,11 @@ pub(crate) trait Host: Clone + 'static {
     fn feature(&self) -> u32;
 
     /// Which shard owns which hash range, as far as this node knows.
-    fn ring(&self) -> Result<Arc<Ring>, Failure>;
+    fn ring(&self) -> Result<Arc<ShardRing>, Failure>;
 
     /// Whether the shard existed and was removed, so that it had no lock and no decision left. A shard that this node
     /// does not know yet is not removed.
-    fn is_removed(&self, shard: u32) -> bool;
+    fn is_removed(&self, shard: ShardNumber) -> bool;
 
     /// The longest that a snapshot lasts.
     fn snapshot_ttl(&self) -> Duration;
@@ -89,7 +90,7 @@ pub(crate) trait Host: Clone + 'static {
     fn is_ending(&self) -> bool;
 
     /// Inspects a data shard. `None`: it has no replica on this core.
-    fn inspect<T>(&self, shard: u32, inspect: impl FnOnce(&dyn Shard) -> T) -> Option<T>;
+    fn inspect<T>(&self, shard: ShardNumber, inspect: impl FnOnce(&dyn Shard) -> T) -> Option<T>;
 
     /// Inspects every data shard on this core, in order.
     fn for_each_shard(&self, inspect: impl FnMut(&dyn Shard));
@@ -97,7 +98,7 @@ pub(crate) trait Host: Clone + 'static {
     /// Proposes a step. `None`: the shard has no replica on this core.
     fn propose(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         request: ClientRequest,
         operations: Vec<command::Operation>,
         step: Step,
@@ -105,23 +106,23 @@ pub(crate) trait Host: Clone + 'static {
     ) -> Option<Proposal>;
 
     /// Waits until everything that has been proposed to the shard is applied.
-    async fn await_proposals(&self, shard: u32, deadline: Instant) -> Result<(), Failure>;
+    async fn await_proposals(&self, shard: ShardNumber, deadline: Instant) -> Result<(), Failure>;
 
     /// Fails if these operations need disk space that the shard does not have.
     fn check_disk_space<'a>(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         operations: impl Iterator<Item = &'a KeyOperation>,
     ) -> Result<(), Failure>;
 
     /// Waits until the shard has applied everything that was acknowledged before the call.
-    async fn barrier(&self, shard: u32, deadline: Instant) -> Result<(), Failure>;
+    async fn barrier(&self, shard: ShardNumber, deadline: Instant) -> Result<(), Failure>;
 
     /// Replaces conditions on values by conditions on versions, or fails with the first that does not hold.
     /// Fails with [`part_moved`] if the shard does not own the keys.
     async fn resolve_conditions(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         operations: Vec<KeyOperation>,
         deadline: Instant,
     ) -> Result<Vec<KeyOperation>, Failure>;
@@ -129,7 +130,7 @@ pub(crate) trait Host: Clone + 'static {
     /// Digests the keys in `part` of each range, which the transaction has locked.
     async fn digest_ranges(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         transaction: &TransactionId,
         part: HashRange,
         ranges: &[ScannedRange],
@@ -152,34 +153,34 @@ pub(super) trait HostExt: Host {
     }
 
     /// Like [`Host::inspect`], with an error if the shard has left.
-    fn with_shard<T>(&self, shard: u32, inspect: impl FnOnce(&dyn Shard) -> T) -> Result<T, Failure> {
+    fn with_shard<T>(&self, shard: ShardNumber, inspect: impl FnOnce(&dyn Shard) -> T) -> Result<T, Failure> {
         self.inspect(shard, inspect).ok_or_else(shard_left)
     }
 
-    fn transactions<T>(&self, shard: u32, inspect: impl FnOnce(&Transactions) -> T) -> Option<T> {
+    fn transactions<T>(&self, shard: ShardNumber, inspect: impl FnOnce(&Transactions) -> T) -> Option<T> {
         self.inspect(shard, |shard| inspect(shard.machine().transactions()))
     }
 
     /// Fails unless the shard owns the range, as of its last applied entry. A step must still name its scope.
-    fn check_owns(&self, shard: u32, range: HashRange) -> Result<(), Failure> {
+    fn check_owns(&self, shard: ShardNumber, range: HashRange) -> Result<(), Failure> {
         let owns = self.with_shard(shard, |shard| shard.machine().ownership().owns(range))?;
         if owns { Ok(()) } else { Err(Failure::not_owner()) }
     }
 
     /// The log time that the shard's next command would get.
-    fn log_time_ms(&self, shard: u32) -> u64 {
+    fn log_time_ms(&self, shard: ShardNumber) -> u64 {
         let (now, clock_ms) = (self.now(), self.clock_ms());
         self.inspect(shard, |shard| shard.next_log_time_ms(now, clock_ms)).unwrap_or(clock_ms)
     }
 
     /// Whether the shard has the capacity to remember the transaction.
-    fn admits(&self, shard: u32, transaction: &TransactionId) -> bool {
+    fn admits(&self, shard: ShardNumber, transaction: &TransactionId) -> bool {
         let log_time_ms = self.log_time_ms(shard);
         self.transactions(shard, |known| known.admits(transaction, log_time_ms)) != Some(false)
     }
 
     /// The error for an outcome that applied nothing.
-    fn refusal(&self, shard: u32, outcome: &Outcome) -> Failure {
+    fn refusal(&self, shard: ShardNumber, outcome: &Outcome) -> Failure {
         self.inspect(shard, |shard| refusal_of(outcome, shard.machine().log_time_ms()))
             .unwrap_or_else(shard_left)
     }
@@ -187,7 +188,7 @@ pub(super) trait HostExt: Host {
     /// Proposes a step and waits for its outcome.
     async fn execute(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         request: ClientRequest,
         operations: Vec<command::Operation>,
         step: Step,
@@ -199,7 +200,7 @@ pub(super) trait HostExt: Host {
     /// Like [`Self::execute`], for a step without operations or a session.
     fn execute_step(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         step: Step,
         deadline: Instant,
     ) -> impl Future<Output = Result<Outcome, Failure>> {
@@ -209,7 +210,7 @@ pub(super) trait HostExt: Host {
     /// Like [`Self::execute_step`], for a step that applies only if the shard owns `scope`.
     fn execute_within(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         scope: HashRange,
         step: Step,
         deadline: Instant,

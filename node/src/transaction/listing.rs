@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use krita_node_machine::command::step::{Step, TransactionId};
 use krita_node_machine::command::{Action, WriteCommand};
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::{self, LockKind};
 
 use crate::transaction::host::{Host, HostExt as _, Shard};
@@ -23,9 +24,9 @@ pub(super) fn list_locks<H: Host>(
     shard: &dyn Shard,
     limit: usize,
 ) -> Vec<v1::LockInfo> {
-    let (number, known) = (shard.served_by().shard, shard.machine().transactions());
+    let (number, known) = (ShardNumber(shard.served_by().shard), shard.machine().transactions());
     let row_of = |id: &TransactionId, kind: LockKind| v1::LockInfo {
-        coordinator_shard: id.coordinator,
+        coordinator_shard: id.coordinator.0,
         ..row(number, kind, id.number, resolver.age(number, id))
     };
     let mut rows: Vec<(v1::LockInfo, Claims)> = Vec::new();
@@ -35,7 +36,10 @@ pub(super) fn list_locks<H: Host>(
     }
     for (id, participants) in known.decided() {
         rows.push((
-            v1::LockInfo { participants: participants.to_vec(), ..row_of(&id, LockKind::Committed) },
+            v1::LockInfo {
+                participants: participants.iter().map(|shard| shard.0).collect(),
+                ..row_of(&id, LockKind::Committed)
+            },
             Claims::default(),
         ));
     }
@@ -55,9 +59,9 @@ pub(super) fn list_locks<H: Host>(
     rows.into_iter().map(complete).collect()
 }
 
-fn row(shard: u32, kind: LockKind, transaction: u64, age: Duration) -> v1::LockInfo {
+fn row(shard: ShardNumber, kind: LockKind, transaction: u64, age: Duration) -> v1::LockInfo {
     v1::LockInfo {
-        shard,
+        shard: shard.0,
         kind: kind as i32,
         transaction,
         age_ms: age.as_millis() as u64,

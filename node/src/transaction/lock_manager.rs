@@ -17,6 +17,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::Machine;
 use krita_node_machine::command::step::{KeyRange, TransactionId};
 use krita_node_machine::transactions::LockTable;
+use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Notify, timeout};
 
 use crate::transaction::host::{Host, HostExt as _, Shard};
@@ -40,7 +41,7 @@ const HOLDING_LEASE_WAIT_MAX: Duration = Duration::from_millis(30);
 
 /// A request for keys of one shard.
 pub(super) struct Request<'a> {
-    pub(super) shard: u32,
+    pub(super) shard: ShardNumber,
     pub(super) priority: Priority,
     pub(super) claims: Claims,
     /// The operations whose version conditions may end the wait, in the order of `claims`.
@@ -71,7 +72,7 @@ pub(super) enum WaitError {
 /// A request's entry in the queue, until it is dropped.
 pub(crate) struct Guard<H: Host> {
     manager: Rc<LockManager<H>>,
-    shard: u32,
+    shard: ShardNumber,
     ticket: Ticket,
     wake: Notify,
     /// The index of the first claim that had to wait.
@@ -88,7 +89,7 @@ pub(crate) struct LockManager<H: Host> {
     host: H,
     resolver: Rc<Resolver<H>>,
     /// By shard. No queue is empty.
-    queues: RefCell<BTreeMap<u32, LockQueue>>,
+    queues: RefCell<BTreeMap<ShardNumber, LockQueue>>,
     seniority: Seniority,
 }
 
@@ -99,7 +100,12 @@ impl<H: Host> LockManager<H> {
 
     /// Whether the operations may have to wait. If not, they can be proposed at once, without a queue entry.
     #[inline]
-    pub(crate) fn is_contended(&self, shard: u32, machine: &Machine, operations: &[KeyOperation]) -> bool {
+    pub(crate) fn is_contended(
+        &self,
+        shard: ShardNumber,
+        machine: &Machine,
+        operations: &[KeyOperation],
+    ) -> bool {
         let (queues, locks) = (self.queues.borrow(), machine.transactions().locks());
         if queues.is_empty() && locks.is_empty() {
             return false;
@@ -115,7 +121,7 @@ impl<H: Host> LockManager<H> {
     /// Waits until a write outside a transaction may be proposed. The caller drops the guard after proposing.
     pub(crate) async fn acquire_for_write(
         self: &Rc<Self>,
-        shard: u32,
+        shard: ShardNumber,
         write: &Write,
         deadline: Instant,
     ) -> Result<Guard<H>, Failure> {
@@ -138,7 +144,7 @@ impl<H: Host> LockManager<H> {
     }
 
     /// Tells the waiters of a shard that it has released a replicated lock.
-    pub(crate) fn on_unlock(&self, shard: u32) {
+    pub(crate) fn on_unlock(&self, shard: ShardNumber) {
         self.with_queue(shard, |queue| queue.on_unlock());
     }
 
@@ -192,18 +198,22 @@ impl<H: Host> LockManager<H> {
     }
 
     /// Releases an owner's advisory locks on a shard.
-    pub(super) fn release(&self, shard: u32, owner: Priority) {
+    pub(super) fn release(&self, shard: ShardNumber, owner: Priority) {
         self.with_queue(shard, |queue| queue.set_lease_end(owner, self.host.now()));
     }
 
     /// Uses a shard's queue, unless it is empty.
-    pub(super) fn with_queue<T>(&self, shard: u32, use_queue: impl FnOnce(&mut LockQueue) -> T) -> Option<T> {
+    pub(super) fn with_queue<T>(
+        &self,
+        shard: ShardNumber,
+        use_queue: impl FnOnce(&mut LockQueue) -> T,
+    ) -> Option<T> {
         self.queues.borrow_mut().get_mut(&shard).map(use_queue)
     }
 
     fn enqueue(
         self: &Rc<Self>,
-        shard: u32,
+        shard: ShardNumber,
         priority: Priority,
         claims: Rc<Claims>,
     ) -> Result<Guard<H>, Failure> {
@@ -258,7 +268,7 @@ impl<H: Host> LockManager<H> {
     /// Aborts the younger holders, and asks about slow older ones. Returns the longest holder and the waiter's state.
     fn wound_or_wait(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         waiter: Priority,
         holders: &[TransactionId],
     ) -> (TransactionId, State) {

@@ -10,6 +10,7 @@ use krita_node_machine::Outcome;
 use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId};
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_runtime::Instant;
@@ -59,7 +60,7 @@ impl<H: Host> Participant<H> {
     /// Executes one step and sends the response.
     pub(crate) async fn execute(
         self: Rc<Self>,
-        shard: u32,
+        shard: ShardNumber,
         request: StepRequest,
         deadline: Instant,
         responder: Responder,
@@ -67,7 +68,7 @@ impl<H: Host> Participant<H> {
         responder.result(self.step(shard, request, deadline).await);
     }
 
-    async fn step(&self, shard: u32, request: StepRequest, deadline: Instant) -> StepResult {
+    async fn step(&self, shard: ShardNumber, request: StepRequest, deadline: Instant) -> StepResult {
         let transaction = request.transaction;
         let scope = || self.scope_of(shard, request.hash_range);
         let finished = || step_reply(TransactionState::Finished, 0);
@@ -102,16 +103,16 @@ impl<H: Host> Participant<H> {
     }
 
     /// A node of an earlier release names no hash range, and means the slice with the shard's number.
-    fn scope_of(&self, shard: u32, named: Option<HashRange>) -> Result<HashRange, Failure> {
+    fn scope_of(&self, shard: ShardNumber, named: Option<HashRange>) -> Result<HashRange, Failure> {
         let slice_count = self.host.ring()?.slice_count();
-        let slice = || (shard <= slice_count).then(|| HashRange::of_slice(shard, slice_count));
+        let slice = || shard.plain_slice().checked_range(slice_count);
         named.or_else(slice).ok_or_else(|| Failure::invalid("the transaction step must name a hash range"))
     }
 
     /// Blocks writes to the shard for a snapshot.
     async fn freeze(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         transaction: TransactionId,
         scope: HashRange,
         deadline: Instant,
@@ -135,7 +136,7 @@ impl<H: Host> Participant<H> {
     }
 
     /// Waits for the part's keys and ranges, and locks them.
-    async fn prepare(&self, shard: u32, part: Part, deadline: Instant) -> StepResult {
+    async fn prepare(&self, shard: ShardNumber, part: Part, deadline: Instant) -> StepResult {
         let Part { transaction, priority, operations, ranges: scanned, scope } = part;
         self.check_owns(shard, scope, &operations)?;
         if !self.host.admits(shard, &transaction) || self.would_starve_scan(shard, &operations) {
@@ -185,7 +186,7 @@ impl<H: Host> Participant<H> {
     /// Fails early if the shard does not own the step's scope or keys. That avoids a lock wait and a log entry.
     fn check_owns(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         scope: Option<HashRange>,
         operations: &[KeyOperation],
     ) -> Result<(), Failure> {
@@ -198,7 +199,7 @@ impl<H: Host> Participant<H> {
     }
 
     /// The response to a prepare that locked nothing.
-    fn rejection(&self, shard: u32, transaction: &TransactionId, outcome: &Outcome) -> StepResult {
+    fn rejection(&self, shard: ShardNumber, transaction: &TransactionId, outcome: &Outcome) -> StepResult {
         let failure = self.host.refusal(shard, outcome);
         match outcome {
             // The failure carries this shard's log time, from which the next attempt takes its deadline.
@@ -215,7 +216,7 @@ impl<H: Host> Participant<H> {
     /// Returns this shard's decision as the transaction's coordinator.
     async fn settle(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         transaction: TransactionId,
         if_undecided: IfUndecided,
         deadline: Instant,
@@ -238,17 +239,22 @@ impl<H: Host> Participant<H> {
         }
     }
 
-    fn would_prolong_lease(&self, shard: u32, operations: &[KeyOperation], ranges: &[KeyRange]) -> bool {
+    fn would_prolong_lease(
+        &self,
+        shard: ShardNumber,
+        operations: &[KeyOperation],
+        ranges: &[KeyRange],
+    ) -> bool {
         let now = self.host.now();
         self.host.inspect(shard, |shard| shard.has_ending_lease(operations, ranges, now)) == Some(true)
     }
 
-    fn would_delay_transfer(&self, shard: u32, locks: NewLocks<'_>) -> bool {
+    fn would_delay_transfer(&self, shard: ShardNumber, locks: NewLocks<'_>) -> bool {
         let now = self.host.now();
         self.host.inspect(shard, |shard| shard.is_draining(locks, now)) == Some(true)
     }
 
-    fn would_starve_scan(&self, shard: u32, operations: &[KeyOperation]) -> bool {
+    fn would_starve_scan(&self, shard: ShardNumber, operations: &[KeyOperation]) -> bool {
         let now = self.host.now();
         self.host.inspect(shard, |shard| shard.has_starving_scan(operations, now)) == Some(true)
     }
@@ -259,7 +265,7 @@ fn vote_to_abort(error: WaitError) -> StepResult {
     match error {
         WaitError::Blocked { index, holder } => Ok(v1::TransactionStepReply {
             contended: Some(index as u32),
-            blocking_shard: holder.map_or(0, |holder| holder.coordinator),
+            blocking_shard: holder.map_or(0, |holder| holder.coordinator.0),
             ..conflict()
         }),
         WaitError::Stale { index } => {

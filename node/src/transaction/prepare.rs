@@ -13,8 +13,8 @@ use krita_node_machine::transactions::ATTEMPT_TTL_MS;
 use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
-use krita_proto::ring::Ring;
 use krita_proto::routing::RangeDigest;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_runtime::{Instant, Rng as _};
@@ -29,7 +29,7 @@ pub(super) type Part = Vec<(usize, KeyOperation)>;
 /// One client request, on its coordinator.
 pub(super) struct Request {
     /// The coordinator's shard.
-    pub(super) shard: u32,
+    pub(super) shard: ShardNumber,
     pub(super) transaction: Transaction,
     pub(super) deadline: Instant,
     /// The number of slices in the cluster.
@@ -55,7 +55,12 @@ impl Request {
     }
 
     /// The error of an attempt that stopped waiting for the claim with this index.
-    pub(super) fn blocked(&self, part: &Part, index: usize, holder_coordinator: Option<u32>) -> AttemptError {
+    pub(super) fn blocked(
+        &self,
+        part: &Part,
+        index: usize,
+        holder_coordinator: Option<ShardNumber>,
+    ) -> AttemptError {
         let (position, key) = self.record_wait(part, index);
         // Released clients retry this code, as they did for conflicts.
         let Failure { code, retry_after_ms, .. } = conflict();
@@ -87,7 +92,7 @@ impl AttemptIds {
 
     /// Each shard compares the deadline with its own log time. That can be far ahead of the clocks, for example after
     /// a fast clock was corrected.
-    pub(super) fn next(&self, host: &impl Host, coordinator: u32) -> TransactionId {
+    pub(super) fn next(&self, host: &impl Host, coordinator: ShardNumber) -> TransactionId {
         let number = host.runtime().random_u64();
         let deadline_ms = host.log_time_ms(coordinator).max(self.reported_ms) + ATTEMPT_TTL_MS;
         TransactionId { deadline_ms, number, coordinator, began_ms: self.began_ms, read_only: false }
@@ -124,8 +129,8 @@ pub(super) async fn prepare_all(
     host: &impl Host,
     request: &Request,
     id: TransactionId,
-    ring: &Ring,
-    parts: &BTreeMap<u32, Part>,
+    ring: &ShardRing,
+    parts: &BTreeMap<ShardNumber, Part>,
 ) -> Result<u64, AttemptError> {
     let ranges = &request.transaction.ranges;
     let timeout = STEP_TIMEOUT.min(request.deadline.since(host.now()));
@@ -186,9 +191,11 @@ pub(super) async fn prepare_all(
 fn conflict_of(request: &Request, part: &Part, reply: &v1::TransactionStepReply) -> AttemptError {
     match (reply.stale, reply.contended) {
         (Some(index), _) => AttemptError::Stale { position: position_of(part, index as usize) },
-        (None, Some(index)) => {
-            request.blocked(part, index as usize, Some(reply.blocking_shard).filter(|shard| *shard != 0))
-        }
+        (None, Some(index)) => request.blocked(
+            part,
+            index as usize,
+            Some(reply.blocking_shard).filter(|shard| *shard != 0).map(ShardNumber),
+        ),
         (None, None) => AttemptError::Retry(conflict()),
     }
 }
@@ -214,9 +221,9 @@ pub(super) fn condition_failed(position: usize, current_version: u64) -> Failure
 
 pub(super) fn split_by_shard(
     operations: impl Iterator<Item = (usize, KeyOperation)>,
-    ring: &Ring,
-) -> BTreeMap<u32, Part> {
-    let mut parts: BTreeMap<u32, Part> = BTreeMap::new();
+    ring: &ShardRing,
+) -> BTreeMap<ShardNumber, Part> {
+    let mut parts: BTreeMap<ShardNumber, Part> = BTreeMap::new();
     for (position, operation) in operations {
         parts.entry(ring.shard_of(&operation.key)).or_default().push((position, operation));
     }

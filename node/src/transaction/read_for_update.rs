@@ -10,6 +10,7 @@ use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::feature::Feature;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Rng as _};
 
@@ -41,7 +42,7 @@ impl<H: Host> ReadForUpdate<H> {
     /// Sends the response, and then holds the locks until they are released or expire.
     pub(crate) async fn serve(
         self: Rc<Self>,
-        shard: u32,
+        shard: ShardNumber,
         request: LockRequest,
         deadline: Instant,
         responder: Responder,
@@ -77,7 +78,7 @@ impl<H: Host> ReadForUpdate<H> {
 
     async fn lock_and_read(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         request: LockRequest,
         claims: Claims,
         deadline: Instant,
@@ -111,7 +112,7 @@ impl<H: Host> ReadForUpdate<H> {
 
     async fn read(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         request: &LockRequest,
         deadline: Instant,
     ) -> Result<v1::BatchReply, Failure> {

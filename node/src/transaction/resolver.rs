@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use krita_node_api::request::transaction::IfUndecided;
 use krita_node_machine::command::step::{Decision, TransactionId};
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_runtime::{Instant, Notify, Spawn as _, TaskClass};
@@ -45,18 +46,18 @@ pub(crate) struct Resolver<H: Host> {
     finisher: Rc<Finisher<H>>,
     wake: Notify,
     /// The shards on which a queued request has waited for a lock since the last pass.
-    awaited: RefCell<BTreeSet<u32>>,
+    awaited: RefCell<BTreeSet<ShardNumber>>,
     /// The transactions that a task is resolving, with their shards.
-    resolving: RefCell<BTreeSet<(u32, TransactionId)>>,
+    resolving: RefCell<BTreeSet<(ShardNumber, TransactionId)>>,
     /// When this core first saw each transaction on each shard, as leader or follower. A transaction's own timestamps
     /// do not give its age, because they come from other nodes' clocks.
-    first_seen: RefCell<BTreeMap<(u32, TransactionId), Instant>>,
+    first_seen: RefCell<BTreeMap<(ShardNumber, TransactionId), Instant>>,
 }
 
 /// A transaction that should have made progress.
 enum Overdue {
-    Prepared { shard: u32, transaction: TransactionId, if_undecided: IfUndecided },
-    Committed { transaction: TransactionId, participants: Vec<u32>, decision: Decision },
+    Prepared { shard: ShardNumber, transaction: TransactionId, if_undecided: IfUndecided },
+    Committed { transaction: TransactionId, participants: Vec<ShardNumber>, decision: Decision },
 }
 
 impl<H: Host> Resolver<H> {
@@ -79,7 +80,7 @@ impl<H: Host> Resolver<H> {
     }
 
     /// Makes the next pass ask for the decisions of the shard's slow transactions, because a request waits for one.
-    pub(super) fn ask_soon(&self, shard: u32) {
+    pub(super) fn ask_soon(&self, shard: ShardNumber) {
         self.awaited.borrow_mut().insert(shard);
     }
 
@@ -108,7 +109,7 @@ impl<H: Host> Resolver<H> {
     /// In a new task, asks the coordinator about a transaction that holds locks on `shard`, and finishes it there.
     pub(super) fn resolve(
         self: &Rc<Self>,
-        shard: u32,
+        shard: ShardNumber,
         transaction: TransactionId,
         if_undecided: IfUndecided,
     ) {
@@ -129,7 +130,7 @@ impl<H: Host> Resolver<H> {
     /// `None` while the transaction is undecided or in doubt.
     async fn decision_on(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         transaction: TransactionId,
         if_undecided: IfUndecided,
     ) -> Option<Decision> {
@@ -148,13 +149,13 @@ impl<H: Host> Resolver<H> {
     }
 
     /// How long this core has known the transaction on this shard, to within a tick.
-    pub(super) fn age(&self, shard: u32, transaction: &TransactionId) -> Duration {
+    pub(super) fn age(&self, shard: ShardNumber, transaction: &TransactionId) -> Duration {
         let first_seen = self.first_seen.borrow().get(&(shard, *transaction)).copied();
         first_seen.map_or(Duration::ZERO, |first_seen| self.host.now().since(first_seen))
     }
 
     /// Whether the transaction writes nothing, and is so old that it has either succeeded or failed.
-    fn has_expired(&self, shard: u32, transaction: &TransactionId) -> bool {
+    fn has_expired(&self, shard: ShardNumber, transaction: &TransactionId) -> bool {
         let is_freeze =
             || self.host.transactions(shard, |known| known.locks().is_frozen_by(transaction)) == Some(true);
         self.age(shard, transaction) > EXPIRE_AFTER && (transaction.read_only || is_freeze())
@@ -164,7 +165,7 @@ impl<H: Host> Resolver<H> {
         let (now, before) = (self.host.now(), self.first_seen.take());
         let (mut present, mut oldest_lock) = (Vec::new(), now);
         self.host.for_each_shard(|shard| {
-            let (number, known) = (shard.served_by().shard, shard.machine().transactions());
+            let (number, known) = (ShardNumber(shard.served_by().shard), shard.machine().transactions());
             let ids = known.prepared().chain(known.decided().map(|(transaction, _)| transaction));
             present.extend(ids.map(|id| ((number, id), before.get(&(number, id)).copied().unwrap_or(now))));
             if shard.is_leader() {
@@ -180,7 +181,7 @@ impl<H: Host> Resolver<H> {
         if !shard.is_leader() {
             return;
         }
-        let (number, known) = (shard.served_by().shard, shard.machine().transactions());
+        let (number, known) = (ShardNumber(shard.served_by().shard), shard.machine().transactions());
         let is_awaited = shard.has_waiters() || self.awaited.borrow().contains(&number);
         overdue.extend(known.prepared().filter_map(|transaction| {
             let if_undecided = match self.age(number, &transaction) {

@@ -25,6 +25,7 @@ use krita_node_machine::sessions::{IDLE_MS, REGISTER_WINDOW_MAX_MS};
 use krita_node_machine::{FailedOperation, Outcome};
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::Instant;
 
@@ -38,7 +39,7 @@ const _: () = assert!(1_000 * REMEMBERED_FOR.as_secs() + STEP_MS < IDLE_MS, "see
 /// Responds with whether the write was applied. If it was not, it never will be.
 pub(crate) async fn settle_write(
     host: impl Host,
-    shard: u32,
+    shard: ShardNumber,
     settle: Settle,
     deadline: Instant,
     responder: Responder,
@@ -51,7 +52,7 @@ pub(crate) async fn settle_write(
 
 async fn outcome(
     host: &impl Host,
-    shard: u32,
+    shard: ShardNumber,
     settle: &Settle,
     deadline: Instant,
 ) -> Result<v1::SettleReply, Failure> {

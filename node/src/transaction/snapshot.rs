@@ -24,7 +24,8 @@ use krita_node_machine::Outcome;
 use krita_node_machine::command::step::{Decision, Step, TransactionId};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
-use krita_proto::ring::{HashRange, Ring, slice_at};
+use krita_proto::ring::HashRange;
+use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_runtime::{Clock as _, Instant, Rng as _, Spawn as _, TaskClass, jitter};
@@ -64,7 +65,7 @@ pub(crate) struct SnapshotCoordinator<H: Host> {
 #[derive(Clone, Copy)]
 struct Attempt<'a> {
     id: TransactionId,
-    ring: &'a Ring,
+    ring: &'a ShardRing,
     /// A position that the coordinator must still own when it decides. A shard that owns nothing can be removed, and
     /// the others then end their freezes without asking it.
     anchor: HashRange,
@@ -88,7 +89,7 @@ impl<H: Host> SnapshotCoordinator<H> {
     pub(crate) async fn open(
         self: Rc<Self>,
         tenant: Tenant,
-        shard: u32,
+        shard: ShardNumber,
         deadline: Instant,
         responder: Responder,
     ) {
@@ -99,7 +100,12 @@ impl<H: Host> SnapshotCoordinator<H> {
         within_share(&self.host, &self.lock_shares, tenant, deadline, responder, run).await;
     }
 
-    async fn retry(&self, tenant: Tenant, shard: u32, deadline: Instant) -> Result<v1::MomentReply, Failure> {
+    async fn retry(
+        &self,
+        tenant: Tenant,
+        shard: ShardNumber,
+        deadline: Instant,
+    ) -> Result<v1::MomentReply, Failure> {
         if self.host.feature() < Feature::Snapshots.version() {
             let message = "snapshots are not enabled yet: the cluster is being upgraded or has just started";
             return Err(Failure::not_ready(message));
@@ -145,7 +151,8 @@ impl<H: Host> SnapshotCoordinator<H> {
         let Attempt { id, ring, .. } = attempt;
         let served_by = self.host.with_shard(id.coordinator, |shard| shard.served_by())?;
         let (first, others): (Vec<_>, Vec<_>) = ring.shards().partition(|(_, part)| is_frozen_first(*part));
-        let numbers = |parts: &[(u32, HashRange)]| parts.iter().map(|(shard, _)| *shard).collect::<Vec<_>>();
+        let numbers =
+            |parts: &[(ShardNumber, HashRange)]| parts.iter().map(|(shard, _)| *shard).collect::<Vec<_>>();
         if let Err(failure) = self.freeze(attempt, &first).await {
             // A shard that rejected the freeze has nothing to abort.
             if failure.code != ErrorCode::Overloaded {
@@ -164,7 +171,7 @@ impl<H: Host> SnapshotCoordinator<H> {
         Ok(v1::MomentReply { scan_id, life_ms, served_by: Some(served_by), ..describe_views(ring, &pages) })
     }
 
-    async fn freeze(&self, attempt: Attempt<'_>, parts: &[(u32, HashRange)]) -> Result<(), Failure> {
+    async fn freeze(&self, attempt: Attempt<'_>, parts: &[(ShardNumber, HashRange)]) -> Result<(), Failure> {
         let requests = parts.iter().map(|part| {
             let step = v1::transaction_step::Step::Freeze(true);
             send_step(&self.host, step_message_for_part(*part, &attempt.id, step, attempt.step_timeout))
@@ -229,18 +236,18 @@ impl<H: Host> SnapshotCoordinator<H> {
 }
 
 /// Builds a reply's lists of views from each shard's first page. A slice gets the view that covers its first position.
-fn describe_views(ring: &Ring, pages: &[v1::ScanReply]) -> v1::MomentReply {
+fn describe_views(ring: &ShardRing, pages: &[v1::ScanReply]) -> v1::MomentReply {
     let mut reply = v1::MomentReply::default();
     for ((shard_number, part), page) in ring.shards().zip(pages) {
         let (applied_index, held_by) =
             (page.applied_index, page.served_by.map_or(0, |node| node.node_number));
-        let slices_begun = slice_at(part.last(), ring.slice_count()) as usize;
+        let slices_begun = SliceNumber::at(part.last(), ring.slice_count()).0 as usize;
         reply.applied_index.resize(slices_begun, applied_index);
         reply.held_by.resize(slices_begun, held_by);
         if !ring.is_plain() {
             reply.parts.push(v1::SnapshotPart {
                 hash_range: Some(part.to_wire()),
-                shard_number,
+                shard_number: shard_number.0,
                 applied_index,
                 held_by,
             });
@@ -250,13 +257,13 @@ fn describe_views(ring: &Ring, pages: &[v1::ScanReply]) -> v1::MomentReply {
 }
 
 /// A node of an earlier release reads only `shard`, which is right because its ring is plain.
-fn scan_of_part(ring: &Ring, scan_id: u64, part: HashRange) -> v1::Scan {
-    let shard = slice_at(part.first(), ring.slice_count());
-    v1::Scan { shard, hash_range: Some(part.to_wire()), scan_id, ..v1::Scan::default() }
+fn scan_of_part(ring: &ShardRing, scan_id: u64, part: HashRange) -> v1::Scan {
+    let slice = SliceNumber::at(part.first(), ring.slice_count());
+    v1::Scan { shard: slice.0, hash_range: Some(part.to_wire()), scan_id, ..v1::Scan::default() }
 }
 
 /// Releases a scan's views on all shards, in a new task. A view that is missed expires by itself.
-pub(crate) fn release_scan<H: Host>(host: &H, scan_id: u64, ring: &Ring) {
+pub(crate) fn release_scan<H: Host>(host: &H, scan_id: u64, ring: &ShardRing) {
     let sender = host.clone();
     let requests: Vec<_> = ring
         .shards()

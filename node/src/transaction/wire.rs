@@ -12,6 +12,7 @@ use krita_node_machine::command::step::{KeyRange, TransactionId};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_proto::v1::transaction_step::Step;
@@ -23,13 +24,13 @@ use crate::transaction::host::{Host, timeout_ms};
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn step_message(
-    shard: u32,
+    shard: ShardNumber,
     transaction: &TransactionId,
     step: Step,
     timeout: Duration,
 ) -> v1::TransactionStep {
     v1::TransactionStep {
-        shard,
+        shard: shard.0,
         transaction: Some(id_to_wire(transaction)),
         step: Some(step),
         timeout_ms: timeout_ms(timeout),
@@ -39,7 +40,7 @@ pub(super) fn step_message(
 
 /// A step that the shard executes only if it owns all of `part`.
 pub(crate) fn step_message_for_part(
-    (shard, part): (u32, HashRange),
+    (shard, part): (ShardNumber, HashRange),
     transaction: &TransactionId,
     step: Step,
     timeout: Duration,

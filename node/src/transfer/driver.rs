@@ -106,7 +106,7 @@ impl<R: Runtime> TransferDriver<R> {
     async fn try_to_remove(&self, host: &(impl MetaGroup + ShardRequests), shard: ShardNumber) {
         let Some(state) = self.leader_state(host) else { return };
         let Some(expected) = state.map().shard(shard).map(|shard| shard.version) else { return };
-        let remote = Remote { host, shard: shard.0, id: TransferId::default() };
+        let remote = Remote { host, shard, id: TransferId::default() };
         let is_unused = is_unused(&state, shard);
         let is_removable =
             remote.inspect().await.map_or(is_unused, |Report { ownership, is_in_use, .. }| {
@@ -251,7 +251,7 @@ impl<'a, R: Runtime, H: MetaGroup + ShardRequests> JobDriver<'a, R, H> {
     }
 
     fn remote(&self, shard: ShardNumber) -> Remote<'a, H> {
-        Remote { host: self.host, shard: shard.0, id: TransferId(self.number.0) }
+        Remote { host: self.host, shard, id: TransferId(self.number.0) }
     }
 }
 

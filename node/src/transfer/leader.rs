@@ -9,6 +9,7 @@ use krita_node_machine::command::Operation;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::transfer::{TransferAction, TransferId, TransferStep};
 use krita_node_machine::{Machine, Outcome};
+use krita_proto::sharding::ShardNumber;
 use krita_raft::Term;
 use krita_runtime::{Instant, Runtime};
 
@@ -36,7 +37,7 @@ impl<R: Runtime> Leader<R> {
         Self { term: transfers.leader.term_of(replica), transfers }
     }
 
-    pub(super) fn shard(&self) -> u32 {
+    pub(super) fn shard(&self) -> ShardNumber {
         self.term.shard()
     }
 

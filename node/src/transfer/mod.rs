@@ -25,6 +25,7 @@ use krita_node_api::context::{Lifecycle, LocalNode, MetaView};
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_machine::command::transfer::{Outgoing, TransferId};
 use krita_node_machine::ownership::Stage;
+use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::cluster::host::ShardRequests;
@@ -66,7 +67,7 @@ pub(crate) struct Transfers<R: Runtime> {
     metrics: Rc<CoreMetrics>,
     disk_space: Rc<DiskSpaceMonitor<R>>,
     /// The shards that have a task.
-    working: RefCell<BTreeSet<u32>>,
+    working: RefCell<BTreeSet<ShardNumber>>,
 }
 
 /// What a shard's leader has to do.

@@ -109,7 +109,7 @@ impl Situation<'_> {
             Side::NotStarted => self.order_target(TransferAction::Accept(range)),
             Side::Started if target.free_bytes == 0 => Next::Fail(NO_SPACE),
             Side::Started if source_side == Side::NotStarted => {
-                self.order_source(TransferAction::Offer(Outgoing { range, target: number.0 }))
+                self.order_source(TransferAction::Offer(Outgoing { range, target: number }))
             }
             Side::Started | Side::Unavailable => Next::Wait,
             Side::Sealed | Side::Released | Side::Cancelled | Side::Ended => Next::Fail(ENDED_BY_SHARD),
@@ -159,7 +159,7 @@ impl Situation<'_> {
             (_, Side::NotStarted) if self.target.is_some_and(Report::is_purging) => Next::Wait,
             (_, Side::NotStarted) => self.order_target(TransferAction::Accept(range)),
             (Side::NotStarted, Side::Started) => {
-                self.order_source(TransferAction::Offer(Outgoing { range, target: number.0 }))
+                self.order_source(TransferAction::Offer(Outgoing { range, target: number }))
             }
             (Side::Started | Side::Sealed, Side::Started)
             | (_, Side::Sealed | Side::Released | Side::Cancelled) => Next::Wait,

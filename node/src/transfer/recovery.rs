@@ -46,7 +46,7 @@ struct Holding {
 impl<R: Runtime> Transfers<R> {
     /// Whether a shard has been recovered, and differs from the map.
     pub(super) fn needs_reset(&self, replica: &Replica<R>, ownership: &Ownership) -> bool {
-        let shard = ShardNumber(replica.shard());
+        let shard = replica.shard();
         replica.raft().term().follows_recovery(Term(0))
             && self.meta.state().as_deref().is_some_and(|state| differs(state, shard, ownership))
     }
@@ -54,7 +54,7 @@ impl<R: Runtime> Transfers<R> {
 
 /// Runs until the shard agrees with the map, or the term has ended. Meanwhile, the node's status reports the conflict.
 pub(super) async fn follow_map<R: Runtime>(leader: &Leader<R>, host: &impl ShardRequests) {
-    let (shard, mut reported) = (ShardNumber(leader.shard()), None);
+    let (shard, mut reported) = (leader.shard(), None);
     let report = |conflict: Option<Conflict>| {
         let problem =
             conflict.map(|it| format!("shard {shard} cannot follow the map after a forced recovery: {it}"));
@@ -64,7 +64,7 @@ pub(super) async fn follow_map<R: Runtime>(leader: &Leader<R>, host: &impl Shard
         leader
             .transfers
             .replicas
-            .with_replica(shard.0, |replica| replica.transfer_mut().set_ownership_problem(problem));
+            .with_replica(shard, |replica| replica.transfer_mut().set_ownership_problem(problem));
     };
     loop {
         let state = leader.transfers.meta.state().clone();
@@ -146,14 +146,14 @@ impl Holding {
         state: &MetaState,
         shard: ShardNumber,
     ) -> Result<Self, Conflict> {
-        let report = Remote { host, shard: shard.0, id: TransferId::default() }.inspect().await;
+        let report = Remote { host, shard, id: TransferId::default() }.inspect().await;
         Ok(Self::of(state, shard, &report.map_err(|_| Conflict::Unavailable(shard))?.ownership))
     }
 
     fn of(state: &MetaState, shard: ShardNumber, ownership: &Ownership) -> Self {
         let slice_count = state.map().ring().slice_count();
         let owned = match ownership.is_plain() {
-            true => (shard.0 <= slice_count).then(|| HashRange::of_slice(shard.0, slice_count)),
+            true => shard.plain_slice().checked_range(slice_count),
             false => ownership.range(),
         };
         let Stage::Sealed(sealed) = ownership.stage() else { return Self { owned, held: owned } };

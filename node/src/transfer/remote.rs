@@ -7,6 +7,7 @@ use krita_node_machine::command::transfer::{TransferAction, TransferId, Transfer
 use krita_node_machine::command::{Operation, WriteCommand};
 use krita_node_machine::ownership::{Ownership, Stage};
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::transfer::Action;
 
@@ -25,7 +26,7 @@ pub(super) fn poll_duration(timeout: Duration) -> Duration {
 /// One shard of one transfer.
 pub(super) struct Remote<'a, H> {
     pub(super) host: &'a H,
-    pub(super) shard: u32,
+    pub(super) shard: ShardNumber,
     pub(super) id: TransferId,
 }
 
@@ -73,7 +74,7 @@ impl<H: ShardRequests> Remote<'_, H> {
 
     async fn send(&self, action: Option<Action>, timeout_ms: u32) -> Result<Report, Failure> {
         Report::from_wire(
-            self.host.send_request(&v1::Transfer { shard: self.shard, timeout_ms, action }).await?,
+            self.host.send_request(&v1::Transfer { shard: self.shard.0, timeout_ms, action }).await?,
         )
     }
 }

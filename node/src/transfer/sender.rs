@@ -14,6 +14,7 @@ use krita_node_machine::sessions::SessionCursor;
 use krita_node_machine::spaces::JOURNAL;
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
@@ -111,7 +112,12 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
                     failures += 1;
                     if failures % FAILURES_PER_WARNING == 0 {
                         let (shard, job) = (self.leader.shard(), self.target.id.0);
-                        tracing::warn!(shard, job, reason = %failure.message, "a split or merge makes no progress");
+                        tracing::warn!(
+                            shard = shard.0,
+                            job,
+                            reason = %failure.message,
+                            "a split or merge makes no progress"
+                        );
                     }
                     if self.sealed_at.is_some() { URGENT_INTERVAL } else { RETRY_INTERVAL }
                 }
@@ -315,7 +321,7 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
 
     /// Adds the next chunk of sessions, and returns what follows it.
     fn add_sessions(&self, batch: &mut ImportBatch, from: SessionCursor) -> Result<Part, Failure> {
-        let slices = self.range.slices(self.leader.slice_count()?);
+        let slices = SliceNumber::touched_by(self.range, self.leader.slice_count()?);
         let (chunk, next) = self
             .leader
             .inspect(|_, machine| machine.sessions().export(slices, from, machine.log_time_ms()))?;
@@ -331,7 +337,7 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
         self.target.commit(self.leader.slice_count()?, take_over, Vec::new()).await?;
         let pause = self.sealed_at.map_or(Duration::ZERO, |sealed_at| self.leader.now().since(sealed_at));
         self.leader.transfers.metrics.transfers.count_handover(pause);
-        let (source, target) = (self.leader.shard(), self.target.shard);
+        let (source, target) = (self.leader.shard().0, self.target.shard.0);
         tracing::info!(source, target, range = %self.range, ?pause, "handed over a hash range");
         Ok(RETRY_INTERVAL)
     }
@@ -360,7 +366,7 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
 
     async fn cancel(&self, reason: &str) -> Result<Duration, Failure> {
         tracing::warn!(
-            shard = self.leader.shard(),
+            shard = self.leader.shard().0,
             job = self.target.id.0,
             reason,
             "cancelling a split or merge"
@@ -373,7 +379,7 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
         self.target.commit(self.leader.slice_count()?, TransferAction::Abandon, Vec::new()).await?;
         let (shard, job) = (self.target.shard, self.target.id.0);
         tracing::warn!(
-            shard,
+            shard = shard.0,
             job,
             "discarded an imported range, because a forced recovery has lost a part of it"
         );

@@ -15,6 +15,7 @@ use krita_node_machine::spaces::HISTORY;
 use krita_node_machine::{Machine, Outcome};
 use krita_node_meta::node_of;
 use krita_proto::feature::Feature;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
@@ -39,7 +40,7 @@ impl<R: Runtime> Transfers<R> {
     /// Responds to a request for a shard that this core leads.
     pub(crate) async fn serve(
         self: Rc<Self>,
-        shard: u32,
+        shard: ShardNumber,
         request: TransferRequest,
         deadline: Instant,
         responder: Responder,
@@ -49,7 +50,7 @@ impl<R: Runtime> Transfers<R> {
 
     pub(super) async fn execute(
         self: &Rc<Self>,
-        shard: u32,
+        shard: ShardNumber,
         request: TransferRequest,
         deadline: Instant,
     ) -> Result<v1::TransferReply, Failure> {

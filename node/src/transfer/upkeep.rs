@@ -30,7 +30,7 @@ pub(super) async fn purge<R: Runtime>(leader: &Leader<R>) {
             Ok(Some(rest)) => leader.rest(rest).await,
             Ok(None) => return,
             Err(failure) => {
-                tracing::debug!(shard = leader.shard(), reason = %failure.message, "cannot purge leftovers now");
+                tracing::debug!(shard = leader.shard().0, reason = %failure.message, "cannot purge leftovers now");
                 return leader.rest(RETRY_INTERVAL).await;
             }
         }

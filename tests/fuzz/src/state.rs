@@ -22,6 +22,7 @@ use krita_node::meta::{Command, Join, MetaState, NamedIndex, NodeDescription};
 use krita_node::parsers;
 use krita_proto::counter::{AddError, Addition};
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::{ShardNumber, SliceNumber};
 
 use crate::front_ends;
 
@@ -69,8 +70,13 @@ pub fn command(input: &[u8]) {
     }
 }
 
-const TRANSACTION: TransactionId =
-    TransactionId { deadline_ms: 9_000, number: 77, coordinator: 2, began_ms: 1_000, read_only: false };
+const TRANSACTION: TransactionId = TransactionId {
+    deadline_ms: 9_000,
+    number: 77,
+    coordinator: ShardNumber(2),
+    began_ms: 1_000,
+    read_only: false,
+};
 
 /// Writes, and each step of a transaction.
 fn commands() -> Vec<WriteCommand> {
@@ -106,7 +112,11 @@ fn commands() -> Vec<WriteCommand> {
         many.expect("within all limits"),
         step(3, vec![Operation::check("d".into(), 1)], Step::Prepare(transaction)),
         step(4, operations.clone(), Step::Finish { transaction, decision }),
-        step(5, operations.clone(), Step::Decide { transaction, others: vec![3, 4], above: 0 }),
+        step(
+            5,
+            operations.clone(),
+            Step::Decide { transaction, others: vec![ShardNumber(3), ShardNumber(4)], above: 0 },
+        ),
         step(6, vec![], Step::Refuse { operation: FailedOperation::Index(1), current_version: 9 })
             .with_request_digest(5),
         step(7, vec![], Step::Settle(TransactionId { number: 78, ..transaction })),
@@ -133,7 +143,8 @@ fn commands() -> Vec<WriteCommand> {
             operations.clone(),
             Step::Finish { transaction, decision: Decision::Commit { version: 6_000_000 } },
         ),
-        step(12, operations, Step::Decide { transaction, others: vec![3], above: 7_000_000 }).at_feature(10),
+        step(12, operations, Step::Decide { transaction, others: vec![ShardNumber(3)], above: 7_000_000 })
+            .at_feature(10),
     ]
     .into_iter()
     .chain(index_steps().map(|index| step(19, vec![], Step::Index(index)).at_feature(14)))
@@ -142,7 +153,7 @@ fn commands() -> Vec<WriteCommand> {
 }
 
 fn transfer(id: u64, action: TransferAction, puts: Vec<Operation>) -> WriteCommand {
-    let step = TransferStep { id: TransferId(id), shard: 1, slice_count: 2, action };
+    let step = TransferStep { id: TransferId(id), shard: ShardNumber(1), slice_count: 2, action };
     WriteCommand::of_transfer(1_004, step, puts).expect("within all limits")
 }
 
@@ -159,13 +170,15 @@ fn transfer_commands() -> Vec<WriteCommand> {
         KeyState { version: 9, deadline: Default::default() },
     );
     batch.delete(deleted);
-    batch.sessions(Machine::new().sessions().export(2..=2, SessionCursor::START, 1_000).0);
+    batch.sessions(
+        Machine::new().sessions().export(SliceNumber(2)..=SliceNumber(2), SessionCursor::START, 1_000).0,
+    );
     let (import, puts) = batch.finish(0, "cursor".into());
     let take_over = TakeOver { imports: 1, version: 9, log_time_ms: 1_005, history: Default::default() };
     let purge = Purge { round: 9, next: "z".into(), keys: vec![stored.clone()] };
     let later = [
         (1, TransferAction::TakeOver(take_over)),
-        (2, TransferAction::Offer(Outgoing { range, target: 3 })),
+        (2, TransferAction::Offer(Outgoing { range, target: ShardNumber(3) })),
         (2, TransferAction::TrimJournal(JournalPosition { index: 4, ordinal: 1 })),
         (2, TransferAction::Seal),
         (2, TransferAction::Release),

@@ -9,7 +9,7 @@ use krita_node_base::auth::TokenDigest;
 use krita_node_meta::testing::{apply, formed, raise_feature};
 use krita_node_meta::{Command, Grant, MetaState, Rights, TokenTerms, Version};
 use krita_proto::frame::FrameMessage;
-use krita_proto::ring::Ring;
+use krita_proto::sharding::ShardRing;
 
 use crate::request::ShardRequest;
 
@@ -37,7 +37,7 @@ pub fn encode(message: &impl FrameMessage) -> Bytes {
 
 /// Decodes a message as a request to a cluster with one shard.
 pub fn shard_request<M: FrameMessage>(message: &M) -> ShardRequest {
-    ShardRequest::decode(M::KIND, &encode(message), false, &Ring::plain(1), Duration::from_secs(1))
+    ShardRequest::decode(M::KIND, &encode(message), false, &ShardRing::plain(1), Duration::from_secs(1))
         .unwrap()
         .unwrap()
 }

@@ -11,24 +11,23 @@ use krita_node_meta::order::Order;
 use krita_node_meta::recovery::Recovery;
 use krita_proto::counter::Addition;
 use krita_proto::frame::FrameKind;
-use krita_proto::ring::Ring;
 use krita_proto::routing::{
     BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, KEY_BYTES_MAX, PATCH_BYTES_MAX, SCAN_ITEMS_DEFAULT,
     SCAN_ITEMS_MAX, TIMEOUT_MS_MAX, VALUE_BYTES_MAX, ring_position,
 };
+use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use prost::Message as _;
 
 use super::{Action, Condition, KeyOperation, Route, Scan, Settle, ShardOperation, ShardRequest, Write};
-use crate::request::KeyOperationExt as _;
 use crate::request::receipt::{self, receipt_of};
-use crate::request::{expiry, index, lock, long_poll, transaction, transfer};
+use crate::request::{KeyOperationExt as _, expiry, index, lock, long_poll, transaction, transfer};
 
 impl ShardRequest {
     /// Whether frames of this kind are requests to one shard.
     #[cold]
     pub fn has_kind(kind: FrameKind) -> bool {
-        Self::decode(kind, &Bytes::new(), false, &Ring::plain(1), Duration::ZERO).is_some()
+        Self::decode(kind, &Bytes::new(), false, &ShardRing::plain(1), Duration::ZERO).is_some()
     }
 
     /// Decodes a request, and routes it by `ring`. `None` if the kind is not one.
@@ -36,7 +35,7 @@ impl ShardRequest {
         kind: FrameKind,
         body: &Bytes,
         forwarded: bool,
-        ring: &Ring,
+        ring: &ShardRing,
         timeout_default: Duration,
     ) -> Option<Result<Self, Failure>> {
         let decoded = match kind {
@@ -125,7 +124,7 @@ pub fn consistency(number: i32) -> Result<v1::Consistency, Failure> {
         .map_err(|_| Failure::invalid(format!("consistency level {number} is not supported by this node")))
 }
 
-fn decode_put(body: &Bytes, ring: &Ring) -> Decoded {
+fn decode_put(body: &Bytes, ring: &ShardRing) -> Decoded {
     let put = v1::Put::decode(body.clone()).map_err(malformed)?;
     check_key(&put.key)?;
     check_value(&put.value)?;
@@ -136,7 +135,7 @@ fn decode_put(body: &Bytes, ring: &Ring) -> Decoded {
     Ok(Checked { is_traced: put.trace, ..checked })
 }
 
-fn decode_delete(body: &Bytes, ring: &Ring) -> Decoded {
+fn decode_delete(body: &Bytes, ring: &ShardRing) -> Decoded {
     let delete = v1::Delete::decode(body.clone()).map_err(malformed)?;
     check_key(&delete.key)?;
     let route = Route::of_key(ring, &delete.key);
@@ -146,7 +145,7 @@ fn decode_delete(body: &Bytes, ring: &Ring) -> Decoded {
     Ok(Checked { is_traced: delete.trace, ..checked })
 }
 
-fn decode_get(body: &Bytes, ring: &Ring) -> Decoded {
+fn decode_get(body: &Bytes, ring: &ShardRing) -> Decoded {
     let get = v1::Get::decode(body.clone()).map_err(malformed)?;
     check_key(&get.key)?;
     let (route, consistency) = (Route::of_key(ring, &get.key), consistency(get.consistency)?);
@@ -154,7 +153,7 @@ fn decode_get(body: &Bytes, ring: &Ring) -> Decoded {
     Ok(Checked { consistency, is_traced: get.trace, ..Checked::new(route, operation, get.timeout_ms) })
 }
 
-fn decode_batch(body: &Bytes, ring: &Ring) -> Decoded {
+fn decode_batch(body: &Bytes, ring: &ShardRing) -> Decoded {
     let mut batch = v1::Batch::decode(body.clone()).map_err(malformed)?;
     if let Some(lock) = batch.lock.take() {
         return lock::decode(batch, lock, ring);
@@ -193,7 +192,7 @@ fn decode_batch(body: &Bytes, ring: &Ring) -> Decoded {
     if consistency != v1::Consistency::Linearizable && write.changes_data() {
         return Err(Failure::invalid("a batch with writes must use linearizable consistency"));
     }
-    let route = Route::of_batch(ring, batch.shard, &write)?;
+    let route = Route::of_batch(ring, SliceNumber(batch.shard), &write)?;
     let operation = ShardOperation::Write(write);
     Ok(Checked { consistency, is_traced: batch.trace, ..Checked::new(route, operation, batch.timeout_ms) })
 }
@@ -249,9 +248,9 @@ pub fn batch_operation(wire: v1::Operation) -> Result<KeyOperation, Failure> {
     Ok(operation)
 }
 
-fn decode_scan(body: &Bytes, ring: &Ring) -> Decoded {
+fn decode_scan(body: &Bytes, ring: &ShardRing) -> Decoded {
     let scan = v1::Scan::decode(body.clone()).map_err(malformed)?;
-    let part = Route::part(ring, scan.shard, scan.hash_range.as_ref())?;
+    let part = Route::part(ring, SliceNumber(scan.shard), scan.hash_range.as_ref())?;
     // A snapshot's view stays where it was pinned, however its hash range has been divided since.
     let route = match scan.held_by {
         0 => Route::of_part(ring, part)?,
@@ -283,9 +282,9 @@ fn decode_scan(body: &Bytes, ring: &Ring) -> Decoded {
     Ok(Checked { consistency, ..Checked::new(route, ShardOperation::Scan(Box::new(page)), scan.timeout_ms) })
 }
 
-fn decode_snapshot(body: &Bytes, ring: &Ring) -> Decoded {
+fn decode_snapshot(body: &Bytes, ring: &ShardRing) -> Decoded {
     let snapshot = v1::Moment::decode(body.clone()).map_err(malformed)?;
-    let route = Route::in_slice(ring, snapshot.shard, None)?.0;
+    let route = Route::in_slice(ring, SliceNumber(snapshot.shard), None)?.0;
     check_range(&snapshot.start, &snapshot.end)?;
     let range = KeyRange { start: snapshot.start, end: snapshot.end };
     Ok(Checked::new(route, ShardOperation::Snapshot(range), snapshot.timeout_ms))
@@ -298,7 +297,7 @@ pub fn check_range(start: &[u8], end: &[u8]) -> Result<(), Failure> {
     }
 }
 
-fn decode_settle(body: &Bytes, ring: &Ring) -> Decoded {
+fn decode_settle(body: &Bytes, ring: &ShardRing) -> Decoded {
     let settle = v1::Settle::decode(body.clone()).map_err(malformed)?;
     if settle.shard == 0 {
         check_key(&settle.key)?;
@@ -315,14 +314,14 @@ fn decode_settle(body: &Bytes, ring: &Ring) -> Decoded {
 }
 
 /// The anchor of the write to settle. A guess would ask a shard that never saw the write, and report it as not applied.
-fn settle_position(settle: &v1::Settle, ring: &Ring) -> Result<u64, Failure> {
+fn settle_position(settle: &v1::Settle, ring: &ShardRing) -> Result<u64, Failure> {
     let of_key = (!settle.key.is_empty()).then(|| ring_position(&settle.key));
     if let (0, Some(of_key)) = (settle.shard, of_key) {
         return Ok(settle.position.unwrap_or(of_key));
     }
-    let slice = Route::part(ring, settle.shard, None)?;
+    let slice = Route::part(ring, SliceNumber(settle.shard), None)?;
     match settle.position.or(of_key.filter(|position| slice.contains(*position))) {
-        Some(position) => Route::in_slice(ring, settle.shard, Some(position)).map(|_| position),
+        Some(position) => Route::in_slice(ring, SliceNumber(settle.shard), Some(position)).map(|_| position),
         None => Route::of_part(ring, slice).map(|_| slice.first()),
     }
 }
@@ -331,12 +330,12 @@ fn decode_order(body: &Bytes) -> Decoded {
     let order = v1::ShardOrder::decode(body.clone()).map_err(malformed)?;
     let operation = match &order.action {
         Some(v1::shard_order::Action::Recover(recovery)) => {
-            ShardOperation::Recover(Box::new(Recovery::from_wire(order.shard, recovery)?))
+            ShardOperation::Recover(Box::new(Recovery::from_wire(ShardNumber(order.shard), recovery)?))
         }
         _ => ShardOperation::Order(Order::from_wire(&order)?),
     };
     // The meta group's members change like any other's.
-    Ok(Checked::new(Route::to_group(order.shard), operation, order.timeout_ms))
+    Ok(Checked::new(Route::to_group(ShardNumber(order.shard)), operation, order.timeout_ms))
 }
 
 fn decode_meta_read(body: &Bytes) -> Decoded {
@@ -420,7 +419,7 @@ pub fn malformed(error: prost::DecodeError) -> Failure {
 /// Decodes the request to compare a shard's replicas.
 fn decode_verify(body: &Bytes) -> Decoded {
     let verify = v1::Verify::decode(body.clone()).map_err(malformed)?;
-    Ok(Checked::new(Route::to_shard(verify.shard)?, ShardOperation::Verify, verify.timeout_ms))
+    Ok(Checked::new(Route::to_shard(ShardNumber(verify.shard))?, ShardOperation::Verify, verify.timeout_ms))
 }
 
 /// Checks the size of a patch. Only the leader parses it, after the request has been authorized.

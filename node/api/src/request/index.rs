@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use krita_proto::frame::FrameKind;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use prost::Message as _;
 
@@ -26,5 +27,9 @@ pub(super) fn decode(kind: FrameKind, body: &Bytes) -> Decoded {
         check_range(&start, &Bytes::new())?;
         (shard, IndexRequest::Verify { name, start }, timeout_ms)
     };
-    Ok(Checked::new(Route::to_shard(shard)?, ShardOperation::Index(Box::new(request)), timeout_ms))
+    Ok(Checked::new(
+        Route::to_shard(ShardNumber(shard))?,
+        ShardOperation::Index(Box::new(request)),
+        timeout_ms,
+    ))
 }

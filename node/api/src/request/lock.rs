@@ -6,8 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
-use krita_proto::ring::{HashRange, Ring};
+use krita_proto::ring::HashRange;
 use krita_proto::routing::{BATCH_OPERATIONS_MAX, TRANSACTION_RANGES_MAX, ring_position};
+use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 
 use crate::request::{Checked, Decoded, Route, ShardOperation, check_key, check_range};
@@ -48,7 +49,7 @@ impl LockRequest {
     }
 }
 
-pub(super) fn decode(batch: v1::Batch, lock: v1::LockRequest, ring: &Ring) -> Decoded {
+pub(super) fn decode(batch: v1::Batch, lock: v1::LockRequest, ring: &ShardRing) -> Decoded {
     if batch.consistency != v1::Consistency::Linearizable as i32 {
         return Err(Failure::invalid("a read for update must use linearizable consistency"));
     }
@@ -56,7 +57,7 @@ pub(super) fn decode(batch: v1::Batch, lock: v1::LockRequest, ring: &Ring) -> De
         0 => LEASE_DEFAULT,
         ms => Duration::from_millis(ms.into()).min(LEASE_MAX),
     };
-    let part = Route::part(ring, batch.shard, batch.hash_range.as_ref())?;
+    let part = Route::part(ring, SliceNumber(batch.shard), batch.hash_range.as_ref())?;
     let owner = lock.owner.unwrap_or_default();
     let mut request =
         LockRequest { owner, part, keys: Vec::new(), ranges: Vec::new(), lease, is_release: lock.release };

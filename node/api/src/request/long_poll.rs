@@ -10,8 +10,9 @@ use krita_node_machine::command::Expiry;
 use krita_node_machine::command::receipt::Receipt;
 use krita_proto::expiry::{LEASE_VALUE_BYTES_MAX, check_lease_ttl};
 use krita_proto::frame::FrameKind;
-use krita_proto::ring::{HashRange, Ring};
+use krita_proto::ring::HashRange;
 use krita_proto::routing::{KEY_BYTES_MAX, TIMEOUT_MS_MAX, WAIT_MS_MAX};
+use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use prost::Message as _;
 
@@ -148,7 +149,12 @@ pub enum Round {
     Grant(v1::Acquire, Option<Receipt>),
 }
 
-pub(super) fn decode_round(kind: FrameKind, body: &[u8], ring: &Ring, timeout_default: Duration) -> Decoded {
+pub(super) fn decode_round(
+    kind: FrameKind,
+    body: &[u8],
+    ring: &ShardRing,
+    timeout_default: Duration,
+) -> Decoded {
     let poll = LongPoll::decode(kind, body, timeout_default)?;
     let (route, timeout_ms) = (Route::of_key(ring, poll.access().key), to_milliseconds(poll.duration_max()));
     let round = match poll {

@@ -19,6 +19,7 @@ use bytes::Bytes;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::{ring_position, value_checksum};
+use krita_proto::sharding::{ShardNumber, SliceNumber};
 use krita_proto::v1;
 
 pub use self::decode::{Checked, Decoded, batch_operation, check_distinct};
@@ -45,9 +46,9 @@ use krita_node_meta::recovery::Recovery;
 #[derive(Clone, Debug)]
 pub struct ShardRequest {
     /// The number of the shard that should serve it, by the map of the core that decoded it.
-    pub shard: u32,
-    /// The slice that the reply names; 0 = the request names its shard by number.
-    pub slice: u32,
+    pub shard: ShardNumber,
+    /// The slice that the reply names, or [`SliceNumber::NONE`] if the request names its shard by number.
+    pub slice: SliceNumber,
     /// It is a batch whose keys belong to several shards, and `shard` owns its anchor.
     pub spans_shards: bool,
     pub operation: ShardOperation,

@@ -6,8 +6,8 @@
 
 use bytes::{Bytes, BytesMut};
 use krita_node_machine::command::receipt::{RECEIPT_BYTES, Receipt};
-use krita_proto::ring::Ring;
 use krita_proto::routing::ring_position;
+use krita_proto::sharding::ShardRing;
 
 use crate::request::long_poll::Round;
 use crate::request::{Checked, Route, ShardOperation};
@@ -30,7 +30,7 @@ pub fn receipt_of(body: &[u8]) -> Option<Receipt> {
     Receipt::decode(body.strip_prefix(&FIELD_HEADER)?)
 }
 
-pub(super) fn claim(receipt: Receipt, ring: &Ring, timeout_ms: u32) -> Checked {
+pub(super) fn claim(receipt: Receipt, ring: &ShardRing, timeout_ms: u32) -> Checked {
     Checked::new(
         Route::at(ring, receipt.claim_position()),
         ShardOperation::Claim(Box::new(receipt)),

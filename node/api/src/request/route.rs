@@ -4,8 +4,9 @@
 
 use krita_node_base::failure::Failure;
 use krita_node_meta::META_SHARD;
-use krita_proto::ring::{HashRange, Ring, slice_at};
+use krita_proto::ring::HashRange;
 use krita_proto::routing::ring_position;
+use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 
 use super::Write;
@@ -13,22 +14,22 @@ use super::Write;
 /// Where a request goes. The fields are those of [`super::ShardRequest`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Route {
-    pub shard: u32,
-    pub(super) slice: u32,
+    pub shard: ShardNumber,
+    pub(super) slice: SliceNumber,
     pub(super) spans_shards: bool,
 }
 
 impl Route {
-    pub(super) const META: Self = Self::to_group(META_SHARD.0);
+    pub(super) const META: Self = Self::to_group(META_SHARD);
 
     /// To a data shard or the meta group, by number. The router checks that it exists.
-    pub(super) const fn to_group(shard: u32) -> Self {
-        Self { shard, slice: 0, spans_shards: false }
+    pub(super) const fn to_group(shard: ShardNumber) -> Self {
+        Self { shard, slice: SliceNumber::NONE, spans_shards: false }
     }
 
     /// To a data shard, by number.
-    pub(crate) fn to_shard(shard: u32) -> Result<Self, Failure> {
-        match shard == META_SHARD.0 {
+    pub(crate) fn to_shard(shard: ShardNumber) -> Result<Self, Failure> {
+        match shard == META_SHARD {
             true => Err(Failure::invalid("there is no shard 0 for data: shards are numbered from 1")),
             false => Ok(Self::to_group(shard)),
         }
@@ -36,20 +37,24 @@ impl Route {
 
     /// To the owner of a position.
     #[inline]
-    pub fn at(ring: &Ring, position: u64) -> Self {
-        let slice = slice_at(position, ring.slice_count());
-        let shard = if ring.is_plain() { slice } else { ring.shard_at(position) };
+    pub fn at(ring: &ShardRing, position: u64) -> Self {
+        let slice = SliceNumber::at(position, ring.slice_count());
+        let shard = if ring.is_plain() { slice.plain_shard() } else { ring.shard_at(position) };
         Self { shard, slice, spans_shards: false }
     }
 
     /// To the owner of a key.
     #[inline]
-    pub fn of_key(ring: &Ring, key: &[u8]) -> Self {
+    pub fn of_key(ring: &ShardRing, key: &[u8]) -> Self {
         Self::at(ring, ring_position(key))
     }
 
     /// To the owner of a position in a slice, by default its first. Also returns that position.
-    pub(crate) fn in_slice(ring: &Ring, slice: u32, position: Option<u64>) -> Result<(Self, u64), Failure> {
+    pub(crate) fn in_slice(
+        ring: &ShardRing,
+        slice: SliceNumber,
+        position: Option<u64>,
+    ) -> Result<(Self, u64), Failure> {
         let range = Self::part(ring, slice, None)?;
         let position = position.unwrap_or(range.first());
         match range.contains(position) {
@@ -59,12 +64,12 @@ impl Route {
     }
 
     /// To the shard that owns all of a hash range.
-    pub(crate) fn of_part(ring: &Ring, part: HashRange) -> Result<Self, Failure> {
+    pub(crate) fn of_part(ring: &ShardRing, part: HashRange) -> Result<Self, Failure> {
         ring.owner_of(part).map(|_| Self::at(ring, part.first())).ok_or_else(|| Failure::range_moved(part))
     }
 
     /// To the owner of the batch's anchor. All keys must be in the slice.
-    pub(super) fn of_batch(ring: &Ring, slice: u32, batch: &Write) -> Result<Self, Failure> {
+    pub(super) fn of_batch(ring: &ShardRing, slice: SliceNumber, batch: &Write) -> Result<Self, Failure> {
         check_slice(ring, slice)?;
         let mut route = Self::at(ring, batch.anchor());
         for of_key in batch.operations.iter().map(|operation| Self::of_key(ring, &operation.key)) {
@@ -77,10 +82,14 @@ impl Route {
     }
 
     /// The part of the ring that a request names: its hash range, or else its slice.
-    pub fn part(ring: &Ring, slice: u32, hash_range: Option<&v1::HashRange>) -> Result<HashRange, Failure> {
+    pub fn part(
+        ring: &ShardRing,
+        slice: SliceNumber,
+        hash_range: Option<&v1::HashRange>,
+    ) -> Result<HashRange, Failure> {
         match hash_range {
             Some(range) => Self::hash_range(range),
-            None => check_slice(ring, slice).map(|()| HashRange::of_slice(slice, ring.slice_count())),
+            None => check_slice(ring, slice).map(|()| slice.range(ring.slice_count())),
         }
     }
 
@@ -91,9 +100,9 @@ impl Route {
     }
 }
 
-fn check_slice(ring: &Ring, slice: u32) -> Result<(), Failure> {
+fn check_slice(ring: &ShardRing, slice: SliceNumber) -> Result<(), Failure> {
     let count = ring.slice_count();
-    match (1..=count).contains(&slice) {
+    match slice.exists(count) {
         true => Ok(()),
         false => {
             Err(Failure::invalid(format!("there is no shard {slice}: shards are numbered 1 to {count}")))

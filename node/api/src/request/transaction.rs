@@ -4,19 +4,19 @@ use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::step::{Decision, KeyRange, TransactionId};
-use krita_proto::ring::{HashRange, Ring};
+use krita_proto::ring::HashRange;
 use krita_proto::routing::{
     BATCH_OPERATIONS_MAX, RangeDigest, TRANSACTION_BYTES_MAX, TRANSACTION_RANGE_KEYS_MAX,
     TRANSACTION_RANGES_MAX,
 };
+use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use prost::Message as _;
 
-use crate::request::KeyOperationExt as _;
 use crate::request::receipt::receipt_of;
 use crate::request::{
-    Action, Checked, ClientRequest, Decoded, KeyOperation, Route, ShardOperation, batch_operation,
-    check_distinct, check_range, malformed,
+    Action, Checked, ClientRequest, Decoded, KeyOperation, KeyOperationExt as _, Route, ShardOperation,
+    batch_operation, check_distinct, check_range, malformed,
 };
 
 /// Operations on the keys of any shards, which apply atomically.
@@ -103,9 +103,9 @@ pub enum IfUndecided {
     Abort,
 }
 
-pub(super) fn decode(body: &Bytes, ring: &Ring) -> Decoded {
+pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
     let message = v1::Transact::decode(body.clone()).map_err(malformed)?;
-    let (route, position) = Route::in_slice(ring, message.shard, message.position)?;
+    let (route, position) = Route::in_slice(ring, SliceNumber(message.shard), message.position)?;
     let count = message.operations.len();
     if count == 0 || count > BATCH_OPERATIONS_MAX {
         let message = format!("a transaction must have 1 to {BATCH_OPERATIONS_MAX} operations, not {count}");
@@ -160,7 +160,7 @@ pub(super) fn decode(body: &Bytes, ring: &Ring) -> Decoded {
 pub(super) fn decode_step(body: &Bytes) -> Decoded {
     use v1::transaction_step::Step;
     let message = v1::TransactionStep::decode(body.clone()).map_err(malformed)?;
-    let route = Route::to_shard(message.shard)?;
+    let route = Route::to_shard(ShardNumber(message.shard))?;
     let unknown = || Failure::invalid("the transaction step is not supported by this node");
     let step = message.step.ok_or_else(unknown)?;
     let id = message.transaction.or(matches!(step, Step::ListLocks(_)).then(v1::TransactionId::default));
@@ -168,7 +168,7 @@ pub(super) fn decode_step(body: &Bytes) -> Decoded {
     let transaction = TransactionId {
         deadline_ms: id.deadline_ms,
         number: id.number,
-        coordinator: id.home,
+        coordinator: ShardNumber(id.home),
         began_ms: id.began_ms,
         read_only: id.read_only,
     };
@@ -253,7 +253,7 @@ pub fn id_to_wire(transaction: &TransactionId) -> v1::TransactionId {
     v1::TransactionId {
         deadline_ms: transaction.deadline_ms,
         number: transaction.number,
-        home: transaction.coordinator,
+        home: transaction.coordinator.0,
         began_ms: transaction.began_ms,
         read_only: transaction.read_only,
     }

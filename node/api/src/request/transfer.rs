@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use krita_node_machine::command::transfer::TransferId;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use prost::Message as _;
 
@@ -32,5 +33,5 @@ impl TransferRequest {
 pub(super) fn decode(body: &Bytes) -> Decoded {
     let v1::Transfer { shard, timeout_ms, action } = v1::Transfer::decode(body.clone()).map_err(malformed)?;
     let operation = ShardOperation::Transfer(Box::new(TransferRequest::from_wire(action)));
-    Ok(Checked::new(Route::to_shard(shard)?, operation, timeout_ms))
+    Ok(Checked::new(Route::to_shard(ShardNumber(shard))?, operation, timeout_ms))
 }

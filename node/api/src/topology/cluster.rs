@@ -12,7 +12,7 @@ use krita_node_meta as meta;
 use krita_node_meta::identity::{ClusterRecord, Identity, Member, NodeUuid};
 use krita_node_meta::placement::{Candidate, PlacedReplica, ShardPlacement, place};
 use krita_node_meta::{JobKind, META_SHARD, MemberState, MetaState, NodeNumber, Role, ShardNumber};
-use krita_proto::ring::Ring;
+use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_raft::{Configuration, ReplicaId};
 use krita_runtime::CoreId;
@@ -53,24 +53,24 @@ impl Cluster {
     }
 
     /// Which shard owns which hash range, as far as this node knows.
-    pub fn ring(&self) -> &Arc<Ring> {
+    pub fn ring(&self) -> &Arc<ShardRing> {
         self.state.map().ring()
     }
 
     /// The core of this node that owns the shard, whether or not there is a replica; `None`: there is no such shard.
-    pub fn core_of(&self, shard: u32) -> Option<CoreId> {
+    pub fn core_of(&self, shard: ShardNumber) -> Option<CoreId> {
         self.log_of(shard).map(|log| self.core_of_log(log))
     }
 
     /// The log of this node that owns the shard, whether or not it holds a replica; `None`: there is no such shard.
-    pub fn log_of(&self, shard: u32) -> Option<u16> {
-        *self.shard_logs.get(shard as usize)?
+    pub fn log_of(&self, shard: ShardNumber) -> Option<u16> {
+        *self.shard_logs.get(shard.0 as usize)?
     }
 
     /// The shards of one log of this node of which it held a replica when it started.
-    pub fn shards_of(&self, log: u16) -> impl Iterator<Item = u32> {
+    pub fn shards_of(&self, log: u16) -> impl Iterator<Item = ShardNumber> {
         let owned = (0..).zip(&self.shard_logs).filter(move |(_, owner)| **owner == Some(log));
-        owned.map(|(shard, _)| shard).filter(|shard| self.noted.held(*shard).is_some())
+        owned.map(|(shard, _)| ShardNumber(shard)).filter(|shard| self.noted.held(*shard).is_some())
     }
 
     /// The core that owns a log of this node.
@@ -89,7 +89,7 @@ impl Cluster {
     /// Assigns a log to each shard of `state` that has none yet.
     pub fn assign_new_shards(&mut self) {
         let (new, logs) = (self.shard_logs.len() as u32..self.state.map().next_number().0, self.logs_total);
-        self.shard_logs.extend(new.map(|shard| Some(default_log(shard, logs))));
+        self.shard_logs.extend(new.map(|shard| Some(default_log(ShardNumber(shard), logs))));
     }
 
     /// Grows with every change of the shard map.
@@ -98,13 +98,13 @@ impl Cluster {
     }
 
     /// Where the shard's replicas were when the cluster was formed.
-    pub(crate) fn first_placement(&self, shard: u32) -> Option<ShardPlacement> {
-        self.genesis.map().shard(ShardNumber(shard)).map(|of| placement_of(shard, of))
+    pub(crate) fn first_placement(&self, shard: ShardNumber) -> Option<ShardPlacement> {
+        self.genesis.map().shard(shard).map(|of| placement_of(shard, of))
     }
 
     /// The nodes that have a voter of the shard, starting with the preferred leader.
-    pub fn voting_nodes(&self, shard: u32) -> Vec<u32> {
-        let Some(of) = self.state.map().shard(ShardNumber(shard)) else { return Vec::new() };
+    pub fn voting_nodes(&self, shard: ShardNumber) -> Vec<u32> {
+        let Some(of) = self.state.map().shard(shard) else { return Vec::new() };
         let mut voters: Vec<&meta::Replica> =
             of.replicas.iter().filter(|replica| replica.role != Role::Learner).collect();
         voters.sort_by_key(|replica| (replica.id != of.preferred_leader, replica.node()));
@@ -112,14 +112,14 @@ impl Cluster {
     }
 
     /// The replica that should lead the shard.
-    pub fn preferred_leader(&self, shard: u32) -> Option<ReplicaId> {
-        self.state.map().shard(ShardNumber(shard)).map(|of| of.preferred_leader)
+    pub fn preferred_leader(&self, shard: ShardNumber) -> Option<ReplicaId> {
+        self.state.map().shard(shard).map(|of| of.preferred_leader)
     }
 
     /// The preferred leader, unless a job is removing that replica: it must not get back the leadership that it hands
     /// over.
-    pub fn leader_to_be(&self, shard: u32) -> Option<ReplicaId> {
-        let of = self.state.map().shard(ShardNumber(shard))?;
+    pub fn leader_to_be(&self, shard: ShardNumber) -> Option<ReplicaId> {
+        let of = self.state.map().shard(shard)?;
         let leaves = of.job.and_then(|job| self.state.job(job)).and_then(|job| match job.kind {
             JobKind::Change(change) => change.leaves,
             JobKind::Drain(_) | JobKind::Decommission(_) | JobKind::Transfer(_) => None,
@@ -128,8 +128,8 @@ impl Cluster {
     }
 
     /// The members of a shard's group when the cluster was formed; `None` for a shard that was created later.
-    pub fn first_configuration(&self, shard: u32) -> Option<Configuration> {
-        if shard == META_SHARD.0 {
+    pub fn first_configuration(&self, shard: ShardNumber) -> Option<Configuration> {
+        if shard == META_SHARD {
             return Some(first_meta_configuration(&self.genesis));
         }
         let placement = self.first_placement(shard)?;
@@ -138,8 +138,8 @@ impl Cluster {
 
     /// Whether this node's replica was the only voter when the shard's group was created, so that no other replica has
     /// its data. A shard that a split created is assumed to have the cluster's initial replication factor.
-    pub fn began_alone(&self, shard: u32) -> bool {
-        if shard > self.record.founding_shards() {
+    pub fn began_alone(&self, shard: ShardNumber) -> bool {
+        if shard.0 > self.record.founding_shards() {
             let is_first = self.noted.held(shard).is_some_and(|replica| meta::generation_of(replica) == 0);
             return is_first && self.record.replication_factor == 1;
         }
@@ -178,12 +178,13 @@ impl Cluster {
 
     /// For each shard the core of this node that owns it, in the form of `HelloReply.shard_cores`.
     pub fn shard_cores(&self) -> Vec<u32> {
-        let is_default = |shard: u32| self.log_of(shard) == Some(default_log(shard, self.logs_total));
+        let is_default = |shard: ShardNumber| self.log_of(shard) == Some(default_log(shard, self.logs_total));
         // Peers compute the cores of the later shards. Earlier releases cannot, but they know only founding shards.
         let founding = self.record.founding_shards();
-        let last = (founding + 1..self.shard_logs.len() as u32).rfind(|shard| !is_default(*shard));
+        let last =
+            (founding + 1..self.shard_logs.len() as u32).rfind(|shard| !is_default(ShardNumber(*shard)));
         (1..=last.unwrap_or(founding))
-            .map(|shard| self.core_of(shard).map_or(u32::MAX, |core| u32::from(core.0)))
+            .map(|shard| self.core_of(ShardNumber(shard)).map_or(u32::MAX, |core| u32::from(core.0)))
             .collect()
     }
 
@@ -204,9 +205,9 @@ impl Cluster {
 
 /// The log of a data shard that the node's ownership file does not list. Every core and every peer computes the same
 /// answer, so a new shard needs no coordination.
-pub fn default_log(shard: u32, logs_total: u16) -> u16 {
+pub fn default_log(shard: ShardNumber, logs_total: u16) -> u16 {
     // The remainder is below `logs_total`.
-    ((shard - 1) % u32::from(logs_total)) as u16
+    ((shard.0 - 1) % u32::from(logs_total)) as u16
 }
 
 /// The initial placement of every data shard. All nodes compute the same result.
@@ -219,7 +220,7 @@ pub fn placements(record: &ClusterRecord) -> Vec<ShardPlacement> {
     place(&candidates, record.founding_shards(), record.replication_factor)
 }
 
-fn placement_of(shard: u32, of: &meta::Shard) -> ShardPlacement {
+fn placement_of(shard: ShardNumber, of: &meta::Shard) -> ShardPlacement {
     let mut replicas: Vec<PlacedReplica> = of
         .replicas
         .iter()

@@ -33,6 +33,7 @@ use krita_node_base::failure::NodeFailure;
 use krita_node_base::twin_files;
 use krita_node_config::Config;
 use krita_node_meta::{MAP_SHARDS_MAX, generation_of, shard_of};
+use krita_proto::sharding::ShardNumber;
 use krita_raft::ReplicaId;
 use krita_runtime::Runtime;
 
@@ -65,13 +66,13 @@ impl ReplicaNote {
 /// The notes of a node, by shard.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct ReplicaRegistry {
-    by_shard: BTreeMap<u32, ReplicaNote>,
+    by_shard: BTreeMap<ShardNumber, ReplicaNote>,
 }
 
 impl ReplicaRegistry {
     /// Adds a note, unless a newer one is known for its shard.
     pub fn note(&mut self, note: ReplicaNote) {
-        let known = self.by_shard.entry(shard_of(note.replica).0).or_insert(note);
+        let known = self.by_shard.entry(shard_of(note.replica)).or_insert(note);
         if known.order() < note.order() {
             *known = note;
         }
@@ -83,23 +84,23 @@ impl ReplicaRegistry {
     }
 
     /// The replica of the shard that this node should hold.
-    pub fn held(&self, shard: u32) -> Option<ReplicaId> {
+    pub fn held(&self, shard: ShardNumber) -> Option<ReplicaId> {
         self.by_shard.get(&shard).filter(|note| !note.is_removed).map(|note| note.replica)
     }
 
     /// The highest number of a shard of which this node has had a replica; 0 if there is none.
-    pub fn last_shard(&self) -> u32 {
-        self.by_shard.keys().next_back().copied().unwrap_or(0)
+    pub fn last_shard(&self) -> ShardNumber {
+        self.by_shard.keys().next_back().copied().unwrap_or(ShardNumber(0))
     }
 
     /// Whether a replica that a leader addresses may be created: it must be newer than all that this node has had.
     pub fn may_open(&self, replica: ReplicaId) -> bool {
-        let known = self.by_shard.get(&shard_of(replica).0);
+        let known = self.by_shard.get(&shard_of(replica));
         known.is_none_or(|known| generation_of(known.replica) < generation_of(replica))
     }
 
     /// Only the notes of the shards that match a predicate.
-    pub fn of(&self, is_selected: impl Fn(u32) -> bool) -> Self {
+    pub fn of(&self, is_selected: impl Fn(ShardNumber) -> bool) -> Self {
         let selected = self.by_shard.iter().filter(|(shard, _)| is_selected(**shard));
         Self { by_shard: selected.map(|(shard, note)| (*shard, *note)).collect() }
     }
@@ -194,7 +195,7 @@ pub async fn carry_over<R: Runtime>(
     config: &Config,
     files: &BTreeMap<u16, ReplicaRegistry>,
     (known, founding): (&ReplicaRegistry, &ReplicaRegistry),
-    log_of: impl Fn(u32) -> Option<u16>,
+    log_of: impl Fn(ShardNumber) -> Option<u16>,
 ) -> Result<(), NodeFailure> {
     let mut lacking: BTreeMap<u16, ReplicaRegistry> = BTreeMap::new();
     for (shard, note) in &known.by_shard {
@@ -238,7 +239,7 @@ mod tests {
             steps[..=last].iter().rev().for_each(|note| backward.note(*note));
             assert_eq!(forward, backward);
             let newest = steps[last];
-            assert_eq!(forward.held(5), (!newest.is_removed).then_some(newest.replica));
+            assert_eq!(forward.held(ShardNumber(5)), (!newest.is_removed).then_some(newest.replica));
             for generation in 0..=9 {
                 let id = note(5, generation, false).replica;
                 assert_eq!(forward.may_open(id), generation > generation_of(newest.replica), "{generation}");
@@ -259,6 +260,6 @@ mod tests {
             assert!(ReplicaRegistry::decode(&corrupt).is_err(), "byte {position}");
             assert!(ReplicaRegistry::decode(&file[..position]).is_err(), "cut at {position}");
         }
-        assert_eq!(notes.of(|shard| shard == 4).by_shard.len(), 1);
+        assert_eq!(notes.of(|shard| shard == ShardNumber(4)).by_shard.len(), 1);
     }
 }

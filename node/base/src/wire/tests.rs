@@ -104,7 +104,7 @@ fn messages() -> (Vec<GroupMessage>, Vec<v1::RaftMessage>) {
                 .map(|mark| v1::RaftSuspect { nonce: mark.nonce, needs_snapshot: mark.needs_snapshot }),
             heal: marks.heal.map(|heal| v1::RaftHeal { nonce: heal.nonce, through: heal.through.0 }),
         };
-        (GroupMessage { shard: 4, message }, wire)
+        (GroupMessage { shard: ShardNumber(4), message }, wire)
     };
     all.map(pair).unzip()
 }
@@ -153,7 +153,7 @@ fn only_large_payloads_pin_their_frame() {
         body: append(entries()),
         marks: Marks::default(),
     };
-    let frame = burst_of(vec![GroupMessage { shard: 4, message }]);
+    let frame = burst_of(vec![GroupMessage { shard: ShardNumber(4), message }]);
     let (_, messages) = read_burst(&frame).expect("it was just written");
     let within = |entry: &Entry<Payload>| frame.as_ptr_range().contains(&entry.payload.0.as_ptr());
     let kept: Vec<bool> = entries_of(&messages[0].message.body).iter().map(within).collect();

@@ -3,7 +3,8 @@
 //! Batch results and scan pages have slice numbers in their `shard` fields, and `/v1/shards` has shard numbers. A
 //! program of level 1 does not know the difference, so it may pass either to a route that acts on a shard.
 
-use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, HashRange, Ring};
+use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 
 use super::Call;
 use super::error::RestError;
@@ -19,7 +20,7 @@ pub(super) const CLIENT_LEVEL: Parameter = Parameter {
 };
 
 /// Fails if the number is ambiguous, unless the request confirms that it names a shard.
-pub(super) fn check(ring: &Ring, call: &Call<'_>, shard: u32) -> Result<(), RestError> {
+pub(super) fn check(ring: &ShardRing, call: &Call<'_>, shard: ShardNumber) -> Result<(), RestError> {
     let level = call.query.number(CLIENT_LEVEL.name, 1, CLIENT_LEVEL_HASH_RANGES)?;
     if level == Some(CLIENT_LEVEL_HASH_RANGES) || !is_ambiguous(ring, shard) {
         return Ok(());
@@ -31,28 +32,39 @@ pub(super) fn check(ring: &Ring, call: &Call<'_>, shard: u32) -> Result<(), Rest
 }
 
 /// Whether there is a slice with this number that the shard with this number does not own completely.
-fn is_ambiguous(ring: &Ring, number: u32) -> bool {
-    let count = ring.slice_count();
-    (1..=count).contains(&number) && ring.owner_of(HashRange::of_slice(number, count)) != Some(number)
+fn is_ambiguous(ring: &ShardRing, shard: ShardNumber) -> bool {
+    shard
+        .plain_slice()
+        .checked_range(ring.slice_count())
+        .is_some_and(|range| ring.owner_of(range) != Some(shard))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn ambiguous_numbers(ring: &Ring) -> Vec<u32> {
-        (0..=6).filter(|number| is_ambiguous(ring, *number)).collect()
+    fn ambiguous_numbers(ring: &ShardRing) -> Vec<u32> {
+        (0..=6).filter(|number| is_ambiguous(ring, ShardNumber(*number))).collect()
     }
 
     #[test]
     fn no_number_is_ambiguous_in_a_plain_ring() {
-        assert!(ambiguous_numbers(&Ring::plain(4)).is_empty());
+        assert!(ambiguous_numbers(&ShardRing::plain(4)).is_empty());
     }
 
     #[test]
     fn number_is_ambiguous_if_another_shard_has_keys_of_that_slice() {
         // Shard 1 has slices 1 and 2, shard 2 has slice 3, and shards 4 and 5 share slice 4.
-        let ring = Ring::new(4, vec![(0, 1), (4 << 61, 2), (6 << 61, 4), (7 << 61, 5)]).unwrap();
+        let ring = ShardRing::new(
+            4,
+            vec![
+                (0, ShardNumber(1)),
+                (4 << 61, ShardNumber(2)),
+                (6 << 61, ShardNumber(4)),
+                (7 << 61, ShardNumber(5)),
+            ],
+        )
+        .unwrap();
         assert_eq!(ambiguous_numbers(&ring), [2, 3, 4]);
     }
 }

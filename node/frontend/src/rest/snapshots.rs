@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use krita_net::http::{OutgoingBody, Response, StatusCode};
-use krita_proto::ring::slice_of;
+use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
@@ -141,7 +141,7 @@ pub(super) async fn batch<R: Runtime>(
     let (slice_count, deadline) = (gateway.slice_count()?, gateway.deadline(request.timeout_ms, None));
     let results = snapshot.get(gateway, &call.caller, &keys, deadline).await?;
     let outcomes = keys.iter().zip(results).map(|(key, result)| v1::KeyOutcome {
-        shard: slice_of(key, slice_count),
+        shard: SliceNumber::of_key(key, slice_count).0,
         outcome: Some(v1::key_outcome::Outcome::Result(result)),
         stale_at: 0,
     });

@@ -27,8 +27,8 @@ use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::keys::successor;
 use krita_proto::merge::{Fetch, Merge, MergeOptions, Merged};
-use krita_proto::ring::Ring;
 use krita_proto::routing::{KEY_BYTES_MAX, RangeDigest};
+use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
@@ -118,7 +118,7 @@ type Fetching = Pin<Box<dyn Future<Output = (u32, Result<Fetched, Failure>)>>>;
 enum Fetched {
     Page(v1::ScanReply),
     /// The part's hash range has moved. It is planned again by this ring, and if necessary again until the deadline.
-    Moved(Arc<Ring>, Deadline),
+    Moved(Arc<ShardRing>, Deadline),
 }
 
 /// A running scan.
@@ -259,7 +259,7 @@ impl<R: Runtime> Scanner<R> {
                 }
                 Fetched::Moved(ring, deadline) => {
                     self.replans_until = Some(deadline);
-                    self.merge.replan(part, &ring);
+                    self.merge.replan(part, ring.untyped());
                 }
             }
         }
@@ -279,7 +279,7 @@ impl<R: Runtime> Scanner<R> {
             let applied_index = if is_resumed { RESUMED } else { applied_index };
             let hash_range = self.merge.hash_range(part);
             let request = v1::Scan {
-                shard: *hash_range.slices(self.slice_count).start(),
+                shard: SliceNumber::at(hash_range.first(), self.slice_count).0,
                 hash_range: Some(hash_range.to_wire()),
                 start,
                 end: self.range.end.clone(),

@@ -14,8 +14,9 @@ use futures_util::{StreamExt as _, stream};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::keys::successor;
-use krita_proto::ring::{HashRange, slice_at};
+use krita_proto::ring::HashRange;
 use krita_proto::routing::{BATCH_OPERATIONS_MAX, KEY_BYTES_MAX, TIMEOUT_MS_MAX, VALUE_BYTES_MAX};
+use krita_proto::sharding::{ShardNumber, SliceNumber};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
@@ -45,7 +46,7 @@ pub(crate) struct Snapshot {
 /// The view that one shard has pinned.
 #[derive(Clone, Copy)]
 struct View {
-    shard: u32,
+    shard: ShardNumber,
     hash_range: HashRange,
     applied_index: u64,
     held_by: u32,
@@ -62,7 +63,7 @@ pub(crate) async fn open<R: Runtime>(
     let (cluster, slice_count) = (cluster_id(gateway)?, gateway.slice_count()?);
     let open = v1::Moment {
         // Any shard can coordinate.
-        shard: slice_at(gateway.runtime().random_u64(), slice_count),
+        shard: SliceNumber::at(gateway.runtime().random_u64(), slice_count).0,
         start: range.start.clone(),
         end: range.end.clone(),
         timeout_ms: request.timeout_ms,
@@ -130,7 +131,7 @@ impl Snapshot {
             self.narrow(&KeyRange { start: query.start.clone(), end: query.end.clone() });
         let parts = self.views.iter().map(|view| v1::SnapshotPart {
             hash_range: Some(view.hash_range.to_wire()),
-            shard_number: view.shard,
+            shard_number: view.shard.0,
             applied_index: view.applied_index,
             held_by: view.held_by,
         });
@@ -205,7 +206,7 @@ impl Snapshot {
     /// A request for a part of a view. Its caller's deadline limits it.
     fn request(&self, view: &View, part: HashRange) -> v1::Scan {
         v1::Scan {
-            shard: slice_at(part.first(), self.slice_count),
+            shard: SliceNumber::at(part.first(), self.slice_count).0,
             hash_range: Some(part.to_wire()),
             scan_id: self.scan_id,
             applied_index: view.applied_index,

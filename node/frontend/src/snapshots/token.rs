@@ -9,7 +9,7 @@ use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_meta::identity::ClusterId;
-use krita_proto::ring::Ring;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use prost::Message as _;
 
@@ -57,7 +57,7 @@ pub(super) fn encode(
     };
     if reply.parts.is_empty() {
         (fields.shards, fields.first_positions) =
-            Ring::plain(slice_count).shards().map(|(shard, range)| (shard, range.first())).unzip();
+            ShardRing::plain(slice_count).shards().map(|(shard, range)| (shard.0, range.first())).unzip();
         fields.applied_indexes.clone_from(&reply.applied_index);
         fields.holders.clone_from(&reply.held_by);
     }
@@ -111,7 +111,10 @@ fn views(fields: &Fields, slice_count: u32) -> Option<Vec<View>> {
     if lengths != [first_positions.len(); 3] || !first_positions.is_sorted() {
         return None;
     }
-    let ring = Ring::new(slice_count, first_positions.iter().copied().zip(shards.iter().copied()).collect())?;
+    let ring = ShardRing::new(
+        slice_count,
+        first_positions.iter().copied().zip(shards.iter().copied().map(ShardNumber)).collect(),
+    )?;
     let views = ring.shards().zip(applied_indexes.iter().zip(holders));
     let views = views.map(|((shard, hash_range), (&applied_index, &held_by))| View {
         shard,
@@ -144,7 +147,7 @@ mod tests {
         let snapshot = decode(&token(2), CLUSTER, 2).unwrap();
         assert_eq!((snapshot.scan_id, &snapshot.range.end[..]), (9, &b"b"[..]));
         let views = snapshot.views.iter().map(|view| (view.shard, view.hash_range));
-        assert!(views.eq(Ring::plain(2).shards()));
+        assert!(views.eq(ShardRing::plain(2).shards()));
     }
 
     #[test]

@@ -41,6 +41,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_proto::counter::AddError;
 use krita_proto::routing::TRANSACTION_RANGES_MAX;
+use krita_proto::sharding::ShardNumber;
 
 use super::history::{self, HistoryStep};
 use super::index::{self, IndexStep};
@@ -86,7 +87,7 @@ pub struct TransactionId {
     /// A random number that distinguishes attempts.
     pub number: u64,
     /// The shard that decides it.
-    pub coordinator: u32,
+    pub coordinator: ShardNumber,
     /// When the client's request began. If two transactions conflict, the older one has priority.
     pub began_ms: u64,
     /// It writes nothing on any shard, so its locks may expire without a decision.
@@ -98,7 +99,7 @@ impl TransactionId {
     pub fn encode(&self, out: &mut BytesMut) {
         out.put_u64_le(self.deadline_ms);
         out.put_u64_le(self.number);
-        out.put_u32_le(self.coordinator | if self.read_only { READ_ONLY } else { 0 });
+        out.put_u32_le(self.coordinator.0 | if self.read_only { READ_ONLY } else { 0 });
         out.put_u64_le(self.began_ms);
     }
 
@@ -109,7 +110,13 @@ impl TransactionId {
         let coordinator = reader.u32("transaction's coordinator shard")?;
         let began_ms = reader.u64("transaction's start time")?;
         let read_only = coordinator & READ_ONLY != 0;
-        Ok(Self { deadline_ms, number, coordinator: coordinator & !READ_ONLY, began_ms, read_only })
+        Ok(Self {
+            deadline_ms,
+            number,
+            coordinator: ShardNumber(coordinator & !READ_ONLY),
+            began_ms,
+            read_only,
+        })
     }
 }
 
@@ -207,7 +214,7 @@ pub enum Step {
         /// The transaction to commit.
         transaction: TransactionId,
         /// The other shards, which have prepared it.
-        others: Vec<u32>,
+        others: Vec<ShardNumber>,
         /// The highest version of their prepares, which the commit version must exceed; 0 = it is not known, and
         /// the transaction gets no commit version.
         above: u64,
@@ -367,7 +374,7 @@ impl Step {
                 }
                 transaction.encode(out);
                 out.put_u16_le(others.len() as u16);
-                others.iter().for_each(|shard| out.put_u32_le(*shard));
+                others.iter().for_each(|shard| out.put_u32_le(shard.0));
             }
             Self::Refuse { operation, current_version } => {
                 out.put_u8(REFUSE);
@@ -430,7 +437,8 @@ impl Step {
             DECIDE | DECIDE_ABOVE => {
                 let transaction = TransactionId::decode(reader)?;
                 let count = count(reader, "number of shards")?;
-                let others = (0..count).map(|_| reader.u32("shard")).collect::<Result<_, _>>()?;
+                let others =
+                    (0..count).map(|_| reader.u32("shard").map(ShardNumber)).collect::<Result<_, _>>()?;
                 Self::Decide { transaction, others, above: version }
             }
             REFUSE => Self::Refuse {

@@ -1,5 +1,6 @@
 //! Properties of the command's codec.
 
+use krita_proto::sharding::ShardNumber;
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 
@@ -165,8 +166,13 @@ fn size_limits_are_exact() {
 #[test]
 fn step_digest_counts_towards_the_entry_limit() {
     let largest = Operation::put(key("a"), vec![0; VALUE_BYTES_MAX].into(), Condition::None);
-    let transaction =
-        TransactionId { number: 1, coordinator: 1, deadline_ms: 0, began_ms: 0, read_only: false };
+    let transaction = TransactionId {
+        number: 1,
+        coordinator: ShardNumber(1),
+        deadline_ms: 0,
+        began_ms: 0,
+        read_only: false,
+    };
     let of = |second: usize| {
         let second = Operation::put(key("b"), vec![0; second].into(), Condition::None);
         let step = Step::Decide { transaction, others: Vec::new(), above: 0 };

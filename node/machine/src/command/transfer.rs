@@ -30,6 +30,7 @@ use krita_engine::Deadline;
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::KEY_BYTES_MAX;
+use krita_proto::sharding::ShardNumber;
 
 use super::receipt::take_record_key;
 use super::step::Step;
@@ -78,7 +79,7 @@ pub struct TransferStep {
     /// The transfer.
     pub id: TransferId,
     /// The shard that applies the step. A plain shard learns from it which slice it owns.
-    pub shard: u32,
+    pub shard: ShardNumber,
     /// The cluster's number of slices.
     pub slice_count: u32,
     /// What to do.
@@ -115,12 +116,19 @@ pub enum TransferAction {
 }
 
 /// A range that a source transfers.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Outgoing {
     /// The range.
     pub range: HashRange,
     /// The shard that receives it.
-    pub target: u32,
+    pub target: ShardNumber,
+}
+
+/// Log messages show the target as a plain number.
+impl std::fmt::Debug for Outgoing {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Outgoing").field("range", &self.range).field("target", &self.target.0).finish()
+    }
 }
 
 /// An import without its puts, which are the command's operations.
@@ -320,7 +328,7 @@ impl TransferStep {
             |put: &Operation| matches!((&put.action, put.condition), (Action::Put(_), Condition::None));
         let is_valid = is_action_valid
             && self.id.0 != 0
-            && self.shard != 0
+            && self.shard != ShardNumber(0)
             && self.slice_count != 0
             && operations.len() == self.states().len()
             && operations.iter().all(is_plain_put);
@@ -360,7 +368,7 @@ impl TransferStep {
     pub(super) fn encode(&self, out: &mut BytesMut) {
         out.put_u8(self.action.kind());
         out.put_u64_le(self.id.0);
-        out.put_u32_le(self.shard);
+        out.put_u32_le(self.shard.0);
         out.put_u32_le(self.slice_count);
         match &self.action {
             TransferAction::Accept(range) => put_range(out, *range),
@@ -419,7 +427,7 @@ impl TransferStep {
             REOPEN => TransferAction::Reopen,
             kind => return Err(CommandError::UnknownStep(kind)),
         };
-        Ok(Self { id, shard, slice_count, action })
+        Ok(Self { id, shard: ShardNumber(shard), slice_count, action })
     }
 }
 
@@ -457,12 +465,12 @@ impl Outgoing {
     /// Appends the range and the target shard.
     pub fn encode(&self, out: &mut BytesMut) {
         put_range(out, self.range);
-        out.put_u32_le(self.target);
+        out.put_u32_le(self.target.0);
     }
 
     /// Reads what [`Self::encode`] wrote.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
-        Ok(Self { range: take_range(reader)?, target: reader.u32("target shard")? })
+        Ok(Self { range: take_range(reader)?, target: ShardNumber(reader.u32("target shard")?) })
     }
 }
 

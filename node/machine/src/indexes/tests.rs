@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use krita_json::Path;
+use krita_proto::sharding::ShardNumber;
 
 use super::*;
 use crate::KeyVersions;
@@ -13,7 +14,7 @@ const NOW_MS: u64 = 1_800_000_000_000;
 const TRANSACTION: TransactionId = TransactionId {
     deadline_ms: NOW_MS + 5_000,
     number: 7,
-    coordinator: 2,
+    coordinator: ShardNumber(2),
     began_ms: NOW_MS,
     read_only: false,
 };

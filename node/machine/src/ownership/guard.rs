@@ -1,6 +1,7 @@
 //! Rejects the commands for hash ranges that the shard does not own, and finds the sessions of the others.
 
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::SliceNumber;
 
 use crate::command::step::Step;
 use crate::command::{RequestId, WriteCommand};
@@ -33,7 +34,7 @@ impl Machine {
 
     /// The slice whose sessions deduplicate a command that has passed [`Self::check_ownership`].
     #[inline]
-    pub(crate) fn session_slice(&self, command: &WriteCommand) -> u32 {
+    pub(crate) fn session_slice(&self, command: &WriteCommand) -> SliceNumber {
         if self.ownership.is_plain() {
             return UNSLICED;
         }
@@ -83,7 +84,7 @@ impl Machine {
         (!is_allowed).then_some(Outcome::NotOwner)
     }
 
-    fn slice_of_owned(&self, anchor: u64) -> Option<u32> {
+    fn slice_of_owned(&self, anchor: u64) -> Option<SliceNumber> {
         self.ownership.owns(HashRange::at(anchor)).then(|| self.ownership.session_slice(anchor))
     }
 }

@@ -19,7 +19,8 @@
 //! deleted elsewhere cannot reappear when its range returns.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use krita_proto::ring::{HashRange, slice_at};
+use krita_proto::ring::HashRange;
+use krita_proto::sharding::SliceNumber;
 
 use crate::MachineError;
 use crate::command::transfer::{
@@ -178,8 +179,8 @@ impl Ownership {
     }
 
     /// The slice whose sessions are used for a command with this anchor.
-    fn session_slice(&self, anchor: u64) -> u32 {
-        self.0.as_ref().map_or(UNSLICED, |state| slice_at(anchor, state.slice_count))
+    fn session_slice(&self, anchor: u64) -> SliceNumber {
+        self.0.as_ref().map_or(UNSLICED, |state| SliceNumber::at(anchor, state.slice_count))
     }
 
     /// The machine's section; `docs/internals/disk_format.md` has its layout. `None` for a plain shard.

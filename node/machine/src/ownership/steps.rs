@@ -13,6 +13,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use krita_engine::{Change, Deadline};
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::SliceNumber;
 
 use super::journal::{self, JournalPosition};
 use super::{Incoming, Leftovers, Ownership, Stage, State};
@@ -40,12 +41,12 @@ impl Machine {
     /// The changes start with the puts of an import, which keep their own versions.
     pub fn apply_transfer_step(&mut self, step: &TransferStep, puts: &[Operation]) -> Applied {
         if self.ownership.is_plain() {
-            if step.shard > step.slice_count {
+            if step.shard.0 > step.slice_count {
                 return Outcome::Over.alone();
             }
             self.ownership =
-                Ownership::new(step.slice_count, Some(HashRange::of_slice(step.shard, step.slice_count)));
-            self.sessions.assign_to(step.shard);
+                Ownership::new(step.slice_count, Some(step.shard.plain_slice().range(step.slice_count)));
+            self.sessions.assign_to(step.shard.plain_slice());
         }
         let mut changes = Changes::new();
         let result = self.perform(step, puts, &mut changes);
@@ -294,7 +295,7 @@ impl State {
         Ok(())
     }
 
-    fn owned_slices(&self) -> Option<RangeInclusive<u32>> {
-        self.owned.map(|owned| owned.slices(self.slice_count))
+    fn owned_slices(&self) -> Option<RangeInclusive<SliceNumber>> {
+        self.owned.map(|owned| SliceNumber::touched_by(owned, self.slice_count))
     }
 }

@@ -6,6 +6,7 @@ use bytes::{Bytes, BytesMut};
 use krita_engine::{Change, Deadline};
 use krita_proto::counter::{self, Addition};
 use krita_proto::feature::Feature;
+use krita_proto::sharding::ShardNumber;
 
 use super::*;
 use crate::FailedOperation;
@@ -96,7 +97,7 @@ impl Shard {
     }
 
     fn transfer(&mut self, action: TransferAction) {
-        let step = TransferStep { id: TransferId(1), shard: 1, slice_count: 1, action };
+        let step = TransferStep { id: TransferId(1), shard: ShardNumber(1), slice_count: 1, action };
         assert_eq!(self.apply(self.command(Vec::new(), Step::Transfer(step))), Outcome::Finished);
     }
 }
@@ -112,7 +113,7 @@ fn add(key: impl Into<Bytes>, delta: i64) -> Vec<Operation> {
 }
 
 fn transaction(number: u64) -> TransactionId {
-    TransactionId { deadline_ms: START_MS + 5_000, number, coordinator: 1, ..Default::default() }
+    TransactionId { deadline_ms: START_MS + 5_000, number, coordinator: ShardNumber(1), ..Default::default() }
 }
 
 fn is_applied(outcome: &Outcome) -> bool {
@@ -156,7 +157,8 @@ fn a_lock_conflict_and_a_busy_lease_are_not_recorded() {
 #[test]
 fn a_second_attempt_of_a_transaction_neither_commits_nor_fails() {
     let mut shard = Shard::default();
-    let decide = |number| Step::Decide { transaction: transaction(number), others: vec![2], above: 0 };
+    let decide =
+        |number| Step::Decide { transaction: transaction(number), others: vec![ShardNumber(2)], above: 0 };
     let first = shard.step(receipt(1, 1), add("a", 1), decide(1));
     assert_eq!(shard.step(receipt(1, 1), add("a", 1), decide(2)), first);
     let commits = |number| shard.machine.transactions().commit_of(&transaction(number)).is_some();
@@ -232,7 +234,10 @@ fn a_sweep_spares_a_record_that_was_stored_again() {
 fn a_moving_record_is_swept_only_after_the_release() {
     let mut shard = Shard::default();
     shard.write(receipt(1, 1), add("a", 1));
-    shard.transfer(TransferAction::Offer(Outgoing { range: HashRange::new(0, ANCHOR).unwrap(), target: 2 }));
+    shard.transfer(TransferAction::Offer(Outgoing {
+        range: HashRange::new(0, ANCHOR).unwrap(),
+        target: ShardNumber(2),
+    }));
     shard.transfer(TransferAction::Seal);
     shard.sweep(receipt(1, 1));
     assert_eq!(shard.machine.ledger().records(), 1);

@@ -17,7 +17,12 @@ fn applied(version: u64, operations: usize) -> Outcome {
 /// Admits a write that has this outcome if it is new, and returns the answer to its client.
 fn write_with(sessions: &mut Sessions, slice: u32, request: RequestId, now_ms: u64, new: Outcome) -> Outcome {
     let Outcome::Applied(results) = &new else { panic!("the tests write successfully") };
-    let incoming = SessionRequest { request, slice, result_bytes: 19 + 9 * results.len(), digest: 0 };
+    let incoming = SessionRequest {
+        request,
+        slice: SliceNumber(slice),
+        result_bytes: 19 + 9 * results.len(),
+        digest: 0,
+    };
     match sessions.admit(incoming, now_ms, true) {
         Admission::Apply => {
             sessions.remember(incoming, results[0].version, &new);
@@ -42,12 +47,12 @@ fn assert_round_trip(sessions: &Sessions, now_ms: u64) {
 fn transfer(
     source: &Sessions,
     target: &mut Sessions,
-    owned: Option<RangeInclusive<u32>>,
+    owned: Option<RangeInclusive<SliceNumber>>,
     now_ms: u64,
 ) -> usize {
     let (mut cursor, mut chunks) = (Some(SessionCursor::START), 0);
     while let Some(start) = cursor {
-        let (chunk, next) = source.export(1..=1, start, now_ms);
+        let (chunk, next) = source.export(SliceNumber(1)..=SliceNumber(1), start, now_ms);
         let chunk = SessionChunk::decode(chunk.as_bytes().clone()).unwrap();
         target.import(&chunk, owned.clone(), now_ms).unwrap();
         (cursor, chunks) =
@@ -60,17 +65,17 @@ fn transfer(
 #[test]
 fn one_request_id_has_an_outcome_in_each_slice() {
     let (mut source, mut target) = (Sessions::default(), Sessions::default());
-    write(&mut source, UNSLICED, request(7, 1), NOW, 10);
-    source.assign_to(1);
+    write(&mut source, UNSLICED.0, request(7, 1), NOW, 10);
+    source.assign_to(SliceNumber(1));
     write(&mut target, 2, request(7, 1), NOW, 20);
-    transfer(&source, &mut target, Some(2..=2), NOW);
+    transfer(&source, &mut target, Some(SliceNumber(2)..=SliceNumber(2)), NOW);
     assert_eq!(write(&mut target, 1, request(7, 1), NOW, 30), applied(10, 1));
     assert_eq!(write(&mut target, 2, request(7, 1), NOW, 30), applied(20, 1));
     for slice in [1, 2] {
         assert_eq!(write(&mut target, slice, request(7, 2), NOW, 40), applied(40, 1));
     }
-    target.retain(Some(2..=2));
-    assert_eq!((target.knows(1, 7), target.knows(2, 7)), (false, true));
+    target.retain(Some(SliceNumber(2)..=SliceNumber(2)));
+    assert_eq!((target.knows(SliceNumber(1), 7), target.knows(SliceNumber(2), 7)), (false, true));
     assert_round_trip(&target, NOW);
 }
 
@@ -80,7 +85,7 @@ fn a_session_of_both_shards_gets_all_outcomes_and_the_higher_watermark() {
     write(&mut target, 1, request(7, 1), NOW, 10);
     write(&mut target, 1, request(7, 2), NOW, 20);
     write(&mut source, 1, RequestId { lowest_unacknowledged: 2, ..request(7, 3) }, NOW, 30);
-    transfer(&source, &mut target, Some(1..=1), NOW);
+    transfer(&source, &mut target, Some(SliceNumber(1)..=SliceNumber(1)), NOW);
     let answers = [1, 2, 3, 4].map(|sequence| write(&mut target, 1, request(7, sequence), NOW, 40));
     assert_eq!(answers, [Outcome::SessionUnknown, applied(20, 1), applied(30, 1), applied(40, 1)]);
 }
@@ -94,7 +99,7 @@ fn a_write_that_one_half_of_a_slice_forgot_is_not_applied_after_a_merge() {
     write(&mut busy, 1, request(7, 3), later - 1, 30);
     assert_eq!(write(&mut forgetful, 1, request(7, 1), later, 40), Outcome::SessionUnknown);
     for (source, mut target) in [(&forgetful, busy.clone()), (&busy, forgetful.clone())] {
-        transfer(source, &mut target, Some(1..=1), later);
+        transfer(source, &mut target, Some(SliceNumber(1)..=SliceNumber(1)), later);
         assert_eq!(write(&mut target, 1, request(7, 1), later, 50), Outcome::SessionUnknown);
         assert_eq!(write(&mut target, 1, request(7, 2), later, 50), applied(20, 1));
     }
@@ -105,7 +110,7 @@ fn two_writes_with_one_id_in_one_slice_get_no_outcome_after_a_merge() {
     let (mut source, mut target) = (Sessions::default(), Sessions::default());
     write(&mut source, 1, request(7, 1), NOW, 10);
     write(&mut target, 1, request(7, 1), NOW, 20);
-    transfer(&source, &mut target, Some(1..=1), NOW);
+    transfer(&source, &mut target, Some(SliceNumber(1)..=SliceNumber(1)), NOW);
     assert_eq!(write(&mut target, 1, request(7, 1), NOW, 30), Outcome::SessionUnknown);
 }
 
@@ -127,9 +132,10 @@ fn a_large_session_spans_chunks() {
 
 #[test]
 fn a_session_that_is_forgotten_between_its_chunks_is_closed() {
-    let (first, next) = one_large_session().export(1..=1, SessionCursor::START, NOW);
-    let (second, _) = one_large_session().export(1..=1, next.unwrap(), NOW);
-    let (empty, _) = Sessions::default().export(1..=1, next.unwrap(), NOW);
+    let (first, next) =
+        one_large_session().export(SliceNumber(1)..=SliceNumber(1), SessionCursor::START, NOW);
+    let (second, _) = one_large_session().export(SliceNumber(1)..=SliceNumber(1), next.unwrap(), NOW);
+    let (empty, _) = Sessions::default().export(SliceNumber(1)..=SliceNumber(1), next.unwrap(), NOW);
     for chunks in [&[first, empty][..], &[second]] {
         let mut target = Sessions::default();
         chunks.iter().for_each(|chunk| target.import(chunk, None, NOW).unwrap());
@@ -146,7 +152,7 @@ fn limits_apply_per_slice_and_an_import_may_exceed_them() {
     assert_eq!(write(&mut source, 1, request(count + 1, 1), NOW, 20), Outcome::SessionsFull);
     assert_eq!(write(&mut source, 2, request(count + 1, 1), NOW, 20), applied(20, 1));
     write(&mut target, 1, request(count + 2, 1), NOW, 30);
-    assert!(transfer(&source, &mut target, Some(1..=1), NOW) > 1);
+    assert!(transfer(&source, &mut target, Some(SliceNumber(1)..=SliceNumber(1)), NOW) > 1);
     assert_eq!(target.len(), SESSIONS_MAX + 1);
 }
 
@@ -162,9 +168,9 @@ fn a_shard_at_its_byte_limit_rejects_writes_until_a_session_is_idle() {
     assert_eq!(write(&mut sessions, 2, new, later, 20), applied(20, 1));
 
     sessions.table_bytes = SESSIONS_BYTES_MAX;
-    let (chunk, _) = one_large_session().export(1..=1, SessionCursor::START, NOW);
+    let (chunk, _) = one_large_session().export(SliceNumber(1)..=SliceNumber(1), SessionCursor::START, NOW);
     assert_eq!(sessions.import(&chunk, None, later), Err(SessionLimitReached));
-    assert!(sessions.knows(2, 8));
+    assert!(sessions.knows(SliceNumber(2), 8));
 }
 
 #[test]
@@ -175,7 +181,7 @@ fn an_idle_slice_loses_its_table() {
     for sequence in 1..=3 {
         write(&mut sessions, 2, RequestId { register_until_ms: later, ..request(8, sequence) }, later, 20);
     }
-    assert_eq!((sessions.tables.len(), sessions.knows(1, 7)), (1, false));
+    assert_eq!((sessions.tables.len(), sessions.knows(SliceNumber(1), 7)), (1, false));
 }
 
 #[test]
@@ -184,13 +190,13 @@ fn corrupt_chunks_cause_no_panic() {
     for (slice, session) in [(1, 7), (1, 8), (2, 7)] {
         write(&mut source, slice, request(session, 1), NOW, 10);
     }
-    let (chunk, _) = source.export(1..=2, SessionCursor::START, NOW);
+    let (chunk, _) = source.export(SliceNumber(1)..=SliceNumber(2), SessionCursor::START, NOW);
     for (position, byte) in (0..chunk.as_bytes().len()).flat_map(|at| [0, 1, 0xff].map(|byte| (at, byte))) {
         let mut bytes = chunk.as_bytes().to_vec();
         bytes[position] = byte;
         if let Ok(chunk) = SessionChunk::decode(bytes.into()) {
             let (mut target, now_ms) = (source.clone(), chunk.log_time_ms().max(NOW));
-            target.import(&chunk, Some(1..=2), now_ms).unwrap();
+            target.import(&chunk, Some(SliceNumber(1)..=SliceNumber(2)), now_ms).unwrap();
             assert_round_trip(&target, now_ms);
         }
     }

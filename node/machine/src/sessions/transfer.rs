@@ -14,6 +14,7 @@ use std::ops::{Bound, RangeInclusive};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::ByteReader;
+use krita_proto::sharding::SliceNumber;
 
 use crate::sessions::remembered::LARGEST_BYTES;
 use crate::sessions::table::{SESSION_BYTES, Session};
@@ -35,7 +36,7 @@ const _: () = assert!(FULL_BYTES + ENTRY_BYTES + LARGEST_BYTES <= SESSION_CHUNK_
 /// Where an export continues. It is valid on every replica of the source.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct SessionCursor {
-    slice: u32,
+    slice: SliceNumber,
     session: u64,
     /// 0 at the start of a session.
     sequence: u64,
@@ -55,7 +56,7 @@ struct Contents {
     start: SessionCursor,
     end: SessionCursor,
     /// By slice and id.
-    sessions: BTreeMap<(u32, u64), Session>,
+    sessions: BTreeMap<(SliceNumber, u64), Session>,
 }
 
 impl SessionCursor {
@@ -66,7 +67,7 @@ impl SessionCursor {
     pub fn to_bytes(self) -> [u8; CURSOR_BYTES] {
         let mut bytes = [0; CURSOR_BYTES];
         let mut out = &mut bytes[..];
-        out.put_u32_le(self.slice);
+        out.put_u32_le(self.slice.0);
         out.put_u64_le(self.session);
         out.put_u64_le(self.sequence);
         bytes
@@ -78,19 +79,19 @@ impl SessionCursor {
         Self::take(&mut reader).ok().filter(|_| reader.is_empty())
     }
 
-    const fn at_slice(slice: u32) -> Self {
+    const fn at_slice(slice: SliceNumber) -> Self {
         Self { slice, session: 0, sequence: 0 }
     }
 
     fn take(reader: &mut ByteReader<'_>) -> Result<Self, MachineError> {
         Ok(Self {
-            slice: reader.u32().ok_or(TRUNCATED)?,
+            slice: SliceNumber(reader.u32().ok_or(TRUNCATED)?),
             session: reader.u64().ok_or(TRUNCATED)?,
             sequence: reader.u64().ok_or(TRUNCATED)?,
         })
     }
 
-    fn key(self) -> (u32, u64) {
+    fn key(self) -> (SliceNumber, u64) {
         (self.slice, self.session)
     }
 }
@@ -129,7 +130,7 @@ impl Contents {
         }
         let mut sessions = BTreeMap::new();
         while !reader.is_empty() {
-            let key = (reader.u32().ok_or(TRUNCATED)?, reader.u64().ok_or(TRUNCATED)?);
+            let key = (SliceNumber(reader.u32().ok_or(TRUNCATED)?), reader.u64().ok_or(TRUNCATED)?);
             let rises = sessions.last_key_value().is_none_or(|(last, _)| *last < key);
             if key.1 == 0 || !rises || !(start.key()..=end.key()).contains(&key) {
                 return Err(MachineError("the sessions of a chunk are not in order"));
@@ -145,11 +146,11 @@ impl Sessions {
     /// target must import every chunk, even one without sessions.
     pub fn export(
         &self,
-        slices: RangeInclusive<u32>,
+        slices: RangeInclusive<SliceNumber>,
         cursor: SessionCursor,
         now_ms: u64,
     ) -> (SessionChunk, Option<SessionCursor>) {
-        let after_last = SessionCursor::at_slice(slices.end().saturating_add(1));
+        let after_last = SessionCursor::at_slice(SliceNumber(slices.end().0.saturating_add(1)));
         let start = cursor.max(SessionCursor::at_slice(*slices.start())).min(after_last);
         let mut entries = BytesMut::new();
         let next = self.export_entries(start, after_last.slice, &mut entries);
@@ -171,7 +172,7 @@ impl Sessions {
     pub fn import(
         &mut self,
         chunk: &SessionChunk,
-        owned: Option<RangeInclusive<u32>>,
+        owned: Option<RangeInclusive<SliceNumber>>,
         now_ms: u64,
     ) -> Result<(), SessionLimitReached> {
         let contents = Contents::decode(&chunk.0).expect("a chunk is valid");
@@ -200,7 +201,7 @@ impl Sessions {
     fn export_entries(
         &self,
         start: SessionCursor,
-        end_slice: u32,
+        end_slice: SliceNumber,
         out: &mut BytesMut,
     ) -> Option<SessionCursor> {
         for (slice, table) in self.tables.iter().filter(|(slice, _)| (start.slice..end_slice).contains(slice))
@@ -218,7 +219,7 @@ impl Sessions {
                     bytes += remembered.encoded_bytes();
                     is_full.then_some(*sequence)
                 });
-                out.put_u32_le(*slice);
+                out.put_u32_le(slice.0);
                 out.put_u64_le(id);
                 session.encode(out, results.take_while(|(sequence, _)| Some(**sequence) != stop));
                 if let Some(sequence) = stop {

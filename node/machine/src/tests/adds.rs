@@ -1,12 +1,18 @@
 //! Adds in writes, sessions and transactions.
 
 use krita_proto::counter::Addition;
+use krita_proto::sharding::ShardNumber;
 
 use super::*;
 use crate::command::step::{Decision, Step, TransactionId};
 
-const TRANSACTION: TransactionId =
-    TransactionId { deadline_ms: NOW + 5_000, number: 1, coordinator: 1, began_ms: NOW, read_only: false };
+const TRANSACTION: TransactionId = TransactionId {
+    deadline_ms: NOW + 5_000,
+    number: 1,
+    coordinator: ShardNumber(1),
+    began_ms: NOW,
+    read_only: false,
+};
 
 fn add(key: &'static str, delta: i64, at_least: Option<i64>) -> Operation {
     Operation::add(key.into(), Addition::new(delta, at_least, None))
@@ -142,7 +148,7 @@ fn a_participant_whose_add_fails_locks_nothing() {
 #[test]
 fn a_coordinator_whose_add_fails_does_not_commit() {
     let mut shard = Shard::default();
-    let decide = Step::Decide { transaction: TRANSACTION, others: vec![2], above: 0 };
+    let decide = Step::Decide { transaction: TRANSACTION, others: vec![ShardNumber(2)], above: 0 };
     let outcome = shard.step(request(7, 1), vec![add("a", -1, Some(0))], decide);
     assert_eq!(
         outcome,
@@ -159,7 +165,7 @@ fn a_recorded_refusal_stops_a_delayed_copy_of_the_transaction() {
         shard.step(request(7, 1), vec![], Step::RefuseAdd { operation: FailedOperation::Index(3), error }),
         failed
     );
-    let decide = Step::Decide { transaction: TRANSACTION, others: vec![2], above: 0 };
+    let decide = Step::Decide { transaction: TRANSACTION, others: vec![ShardNumber(2)], above: 0 };
     assert_eq!(shard.step(request(7, 1), vec![add("a", 1, None)], decide), failed);
     assert_eq!(shard.value("a"), None);
 }

@@ -11,8 +11,8 @@ use crate::{FailedOperation, KeyVersions, Machine, Outcome};
 
 const NOW: u64 = 1_800_000_000_000;
 
-const COORDINATOR: u32 = 1;
-const OTHER: u32 = 2;
+const COORDINATOR: ShardNumber = ShardNumber(1);
+const OTHER: ShardNumber = ShardNumber(2);
 
 #[derive(Default)]
 struct Index(BTreeMap<Bytes, u64>);
@@ -229,8 +229,11 @@ fn different_transaction_with_a_used_request_id_is_rejected() {
 #[test]
 fn decision_with_too_many_shards_is_rejected() {
     let decide = |count: usize| {
-        let step =
-            Step::Decide { transaction: transaction(7), others: (1..).take(count).collect(), above: 0 };
+        let step = Step::Decide {
+            transaction: transaction(7),
+            others: (1..).map(ShardNumber).take(count).collect(),
+            above: 0,
+        };
         WriteCommand::of_step(NOW, RequestId::default(), vec![], step)
     };
     let largest = decide(SHARDS_MAX).expect("within the limits");

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use krita_engine::Change;
 use krita_proto::feature::Feature;
+use krita_proto::sharding::ShardNumber;
 use proptest::prelude::*;
 
 use super::*;
@@ -85,7 +86,7 @@ impl Shard {
 const TRANSACTION: TransactionId = TransactionId {
     deadline_ms: NOW + HOUR_MS + ATTEMPT_TTL_MS,
     number: 1,
-    coordinator: 1,
+    coordinator: ShardNumber(1),
     began_ms: NOW,
     read_only: false,
 };
@@ -142,7 +143,11 @@ fn a_transaction_commits_at_one_version_above_every_prepare() {
     let before = fast.put(NOW + HOUR_MS, Feature::ClockVersions.version());
     let check = vec![Operation::check("k".into(), 0)];
     let above = fast.prepare(NOW + HOUR_MS, put()).max(reader.prepare(NOW, check));
-    coordinator.step(NOW, put(), Step::Decide { transaction: TRANSACTION, others: vec![2, 3], above });
+    coordinator.step(
+        NOW,
+        put(),
+        Step::Decide { transaction: TRANSACTION, others: vec![ShardNumber(2), ShardNumber(3)], above },
+    );
     let version = coordinator.version();
     assert!(version > above && above > before);
 
@@ -162,7 +167,11 @@ fn a_transaction_commits_at_one_version_above_every_prepare() {
 fn a_decision_without_prepare_versions_leaves_the_version_to_each_participant() {
     let [mut coordinator, mut fast] = [(); 2].map(|()| Shard::default());
     let prepared = fast.prepare(NOW + HOUR_MS, put());
-    coordinator.step(NOW, put(), Step::Decide { transaction: TRANSACTION, others: vec![2], above: 0 });
+    coordinator.step(
+        NOW,
+        put(),
+        Step::Decide { transaction: TRANSACTION, others: vec![ShardNumber(2)], above: 0 },
+    );
     let decision = coordinator.machine.transactions().commit_of(&TRANSACTION).unwrap();
     fast.step(NOW, put(), Step::Finish { transaction: TRANSACTION, decision });
     assert!(fast.version() > prepared);
@@ -189,7 +198,8 @@ proptest! {
     ) {
         let (mut shard, mut previous) = (Shard::default(), 0);
         for (log_time_ms, is_clocked) in writes {
-            let version = shard.put(log_time_ms, if is_clocked { Feature::ClockVersions.version() } else { BEFORE_CLOCKS });
+            let feature = if is_clocked { Feature::ClockVersions.version() } else { BEFORE_CLOCKS };
+            let version = shard.put(log_time_ms, feature);
             prop_assert!(previous < version && version <= VERSION_MAX);
             prop_assert_eq!(shard.machine.version(), version);
             previous = version;

@@ -9,7 +9,8 @@
 use std::cmp::Reverse;
 
 use krita_proto::feature::Feature;
-use krita_proto::ring::{HashRange, slice_at};
+use krita_proto::ring::HashRange;
+use krita_proto::sharding::SliceNumber;
 
 use crate::planner::statistics::{SAMPLES_MAX, ShardStatistics};
 use crate::planner::table::Table;
@@ -77,7 +78,7 @@ pub(super) fn owners(table: &Table<'_>) -> Vec<(usize, HashRange)> {
 /// The slice boundaries on both sides of a position that divide the range.
 pub(super) fn slice_cuts(table: &Table<'_>, range: HashRange, position: u64) -> Vec<u64> {
     let slice_count = table.state.map().ring().slice_count();
-    let slice = HashRange::of_slice(slice_at(position, slice_count), slice_count);
+    let slice = SliceNumber::at(position, slice_count).range(slice_count);
     let cuts = [Some(slice.first()), slice.last().checked_add(1)].into_iter().flatten();
     cuts.filter(|cut| range.split_at(*cut).is_some()).collect()
 }

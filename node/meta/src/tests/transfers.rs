@@ -27,7 +27,7 @@ fn after(slices: u64) -> u64 {
 
 /// The shards in the order of the ring, each with the number of slices before it.
 fn layout(state: &MetaState) -> Vec<(u32, u64)> {
-    state.map().ring().shards().map(|(shard, range)| (shard, range.first() >> 58)).collect()
+    state.map().ring().shards().map(|(shard, range)| (shard.0, range.first() >> 58)).collect()
 }
 
 fn merge(state: &mut MetaState, source: u32, target: u32) -> Outcome {

@@ -4,6 +4,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::history::RECORD_RANGES_MAX;
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::Instant;
 
@@ -80,7 +81,7 @@ pub(crate) struct Page {
     /// that it has the history, and from then on at least the lowest `after`.
     pub(crate) resolved: u64,
     /// The shards that have stalled the reader for more than two seconds, sorted.
-    pub(crate) unavailable: Vec<u32>,
+    pub(crate) unavailable: Vec<ShardNumber>,
 }
 
 #[derive(Clone, Debug)]
@@ -89,5 +90,5 @@ pub(crate) enum HistoryError {
     /// The failure is a HISTORY_GONE for the client.
     Gone(Failure),
     /// These shards did not respond before the deadline. The failure is the last one received; the call may be retried.
-    Unavailable { shards: Vec<u32>, failure: Failure },
+    Unavailable { shards: Vec<ShardNumber>, failure: Failure },
 }

@@ -8,6 +8,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::history::Position;
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::{self, HistoryMode};
 use krita_runtime::{Clock as _, Instant, timeout};
 
@@ -55,7 +56,7 @@ impl<H: Host> HistoryClient<H> {
             let ring = self.router.host().ring();
             let parts: Vec<_> = missing.iter().flat_map(|range| ring.parts(*range)).collect();
             if left.is_zero() {
-                let shards: BTreeSet<u32> = parts.iter().map(|(shard, _)| *shard).collect();
+                let shards: BTreeSet<ShardNumber> = parts.iter().map(|(shard, _)| *shard).collect();
                 return Err(HistoryError::Unavailable { shards: shards.into_iter().collect(), failure });
             }
             missing = parts.iter().map(|(_, part)| *part).collect();

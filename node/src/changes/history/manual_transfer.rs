@@ -12,7 +12,8 @@ use krita_node_machine::command::transfer::{
 };
 use krita_node_machine::{Machine, Outcome};
 use krita_proto::feature::Feature;
-use krita_proto::ring::{HashRange, Ring};
+use krita_proto::ring::HashRange;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_runtime::Clock as _;
 use krita_runtime::sim::SimRuntime;
 
@@ -43,7 +44,9 @@ impl<'a> ManualTransfer<'a> {
         transfer.id =
             TransferId(transfer.inspect(source, |machine| machine.ownership().last_transfer().0) + 1);
         transfer.step(target, TransferAction::Accept(range), Vec::new()).await;
-        transfer.step(source, TransferAction::Offer(Outgoing { range, target }), Vec::new()).await;
+        transfer
+            .step(source, TransferAction::Offer(Outgoing { range, target: ShardNumber(target) }), Vec::new())
+            .await;
         transfer
     }
 
@@ -73,15 +76,16 @@ impl<'a> ManualTransfer<'a> {
     }
 
     /// Seals the range, and makes the target own it. The source still stores its keys. Returns the new ring.
-    pub(crate) async fn switch(&mut self) -> Ring {
+    pub(crate) async fn switch(&mut self) -> ShardRing {
         self.seal().await;
         self.copy().await;
         let take_over = self.inspect(self.source, |machine| machine.take_over(self.imports));
         let take_over = take_over.expect("the range is sealed").with_history_for(self.context.meta.feature());
         self.step(self.target, take_over, Vec::new()).await;
-        let start =
-            |shard| Some((self.inspect(shard, |machine| machine.ownership().range())?.first(), shard));
-        Ring::new(2, [1, 2].into_iter().filter_map(start).collect()).expect("the shards cover the ring")
+        let start = |shard| {
+            Some((self.inspect(shard, |machine| machine.ownership().range())?.first(), ShardNumber(shard)))
+        };
+        ShardRing::new(2, [1, 2].into_iter().filter_map(start).collect()).expect("the shards cover the ring")
     }
 
     /// Releases the range, and purges it from the source.
@@ -101,15 +105,17 @@ impl<'a> ManualTransfer<'a> {
     }
 
     fn view(&self, shard: u32) -> PinnedView<SimRuntime> {
-        let view =
-            self.context.replicas.inspect(shard, |replica| replica.store().pinned(replica.engine_shard()));
+        let view = self
+            .context
+            .replicas
+            .inspect(ShardNumber(shard), |replica| replica.store().pinned(replica.engine_shard()));
         view.expect("the replica exists").expect("the disk works")
     }
 
     fn inspect<T>(&self, shard: u32, read: impl FnOnce(&Machine) -> T) -> T {
         self.context
             .replicas
-            .inspect(shard, |replica| replica.machine().data().map(read))
+            .inspect(ShardNumber(shard), |replica| replica.machine().data().map(read))
             .flatten()
             .expect("a data shard")
     }
@@ -117,8 +123,9 @@ impl<'a> ManualTransfer<'a> {
     async fn step(&self, shard: u32, action: TransferAction, puts: Vec<Operation>) {
         let (now, clock_ms) = (self.context.runtime.now(), self.context.clock.now_ms());
         let stamp = Stamp { now, clock_ms, feature: Feature::Sharding.version() };
-        let step = Step::Transfer(TransferStep { id: self.id, shard, slice_count: 2, action });
-        let outcome = self.context.replicas.with_replica(shard, |replica| {
+        let step =
+            Step::Transfer(TransferStep { id: self.id, shard: ShardNumber(shard), slice_count: 2, action });
+        let outcome = self.context.replicas.with_replica(ShardNumber(shard), |replica| {
             replica.proposer().propose_step(
                 stamp,
                 ClientRequest::default(),

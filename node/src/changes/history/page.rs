@@ -6,6 +6,7 @@ use krita_node_machine::history::{Assembler, History, Position};
 use krita_node_machine::spaces::HISTORY;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
@@ -152,10 +153,14 @@ pub(super) fn size_of_change(change: &v1::Change) -> usize {
     CHANGE_BYTES + change.key.len() + change.value.len()
 }
 
-pub(super) fn position_to_wire(shard: u32, part: HashRange, position: Position) -> v1::HistoryPosition {
+pub(super) fn position_to_wire(
+    shard: ShardNumber,
+    part: HashRange,
+    position: Position,
+) -> v1::HistoryPosition {
     let Position { version, transaction, imported, ordinal } = position;
     v1::HistoryPosition {
-        shard,
+        shard: shard.0,
         version,
         transaction,
         ordinal: ordinal.into(),

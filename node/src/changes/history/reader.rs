@@ -17,8 +17,9 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use krita_node_base::failure::Failure;
 use krita_node_machine::versions::VERSION_MAX;
 use krita_proto::error::ErrorCode;
-use krita_proto::ring::{HashRange, Ring};
+use krita_proto::ring::HashRange;
 use krita_proto::routing::PAGE_BYTES_MAX;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1::{self, HistoryMode};
 use krita_runtime::{Clock as _, Instant, timeout};
 
@@ -50,7 +51,7 @@ pub(crate) struct Reader<H> {
     ranges: Vec<v1::HistoryRange>,
     hash_range: HashRange,
     /// The ring that divides `hash_range` into `shards`.
-    ring: Arc<Ring>,
+    ring: Arc<ShardRing>,
     /// Counts the changes of `ring`.
     plan: u64,
     /// In the order of the ring, like the parts of `merge`.
@@ -75,7 +76,7 @@ pub(crate) struct Reader<H> {
 /// A shard's part of the reader's hash range.
 #[derive(Clone)]
 struct Shard {
-    number: u32,
+    number: ShardNumber,
     part: HashRange,
     /// The plan that created it. A response to an earlier request may not continue where the part starts.
     plan: u64,
@@ -87,7 +88,7 @@ struct Shard {
     /// Since when the shard has failed or stayed below the target.
     stalled_since: Option<Instant>,
     /// The coordinator of a transaction that keeps it below the target.
-    blocking_shard: Option<u32>,
+    blocking_shard: Option<ShardNumber>,
     /// It has confirmed that its history reaches back far enough.
     has_answered: bool,
 }
@@ -103,7 +104,7 @@ enum State {
 }
 
 struct Following {
-    shard: u32,
+    shard: ShardNumber,
     change: v1::Change,
     value: Value,
 }
@@ -122,7 +123,7 @@ enum Response {
 }
 
 impl Shard {
-    fn new(number: u32, part: HashRange, plan: u64) -> Self {
+    fn new(number: ShardNumber, part: HashRange, plan: u64) -> Self {
         Self {
             number,
             part,
@@ -303,7 +304,7 @@ impl<H: Host> Reader<H> {
             Response::History { mode, target, plan, results } => {
                 for (requested, result) in results {
                     let index = part_from_wire(&requested)
-                        .and_then(|part| index_of(&self.shards, requested.shard, part));
+                        .and_then(|part| index_of(&self.shards, ShardNumber(requested.shard), part));
                     let Some(index) = index.filter(|index| self.shards[*index].plan <= plan) else {
                         continue;
                     };
@@ -335,7 +336,7 @@ impl<H: Host> Reader<H> {
             shard.stalled_since = None;
         }
         shard.has_answered = true;
-        shard.blocking_shard = (part.blocking_shard != 0).then_some(part.blocking_shard);
+        shard.blocking_shard = (part.blocking_shard != 0).then_some(ShardNumber(part.blocking_shard));
         self.latest = self.latest.max(part.latest);
         self.target = self.target.max(part.changes.last().map_or(0, |change| change.version));
         self.merge.push(index, part.changes, next);
@@ -363,7 +364,7 @@ impl<H: Host> Reader<H> {
     }
 
     /// The shards that hold the reader up, each with the time at which it counts as unavailable.
-    fn stalls(&self) -> impl Iterator<Item = (u32, Instant)> {
+    fn stalls(&self) -> impl Iterator<Item = (ShardNumber, Instant)> {
         let reads = self
             .shards
             .iter()
@@ -377,7 +378,7 @@ impl<H: Host> Reader<H> {
 
     /// A page without changes.
     fn status(&self, now: Instant) -> Page {
-        let mut unavailable: Vec<u32> =
+        let mut unavailable: Vec<ShardNumber> =
             self.stalls().filter(|(_, at)| *at <= now).map(|(shard, _)| shard).collect();
         unavailable.sort_unstable();
         unavailable.dedup();
@@ -438,7 +439,7 @@ impl<H: Host> ChangeReader for Reader<H> {
     }
 }
 
-fn index_of(shards: &[Shard], number: u32, part: HashRange) -> Option<usize> {
+fn index_of(shards: &[Shard], number: ShardNumber, part: HashRange) -> Option<usize> {
     shards.binary_search_by_key(&(part, number), |shard| (shard.part, shard.number)).ok()
 }
 
@@ -463,7 +464,7 @@ mod tests {
     fn history_is_gone_only_once_no_other_request_is_open() {
         run(async |fixture| {
             let mut reader = fixture.reader("a/", fixture.start("a/").await);
-            let requested = position_to_wire(1, reader.shards[0].part, reader.merge.next(0));
+            let requested = position_to_wire(ShardNumber(1), reader.shards[0].part, reader.merge.next(0));
             for is_waiting in [true, false] {
                 reader.shards[0].is_waiting = is_waiting;
                 reader.receive_failure(0, &requested, Failure::new(ErrorCode::HistoryGone, "gone"));

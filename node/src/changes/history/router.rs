@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
-use krita_proto::ring::Ring;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
@@ -24,7 +24,7 @@ pub(crate) trait Host: Topology + 'static {
     fn runtime(&self) -> &Self::Runtime;
 
     /// Which shard owns which hash range, as far as the core knows. Only called once the core serves.
-    fn ring(&self) -> Arc<Ring>;
+    fn ring(&self) -> Arc<ShardRing>;
 
     /// Sends a request to the core of a node, which may be this one, that owns the request's first shard.
     async fn send(
@@ -57,8 +57,9 @@ impl<H: Host> Router<H> {
 
     /// Groups shards by the core that is believed to lead them.
     pub(super) fn batches(&self, positions: Vec<v1::HistoryPosition>) -> Vec<Batch<v1::HistoryPosition>> {
-        let routed =
-            positions.into_iter().map(|position| (self.leaders.leader(&self.host, position.shard), position));
+        let routed = positions
+            .into_iter()
+            .map(|position| (self.leaders.leader(&self.host, ShardNumber(position.shard)), position));
         fan_out::batches(&self.host, routed)
     }
 
@@ -72,7 +73,8 @@ impl<H: Host> Router<H> {
         let limit = Duration::from_millis(request.wait_ms.into()) + CONFIRM_TIMEOUT + RESPONSE_TIMEOUT;
         let reply =
             self.host.send(node, v1::ReadHistory { positions: positions.clone(), ..request }, limit).await;
-        let shards = positions.iter().map(|position| Destination { node, shard: position.shard });
+        let shards =
+            positions.iter().map(|position| Destination { node, shard: ShardNumber(position.shard) });
         let results = fan_out::results(shards, reply.map(|reply| reply.shards));
         let results = positions.iter().zip(results).map(|(position, (from, result))| {
             if let Err(failure) = &result

@@ -18,6 +18,7 @@ use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::versions::{CLOCK_MAX, VERSION_MAX};
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::{self, HistoryMode};
 use krita_runtime::{Instant, Notify, Runtime, TaskClass, timeout};
 
@@ -168,9 +169,7 @@ impl<R: Runtime> HistoryService<R> {
         }
         if let Some(serving) = self.replicas.serving_mut().as_mut() {
             for shard in &shards {
-                if let Some(role) =
-                    serving.replicas.get_mut(shard.requested.shard).and_then(Replica::role_mut)
-                {
+                if let Some(role) = serving.replicas.get_mut(shard.number()).and_then(Replica::role_mut) {
                     role.forget_history_read(request.id);
                 }
             }
@@ -192,7 +191,7 @@ impl<R: Runtime> HistoryService<R> {
         }
         // The leader of a quiescent group does not notice by itself that it is cut off.
         let is_doubtful =
-            |shard: &&mut ShardRead| shard.page.is_empty() && self.has_silent_peer(shard.requested.shard);
+            |shard: &&mut ShardRead| shard.page.is_empty() && self.has_silent_peer(shard.number());
         self.confirm_all(shards.iter_mut().filter(is_doubtful)).await;
     }
 
@@ -201,7 +200,7 @@ impl<R: Runtime> HistoryService<R> {
         let view = match self.inspect(request, shard) {
             Err(failure) if matches!(failure.code, ErrorCode::HistoryGone | ErrorCode::RangeMoved) => {
                 // A later leader may have started the recording, or taken the range over.
-                self.confirm(shard.requested.shard).await?;
+                self.confirm(shard.number()).await?;
                 self.inspect(request, shard)?
             }
             inspected => inspected?,
@@ -216,7 +215,7 @@ impl<R: Runtime> HistoryService<R> {
         let stamp = self.leader.stamp();
         let mut guard = self.replicas.serving_mut();
         let serving = guard.as_mut().ok_or_else(|| self.replicas.not_serving())?;
-        let replica = serving.replicas.get_mut(shard.requested.shard).ok_or_else(no_replica)?;
+        let replica = serving.replicas.get_mut(shard.number()).ok_or_else(no_replica)?;
         let last = replica.raft().last_index();
         let inspected = shard.inspect(request, replica, stamp);
         if replica.raft().last_index() != last {
@@ -225,7 +224,7 @@ impl<R: Runtime> HistoryService<R> {
         inspected
     }
 
-    fn has_silent_peer(&self, shard: u32) -> bool {
+    fn has_silent_peer(&self, shard: ShardNumber) -> bool {
         let is_silent = |node: &u32| self.peers.is_silent_for_shard(*node, shard);
         self.replicas.inspect(shard, |replica| replica.source().others.borrow().iter().any(is_silent))
             == Some(true)
@@ -233,11 +232,10 @@ impl<R: Runtime> HistoryService<R> {
 
     async fn confirm_all(&self, shards: impl Iterator<Item = &mut ShardRead>) {
         let healthy = shards.filter(|shard| shard.failure.is_none());
-        join_all(healthy.map(async |shard| shard.failure = self.confirm(shard.requested.shard).await.err()))
-            .await;
+        join_all(healthy.map(async |shard| shard.failure = self.confirm(shard.number()).await.err())).await;
     }
 
-    async fn confirm(&self, shard: u32) -> Result<(), Failure> {
+    async fn confirm(&self, shard: ShardNumber) -> Result<(), Failure> {
         let now = self.runtime.now();
         let confirmed = self
             .replicas
@@ -251,6 +249,10 @@ impl<R: Runtime> HistoryService<R> {
 }
 
 impl ShardRead {
+    fn number(&self) -> ShardNumber {
+        ShardNumber(self.requested.shard)
+    }
+
     /// Whether the shard has what the request waits for.
     fn is_ready(&self, request: &Request) -> bool {
         self.failure.is_some()
@@ -333,12 +335,12 @@ impl ShardRead {
             };
         }
         v1::ShardHistory {
-            next: Some(position_to_wire(self.requested.shard, self.part, self.page.next())),
+            next: Some(position_to_wire(self.number(), self.part, self.page.next())),
             more: self.page.is_full(),
             changes: self.page.into_changes(),
             clock: self.resolved.clock,
             latest: self.latest,
-            blocking_shard: self.resolved.blocked_by.map_or(0, |transaction| transaction.coordinator),
+            blocking_shard: self.resolved.blocked_by.map_or(0, |transaction| transaction.coordinator.0),
             error: None,
         }
     }
@@ -371,7 +373,7 @@ fn decode(id: u64, slice_count: u32, wire: v1::ReadHistory) -> Option<(Request, 
     }
     let bytes_max = (wire.page_bytes_max as usize).min(REPLY_BYTES_MAX / wire.positions.len());
     let shards = wire.positions.into_iter().map(|requested| {
-        let part = requested_part(requested.shard, requested.hash_range.as_ref(), slice_count)?;
+        let part = requested_part(ShardNumber(requested.shard), requested.hash_range.as_ref(), slice_count)?;
         Some(ShardRead {
             requested,
             part,

@@ -18,7 +18,8 @@ use krita_node_machine::history::History;
 use krita_node_meta::{FEATURE_MAX, MetaState};
 use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
-use krita_proto::ring::{HashRange, Ring};
+use krita_proto::ring::HashRange;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
@@ -41,7 +42,7 @@ pub(super) struct Node {
     pub(super) context: TestContext,
     service: Rc<HistoryService<SimRuntime>>,
     /// What the readers believe.
-    pub(super) ring: RefCell<Arc<Ring>>,
+    pub(super) ring: RefCell<Arc<ShardRing>>,
     pub(super) unreachable: Cell<Option<u32>>,
     pub(super) requests: Cell<u32>,
     transactions: Cell<u64>,
@@ -60,7 +61,7 @@ pub(super) fn run(test: impl AsyncFnOnce(Fixture) + 'static) {
         runtime.spawn(TaskClass::Foreground, "upkeep", Rc::new(HistoryUpkeep::new(&handles)).run());
         let service = Rc::new(HistoryService::new(&handles));
         let (unreachable, requests, transactions) = Default::default();
-        let ring = RefCell::new(Arc::new(Ring::plain(2)));
+        let ring = RefCell::new(Arc::new(ShardRing::plain(2)));
         let node = Rc::new(Node { context, service, ring, unreachable, requests, transactions });
         node.context.drive_data_shards(replication);
         let fixture = Fixture { client: HistoryClient::new(node.clone()), node };
@@ -110,7 +111,7 @@ impl Fixture {
     }
 
     pub(super) fn replica<T>(&self, shard: u32, change: impl FnOnce(&mut Replica<SimRuntime>) -> T) -> T {
-        self.node.context.replicas.with_replica(shard, change).expect("the replica exists")
+        self.node.context.replicas.with_replica(ShardNumber(shard), change).expect("the replica exists")
     }
 
     pub(super) fn history(&self, shard: u32) -> History {
@@ -127,7 +128,7 @@ impl Fixture {
         TransactionId {
             deadline_ms: u64::MAX,
             number: self.node.transactions.get(),
-            coordinator: 1,
+            coordinator: ShardNumber(1),
             ..Default::default()
         }
     }
@@ -228,12 +229,12 @@ impl ReplySink for Sink {
 
 impl Topology for Rc<Node> {
     /// The preferred leader is down.
-    fn voters(&self, _: u32) -> Vec<u32> {
+    fn voters(&self, _: ShardNumber) -> Vec<u32> {
         vec![2, 1]
     }
 
-    fn core_of(&self, _: u32, shard: u32) -> u16 {
-        shard as u16
+    fn core_of(&self, _: u32, shard: ShardNumber) -> u16 {
+        shard.0 as u16
     }
 }
 
@@ -244,7 +245,7 @@ impl Host for Rc<Node> {
         &self.context.runtime
     }
 
-    fn ring(&self) -> Arc<Ring> {
+    fn ring(&self) -> Arc<ShardRing> {
         self.ring.borrow().clone()
     }
 

@@ -11,6 +11,7 @@ use krita_node_machine::versions::version_at;
 use krita_node_meta::{Feed, Setting, Version};
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::Index;
 
@@ -42,7 +43,11 @@ impl Transfer {
     }
 
     async fn decide(&self, fixture: &Fixture) -> u64 {
-        let step = Step::Decide { transaction: self.transaction, others: vec![2], above: self.prepared };
+        let step = Step::Decide {
+            transaction: self.transaction,
+            others: vec![ShardNumber(2)],
+            above: self.prepared,
+        };
         match fixture.step(1, vec![put("a/1", "t")], step).await {
             Outcome::Applied(results) => results[0].version,
             other => panic!("not committed: {other:?}"),
@@ -103,7 +108,7 @@ fn no_reader_passes_a_transaction_that_finishes_late() {
         fixture.write(2, put("a/3", "later")).await;
         let page = fixture.read(&mut reader, 3 * SECOND).await.unwrap();
         assert!(page.changes.is_empty() && page.resolved < version);
-        assert_eq!(page.unavailable, [1], "the coordinator holds the reader up");
+        assert_eq!(page.unavailable, [ShardNumber(1)], "the coordinator holds the reader up");
         transfer.finish(&fixture, Decision::Commit { version }).await;
         let page = fixture.read(&mut reader, SECOND).await.unwrap();
         assert_eq!((shown(&page.changes), page.unavailable), ("a/1=t a/2=t. a/3=later.".to_owned(), vec![]));
@@ -252,8 +257,9 @@ fn the_latest_version_advances_no_clock_until_it_is_promised() {
 
         fixture.node.unreachable.set(Some(1));
         assert!(latest(ahead).await.unwrap() > ahead, "one shard is proof enough");
+        let refused = latest(2 * ahead).await;
         assert!(
-            matches!(latest(2 * ahead).await, Err(HistoryError::Unavailable { shards, .. }) if shards == [1])
+            matches!(refused, Err(HistoryError::Unavailable { shards, .. }) if shards == [ShardNumber(1)])
         );
     });
 }
@@ -351,11 +357,13 @@ fn an_unreachable_shard_pauses_only_the_readers_that_need_it() {
         let start = fixture.start("a/").await;
         fixture.node.unreachable.set(Some(2));
         let refused = fixture.client.start(HashRange::ALL, &[prefix("b/")], fixture.now() + SECOND).await;
-        assert!(matches!(refused, Err(HistoryError::Unavailable { shards, .. }) if shards == [2]));
+        assert!(
+            matches!(refused, Err(HistoryError::Unavailable { shards, .. }) if shards == [ShardNumber(2)])
+        );
         fixture.write(1, put("a/1", "x")).await;
         let mut reader = fixture.reader("a/", start);
         let page = fixture.read(&mut reader, 3 * SECOND).await.unwrap();
-        assert_eq!((page.changes, page.resolved, page.unavailable), (vec![], 0, vec![2]));
+        assert_eq!((page.changes, page.resolved, page.unavailable), (vec![], 0, vec![ShardNumber(2)]));
         let mut single = fixture
             .client
             .reader(HashRange::of_slice(1, 2), vec![RangeAfter { range: prefix("a/1"), after: start }]);

@@ -13,6 +13,7 @@ use krita_node_machine::versions::version_at;
 use krita_node_meta::{Feed, Setting, Version};
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
 
 use super::api::{History as _, RangeAfter};
 use super::export;
@@ -50,7 +51,7 @@ impl Fixture {
     /// Writes to the key's owner, and returns the change as [`shown`] does.
     async fn put(&self, key: &str, value: &'static str) -> String {
         let owner = self.node.ring.borrow().shard_of(key.as_bytes());
-        self.write(owner, put(key, value)).await;
+        self.write(owner.0, put(key, value)).await;
         self.sleep(Duration::from_millis(2)).await;
         format!("{key}={value}.")
     }
@@ -188,7 +189,7 @@ fn a_transaction_keeps_its_order_however_the_ring_is_divided() {
         else {
             panic!("not prepared");
         };
-        let decide = Step::Decide { transaction, others: vec![2], above };
+        let decide = Step::Decide { transaction, others: vec![ShardNumber(2)], above };
         let Outcome::Applied(results) = fixture.step(1, part(1), decide).await else {
             panic!("not committed")
         };
@@ -214,7 +215,7 @@ fn a_sealed_range_pauses_its_reader_until_the_map_follows() {
         fixture.write_ahead(2, 9, vec![put(&key_in(slice(2), "b/"), "x")]).await;
         let page = fixture.read(&mut reader, 10 * SECOND).await.unwrap();
         assert!(page.changes.is_empty() && page.resolved < version);
-        assert_eq!(page.unavailable, [1]);
+        assert_eq!(page.unavailable, [ShardNumber(1)]);
         fixture.node.ring.replace(Arc::new(ring));
         let page = fixture.read(&mut reader, SECOND).await.unwrap();
         assert_eq!((shown(&page.changes), page.unavailable), (format!("{key}=x."), vec![]));

@@ -13,6 +13,7 @@ use krita_node_machine::history::{RECORDING_TTL_MS, Recordings, Retention};
 use krita_node_meta::{MetaState, Setting};
 use krita_proto::feature::Feature;
 use krita_proto::keys::prefix_end;
+use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Notify, Runtime, timeout};
 
 use crate::changes::history::space::{Share, SpaceLimit};
@@ -111,11 +112,11 @@ impl<R: Runtime> HistoryUpkeep<R> {
         }
     }
 
-    fn report_trim_for_space(&self, shard: u32, through: u64, bytes_max: u64, now: Instant) {
+    fn report_trim_for_space(&self, shard: ShardNumber, through: u64, bytes_max: u64, now: Instant) {
         self.counters.history_trims_for_space.update(|count| count + 1);
         if let Some(suppressed) = self.log_throttle.admit("trim for space", now) {
             tracing::warn!(
-                shard,
+                shard = shard.0,
                 through,
                 bytes_max,
                 suppressed,

@@ -36,6 +36,7 @@ use krita_node_base::failure::Failure;
 use krita_node_base::quota::QuotaSlot;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, FrameMessage};
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Notify, Runtime};
 
@@ -81,16 +82,16 @@ pub(crate) trait Host: Clone + 'static {
     fn decode(&self, kind: FrameKind, body: &Bytes) -> Result<ShardRequest, Failure>;
 
     /// Whether another core of this node receives the requests for the shard.
-    fn is_on_other_core(&self, shard: u32) -> bool;
+    fn is_on_other_core(&self, shard: ShardNumber) -> bool;
 
     /// Routes a request to its shard's leader.
     fn dispatch(&self, request: ShardRequest, responder: Responder);
 
     /// Subscribes to a key of this core's replica. `None`: it has no replica of the shard.
-    fn subscribe(&self, shard: u32, key: &Bytes, wake: &Notify) -> Option<Subscription>;
+    fn subscribe(&self, shard: ShardNumber, key: &Bytes, wake: &Notify) -> Option<Subscription>;
 
     /// Whether this core's replica has recorded the outcome of a request with this id.
-    fn has_outcome(&self, shard: u32, key: &[u8], request_id: &v1::RequestId) -> bool;
+    fn has_outcome(&self, shard: ShardNumber, key: &[u8], request_id: &v1::RequestId) -> bool;
 }
 
 /// A request that a waiter has dispatched. Dropping it abandons the request.

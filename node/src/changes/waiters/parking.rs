@@ -17,6 +17,7 @@ use krita_node_base::quota::{Quota, QuotaSlot};
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::receipt::Receipt;
 use krita_proto::frame::FrameKind;
+use krita_proto::sharding::{ShardNumber, SliceNumber};
 use krita_proto::v1;
 use krita_runtime::{Clock as _, Instant, Notify, timeout};
 
@@ -40,7 +41,7 @@ pub(crate) struct Parking<H> {
 
 /// One round in progress.
 struct Waiter {
-    shard: u32,
+    shard: ShardNumber,
     tenant: Tenant,
     key: Bytes,
     /// When it stops waiting.
@@ -77,7 +78,7 @@ impl<H: Host> Parking<H> {
     /// write unchanged.
     pub(crate) fn intercept_release(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         write: Write,
         timeout: Duration,
         responder: Responder,
@@ -94,7 +95,7 @@ impl<H: Host> Parking<H> {
     /// Executes a round on a shard that this core leads.
     pub(crate) async fn serve(
         self: Rc<Self>,
-        shard: u32,
+        shard: ShardNumber,
         tenant: Tenant,
         round: Round,
         responder: Responder,
@@ -252,10 +253,15 @@ impl<H: Host> Parking<H> {
 }
 
 /// A request for this core's replica. It is never forwarded, so it needs no body.
-fn local_request(shard: u32, operation: ShardOperation, kind: FrameKind, timeout: Duration) -> ShardRequest {
+fn local_request(
+    shard: ShardNumber,
+    operation: ShardOperation,
+    kind: FrameKind,
+    timeout: Duration,
+) -> ShardRequest {
     ShardRequest {
         shard,
-        slice: 0,
+        slice: SliceNumber::NONE,
         spans_shards: false,
         operation,
         kind,

@@ -9,6 +9,7 @@ use krita_node_api::access::testing::shard_request;
 use krita_node_api::request::{ShardOperation, Write};
 use krita_node_base::tenant::Tenant;
 use krita_proto::feature::Feature;
+use krita_proto::sharding::ShardRing;
 use krita_runtime::sim::{SimRuntime, Simulation, SimulationOptions};
 use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
 
@@ -108,10 +109,10 @@ impl Host for FakeHost {
     }
 
     fn decode(&self, kind: FrameKind, body: &Bytes) -> Result<ShardRequest, Failure> {
-        ShardRequest::decode(kind, body, false, &krita_proto::ring::Ring::plain(1), Duration::ZERO).unwrap()
+        ShardRequest::decode(kind, body, false, &ShardRing::plain(1), Duration::ZERO).unwrap()
     }
 
-    fn is_on_other_core(&self, _: u32) -> bool {
+    fn is_on_other_core(&self, _: ShardNumber) -> bool {
         false
     }
 
@@ -119,11 +120,11 @@ impl Host for FakeHost {
         self.shard.upgrade().unwrap().execute(request, responder);
     }
 
-    fn subscribe(&self, _: u32, key: &Bytes, wake: &Notify) -> Option<Subscription> {
+    fn subscribe(&self, _: ShardNumber, key: &Bytes, wake: &Notify) -> Option<Subscription> {
         Some(self.shard.upgrade()?.subscriptions.subscribe(key.clone(), wake.clone()))
     }
 
-    fn has_outcome(&self, _: u32, _: &[u8], id: &v1::RequestId) -> bool {
+    fn has_outcome(&self, _: ShardNumber, _: &[u8], id: &v1::RequestId) -> bool {
         self.shard.upgrade().unwrap().sessions.borrow().contains_key(&id.sequence)
     }
 }
@@ -139,11 +140,12 @@ impl FakeShard {
             if self.is_remote.get() {
                 responder = Responder::new(Rc::new(Link(Cell::new(Some(responder)))), 0, false);
             }
-            let serve = self.waiters.parking.clone().serve(1, request.tenant, *round, responder);
+            let serve = self.waiters.parking.clone().serve(ShardNumber(1), request.tenant, *round, responder);
             self.runtime.spawn(TaskClass::Foreground, "round", serve);
         } else if let ShardOperation::Write(write) = request.operation {
             let parking = &self.waiters.parking;
-            if let Some((write, responder)) = parking.intercept_release(1, write, request.timeout, responder)
+            if let Some((write, responder)) =
+                parking.intercept_release(ShardNumber(1), write, request.timeout, responder)
             {
                 self.log.borrow_mut().push_back((write, responder));
                 self.runtime.spawn(TaskClass::Foreground, "commit", self.clone().commit());

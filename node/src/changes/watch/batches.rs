@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use krita_node_machine::history::COPIED_VALUE_BYTES_MAX;
 use krita_proto::routing::PAGE_BYTES_MAX;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::Instant;
 
@@ -27,7 +28,7 @@ pub(super) struct Batch {
     pub(super) changes: Vec<v1::Change>,
     pub(super) resolved: u64,
     /// The shards that hold back further changes.
-    pub(super) unavailable: Vec<u32>,
+    pub(super) unavailable: Vec<ShardNumber>,
 }
 
 impl<C: ChangeReader> BatchReader<C> {

@@ -28,6 +28,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
@@ -74,7 +75,7 @@ enum Interrupt {
     /// The request must continue with another tail.
     Retired,
     /// The watch can continue once these shards are available.
-    Paused(Vec<u32>),
+    Paused(Vec<ShardNumber>),
     Failed(Box<Failure>),
 }
 

@@ -14,6 +14,7 @@ use krita_node_machine::versions::{VERSION_MAX, VERSIONS_PER_MS, version_at};
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::successor;
 use krita_proto::routing::WAIT_MS_MAX;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, timeout};
 
@@ -50,7 +51,7 @@ pub(super) struct Poll<'a, R: Runtime, H: History, S> {
     range: Rc<WatchRange>,
     scope: Scope,
     /// For a watch of one key: its shard when the request began.
-    owner: Option<u32>,
+    owner: Option<ShardNumber>,
     codec: CursorCodec,
     limit: PageLimit,
     began: Instant,
@@ -428,7 +429,8 @@ fn start_failure(error: HistoryError) -> Failure {
     match error {
         HistoryError::Gone(failure) => failure,
         HistoryError::Unavailable { shards, failure } => Failure::unavailable(format!(
-            "cannot start the watch: shards {shards:?} are unavailable ({}); retry later",
+            "cannot start the watch: shards {:?} are unavailable ({}); retry later",
+            shards.iter().map(|shard| shard.0).collect::<Vec<_>>(),
             failure.message
         )),
     }

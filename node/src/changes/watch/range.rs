@@ -4,8 +4,9 @@ use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::keys::prefix_end;
-use krita_proto::ring::{HashRange, slice_of};
+use krita_proto::ring::HashRange;
 use krita_proto::routing::KEY_BYTES_MAX;
+use krita_proto::sharding::SliceNumber;
 
 /// Which watches can share a tail. It does not depend on how the ring is divided into shards.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -61,7 +62,7 @@ impl WatchRange {
     }
 
     pub(super) fn scope(&self, slice_count: u32) -> Scope {
-        let slice = |key: &Bytes| HashRange::of_slice(slice_of(key, slice_count), slice_count);
+        let slice = |key: &Bytes| SliceNumber::of_key(key, slice_count).range(slice_count);
         self.single_key().map(slice).map_or(Scope::Ring, Scope::Slice)
     }
 
@@ -130,7 +131,7 @@ pub(super) mod tests {
     fn one_key_depends_on_one_position() {
         let range = WatchRange::new(b"a", &successor(b"a")).unwrap();
         assert_eq!(range.part(range.scope(64)), HashRange::of_key(b"a"));
-        assert_eq!(prefix("a").part(range.scope(64)), HashRange::of_slice(slice_of(b"a", 64), 64));
+        assert_eq!(prefix("a").part(range.scope(64)), SliceNumber::of_key(b"a", 64).range(64));
         assert_eq!(prefix("a").part(prefix("a").scope(64)), HashRange::ALL);
     }
 

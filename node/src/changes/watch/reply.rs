@@ -4,6 +4,7 @@
 use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use prost::Message as _;
 use prost::encoding::message;
@@ -16,7 +17,7 @@ pub(super) struct Reply {
     pub(super) changes: Vec<EncodedChange>,
     pub(super) cursor: String,
     pub(super) resolved_version: u64,
-    pub(super) unavailable_shards: Vec<u32>,
+    pub(super) unavailable_shards: Vec<ShardNumber>,
 }
 
 /// One element of `WatchReply.changes`, with its tag and length.
@@ -27,6 +28,7 @@ impl Reply {
     /// Encodes the `v1::WatchReply`. The fields of a protobuf message can be concatenated in any order.
     pub(super) fn encode(self) -> Bytes {
         let Self { changes, cursor, resolved_version, unavailable_shards } = self;
+        let unavailable_shards = unavailable_shards.into_iter().map(|shard| shard.0).collect();
         let rest = v1::WatchReply { changes: Vec::new(), cursor, resolved_version, unavailable_shards };
         let changes_bytes: usize = changes.iter().map(|change| change.0.len()).sum();
         let mut encoded = BytesMut::with_capacity(changes_bytes + rest.encoded_len());
@@ -55,7 +57,7 @@ mod tests {
             changes: changes.iter().map(EncodedChange::new).collect(),
             cursor: "c".to_owned(),
             resolved_version: 9,
-            unavailable_shards: vec![3],
+            unavailable_shards: vec![ShardNumber(3)],
         };
         let expected = v1::WatchReply {
             changes: changes.to_vec(),

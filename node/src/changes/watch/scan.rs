@@ -8,7 +8,7 @@ use futures_util::stream::FuturesUnordered;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::merge::{Fetch, Merge, MergeOptions, Merged};
-use krita_proto::ring::{Ring, slice_at};
+use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 
 use super::Interrupt;
@@ -22,7 +22,7 @@ const FETCHES_MAX: usize = 8;
 /// Scans the shards with the node's own permissions.
 pub(crate) trait ShardScanner {
     /// Which shard owns which hash range, as far as the core knows.
-    fn ring(&self) -> Arc<Ring>;
+    fn ring(&self) -> Arc<ShardRing>;
 
     /// Executes the request once, on the shard's leader.
     async fn scan(&self, request: v1::Scan) -> Result<v1::ScanReply, Failure>;
@@ -78,7 +78,7 @@ pub(super) async fn page(
         {
             let (shard, part) = parts[stream as usize - 1];
             let scan = v1::Scan {
-                shard: slice_at(part.first(), ring.slice_count()),
+                shard: SliceNumber::at(part.first(), ring.slice_count()).0,
                 hash_range: Some(part.to_wire()),
                 start,
                 end: range.end.clone(),
@@ -95,7 +95,7 @@ pub(super) async fn page(
 }
 
 /// The poll repeats a page that has paused, with the ring of that time.
-fn interrupt(shard: u32, failure: Failure) -> Interrupt {
+fn interrupt(shard: ShardNumber, failure: Failure) -> Interrupt {
     match failure.is_transient()
         || matches!(failure.code, ErrorCode::DeadlineExceeded | ErrorCode::RangeMoved)
     {

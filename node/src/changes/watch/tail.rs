@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_util::future::{Either, select};
+use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Clock, Instant, Notify, timeout};
 
 use super::Interrupt;
@@ -37,7 +38,7 @@ pub(super) struct Tail {
     range: WatchRange,
     state: RefCell<State>,
     /// The shards that hold the tail back.
-    unavailable: RefCell<Vec<u32>>,
+    unavailable: RefCell<Vec<ShardNumber>>,
     /// Watchers that have all of the buffer's changes. Each receives a version up to which its range has none.
     parked: RefCell<RangeIndex<oneshot::Sender<u64>>>,
     /// Tasks that wait for any change of the tail.
@@ -109,7 +110,7 @@ impl Tail {
         &self.range
     }
 
-    pub(super) fn unavailable(&self) -> Vec<u32> {
+    pub(super) fn unavailable(&self) -> Vec<ShardNumber> {
         self.unavailable.borrow().clone()
     }
 
@@ -119,7 +120,7 @@ impl Tail {
 
     /// Whether a watch of one key may be paused only because of another key of this tail: one that a transaction has
     /// prepared, or that is on another shard. `owner` is the shard of the key, and `None` for a watch of a range.
-    pub(super) fn is_paused_by_other_keys(&self, range: &WatchRange, owner: Option<u32>) -> bool {
+    pub(super) fn is_paused_by_other_keys(&self, range: &WatchRange, owner: Option<ShardNumber>) -> bool {
         owner.is_some_and(|owner| self.unavailable.borrow().iter().any(|shard| *shard != owner))
             && self.range != *range
     }
@@ -313,7 +314,7 @@ impl Tail {
         count
     }
 
-    fn set_unavailable(&self, shards: Vec<u32>) {
+    fn set_unavailable(&self, shards: Vec<ShardNumber>) {
         self.observers.take();
         if *self.unavailable.borrow() != shards {
             self.unavailable.replace(shards);

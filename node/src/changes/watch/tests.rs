@@ -14,7 +14,8 @@ use krita_node_machine::command::step::KeyRange;
 use krita_node_meta::identity::ClusterId;
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::{prefix_end, successor};
-use krita_proto::ring::{HashRange, Ring, slice_of};
+use krita_proto::ring::{HashRange, slice_of};
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_proto::v1::watch::From;
 use krita_runtime::sim::SimRuntime;
@@ -47,9 +48,9 @@ struct FakeShards {
     other_clock: Cell<u64>,
     floor: Cell<u64>,
     log: RefCell<Vec<v1::Change>>,
-    ring: RefCell<Arc<Ring>>,
+    ring: RefCell<Arc<ShardRing>>,
     /// The next ring, which the hub learns after a scan has failed.
-    moved: RefCell<Option<Ring>>,
+    moved: RefCell<Option<ShardRing>>,
     down: RefCell<BTreeSet<u32>>,
     /// The key and the coordinator of a transaction that stays prepared.
     prepared: RefCell<Option<(Bytes, u32)>>,
@@ -88,9 +89,9 @@ impl Fake {
         self.commit(&[(key.to_owned().into(), Some("value".into()))].into())
     }
 
-    fn down(&self, part: HashRange) -> Vec<u32> {
-        let is_needed = |shard: &u32| self.ring().parts(part).any(|(owner, _)| owner == *shard);
-        self.0.down.borrow().iter().copied().filter(is_needed).collect()
+    fn down(&self, part: HashRange) -> Vec<ShardNumber> {
+        let is_needed = |shard: &u32| self.ring().parts(part).any(|(owner, _)| owner == ShardNumber(*shard));
+        self.0.down.borrow().iter().copied().filter(is_needed).map(ShardNumber).collect()
     }
 }
 
@@ -145,7 +146,7 @@ impl FakeReader {
         if let Some((key, coordinator)) = &*self.fake.0.prepared.borrow()
             && is_between(key, &self.range.range.start, &self.range.range.end)
         {
-            unavailable.push(*coordinator);
+            unavailable.push(ShardNumber(*coordinator));
         }
         let (resolved, log) = (self.last.resolved, self.fake.0.log.borrow());
         let mut page = Page { changes: Vec::new(), resolved, unavailable };
@@ -193,7 +194,7 @@ impl ChangeReader for FakeReader {
 }
 
 impl ShardScanner for Fake {
-    fn ring(&self) -> Arc<Ring> {
+    fn ring(&self) -> Arc<ShardRing> {
         self.0.ring.borrow().clone()
     }
 
@@ -252,7 +253,7 @@ fn run(test: impl AsyncFnOnce(World) + 'static) {
             other_clock: Cell::new(0),
             floor: Cell::new(0),
             log: RefCell::default(),
-            ring: RefCell::new(Arc::new(Ring::plain(SHARD_COUNT))),
+            ring: RefCell::new(Arc::new(ShardRing::plain(SHARD_COUNT))),
             moved: RefCell::default(),
             down: RefCell::default(),
             prepared: RefCell::default(),
@@ -563,7 +564,8 @@ fn initial_state_continues_across_a_split_and_a_merge() {
         let mut request = v1::Watch { from: Some(From::Initial(true)), changes_max: 10, ..watch("a") };
         let mut seen = Vec::new();
         for starts in [vec![(0, 1), (77, 5)], vec![(0, 1), (77, 5), (1 << 63, 6)], vec![(0, 5)]] {
-            world.fake.0.moved.replace(Ring::new(SHARD_COUNT, starts));
+            let starts = starts.into_iter().map(|(first, shard)| (first, ShardNumber(shard))).collect();
+            world.fake.0.moved.replace(ShardRing::new(SHARD_COUNT, starts));
             let reply = world.poll(request.clone()).await;
             assert!(reply.unavailable_shards.is_empty());
             seen.extend(keys(&reply).into_iter().map(str::to_owned));

@@ -20,6 +20,7 @@ use krita_node_meta::identity::forming::{Forming, FormingOptions};
 use krita_node_meta::identity::{ClusterRecord, ClusterState, Joined, Origin};
 use krita_node_meta::{MetaState, identity};
 use krita_proto::feature::Feature;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
@@ -286,14 +287,15 @@ impl<R: Runtime> Bootstrap<R> {
         let mut noted = founding.clone();
         files.values().for_each(|notes| noted.merge(notes));
         // The node may have replicas of shards that were created later, which `genesis` does not know.
-        let last_shard = record.founding_shards().max(noted.last_shard());
-        let has_replica: Vec<bool> = (1..=last_shard).map(|shard| noted.held(shard).is_some()).collect();
+        let last_shard = record.founding_shards().max(noted.last_shard().0);
+        let has_replica: Vec<bool> =
+            (1..=last_shard).map(|shard| noted.held(ShardNumber(shard)).is_some()).collect();
         let cores = self.mesh.cores();
         let ownership =
             ownership::prepare(&self.runtime, config, record.founding_shards(), &has_replica, cores).await?;
         let shard_logs: Vec<Option<u16>> =
             std::iter::once(Some(META_LOG)).chain(ownership.shard_logs).collect();
-        let log_of = |shard: u32| shard_logs.get(shard as usize).copied().flatten();
+        let log_of = |shard: ShardNumber| shard_logs.get(shard.0 as usize).copied().flatten();
         replica_registry::carry_over(&self.runtime, config, &files, (&noted, &founding), log_of).await?;
         let mut cluster = Cluster {
             record,

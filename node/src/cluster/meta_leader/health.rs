@@ -52,7 +52,7 @@ impl<R: Runtime> HealthMonitor<R> {
     pub(super) fn health(&self, state: &MetaState, leads_since: Instant) -> Health {
         let Some(cluster) = self.replicas.cluster() else { return Health::new() };
         let (now, view) = (self.runtime.now(), self.meta.gossip_view());
-        let status = self.replicas.inspect(META_SHARD.0, |replica| replica.raft().status());
+        let status = self.replicas.inspect(META_SHARD, |replica| replica.raft().status());
         let mut health = Health::new();
         for member in state.members().filter(|member| member.state != MemberState::Retired) {
             let number = member.number;
@@ -65,7 +65,7 @@ impl<R: Runtime> HealthMonitor<R> {
             if !alive && now < leads_since + DOWN_AFTER {
                 continue;
             }
-            let full = self.peers.space_of(number.0, META_SHARD.0).is_full();
+            let full = self.peers.space_of(number.0, META_SHARD).is_full();
             let follows_meta = status.as_ref().is_some_and(|status| {
                 let follower = status.followers.iter().find(|follower| node_of(follower.id) == number);
                 follower.is_some_and(|follower| keeps_up(follower, status.commit))

@@ -147,8 +147,8 @@ impl<R: Runtime> Rebalancer<R> {
         let core_of = |shard: ShardNumber, node: NodeNumber| {
             let cluster = cluster.as_ref()?;
             match node.0 == cluster.node_number {
-                true => cluster.core_of(shard.0).map(|core| core.0),
-                false => self.peers.core_of_shard(node.0, shard.0),
+                true => cluster.core_of(shard).map(|core| core.0),
+                false => self.peers.core_of_shard(node.0, shard),
             }
         };
         // This node's clock may be behind that of an earlier leader.

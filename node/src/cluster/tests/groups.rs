@@ -24,7 +24,12 @@ impl ShardRequests for Leader {
         Ok(Message::decode(&v1::ClusterReadReply { state, served_by: None }.encode_to_vec()[..]).unwrap())
     }
 
-    async fn advance_versions(&self, _: (u32, HashRange), _: u64, _: Duration) -> Result<(), Failure> {
+    async fn advance_versions(
+        &self,
+        _: (ShardNumber, HashRange),
+        _: u64,
+        _: Duration,
+    ) -> Result<(), Failure> {
         unreachable!("the groups advance no versions")
     }
 }
@@ -49,9 +54,9 @@ async fn follow(fixture: &Fixture, state: &MetaState) -> Option<bool> {
         serving.cluster = Arc::new(serving.cluster.with_state(&Arc::new(state.clone())).unwrap());
     }
     fixture.pass_seconds(2).await;
-    fixture
-        .replicas
-        .inspect(NEW, |replica: &Replica<SimRuntime>| replica.raft().configuration().is_sole_voter(id(1, 0)))
+    fixture.replicas.inspect(ShardNumber(NEW), |replica: &Replica<SimRuntime>| {
+        replica.raft().configuration().is_sole_voter(id(1, 0))
+    })
 }
 
 #[test]
@@ -97,7 +102,7 @@ fn first_replica_is_created_only_once() {
     run(async |fixture| {
         let mut state = start(&fixture, Leader(Some(0)), 1).await;
         assert_eq!(follow(&fixture, &state).await, Some(true));
-        fixture.replicas.serving_mut().as_mut().unwrap().replicas.remove(NEW);
+        fixture.replicas.serving_mut().as_mut().unwrap().replicas.remove(ShardNumber(NEW));
         fixture.store().remove_shard(ShardId(NEW)).await.unwrap();
         state.pass(1_000);
         assert_eq!(follow(&fixture, &state).await, None);

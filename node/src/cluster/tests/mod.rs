@@ -19,6 +19,7 @@ use krita_node_meta::testing::{apply, description};
 use krita_node_meta::{Command, Join, MetaState, NodeDescription, Outcome};
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::Term;
 use krita_runtime::sim::SimRuntime;
@@ -187,11 +188,11 @@ impl ShardRequests for Rc<FakeHost> {
 
     async fn advance_versions(
         &self,
-        (shard, _): (u32, HashRange),
+        (shard, _): (ShardNumber, HashRange),
         floor: u64,
         _: Duration,
     ) -> Result<(), Failure> {
-        self.version_floors.borrow_mut().insert(shard, floor);
+        self.version_floors.borrow_mut().insert(shard.0, floor);
         Ok(())
     }
 }

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use krita_node_meta::NodeNumber;
 use krita_node_meta::recovery::Recovery;
 use krita_proto::error::ErrorCode;
+use krita_proto::sharding::ShardNumber;
 use krita_raft::Index;
 
 use super::{Fixture, run};
@@ -15,13 +16,18 @@ use crate::cluster::recovery::ShardRecovery;
 /// how many voters the group has afterwards.
 async fn recover(fixture: &Fixture, lost: &[u32], index_error: u64) -> (Option<ErrorCode>, usize) {
     fixture.lead(3).await;
-    let (replica, last) =
-        fixture.replicas.inspect(0, |replica| (replica.id(), replica.raft().status().last)).unwrap();
+    let (replica, last) = fixture
+        .replicas
+        .inspect(ShardNumber(0), |replica| (replica.id(), replica.raft().status().last))
+        .unwrap();
     let lost_nodes = lost.iter().copied().map(NodeNumber).collect();
     let request = Recovery { replica, last_index: Index(last.0 + index_error), lost_nodes };
     let recovery = ShardRecovery::new(&fixture.handles(), Rc::new(MetaService::new(&fixture.handles())));
-    let result = recovery.recover(&fixture.host, 0, &request, fixture.deadline()).await;
-    let voters = fixture.replicas.inspect(0, |replica| replica.raft().configuration().voters.len()).unwrap();
+    let result = recovery.recover(&fixture.host, ShardNumber(0), &request, fixture.deadline()).await;
+    let voters = fixture
+        .replicas
+        .inspect(ShardNumber(0), |replica| replica.raft().configuration().voters.len())
+        .unwrap();
     (result.err().map(|failure| failure.code), voters)
 }
 

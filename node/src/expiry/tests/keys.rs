@@ -195,7 +195,7 @@ fn invalid_expiries_are_rejected() {
     let renew = |ttl_ms| Kind::Renew(v1::OperationRenew { key: key.clone(), version: 1, ttl_ms });
     let operations = |kind| vec![v1::Operation { operation: Some(kind) }];
     let batch =
-        |kind| decode(&v1::Batch { shard: SHARD, operations: operations(kind), ..Default::default() });
+        |kind| decode(&v1::Batch { shard: SHARD.0, operations: operations(kind), ..Default::default() });
     let invalid_puts =
         [Wire::TtlMs(0), Wire::TtlMs(u64::MAX), Wire::AtMs(0), Wire::AtMs(u64::MAX), Wire::KeepTtl(false)];
     let add = Kind::Add(v1::OperationAdd { key: key.clone(), ttl_ms: Some(0), ..Default::default() });
@@ -205,7 +205,7 @@ fn invalid_expiries_are_rejected() {
     }
     assert!(batch(renew(100)).is_ok());
     assert!(
-        decode(&v1::Transact { shard: SHARD, operations: operations(renew(100)), ..Default::default() })
+        decode(&v1::Transact { shard: SHARD.0, operations: operations(renew(100)), ..Default::default() })
             .is_err()
     );
 }

@@ -21,7 +21,7 @@ use krita_node_meta::FEATURE_MAX;
 use krita_proto::counter::Addition;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, FrameMessage};
-use krita_proto::ring::Ring;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, Spawn as _, TaskClass, timeout};
@@ -42,7 +42,7 @@ mod locks;
 mod sweeps;
 mod transfers;
 
-pub(crate) const SHARD: u32 = 1;
+pub(crate) const SHARD: ShardNumber = ShardNumber(1);
 pub(crate) const HOUR_MS: u64 = 3_600_000;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -125,8 +125,13 @@ pub(crate) fn at_version(version: u64, operation: KeyOperation) -> KeyOperation 
 }
 
 pub(crate) fn decode<M: FrameMessage>(request: &M) -> Result<ShardOperation, Failure> {
-    let request =
-        ShardRequest::decode(M::KIND, &request.encode_to_vec().into(), false, &Ring::plain(SHARD), TIMEOUT);
+    let request = ShardRequest::decode(
+        M::KIND,
+        &request.encode_to_vec().into(),
+        false,
+        &ShardRing::plain(SHARD.0),
+        TIMEOUT,
+    );
     request.expect("it is a request for a shard").map(|request| request.operation)
 }
 
@@ -253,7 +258,7 @@ impl Fixture {
     }
 
     fn send_scan(&self, scan: v1::Scan) -> Pending {
-        let Ok(ShardOperation::Scan(scan)) = decode(&v1::Scan { shard: SHARD, ..scan }) else {
+        let Ok(ShardOperation::Scan(scan)) = decode(&v1::Scan { shard: SHARD.0, ..scan }) else {
             panic!("a valid scan")
         };
         self.send_read(|responder| Read::Scan { scan, responder })
@@ -275,7 +280,7 @@ impl Fixture {
         TransactionId {
             number,
             deadline_ms: self.now_ms() + 5_000,
-            coordinator: 2,
+            coordinator: ShardNumber(2),
             ..TransactionId::default()
         }
     }
@@ -301,18 +306,18 @@ impl Fixture {
 
     /// The number of stored keys, expired or not.
     async fn stored(&self) -> usize {
-        self.context.store().scan(ShardId(SHARD), &[], None, 100_000).await.unwrap().len()
+        self.context.store().scan(ShardId(SHARD.0), &[], None, 100_000).await.unwrap().len()
     }
 
     async fn queued(&self, queue: Queue) -> usize {
         let store = self.context.store();
-        store.scan_space(ShardId(SHARD), queue.space(), &[], None, 100_000, usize::MAX).await.unwrap().len()
+        store.scan_space(ShardId(SHARD.0), queue.space(), &[], None, 100_000, usize::MAX).await.unwrap().len()
     }
 
     /// Moves all keys from memory to disk.
     pub(crate) async fn checkpoint(&self) {
         let meta = self.replica(|replica| replica.checkpoint_meta());
-        self.context.store().checkpoint(ShardId(SHARD), meta).await.unwrap();
+        self.context.store().checkpoint(ShardId(SHARD.0), meta).await.unwrap();
     }
 
     /// Writes `count` keys "k00000", "k00001" and so on, with one deadline.

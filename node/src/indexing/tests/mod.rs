@@ -18,6 +18,7 @@ use krita_node_machine::indexes::{Definition, IndexId, Indexes};
 use krita_node_machine::spaces::INDEXES;
 use krita_node_meta::{IndexCatalog, MetaState, NamedIndex};
 use krita_proto::feature::Feature;
+use krita_proto::sharding::ShardNumber;
 use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
 
@@ -31,7 +32,7 @@ mod building;
 mod cleaning;
 mod transfers;
 
-const SHARD: u32 = 1;
+const SHARD: ShardNumber = ShardNumber(1);
 const SECOND: Duration = Duration::from_secs(1);
 const MILLISECOND: Duration = Duration::from_millis(1);
 const TICK: Duration = Duration::from_millis(50);
@@ -176,7 +177,7 @@ impl Fixture {
 
     /// The number of entries that are missing, and of those that are stale.
     async fn missing_and_stale(&self) -> (usize, usize) {
-        let (store, shard, catalog) = (self.context.store(), ShardId(SHARD), self.catalog());
+        let (store, shard, catalog) = (self.context.store(), ShardId(SHARD.0), self.catalog());
         let view = store.pinned(shard).unwrap();
         let stored = view.scan_space(INDEXES, &[], None, usize::MAX, usize::MAX).await.unwrap();
         let stored: BTreeSet<Bytes> = stored.into_iter().map(|(entry, _)| entry).collect();

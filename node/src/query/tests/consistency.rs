@@ -100,7 +100,7 @@ fn snapshot_shows_its_own_state_until_it_ends() {
                 "1 2"
             );
         }
-        fixture.context.views.release(2, &Scan { scan_id: 7, ..Scan::default() });
+        fixture.context.views.release(ShardNumber(2), &Scan { scan_id: 7, ..Scan::default() });
         assert_eq!(
             code(fixture.page(&v1::Query { snapshot, ..all() }).await),
             Some(ErrorCode::SnapshotEnded)

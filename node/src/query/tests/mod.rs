@@ -28,7 +28,7 @@ use krita_node_meta::{MetaState, Rights};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
-use krita_proto::ring::Ring;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1::{self, Consistency, QueryOutput};
 use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, Spawn as _, TaskClass};
@@ -65,7 +65,7 @@ struct Network {
     runtime: SimRuntime,
     service: Rc<QueryService<SimRuntime>>,
     /// What the coordinator believes.
-    ring: RefCell<Arc<Ring>>,
+    ring: RefCell<Arc<ShardRing>>,
     latency: Cell<Duration>,
     /// Whether each of the next requests fails.
     faults: RefCell<VecDeque<bool>>,
@@ -95,7 +95,7 @@ fn run(test: impl AsyncFnOnce(Fixture) + 'static) {
         runtime.spawn(TaskClass::Foreground, "postponed-reads", return_reads);
         let (latency, faults, without_quorum, fallbacks, indexes) = Default::default();
         let service = Rc::new(QueryService::new(&handles));
-        let ring = RefCell::new(Arc::new(Ring::plain(2)));
+        let ring = RefCell::new(Arc::new(ShardRing::plain(2)));
         let network =
             Rc::new(Network { runtime, service, ring, latency, faults, without_quorum, fallbacks, indexes });
         let coordinator = Coordinator::prepare(&handles, MemoryBudget::new(64 << 20))(network.clone());
@@ -149,7 +149,7 @@ impl Fixture {
     }
 
     fn replica<T>(&self, shard: u32, change: impl FnOnce(&mut Replica<SimRuntime>) -> T) -> T {
-        self.context.replicas.with_replica(shard, change).expect("the replica exists")
+        self.context.replicas.with_replica(ShardNumber(shard), change).expect("the replica exists")
     }
 
     fn transaction(&self) -> TransactionId {
@@ -157,7 +157,7 @@ impl Fixture {
         TransactionId {
             deadline_ms: u64::MAX,
             number: self.transactions.get(),
-            coordinator: 1,
+            coordinator: ShardNumber(1),
             ..Default::default()
         }
     }
@@ -259,17 +259,17 @@ impl ReplySink for Sink {
 }
 
 impl Topology for Rc<Network> {
-    fn voters(&self, _: u32) -> Vec<u32> {
+    fn voters(&self, _: ShardNumber) -> Vec<u32> {
         vec![2, 1]
     }
 
-    fn core_of(&self, _: u32, shard: u32) -> u16 {
-        shard as u16
+    fn core_of(&self, _: u32, shard: ShardNumber) -> u16 {
+        shard.0 as u16
     }
 }
 
 impl Host for Rc<Network> {
-    fn ring(&self) -> Arc<Ring> {
+    fn ring(&self) -> Arc<ShardRing> {
         self.ring.borrow().clone()
     }
 
@@ -280,7 +280,7 @@ impl Host for Rc<Network> {
         _: Duration,
     ) -> Result<v1::QueryShardsReply, Failure> {
         self.runtime.sleep(self.latency.get()).await;
-        let lacks_quorum = self.without_quorum.get() == Some(to.shard)
+        let lacks_quorum = self.without_quorum.get() == Some(to.shard.0)
             && request.query.as_ref().unwrap().consistency() != Consistency::Any;
         if to.node != 1 || lacks_quorum || self.faults.borrow_mut().pop_front() == Some(true) {
             return Err(Failure::unavailable("cannot reach the node"));
@@ -298,7 +298,7 @@ impl Host for Rc<Network> {
         (consistency == Consistency::Available).then_some(Duration::MAX)
     }
 
-    fn record_fallback(&self, _: u32, _: &Failure) {
+    fn record_fallback(&self, _: ShardNumber, _: &Failure) {
         self.fallbacks.update(|count| count + 1);
     }
 }

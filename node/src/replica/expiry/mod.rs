@@ -15,6 +15,7 @@ use krita_node_machine::command::step::{KeyRange, Step};
 use krita_node_machine::command::transfer::TransferAction;
 use krita_node_machine::expiry::{Queue, parse_queue_item};
 use krita_node_machine::transactions::Transactions;
+use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Notify, Runtime};
 
 use crate::replica::Replica;
@@ -60,18 +61,18 @@ struct Earliest {
 /// which bounds their number.
 #[derive(Default)]
 pub(crate) struct PostponedReads {
-    reads: RefCell<Vec<(u32, Blocked, Postponed)>>,
+    reads: RefCell<Vec<(ShardNumber, Blocked, Postponed)>>,
     added: Notify,
 }
 
 impl PostponedReads {
-    pub(super) fn push(&self, shard: u32, read: Blocked, postponed: Postponed) {
+    pub(super) fn push(&self, shard: ShardNumber, read: Blocked, postponed: Postponed) {
         self.reads.borrow_mut().push((shard, read, postponed));
         self.added.notify();
     }
 
     /// Waits for reads, and returns them with their shards. Only one task may wait.
-    pub(crate) async fn take(&self) -> Vec<(u32, Blocked, Postponed)> {
+    pub(crate) async fn take(&self) -> Vec<(ShardNumber, Blocked, Postponed)> {
         self.added.notified().await;
         self.reads.take()
     }

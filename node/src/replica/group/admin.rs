@@ -203,7 +203,7 @@ impl Group {
         match self.raft.propose_configuration(raft_time(now), &change, applied.set_by) {
             Ok((_, index)) => {
                 tracing::info!(
-                    shard = self.shard,
+                    shard = self.shard.0,
                     index = index.0,
                     ?action,
                     "changing Raft group membership"
@@ -233,7 +233,7 @@ impl Group {
         }
         match self.raft.transfer_leadership(raft_time(now), to) {
             Ok(()) if *progress == Progress::Waiting => {
-                tracing::info!(shard = self.shard, to = to.0, "transferring leadership as requested");
+                tracing::info!(shard = self.shard.0, to = to.0, "transferring leadership as requested");
                 *progress = Progress::Transferring;
                 wait("leadership is being transferred")
             }
@@ -282,7 +282,7 @@ impl Group {
             }
         };
         v1::ShardView {
-            shard: self.shard,
+            shard: self.shard.0,
             configuration_index: applied.set_by.index.0,
             configuration_term: applied.set_by.term.0,
             members: applied.configuration.members().into_iter().map(member).collect(),

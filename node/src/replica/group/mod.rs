@@ -9,6 +9,7 @@ use krita_node_base::failure::Failure;
 use krita_node_base::wire::Payload;
 use krita_node_meta::node_of;
 use krita_proto::error::ErrorCode;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::{ProposeError, Raft, ReplicaId};
 use krita_runtime::Instant;
@@ -23,7 +24,7 @@ const HANDOVER_MAX: Duration = Duration::from_secs(1);
 
 /// One member of one Raft group.
 pub(crate) struct Group {
-    shard: u32,
+    shard: ShardNumber,
     id: ReplicaId,
     raft: Raft<Payload>,
     /// The leader as of the last `Ready`. Raft itself may already know a newer one.
@@ -36,7 +37,12 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    pub(super) fn new(shard: u32, raft: Raft<Payload>, served_by: v1::ServedBy, now: Instant) -> Self {
+    pub(super) fn new(
+        shard: ShardNumber,
+        raft: Raft<Payload>,
+        served_by: v1::ServedBy,
+        now: Instant,
+    ) -> Self {
         let id = raft.status().id;
         Self {
             removal_watch: RemovalWatch::new(raft.applied_membership(), id, now),
@@ -50,7 +56,7 @@ impl Group {
         }
     }
 
-    pub(super) fn shard(&self) -> u32 {
+    pub(super) fn shard(&self) -> ShardNumber {
         self.shard
     }
 
@@ -144,11 +150,11 @@ impl Group {
             return Failure::unavailable(format!("shard {} has no known leader", self.shard));
         };
         let hint = v1::ServedBy {
-            shard: self.shard,
+            shard: self.shard.0,
             node_number: node,
             core: 0,
             epoch: self.served_by.epoch,
-            shard_number: self.shard,
+            shard_number: self.shard.0,
         };
         Failure::new(ErrorCode::NotLeader, format!("node {node} leads shard {}", self.shard))
             .with_hint(Some(hint))
@@ -187,7 +193,7 @@ mod tests {
     pub(super) fn follower() -> Group {
         let restored = Restored::first_start(Configuration::new([id(1), id(2), id(3)], []));
         let raft = Raft::new(Config::new(id(1)), restored, Time(0)).expect("the configuration is valid");
-        Group::new(5, raft, v1::ServedBy::default(), at(0))
+        Group::new(ShardNumber(5), raft, v1::ServedBy::default(), at(0))
     }
 
     #[test]

@@ -75,7 +75,7 @@ impl Group {
             return None;
         }
         Some(v1::MembershipQuestion {
-            shard: self.shard,
+            shard: self.shard.0,
             replica_id: self.id.0,
             configuration_index: membership.set_by.index.0,
             is_member,
@@ -108,7 +108,7 @@ impl Group {
                 false => self.is_leader() && self.raft.membership() == applied,
             };
         is_removed.then_some(v1::RemovedReplica {
-            shard: self.shard,
+            shard: self.shard.0,
             replica_id: id.0,
             as_of_index: applied_index.0,
         })

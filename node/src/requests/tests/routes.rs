@@ -6,21 +6,21 @@ use krita_node_api::access::testing::encode;
 use krita_node_api::request::ShardRequest;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameMessage;
-use krita_proto::ring::Ring;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation;
 
 use super::*;
 
 fn decode<M: FrameMessage>(message: &M) -> Result<ShardRequest, ErrorCode> {
-    let ring = Ring::new(4, vec![(0, 7), (eighth(6).first(), 5)]).unwrap();
+    let ring = ShardRing::new(4, vec![(0, ShardNumber(7)), (eighth(6).first(), ShardNumber(5))]).unwrap();
     let request = ShardRequest::decode(M::KIND, &encode(message), false, &ring, Duration::from_secs(1));
     request.unwrap().map_err(|failure| failure.code)
 }
 
 /// The shard and the slice.
 fn route<M: FrameMessage>(message: &M) -> Result<(u32, u32), ErrorCode> {
-    decode(message).map(|request| (request.shard, request.slice))
+    decode(message).map(|request| (request.shard.0, request.slice.0))
 }
 
 fn key(of_eighth: u32) -> Bytes {
@@ -52,7 +52,7 @@ fn batch_stays_within_one_slice_of_a_larger_shard() {
 fn batch_in_a_divided_slice_goes_to_its_first_written_key() {
     let request =
         decode(&v1::Batch { shard: 3, operations: vec![get(5), put(6)], ..Default::default() }).unwrap();
-    assert_eq!((request.shard, request.spans_shards), (5, true));
+    assert_eq!((request.shard.0, request.spans_shards), (5, true));
 }
 
 #[test]

@@ -22,8 +22,9 @@ use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
 use krita_node_machine::{KeyVersions, Machine, Outcome, command};
 use krita_node_meta::FEATURE_MAX;
 use krita_proto::frame::FrameKind;
-use krita_proto::ring::{HashRange, Ring};
+use krita_proto::ring::HashRange;
 use krita_proto::routing::RangeDigest;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
@@ -57,7 +58,7 @@ pub(super) struct FakeCluster {
     metrics: Rc<CoreMetrics>,
     observer: Observer,
     /// The map that all nodes have.
-    ring: RefCell<Arc<Ring>>,
+    ring: RefCell<Arc<ShardRing>>,
     transfer: Cell<Option<transfers::Transfer>>,
 }
 
@@ -100,7 +101,7 @@ impl FakeCluster {
         let clock = runtime.clone();
         let shards = (0..SHARD_COUNT).map(|_| FakeShard::default()).collect();
         let (metrics, ring) =
-            (CoreMetrics::new(move || clock.now()), Arc::new(Ring::plain(SHARD_COUNT)).into());
+            (CoreMetrics::new(move || clock.now()), Arc::new(ShardRing::plain(SHARD_COUNT)).into());
         let cluster = Rc::new(Self { runtime, shards, metrics, observer, ring, transfer: Cell::default() });
         for number in 1..=SHARD_COUNT {
             let shard = cluster.shard(number);
@@ -183,7 +184,7 @@ impl FakeCluster {
                 };
             }
             (self.observer)(number, &command, &applied.outcome);
-            self.service(number).locks.on_unlock(number);
+            self.service(number).locks.on_unlock(ShardNumber(number));
             drop(proposer.send(Ok(applied.outcome)));
         }
     }
@@ -191,7 +192,7 @@ impl FakeCluster {
     /// Does what the router and the replica do with a request.
     async fn serve(self: Rc<Self>, request: ShardRequest, responder: Responder) {
         let (shard, deadline) = (request.shard, self.runtime.now() + request.timeout);
-        let (service, host) = (self.service(shard), self.host(shard));
+        let (service, host) = (self.service(shard.0), self.host(shard.0));
         match request.operation {
             ShardOperation::Transact(transaction) => {
                 service
@@ -211,8 +212,8 @@ impl FakeCluster {
             }
             ShardOperation::Settle(settle) => settle_write(host, shard, settle, deadline, responder).await,
             ShardOperation::Scan(scan) => {
-                let items = self.read(shard, KeyRange { start: scan.start, end: scan.end }).await;
-                let applied_index = u64::from(shard);
+                let items = self.read(shard.0, KeyRange { start: scan.start, end: scan.end }).await;
+                let applied_index = u64::from(shard.0);
                 responder.message(&v1::ScanReply { items, applied_index, ..v1::ScanReply::default() });
             }
             ShardOperation::Write(write) => {
@@ -233,7 +234,7 @@ impl FakeCluster {
                 let mut results = Vec::new();
                 for operation in write.operations.iter().filter(|operation| !operation.is_write()) {
                     let (start, end) = (operation.key.clone(), [&operation.key[..], b"\0"].concat().into());
-                    let item = self.read(shard, KeyRange { start, end }).await.pop().unwrap_or_default();
+                    let item = self.read(shard.0, KeyRange { start, end }).await.pop().unwrap_or_default();
                     results.push(v1::OperationResult {
                         version: item.version,
                         existed: item.version != 0,
@@ -251,7 +252,7 @@ impl FakeCluster {
     async fn read(self: &Rc<Self>, shard: u32, range: KeyRange) -> Vec<v1::ScanItem> {
         let host = self.host(shard);
         while host
-            .transactions(shard, |known| known.locks().writer_within(&range.start, &range.end))
+            .transactions(ShardNumber(shard), |known| known.locks().writer_within(&range.start, &range.end))
             .flatten()
             .is_some()
         {
@@ -312,12 +313,12 @@ impl Host for FakeHost {
         FEATURE_MAX
     }
 
-    fn ring(&self) -> Result<Arc<Ring>, Failure> {
+    fn ring(&self) -> Result<Arc<ShardRing>, Failure> {
         Ok(self.cluster().ring.borrow().clone())
     }
 
-    fn is_removed(&self, shard: u32) -> bool {
-        self.cluster().shard(shard).is_removed.get()
+    fn is_removed(&self, shard: ShardNumber) -> bool {
+        self.cluster().shard(shard.0).is_removed.get()
     }
 
     fn clock_ms(&self) -> u64 {
@@ -328,17 +329,17 @@ impl Host for FakeHost {
         false
     }
 
-    fn inspect<T>(&self, shard: u32, inspect: impl FnOnce(&dyn Shard) -> T) -> Option<T> {
-        (shard == self.number).then(|| inspect(&*self.cluster().shard(shard).state.borrow()))
+    fn inspect<T>(&self, shard: ShardNumber, inspect: impl FnOnce(&dyn Shard) -> T) -> Option<T> {
+        (shard == ShardNumber(self.number)).then(|| inspect(&*self.cluster().shard(shard.0).state.borrow()))
     }
 
     fn for_each_shard(&self, inspect: impl FnMut(&dyn Shard)) {
-        self.inspect(self.number, inspect);
+        self.inspect(ShardNumber(self.number), inspect);
     }
 
     fn propose(
         &self,
-        _: u32,
+        _: ShardNumber,
         request: ClientRequest,
         operations: Vec<command::Operation>,
         step: Step,
@@ -348,24 +349,28 @@ impl Host for FakeHost {
         Some(self.append(request.scope.into_iter().fold(command, WriteCommand::with_scope)))
     }
 
-    async fn await_proposals(&self, shard: u32, _: Instant) -> Result<(), Failure> {
-        while !self.cluster().shard(shard).log.borrow().is_empty() {
+    async fn await_proposals(&self, shard: ShardNumber, _: Instant) -> Result<(), Failure> {
+        while !self.cluster().shard(shard.0).log.borrow().is_empty() {
             self.runtime.sleep(COMMIT_TIME / 4).await;
         }
         Ok(())
     }
 
-    fn check_disk_space<'a>(&self, _: u32, _: impl Iterator<Item = &'a KeyOperation>) -> Result<(), Failure> {
+    fn check_disk_space<'a>(
+        &self,
+        _: ShardNumber,
+        _: impl Iterator<Item = &'a KeyOperation>,
+    ) -> Result<(), Failure> {
         Ok(())
     }
 
-    async fn barrier(&self, _: u32, _: Instant) -> Result<(), Failure> {
+    async fn barrier(&self, _: ShardNumber, _: Instant) -> Result<(), Failure> {
         Ok(())
     }
 
     async fn resolve_conditions(
         &self,
-        _: u32,
+        _: ShardNumber,
         operations: Vec<KeyOperation>,
         _: Instant,
     ) -> Result<Vec<KeyOperation>, Failure> {
@@ -374,13 +379,13 @@ impl Host for FakeHost {
 
     async fn digest_ranges(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         _: &TransactionId,
         part: HashRange,
         ranges: &[ScannedRange],
     ) -> Result<Vec<RangeDigest>, Failure> {
         let digest_of = |scanned: &ScannedRange| {
-            let mut items = self.cluster().stored(shard, &scanned.range);
+            let mut items = self.cluster().stored(shard.0, &scanned.range);
             items.retain(|item| part.contains_key(&item.key));
             digest(&items)
         };
@@ -393,8 +398,8 @@ impl Host for FakeHost {
             ShardRequest::decode(kind, &body, false, &*self.ring()?, Duration::from_secs(10)).unwrap()?;
         let (from, to) = (self.number, request.shard);
         let check_link = || match from != 0
-            && from != to
-            && [from, to].iter().any(|end| cluster.shard(*end).is_cut_off.get())
+            && from != to.0
+            && [from, to.0].iter().any(|end| cluster.shard(*end).is_cut_off.get())
         {
             true => Err(Failure::unavailable(format!("shard {to} is unreachable"))),
             false => Ok(()),

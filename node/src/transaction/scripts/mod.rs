@@ -40,6 +40,7 @@ use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId};
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::{HashRange, slice_of};
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use krita_runtime::sim::{Simulation, SimulationOptions};
@@ -325,7 +326,7 @@ impl Script {
 
     fn list_locks(&self, shard: u32) {
         let step = v1::transaction_step::Step::ListLocks(10);
-        let request = step_message(shard, &TransactionId::default(), step, STEP_TIMEOUT);
+        let request = step_message(ShardNumber(shard), &TransactionId::default(), step, STEP_TIMEOUT);
         self.request(&format!("shard {shard}"), request, |_, reply| {
             let row = |lock: &v1::LockInfo| {
                 let key = lock.key.as_ref().map_or("-".to_owned(), |key| key_name(key));

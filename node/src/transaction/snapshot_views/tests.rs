@@ -2,6 +2,7 @@
 
 use krita_node_api::access::testing::shard_request;
 use krita_proto::error::ErrorCode;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 
 use super::*;
@@ -10,7 +11,7 @@ use crate::expiry::tests::{SHARD, run};
 use crate::replica::reads::Read;
 
 fn page(held_by: u32) -> v1::Scan {
-    v1::Scan { shard: SHARD, scan_id: 9, of_moment: true, keep: true, held_by, ..Default::default() }
+    v1::Scan { shard: SHARD.0, scan_id: 9, of_moment: true, keep: true, held_by, ..Default::default() }
 }
 
 fn has_ended(hop: &Hop) -> bool {
@@ -53,7 +54,7 @@ fn view_is_found_in_the_replica_that_pinned_it() {
             .result::<v1::ScanReply>()
             .await
             .unwrap();
-        let mut request = ShardRequest { shard: 7, ..shard_request(&page(1)) };
+        let mut request = ShardRequest { shard: ShardNumber(7), ..shard_request(&page(1)) };
         assert!(ViewFinder::new(&fixture.context.handles()).search(&mut request).is_none());
         assert_eq!(request.shard, SHARD);
     });

@@ -14,7 +14,12 @@ use crate::transfer::remote::Remote;
 impl Fixture {
     /// Commits a step that no component has ordered.
     pub(super) async fn force(&self, shard: u32, job: JobNumber, action: TransferAction) {
-        let step = Step::Transfer(TransferStep { id: TransferId(job.0), shard, slice_count: 2, action });
+        let step = Step::Transfer(TransferStep {
+            id: TransferId(job.0),
+            shard: ShardNumber(shard),
+            slice_count: 2,
+            action,
+        });
         assert_eq!(
             self.step(shard, ClientRequest::default(), Vec::new(), step).await,
             Some(Outcome::Finished)
@@ -118,7 +123,7 @@ fn a_full_target_rejects_imports_before_the_seal() {
         let job = fixture.shift_from(cursor.clone()).await;
         fixture.context.peers.set_own_space(FreeSpace { headroom: Headroom::Full, free_bytes: 0 });
         let (import, puts) = ImportBatch::default().finish(1, cursor.encode());
-        let target = Remote { host: &fixture, shard: 2, id: TransferId(job.0) };
+        let target = Remote { host: &fixture, shard: ShardNumber(2), id: TransferId(job.0) };
         assert_eq!(target.commit(2, import, puts).await.unwrap_err().code, ErrorCode::ResourceExhausted);
     });
 }

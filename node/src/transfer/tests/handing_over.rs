@@ -107,7 +107,7 @@ fn the_map_changes_directly_after_the_take_over() {
 fn an_emptied_shard_stays_until_its_decisions_are_forgotten() {
     run(async |fixture| {
         let transaction = fixture.transaction();
-        let decide = Step::Decide { transaction, others: vec![2], above: 0 };
+        let decide = Step::Decide { transaction, others: vec![ShardNumber(2)], above: 0 };
         fixture.step(1, ClientRequest::default(), vec![put(moving_key(), "")], decide).await.unwrap();
         assert_eq!(fixture.end_of(fixture.merge(1)).await, JobState::Done);
         fixture.sleep(10 * SECOND).await;

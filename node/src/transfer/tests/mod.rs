@@ -196,11 +196,14 @@ impl Fixture {
     }
 
     fn replica<T>(&self, shard: u32, change: impl FnOnce(&mut Replica<SimRuntime>) -> T) -> T {
-        self.context.replicas.with_replica(shard, change).expect("the replica exists")
+        self.context.replicas.with_replica(ShardNumber(shard), change).expect("the replica exists")
     }
 
     fn machine<T>(&self, shard: u32, read: impl FnOnce(&Machine) -> T) -> T {
-        self.context.replicas.inspect(shard, |replica| read(replica.machine().data().unwrap())).unwrap()
+        self.context
+            .replicas
+            .inspect(ShardNumber(shard), |replica| read(replica.machine().data().unwrap()))
+            .unwrap()
     }
 
     fn ownership(&self, shard: u32) -> Ownership {
@@ -212,8 +215,11 @@ impl Fixture {
     }
 
     fn phase(&self, shard: u32) -> String {
-        let progress =
-            self.context.replicas.inspect(shard, |replica| replica.transfer().progress()).flatten();
+        let progress = self
+            .context
+            .replicas
+            .inspect(ShardNumber(shard), |replica| replica.transfer().progress())
+            .flatten();
         progress.map(|progress| progress.phase).unwrap_or_default()
     }
 
@@ -231,7 +237,12 @@ impl Fixture {
     fn transaction(&self) -> TransactionId {
         self.transactions.update(|count| count + 1);
         let deadline_ms = self.context.clock.now_ms() + 3_600_000;
-        TransactionId { deadline_ms, number: self.transactions.get(), coordinator: 1, ..Default::default() }
+        TransactionId {
+            deadline_ms,
+            number: self.transactions.get(),
+            coordinator: ShardNumber(1),
+            ..Default::default()
+        }
     }
 
     /// `None` if leadership was lost.
@@ -346,7 +357,11 @@ impl ShardRequests for Rc<Fixture> {
         let is_lost = fault == Fault::Lost(shard) || (fault == Fault::Elections && self.steps.get() % 2 == 1);
         let reply = match is_lost {
             true => Err(Failure::unavailable("the request was lost")),
-            false => self.transfers.execute(shard, request, self.now() + timeout_ms * MILLISECOND).await,
+            false => {
+                self.transfers
+                    .execute(ShardNumber(shard), request, self.now() + timeout_ms * MILLISECOND)
+                    .await
+            }
         };
         if fault == Fault::Elections {
             self.depose_all();
@@ -357,7 +372,12 @@ impl ShardRequests for Rc<Fixture> {
         Ok(<M::Reply>::decode(&reply.encode_to_vec()[..]).unwrap())
     }
 
-    async fn advance_versions(&self, _: (u32, HashRange), _: u64, _: Duration) -> Result<(), Failure> {
+    async fn advance_versions(
+        &self,
+        _: (ShardNumber, HashRange),
+        _: u64,
+        _: Duration,
+    ) -> Result<(), Failure> {
         unreachable!("transfers do not call it")
     }
 }

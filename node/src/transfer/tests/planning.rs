@@ -33,7 +33,7 @@ fn halves() -> (HashRange, HashRange) {
 }
 
 fn offer() -> TransferAction {
-    TransferAction::Offer(Outgoing { range: halves().1, target: TARGET.0 })
+    TransferAction::Offer(Outgoing { range: halves().1, target: TARGET })
 }
 
 /// A cluster whose only shard has so many replicas, and is being split. The new shard has one voter, on node 2.
@@ -54,7 +54,12 @@ fn switched() -> MetaState {
 fn report(owned: Option<HashRange>, actions: &[TransferAction]) -> Report {
     let mut machine = Machine::owning(1, owned);
     for (index, action) in (1..).zip(actions) {
-        let step = TransferStep { id: TransferId(JOB.0), shard: 1, slice_count: 1, action: action.clone() };
+        let step = TransferStep {
+            id: TransferId(JOB.0),
+            shard: ShardNumber(1),
+            slice_count: 1,
+            action: action.clone(),
+        };
         machine.apply(index, &WriteCommand::of_transfer(1, step, Vec::new()).unwrap(), &NoKeys);
     }
     Report {

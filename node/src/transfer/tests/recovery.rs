@@ -41,7 +41,8 @@ impl Fixture {
         self.write(Operation::delete(moving_key(), Condition::None)).await;
         let job = self.undriven_shift();
         self.fault.set(Fault::Lost(2));
-        self.force(1, job, TransferAction::Offer(Outgoing { range: moving_range(), target: 2 })).await;
+        self.force(1, job, TransferAction::Offer(Outgoing { range: moving_range(), target: ShardNumber(2) }))
+            .await;
         self.force(1, job, TransferAction::TrimJournal(JournalPosition { index: u64::MAX, ordinal: 0 }))
             .await;
         self.force(1, job, TransferAction::Seal).await;
@@ -49,7 +50,12 @@ impl Fixture {
         let (mut batch, old) = (ImportBatch::default(), PutValue::new(&moving_key(), "deleted".into()));
         batch.put(moving_key(), old.value, old.checksum, KeyState { version: 1, deadline: Deadline::NONE });
         let (action, puts) = batch.finish(0, Cursor::start(Term(1), Index(0)).encode());
-        let step = Step::Transfer(TransferStep { id: TransferId(job.0), shard: 2, slice_count: 2, action });
+        let step = Step::Transfer(TransferStep {
+            id: TransferId(job.0),
+            shard: ShardNumber(2),
+            slice_count: 2,
+            action,
+        });
         assert_eq!(self.step(2, ClientRequest::default(), puts, step).await, Some(Outcome::Finished));
         self.fault.set(Fault::None);
         job
@@ -169,7 +175,7 @@ fn a_merged_shard_is_not_removed_while_it_has_the_only_copy() {
         fixture.meta_led_from.set(fixture.now() + 3_600 * SECOND);
         let job = fixture.merge(1);
         let range = HashRange::of_slice(1, 2);
-        fixture.force(1, job, TransferAction::Offer(Outgoing { range, target: 2 })).await;
+        fixture.force(1, job, TransferAction::Offer(Outgoing { range, target: ShardNumber(2) })).await;
         fixture.force(1, job, TransferAction::Seal).await;
         fixture.switch(job);
         fixture.change_metadata(|state| meta::testing::end(state, job, JobState::Done)).unwrap();

@@ -18,6 +18,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::TRANSACTION_BYTES_MAX;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 use prost::Message as _;
@@ -97,7 +98,7 @@ impl<R: Runtime> DividedBatches<R> {
             return self.records.record_divided(shard, write, deadline).await.map(Some);
         }
         let slice_count = self.replicas.cluster().ok_or_else(|| self.replicas.not_serving())?.slice_count();
-        Err(Failure::range_moved(HashRange::of_slice(request.slice, slice_count)))
+        Err(Failure::range_moved(request.slice.range(slice_count)))
     }
 
     async fn transact(
@@ -108,7 +109,7 @@ impl<R: Runtime> DividedBatches<R> {
         deadline: Instant,
     ) -> Result<Outcome, Failure> {
         let transact = v1::Transact {
-            shard: request.slice,
+            shard: request.slice.0,
             position: Some(write.anchor()),
             operations: v1::Batch::decode(request.body.clone()).map_err(malformed)?.operations,
             request_id: Some(write.request_id),
@@ -125,12 +126,12 @@ impl<R: Runtime> DividedBatches<R> {
         self.remembered(request.shard, write).await.ok().flatten().ok_or_else(lost)
     }
 
-    fn owns(&self, shard: u32, range: HashRange) -> bool {
+    fn owns(&self, shard: ShardNumber, range: HashRange) -> bool {
         self.replicas.inspect(shard, |replica| replica.source().owned.owns(range)) == Some(true)
     }
 
     /// The outcome of an earlier copy of the batch.
-    async fn remembered(&self, shard: u32, write: &Write) -> Result<Option<Outcome>, Failure> {
+    async fn remembered(&self, shard: ShardNumber, write: &Write) -> Result<Option<Outcome>, Failure> {
         match write.receipt.as_deref() {
             Some(receipt) => self.records.outcome(shard, receipt, write.anchor()).await,
             None => Ok(self

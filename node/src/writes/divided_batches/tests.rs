@@ -9,7 +9,7 @@ use krita_node_machine::command::step::Step;
 use krita_node_machine::command::transfer::{TransferAction, TransferId, TransferStep};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
-use krita_proto::ring::Ring;
+use krita_proto::sharding::ShardRing;
 use krita_proto::v1::operation::Operation as Kind;
 
 use super::*;
@@ -53,7 +53,7 @@ fn batch(kinds: [Kind; 2], receipt: Option<Receipt>) -> ShardRequest {
     let operations = kinds.map(|kind| v1::Operation { operation: Some(kind) }).to_vec();
     let body = v1::Batch { shard: 1, operations, ..Default::default() }.encode_to_vec();
     let body = receipt.map_or_else(|| body.clone().into(), |receipt| prepend(&receipt, &body));
-    let request = ShardRequest::decode(FrameKind::Batch, &body, false, &Ring::plain(1), TIMEOUT);
+    let request = ShardRequest::decode(FrameKind::Batch, &body, false, &ShardRing::plain(1), TIMEOUT);
     ShardRequest { spans_shards: true, ..request.unwrap().unwrap() }
 }
 

@@ -19,6 +19,7 @@ use krita_node_meta::Setting;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime};
 
 use crate::context::{Handles, LeaderHandle, ReplicaSet};
@@ -84,7 +85,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
     /// quorum. `None` proves nothing: the state machine checks again.
     pub(crate) async fn outcome(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         receipt: &Receipt,
         anchor: u64,
     ) -> Result<Option<Outcome>, Failure> {
@@ -105,7 +106,12 @@ impl<R: Runtime> IdempotencyRecords<R> {
     ///
     /// # Errors
     /// The key is bound to another request, or it is new and its token has no capacity for it.
-    pub(crate) async fn claim(&self, shard: u32, receipt: Receipt, deadline: Instant) -> Result<(), Failure> {
+    pub(crate) async fn claim(
+        &self,
+        shard: ShardNumber,
+        receipt: Receipt,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
         self.await_current(shard, deadline).await?;
         let (outcome, success) = match self.outcome(shard, &receipt, receipt.claim_position()).await? {
             Some(outcome) => (outcome, Claim::Repeated),
@@ -127,7 +133,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
     /// Records that a batch is never applied as a whole, unless it already has an outcome. Returns what is recorded.
     pub(crate) async fn record_divided(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         write: &Write,
         deadline: Instant,
     ) -> Result<Outcome, Failure> {
@@ -170,7 +176,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
 
     /// Waits until a new leader has applied its predecessors' entries. It could otherwise mistake a retry for a new
     /// key, and reject it for lack of disk space.
-    async fn await_current(&self, shard: u32, deadline: Instant) -> Result<(), Failure> {
+    async fn await_current(&self, shard: ShardNumber, deadline: Instant) -> Result<(), Failure> {
         if self.replicas.inspect(shard, |replica| replica.is_current()) == Some(false) {
             self.replicas.barrier(shard, self.runtime.now(), deadline).await?;
         }
@@ -179,7 +185,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
 
     async fn commit_claim(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         receipt: Receipt,
         deadline: Instant,
     ) -> Result<Outcome, Failure> {
@@ -197,7 +203,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
 
     async fn commit(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         request: ClientRequest,
         step: Step,
         deadline: Instant,
@@ -219,7 +225,7 @@ fn closed() -> Failure {
     Failure::not_ready("the shard is not open on this node")
 }
 
-fn at_capacity(shard: u32) -> Failure {
+fn at_capacity(shard: ShardNumber) -> Failure {
     let message = format!(
         "cannot accept a new idempotency key: this token has reached the setting idempotency_records_max on shard \
          {shard}; raise it, or retry once older keys have expired; nothing was applied"

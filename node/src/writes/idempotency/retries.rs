@@ -7,6 +7,7 @@ use krita_node_api::request::ShardOperation;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
@@ -17,7 +18,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
     /// transaction is returned with its outcome, because its coordinator must release its locks.
     pub(crate) async fn answer_retry(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         operation: ShardOperation,
         deadline: Instant,
         responder: Responder,
@@ -47,7 +48,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
     /// Fails if there is no outcome, and the token has no capacity to store one.
     async fn look_up(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         operation: &ShardOperation,
         deadline: Instant,
     ) -> Result<Option<Outcome>, Failure> {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use krita_node_machine::command::transfer::TransferId;
 use krita_node_machine::receipts::RecordKey;
+use krita_proto::sharding::ShardNumber;
 use krita_runtime::Instant;
 
 /// The pause before a failed round is repeated.
@@ -15,9 +16,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The passes over the shards that a core leads.
 #[derive(Default)]
 pub(super) struct Schedule {
-    passes: BTreeMap<u32, Pass>,
+    passes: BTreeMap<ShardNumber, Pass>,
     /// The shard that had the last turn.
-    last_shard: u32,
+    last_shard: ShardNumber,
 }
 
 /// A shard that the core leads, and that has records.
@@ -44,7 +45,12 @@ struct Pass {
 
 impl Schedule {
     /// Forgets the shards that are no longer candidates, and begins the passes that are due.
-    pub(super) fn update(&mut self, now: Instant, candidates: &BTreeMap<u32, Candidate>, interval: Duration) {
+    pub(super) fn update(
+        &mut self,
+        now: Instant,
+        candidates: &BTreeMap<ShardNumber, Candidate>,
+        interval: Duration,
+    ) {
         self.passes.retain(|shard, _| candidates.contains_key(shard));
         for (shard, candidate) in candidates {
             let transfer = candidate.transfer;
@@ -62,7 +68,7 @@ impl Schedule {
     }
 
     /// The shard whose turn it is, and where its round starts.
-    pub(super) fn next_round(&mut self, now: Instant) -> Option<(u32, RecordKey)> {
+    pub(super) fn next_round(&mut self, now: Instant) -> Option<(ShardNumber, RecordKey)> {
         let ready = self.passes.iter().filter(|(_, pass)| now >= pass.retry_at);
         let ready = ready.filter_map(|(shard, pass)| Some((*shard, pass.next?)));
         let round = ready.min_by_key(|(shard, _)| (*shard <= self.last_shard, *shard))?;
@@ -71,14 +77,14 @@ impl Schedule {
     }
 
     /// Records where a shard's next round starts; `None` ends the pass.
-    pub(super) fn advance(&mut self, shard: u32, next: Option<RecordKey>) {
+    pub(super) fn advance(&mut self, shard: ShardNumber, next: Option<RecordKey>) {
         if let Some(pass) = self.passes.get_mut(&shard) {
             (pass.next, pass.failures) = (next, 0);
         }
     }
 
     /// Schedules a failed round again, and returns the number of consecutive failures.
-    pub(super) fn fail(&mut self, now: Instant, shard: u32) -> u32 {
+    pub(super) fn fail(&mut self, now: Instant, shard: ShardNumber) -> u32 {
         let Some(pass) = self.passes.get_mut(&shard) else { return 1 };
         (pass.failures, pass.retry_at) = (pass.failures.saturating_add(1), now + RETRY_INTERVAL);
         pass.failures
@@ -95,10 +101,10 @@ mod tests {
         Instant::default() + Duration::from_secs(seconds)
     }
 
-    fn candidates(shards: &[u32], swept_to: u64, transfer: Option<u64>) -> BTreeMap<u32, Candidate> {
+    fn candidates(shards: &[u32], swept_to: u64, transfer: Option<u64>) -> BTreeMap<ShardNumber, Candidate> {
         let candidate =
             Candidate { swept_to: RecordKey::first_at(swept_to), transfer: transfer.map(TransferId) };
-        shards.iter().map(|shard| (*shard, candidate)).collect()
+        shards.iter().map(|shard| (ShardNumber(*shard), candidate)).collect()
     }
 
     /// Runs a whole pass of shard 1 if one is due, and returns where it started.
@@ -128,14 +134,17 @@ mod tests {
     fn a_failed_round_is_repeated_while_the_other_shards_continue() {
         let (mut schedule, key) = (Schedule::default(), RecordKey::first_at);
         schedule.update(at(0), &candidates(&[1, 2], 0, None), INTERVAL);
-        for shard in [1, 2] {
+        for shard in [1, 2].map(ShardNumber) {
             assert_eq!(schedule.next_round(at(0)), Some((shard, key(0))));
             schedule.advance(shard, Some(key(5)));
         }
-        assert_eq!(schedule.next_round(at(0)), Some((1, key(5))));
-        assert_eq!(schedule.fail(at(0), 1), 1);
-        assert_eq!([0, 0].map(|seconds| schedule.next_round(at(seconds))), [Some((2, key(5))); 2]);
+        assert_eq!(schedule.next_round(at(0)), Some((ShardNumber(1), key(5))));
+        assert_eq!(schedule.fail(at(0), ShardNumber(1)), 1);
+        assert_eq!(
+            [0, 0].map(|seconds| schedule.next_round(at(seconds))),
+            [Some((ShardNumber(2), key(5))); 2]
+        );
         schedule.update(at(99), &candidates(&[1, 2], 0, None), INTERVAL);
-        assert_eq!(schedule.next_round(at(99)), Some((1, key(5))));
+        assert_eq!(schedule.next_round(at(99)), Some((ShardNumber(1), key(5))));
     }
 }

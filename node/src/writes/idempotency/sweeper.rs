@@ -14,6 +14,7 @@ use krita_node_machine::command::receipt::{ReceiptStep, SWEEP_RECORDS_MAX};
 use krita_node_machine::command::step::Step;
 use krita_node_machine::receipts::{RECORD_PAGE_ITEMS_MAX, Record, RecordKey};
 use krita_node_meta::Setting;
+use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use super::schedule::Candidate;
@@ -66,11 +67,11 @@ impl<R: Runtime> IdempotencyRecords<R> {
         }
     }
 
-    fn next_round(&self) -> Option<(u32, RecordKey)> {
+    fn next_round(&self) -> Option<(ShardNumber, RecordKey)> {
         self.schedule.borrow_mut().next_round(self.runtime.now()).filter(|_| !self.lifecycle.is_ending())
     }
 
-    async fn run_rounds(self: Rc<Self>, first: (u32, RecordKey)) {
+    async fn run_rounds(self: Rc<Self>, first: (ShardNumber, RecordKey)) {
         let mut round = Some(first);
         while let Some((shard, start)) = round {
             match self.sweep_round(shard, start).await {
@@ -78,7 +79,11 @@ impl<R: Runtime> IdempotencyRecords<R> {
                 Err(failure) => {
                     let failures = self.schedule.borrow_mut().fail(self.runtime.now(), shard);
                     if failures.is_multiple_of(FAILURES_PER_WARNING) {
-                        tracing::warn!(shard, reason = %failure.message, "cannot delete expired idempotency records");
+                        tracing::warn!(
+                            shard = shard.0,
+                            reason = %failure.message,
+                            "cannot delete expired idempotency records"
+                        );
                     }
                 }
             }
@@ -88,7 +93,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
     }
 
     /// Returns where the next round starts.
-    async fn sweep_round(&self, shard: u32, start: RecordKey) -> Result<Option<RecordKey>, Failure> {
+    async fn sweep_round(&self, shard: ShardNumber, start: RecordKey) -> Result<Option<RecordKey>, Failure> {
         let (mut keys, mut next) = (Vec::new(), Some(start));
         for _ in 0..ROUND_PAGES_MAX {
             let page_fits = keys.len() + RECORD_PAGE_ITEMS_MAX <= SWEEP_RECORDS_MAX;
@@ -109,7 +114,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
     /// Appends the obsolete records of one page to `keys`, and returns where the next page starts.
     async fn collect_obsolete(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         start: RecordKey,
         keys: &mut Vec<RecordKey>,
     ) -> Result<Option<RecordKey>, Failure> {

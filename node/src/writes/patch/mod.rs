@@ -19,6 +19,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_proto::feature::Feature;
 use krita_proto::routing::{ENTRY_BYTES_MAX, PATCH_BYTES_MAX};
+use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime, timeout};
 
 use crate::context::{Handles, LeaderHandle, ReplicaSet};
@@ -61,7 +62,7 @@ impl<R: Runtime> Patcher<R> {
     /// values; the keys are held until its result is dropped.
     pub(crate) async fn execute<Guard>(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         mut write: Write,
         deadline: Instant,
         mut responder: Responder,
@@ -96,7 +97,7 @@ impl<R: Runtime> Patcher<R> {
     /// Resolves and proposes the batch once. Returns `None` if the client has its response.
     async fn attempt(
         &self,
-        shard: u32,
+        shard: ShardNumber,
         write: &Write,
         deadline: Instant,
         responder: Responder,
@@ -123,7 +124,12 @@ impl<R: Runtime> Patcher<R> {
         retry?.await.ok()
     }
 
-    async fn resolve(&self, shard: u32, write: &Write, deadline: Instant) -> Result<Resolved, Failure> {
+    async fn resolve(
+        &self,
+        shard: ShardNumber,
+        write: &Write,
+        deadline: Instant,
+    ) -> Result<Resolved, Failure> {
         let now = self.runtime.now();
         let state = self
             .replicas
@@ -134,19 +140,19 @@ impl<R: Runtime> Patcher<R> {
     }
 
     /// The outcome of an earlier copy of the request.
-    fn remembered(&self, shard: u32, write: &Write) -> Option<Outcome> {
+    fn remembered(&self, shard: ShardNumber, write: &Write) -> Option<Outcome> {
         self.replicas
             .inspect(shard, |replica| replica.state().remembered(write.anchor(), write.request()))
             .flatten()
     }
 
-    fn repeat(&self, shard: u32, write: &Write, responder: Responder, outcome: &Outcome) {
+    fn repeat(&self, shard: ShardNumber, write: &Write, responder: Responder, outcome: &Outcome) {
         self.replicas
             .with_replica(shard, |replica| replica.replier().reply_remembered(write, responder, outcome));
     }
 
     /// Responds with `failure`, unless another copy of the request has reached an outcome meanwhile.
-    fn fail(&self, shard: u32, write: &Write, responder: Responder, failure: &Failure) {
+    fn fail(&self, shard: ShardNumber, write: &Write, responder: Responder, failure: &Failure) {
         match self.remembered(shard, write) {
             Some(outcome) => self.repeat(shard, write, responder, &outcome),
             None => responder.fail(failure),

@@ -374,10 +374,10 @@ fn only_a_batch_accepts_a_patch_and_only_up_to_its_limit() {
         vec![v1::Operation { operation: Some(v1::operation::Operation::Patch(patch)) }]
     };
     let batch =
-        |bytes| decode(&v1::Batch { shard: SHARD, operations: operations(bytes), ..Default::default() });
+        |bytes| decode(&v1::Batch { shard: SHARD.0, operations: operations(bytes), ..Default::default() });
     let Ok(ShardOperation::Write(write)) = batch(PATCH_BYTES_MAX) else { panic!("a valid batch") };
     assert!(write.operations[0].action.stores_value(), "a full disk rejects it");
     assert_eq!(batch(PATCH_BYTES_MAX + 1).unwrap_err().code, ErrorCode::InvalidArgument);
-    let transaction = v1::Transact { shard: SHARD, operations: operations(8), ..Default::default() };
+    let transaction = v1::Transact { shard: SHARD.0, operations: operations(8), ..Default::default() };
     assert_eq!(decode(&transaction).unwrap_err().code, ErrorCode::InvalidArgument);
 }

@@ -19,8 +19,9 @@ use krita_node_api::range::delete::{CURSOR_TAG, RangeDelete};
 use krita_node_base::failure::Failure;
 use krita_node_base::quota::{Quota, QuotaExceeded, QuotaLimits};
 use krita_proto::error::ErrorCode;
-use krita_proto::ring::{HashRange, Ring, slice_at};
+use krita_proto::ring::HashRange;
 use krita_proto::routing::{SCAN_ITEMS_MAX, ring_position};
+use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
@@ -37,7 +38,7 @@ const REQUESTS_MAX: QuotaLimits = QuotaLimits { per_token: 8, total: 32 };
 /// Executes requests with the node's own permissions, on whichever node leads their shards.
 pub(crate) trait Requests {
     /// Which shard owns which hash range, as far as the core knows.
-    fn ring(&self) -> Arc<Ring>;
+    fn ring(&self) -> Arc<ShardRing>;
 
     async fn query(&self, request: v1::Query) -> Result<v1::QueryReply, Failure>;
 
@@ -55,7 +56,7 @@ pub(crate) struct RangeDeleter<R: Runtime> {
 
 /// Keys of one slice and one shard, ascending, each with the version that it had when it was listed.
 struct Batch {
-    slice: u32,
+    slice: SliceNumber,
     /// The shard's part of the slice.
     part: HashRange,
     keys: Vec<(Bytes, u64)>,
@@ -176,7 +177,7 @@ impl<R: Runtime> RangeDeleter<R> {
     ) -> Result<(), Failure> {
         let Some(((first, _), (last, _))) = batch.keys.first().zip(batch.keys.last()) else { return Ok(()) };
         let scan = v1::Scan {
-            shard: batch.slice,
+            shard: batch.slice.0,
             hash_range: Some(batch.part.to_wire()),
             start: first.clone(),
             end: [&last[..], &[0]].concat().into(),
@@ -215,21 +216,21 @@ impl Batch {
             v1::Operation { operation: Some(v1::operation::Operation::Delete(delete)) }
         };
         let operations = self.keys.iter().map(delete).collect();
-        v1::Batch { shard: self.slice, operations, timeout_ms, ..Default::default() }
+        v1::Batch { shard: self.slice.0, operations, timeout_ms, ..Default::default() }
     }
 }
 
 /// Groups ascending keys by slice and shard. The groups' batches alternate, so that all shards work in parallel.
-fn into_batches(items: Vec<v1::ScanItem>, ring: &Ring) -> Vec<Batch> {
-    let (mut batches, mut open) = (Vec::new(), BTreeMap::<(u32, u32), Vec<_>>::new());
-    let batch = |(slice, shard): (u32, u32), keys| {
-        let mut parts = ring.parts(HashRange::of_slice(slice, ring.slice_count()));
+fn into_batches(items: Vec<v1::ScanItem>, ring: &ShardRing) -> Vec<Batch> {
+    let (mut batches, mut open) = (Vec::new(), BTreeMap::<(SliceNumber, ShardNumber), Vec<_>>::new());
+    let batch = |(slice, shard): (SliceNumber, ShardNumber), keys| {
+        let mut parts = ring.parts(slice.range(ring.slice_count()));
         let (_, part) = parts.find(|(owner, _)| *owner == shard).expect("the shard owns a key of the slice");
         Batch { slice, part, keys }
     };
     for item in items {
         let position = ring_position(&item.key);
-        let group = (slice_at(position, ring.slice_count()), ring.shard_at(position));
+        let group = (SliceNumber::at(position, ring.slice_count()), ring.shard_at(position));
         let keys = open.entry(group).or_default();
         keys.push((item.key, item.version));
         if keys.len() == BATCH_KEYS_MAX {

@@ -114,8 +114,8 @@ impl FakeCluster {
 }
 
 impl Requests for FakeCluster {
-    fn ring(&self) -> Arc<Ring> {
-        Arc::new(Ring::plain(SHARDS))
+    fn ring(&self) -> Arc<ShardRing> {
+        Arc::new(ShardRing::plain(SHARDS))
     }
 
     async fn query(&self, query: v1::Query) -> Result<v1::QueryReply, Failure> {
@@ -159,10 +159,10 @@ impl Requests for FakeCluster {
 
 #[test]
 fn no_batch_spans_the_shards_of_a_divided_slice() {
-    let ring = Ring::new(2, vec![(0, 1), (1 << 62, 3)]).unwrap();
+    let ring = ShardRing::new(2, vec![(0, ShardNumber(1)), (1 << 62, ShardNumber(3))]).unwrap();
     let items = (0..100).map(|number| v1::ScanItem { key: key(number), ..Default::default() });
     let batches = into_batches(items.collect(), &ring);
-    assert_eq!(batches.iter().map(|batch| batch.slice).collect::<Vec<_>>(), [1, 1, 2]);
+    assert_eq!(batches.iter().map(|batch| batch.slice.0).collect::<Vec<_>>(), [1, 1, 2]);
     for Batch { part, keys, .. } in batches {
         assert!(ring.owner_of(part).is_some() && keys.iter().all(|(key, _)| part.contains_key(key)));
     }

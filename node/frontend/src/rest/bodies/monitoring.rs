@@ -10,7 +10,7 @@ use krita_node_api::metrics::{KEY_BYTES_KEPT, interval};
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_meta::ShardNumber;
 use krita_proto::error::ErrorCode;
-use krita_proto::ring::Ring;
+use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -124,14 +124,14 @@ struct ShardReport {
 
 impl ShardReports {
     pub(crate) fn new(cluster: &Cluster, survey: MemberSurvey) -> Self {
-        let mut replicas: BTreeMap<u32, Vec<(u32, &v1::ShardStatus)>> = BTreeMap::new();
+        let mut replicas: BTreeMap<ShardNumber, Vec<(u32, &v1::ShardStatus)>> = BTreeMap::new();
         for (member, status) in &survey.reports {
             for replica in &status.shards {
-                replicas.entry(replica.shard).or_default().push((member.number, replica));
+                replicas.entry(ShardNumber(replica.shard)).or_default().push((member.number, replica));
             }
         }
-        let ranges: BTreeMap<u32, _> = cluster.ring().shards().collect();
-        let report = |ShardNumber(shard)| {
+        let ranges: BTreeMap<ShardNumber, _> = cluster.ring().shards().collect();
+        let report = |shard: ShardNumber| {
             let replicas = replicas.get(&shard).map_or(&[][..], Vec::as_slice);
             let statuses = || replicas.iter().map(|(_, replica)| *replica);
             let leaders = replicas.iter().filter(|(node, replica)| replica.leader_node == *node);
@@ -139,7 +139,7 @@ impl ShardReports {
             let leader = leaders.map(|(_, replica)| *replica).max_by_key(|replica| replica.term);
             let newest = leader.or_else(|| statuses().max_by_key(|replica| replica.applied_index));
             ShardReport {
-                shard,
+                shard: shard.0,
                 hash_range: ranges.get(&shard).copied().map(HashRange::from),
                 nodes: cluster.voting_nodes(shard),
                 leader_node: leader.map(|leader| leader.leader_node),
@@ -206,7 +206,7 @@ struct HotKey {
 }
 
 impl<'a> Activity<'a> {
-    pub(crate) fn new(survey: &'a MemberSurvey, ring: &Ring, may_read: impl Fn(&Bytes) -> bool) -> Self {
+    pub(crate) fn new(survey: &'a MemberSurvey, ring: &ShardRing, may_read: impl Fn(&Bytes) -> bool) -> Self {
         let mut slow = Vec::new();
         let mut rates: BTreeMap<&[u8], u64> = BTreeMap::new();
         for (member, status) in &survey.reports {
@@ -231,7 +231,7 @@ impl<'a> Activity<'a> {
         let hot_key = |(key, per_second): (&[u8], u64)| HotKey {
             key: EncodedKey::new(key),
             per_second,
-            shard: (key.len() < KEY_BYTES_KEPT).then(|| ring.shard_of(key)),
+            shard: (key.len() < KEY_BYTES_KEPT).then(|| ring.shard_of(key).0),
         };
         // A scan of all keys is counted under its empty start key.
         let hot_keys = rates.into_iter().filter(|(key, _)| !key.is_empty()).take(HOT_KEYS_MAX);

@@ -8,6 +8,7 @@ use krita_proto::counter;
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::value_checksum;
+use krita_proto::sharding::{ShardNumber, SliceNumber};
 
 use super::Stage;
 use super::journal::{JournalPosition, Journaled, parse_item};
@@ -151,7 +152,8 @@ impl Shard {
     }
 
     fn command(&self, id: u64, (action, puts): (TransferAction, Vec<Operation>)) -> WriteCommand {
-        let step = TransferStep { id: TransferId(id), shard: self.number, slice_count: SLICES, action };
+        let step =
+            TransferStep { id: TransferId(id), shard: ShardNumber(self.number), slice_count: SLICES, action };
         WriteCommand::of_transfer(self.now_ms, step, puts).unwrap()
     }
 
@@ -212,8 +214,11 @@ impl Shard {
     fn last_export(&self, range: HashRange) -> ImportBatch {
         let mut batch = self.export(self.journal().0);
         let now_ms = self.machine.log_time_ms();
-        let (chunk, next) =
-            self.machine.sessions().export(range.slices(SLICES), SessionCursor::START, now_ms);
+        let (chunk, next) = self.machine.sessions().export(
+            SliceNumber::touched_by(range, SLICES),
+            SessionCursor::START,
+            now_ms,
+        );
         assert!(next.is_none());
         batch.sessions(chunk);
         batch
@@ -242,7 +247,7 @@ impl Shard {
 /// Starts a transfer, and copies the keys.
 fn begin(id: u64, range: HashRange, source: &mut Shard, target: &mut Shard) {
     target.must(id, TransferAction::Accept(range));
-    source.must(id, TransferAction::Offer(Outgoing { range, target: target.number }));
+    source.must(id, TransferAction::Offer(Outgoing { range, target: ShardNumber(target.number) }));
     assert_eq!(target.import(id, source.export(source.stored_in(range))), Outcome::Finished);
 }
 

@@ -171,7 +171,11 @@ impl World {
             (Stage::Cancelled, _) => self.send(target, id, TransferAction::Abandon),
             (_, Stage::None) => self.send(target, id, TransferAction::Accept(range)),
             (Stage::None, _) => {
-                self.send(source, id, TransferAction::Offer(Outgoing { range, target: target as u32 + 1 }));
+                self.send(
+                    source,
+                    id,
+                    TransferAction::Offer(Outgoing { range, target: ShardNumber(target as u32 + 1) }),
+                );
             }
             (Stage::Offered(_), _) if imports == 0 => {
                 self.import(target, id, from.export(from.stored_in(range)))

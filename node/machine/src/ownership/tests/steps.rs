@@ -11,15 +11,20 @@ use crate::spaces::{DEADLINES, HISTORY};
 
 const HOUR_MS: u64 = 3_600_000;
 
-const TRANSACTION: TransactionId =
-    TransactionId { deadline_ms: u64::MAX, number: 1, coordinator: 9, began_ms: 0, read_only: false };
+const TRANSACTION: TransactionId = TransactionId {
+    deadline_ms: u64::MAX,
+    number: 1,
+    coordinator: ShardNumber(9),
+    began_ms: 0,
+    read_only: false,
+};
 
 fn halves(range: HashRange) -> (HashRange, HashRange) {
     range.split_at(range.first().midpoint(range.last())).unwrap()
 }
 
 fn offer(range: HashRange) -> TransferAction {
-    TransferAction::Offer(Outgoing { range, target: 2 })
+    TransferAction::Offer(Outgoing { range, target: ShardNumber(2) })
 }
 
 fn abort() -> WriteCommand {

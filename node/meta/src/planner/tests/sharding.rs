@@ -226,7 +226,7 @@ fn merges_leave_a_shard_on_each_core() {
     for cores in [2, 4] {
         let model = Model::of(Cluster { cores: Some(cores), ..Cluster::new(1, 64, 3) }, cores);
         let shards = model.cluster.state.map().ring().shards();
-        let used: BTreeSet<u32> = shards.map(|(shard, _)| shard % cores).collect();
+        let used: BTreeSet<u32> = shards.map(|(shard, _)| shard.0 % cores).collect();
         assert_eq!([model.shards(), used.len()], [cores as usize; 2]);
     }
 }
