@@ -26,7 +26,7 @@ impl MetaState {
     }
 
     /// Applies [`crate::Command::DeleteRole`].
-    pub fn delete_role(&mut self, name: &str, expected: Version) -> Outcome {
+    pub(crate) fn delete_role(&mut self, name: &str, expected: Version) -> Outcome {
         let role = self.roles.get(name).ok_or(Refusal::UnknownName("role"))?;
         check_version(expected, role.version)?;
         let has_role = |token: &Token| token.terms.roles.iter().any(|role| role == name);

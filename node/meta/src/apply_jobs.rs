@@ -12,7 +12,7 @@ use crate::types::{FAILURE_BYTES_MAX, JobNumber, NodeNumber, Version, node_of};
 
 impl MetaState {
     /// Applies [`crate::Command::ReportProgress`].
-    pub fn report_progress(
+    pub(crate) fn report_progress(
         &mut self,
         at: Version,
         number: JobNumber,

@@ -10,7 +10,7 @@ use crate::types::{JOBS_RUNNING_MAX, JobNumber, MEMBERS_MAX, META_SHARD, NodeNum
 
 impl MetaState {
     /// Applies [`crate::Command::Join`].
-    pub fn join(&mut self, at: Version, join: &Join) -> Outcome {
+    pub(crate) fn join(&mut self, at: Version, join: &Join) -> Outcome {
         let node = &join.node;
         if join.cluster_name != self.cluster_name {
             let (wanted, own) = (join.cluster_name.clone(), self.cluster_name.clone());

@@ -26,7 +26,7 @@ use crate::expiry::pace::Pace;
 use crate::replica::Replica;
 use crate::replica::proposals::Stamp;
 use crate::replica::reads::AsOf;
-use crate::replica::source::Source;
+use crate::replica::source::ReadSource;
 
 /// The size of one sweep: queue items, and their approximate bytes.
 const ITEMS_MAX: usize = 64;
@@ -206,7 +206,7 @@ impl<R: Runtime> Sweeper<R> {
 
 /// Reads the items from `from_ms` up to `checked_ms`, which must be the applied log time. `None`: a read failed.
 async fn read_front<R: Runtime>(
-    source: &Source<R>,
+    source: &ReadSource<R>,
     queue: Queue,
     from_ms: u64,
     checked_ms: u64,

@@ -18,7 +18,7 @@ use smallvec::SmallVec;
 
 use crate::replica::Replica;
 use crate::replica::reads::read_failure;
-use crate::replica::source::Source;
+use crate::replica::source::ReadSource;
 
 /// The most keys or entries of one page, and about the most bytes of its keys and values.
 pub(super) const PAGE_ITEMS_MAX: usize = 512;
@@ -43,7 +43,7 @@ pub(super) struct Page<T> {
 
 /// A shard at one log index, with the indexes that it had then.
 pub(super) struct IndexedView<R: Runtime> {
-    source: Rc<Source<R>>,
+    source: Rc<ReadSource<R>>,
     keys: PinnedView<R>,
     indexes: Vec<ShardIndex>,
     reading: Rc<Budget>,
@@ -74,12 +74,12 @@ impl<R: Runtime> IndexedView<R> {
         Some((self, index))
     }
 
-    pub(super) fn source(&self) -> &Source<R> {
+    pub(super) fn source(&self) -> &ReadSource<R> {
         &self.source
     }
 
     /// Releases the view.
-    pub(super) fn into_source(self) -> Rc<Source<R>> {
+    pub(super) fn into_source(self) -> Rc<ReadSource<R>> {
         self.source
     }
 

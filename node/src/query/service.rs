@@ -28,7 +28,7 @@ use crate::query::pacer::{Pacer, Slice};
 use crate::query::shard_read::{IndexAccess, ShardRead, sort_keys_between};
 use crate::replica::range_reads::PendingView;
 use crate::replica::reads::{Stopped, snapshot_ended};
-use crate::replica::source::{ShardView, Source};
+use crate::replica::source::{ReadSource, ShardView};
 
 /// The most requests in progress on one core.
 const REQUESTS_MAX: usize = 256;
@@ -207,7 +207,7 @@ impl<R: Runtime> QueryService<R> {
         position: &v1::QueryPosition,
         part: HashRange,
         keys: &KeyRange,
-    ) -> Result<(Rc<Source<R>>, Pinned<R>), Failure> {
+    ) -> Result<(Rc<ReadSource<R>>, Pinned<R>), Failure> {
         let (now, mut guard) = (self.runtime.now(), self.replicas.serving_mut());
         let serving = guard.as_mut().expect("a core that serves continues to");
         if let Some((id, replica)) = request.snapshot_id.zip(serving.stored(ShardNumber(position.shard))) {

@@ -29,7 +29,7 @@ use krita_runtime::{Instant, Runtime};
 use crate::query::merge::Limits;
 use crate::query::pacer::Slice;
 use crate::replica::reads::{Stopped, index_failure};
-use crate::replica::source::{ShardView, Source};
+use crate::replica::source::{ReadSource, ShardView};
 
 /// The most keys or entries in one read of the view, and the fewest if a filter is going to reject some.
 const CHUNK_MAX: usize = 256;
@@ -60,7 +60,7 @@ pub(super) struct IndexAccess<'a> {
 /// One attempt to read a part.
 pub(super) struct ShardRead<'a, R: Runtime> {
     query: &'a Query,
-    source: &'a Rc<Source<R>>,
+    source: &'a Rc<ReadSource<R>>,
     view: &'a ShardView<R>,
     /// The hash range to read, unless the view has no other keys.
     filter: Option<HashRange>,
@@ -98,7 +98,7 @@ pub(super) fn sort_keys_between(direction: Direction, after: &Position, until: &
 impl<'a, R: Runtime> ShardRead<'a, R> {
     pub(super) fn new(
         query: &'a Query,
-        source: &'a Rc<Source<R>>,
+        source: &'a Rc<ReadSource<R>>,
         view: &'a ShardView<R>,
         filter: Option<HashRange>,
         slice: &'a Slice<'a, R>,

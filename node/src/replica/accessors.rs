@@ -19,7 +19,7 @@ use crate::replica::lifecycle::ReplicaLifecycle;
 use crate::replica::log_writes::LogWrites;
 use crate::replica::proposals::Proposals;
 use crate::replica::shard_machine::ShardMachine;
-use crate::replica::source::Source;
+use crate::replica::source::ReadSource;
 use crate::replica::state::ShardState;
 use crate::replica::subscriptions::Subscriptions;
 use crate::replica::transfer::TransferState;
@@ -70,7 +70,7 @@ impl<R: Runtime> Replica<R> {
         self.state.store()
     }
 
-    pub(crate) fn source(&self) -> &Rc<Source<R>> {
+    pub(crate) fn source(&self) -> &Rc<ReadSource<R>> {
         &self.state.source
     }
 

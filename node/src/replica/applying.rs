@@ -19,7 +19,7 @@ use crate::replica::proposals::EntryOutcome;
 use crate::replica::read_ahead::{Fetched, ReadAhead, Wanted};
 use crate::replica::replier::Replier;
 use crate::replica::shard_machine::ShardMachine;
-use crate::replica::source::Source;
+use crate::replica::source::ReadSource;
 use crate::replica::state::ShardState;
 
 /// The most entries that are applied before the core's other work gets a turn.
@@ -303,7 +303,7 @@ fn may_unblock(command: &WriteCommand, machine: &Machine) -> bool {
 }
 
 /// Applies the first entry of `term` to a data shard.
-fn start_term<R: Runtime>(machine: &mut Machine, source: &Source<R>, previous: Term, term: Term) {
+fn start_term<R: Runtime>(machine: &mut Machine, source: &ReadSource<R>, previous: Term, term: Term) {
     machine.start_term();
     if term.follows_recovery(previous) {
         machine.start_after_recovery();

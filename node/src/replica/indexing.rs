@@ -12,7 +12,7 @@ use krita_node_machine::indexes::{IndexId, Indexes, written};
 use krita_node_machine::spaces::INDEXES;
 use krita_runtime::{Instant, Runtime};
 
-use crate::replica::source::Source;
+use crate::replica::source::ReadSource;
 
 /// Writes are cleaned after this time, or once they take this much memory. Waiting lets them share one log entry.
 const WINDOW: Duration = Duration::from_secs(1);
@@ -68,7 +68,7 @@ impl<R: Runtime> Cleaning<R> {
 
     /// Records a command that writes covered keys. The store must not have applied it yet.
     #[inline(never)]
-    pub(super) fn record(&mut self, source: &Source<R>, indexes: &Indexes, changes: &[Change]) {
+    pub(super) fn record(&mut self, source: &ReadSource<R>, indexes: &Indexes, changes: &[Change]) {
         let events = changes.iter().filter_map(|change| match (written(change), change) {
             // A copy, so that the window pins no log entry in memory.
             (Some((key, _)), _) => indexes.cover(key).then(|| Event::Written(Bytes::copy_from_slice(key))),
@@ -79,7 +79,7 @@ impl<R: Runtime> Cleaning<R> {
     }
 
     /// Adds these entries to the next window, so that the cleaner retries them.
-    pub(crate) fn retry(&mut self, source: &Source<R>, indexes: &Indexes, entries: Vec<Bytes>) {
+    pub(crate) fn retry(&mut self, source: &ReadSource<R>, indexes: &Indexes, entries: Vec<Bytes>) {
         self.extend(source, indexes, entries.into_iter().map(Event::Rejected));
     }
 
@@ -119,7 +119,7 @@ impl<R: Runtime> Cleaning<R> {
         (self.window.is_none() && !self.needs_sweep(indexes)).then_some(self.active_at)
     }
 
-    fn extend(&mut self, source: &Source<R>, indexes: &Indexes, events: impl Iterator<Item = Event>) {
+    fn extend(&mut self, source: &ReadSource<R>, indexes: &Indexes, events: impl Iterator<Item = Event>) {
         if self.window.is_none() {
             self.active_at = source.runtime.now();
             let (before, due_at) = (source.store.pinned(source.shard).ok(), self.active_at + WINDOW);

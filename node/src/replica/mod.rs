@@ -35,7 +35,7 @@ use crate::replica::proposals::Proposals;
 use crate::replica::proposer::Proposer;
 use crate::replica::replier::Replier;
 use crate::replica::shard_machine::ShardMachine;
-use crate::replica::source::Source;
+use crate::replica::source::ReadSource;
 use crate::replica::startup::Startup;
 use crate::replica::state::ShardState;
 use crate::replica::subscriptions::Subscriptions;
@@ -104,7 +104,7 @@ pub(crate) struct ReplicaParts<R: Runtime> {
     pub(crate) log: usize,
     pub(crate) raft: Raft<Payload>,
     pub(crate) machine: ShardMachine,
-    pub(crate) source: Source<R>,
+    pub(crate) source: ReadSource<R>,
     pub(crate) now: Instant,
     pub(crate) served_by: v1::ServedBy,
     pub(crate) applied: Index,

@@ -22,7 +22,7 @@ use crate::replica::expiry::live_keys::{Effort, LiveKeys, PageError, live_keys};
 use crate::replica::reads::{
     AsOf, Confirmed, Stopped, index_failure, reread_value, reserve_read_memory, snapshot_ended,
 };
-use crate::replica::source::{ShardView, Source};
+use crate::replica::source::{ReadSource, ShardView};
 use crate::replica::views::ViewKind;
 
 /// The longest time spent on one page. On a slow disk, pages are therefore short, and the client sees progress.
@@ -33,7 +33,7 @@ const DIGEST_CHUNK_KEYS: usize = 500;
 
 /// Reserves the memory for reading and sending one page. A page without values needs none.
 pub(super) async fn reserve_page_memory<R: Runtime>(
-    source: &Rc<Source<R>>,
+    source: &Rc<ReadSource<R>>,
     scan: &Scan,
     responder: &Responder,
 ) -> Result<Option<Share>, Failure> {
@@ -48,7 +48,7 @@ pub(super) async fn reserve_page_memory<R: Runtime>(
 
 /// Reads a page from the scan's pinned view. Returns `None`, and releases the view, if the read fails.
 pub(super) async fn pinned_page<R: Runtime>(
-    source: &Rc<Source<R>>,
+    source: &Rc<ReadSource<R>>,
     view: &ShardView<R>,
     scan: &Scan,
 ) -> Option<v1::ScanReply> {
@@ -63,7 +63,7 @@ pub(super) async fn pinned_page<R: Runtime>(
 /// Reads a page from the scan's pinned view if it has one. Otherwise reads the current state, and pins that for the
 /// next page.
 pub(super) async fn read_page<R: Runtime>(
-    source: &Rc<Source<R>>,
+    source: &Rc<ReadSource<R>>,
     scan: &Scan,
     confirmed: Confirmed,
     time: ReadTime,
@@ -104,7 +104,7 @@ pub(super) async fn read_page<R: Runtime>(
 /// One page of a view. It ends before it would hold more than [`PAGE_BYTES_MAX`] bytes, and once it has taken
 /// [`PAGE_TIME_MAX`], but not before its first live key.
 async fn page_of<R: Runtime>(
-    source: &Rc<Source<R>>,
+    source: &Rc<ReadSource<R>>,
     view: &ShardView<R>,
     scan: &Scan,
     effort: Effort,
@@ -147,7 +147,7 @@ async fn page_of<R: Runtime>(
 
 /// The digest of a locked range, without the keys outside `filter`. Stops once there are more than `keys_max` keys.
 pub(crate) async fn range_digest<R: Runtime>(
-    source: &Rc<Source<R>>,
+    source: &Rc<ReadSource<R>>,
     as_of: AsOf,
     time: &ReadTime,
     range: &KeyRange,

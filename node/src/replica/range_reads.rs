@@ -15,7 +15,7 @@ use crate::replica::expiry::{Postponed, ReadTime};
 use crate::replica::reads::{
     self, PendingRead, READING_COUNTED, Read, index_failure, read_failure, reread_value, reserve_read_memory,
 };
-use crate::replica::source::{ShardView, Source};
+use crate::replica::source::{ReadSource, ShardView};
 
 /// A read that waits until its range may be pinned.
 pub(crate) struct RangeRead {
@@ -44,7 +44,7 @@ impl<R: Runtime> Replica<R> {
     }
 }
 
-impl<R: Runtime> Source<R> {
+impl<R: Runtime> ReadSource<R> {
     /// Pins the range again for a confirmed read that has stopped at an expiring key, once its obstacle is gone.
     pub(crate) fn pin_after(
         self: &Rc<Self>,
@@ -72,7 +72,7 @@ impl<R: Runtime> Source<R> {
 }
 
 fn range_read<R: Runtime>(
-    source: &Rc<Source<R>>,
+    source: &Rc<ReadSource<R>>,
     range: KeyRange,
     deadline: Instant,
 ) -> (Read, PendingView<R>) {

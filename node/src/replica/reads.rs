@@ -29,7 +29,7 @@ use crate::replica::expiry::live_keys::PageError;
 use crate::replica::expiry::{Postponed, ReadTime};
 use crate::replica::pages::{pinned_page, read_page, reserve_page_memory};
 use crate::replica::range_reads::RangeRead;
-use crate::replica::source::Source;
+use crate::replica::source::ReadSource;
 use crate::replica::views::ViewKind;
 
 /// The most attempts to read a value that compaction moves, or a write replaces, during the read.
@@ -93,12 +93,12 @@ pub(crate) struct AsOf(Option<Index>);
 
 impl AsOf {
     /// For a read that is confirmed now.
-    pub(crate) fn now<R: Runtime>(source: &Source<R>) -> Self {
+    pub(crate) fn now<R: Runtime>(source: &ReadSource<R>) -> Self {
         Self(source.store.applied(source.shard))
     }
 
     /// Fails if the store is now behind the index at which the read was confirmed.
-    pub(crate) fn check<R: Runtime>(self, source: &Source<R>) -> Result<(), Failure> {
+    pub(crate) fn check<R: Runtime>(self, source: &ReadSource<R>) -> Result<(), Failure> {
         match self.is_reached_by(source.store.applied(source.shard)) {
             true => Ok(()),
             false => Err(Failure::unavailable("this replica is catching up after corruption: retry")),
@@ -162,7 +162,7 @@ impl Confirmed {
 
 /// Serves a read from the current applied state.
 pub(crate) fn serve<R: Runtime>(
-    source: &Rc<Source<R>>,
+    source: &Rc<ReadSource<R>>,
     served_by: v1::ServedBy,
     confirmed: Confirmed,
     time: ReadTime,
@@ -220,7 +220,7 @@ pub(crate) fn serve<R: Runtime>(
 
 /// Returns a read to its replica, which starts it again once the obstacle is gone.
 #[cold]
-pub(super) fn postpone<R: Runtime>(source: &Source<R>, read: Read, postponed: Postponed) {
+pub(super) fn postpone<R: Runtime>(source: &ReadSource<R>, read: Read, postponed: Postponed) {
     let deadline = match &read {
         Read::Get { responder, .. } | Read::Scan { responder, .. } => {
             responder.deadline().unwrap_or_default()
@@ -235,7 +235,7 @@ pub(super) fn postpone<R: Runtime>(source: &Source<R>, read: Read, postponed: Po
 /// Serves a page of a scan from its pinned view. It never falls back to the current state, which no quorum has
 /// confirmed for this request.
 pub(crate) fn serve_pinned<R: Runtime>(
-    source: &Rc<Source<R>>,
+    source: &Rc<ReadSource<R>>,
     served_by: v1::ServedBy,
     scan: Box<Scan>,
     mut responder: Responder,
@@ -259,7 +259,7 @@ pub(crate) fn serve_pinned<R: Runtime>(
 
 /// Reads the gets of a batch whose writes have been applied, and sends the reply.
 pub(crate) fn complete_batch<R: Runtime>(
-    source: &Rc<Source<R>>,
+    source: &Rc<ReadSource<R>>,
     served_by: v1::ServedBy,
     confirmed: Confirmed,
     time: ReadTime,
@@ -348,7 +348,7 @@ impl Stopped {
 
 /// Reads a key from the current state, even if the key has expired. Fails if that state is older than `as_of`.
 pub(crate) async fn value_of<R: Runtime>(
-    source: &Rc<Source<R>>,
+    source: &Rc<ReadSource<R>>,
     as_of: AsOf,
     key: &[u8],
 ) -> Result<Found, Failure> {
@@ -359,7 +359,7 @@ pub(crate) async fn value_of<R: Runtime>(
 
 /// Reads a key for a get. Stops early if the client is no longer waiting.
 async fn value_for<R: Runtime>(
-    source: &Rc<Source<R>>,
+    source: &Rc<ReadSource<R>>,
     time: &ReadTime,
     key: &[u8],
     responder: &Responder,
@@ -382,7 +382,7 @@ async fn value_for<R: Runtime>(
 /// single key is looked up again if it was overwritten before its value was read. Several keys are not: a later state
 /// might show a write but not an earlier transaction, which has locked another of the keys by then.
 async fn values_of<R: Runtime>(
-    source: &Rc<Source<R>>,
+    source: &Rc<ReadSource<R>>,
     as_of: AsOf,
     time: &ReadTime,
     keys: &[&[u8]],
@@ -449,7 +449,7 @@ async fn values_of<R: Runtime>(
 /// Retries the read of a value in a pinned view after it was found corrupt. The value may have been repaired since, or
 /// a peer may be able to send it now.
 pub(super) async fn reread_value<R: Runtime>(
-    source: &Rc<Source<R>>,
+    source: &Rc<ReadSource<R>>,
     key: &[u8],
     version: Index,
 ) -> Result<Bytes, ReadError> {
@@ -466,7 +466,7 @@ pub(super) async fn reread_value<R: Runtime>(
 
 /// Reserves memory for `bytes` of values from the core's budget for reads.
 pub(super) async fn reserve_read_memory<R: Runtime>(
-    source: &Rc<Source<R>>,
+    source: &Rc<ReadSource<R>>,
     bytes: u64,
 ) -> Result<Share, Failure> {
     let share = timeout(&source.runtime, READING_WAIT_MAX, source.reading.take(bytes)).await;

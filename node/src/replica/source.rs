@@ -60,7 +60,7 @@ impl Counters {
 }
 
 /// Reads the values of one replica.
-pub(crate) struct Source<R: Runtime> {
+pub(crate) struct ReadSource<R: Runtime> {
     pub(crate) runtime: R,
     pub(crate) store: Store<R>,
     pub(crate) shard: ShardId,
@@ -88,7 +88,7 @@ pub(crate) struct Source<R: Runtime> {
 /// A pinned view of a shard, with the shard's version at that point.
 pub(crate) struct ShardView<R: Runtime> {
     pub(crate) keys: PinnedView<R>,
-    /// See [`Source::version_at`].
+    /// See [`ReadSource::version_at`].
     pub(crate) version: u64,
     /// Which of its keys have expired.
     pub(crate) time: ReadTime,
@@ -116,7 +116,7 @@ impl<R: Runtime> ShardView<R> {
     }
 }
 
-impl<R: Runtime> Source<R> {
+impl<R: Runtime> ReadSource<R> {
     /// The shard's version, if it is applied through `applied`: no key has a higher one, and it grows with every
     /// change. The protocol calls it `applied_index`, which it equals until the version clock starts.
     pub(crate) fn version_at(&self, applied: u64) -> u64 {

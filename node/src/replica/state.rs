@@ -1,7 +1,7 @@
 //! A shard's state at the last applied log entry: the state machine, the store, and what the replica derives from them
 //! in memory. Owned by the replica.
 //!
-//! Only `applying` and `install` change the applied state. [`Source`] is the part that reads take with
+//! Only `applying` and `install` change the applied state. [`ReadSource`] is the part that reads take with
 //! them into their own tasks.
 
 use std::rc::Rc;
@@ -20,12 +20,12 @@ use crate::replica::hashes::Hashes;
 use crate::replica::key_count::KeyCount;
 use crate::replica::receipts::record_bytes;
 use crate::replica::shard_machine::ShardMachine;
-use crate::replica::source::Source;
+use crate::replica::source::ReadSource;
 
 /// The applied state of one replica.
 pub(crate) struct ShardState<R: Runtime> {
     pub(super) machine: ShardMachine,
-    pub(super) source: Rc<Source<R>>,
+    pub(super) source: Rc<ReadSource<R>>,
     /// The index and the term of the last applied entry.
     pub(super) applied: Index,
     pub(super) applied_term: Term,
@@ -38,7 +38,12 @@ pub(crate) struct ShardState<R: Runtime> {
 }
 
 impl<R: Runtime> ShardState<R> {
-    pub(super) fn new(machine: ShardMachine, source: Source<R>, applied: Position, slice_count: u32) -> Self {
+    pub(super) fn new(
+        machine: ShardMachine,
+        source: ReadSource<R>,
+        applied: Position,
+        slice_count: u32,
+    ) -> Self {
         let mut hashes = Hashes::default();
         hashes.reset(applied.index.0, machine.state_hash());
         Self {

@@ -21,7 +21,7 @@ use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime};
 
-use crate::replica::source::{ShardView, Source};
+use crate::replica::source::{ReadSource, ShardView};
 use crate::replica::view_shares::{self, Pin, Usage};
 
 /// The most views of one core.
@@ -159,7 +159,7 @@ impl<R: Runtime> Views<R> {
     /// The view is for a snapshot, and its token has used up its share.
     pub(crate) fn hold(
         &self,
-        source: &Source<R>,
+        source: &ReadSource<R>,
         scan: &Scan,
         view: Rc<ShardView<R>>,
         is_confirmed: bool,

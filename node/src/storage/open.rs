@@ -31,7 +31,7 @@ use crate::replica::expiry::{LeaseTracker, PostponedReads};
 use crate::replica::owned::Owned;
 use crate::replica::reads::READING_BYTES_MAX;
 use crate::replica::shard_machine::ShardMachine;
-use crate::replica::source::{Counters, Source};
+use crate::replica::source::{Counters, ReadSource};
 use crate::replica::suspect::SuspectMark;
 use crate::replica::views::Views;
 use crate::replica::{Replica, ReplicaParts, raft_time};
@@ -291,7 +291,7 @@ impl<R: Runtime> ReplicaOpener<R> {
             log,
             raft,
             machine,
-            source: Source {
+            source: ReadSource {
                 runtime: self.runtime.clone(),
                 store: store.clone(),
                 shard: recovered.shard,

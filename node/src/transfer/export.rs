@@ -19,7 +19,7 @@ use krita_runtime::Runtime;
 
 use crate::changes::history::export as history;
 use crate::replica::reads::read_failure;
-use crate::replica::source::Source;
+use crate::replica::source::ReadSource;
 use crate::transfer::cursor::Part;
 
 /// The most keys that one round examines. Every replica of the target applies an import without yielding.
@@ -39,7 +39,7 @@ const _: () = assert!(JOURNAL_PAGES_MAX * PAGE_ITEMS_MAX <= TRANSFER_ITEMS_MAX);
 
 /// Fills one import.
 pub(super) struct Exporter<R: Runtime> {
-    source: Rc<Source<R>>,
+    source: Rc<ReadSource<R>>,
     view: PinnedView<R>,
     range: HashRange,
     lease_ttls: LeaseTtls,
@@ -66,7 +66,7 @@ pub(super) async fn page_from<R: Runtime>(
 
 impl<R: Runtime> Exporter<R> {
     pub(super) fn new(
-        source: Rc<Source<R>>,
+        source: Rc<ReadSource<R>>,
         view: PinnedView<R>,
         range: HashRange,
         lease_ttls: LeaseTtls,

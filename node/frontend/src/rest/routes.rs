@@ -505,7 +505,8 @@ const METRICS: Operation = Operation {
     id: "metrics",
     summary: "Get this node's metrics",
     description: "Returns metrics in the Prometheus text format, version 0.0.4. In Prometheus, set the token as \
-                  authorization credentials. The response covers all cores; a core that does not respond is omitted.",
+                  authorization credentials. The response covers all cores; for a core that does not respond, \
+                  it repeats the last sample.",
     access: Access::Monitor,
     parameters: &[Parameter {
         name: "detail",

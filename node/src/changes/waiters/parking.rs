@@ -21,7 +21,7 @@ use krita_proto::sharding::{ShardNumber, SliceNumber};
 use krita_proto::v1;
 use krita_runtime::{Clock as _, Instant, Notify, timeout};
 
-use crate::changes::waiters::queue::{Place, Queues, Standing};
+use crate::changes::waiters::queue::{QueueEntry, Queues, Standing};
 use crate::changes::waiters::releases::Releases;
 use crate::changes::waiters::{Exchange, Host, abandoned, respond};
 
@@ -157,7 +157,7 @@ impl<H: Host> Parking<H> {
 
     /// Only the first waiter reads the key, so a release wakes one waiter. If that one fails because the leadership has
     /// ended, the next becomes first and fails too.
-    async fn await_turn(&self, waiter: &Waiter, place: &Place) -> Result<Queued, Failure> {
+    async fn await_turn(&self, waiter: &Waiter, place: &QueueEntry) -> Result<Queued, Failure> {
         let _slot = self.take_slot(waiter)?;
         while self.host.runtime().now() < waiter.until {
             if !place.is_first() {
@@ -212,7 +212,7 @@ impl<H: Host> Parking<H> {
         Ok(v1::AcquireReply { acquired: true, version, ticket: 0, served_by })
     }
 
-    fn enter(&self, waiter: &Waiter, ticket: u64) -> Place {
+    fn enter(&self, waiter: &Waiter, ticket: u64) -> QueueEntry {
         let ticket = if ticket == 0 { self.queues.issue_ticket(self.host.clock_ms()) } else { ticket };
         self.queues.enter(&waiter.key, ticket, waiter.wake.clone())
     }

@@ -22,7 +22,7 @@ pub(super) struct Queues {
 }
 
 /// A place in a queue, until it is dropped.
-pub(super) struct Place {
+pub(super) struct QueueEntry {
     by_key: Rc<RefCell<ByKey>>,
     key: Bytes,
     position: Position,
@@ -54,7 +54,7 @@ impl Queues {
     }
 
     /// Enters a key's queue. If the turn is reserved for the ticket, the new place takes it over.
-    pub(super) fn enter(&self, key: &Bytes, ticket: u64, wake: Notify) -> Place {
+    pub(super) fn enter(&self, key: &Bytes, ticket: u64, wake: Notify) -> QueueEntry {
         self.last_number.update(|number| number + 1);
         let position = (ticket, self.last_number.get());
         let mut by_key = self.by_key.borrow_mut();
@@ -64,7 +64,7 @@ impl Queues {
         let reserved = reserved.map(|(position, _)| *position).and_then(|position| queue.remove(&position));
         let standing = if reserved.is_some() { Standing::HasTurn } else { Standing::Waiting };
         queue.insert(position, Entry { wake, standing });
-        Place { by_key: self.by_key.clone(), key: key.clone(), position }
+        QueueEntry { by_key: self.by_key.clone(), key: key.clone(), position }
     }
 
     /// Gives the turn to the first waiter, if it waits for the end of this version. Returns whether it does.
@@ -80,7 +80,7 @@ impl Queues {
     }
 }
 
-impl Place {
+impl QueueEntry {
     pub(super) fn ticket(&self) -> u64 {
         self.position.0
     }
@@ -106,7 +106,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for QueueEntry {
     fn drop(&mut self) {
         let mut by_key = self.by_key.borrow_mut();
         let Some(queue) = by_key.get_mut(&self.key) else { return };

@@ -14,7 +14,7 @@ use krita_runtime::{Instant, Runtime};
 use crate::replica::patch::Resolved;
 use crate::replica::proposer::command_operation;
 use crate::replica::reads::{AsOf, Stored, value_of};
-use crate::replica::source::Source;
+use crate::replica::source::ReadSource;
 
 /// The bytes of keys, values and patches that are processed before other tasks get their turn.
 const SLICE_BYTES: usize = 32 << 10;
@@ -22,7 +22,7 @@ const SLICE_BYTES: usize = 32 << 10;
 /// Reads the patched keys as of `log_time_ms`, the log time that a command would get now. The conditions of `write`
 /// must all be on versions.
 pub(super) async fn resolve<R: Runtime>(
-    source: &Rc<Source<R>>,
+    source: &Rc<ReadSource<R>>,
     write: &Write,
     log_time_ms: u64,
     deadline: Instant,
