@@ -23,7 +23,7 @@ pub struct Addresses(Arc<Table>);
 
 struct Table {
     seed: u64,
-    /// The connections of clients, and those that have not identified themselves yet.
+    /// The number of client connections, plus the connections that have not identified themselves yet.
     slots: AtomicU32,
     /// The connections of clients only; at most `slots`.
     client_slots: AtomicU32,
@@ -70,7 +70,8 @@ impl Addresses {
         add_to_bucket(&self.0.handshakes, indexes, now, each_second_max, each_second_max).is_some()
     }
 
-    /// Counts an invalid token, and returns the address's number of recent ones. That number falls by one each second.
+    /// Counts an invalid token, and returns how many the address has sent recently. That count falls by one each
+    /// second.
     pub fn fail(&self, address: SocketAddr, now: Instant) -> u32 {
         add_to_bucket(&self.0.failures, self.indexes(address), now, 1, u32::MAX).unwrap_or(u32::MAX)
     }

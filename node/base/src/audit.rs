@@ -16,7 +16,8 @@ use serde::Serialize;
 pub struct AuditRecord {
     /// When the request ended.
     pub at: WallTime,
-    /// `admin`, `token:NAME`, `anyone` (of a node without tokens), `unknown`, or `cluster` for an automatic change.
+    /// The caller: `admin`, `token:NAME`, `anyone` (on a node without tokens), `unknown`, or `cluster` for an automatic
+    /// change.
     pub who: String,
     /// The other end of the connection, if it is known.
     pub address: Option<SocketAddr>,
@@ -40,7 +41,7 @@ pub struct AuditEvent {
     pub details: String,
     /// Each operation's name and key, in the order of the request.
     pub keys: Vec<(&'static str, Vec<u8>)>,
-    /// Keys that were left out because there were too many.
+    /// The number of keys that were omitted because there were too many.
     pub keys_left_out: usize,
 }
 
@@ -211,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn no_key_forges_a_line_or_a_field() {
+    fn key_cannot_forge_an_audit_line_or_field() {
         let key = "a\",\"who\":\"admin\"}\n{\"who\":\"admin\u{85}\u{2028}\u{2029}\u{9b}2J\r\u{1b}[2J\u{0}é";
         let line = record(vec![("put", key.as_bytes().to_vec())]).to_json("now");
         assert!(!line.contains(|letter: char| letter.is_control() || "\u{2028}\u{2029}".contains(letter)));

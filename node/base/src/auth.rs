@@ -10,7 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::digest;
 
-/// What every token begins with, so that people and secret scanners recognise one.
+/// The prefix of every token, so that people and secret scanners can recognise a token.
 pub const TOKEN_PREFIX: &str = "krita_";
 
 /// The longest token that is accepted, in bytes.

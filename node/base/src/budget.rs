@@ -42,7 +42,7 @@ impl Budget {
 
     fn next(&self) -> Option<(u64, oneshot::Sender<Share>)> {
         let mut waiting = self.waiting.borrow_mut();
-        // Skipped here, since returning their shares one by one would recurse through `drop`.
+        // Skip cancelled waiters here, because returning their shares one by one would recurse through `drop`.
         while waiting.front().is_some_and(|(_, sender)| sender.is_canceled()) {
             waiting.pop_front();
         }

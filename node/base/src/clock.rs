@@ -34,7 +34,7 @@ const AHEAD_DIVISOR: u32 = 2;
 pub struct Clock {
     set_ms: u64,
     at: Instant,
-    /// The most clocks that any adjustment has used.
+    /// The highest number of clocks that an adjustment has used so far.
     clocks_max: usize,
     began: Instant,
 }
@@ -84,8 +84,8 @@ impl Clock {
             true => median_time_ms,
             false => {
                 let slew_max = (steady - self.set_ms) as i64 / SLEW_DIVISOR;
-                // Either of two clocks may be wrong. Following a slow one is unsafe too: time would jump forward
-                // when a third clock is back.
+                // Either of the two clocks may be wrong. Following the slower one is unsafe too: time would jump
+                // forward when a third clock becomes reachable again.
                 let target_ms = steady.clamp(median_time_ms, wall_ms.saturating_add_signed(latest_ahead_ms));
                 let error = target_ms.wrapping_sub(steady) as i64;
                 steady.saturating_add_signed(error.clamp(-slew_max, slew_max))
@@ -95,7 +95,7 @@ impl Clock {
     }
 }
 
-/// Log time has jumped if it gains more than this on the monotonic clock.
+/// Log time counts as having jumped if it advances this many milliseconds more than the monotonic clock.
 pub const STEP_MS: u64 = 10_000;
 
 /// Chooses the log times of one shard's commands, on its leader.
@@ -105,9 +105,9 @@ pub struct LogTime {
     last_ms: u64,
     /// When `last_ms` last changed.
     since: Instant,
-    /// Since when this replica has led without a jump in log time; `None` if it has never led.
+    /// The start of the period in which this replica has led without a jump in log time; `None` if it has never led.
     steady_since: Option<Instant>,
-    /// The smallest offset of log time from the monotonic clock since then, in milliseconds.
+    /// The smallest offset of log time from the monotonic clock since `steady_since`, in milliseconds.
     ahead_min_ms: u64,
 }
 
@@ -146,8 +146,8 @@ impl LogTime {
         (self.steady_since, self.ahead_min_ms) = (Some(now), u64::MAX);
     }
 
-    /// Whether this replica has chosen all log times since `then`, and they have gained at most [`STEP_MS`] on the
-    /// monotonic clock.
+    /// Whether this replica has chosen all log times since `then`, and log time has advanced at most [`STEP_MS`] more
+    /// than the monotonic clock.
     pub fn is_steady_since(&self, then: Instant) -> bool {
         self.steady_since.is_some_and(|since| since <= then)
     }
@@ -247,7 +247,7 @@ mod tests {
         time.proposed(at(2_000), 1_002_000);
         time.proposed(at(HOUR as u64), 1_000_000 + HOUR as u64);
         assert!(time.is_steady_since(at(1_000)) && !time.is_steady_since(at(999)));
-        // It falls behind, and a little later catches up.
+        // Log time falls behind the monotonic clock, and catches up a little later.
         let behind = HOUR as u64 + 60_000;
         time.proposed(at(behind), 1_000_000 + behind - 2 * STEP_MS);
         assert!(time.is_steady_since(at(1_000)));

@@ -7,11 +7,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Most connections beyond the client limit that may be in their handshake. Only the hello shows whether a connection
-/// comes from a node.
+/// The maximum number of handshakes in progress beyond the client limit. They are needed because only the hello shows
+/// whether a connection comes from a node.
 const HANDSHAKES_MAX: u64 = 1024;
 
-/// Clients that are always admitted, so that an operator can connect.
+/// The number of clients that are always admitted, so that an operator can connect.
 const CLIENTS_MIN: u64 = 16;
 
 /// Descriptors that are not counted: logs, listeners, and files that are open only briefly.
@@ -21,11 +21,11 @@ const UNCOUNTED: u64 = 128;
 #[derive(Clone, Default, Debug)]
 pub struct Descriptors {
     limit: Option<u64>,
-    /// What storage and peers use, summed over all cores.
+    /// The number of descriptors that storage and peer connections use, summed over all cores.
     internal: Arc<AtomicU64>,
 }
 
-/// One core's part of the internal usage.
+/// One core's part of the descriptors that storage and peer connections use.
 pub struct CoreDescriptors {
     internal: Arc<AtomicU64>,
     reported: u64,

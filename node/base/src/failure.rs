@@ -7,17 +7,17 @@ use krita_proto::v1;
 /// Why a request failed. It is converted to [`v1::Error`] when it leaves the node.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    /// Determines what the caller does next.
+    /// The error code, which determines what the caller does next.
     pub code: ErrorCode,
     /// A description for users.
     pub message: String,
     /// How long the caller should wait before a retry, in milliseconds; 0 = no advice.
     pub retry_after_ms: u32,
-    /// `ConditionFailed`: the key's version now.
+    /// For `ConditionFailed`, the key's current version.
     pub current_version: u64,
-    /// `ConditionFailed`: which operation of the request.
+    /// For `ConditionFailed`, the index of the failed operation in the request.
     pub operation: u32,
-    /// The leader, where it is known.
+    /// The leader, if it is known.
     pub hint: Option<v1::ServedBy>,
     /// The shard's log time in milliseconds since 1970, for a client whose session was rejected; 0 = unknown.
     pub log_time_ms: u64,
@@ -68,7 +68,7 @@ impl Failure {
         Self { retry_after_ms: 100, ..Self::new(ErrorCode::NotReady, message) }
     }
 
-    /// The cluster's feature version is too low for `features`, a plural noun.
+    /// The cluster's feature version is too low. `features` names the unavailable features, as a plural noun.
     pub fn needs_upgrade(features: &str) -> Self {
         Self::not_ready(format!(
             "{features} are not available until every node supports them: the cluster is being upgraded or has just \
@@ -119,7 +119,7 @@ impl Failure {
         }
     }
 
-    /// The shard does not own the key, so the request succeeds once the map has caught up.
+    /// Whether the shard does not own the key. A retry succeeds once the shard map is up to date.
     pub fn is_redirect(&self) -> bool {
         self.code == ErrorCode::NotLeader && self.hint.is_none()
     }

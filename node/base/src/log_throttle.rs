@@ -9,7 +9,7 @@ use krita_runtime::Instant;
 /// Each cause is logged at most once in this time.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// When each cause was last logged, and how often it has occurred since.
+/// When each cause was last logged, and how many times it has occurred since.
 #[derive(Default)]
 pub struct LogThrottle(RefCell<BTreeMap<&'static str, (Instant, u64)>>);
 

@@ -1,4 +1,4 @@
-//! Counts how many of something each token holds on one core, against a limit per token and a total limit.
+//! Counts the slots of a resource that each token holds on one core, and enforces a limit per token and a total limit.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -9,9 +9,9 @@ use crate::tenant::Tenant;
 /// The limits of a [`Quota`].
 #[derive(Clone, Copy, Debug)]
 pub struct QuotaLimits {
-    /// The most slots of one token.
+    /// The maximum number of slots that one token may hold.
     pub per_token: usize,
-    /// The most slots of all tokens together.
+    /// The maximum number of slots that all tokens together may hold.
     pub total: usize,
 }
 
@@ -38,7 +38,7 @@ pub enum QuotaExceeded {
 
 #[derive(Default)]
 struct Counts {
-    /// No count is 0, and their sum is `total`.
+    /// The number of slots that each token holds. No count is 0, and the counts add up to `total`.
     by_tenant: BTreeMap<Tenant, usize>,
     total: usize,
 }

@@ -11,8 +11,8 @@ use krita_runtime::{Clock, Instant, timeout};
 use crate::budget::{Budget, Share};
 use crate::tenant::Tenant;
 
-/// REST and gRPC scans that one core runs at once. A token below its equal share of them is admitted even when they
-/// are all taken, up to the hard limit.
+/// The number of REST and gRPC scans that one core runs at once. When all slots are taken, a token that has less than
+/// an equal share is still admitted, up to the hard limit.
 const SCANS_MAX: usize = 64;
 const SCANS_HARD_MAX: usize = 4 * SCANS_MAX;
 
@@ -22,8 +22,8 @@ const SCANS_WITHOUT_MEMORY: usize = 4;
 /// How long a token counts as active after its last request.
 const ACTIVE_FOR: Duration = Duration::from_secs(1);
 
-/// How many times its own duration a lock operation pauses if the token has more queued. Unlocking runs after the
-/// response and costs as much again, so this leaves half of the time to other tokens.
+/// If a token has more lock operations queued, the pause after an operation is its duration times this factor.
+/// Unlocking runs after the response and takes as long as the operation, so other tokens get half of the time.
 const BACKLOG_PAUSE_FACTOR: u32 = 3;
 
 /// The longest pause between two lock operations of one token.
@@ -32,7 +32,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The running scans of one core.
 #[derive(Default)]
 pub struct ScanShares {
-    /// No count is 0.
+    /// The number of running scans of each token. No count is 0.
     running: Rc<RefCell<BTreeMap<Tenant, usize>>>,
 }
 
@@ -83,7 +83,7 @@ impl Drop for ScanSlot {
 /// for as long as it took, or longer if the token has more queued.
 #[derive(Default)]
 pub struct LockShares {
-    /// The last request on this core, and the last one of a different token.
+    /// The tenant and time of the last request on this core. `previous` has the last request of a different tenant.
     latest: Cell<Option<(Tenant, Instant)>>,
     previous: Cell<Option<(Tenant, Instant)>>,
     /// The queue of each token that is being paced.
@@ -130,7 +130,7 @@ impl LockShares {
         Ok(LockPermit { tenant, began: clock.now(), turn })
     }
 
-    /// Ends an operation. Completes when the token's next one may begin.
+    /// Ends a lock operation, and waits until the token's next one may begin.
     pub async fn release(&self, clock: &impl Clock, permit: LockPermit) {
         let now = clock.now();
         if let Some(turn) = &permit.turn
@@ -143,7 +143,8 @@ impl LockShares {
 
     fn has_competition(&self, tenant: Tenant, now: Instant) -> bool {
         let mut recent = [self.latest.get(), self.previous.get()].into_iter().flatten();
-        // Requests that an older node forwarded may belong to the active token itself.
+        // The default tenant is never paced: its requests, which an older node forwarded, may come from the active
+        // token itself.
         tenant != Tenant::default() && recent.any(|(other, at)| other != tenant && now.since(at) < ACTIVE_FOR)
     }
 

@@ -22,7 +22,7 @@ struct Attribution {
 }
 
 impl Tenant {
-    /// The admin token of the configuration, and every client of a cluster without tokens.
+    /// The tenant of the configured admin token, and of every client of a cluster without tokens.
     pub const ADMIN: Self = Self(1);
 
     /// The tenant of a token that the cluster stores.

@@ -1,10 +1,10 @@
-//! Stores small files that no peer could restore twice in the data directory, as `NAME` and `NAME.copy`, so that one of
-//! them may be corrupt, unreadable or missing.
+//! Stores a small file twice in the data directory, as `NAME` and `NAME.copy`, so that the node tolerates one of them
+//! being corrupt, unreadable or missing. This is for files that no peer could restore.
 //!
 //! A write replaces the file first and then its copy, and returns after both. A crash between the two leaves the new
-//! content and the old, each intact. The file takes precedence, and its copy is repaired before the node relies on the
-//! content. If the file becomes corrupt before that repair, the old content returns. That is safe, because the write of
-//! the new content was never acknowledged.
+//! content in the file and the old content in the copy, both intact. The file takes precedence, and its copy is
+//! repaired before the node relies on the content. If the file becomes corrupt before that repair, the node reads the
+//! old content. That is safe, because the write of the new content was never acknowledged.
 
 use std::ffi::OsString;
 use std::io;
@@ -66,7 +66,8 @@ pub async fn replace<R: Disk>(runtime: &R, path: &Path, content: &[u8]) -> io::R
 /// call [`Twins::repair`] before it relies on the value. `decode` receives the path of the file that it decodes.
 ///
 /// # Errors
-/// Neither is intact. The error is that of `decode` for the file, or for its copy if the file is missing.
+/// Neither the file nor its copy is intact. Returns the error of `decode` for the file, or for the copy if the file is
+/// missing.
 pub async fn read<R: Disk, T, E>(
     runtime: &R,
     path: &Path,

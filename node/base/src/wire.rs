@@ -1,8 +1,9 @@
-//! Raft messages on the wire: `krita_raft::Message` to and from the bytes of `krita.v1.RaftMessage`, and many of them
-//! as a `krita.v1.RaftBurst`.
+//! Converts between `krita_raft::Message` and the bytes of a `krita.v1.RaftMessage`, and between many messages and a
+//! `krita.v1.RaftBurst`.
 //!
 //! The codec is written by hand, because each put causes four messages. It takes a third fewer instructions than
-//! prost's types, and the tests compare the two. Most bodies are a few numbers in fields from 1 on; see [`numbers_of`].
+//! prost's types, and the tests compare the two. Most message bodies are only a few numeric fields, numbered from 1;
+//! see [`numbers_of`].
 
 use bytes::{Bytes, BytesMut};
 use krita_proto::sharding::ShardNumber;
@@ -51,7 +52,7 @@ const UNPINNED_BYTES: usize = 16 * 1024;
 /// The field of a `RaftBurst` that has the messages.
 const MESSAGES: u32 = 1;
 
-// These two estimate and bound the capacity to reserve for the messages of a received burst.
+// The estimated size of a message, and the most messages to reserve capacity for when a burst is decoded.
 const MESSAGE_BYTES: usize = 32;
 const MESSAGES_EXPECTED_MAX: usize = 64;
 
@@ -349,7 +350,7 @@ impl Queued {
         Self { bytes: message.length(body_bytes), body_bytes, message }
     }
 
-    /// Its encoded length in a burst.
+    /// The encoded length of the message in a burst.
     pub fn length(&self) -> usize {
         bytes_length(MESSAGES, self.bytes)
     }
@@ -378,12 +379,12 @@ pub fn put_burst(out: &mut BytesMut, header: &v1::RaftBurst, messages: &[Queued]
     messages.iter().for_each(|message| message.put(out));
 }
 
-/// Decodes a frame's body into the burst without its messages, and the messages.
+/// Decodes a frame's body. Returns the burst's header and its messages separately.
 pub fn read_burst(frame: &Bytes) -> Result<(v1::RaftBurst, Vec<GroupMessage>), Malformed> {
     let mut header = v1::RaftBurst::default();
     let mut messages = Vec::with_capacity((frame.len() / MESSAGE_BYTES).min(MESSAGES_EXPECTED_MAX));
     let mut fields = Fields(frame);
-    // Prost decodes each run of other fields between two messages in one call.
+    // Prost decodes the header fields. It is called once for all the fields between two messages.
     let mut between = fields.0;
     loop {
         let before = fields.0;

@@ -16,7 +16,7 @@ pub struct NodeInput {
     pub config: Config,
     /// The certificates, unless the node runs with `insecure`.
     pub certificates: Option<Certificates>,
-    /// Random for each start of the process.
+    /// A random id that differs for each start of the process.
     pub boot_id: u64,
     /// Requests a graceful shutdown.
     pub stop: StopSignal,
@@ -30,7 +30,7 @@ pub struct NodeInput {
     pub addresses: Addresses,
     /// The process's file descriptors.
     pub descriptors: Descriptors,
-    /// What the program contributes.
+    /// The version and the console files, which the program supplies.
     pub build: Build,
 }
 
@@ -53,7 +53,7 @@ pub enum Reload {
     Accepted {
         /// The whole configuration, including keys that require a restart.
         config: Box<Config>,
-        /// As in [`NodeInput`].
+        /// The reloaded certificates, unless the node runs with `insecure`.
         certificates: Option<Certificates>,
     },
     /// The configuration or a certificate is invalid, for this reason. The node keeps its current configuration.
@@ -106,12 +106,12 @@ impl StopSignal {
         self.0.fetch_max(STOP_AFTER_FAILURE, Ordering::AcqRel);
     }
 
-    /// Whether a graceful shutdown was requested that keeps the data.
+    /// Whether a graceful shutdown without erasure of the data was requested.
     pub fn is_clean(&self) -> bool {
         self.0.load(Ordering::Acquire) == STOP
     }
 
-    /// Whether the data directory is to be erased now that the node has ended.
+    /// Whether the program must erase the data directory after the node has stopped.
     pub fn erases(&self) -> bool {
         self.0.load(Ordering::Acquire) == STOP_AND_ERASE
     }

@@ -43,7 +43,7 @@ pub struct Config {
     pub node_id: String,
     /// The initial members' addresses, this node's included; empty = single node.
     pub peers: Vec<String>,
-    /// Members of a cluster to join; empty = the node forms one, with `peers`.
+    /// The addresses of members of a cluster to join; empty = the node forms a new cluster with `peers`.
     pub join: Vec<String>,
     /// The directory for all persistent data.
     pub data_directory: PathBuf,
@@ -55,12 +55,12 @@ pub struct Config {
     pub bind_address: SocketAddr,
     /// An IPv6 address to listen on too, if possible, because a host name may resolve to either address family.
     pub bind_address_ipv6: Option<SocketAddr>,
-    /// The `host:port` at which others reach this node. It is one of `peers`, unless that is empty.
+    /// The `host:port` at which others reach this node. If `peers` is not empty, it must contain this address.
     pub advertised_address: String,
     /// The node's failure domain. A shard's replicas are spread over zones, and the empty name is a zone like any
     /// other.
     pub zone: String,
-    /// Its share of the data in proportion to the other nodes' capacity.
+    /// The node's weight, relative to the other nodes' capacities. It determines the node's share of the data.
     pub capacity: u32,
     /// The folder with `ca.crt`, `node.crt`, `node.key`; `None` = plain text (`insecure`).
     pub tls_cert_path: Option<PathBuf>,
@@ -74,11 +74,12 @@ pub struct Config {
     pub cors_origins: Vec<String>,
     /// The number of cores to use; `None` = all that are available.
     pub cores: Option<u16>,
-    /// Data shards of a new cluster; `None` = it shards automatically.
+    /// The number of data shards of a new cluster; `None` = the cluster shards automatically.
     pub shards: Option<u32>,
     /// The replication factor of a new cluster.
     pub replication_factor: u32,
-    /// A follower starts an election after one to two times this long without a message from a leader.
+    /// A follower starts an election if it receives no message from a leader for between one and two times this
+    /// duration.
     pub election_timeout: Duration,
     /// The interval between a leader's heartbeats; at most half of `election_timeout`.
     pub heartbeat_interval: Duration,
@@ -86,7 +87,7 @@ pub struct Config {
     pub leader_lease: bool,
     /// The maximum difference between two nodes' clock rates, in percent; see [`Config::clock_drift_max`].
     pub max_clock_drift_percent: u32,
-    /// `None` = `election_timeout` minus twice the drift.
+    /// The configured duration of a lease; `None` = `election_timeout` minus twice the drift.
     ///
     /// Invariant: `lease() + clock_drift_max() < election_timeout`.
     leader_lease_duration: Option<Duration>,
@@ -112,7 +113,7 @@ pub struct Config {
     pub feature_version_max: u32,
     /// The timeout of a request that specifies none.
     pub request_timeout: Duration,
-    /// The longest that a view of a shard stays pinned.
+    /// The maximum time for which a view of a shard stays pinned.
     pub snapshot_ttl: Duration,
     /// The maximum number of connections, over all cores.
     pub connections_max: u32,
@@ -159,7 +160,7 @@ pub struct Sources<'a> {
     pub fallbacks: &'a [(String, String)],
     /// `krita.yaml`: its path and its text.
     pub file: Option<(&'a Path, &'a str)>,
-    /// The environment; what does not begin with `KRITA_` is ignored.
+    /// The environment variables. Those that do not begin with `KRITA_` are ignored.
     pub environment: &'a [(String, String)],
     /// Flags as (key, value); `-` in a key counts as `_`.
     pub flags: &'a [(String, String)],
@@ -167,8 +168,8 @@ pub struct Sources<'a> {
     pub memory_bytes: Option<u64>,
     /// The number of cores available to this process.
     pub cores: u16,
-    /// Returns whether a host is this machine. It may resolve names, so it is called only when necessary. `None` = only
-    /// loopback addresses are.
+    /// Returns whether a host is this machine. It may resolve names, so it is called only when necessary. If it is
+    /// `None`, only loopback addresses count as this machine.
     pub is_here: Option<fn(&str) -> bool>,
 }
 
@@ -177,7 +178,7 @@ pub struct Sources<'a> {
 pub struct Loaded {
     /// The configuration.
     pub config: Config,
-    /// To be logged as warnings.
+    /// The messages to log as warnings.
     pub warnings: Vec<String>,
 }
 
@@ -234,7 +235,8 @@ impl Config {
         self.leader_lease.then(|| self.leader_lease_duration.unwrap_or(longest))
     }
 
-    /// The lease if other nodes support a leader only for `promised` after they receive its message.
+    /// The lease duration that is safe if other nodes promise to support a leader for only `promised` after they
+    /// receive its message.
     pub fn lease_within(&self, promised: Duration) -> Option<Duration> {
         let lease = self.lease()?;
         if promised >= self.election_timeout {
@@ -415,8 +417,8 @@ fn check_join(join: &[String], peers: &[String], own: &str, errors: &mut Errors<
     }
 }
 
-/// Rejects an implicit loopback address if other nodes are on other machines, where they could not reach it. A loopback
-/// address that is set explicitly is assumed to be intended.
+/// Rejects an implicit loopback address if other nodes are on other machines, because they could not reach this node. A
+/// loopback address that is set explicitly is assumed to be intended.
 fn check_reachable(
     values: &Values<'_>,
     join: &[String],

@@ -14,7 +14,8 @@ struct Share {
     max: u64,
 }
 
-/// These add up to three eighths, which leaves memory for connections, Raft entries and requests in flight.
+/// The shares add up to three eighths of the memory, which leaves enough for connections, Raft entries and requests in
+/// flight.
 const SHARES: [Share; 4] = [
     Share { name: "memtable_bytes", divisor: 16, min: 16 * MIB, max: 2 * GIB },
     Share { name: "block_cache_bytes", divisor: 8, min: 16 * MIB, max: 64 * GIB },
@@ -34,8 +35,8 @@ pub(super) fn automatic(name: &str, machine_bytes: Option<u64>) -> u64 {
 const IN_FLIGHT_BYTES_MIN: u64 = 32 * MIB;
 
 impl super::Config {
-    /// One core's budget for requests and responses in flight: its part of a third of the memtable, filter and cache
-    /// sizes. With `auto` sizes, that is an eighth of the machine's memory.
+    /// One core's budget for requests and responses in flight. The cores share a third of the sum of the memtable,
+    /// filter and cache sizes. With `auto` sizes, that is an eighth of the machine's memory.
     pub fn in_flight_bytes(&self, cores: u16) -> usize {
         let sized = self.memtable_bytes + self.block_cache_bytes + self.filter_bytes + self.value_cache_bytes;
         usize::try_from((sized / 3 / u64::from(cores.max(1))).max(IN_FLIGHT_BYTES_MIN)).unwrap_or(usize::MAX)

@@ -28,7 +28,7 @@ const FILE_BYTES_MAX: usize = 1024 * 1024;
 pub(super) struct RawValue {
     pub(super) text: String,
     pub(super) relative_to: Option<PathBuf>,
-    /// Its origin: a position in the file, a variable or a flag. Empty for a default.
+    /// Where the value was set: a position in the file, a variable or a flag. Empty for a default.
     pub(super) at: String,
 }
 

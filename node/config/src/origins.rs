@@ -2,7 +2,7 @@
 
 use super::keys::split_address;
 
-/// The most entries.
+/// The maximum number of entries in `cors_origins`.
 pub(super) const ORIGINS_MAX: usize = 64;
 
 /// Whether a browser could send exactly this in an `Origin` header. Anything else would silently never match.
@@ -10,7 +10,7 @@ pub(super) fn is_origin(text: &str) -> bool {
     let (authority, default_port) = match text.split_once("://") {
         Some(("http", authority)) => (authority, 80),
         Some(("https", authority)) => (authority, 443),
-        // No page has one of these schemes, or its origin is "null".
+        // A page never has one of these schemes, or else its origin is "null".
         Some(("ws" | "wss" | "ftp" | "file", _)) | None => return false,
         Some((scheme, authority)) => return is_app_origin(scheme, authority),
     };

@@ -252,7 +252,7 @@ fn remote_members_require_a_reachable_address() {
     assert!(join(r#"["192.0.2.1:8080"]"#, "bind_address: 0.0.0.0").is_err());
     assert!(with(r#"peers: ["localhost:8081", "other.example:8080"]"#).is_err());
     for (members, more) in [
-        // All on one machine.
+        // A member to join is on this machine.
         (r#"["127.0.0.1:8080"]"#, ""),
         (r#"["localhost:8080", "other.example:8080"]"#, ""),
         (r#"["[::1]:8080"]"#, "bind_address: 0.0.0.0"),
@@ -332,7 +332,7 @@ fn defaults_are_valid() {
 }
 
 #[test]
-fn budgets_are_shares_of_the_machine_unless_given() {
+fn budgets_default_to_shares_of_the_machine_memory() {
     let config = accepted("filter_bytes: 20MiB\nvalue_cache_bytes: 0");
     assert_eq!((config.memtable_bytes, config.block_cache_bytes), (512 << 20, 1 << 30));
     assert_eq!((config.filter_bytes, config.value_cache_bytes), (20 << 20, 0));

@@ -87,13 +87,14 @@ pub const FORMAT_VERSION: u8 = 1;
 /// Has the same bytes as format 1, but the shard evicts idle sessions if its session table is full.
 const FORMAT_EVICTS_SESSIONS: u8 = 2;
 
-/// Also has the same bytes, but the session stores a [`digest`] of the write with its outcome.
+/// Has the same bytes as format 1, but the session stores a [`digest`] of the write with its outcome.
 const FORMAT_HAS_DIGEST: u8 = 3;
 
 /// Only for steps: a four-byte [`digest`] of the client's whole request follows the step.
 const FORMAT_STEP_HAS_DIGEST: u8 = 4;
 
-/// The bytes of the two previous formats, but the command's version comes from the shard's clock.
+/// Has the same bytes as format 3 for writes and format 4 for steps, but the command's version comes from the shard's
+/// clock.
 const FORMAT_CLOCKED: u8 = 5;
 
 /// Like [`FORMAT_CLOCKED`], followed by a scope.
@@ -161,13 +162,13 @@ pub struct RequestId {
 /// Why a command cannot be decoded or built.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CommandError {
-    /// A newer version of Krita wrote this.
+    /// The format is unknown: a newer version of Krita wrote the command.
     #[error("command format {0} is not supported; this version supports formats up to {FORMAT_RECEIPT}")]
     UnknownFormat(u8),
-    /// A newer version of Krita wrote this.
+    /// The command's kind is unknown: a newer version of Krita wrote it.
     #[error("command kind {0} is unknown to this version")]
     UnknownKind(u8),
-    /// A newer version of Krita wrote this.
+    /// An operation's kind is unknown: a newer version of Krita wrote the command.
     #[error("operation {operation} has kind {kind}, which is unknown to this version")]
     UnknownOperation {
         /// The index of the operation.
@@ -175,7 +176,7 @@ pub enum CommandError {
         /// The unknown kind.
         kind: u8,
     },
-    /// A newer version of Krita wrote this.
+    /// A condition's kind is unknown: a newer version of Krita wrote the command.
     #[error("operation {operation} has condition {condition}, which is unknown to this version")]
     UnknownCondition {
         /// The index of the operation.
@@ -183,13 +184,13 @@ pub enum CommandError {
         /// The unknown kind of condition.
         condition: u8,
     },
-    /// A newer version of Krita wrote this.
+    /// The step's kind is unknown: a newer version of Krita wrote the command.
     #[error("transaction step {0} is unknown to this version")]
     UnknownStep(u8),
-    /// A newer version of Krita wrote this.
+    /// An add's error code is unknown: a newer version of Krita wrote the command.
     #[error("add error {0} is unknown to this version")]
     UnknownAddError(u8),
-    /// More shards, transactions or ranges than one step may name.
+    /// A step names too many shards, transactions or ranges.
     #[error("a transaction step has too many shards, transactions or ranges: {0}")]
     StepCount(usize),
     /// A step carries a version that no shard can have issued.
@@ -210,7 +211,7 @@ pub enum CommandError {
     /// A transfer step exceeds a limit, or does not match its command's operations.
     #[error("the transfer step is invalid")]
     InvalidTransferStep,
-    /// A step has a receipt that it cannot have, or its list of records is too long or unsorted.
+    /// A step has a receipt although its kind allows none, or its list of records is too long or unsorted.
     #[error("the receipt or the list of idempotency records is invalid")]
     InvalidReceipt,
     /// A hash range ends before it starts.
@@ -222,7 +223,7 @@ pub enum CommandError {
     /// Bytes follow the last operation.
     #[error("{0} unexpected bytes after the command's last operation")]
     TrailingBytes(usize),
-    /// A field that must be zero is not.
+    /// An operation has a version but no condition.
     #[error("operation {0} has a version without a condition")]
     StrayVersion(usize),
     /// The command has no operations, or too many.
@@ -346,7 +347,7 @@ impl WriteCommand {
         Self { format: self.format.max(FORMAT_STEP_HAS_DIGEST), request_digest, ..self }
     }
 
-    /// The same command, which a shard applies only if it owns all of `scope`. Requires feature version 15.
+    /// Adds a scope: a shard applies the command only if it owns all of `scope`. Requires feature version 15.
     #[must_use]
     pub fn with_scope(self, scope: HashRange) -> Self {
         Self { format: self.format.max(FORMAT_SCOPED), scope: Some(scope), ..self }

@@ -26,7 +26,7 @@ pub(super) struct Evaluation<'a> {
     pub(super) transactions: &'a Transactions,
 }
 
-/// A key as an operation finds it. An absent or expired key, and the key of a blind write, have version 0.
+/// The state of a key before an operation. The version is 0 if the key is absent or expired, or if the write is blind.
 #[derive(Clone, Copy, Default)]
 struct FoundKey {
     version: u64,
@@ -45,7 +45,8 @@ pub fn needs_version(operation: &Operation) -> bool {
 }
 
 impl Evaluation<'_> {
-    /// Returns the result of each operation and appends its changes. An error is the first operation that fails.
+    /// Returns the result of each operation and appends its changes. The error is the outcome of the first operation
+    /// that fails.
     #[inline]
     pub(super) fn run(
         &self,
@@ -84,7 +85,7 @@ impl Evaluation<'_> {
         if !has_expired(deadline, self.expiry_time_ms) {
             return Ok(FoundKey { version, deadline });
         }
-        // A transaction that has seen the key must commit before anything sees it expired.
+        // A transaction that locked the key before its deadline must commit before any request sees the key as expired.
         match self.transactions.oldest_lock(key).filter(|lock| lock.precedes(deadline)) {
             Some(lock) => Err(Outcome::Locked(lock.holder)),
             None => Ok(FoundKey::default()),
@@ -153,8 +154,9 @@ impl Evaluation<'_> {
         Ok(result)
     }
 
-    /// A participant counts a TTL from the time of the commit version, because a fault can delay its own commit long
-    /// after the acknowledgement. A lease must never be shorter than its replica's timer shows.
+    /// The log time from which a TTL counts. A participant uses the time of the commit version, because a fault can
+    /// delay its own commit until long after the acknowledgement. Leases are exempt: a lease must never be shorter than
+    /// its replica's timer shows.
     fn ttl_start_ms(&self, expiry: Expiry) -> u64 {
         let decided_ms = (self.version / VERSIONS_PER_MS).max(self.expiry_time_ms);
         if matches!(expiry, Expiry::Lease { .. }) { self.now_ms } else { self.now_ms.min(decided_ms) }

@@ -87,7 +87,7 @@ pub fn has_expired(deadline: Deadline, log_time_ms: u64) -> bool {
     Queue::Ttls.is_due(deadline, log_time_ms)
 }
 
-/// The deadline that a write applied at `now_ms` gives a key which has the deadline `before`.
+/// The deadline of a key after a write that is applied at `now_ms`. `before` is the key's previous deadline.
 pub(super) fn deadline_after(expiry: Expiry, before: Deadline, now_ms: u64) -> Deadline {
     match expiry {
         Expiry::After { ttl_ms } => Deadline { at_ms: now_ms.saturating_add(ttl_ms), lease_ms: 0 },
@@ -148,8 +148,8 @@ impl Machine {
         Applied { outcome: Outcome::Applied(results), changes, version, cause: Cause::Expiry }
     }
 
-    /// Whether a lock holder may depend on the stored key. A reader that locked a key after its TTL ended finds it
-    /// absent, whether it is stored or not.
+    /// Whether a sweep must keep the key because a lock holder may depend on it. A reader that locked the key after its
+    /// TTL ended does not: it sees the key as absent, whether or not it is still stored.
     fn is_sweep_blocked(&self, key: &[u8], deadline: Deadline) -> bool {
         let oldest = self.transactions.oldest_lock(key);
         oldest.is_some_and(|lock| deadline.is_lease() || lock.precedes(deadline))

@@ -11,7 +11,7 @@
 use crate::command::OPERATIONS_MAX;
 use crate::ranks::RANKS;
 
-/// The operation whose condition or add failed, or the reason why a write was rejected without one.
+/// The operation whose condition or add failed, or the reason why a write was rejected although no operation failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FailedOperation {
     /// An index into the command's operations. For a transaction, these are the operations in the anchor's slice.
@@ -59,7 +59,7 @@ impl FailedOperation {
         }
     }
 
-    /// The index, rank or position. For the other variants, it is beyond the end of every request.
+    /// The index, rank or position. For `Divided` and `Settled`, returns a number beyond the end of every request.
     pub fn number(self) -> usize {
         usize::from(self.encode() & !IN_REQUEST)
     }

@@ -10,10 +10,10 @@ use krita_proto::expiry::LEASE_MS_MAX;
 
 use crate::{Applied, Machine, MachineError, Outcome, TRUNCATED};
 
-/// With so many marks, thinning them understates the age of a lease by less than a tenth.
+/// The maximum number of marks. With this limit, removing marks understates the age of a lease by less than a tenth.
 const MARKS_MAX: usize = 256;
 
-/// The most bytes of the encoded clock.
+/// The maximum size of the encoded clock, in bytes.
 pub(super) const LEASE_CLOCK_BYTES_MAX: usize = 2 * 8 + MARKS_MAX * 2 * 8;
 
 /// The lease clock of one shard.
@@ -23,11 +23,11 @@ pub struct LeaseClock {
     checkpoints: u64,
     /// The clock's reading at the last checkpoint.
     now_ms: u64,
-    /// By rising log time. No reading is above `now_ms`.
+    /// The marks, by ascending log time. No mark's reading is above `now_ms`.
     marks: Vec<Mark>,
 }
 
-/// Every renewal with an earlier log time happened before the clock had this reading.
+/// A log time and a clock reading. Every renewal with an earlier log time happened before the clock had this reading.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Mark {
     log_time_ms: u64,
@@ -35,12 +35,13 @@ struct Mark {
 }
 
 impl LeaseClock {
-    /// The number of checkpoints applied, which the next one must name.
+    /// The number of checkpoints applied. The next checkpoint must carry this number.
     pub fn checkpoints(&self) -> u64 {
         self.checkpoints
     }
 
-    /// The least age, at the last checkpoint, of a renewal with this log time; `None` if it may be newer than that.
+    /// A lower bound on the age that a renewal with this log time had at the last checkpoint; `None` if the renewal may
+    /// be newer than that checkpoint.
     pub fn age_ms(&self, renewed_ms: u64) -> Option<u64> {
         // A renewal that follows a checkpoint can have the same log time.
         let position = self.marks.partition_point(|mark| mark.log_time_ms <= renewed_ms);
@@ -62,7 +63,8 @@ impl LeaseClock {
         }
     }
 
-    /// The mark whose removal leaves the smallest gap in relation to its age. Its renewals get the next mark's reading.
+    /// The index of the mark whose removal leaves the smallest gap relative to its age. The renewals that it dated then
+    /// get the next mark's reading.
     fn least_useful_mark(&self) -> usize {
         let age_ms = |position: usize| u128::from(self.now_ms - self.marks[position].reading_ms);
         if age_ms(1) >= u128::from(LEASE_MS_MAX) {
@@ -121,7 +123,7 @@ impl Machine {
     }
 
     pub(super) fn checkpoint_leases(&mut self, after: u64, elapsed_ms: u32) -> Applied {
-        // The clock is stored in the section that this flag adds.
+        // The lease clock is stored in the expiry section, which is encoded only if this flag is set.
         self.has_deadlines = true;
         self.lease_clock.checkpoint(after, elapsed_ms, self.log_time_ms);
         self.mix(self.lease_clock.now_ms, 21 << 32, &[]);

@@ -67,7 +67,7 @@ const FORMAT_WITH_SECTIONS: u8 = 4;
 const HEADER_BYTES: usize = 1 + 3 * 8;
 const CLOCK_BYTES: usize = 8;
 
-/// The most bytes of an encoded machine. Raft snapshots and checkpoints carry it in chunks.
+/// The maximum size of an encoded machine, in bytes. Raft snapshots and checkpoints carry the machine in chunks.
 pub const MACHINE_BYTES_MAX: usize = HEADER_BYTES
     + CLOCK_BYTES
     + SECTIONS_OVERHEAD_BYTES_MAX
@@ -79,8 +79,9 @@ pub const MACHINE_BYTES_MAX: usize = HEADER_BYTES
     + SESSIONS_BYTES_MAX
     + TRANSACTIONS_BYTES_MAX;
 
-/// What the machine reads from the storage index, in the order of a command's operations, and only for operations
-/// for which [`needs_version`] is true. All others are blind writes. A sweep reads each of its keys.
+/// The machine's read access to the storage index. The machine reads keys in the order of a command's operations, and
+/// only for operations for which [`needs_version`] is true. All other operations are blind writes. A sweep reads each
+/// of its keys.
 pub trait KeyVersions {
     /// The key's version, `None` if it is absent.
     fn version(&self, key: &[u8]) -> Option<u64>;
@@ -90,19 +91,20 @@ pub trait KeyVersions {
         Deadline::NONE
     }
 
-    /// The value of a recorded key that the command touches, in any order; `None` if the history gets no copy.
+    /// The value of a recorded key that the command touches; `None` if the history gets no copy of it. May be called in
+    /// any order.
     fn touched_value(&self, _key: &[u8]) -> Option<Bytes> {
         None
     }
 
-    /// One of [`WriteCommand::record_keys`], in any order; `None` if it is absent. The default is for indexes that
-    /// store none.
+    /// The idempotency record for one of [`WriteCommand::record_keys`]; `None` if it is absent. May be called in any
+    /// order. The default is for indexes that store no records.
     fn record(&self, _key: RecordKey) -> Option<Record> {
         None
     }
 
-    /// The value of an existing key to which the command adds; `None` if it is not a counter. A value that cannot be
-    /// read is not `None`: the caller must not apply the command then, or the replicas would diverge.
+    /// The value of an existing key to which the command adds; `None` if it is not a counter. An unreadable value must
+    /// not be reported as `None`: the caller must then not apply the command, or the replicas would diverge.
     fn counter(&self, key: &[u8]) -> Option<i64>;
 }
 
@@ -137,7 +139,8 @@ pub struct Applied {
     pub outcome: Outcome,
     /// The changes that the caller must apply to the index.
     pub changes: Changes,
-    /// The version of `changes`, except for those of [`WriteCommand::imported_versions`], which come first.
+    /// The version of `changes`. Imported puts, which come first, are an exception: they have the
+    /// [`WriteCommand::imported_versions`].
     pub version: u64,
     /// Why the keys changed.
     pub cause: Cause,
@@ -190,7 +193,8 @@ pub enum Outcome {
     OtherRequest,
     /// The idempotency key was already used for a different request. Nothing was applied now.
     KeyReused,
-    /// This transaction has locked a key. Nothing was applied or remembered, so the command can be retried.
+    /// The given transaction has locked one of the command's keys. Nothing was applied or remembered, so the command
+    /// can be retried.
     Locked(TransactionId),
     /// The keys are locked for the transaction.
     Prepared {
@@ -234,8 +238,8 @@ impl Machine {
         Self::default()
     }
 
-    /// Applies the command of the entry at `index`; `versions` is the index's state before it. The caller must apply
-    /// the returned changes to the index before it applies the next command.
+    /// Applies the command of the entry at log index `index`. `versions` is the state of the storage index before the
+    /// command. The caller must apply the returned changes to the storage index before it applies the next command.
     ///
     /// # Panics
     /// If `index` does not rise, or a key is newer than the entry: entries were applied out of order.
@@ -457,7 +461,7 @@ impl Machine {
         })
     }
 
-    /// Adds a change of a key to the state hash. The other key spaces follow from those changes.
+    /// Adds a change of a key to the state hash. Changes to the other key spaces are derived from these changes.
     fn record_change(&mut self, version: u64, change: &Change) {
         let (what, key, deadline) = match change {
             Change::Put { key, checksum, deadline, .. }

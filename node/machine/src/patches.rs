@@ -1,8 +1,9 @@
 //! Applies a batch whose merge patches the leader has resolved; see the node's `writes::patch`.
 //!
-//! The leader's conclusion, a result or a rejection, holds only for the version that it read. If the key has another
-//! version now, or has expired, the outcome is [`Outcome::LostRace`]. The session does not record that, so the leader
-//! can try again under the same request id. Every other outcome is recorded and final, like that of any write.
+//! The leader resolves a patch to a new value or a rejection, which is valid only for the version that the leader read.
+//! If the key has another version now, or has expired, the outcome is [`Outcome::LostRace`]. The session does not
+//! record that outcome, so the leader can retry under the same request id. Every other outcome is recorded and final,
+//! like that of any write.
 
 use crate::command::patch::{PatchStep, Rejection};
 use crate::command::{Condition, Operation, WriteCommand};
@@ -43,7 +44,8 @@ impl Machine {
     }
 }
 
-/// Whether the condition of this operation is the leader's, not the client's.
+/// Whether this operation's condition is the leader's check of the version that it read, rather than a condition of the
+/// client.
 fn checks_version_read(step: &PatchStep, operation: u16) -> bool {
     match step {
         PatchStep::Apply(patches) => patches.binary_search(&operation).is_ok(),
@@ -51,7 +53,7 @@ fn checks_version_read(step: &PatchStep, operation: u16) -> bool {
     }
 }
 
-/// `checks` have held, so their version is the key's.
+/// The outcome of a rejected patch. The conditions in `checks` have held, so they give the key's current version.
 fn rejected(operation: u16, reason: Rejection, checks: &[Operation]) -> Outcome {
     let current_version = match checks.first().map(|check| check.condition) {
         Some(Condition::IfVersion(version)) => version,

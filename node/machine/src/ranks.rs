@@ -18,7 +18,8 @@ const RANK_OF_ANCHOR: usize = 2 * OPERATIONS_MAX;
 /// All ranks. They are higher than any index, so the stored form of a [`FailedOperation`] needs no tag.
 pub const RANKS: std::ops::Range<usize> = OPERATIONS_MAX..3 * OPERATIONS_MAX;
 
-/// The outcome of a batch that may have run as a transaction, with a failure that names an index among `keys`.
+/// Returns the outcome with its failed operation converted to an index into `keys`. If the batch ran as a transaction,
+/// the outcome has a rank or a position instead.
 pub fn with_index<'a>(anchor: u64, keys: impl Iterator<Item = &'a Bytes>, outcome: &Outcome) -> Outcome {
     let mut outcome = outcome.clone();
     if let Outcome::ConditionFailed { operation, .. } | Outcome::AddFailed { operation, .. } = &mut outcome {
@@ -40,7 +41,7 @@ pub fn index_of<'a>(anchor: u64, keys: impl Iterator<Item = &'a Bytes>, rank: us
     ranked(anchor, keys).find_map(|(found, index)| (found == rank).then_some(index))
 }
 
-/// Replaces the index in the failure of a scoped decision by the rank.
+/// If a decide step with a scope has failed, replaces the failed operation's index with its rank.
 #[inline]
 pub(super) fn rank_failure(command: &WriteCommand, outcome: &mut Outcome) {
     if let Outcome::ConditionFailed { operation, .. } | Outcome::AddFailed { operation, .. } = outcome
@@ -67,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rank_in_any_part_finds_the_same_key_in_the_whole() {
+    fn rank_from_one_shard_finds_the_same_key_in_the_transaction() {
         let keys: Vec<Bytes> = (0..40).map(|number| format!("key {number}").into()).collect();
         let anchor = 1 << 63;
         for (first, last) in [(0, u64::MAX), (anchor, 3 << 62), (1 << 62, anchor), (1 << 61, 5 << 61)] {

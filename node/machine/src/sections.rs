@@ -39,7 +39,7 @@ impl Sections {
         self.present().next().is_none()
     }
 
-    /// The bytes that [`Self::encode`] appends.
+    /// The number of bytes that [`Self::encode`] appends.
     pub(super) fn encoded_bytes(&self) -> usize {
         let sections = self.present().map(|(_, section)| SECTION_HEADER_BYTES + section.len());
         usize::from(!self.is_empty()) + sections.sum::<usize>()
@@ -57,7 +57,7 @@ impl Sections {
         }
     }
 
-    /// Takes at least one section off the front of `reader`.
+    /// Reads the sections from the front of `reader`. There must be at least one.
     pub(super) fn decode(reader: &mut ByteReader<'_>) -> Result<Self, MachineError> {
         let count = reader.u8().ok_or(TRUNCATED)?;
         let (mut sections, mut previous_tag) = (Self::default(), 0);

@@ -75,7 +75,7 @@ pub(super) use remembered::{LARGEST_BYTES as OUTCOME_BYTES_MAX, decode_outcome, 
 pub use transfer::SessionLimitReached as NoRoomForSessions;
 pub use transfer::{SESSION_CHUNK_BYTES_MAX, SessionChunk, SessionCursor, SessionLimitReached};
 
-/// The slice number of the only table of a shard that does not know what it owns.
+/// The slice number under which a shard that does not know its hash range stores its only table.
 pub const UNSLICED: SliceNumber = SliceNumber::NONE;
 
 /// A session is registered only if its `register_until_ms` is at most this far ahead of the log time.
@@ -93,25 +93,26 @@ pub const SEQUENCE_WINDOW: u64 = 1024;
 /// The most sessions of one slice.
 pub const SESSIONS_MAX: usize = 16_384;
 
-/// The most bytes of the encoded outcomes of one slice.
+/// The maximum size of the encoded outcomes of one slice, in bytes.
 pub const RESULT_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// A shard admits no write that would take the encoding of all its tables above this. It is enough for 64 slices with
 /// [`SESSIONS_MAX`] sessions and one outstanding put each.
 pub const ADMITTED_BYTES_MAX: usize = 64 << 20;
 
-/// The most bytes of all encoded sessions. Only imports exceed [`ADMITTED_BYTES_MAX`].
+/// The maximum size of all encoded sessions, in bytes. Only imports can take the size above [`ADMITTED_BYTES_MAX`].
 pub const SESSIONS_BYTES_MAX: usize = 2 * ADMITTED_BYTES_MAX + 2 * SESSION_CHUNK_BYTES_MAX;
 
 /// The most sessions that one cleanup removes, so that the first command after a long idle period stays fast. It is at
 /// least 2, so that the table shrinks faster than it grows.
 const EXPIRED_PER_COMMAND: usize = 16;
 
-/// Starts the encoding of tables by slice. A single table starts with its number of sessions, which is far lower.
+/// The marker that starts an encoding with one table per slice. The encoding of a single table starts with its number
+/// of sessions, which is far lower.
 const BY_SLICE: u32 = u32::MAX;
 const BY_SLICE_HEADER_BYTES: usize = 4 + 8 + 4;
 
-/// A table's slice and its number of sessions.
+/// The encoded size of a table's slice number and session count.
 const TABLE_HEADER_BYTES: usize = 4 + 4;
 
 const _: () = {
@@ -127,7 +128,8 @@ const _: () = {
 /// The sessions of one shard. Deterministic: equal commands in equal order make equal tables.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Sessions {
-    /// Sorted by slice, and none is empty. [`UNSLICED`] occurs only alone.
+    /// The table of each slice, sorted by slice. No table is empty. If there is an [`UNSLICED`] table, it is the only
+    /// one.
     tables: Vec<(SliceNumber, Table)>,
     /// The sum of [`Table::bytes`].
     table_bytes: usize,
@@ -140,14 +142,14 @@ pub struct Sessions {
 pub struct SessionRequest {
     request: RequestId,
     slice: SliceNumber,
-    /// The most bytes that its outcome takes.
+    /// The maximum size of the command's encoded outcome, in bytes.
     result_bytes: usize,
     /// See [`WriteCommand::digest`].
     digest: u32,
 }
 
 impl SessionRequest {
-    /// `slice` is that of the command's anchor, or [`UNSLICED`].
+    /// Extracts the session request from a command. `slice` is the slice of the command's anchor, or [`UNSLICED`].
     pub fn of(command: &WriteCommand, slice: SliceNumber) -> Self {
         let digest = command.digest();
         let result_bytes = Remembered::bytes_max(digest, command.operations());
@@ -190,14 +192,14 @@ impl Sessions {
         self.transferred_ms = now_ms;
     }
 
-    /// Makes the [`UNSLICED`] table that of `slice`, when the shard learns what it owns.
+    /// Assigns the [`UNSLICED`] table to `slice`. Called when the shard learns its hash range.
     pub fn assign_to(&mut self, slice: SliceNumber) {
         if let [(only @ UNSLICED, _)] = &mut self.tables[..] {
             *only = slice;
         }
     }
 
-    /// Drops the tables of all slices but those of which the shard still owns a part.
+    /// Keeps only the tables of the slices of which the shard still owns a part.
     pub fn retain(&mut self, owned: Option<RangeInclusive<SliceNumber>>) {
         self.tables.retain(|(slice, _)| owned.as_ref().is_some_and(|owned| owned.contains(slice)));
         self.table_bytes = self.tables.iter().map(|(_, table)| table.bytes()).sum();
@@ -229,7 +231,7 @@ impl Sessions {
         }
     }
 
-    /// Bytes that [`Sessions::encode`] appends.
+    /// The number of bytes that [`Sessions::encode`] appends.
     pub(crate) fn encoded_bytes(&self) -> usize {
         match self.is_unsliced() {
             true => 4 + self.table_bytes,
@@ -237,8 +239,9 @@ impl Sessions {
         }
     }
 
-    /// Appends the [`UNSLICED`] table alone, as [`Table::encode`] describes; or `0xffffffff`, the time of the last
-    /// transfer (u64), the number of tables (u32), and each table after its slice (u32), by rising slice.
+    /// Appends the tables. An [`UNSLICED`] table is written alone, as [`Table::encode`] describes. Otherwise the
+    /// encoding is `0xffffffff`, the time of the last transfer (u64), the number of tables (u32), and then each slice
+    /// (u32) with its table, in ascending order.
     pub fn encode(&self, out: &mut BytesMut) {
         if self.is_unsliced() {
             return self.table(UNSLICED).unwrap_or(&Table::default()).encode(out);
@@ -314,7 +317,7 @@ impl Sessions {
         result
     }
 
-    /// Forgets sessions of any slice, since an idle slice gets no commands that would do it.
+    /// Forgets sessions in any slice, because an idle slice receives no commands that would expire its sessions.
     fn clean_up(&mut self, incoming: SessionRequest, now_ms: u64) {
         if self.tables.len() > 1 {
             // The choice must be the same on every replica, also after a restart.

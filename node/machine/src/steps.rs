@@ -88,7 +88,7 @@ impl Machine {
         }
     }
 
-    /// The log time at which a transaction's writes find their keys. A key does not expire while it is locked.
+    /// The log time at which a transaction's keys are checked for expiry. A key does not expire while it is locked.
     fn expiry_time_of(&self, transaction: &TransactionId) -> u64 {
         self.transactions.lock_time(transaction).map_or(self.log_time_ms, |lock| lock.at_ms)
     }
@@ -134,7 +134,7 @@ impl Machine {
             if holds_locks {
                 self.transactions.finish(transaction, self.log_time_ms);
             }
-            // Only a version that is known to be above every prepare may be imposed on the participants.
+            // Participants get a commit version only if it is known to be above the versions of all prepares.
             let is_above_prepares = command.step().is_some_and(|step| step.version() != 0);
             self.transactions.decide(
                 transaction,

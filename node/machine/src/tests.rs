@@ -104,7 +104,7 @@ fn different_write_with_a_used_request_id_is_rejected() {
         .expect("valid")
         .at_feature(Feature::WriteDigests.version());
     assert_eq!(shard.apply(&delete).outcome, Outcome::OtherRequest);
-    // The digest ignores conditions: one on a value may resolve to a different version on a retry.
+    // The digest ignores conditions, because a condition on a value may resolve to a different version on a retry.
     assert_eq!(shard.apply(&write("a", "1", Condition::IfVersion(9))).outcome, applied(1, false));
     // A write from before the cluster enabled digests is not checked.
     let earlier = put(NOW, request(7, 2), "a");
@@ -305,7 +305,7 @@ fn full_table_evicts_idle_sessions() {
             shard.apply(&put(now_ms, newcomer, "a").at_feature(Feature::SessionEviction.version())).outcome;
         (outcome, shard.machine.sessions().len())
     };
-    // The first session, used at NOW, is idle only after that.
+    // The first session was last used at NOW, so it becomes idle only after NOW + IDLE_MS.
     assert_eq!(at(NOW + IDLE_MS, u64::MAX), (Outcome::SessionsFull, SESSIONS_MAX));
     let (outcome, sessions) = at(NOW + IDLE_MS + 1, u64::MAX - 1);
     assert!(matches!(outcome, Outcome::Applied(_)));

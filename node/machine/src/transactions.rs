@@ -62,25 +62,27 @@ use lock_table::{RANGES_MAX, Span};
 /// How long an attempt can be prepared and decided after it starts, in log time.
 pub const ATTEMPT_TTL_MS: u64 = 5_000;
 
-/// The most bytes of prepared commands on one shard.
+/// The maximum total size of the prepared commands on one shard, in bytes.
 const PREPARED_BYTES_MAX: usize = 4 << 20;
 
-/// The most bytes of commit decisions.
+/// The maximum total size of the commit decisions, in bytes.
 const DECIDED_BYTES_MAX: usize = 1 << 20;
 
-/// The most transactions that are recorded as ended, including prepared ones that will be.
+/// The maximum number of transactions that are recorded as ended. Prepared transactions count too, because they will
+/// end.
 const ENDED_MAX: usize = 65_536;
 
 const _: () = assert!(TRANSACTION_RANGES_MAX <= RANGES_MAX, "the ranges of one transaction fit");
 
-/// The most bytes that the encoding takes.
+/// The maximum size of the encoded state, in bytes.
 pub const TRANSACTIONS_BYTES_MAX: usize = 3 * 4
     + PREPARED_BYTES_MAX
     + DECIDED_BYTES_MAX
     + COMMIT_VERSIONS_BYTES_MAX
     + ENDED_MAX * TRANSACTION_BYTES;
 
-/// Commit versions do not count towards [`DECIDED_BYTES_MAX`], which replicas of older releases must compute alike.
+/// The maximum total size of the commit versions. They do not count towards [`DECIDED_BYTES_MAX`], because replicas of
+/// older releases must compute the same size.
 const COMMIT_VERSIONS_BYTES_MAX: usize = DECIDED_BYTES_MAX / TRANSACTION_BYTES * size_of::<u64>();
 
 /// Whether an encoding includes the commit versions of decisions.
@@ -100,7 +102,7 @@ struct Committed {
     version: u64,
 }
 
-/// When a prepared transaction took its locks. The order is by time.
+/// When a prepared transaction took its locks. Values are ordered by time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct LockTime {
     /// The log time of the prepare; 0 if no key of the shard had had a deadline by then.
@@ -119,13 +121,14 @@ impl LockTime {
 /// The transactions in which a shard participates. Deterministic, like the rest of the state machine.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Transactions {
-    /// The prepare command of each, without conditions. Its log time is that of [`LockTime`].
+    /// The prepare command of each prepared transaction, without its conditions. The command's log time is the
+    /// transaction's [`LockTime`].
     prepared: BTreeMap<TransactionId, WriteCommand>,
     /// Exactly the locks of `prepared`.
     locks: LockTable,
-    /// Committed by this shard as coordinator, and not yet finished by all participants.
+    /// The transactions that this shard has committed as coordinator, and that some participant has not finished yet.
     decided: BTreeMap<TransactionId, Committed>,
-    /// Finished or aborted here. Each is remembered until its deadline.
+    /// The transactions that were finished or aborted on this shard. Each is remembered until its deadline.
     ended: BTreeSet<TransactionId>,
     prepared_bytes: usize,
     decided_bytes: usize,
@@ -190,7 +193,8 @@ impl Transactions {
     }
 
     /// Whether a leader should admit the transaction, given the log time of its next command. If other shards' log
-    /// times are far ahead, the transaction must be remembered for long; such transactions get half of the capacity.
+    /// times are far ahead, the deadline is distant and this shard must remember the transaction for a long time. Such
+    /// transactions may use only half of the capacity.
     pub fn admits(&self, transaction: &TransactionId, log_time_ms: u64) -> bool {
         let is_remembered_long = transaction.deadline_ms > log_time_ms + 2 * ATTEMPT_TTL_MS;
         !is_remembered_long || self.ended.len() < ENDED_MAX / 2

@@ -15,7 +15,8 @@
 /// No version in a command is above this, so that JSON numbers hold versions exactly.
 pub const VERSION_MAX: u64 = (1 << 53) - 1;
 
-/// Neither log time nor a restore moves a clock beyond this (the year 2223). The rest of the range is for counting.
+/// Neither log time nor a restore moves a clock beyond this (the year 2223). The versions above it are reserved for the
+/// increment with each command.
 pub const CLOCK_MAX: u64 = 8_000_000_000_000_000;
 
 /// How many versions correspond to one millisecond of log time.
@@ -27,8 +28,8 @@ pub fn version_at(log_time_ms: u64) -> u64 {
     log_time_ms.saturating_mul(VERSIONS_PER_MS).min(CLOCK_MAX)
 }
 
-/// Whether a version is more than a day ahead of a log time. Advancing a clock that far cannot be undone, and detaches
-/// versions from time for as long.
+/// Whether a version is more than a day ahead of a log time. Advancing a clock that far cannot be undone, and versions
+/// then stop tracking time until time has caught up.
 pub fn is_far_ahead(version: u64, log_time_ms: u64) -> bool {
     const DAY_MS: u64 = 24 * 3_600_000;
     version / VERSIONS_PER_MS > log_time_ms.saturating_add(DAY_MS)
@@ -42,7 +43,7 @@ pub(super) struct VersionClock {
 }
 
 impl VersionClock {
-    /// The clock that [`VersionClock::last`] described.
+    /// Restores a clock from the value of [`VersionClock::last`].
     pub(super) fn at(last: u64) -> Self {
         Self { last }
     }

@@ -75,16 +75,16 @@ pub struct Grant {
 /// A named set of grants that tokens can share.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AccessRole {
-    /// When it last changed.
+    /// The version at which the role last changed.
     pub version: Version,
-    /// Sorted by prefix, without duplicates.
+    /// The grants, sorted by prefix, without duplicates.
     pub grants: Vec<Grant>,
 }
 
 /// A client's credential. Only the digest of its secret is stored.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Token {
-    /// When it last changed.
+    /// The version at which the token last changed.
     pub version: Version,
     /// The log time of its last use, accurate to an hour; 0 = no use has been recorded.
     pub last_used_ms: u64,

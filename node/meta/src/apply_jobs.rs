@@ -30,8 +30,8 @@ impl MetaState {
         Ok(Effect::Changed)
     }
 
-    /// Cancelling a change or a transfer leaves the rollback to its driver. Cancelling a drain or a decommission
-    /// recommissions the node immediately.
+    /// Cancels a job. For a replica change or a transfer, the job's driver then rolls it back. For a drain or a
+    /// decommission, the node is recommissioned immediately.
     pub(crate) fn cancel_job(&mut self, at: Version, number: JobNumber, expected: Version) -> Outcome {
         let job = self.expect_running(number, expected)?;
         match job.kind {
@@ -149,7 +149,7 @@ impl MetaState {
             (JobKind::Transfer(transfer), JobState::Done) => {
                 (transfer.phase != TransferPhase::Switched).then_some("the hash range has not moved yet")
             }
-            // A switched transfer is never being cancelled.
+            // A transfer that has switched the ring is never in the `Cancelling` state.
             (JobKind::Transfer(_), JobState::Cancelled | JobState::Failed) => {
                 (job.state != JobState::Cancelling).then_some("it was not cancelled")
             }
@@ -167,7 +167,8 @@ impl MetaState {
     }
 
     /// Whether the change's new replica can never be added: it was never in the shard, and its node is retired or
-    /// removed, so shard leaders refuse to add it. The job then cannot add and remove it, as [`not_undone`] requires.
+    /// removed, so shard leaders refuse to add it. A rollback then cannot add and remove the replica, which
+    /// [`not_undone`] would otherwise require.
     ///
     /// A leader that does not yet know of the retirement could still execute a delayed command to add the replica. The
     /// shard's next membership change invalidates that command.

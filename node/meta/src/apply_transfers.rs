@@ -16,7 +16,7 @@ use crate::transfer::{
 };
 use crate::types::{JOBS_RUNNING_MAX, JobNumber, MAP_SHARDS_MAX, META_SHARD, ShardNumber, Version};
 
-/// A split chooses its target's number among at most this many.
+/// The maximum number of candidates from which a split chooses the number of its new shard.
 const NUMBERS_TRIED_MAX: u32 = 64;
 
 impl MetaState {
@@ -28,7 +28,8 @@ impl MetaState {
         })
     }
 
-    /// Whether a shard may end inside a slice, because clients that know only slices are rejected.
+    /// Whether a shard boundary may be inside a slice. That is allowed only while clients that route by slice are
+    /// rejected.
     pub fn may_divide_slices(&self) -> bool {
         self.settings.get(Setting::ClientLevelMin) >= u64::from(CLIENT_LEVEL_HASH_RANGES)
     }
@@ -123,7 +124,8 @@ impl MetaState {
         if let Some(job) = shard.transfer {
             return Err(Refusal::Transferring { shard: number, job });
         }
-        // A replica that the change still creates deletes itself, like all replicas of a removed shard.
+        // If the replica change still creates a replica, that replica deletes itself, like all replicas of a removed
+        // shard.
         if let Some(change) = shard.job {
             self.end_job(at, change, JobState::Cancelled, "");
         }
@@ -139,7 +141,7 @@ impl MetaState {
         }
     }
 
-    /// Refuses a value of `client_level_min` that would admit clients which cannot follow the ring.
+    /// Refuses a value of `client_level_min` that would admit clients which cannot route by the current ring.
     pub(super) fn check_client_level(&self, level: u64) -> Result<(), Refusal> {
         if level >= u64::from(CLIENT_LEVEL_HASH_RANGES) {
             return Ok(());
@@ -205,7 +207,8 @@ impl MetaState {
 
     /// The lowest unused number that puts a new shard on the cores with the fewest shards; `None` if none is left.
     ///
-    /// A node derives a shard's core from its number, modulo its cores. Until a merge, no number is skipped.
+    /// A node assigns a shard to a core by the shard's number modulo the node's core count. No number is skipped until
+    /// a merge has happened.
     fn number_for_split(&self) -> Option<ShardNumber> {
         let core_counts: BTreeSet<u32> = self.members().map(|member| member.node.cores).collect();
         let is_in_use = |shard: &Shard| shard.arc_start.is_some() || shard.transfer.is_some();
@@ -229,7 +232,8 @@ impl MetaState {
             .ok_or(Refusal::Configuration { shard: number, what: "it has no hash range" })
     }
 
-    /// The parts of a shard's range before a position and from it on, if a boundary may be there.
+    /// Splits a shard's range into the part before a position and the part from it on. Fails if a boundary is not
+    /// allowed there.
     fn divide(
         &self,
         shard: ShardNumber,

@@ -276,7 +276,7 @@ fn move_command(
         enters,
         enters_as_learner: false,
         leaves,
-        // Every member keeps a replica of the meta group.
+        // A meta group voter is only demoted, because every member keeps a replica of the meta group.
         leaves_to_learner: number == META_SHARD,
         reason: Reason::Operator,
     })))

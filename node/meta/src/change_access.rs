@@ -84,9 +84,9 @@ impl AccessChange {
         matches!(self, Self::Used(_))
     }
 
-    /// All grants of the role or token, before and after the change. The caller must be an admin of each of them.
-    /// `None` if the change names a role or token that this state lacks: the leader may have it, so its grants are
-    /// unknown.
+    /// All grants of the role or token, before and after the change. The caller must be an admin of each grant's
+    /// prefix. `None` if the grants are unknown, because the change names a role or token that is missing from this
+    /// state but may exist on the leader.
     pub fn affected_grants(&self, state: &MetaState) -> Option<Vec<Grant>> {
         let (roles, mut grants) = match self {
             Self::CreateRole(_, grants) => (Vec::new(), grants.clone()),
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn revoke_fails_while_another_grant_allows_the_same() {
+    fn revoke_fails_while_another_grant_gives_the_permission() {
         let read = |prefix| grant(prefix, Rights::READ);
         let admin = |prefix| grant(prefix, Rights::ADMINISTER);
         for (granted, revoked, remaining) in [
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn revoke_succeeds_once_no_grant_allows_the_same() {
+    fn revoke_succeeds_once_no_other_grant_gives_the_permission() {
         let nested = [grant("a/", Rights::READ), grant("a/b/", Rights::READ)];
         assert_eq!(revoke(&nested, &nested), Ok(true));
         let admin = [grant("a/", Rights::ADMINISTER)];

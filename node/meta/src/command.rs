@@ -29,7 +29,7 @@ pub enum Command {
     UpdateMember {
         /// The member.
         number: NodeNumber,
-        /// Its version.
+        /// The member's expected version.
         expected: Version,
         /// The new description. The name and the UUID must not change.
         node: NodeDescription,
@@ -38,7 +38,7 @@ pub enum Command {
     SetMemberState {
         /// The member.
         number: NodeNumber,
-        /// Its version.
+        /// The member's expected version.
         expected: Version,
         /// The new state.
         to: MemberState,
@@ -47,16 +47,16 @@ pub enum Command {
     ReportDown {
         /// The member.
         number: NodeNumber,
-        /// Its version.
+        /// The member's expected version.
         expected: Version,
-        /// The leader's log time, in milliseconds since 1970; 0 = it is up.
+        /// When the member was declared dead, in the leader's log time (milliseconds since 1970); 0 = it is up.
         down_since_ms: u64,
     },
     /// Replaces a leaving member that has no replicas with a tombstone.
     RemoveMember {
         /// The member.
         number: NodeNumber,
-        /// Its version.
+        /// The member's expected version.
         expected: Version,
     },
     /// Sets a setting.
@@ -90,7 +90,7 @@ pub enum Command {
     PreferLeader {
         /// The shard.
         shard: ShardNumber,
-        /// Its version.
+        /// The shard's expected version.
         expected: Version,
         /// A replica that votes.
         replica: ReplicaId,
@@ -99,23 +99,23 @@ pub enum Command {
     ReportProgress {
         /// The job.
         job: JobNumber,
-        /// Its version.
+        /// The job's expected version.
         expected: Version,
-        /// Bytes or replicas.
+        /// The progress so far: bytes for a change or a transfer, replicas for a drain.
         done: u64,
     },
     /// Requests the cancellation of a job.
     CancelJob {
         /// The job.
         job: JobNumber,
-        /// Its version.
+        /// The job's expected version.
         expected: Version,
     },
     /// Cancels a split or merge that cannot continue, and records why, so that any leader ends it as failed.
     FailTransfer {
         /// The job.
         job: JobNumber,
-        /// Its version.
+        /// The job's expected version.
         expected: Version,
         /// The reason; not empty.
         failure: String,
@@ -124,7 +124,7 @@ pub enum Command {
     FinishJob {
         /// The job.
         job: JobNumber,
-        /// Its version.
+        /// The job's expected version.
         expected: Version,
         /// Done, cancelled or failed.
         state: JobState,
@@ -169,12 +169,12 @@ pub enum Command {
         name: String,
         /// Its version.
         expected: Version,
-        /// When, in log time.
+        /// The log time of the use.
         at_ms: u64,
     },
     /// A backup has completed.
     RecordBackup {
-        /// When, in log time.
+        /// The log time at which the backup completed.
         at_ms: u64,
     },
     /// Creates a feed, or changes its retention.
@@ -194,16 +194,16 @@ pub enum Command {
     SwitchRing {
         /// The transfer.
         job: JobNumber,
-        /// Its version.
+        /// The job's expected version.
         expected: Version,
-        /// When, in log time.
+        /// The log time of the switch.
         at_ms: u64,
     },
     /// Removes a shard that owns nothing and is in no transfer, and cancels the change of its replicas, if any.
     RemoveShard {
         /// The shard.
         shard: ShardNumber,
-        /// Its version.
+        /// The shard's expected version.
         expected: Version,
     },
 }
@@ -224,7 +224,7 @@ pub struct Join {
 pub enum Enters {
     /// No replica is added or promoted.
     Nobody,
-    /// A new one, on this node. Applying the command gives it its id.
+    /// A new replica on this node. It gets its id when the command is applied.
     NewOn(NodeNumber),
     /// An existing learner.
     Existing(ReplicaId),
@@ -235,7 +235,7 @@ pub enum Enters {
 pub struct StartChange {
     /// The shard.
     pub shard: ShardNumber,
-    /// Its version.
+    /// The shard's expected version.
     pub expected: Version,
     /// The replica to add or promote.
     pub enters: Enters,

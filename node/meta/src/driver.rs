@@ -79,17 +79,17 @@ pub enum Next {
 /// What a job waits for.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Waiting {
-    /// A current report from the shard's leader.
+    /// The job waits for a current report from the shard's leader.
     ForLeader,
-    /// The new replica to catch up.
+    /// The job waits for the new replica to catch up.
     ForCatchUp,
-    /// The shard to leave its joint configuration, which it does automatically.
+    /// The job waits for the shard to leave its joint configuration, which the shard does automatically.
     ForJointEnd,
-    /// A voter that can take the leadership, or more live voters.
+    /// The job waits for a voter that can take the leadership, or for more live voters.
     ForVoters,
-    /// Other jobs, which empty the node.
+    /// The job waits for other jobs to move the replicas off its node.
     ForOthers,
-    /// Nothing: the job has ended.
+    /// The job has ended.
     HasEnded,
 }
 
@@ -287,7 +287,7 @@ impl<IsLive: Fn(NodeNumber) -> bool> ChangeDriver<'_, IsLive> {
     }
 
     /// Whether the entering replica is suspect and cannot be repaired. Its repair needs a response from every voter,
-    /// and one is unreachable, possibly the one being replaced. A new, empty replica needs no such responses.
+    /// but some voter is unreachable, possibly the one being replaced. A new, empty replica needs no such responses.
     fn cannot_repair(&self, enters: ReplicaId) -> bool {
         let is_silent = |replica: &Replica| replica.role == Role::Voter && !(self.is_live)(replica.node());
         self.view.suspect.contains(&enters) && self.view.replicas.iter().any(is_silent)

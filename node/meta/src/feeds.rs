@@ -20,7 +20,7 @@ const RETAIN_MS_MAX: u64 = 365 * 24 * 3_600_000;
 /// One feed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Feed {
-    /// Identifies the feed. The empty prefix covers all keys.
+    /// The key prefix, which identifies the feed. The empty prefix covers all keys.
     pub prefix: Bytes,
     /// How long its changes are retained, disk space permitting, in milliseconds.
     pub retain_ms: u64,

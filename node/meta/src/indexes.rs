@@ -13,7 +13,7 @@ use crate::command::Command;
 use crate::refusal::{Effect, Outcome, Refusal};
 use crate::types::NAME_BYTES_MAX;
 
-/// The most indexes that cover one key. A put parses its value once for each.
+/// The maximum number of indexes that cover one key. A put parses its value once for each index.
 pub const INDEXES_PER_KEY_MAX: usize = 8;
 
 const NAME_TAKEN: &str = "cannot create the index: an index with another definition has this name; drop it, or \
@@ -23,14 +23,15 @@ const NO_SUCH_INDEX: &str = "there is no index with this name and prefix";
 /// One index of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NamedIndex {
-    /// Unique in the cluster.
+    /// The index's name, which is unique in the cluster.
     pub name: String,
     /// What it indexes.
     pub definition: Definition,
 }
 
 impl NamedIndex {
-    /// Fails if the field is not a valid path. The other limits are checked when the index is created.
+    /// Decodes an index. Fails if the field is not a valid path. The other limits are checked when the index is
+    /// created.
     pub fn from_wire(wire: v1::MetaIndex) -> Result<Self, Failure> {
         let field = Path::new(wire.field)
             .map_err(|error| Failure::invalid(format!("cannot index this field: {error}")))?;
@@ -117,7 +118,7 @@ impl IndexCatalog {
         (catalog.last_id..=IndexId::MAX).contains(&last_id).then_some(Self { last_id, ..catalog })
     }
 
-    /// Creates an index. It gets the id that it has, or the next unused one if that is higher.
+    /// Creates an index with the id in its definition, or with the next unused id if that is higher.
     pub fn create(&mut self, index: &NamedIndex) -> Outcome {
         index.check()?;
         match self.named(&index.name) {
@@ -131,7 +132,7 @@ impl IndexCatalog {
         if self.indexes.len() >= INDEXES_MAX || id > IndexId::MAX {
             return Err(Refusal::Full("64 indexes"));
         }
-        // The keys with the most indexes include some index's prefix itself.
+        // Checking the prefixes suffices: no key is covered by more indexes than some index's own prefix is.
         let all = || self.indexes.iter().chain([index]).map(|index| &index.definition);
         if all().any(|inner| all().filter(|outer| outer.covers(&inner.prefix)).count() > INDEXES_PER_KEY_MAX)
         {
@@ -186,8 +187,8 @@ impl IndexChange {
 
     /// The command that makes the change. `None`: there is nothing to change, as after a lost response.
     ///
-    /// A new id is at least the log time. A forced recovery of shard 0 can lose `last_id`, and a shard must never take
-    /// the entries of an old index for those of a new one.
+    /// A new id is at least the log time, because a forced recovery of shard 0 can lose `last_id`. If an id were
+    /// reused, a shard could mistake the entries of an old index for those of a new one.
     pub fn command(&self, catalog: &IndexCatalog, now_ms: u64) -> Result<Option<Command>, Failure> {
         match self {
             Self::Create(index) => match catalog.named(&index.name) {

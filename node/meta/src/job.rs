@@ -181,9 +181,9 @@ impl JobState {
 /// One job.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Job {
-    /// Never reused.
+    /// The job's number, which is never reused.
     pub number: JobNumber,
-    /// When it last changed.
+    /// The version at which the job last changed.
     pub version: Version,
     /// What it does.
     pub kind: JobKind,
@@ -191,7 +191,7 @@ pub struct Job {
     pub state: JobState,
     /// Progress: bytes of a change or transfer, replicas of a drain. `done <= total`.
     pub done: u64,
-    /// What `done` counts towards; 0 = not known.
+    /// The value of `done` at completion; 0 = unknown.
     pub total: u64,
     /// Why it failed; otherwise empty.
     pub failure: String,

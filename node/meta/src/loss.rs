@@ -12,13 +12,13 @@ use crate::types::{NodeNumber, ShardNumber};
 pub struct Loss {
     /// In ascending order.
     pub shards: Vec<ShardNumber>,
-    /// The node in question, and the nodes that were already lost.
+    /// The node whose loss is being evaluated, and the nodes that were already lost.
     pub nodes: BTreeSet<NodeNumber>,
 }
 
 impl MetaState {
-    /// The loss if neither `node` nor the members that match `gone` ever return. `node` may match `gone` too. Shards
-    /// that lack a quorum even with `node` are not included.
+    /// The loss if `node` and all members that match `gone` never return. `node` may match `gone` too. Shards that lack
+    /// a quorum even with `node` are not included.
     pub fn loss_with(&self, node: NodeNumber, gone: impl Fn(&Member) -> bool) -> Loss {
         let is_gone = |number: NodeNumber| self.member(number).is_none_or(&gone);
         let mut loss = Loss::default();

@@ -81,7 +81,7 @@ impl Role {
 /// One replica of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Replica {
-    /// Never reused. It encodes the node.
+    /// The replica's id, which encodes its node and is never reused.
     pub id: ReplicaId,
     /// Its role.
     pub role: Role,
@@ -97,19 +97,20 @@ impl Replica {
 /// A shard's entry in the map.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Shard {
-    /// When it last changed.
+    /// The version at which the entry last changed.
     pub version: Version,
     /// The index, in the shard's own log, of the configuration that `replicas` records.
     pub configuration_index: u64,
-    /// Where its hash range begins; it ends where another begins. `None`: it owns nothing, like the meta group.
+    /// The start of the shard's hash range, which ends where the next shard's range begins. `None`: the shard owns
+    /// nothing, like the meta group.
     pub arc_start: Option<u64>,
     /// The last generation given to a replica. `generation_seen <= generation_given`.
     pub generation_given: u32,
     /// The highest generation that has been in the configuration. A new replica must have a higher one.
     pub generation_seen: u32,
-    /// Sorted by id, on distinct nodes; at least one votes in each half.
+    /// The replicas, sorted by id, each on a different node. Each half of the configuration has at least one voter.
     pub replicas: Vec<Replica>,
-    /// A replica that votes, or will once a joint configuration is left.
+    /// The preferred leader: a replica that votes, or will vote after the joint configuration ends.
     pub preferred_leader: ReplicaId,
     /// The job that changes its replicas now.
     pub job: Option<JobNumber>,
@@ -187,7 +188,7 @@ pub(crate) fn configuration_fault(shard: ShardNumber, replicas: &[Replica]) -> O
 pub struct ShardMap {
     /// Increases with every change that clients can see, such as replicas, roles and preferred leaders.
     pub epoch: u64,
-    /// Includes the meta group. All numbers are below `next_number`.
+    /// The shards by number, including the meta group. All numbers are below `next_number`.
     shards: BTreeMap<ShardNumber, Shard>,
     /// The lowest number that a split may assign. Numbers are never reused, and a skipped one counts as removed.
     next_number: ShardNumber,
@@ -227,7 +228,7 @@ impl ShardMap {
 
     /// The number of data shards, including those that own nothing. It is not the highest shard number.
     pub fn data_shards(&self) -> u32 {
-        // At most MAP_SHARDS_MAX.
+        // The cast is safe: there are at most MAP_SHARDS_MAX shards.
         (self.shards.len() - 1) as u32
     }
 
@@ -236,12 +237,14 @@ impl ShardMap {
         self.shards.keys().copied().skip(1)
     }
 
-    /// The lowest number that a split may assign. This map knows nothing about it, or about higher numbers.
+    /// The lowest number that a split may assign. This map has no information about shards with this or a higher
+    /// number.
     pub fn next_number(&self) -> ShardNumber {
         self.next_number
     }
 
-    /// Whether the shard existed and was removed. That is permanent, so even a stale map is right if it says so.
+    /// Whether the shard existed and was removed. Removal is permanent, so a true result is correct even from a stale
+    /// map.
     pub fn is_removed(&self, number: ShardNumber) -> bool {
         number < self.next_number && !self.shards.contains_key(&number)
     }
@@ -289,7 +292,8 @@ impl ShardMap {
         self.epoch += 1;
     }
 
-    /// Reassigns `range`, which must be all or one end of the source's, and adjacent to the target's, if any.
+    /// Moves `range` from the source to the target. It must be all or one end of the source's range, and adjacent to
+    /// the target's range if the target has one.
     pub(crate) fn move_range(&mut self, range: HashRange, source: ShardNumber, target: ShardNumber) {
         let owned = self.range_of(source).expect("the source owns the range");
         if owned.first() == range.first() {

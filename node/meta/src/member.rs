@@ -20,7 +20,7 @@ pub struct NodeDescription {
     pub node_uuid: NodeUuid,
     /// Its advertised address.
     pub address: String,
-    /// Replicas of a shard are spread over zones; the empty name is a zone like any other.
+    /// The node's zone. Replicas of a shard are spread over zones; the empty name is a zone like any other.
     pub zone: String,
     /// Its relative share of the replicas, in `1..=WEIGHT_MAX`.
     pub weight: u32,
@@ -91,9 +91,9 @@ impl MemberState {
 /// One member.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Member {
-    /// Never reused.
+    /// The member's number, which is never reused.
     pub number: NodeNumber,
-    /// When it last changed.
+    /// The version at which the member last changed.
     pub version: Version,
     /// See [`MemberState`].
     pub state: MemberState,
@@ -119,7 +119,7 @@ pub struct Tombstone {
     pub node_id: String,
     /// The UUID of its data directory.
     pub node_uuid: NodeUuid,
-    /// When it was removed.
+    /// The version at which the member was removed.
     pub removed_at: Version,
 }
 

@@ -38,7 +38,7 @@ impl Permissions {
         Self::of(roles.flat_map(|role| &role.grants).chain(&terms.grants))
     }
 
-    /// As grants, sorted by their distinct prefixes.
+    /// Returns one grant per key prefix, sorted by prefix.
     pub fn grants(self) -> Vec<Grant> {
         self.rights.into_iter().map(|(key_prefix, rights)| Grant { key_prefix, rights }).collect()
     }
@@ -65,7 +65,7 @@ impl Permissions {
             if !end.is_empty() && from.as_slice() >= end {
                 return true;
             }
-            // The shortest prefix reaches farthest.
+            // Of the prefixes that cover `from`, the shortest one covers the most following keys.
             let Some(prefix) = self.with(wanted).find(|prefix| from.starts_with(prefix)) else {
                 return false;
             };

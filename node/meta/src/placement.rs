@@ -28,7 +28,7 @@ pub struct Candidate {
 pub struct ShardPlacement {
     /// The shard, from 1.
     pub shard: ShardNumber,
-    /// Distinct nodes; the first is the preferred leader.
+    /// The replicas, each on a different node. The first is the preferred leader.
     pub replicas: Vec<PlacedReplica>,
 }
 
@@ -104,8 +104,8 @@ impl Table {
         loads
     }
 
-    /// Moves single replicas from the fullest to the emptiest node while either is out of bounds. Every move
-    /// is between loads that differ by two or more, so the sum of their squares falls and the loop ends.
+    /// Moves single replicas from the fullest to the emptiest node while either is out of bounds. Every move is between
+    /// nodes whose loads differ by two or more, so the sum of the squared loads falls and the loop ends.
     fn balance_replicas(&mut self) {
         let mut loads = self.loads();
         let total: usize = loads.iter().sum();
@@ -134,8 +134,8 @@ impl Table {
         }
     }
 
-    /// Passes leaderships along chains of shards from a node that leads the most to one that leads at least
-    /// two fewer, until no such chain is left: then no other choice of leaders is more even.
+    /// Passes leaderships along chains of shards, from a node that leads many shards to one that leads at least two
+    /// fewer. When no such chain is left, no other choice of leaders is more even.
     fn balance_leaders(&mut self) {
         let mut led = vec![0usize; self.members];
         for holders in &self.holders {
@@ -152,7 +152,8 @@ impl Table {
         }
     }
 
-    /// The shortest chain of (shard, new leader) from the busiest possible node, found breadth first.
+    /// Finds the shortest chain of (shard, new leader) by breadth-first search. It starts at the node with the most
+    /// leaderships that has such a chain.
     fn leader_chain(&self, led: &[usize]) -> Option<Vec<(usize, usize)>> {
         let mut starts: Vec<usize> = (0..self.members).collect();
         starts.sort_by_key(|member| (std::cmp::Reverse(led[*member]), *member));
@@ -160,7 +161,7 @@ impl Table {
     }
 
     fn leader_chain_from(&self, start: usize, led: &[usize]) -> Option<Vec<(usize, usize)>> {
-        // reached[member] = the shard that its leader passed on to reach the member.
+        // reached[member] = the shard whose leadership the chain passes to this member.
         let mut reached: BTreeMap<usize, usize> = BTreeMap::new();
         let mut queue = VecDeque::from([start]);
         while let Some(from) = queue.pop_front() {
@@ -205,7 +206,7 @@ impl Table {
     }
 }
 
-/// The rendezvous score of a member for a shard: the highest ones hold it.
+/// The rendezvous score of a member for a shard. The members with the highest scores hold the shard.
 fn score(shard: ShardNumber, member: &Candidate) -> u64 {
     let mut bytes = [0u8; 20];
     bytes[..4].copy_from_slice(&shard.0.to_le_bytes());

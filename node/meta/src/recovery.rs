@@ -31,7 +31,8 @@ impl Recovery {
         Ok(Self { replica, last_index: Index(wire.last_index), lost_nodes })
     }
 
-    /// Whether a node is permanently lost. A node that the state does not list is not, because the state may be stale.
+    /// Whether a node is permanently lost. A node that the state does not list does not count as lost, because the
+    /// state may be stale.
     pub fn is_lost(&self, state: &MetaState, node: NodeNumber) -> bool {
         let is_retired = match state.member(node) {
             Some(member) => member.state == MemberState::Retired,

@@ -13,7 +13,7 @@ pub type Outcome = Result<Effect, Refusal>;
 /// The effect of an accepted command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// The object has the command's index as its version now.
+    /// The object was changed, and its version is now the command's index.
     Changed,
     /// There was nothing to change.
     Unchanged,
@@ -21,7 +21,8 @@ pub enum Effect {
     Joined {
         /// Its number.
         number: NodeNumber,
-        /// The member with the same name that this node replaces, after losing its data directory.
+        /// The member with the same name that was retired, if the node has lost its data directory and replaces that
+        /// member.
         retired: Option<NodeNumber>,
     },
     /// The node was already a member.
@@ -113,11 +114,11 @@ pub enum Refusal {
     /// The software is too old or too new for the cluster.
     #[error("the node supports feature versions {lowest} to {highest}, but the cluster is at {active}")]
     VersionOutOfBounds {
-        /// The node's lowest.
+        /// The lowest feature version that the node supports.
         lowest: u32,
-        /// The node's highest.
+        /// The highest feature version that the node supports.
         highest: u32,
-        /// The cluster's.
+        /// The cluster's feature version.
         active: u32,
     },
     /// No member has this number.
@@ -141,15 +142,15 @@ pub enum Refusal {
     StillHolds {
         /// The member.
         number: NodeNumber,
-        /// How many.
+        /// The number of replicas that it holds.
         replicas: u64,
     },
     /// Too few nodes would be left to hold all replicas.
     #[error("only {left} active nodes would remain, but each shard needs {needed} replicas")]
     TooFewLeft {
-        /// Active members without this one.
+        /// The number of other active members.
         left: u64,
-        /// What the replication factor needs.
+        /// The number of members that the replication factor requires.
         needed: u64,
     },
     /// The setting does not allow this value.
@@ -174,7 +175,7 @@ pub enum Refusal {
         /// The transfer.
         job: JobNumber,
     },
-    /// Clients of level 1 could not follow the split.
+    /// The split would divide a slice, which clients of level 1 could not route.
     #[error("cannot split shard {0} inside a slice: upgrade all clients, then set client_level_min to 2")]
     InsideSlice(ShardNumber),
     /// The change does not fit the shard's configuration.
@@ -192,7 +193,7 @@ pub enum Refusal {
         shard: ShardNumber,
         /// Voters that are not known to be down.
         live: u64,
-        /// A majority.
+        /// The number of voters in a majority.
         quorum: u64,
     },
     /// The map knows a newer configuration of the shard.

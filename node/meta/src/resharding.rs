@@ -71,7 +71,7 @@ impl Resharding {
 
 /// The slice boundary nearest to the middle of a range, or the middle itself if the range is within one slice.
 pub(crate) fn split_position(range: HashRange, slice_count: u32) -> u64 {
-    // At most 2^63.
+    // The cast is safe: half of the width is at most 2^63.
     let middle = range.first() + (range.width() / 2) as u64;
     let slice = SliceNumber::at(middle, slice_count).range(slice_count);
     let boundaries = [Some(slice.first()), slice.last().checked_add(1)].into_iter().flatten();

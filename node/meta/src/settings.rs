@@ -47,12 +47,12 @@ pub enum Setting {
     ReplicationFactorMin,
     /// How long an idempotency key is remembered, in milliseconds.
     IdempotencyRetainMs,
-    /// The number of a token's idempotency records from which a shard rejects its new keys.
+    /// A shard rejects a token's new idempotency keys once the token has this many records on it.
     IdempotencyRecordsMax,
 }
 
 impl Setting {
-    /// All of them, by number.
+    /// All settings, ordered by number.
     pub const ALL: [Self; 18] = [
         Self::ReplicationFactor,
         Self::ReplaceAfterMs,
@@ -226,12 +226,12 @@ impl Settings {
         }
     }
 
-    /// When any of them was last set; 0 = never.
+    /// The version at which any setting was last set; 0 = never.
     pub fn epoch(&self) -> Version {
         self.set.values().map(|(_, version)| *version).max().unwrap_or(Version(0))
     }
 
-    /// When it was last set; 0 = never.
+    /// The version at which this setting was last set; 0 = never.
     pub fn version(&self, setting: Setting) -> Version {
         self.set.get(&setting).map_or(Version(0), |(_, version)| *version)
     }
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn limit_that_older_members_reject_waits_for_the_upgrade() {
+    fn higher_record_limit_requires_the_feature_version() {
         let features =
             [1_000_000_000, 1_000_000_001].map(|value| Setting::IdempotencyRecordsMax.feature(value));
         assert_eq!(features, [15, 16]);

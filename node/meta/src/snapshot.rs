@@ -119,7 +119,7 @@ fn to_wire(state: &MetaState) -> v1::MetaSnapshot {
         members: state.members.values().map(member_to_wire).collect(),
         tombstones: state.tombstones.values().map(tombstone_to_wire).collect(),
         shards: (0..numbers).map(ShardNumber).map(entry).collect(),
-        // Omitted where it is implied, as in every snapshot from before feature version 15.
+        // The slice count is 0 if the number of shards implies it, as in every snapshot from before feature version 15.
         slice_count: if slice_count == numbers - 1 { 0 } else { slice_count },
         recent_transfers: state.recent_transfers.iter().copied().map(PastTransfer::to_wire).collect(),
         settings: state
@@ -269,13 +269,13 @@ fn shard_to_wire(number: ShardNumber, shard: &Shard) -> v1::MetaShard {
         generation_seen: shard.generation_seen,
         replica_ids: shard.replicas.iter().map(|replica| replica.id.0).collect(),
         roles: shard.replicas.iter().map(|replica| replica.role.number()).collect::<Vec<u8>>().into(),
-        // At most META_REPLICAS_MAX.
+        // The cast is safe: the position is at most META_REPLICAS_MAX.
         preferred_leader: position.expect("the preferred leader is a replica") as u32,
         job: shard.job.map_or(0, |job| job.0),
     }
 }
 
-/// `None` for a removed shard.
+/// Decodes a shard's entry; `None` for a removed shard.
 fn shard_from_wire(number: ShardNumber, m: v1::MetaShard) -> Result<Option<Shard>, SnapshotError> {
     if m == v1::MetaShard::default() {
         return Ok(None);

@@ -37,21 +37,21 @@ pub struct MetaState {
     pub(crate) nodes_numbered: u32,
     /// The last number given to a job.
     pub jobs_numbered: u64,
-    /// Names, addresses and uuids are distinct among those that are not retired.
+    /// The members by number. Members that are not retired have distinct names, addresses and UUIDs.
     pub members: BTreeMap<NodeNumber, Member>,
-    /// Shares no number and no uuid with `members`.
+    /// The removed members. No tombstone shares a number or a UUID with a member.
     pub tombstones: BTreeMap<NodeNumber, Tombstone>,
     /// The uuids of `tombstones`.
     pub(crate) removed_uuids: BTreeMap<NodeUuid, NodeNumber>,
-    /// Refers only to members.
+    /// The shard map. It refers only to nodes in `members`.
     pub map: ShardMap,
     /// The cluster-wide settings.
     pub settings: Settings,
-    /// At most JOBS_RUNNING_MAX that have not ended, and the last JOBS_ENDED_MAX that have.
+    /// The jobs by number: at most JOBS_RUNNING_MAX that have not ended, and the last JOBS_ENDED_MAX that have.
     pub jobs: BTreeMap<JobNumber, Job>,
     /// The access roles, by name.
     pub roles: BTreeMap<String, AccessRole>,
-    /// Their roles all exist.
+    /// The tokens by name. Every role that a token names exists.
     pub tokens: BTreeMap<String, Token>,
     /// When the last backup completed, in log time; 0 = none has been recorded.
     pub last_backup_ms: u64,
@@ -59,7 +59,7 @@ pub struct MetaState {
     pub feeds: Feeds,
     /// The declarations of the secondary indexes.
     pub indexes: IndexCatalog,
-    /// Oldest first; at most RECENT_TRANSFERS_MAX.
+    /// The last transfers that changed the ring, oldest first; at most RECENT_TRANSFERS_MAX.
     pub recent_transfers: Vec<PastTransfer>,
 }
 
@@ -454,7 +454,8 @@ fn first_member(member: &crate::identity::Member, feature: u32) -> Member {
     }
 }
 
-/// Every member has a replica of the meta group. The first three vote, or only the first if there are fewer.
+/// The initial meta group. Every member has a replica. The first three members vote, or only the first if there are
+/// fewer than three.
 fn first_meta_shard(members: impl Iterator<Item = NodeNumber> + Clone) -> Shard {
     let voters = if members.clone().count() >= 3 { 3 } else { 1 };
     let replicas: Vec<Replica> = members
@@ -477,7 +478,7 @@ fn first_shard(placement: &ShardPlacement, record: &ClusterRecord) -> Shard {
         .collect();
     let preferred_leader = replicas[0].id;
     replicas.sort_unstable();
-    // Both factors are at most SHARDS_MAX, and the first is below it.
+    // The product cannot overflow: the first factor is below SHARDS_MAX, and the second is at most SHARDS_MAX.
     let slices_before = (placement.shard.0 - 1) * record.shard_count / record.founding_shards();
     Shard::new(
         Some(SliceNumber(slices_before + 1).range(record.shard_count).first()),

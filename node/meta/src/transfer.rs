@@ -17,7 +17,7 @@ pub const RECENT_TRANSFERS_MAX: usize = 256;
 /// A split, a merge or a shift.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Transfer {
-    /// Which of the three.
+    /// Whether it is a split, a merge or a shift.
     pub kind: TransferKind,
     /// The shard that loses the range.
     pub source: ShardNumber,
@@ -104,21 +104,21 @@ pub struct StartTransfer {
 /// Where the range of a transfer goes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TransferPlan {
-    /// To a new shard. It starts with one voter, and the planner adds the others.
+    /// The range goes to a new shard, which starts with one voter. The planner adds the others.
     Split {
         /// The first position of the new shard.
         position: u64,
         /// The node of its first replica.
         node: NodeNumber,
     },
-    /// To an adjacent shard.
+    /// The source's whole range goes to an adjacent shard.
     Merge {
-        /// That shard.
+        /// The adjacent shard.
         target: ShardNumber,
         /// Its version.
         expected: Version,
     },
-    /// To an adjacent shard, but only the part on that side of `position`.
+    /// Only the part of the source's range on the target's side of `position` goes to that adjacent shard.
     Shift {
         /// The new boundary: the first position of the upper of the two shards.
         position: u64,

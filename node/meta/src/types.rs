@@ -23,7 +23,7 @@ pub(crate) const JOBS_ENDED_MAX: usize = 256;
 /// The maximum length of the name of a node, zone, role or token, in bytes.
 pub(crate) const NAME_BYTES_MAX: usize = krita_proto::routing::NAME_BYTES_MAX;
 
-/// The maximum length of an address, a DNS name and a port, in bytes.
+/// The maximum length of an address (a DNS name and a port), in bytes.
 pub(crate) const ADDRESS_BYTES_MAX: usize = 262;
 
 /// The maximum length of a job's failure reason, in bytes.

@@ -27,13 +27,13 @@ use crate::types::{FEATURE_MAX, JobNumber, NodeNumber, ShardNumber, Version};
 /// The maximum size of an encoded command. The largest is a meta group configuration with the maximum of replicas.
 pub const COMMAND_BYTES_MAX: usize = 64 * 1024;
 
-// A replica takes 9 bytes for its id, 2 for its role and 2 around both.
+// A replica takes 9 bytes for its id, 2 for its role, and 2 for the field that encloses both.
 const _: () = assert!(META_REPLICAS_MAX * 13 + 1024 < COMMAND_BYTES_MAX);
 
 /// Why a command cannot be decoded. In a committed entry, any of these stops the replica.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CommandError {
-    /// A newer version of Krita wrote this.
+    /// The command's feature version is too high: a newer version of Krita wrote it.
     #[error(
         "the command requires feature version {0}, but this version of Krita supports up to {FEATURE_MAX}"
     )]
@@ -57,7 +57,7 @@ impl Command {
     /// Reads a command.
     ///
     /// # Errors
-    /// Bytes that [`Command::encode`] of this version would not write.
+    /// The bytes are not what [`Command::encode`] of this version would write.
     pub fn decode(bytes: &[u8]) -> Result<Self, CommandError> {
         if bytes.len() > COMMAND_BYTES_MAX {
             return Err(CommandError::Length(bytes.len()));

@@ -1,6 +1,6 @@
 //! Reads and writes protobuf fields by hand: varints, fixed-width numbers and length-delimited bytes.
 
-/// Enough for the longest run of fields between two payloads.
+/// Large enough for the longest sequence of fields between two payloads.
 const BUFFER_BYTES: usize = 192;
 
 const KIND_VARINT: u32 = 0;
@@ -94,7 +94,8 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Moves the low seven bits of each byte together: first of pairs, then of fours, then of all eight.
+/// Packs the low seven bits of each byte together: first within pairs of bytes, then within groups of four, then across
+/// all eight.
 fn without_high_bits(word: u64) -> u64 {
     let word = word & 0x7f7f_7f7f_7f7f_7f7f;
     let word = (word & 0x007f_007f_007f_007f) | ((word & 0x7f00_7f00_7f00_7f00) >> 1);
@@ -166,12 +167,12 @@ impl FieldBuffer {
     }
 }
 
-/// Bytes that [`FieldBuffer::number`] writes.
+/// The number of bytes that [`FieldBuffer::number`] writes.
 pub(super) fn number_length(field: u32, value: u64) -> usize {
     if value == 0 { 0 } else { key_length(field) + varint_length(value) }
 }
 
-/// Bytes that [`FieldBuffer::fixed`] writes.
+/// The number of bytes that [`FieldBuffer::fixed`] writes.
 pub(super) fn fixed_length(field: u32, value: u64) -> usize {
     if value == 0 { 0 } else { key_length(field) + 8 }
 }

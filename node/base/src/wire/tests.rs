@@ -74,7 +74,7 @@ fn bodies() -> Vec<(Body<Payload>, Wire)> {
     ]
 }
 
-/// Messages of every kind, with and without marks, and what they are in the published schema.
+/// Messages of every kind, with and without [`Marks`], and their equivalents in the published schema.
 fn messages() -> (Vec<GroupMessage>, Vec<v1::RaftMessage>) {
     let marks = [
         Marks::default(),

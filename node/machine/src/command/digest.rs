@@ -1,7 +1,7 @@
 //! A four-byte digest of what a write changes. It detects a request id that is reused for a different write.
 //!
-//! A put contributes its value's checksum, which covers the key. Conditions are left out, because one on a value is
-//! resolved to a version that may differ between attempts.
+//! A put contributes its value's checksum, which covers the key. Conditions are left out, because a condition on a
+//! value is resolved to a version, which may differ between attempts.
 
 use krita_proto::routing::value_checksum;
 
@@ -21,7 +21,7 @@ impl WriteCommand {
     }
 }
 
-/// The digest of these operations, in their order; never 0. `checksum` returns that of a key and its value.
+/// The digest of these operations, in their order; never 0. `checksum` returns the checksum of a key and its value.
 pub fn of_operations<'a, V: 'a, C: 'a>(
     operations: impl Iterator<Item = &'a Operation<V, C>>,
     checksum: impl Fn(&[u8], &V) -> u32,
@@ -32,7 +32,8 @@ pub fn of_operations<'a, V: 'a, C: 'a>(
             Action::Delete | Action::Check | Action::Touch { .. } | Action::Renew { .. } => {
                 !value_checksum(key, &[])
             }
-            // Inverted like a delete, so that these differ from a put of the same bytes.
+            // The checksum is inverted, as for a delete, so that an add or a patch differs from a put of the same
+            // bytes.
             Action::Add { addition, .. } => !value_checksum(key, &encode_addition(addition)),
             Action::Patch(patch) => !checksum(key, patch),
             Action::Get => return None,

@@ -41,11 +41,11 @@ pub enum HistoryStep {
     Record(Vec<KeyRange>),
     /// Stops the recordings that were not extended in time.
     StopIdle,
-    /// Stops only those of them whose end time is before this log time.
+    /// Stops only the recordings whose end time is before this log time.
     StopEndedBefore(u64),
     /// Raises the ceiling: the leader may promise versions up to this one without another entry.
     Reserve(u64),
-    /// Keeps such a promise: every later version is greater than this one.
+    /// Advances the shard's clock to a promised version, so that every later version is greater.
     Advance(u64),
     /// Drops the changes up to this version.
     Trim(u64),

@@ -37,14 +37,14 @@ const FORGET: u8 = 43;
 const REMOVE: u8 = 44;
 const CLEANED: u8 = 45;
 
-/// A command that concerns the indexes, and changes no key. Each is safe to apply late or twice.
+/// A command that maintains the indexes, and changes no key. Each step is safe to apply late or twice.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum IndexStep {
-    /// Makes writes maintain an index, and starts its build.
+    /// Adds an index, so that writes maintain it, and starts its build.
     Add(Definition),
-    /// Inserts the entries of the next keys.
+    /// Continues a build: inserts the index entries for the next batch of keys.
     Build(BuildBatch),
-    /// Ends an index.
+    /// Drops an index.
     Drop(IndexId),
     /// Records that a dropped index has no entries left.
     Forget(IndexId),
@@ -68,9 +68,9 @@ pub struct BuildBatch {
     pub from: Bytes,
     /// The position after the batch; empty = the build is complete.
     pub next: Bytes,
-    /// The number of keys between the two.
+    /// The number of keys examined between `from` and `next`.
     pub keys: u32,
-    /// Their entries.
+    /// The index entries for the examined keys.
     pub entries: Vec<Bytes>,
 }
 

@@ -1,8 +1,8 @@
 //! One operation on one key, and its encoding in a command. [`super`] has the byte table.
 //!
 //! The same type carries an operation from the decoded request to the state machine, so each kind of operation is
-//! defined once. Its parameters record what the leader does before it proposes: it checksums the value, and resolves a
-//! condition on the value to one on the version.
+//! defined once. Its type parameters reflect the leader's work before it proposes: the leader checksums the value, and
+//! resolves a condition on the value to a condition on the version.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_proto::counter::{AddError, Addition};
@@ -22,12 +22,12 @@ const EXPIRY_AT: u8 = 2;
 const EXPIRY_KEEP: u8 = 3;
 const EXPIRY_LEASE: u8 = 4;
 
-/// One operation on one key. The default parameters are those of a command.
+/// One operation on one key. The default type parameters are for an operation in a command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Operation<V = PutValue, C = Condition> {
     /// The key: 1 to [`KEY_BYTES_MAX`](krita_proto::routing::KEY_BYTES_MAX) bytes.
     pub key: Bytes,
-    /// Must hold, or nothing in the command is applied.
+    /// The condition that must hold. If it fails, nothing in the command is applied.
     pub condition: C,
     /// What to do.
     pub action: Action<V>,
@@ -58,7 +58,7 @@ pub enum Action<V = PutValue> {
     },
     /// Extends a lease, and keeps its version. The condition fails if the key is not a lease.
     Renew {
-        /// The lease keeps its TTL if that is longer.
+        /// The requested TTL. If the lease's current TTL is longer, the lease keeps that one.
         ttl_ms: u32,
     },
     /// Changes nothing: a transaction has read the key and depends on its version.
@@ -127,8 +127,9 @@ impl<V> Action<V> {
         }
     }
 
-    /// Whether it conflicts with shared locks, and takes an exclusive lock in a transaction. A renewal does not: it
-    /// changes neither value nor version, and the holder's own fenced transactions must not delay it.
+    /// Whether the action conflicts with shared locks, and takes an exclusive lock in a transaction. False for a
+    /// renewal, which changes neither value nor version, and which the lease holder's own fenced transactions must not
+    /// delay.
     pub fn is_exclusive(&self) -> bool {
         self.is_write() && !self.is_renewal()
     }
@@ -227,7 +228,7 @@ impl<V> Action<V> {
 }
 
 impl PutValue {
-    /// Computes the checksum that stays with the value from here on.
+    /// Wraps a value and computes its checksum, which is then carried and stored with the value.
     pub fn new(key: &[u8], value: Bytes) -> Self {
         Self { checksum: value_checksum(key, &value), value, payload_offset: 0 }
     }
@@ -240,7 +241,8 @@ impl PutValue {
 
     /// The length of that region in bytes.
     pub fn payload_length(&self) -> u32 {
-        // At most VALUE_BYTES_MAX + 4, which the constructor of WriteCommand has checked.
+        // The cast is safe: the length is at most VALUE_BYTES_MAX + 4, which the constructor of WriteCommand has
+        // checked.
         (CHECKSUM_BYTES + self.value.len()) as u32
     }
 }
@@ -270,7 +272,7 @@ impl Operation {
         Self { key, condition: Condition::IfVersion(version), action: Action::Check }
     }
 
-    /// A copy without the condition that owns its bytes, so that it pins no frame in memory.
+    /// Copies the operation without its condition. The copy owns its bytes, so that it pins no frame in memory.
     #[must_use]
     pub fn detached(&self) -> Self {
         let copy =
@@ -423,7 +425,7 @@ pub(super) fn encode_addition(addition: &Addition) -> [u8; ADDITION_BYTES] {
     bytes
 }
 
-/// The byte that stands for an add's error in a step and in a session: its error code.
+/// Encodes an add's error as one byte, its error code, for steps and sessions.
 pub(crate) fn encode_add_error(error: AddError) -> u8 {
     error.code() as u8
 }

@@ -21,13 +21,13 @@ const REJECT: u8 = 61;
 /// The kinds of these steps.
 pub(super) const STEPS: RangeInclusive<u8> = APPLY..=REJECT;
 
-/// What the leader concluded from the versions that it read. `crate::patches` applies it.
+/// The result of resolving a batch's patches against the versions that the leader read. `crate::patches` applies it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PatchStep {
-    /// The operations are the batch's writes. Those at these positions, in ascending order, put the result of a patch,
-    /// on condition that the key still has the version that was read.
+    /// Applies the batch, whose writes are the command's operations. Each operation at one of these ascending positions
+    /// puts the result of a patch, on condition that the key still has the version that was read.
     Apply(Vec<u16>),
-    /// The batch fails. The only operation checks that the key still has the version that was read.
+    /// Fails the batch. The command has one operation, which checks that the key still has the version that was read.
     Reject {
         /// The position of the patch among the batch's writes.
         operation: u16,
@@ -97,7 +97,7 @@ impl PatchStep {
         }
     }
 
-    /// `kind` is one of [`STEPS`].
+    /// Reads the fields that follow the step number `kind`, which is one of [`STEPS`].
     pub(super) fn decode(kind: u8, reader: &mut Reader<'_>) -> Result<Self, CommandError> {
         if kind == APPLY {
             let positions = (0..reader.u16("number of patches")?).map(|_| reader.u16("position of a patch"));

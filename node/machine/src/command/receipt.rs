@@ -57,19 +57,19 @@ pub struct Receipt {
     pub digest: u64,
     /// How long the outcome is stored, in milliseconds of log time.
     pub retain_ms: u32,
-    /// The token whose capacity the record uses.
+    /// The token against whose limit the record counts.
     pub token: TokenTag,
 }
 
 /// Maintains the idempotency records.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ReceiptStep {
-    /// Changes no key, so that only the command's receipt is stored.
+    /// Claims an idempotency key: stores the command's receipt, and changes no data.
     Claim {
         /// The shard rejects a new claim if the receipt's token has this many records.
         records_max: u64,
     },
-    /// Deletes those of these records that are obsolete. The keys rise.
+    /// Deletes each listed record if it is obsolete. The keys are in ascending order.
     Sweep(Vec<RecordKey>),
 }
 
@@ -110,7 +110,7 @@ impl Receipt {
 }
 
 impl WriteCommand {
-    /// The same command with a receipt, which the owner of `anchor` stores. Requires feature version 15.
+    /// Adds a receipt to the command. The shard that owns `anchor` stores it. Requires feature version 15.
     #[must_use]
     pub fn with_receipt(self, receipt: Receipt, anchor: u64) -> Self {
         let (scope, receipt) = (Some(HashRange::at(anchor)), Some(Box::new(receipt)));
@@ -124,7 +124,8 @@ impl WriteCommand {
         Some((receipt, RecordKey::new(self.scope?.first(), receipt.id)))
     }
 
-    /// The idempotency records that applying the command reads, by rising key. It changes no others.
+    /// The keys of the idempotency records that the command reads when it is applied, in ascending order. The command
+    /// changes no other records.
     #[inline]
     pub fn record_keys(&self) -> Vec<RecordKey> {
         if let Some((_, key)) = self.receipt() {
@@ -150,7 +151,7 @@ impl ReceiptStep {
         }
     }
 
-    /// The bytes after the step's kind.
+    /// The length of the encoding after the step number.
     pub(super) fn fields_bytes(&self) -> usize {
         match self {
             Self::Claim { .. } => 8,
@@ -181,7 +182,7 @@ impl ReceiptStep {
     }
 }
 
-/// Whether a command with this step may have a receipt: it must end a client's request.
+/// Whether a command with this step may have a receipt. Only a command that completes a client's request may.
 pub(super) fn allows_receipt(step: Option<&Step>) -> bool {
     matches!(
         step,

@@ -11,8 +11,8 @@ use super::{
     OPERATION_TOUCH, VALUE_LENGTH_BYTES,
 };
 
-/// The locations of the keys and values that an encoded command puts. For a malformed payload, returns those before the
-/// first malformed operation. Every region is within the payload.
+/// The locations of the keys and values that an encoded command puts. For a malformed payload, returns the locations
+/// before the first malformed operation. Every region is within the payload.
 pub fn regions_of(payload: &[u8]) -> Vec<KeyRegion> {
     operations_of(payload).filter_map(|(_, region)| region).collect()
 }

@@ -82,15 +82,15 @@ pub(crate) const TRANSACTION_BYTES: usize = 28;
 /// Identifies one attempt of a transaction. Ids are ordered by deadline.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct TransactionId {
-    /// The last log time, in milliseconds, at which a shard prepares or decides it.
+    /// The last log time, in milliseconds, at which a shard may prepare or decide the transaction.
     pub deadline_ms: u64,
     /// A random number that distinguishes attempts.
     pub number: u64,
-    /// The shard that decides it.
+    /// The shard that decides whether the transaction commits.
     pub coordinator: ShardNumber,
     /// When the client's request began. If two transactions conflict, the older one has priority.
     pub began_ms: u64,
-    /// It writes nothing on any shard, so its locks may expire without a decision.
+    /// True if the transaction writes nothing on any shard, so that its locks may expire without a decision.
     pub read_only: bool,
 }
 
@@ -123,9 +123,9 @@ impl TransactionId {
 /// A contiguous range of keys.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct KeyRange {
-    /// Inclusive.
+    /// The first key, inclusive.
     pub start: Bytes,
-    /// Exclusive; empty = to the last key.
+    /// The end, exclusive; empty = the range has no upper bound.
     pub end: Bytes,
 }
 
@@ -160,7 +160,7 @@ impl KeyRange {
         }
     }
 
-    /// Copies the bounds, so that a stored range does not pin a frame in memory.
+    /// Reads a range and copies its bounds, so that a stored range does not pin a frame in memory.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
         let mut bound = || {
             let length = usize::from(reader.u16("length of a range's bound")?);
@@ -215,8 +215,8 @@ pub enum Step {
         transaction: TransactionId,
         /// The other shards, which have prepared it.
         others: Vec<ShardNumber>,
-        /// The highest version of their prepares, which the commit version must exceed; 0 = it is not known, and
-        /// the transaction gets no commit version.
+        /// The highest version at which another shard prepared the transaction. The commit version must exceed it. 0 =
+        /// unknown, and the transaction gets no commit version.
         above: u64,
     },
     /// Ends the client's request: a condition did not hold on another shard.
@@ -257,7 +257,7 @@ pub enum Step {
     CheckpointLeases {
         /// The number of checkpoints that the leader had applied.
         after: u64,
-        /// Monotonic time that has certainly passed since the last of them was proposed.
+        /// A lower bound on the monotonic time that has passed since the previous checkpoint was proposed.
         elapsed_ms: u32,
     },
     /// Maintains the secondary indexes. Belongs to no transaction.

@@ -28,9 +28,9 @@ pub struct Sweep {
     pub queue: Queue,
     /// The applied log time when the leader read the queue. A key with a later deadline has been written since.
     pub checked_ms: u64,
-    /// The queue's items below this bound are removed; empty = none.
+    /// The sweep removes the queue's items below this bound; empty = it removes none.
     pub below: Bytes,
-    /// The keys of those items that were due, in ascending order.
+    /// The due keys among the removed items, in ascending order.
     pub keys: Vec<DueKey>,
 }
 
@@ -39,7 +39,7 @@ pub struct Sweep {
 pub struct DueKey {
     /// The key.
     pub key: Bytes,
-    /// What is left of a lease on the leader's monotonic clock; 0 = the key may be deleted.
+    /// The remaining time of a lease on the leader's monotonic clock; 0 = the key may be deleted.
     pub remaining_ms: u32,
 }
 
@@ -52,7 +52,7 @@ impl Sweep {
         if is_valid { Ok(()) } else { Err(CommandError::InvalidSweep) }
     }
 
-    /// The bytes after the step's kind.
+    /// The length of the encoding after the step number.
     pub(super) fn encoded_bytes(&self) -> usize {
         1 + 8 + 2 + self.below.len() + 2 + self.keys.iter().map(|due| 4 + 2 + due.key.len()).sum::<usize>()
     }

@@ -44,7 +44,7 @@ use crate::receipts::{RECORD_KEY_BYTES, Record};
 use crate::sessions::SessionChunk;
 use crate::versions::VERSION_MAX;
 
-/// The most puts, the most deleted keys and the most history records of one import, and the most keys of one purge.
+/// The limit on each list of an import (puts, deleted keys and history records), and on the keys of one purge.
 pub const TRANSFER_ITEMS_MAX: usize = OPERATIONS_MAX;
 
 /// The longest cursor of an import, and the longest position of a purge.
@@ -69,7 +69,8 @@ const TIMED_IMPORT: u8 = 82;
 pub(crate) const RANGE_BYTES: usize = 2 * 8;
 const KEY_STATE_BYTES: usize = 8 + 8 + 4;
 
-/// Names a transfer: the number of its job. A later transfer has a higher id; 0 is before the first.
+/// Identifies a transfer by the number of its job. A later transfer has a higher id; 0 is lower than every transfer's
+/// id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct TransferId(pub u64);
 
@@ -78,7 +79,8 @@ pub struct TransferId(pub u64);
 pub struct TransferStep {
     /// The transfer.
     pub id: TransferId,
-    /// The shard that applies the step. A plain shard learns from it which slice it owns.
+    /// The shard that applies the step. A plain shard (see [`crate::ownership::Ownership`]) derives its slice from this
+    /// number.
     pub shard: ShardNumber,
     /// The cluster's number of slices.
     pub slice_count: u32,
@@ -91,7 +93,7 @@ pub struct TransferStep {
 pub enum TransferAction {
     /// Target: starts to import a range that adjoins its own.
     Accept(HashRange),
-    /// Source: starts the journal of a range at one end of its own.
+    /// Source: starts to journal the changes to a range, which is at one end of the shard's own range.
     Offer(Outgoing),
     /// Target: stores a part of the range's state. [`ImportBatch`] builds it.
     Import(Import),
@@ -111,7 +113,8 @@ pub enum TransferAction {
     Purge(Purge),
     /// Ends any transfer, and makes the shard own this range. Only for a forced recovery, which may have lost steps.
     Reset(Option<HashRange>),
-    /// Lets a cancelled or abandoned transfer start again. Only for one that the map already contains.
+    /// Allows a cancelled or abandoned transfer to start again. Used only if the shard map already reflects the
+    /// transfer.
     Reopen,
 }
 
@@ -138,9 +141,9 @@ pub struct Import {
     pub sequence: u64,
     /// Where the source continues after this import. The target only stores it.
     pub cursor: Bytes,
-    /// One for each put, in the same order.
+    /// The version and deadline of each put, in the order of the puts.
     pub states: Vec<KeyState>,
-    /// What the TTLs of the leases among them mean.
+    /// Whether the lease TTLs in `states` are full or remaining TTLs.
     pub lease_ttls: LeaseTtls,
     /// The keys that no longer exist on the source.
     pub deleted: Vec<Bytes>,
@@ -155,19 +158,20 @@ pub struct Import {
 /// The meaning of the lease TTLs in an import.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum LeaseTtls {
-    /// Each is the whole TTL. The target cannot know when the lease was renewed.
+    /// Each TTL is the lease's full TTL. The target cannot know when the lease was renewed.
     #[default]
     Full,
-    /// Each is what remained on the source's monotonic clock. The target grants the lease again for that long.
+    /// Each TTL is the lease's remaining time on the source's monotonic clock. The target grants the lease again for
+    /// that long.
     Remaining,
 }
 
 /// What an imported key keeps besides its value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct KeyState {
-    /// Not 0.
+    /// The key's version; never 0.
     pub version: u64,
-    /// In the source's log time.
+    /// The key's deadline, in the source's log time.
     pub deadline: Deadline,
 }
 
@@ -187,9 +191,9 @@ pub struct TakeOver {
 /// Deletes the next leftovers in key order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Purge {
-    /// [`Leftovers::round`](crate::ownership::Leftovers::round) before the leader read the keys.
+    /// The value of [`Leftovers::round`](crate::ownership::Leftovers::round) before the leader read the keys.
     pub round: u64,
-    /// The keys from this one on have yet to be examined; empty = none, which ends the purge.
+    /// The key at which the purge continues; empty = the purge is complete.
     pub next: Bytes,
     /// The examined keys that the shard does not own.
     pub keys: Vec<Bytes>,
@@ -249,7 +253,7 @@ impl ImportBatch {
         self.puts.len() + self.import.deleted.len() + self.import.history.len() + self.import.records.len()
     }
 
-    /// Their encoded size. A log entry holds the largest key and value, and 48 KiB more.
+    /// The encoded size of the keys and records. A log entry can hold the largest key and value, plus 48 KiB.
     pub fn bytes(&self) -> usize {
         self.items_bytes
     }
@@ -335,7 +339,7 @@ impl TransferStep {
         if is_valid { Ok(()) } else { Err(CommandError::InvalidTransferStep) }
     }
 
-    /// The bytes after the step's kind.
+    /// The length of the encoding after the step number.
     pub(super) fn fields_bytes(&self) -> usize {
         let keys_bytes = |keys: &[Bytes]| 2 + keys.iter().map(|key| 2 + key.len()).sum::<usize>();
         let action_bytes = match &self.action {
@@ -432,7 +436,7 @@ impl TransferStep {
 }
 
 impl TransferAction {
-    /// Gives the history of a take-over the newest form that this feature version allows.
+    /// Makes a take-over encode its history in the newest format that this feature version allows.
     #[must_use]
     pub fn with_history_for(mut self, feature: u32) -> Self {
         if let Self::TakeOver(take_over) = &mut self {

@@ -8,7 +8,7 @@ use bytes::{BufMut, BytesMut};
 use crate::command::{CommandError, Reader};
 use crate::versions::VERSIONS_PER_MS;
 
-/// A new bucket starts in each interval of this length, and after so many bytes.
+/// A new bucket starts in each interval of this length, or earlier if the last bucket reaches its size limit.
 const BUCKET_MS: u64 = 10_000;
 const BUCKET_BYTES: u64 = 1 << 20;
 
@@ -22,13 +22,13 @@ pub(super) const ENCODED_BYTES_MAX: usize = 2 + BUCKETS_MAX * 4 * 8;
 /// How much history a shard may keep.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Retention {
-    /// For how long, in log time.
+    /// The maximum age of a change, in milliseconds of log time.
     pub retain_ms: u64,
-    /// How many bytes.
+    /// The maximum size of the history, in bytes.
     pub bytes_max: u64,
 }
 
-/// Oldest first; at most [`BUCKETS_MAX`].
+/// The buckets of the histogram, oldest first; at most [`BUCKETS_MAX`].
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Buckets(Vec<Bucket>);
 
@@ -59,7 +59,7 @@ impl Buckets {
         self.0.first().map(|bucket| bucket.written_ms)
     }
 
-    /// The version up to which changes must be dropped at this log time, if any must.
+    /// The version up to which changes must be dropped at this log time; `None` if the history is within its retention.
     pub fn excess(&self, retention: Retention, now_ms: u64) -> Option<u64> {
         let mut bytes = self.bytes();
         let dropped = self.0.iter().take_while(|bucket| {
@@ -73,7 +73,7 @@ impl Buckets {
 
     /// Counts the changes of one command.
     pub(super) fn add(&mut self, version: u64, bytes: u64, now_ms: u64) {
-        // A transaction can finish below the versions of earlier commands.
+        // A transaction can finish with a lower version than earlier commands had.
         let through = self.newest().max(version);
         match self.0.last_mut() {
             Some(last) if last.bytes < BUCKET_BYTES && last.written_ms / BUCKET_MS == now_ms / BUCKET_MS => {
@@ -88,7 +88,7 @@ impl Buckets {
         }
     }
 
-    /// Counts a record of another shard. Its age follows from its version.
+    /// Counts a record that was imported from another shard. Its age is derived from its version.
     pub(super) fn add_imported(&mut self, version: u64, bytes: u64, now_ms: u64) {
         if self.0.len() == BUCKETS_MAX {
             self.merge_lightest_pair();
@@ -112,7 +112,7 @@ impl Buckets {
         self.0.retain(|bucket| bucket.through > through);
     }
 
-    /// Appends their number (u16), and for each its version, time, bytes and weight (u64 each).
+    /// Appends the number of buckets (u16), then each bucket's version, time, bytes and weight (u64 each).
     pub(super) fn encode(&self, out: &mut BytesMut) {
         out.put_u16_le(self.0.len() as u16);
         for bucket in &self.0 {

@@ -1,8 +1,10 @@
-//! Replaces the chains of periods of a take-over's two sides with one period for each part of the hash range, so that
-//! their number does not grow with the number of transfers. It is pure, and all replicas compute the same result.
+//! Flattens the history periods at a take-over: replaces the source's and the target's chains of periods with one
+//! period for each part of the hash range, so that the number of periods does not grow with the number of transfers.
+//! The computation is pure, so all replicas get the same result.
 //!
 //! A **part** states, for each key, the version after which its history is complete. If there are too many parts,
-//! neighbors are merged and each key gets the later of its two versions. That can fail a cursor, but never hides a gap.
+//! neighbors are merged and each key gets the later of its two versions. That can invalidate a cursor, but never hides
+//! a gap.
 
 use std::collections::BTreeSet;
 
@@ -13,15 +15,17 @@ use super::periods::{self, OPEN, PERIOD_HEADER_BYTES, Period, Periods};
 use super::recordings::{self, RECORDINGS_MAX, Recordings};
 use crate::command::step::KeyRange;
 
-/// The most parts, and their most bytes. A handover adds one period to them, and must drop none.
+/// The limits on the number of parts and on their total bytes. They are low enough that a handover can add one period
+/// without dropping any.
 const PARTS_MAX: usize = 64;
 const BYTES_MAX: usize =
     periods::ENCODED_BYTES_MAX - size_of::<u16>() - PERIOD_HEADER_BYTES - recordings::ENCODED_BYTES_MAX;
 
-/// The start of the history of keys that were not being recorded.
+/// The start version for keys that were not being recorded.
 const NEVER: u64 = u64::MAX;
 
-/// The periods of a shard that takes over at `version`. Each side's periods end with an [`OPEN`] one.
+/// Computes the periods of a shard that takes over at `version`. `sides` has the source's and the target's periods;
+/// each list ends with an [`OPEN`] period.
 pub(super) fn flatten<'a>(sides: impl Iterator<Item = &'a Periods>, version: u64) -> Periods {
     let mut parts: Vec<Part> = sides.flat_map(parts_of).collect();
     parts.sort_by_key(|part| part.hash_range);
@@ -38,11 +42,12 @@ pub(super) fn flatten<'a>(sides: impl Iterator<Item = &'a Periods>, version: u64
 /// How far back the history of a hash range reaches.
 struct Part {
     hash_range: HashRange,
-    /// They cover all keys, in order; at most [`RECORDINGS_MAX`].
+    /// Spans that together cover all keys, in order; at most [`RECORDINGS_MAX`].
     spans: Vec<Span>,
     /// See [`Period::newest`].
     newest: u64,
-    /// Positions from this version on are valid if they were before the part was built.
+    /// The version below which merging may have invalidated reader positions. Later positions that were valid stay
+    /// valid.
     loss: u64,
 }
 
@@ -54,7 +59,7 @@ struct Span {
     since: u64,
 }
 
-/// Divides the hash range of a side at the boundaries of its periods.
+/// Divides the source's or the target's hash range into parts at the boundaries of its periods.
 fn parts_of(side: &Periods) -> Vec<Part> {
     let Some(whole) = side.iter().find(|period| period.until == OPEN).map(|period| period.hash_range) else {
         return Vec::new();
@@ -68,7 +73,8 @@ fn parts_of(side: &Periods) -> Vec<Part> {
     ranges.map(|range| Part::of_chain(range, &Periods::new(side.within(range, 0)))).collect()
 }
 
-/// Merges the neighbors for which that fails only the oldest positions, until the parts are within the limits.
+/// Merges neighboring parts until the parts are within the limits. Prefers the merges that invalidate only the oldest
+/// reader positions.
 fn merge_until_bounded(parts: &mut Vec<Part>) {
     let is_bounded = |parts: &[Part]| {
         parts.len() <= PARTS_MAX && parts.iter().map(Part::encoded_bytes_max).sum::<usize>() <= BYTES_MAX
@@ -88,7 +94,7 @@ fn merge_until_bounded(parts: &mut Vec<Part>) {
 }
 
 impl Part {
-    /// Follows periods that all have this hash range.
+    /// Builds a part from a chain of periods that all have this hash range.
     fn of_chain(hash_range: HashRange, chain: &Periods) -> Self {
         let ranges = chain.iter().flat_map(|period| period.recordings.ranges());
         let spans = ranges_between(ranges.flat_map(|range| [&range.start, &range.end]))
@@ -97,7 +103,7 @@ impl Part {
         Self { hash_range, spans: spans.collect(), newest, loss: 0 }.simplified()
     }
 
-    /// What is true of both parts; `None` unless they adjoin.
+    /// Merges two parts into one that claims only the history that both have; `None` unless they are adjacent.
     fn merge(&self, other: &Self) -> Option<Self> {
         let (hash_range, mut loss) = (self.hash_range.join(other.hash_range)?, 0);
         let starts = self.spans.iter().chain(&other.spans).map(|span| &span.start);
@@ -117,10 +123,12 @@ impl Part {
         Some(Self { hash_range, spans, newest: self.newest.max(other.newest), loss }.simplified())
     }
 
-    /// Removes the boundaries that make no difference, and then those that make the least until the spans fit.
+    /// Merges adjacent spans that have the same start version. While there are too many spans, also merges those that
+    /// lose the least history.
     fn simplified(mut self) -> Self {
         let spans = &mut self.spans;
-        // A single key of another hash range has no changes here, so it can join either neighbor.
+        // A span with a single key outside this hash range has no changes here, so it can be merged into either
+        // neighbor.
         for at in 1..spans.len() - 1 {
             if is_outside(&spans[at].start, &spans[at + 1].start, self.hash_range) {
                 spans[at].since = spans[at - 1].since.min(spans[at + 1].since);
@@ -186,7 +194,7 @@ mod tests {
         Period { hash_range, recordings, floor: 0, newest: 500, until }
     }
 
-    /// One side for each slice.
+    /// Builds one list of periods for each of `count` slices.
     fn sides(count: u32, recorded: impl Fn(u32) -> Vec<(KeyRange, u64)>) -> Vec<Periods> {
         let side = |slice| Periods::new([period(HashRange::of_slice(slice, count), &recorded(slice), OPEN)]);
         (1..=count).map(side).collect()
@@ -225,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn large_recordings_leave_space_for_a_handover() {
+    fn flattened_periods_leave_space_for_a_handover() {
         let ranges = |slice: u32| {
             let bound = |number: u32| Bytes::from(format!("{:0128}", 10 * number + slice));
             let narrow =
@@ -256,7 +264,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_key_keeps_the_start_of_its_chain(
+        fn flattening_keeps_the_history_start_of_every_key(
             chain in [any_period(10), any_period(20), any_period(30), any_period(OPEN)],
         ) {
             let side = Periods::new(chain);

@@ -36,12 +36,13 @@ pub use record::{
 pub use recordings::{Coverage, RECORDING_TTL_MS, Recordings};
 pub use transfer::{HANDOVER_BYTES_MAX, Handover};
 
-/// The most bytes of the encoded state.
+/// The maximum size of the encoded state, in bytes.
 pub(super) const HISTORY_BYTES_MAX: usize =
     4 * 8 + recordings::ENCODED_BYTES_MAX + buckets::ENCODED_BYTES_MAX + periods::ENCODED_BYTES_MAX;
 
-/// A forced recovery advances the clock by this much. A cursor from before it may hold a version that only the lost
-/// replicas knew, and the next recording must start above that even if versions are ahead of time.
+/// A forced recovery advances the clock by this much. A cursor from before the recovery may hold a version that only
+/// the lost replicas knew. The next recording must start above that version, even if versions run ahead of the real
+/// time.
 const RECOVERY_SKIP_MS: u64 = 60_000;
 
 /// What a shard knows about its history, apart from the records.
@@ -79,13 +80,14 @@ impl History {
         Some(self.periods.extend_back(keys, part, since, self.floor))
     }
 
-    /// The first entry of the next term advances the clock to this version.
+    /// The highest version that a leader may promise to readers. The first entry of the next term advances the clock to
+    /// it.
     pub fn ceiling(&self) -> u64 {
         self.ceiling
     }
 
-    /// The version of the last command during a recording, except for [`HistoryStep`]s. Readers follow it, and their
-    /// own entries must not give them more to follow.
+    /// The version of the last command that was applied during a recording. [`HistoryStep`]s do not count: readers
+    /// catch up to this version, so the steps proposed for them must not raise it again.
     pub fn latest(&self) -> u64 {
         self.latest
     }
@@ -95,8 +97,9 @@ impl History {
         self.changes_total
     }
 
-    /// The machine's section: floor, ceiling, latest version and number of changes (u64 each, little-endian), then the
-    /// recordings, the buckets, and the periods if there are any. `None` if the shard has never been watched.
+    /// Encodes the history's section of the machine state: floor, ceiling, latest version and number of changes (u64
+    /// each, little-endian), then the recordings, the buckets, and the periods if there are any. `None` if the shard
+    /// has never been watched.
     pub(super) fn encode(&self) -> Option<Bytes> {
         if *self == Self::default() {
             return None;
@@ -156,7 +159,8 @@ impl Machine {
         &self.history
     }
 
-    /// Must be called before the first entry of each term is applied. Keeps the promises of earlier leaders.
+    /// Advances the clock to the ceiling, which keeps the promises that earlier leaders made to readers. Must be called
+    /// before the first entry of each term is applied.
     pub fn start_term(&mut self) {
         self.clock.advance_to(self.history.ceiling);
     }
@@ -217,7 +221,8 @@ impl Machine {
         events.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
         let transaction = match command.step() {
             Some(Step::Decide { transaction, .. } | Step::Finish { transaction, .. }) => transaction.number,
-            // It is the same on all replicas, and differs between commands and between shards.
+            // The state hash serves as the transaction id: it is the same on all replicas, and differs between commands
+            // and between shards.
             _ => self.state_hash,
         };
         let mut bytes = 0;
@@ -235,7 +240,8 @@ impl Machine {
         self.history.buckets.add(applied.version, bytes, self.log_time_ms);
         self.history.periods.on_recorded(applied.version);
         self.history.changes_total += events.len() as u64;
-        // The size is left out: a replica records a touch without its value if its own copy is corrupt.
+        // The size is not hashed, because it can differ: a replica whose copy of a value is corrupt records a touch
+        // without the value.
         self.mix(self.history.changes_total, 30 << 32, &[]);
     }
 

@@ -1,10 +1,10 @@
-//! What a shard's history covers from before its last take-over. Part of the replicated state.
+//! Describes which changes a shard's history has from before its last take-over. Part of the replicated state.
 //!
 //! Before a take-over, the two parts of the shard's hash range had different recordings and floors. The shard's own
-//! recordings therefore start again at the take-over version, and a **period** keeps what was true of each part until
-//! then. A reader's position is valid if a chain of periods leads from it to the recordings without a gap.
+//! recordings therefore start again at the take-over version, and a **period** stores the earlier recordings and floor
+//! of each part. A reader's position is valid if a chain of periods leads from it to the recordings without a gap.
 //!
-//! Each period is true on its own. Dropping one can only turn a read into HISTORY_GONE.
+//! Each period is correct independently of the others. Dropping one can only make a read fail with HISTORY_GONE.
 
 use bytes::{BufMut, BytesMut};
 use krita_proto::ring::HashRange;
@@ -13,7 +13,8 @@ use super::Recordings;
 use crate::command::step::KeyRange;
 use crate::command::{CommandError, Reader};
 
-/// Beyond either limit, the oldest periods are dropped. The results of `flatten` stay below both.
+/// The limits on the number of periods and on their total bytes. Beyond either, the oldest periods are dropped. The
+/// results of `flatten` stay below both.
 const PERIODS_MAX: usize = 128;
 pub(super) const ENCODED_BYTES_MAX: usize = 256 << 10;
 
@@ -26,7 +27,7 @@ pub(super) const PERIOD_HEADER_BYTES: usize = 5 * 8;
 /// The end of the period that lasts until the next take-over.
 pub(super) const OPEN: u64 = u64::MAX;
 
-/// Sorted by `until`.
+/// A shard's periods, sorted by `until`.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct Periods(Vec<Period>);
 
@@ -37,7 +38,8 @@ pub(super) struct Period {
     pub(super) recordings: Recordings,
     /// Changes up to this version had been dropped.
     pub(super) floor: u64,
-    /// No change of the period has a greater version, so a higher floor of the shard drops nothing more of it.
+    /// An upper bound on the versions of the period's changes. Raising the shard's floor above it drops nothing more
+    /// from the period.
     pub(super) newest: u64,
     /// The version of the take-over.
     pub(super) until: u64,
@@ -88,9 +90,11 @@ impl Periods {
         self.0.iter()
     }
 
-    /// Given that the history of these keys in this part is complete after `since`, returns the lowest such version.
+    /// Follows the periods back from `since`, after which the history of these keys in `part` is known to be complete.
+    /// Returns the lowest version after which it is complete.
     pub(super) fn extend_back(&self, keys: &KeyRange, part: HashRange, since: u64, shard_floor: u64) -> u64 {
-        // The result is the same between two boundaries, so it suffices to check the first position after each.
+        // The result is constant between two period boundaries, so it suffices to check the first ring position after
+        // each boundary.
         let boundaries = self
             .0
             .iter()
@@ -107,7 +111,8 @@ impl Periods {
         boundaries.filter(|position| part.contains(*position)).map(at).fold(at(part.first()), u64::max)
     }
 
-    /// The periods of a hash range, for a shard that has another floor.
+    /// The periods clipped to a hash range. Their floors include `shard_floor`, so that they are valid on a shard with
+    /// a different floor.
     pub(super) fn within(&self, range: HashRange, shard_floor: u64) -> impl Iterator<Item = Period> {
         self.0.iter().filter_map(move |period| {
             let hash_range = period.hash_range.intersection(range)?;
@@ -115,7 +120,8 @@ impl Periods {
         })
     }
 
-    /// A transaction that was prepared before a take-over can finish after it, with a version within a period.
+    /// Updates `newest` for a recorded change. A transaction that was prepared before a take-over can finish after it,
+    /// with a version that is within a period.
     pub(super) fn on_recorded(&mut self, version: u64) {
         for period in self.0.iter_mut().rev().take_while(|period| version <= period.until) {
             period.newest = period.newest.max(version);
@@ -127,8 +133,8 @@ impl Periods {
         self.0.retain(|period| period.until >= shard_floor);
     }
 
-    /// Appends their number (u16), and for each its first and last position, floor, newest version and end (u64 each)
-    /// and its recordings.
+    /// Appends the number of periods (u16), then each period's first and last position, floor, newest version and end
+    /// (u64 each) and its recordings.
     pub(super) fn encode(&self, out: &mut BytesMut) {
         out.put_u16_le(self.0.len() as u16);
         self.0.iter().for_each(|period| period.encode(out));

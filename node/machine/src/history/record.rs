@@ -40,7 +40,7 @@ use crate::versions::VERSION_MAX;
 /// The history holds its own copy of values up to this size.
 pub const COPIED_VALUE_BYTES_MAX: usize = 64 << 10;
 
-/// The most bytes of keys and values in the items of one record.
+/// The maximum total size of the keys and values of one record's items, in bytes.
 pub const STORED_RECORD_BYTES_MAX: usize =
     RECORD_BYTES_MAX + RECORD_BYTES_MAX.div_ceil(CHUNK_BYTES) * IMPORTED_KEY_BYTES;
 
@@ -72,7 +72,7 @@ pub struct Position {
     pub transaction: u64,
     /// The ring position of its key, if it was imported.
     pub imported: Option<u64>,
-    /// Its rank among the transaction's changes on the shard that recorded it.
+    /// The change's rank among its transaction's changes, on the shard that recorded it.
     pub ordinal: u16,
 }
 
@@ -82,7 +82,7 @@ impl Position {
         Self { version: version.saturating_add(1), transaction: 0, imported: None, ordinal: 0 }
     }
 
-    /// The position before all changes of this one's transaction. It means the same on every shard.
+    /// The position before all changes of this position's transaction. It has the same meaning on every shard.
     pub fn transaction_start(self) -> Self {
         Self { imported: None, ordinal: 0, ..self }
     }
@@ -118,7 +118,7 @@ impl Position {
 /// A whole record on its way to another shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HistoryRecord {
-    /// Where the target stores it: `imported` is set.
+    /// The record's position on the target. Its `imported` field is set.
     position: Position,
     value: Bytes,
 }
@@ -164,7 +164,8 @@ impl HistoryRecord {
     }
 }
 
-/// The key of the first item of each record among a command's changes whose changed key is in the hash range.
+/// Finds the records among a command's changes whose changed key is in the hash range. Returns the key of each record's
+/// first item.
 pub fn records_in(range: HashRange, changes: &[Change]) -> Vec<Bytes> {
     let mut assembler = Assembler::default();
     let first_keys = changes.iter().filter_map(|change| {
@@ -321,7 +322,7 @@ fn record_bytes(first: &[u8]) -> Option<usize> {
     Some(HEADER_BYTES + deadline_bytes + usize::from(key_bytes) + value_bytes as usize)
 }
 
-/// `None`: the kind is unknown, or bytes follow the value.
+/// Decodes a record into a change; `None` if its kind is unknown, or if bytes follow the value.
 fn decode(position: Position, record: &Bytes) -> Result<Option<v1::Change>, CommandError> {
     let mut reader = Reader::new(record);
     let (flags, key_bytes, value_bytes) = (reader.u8("kind")?, reader.u16("key")?, reader.u32("value")?);

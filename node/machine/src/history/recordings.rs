@@ -1,8 +1,9 @@
 //! The key ranges whose changes a shard records. Part of its replicated state.
 //!
 //! Recordings are disjoint, and each keeps its own start version, so a new recording never invalidates the cursors of
-//! an older one. Their number is bounded without refusing any: once there are [`EXACT_MAX`], a new range takes the
-//! whole gap between its neighbors, and no recording is split. Neither adds a boundary to the key space.
+//! an older one. Their number is bounded, but no range is rejected: once there are [`EXACT_MAX`] recordings, a new one
+//! takes the whole gap between its neighbors, and no recording is split. So no more boundaries are added to the key
+//! space.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_proto::keys::prefix_end;
@@ -20,10 +21,11 @@ const EXTENSION_MS: u64 = 2 * 60_000;
 /// Below this many recordings, a new one covers exactly its range.
 const EXACT_MAX: usize = 128;
 
-/// Fewer than [`EXACT_MAX`] recordings and their gaps, plus the two boundaries of one more range.
+/// The maximum number of recordings: fewer than [`EXACT_MAX`] recordings and their gaps, plus the two boundaries of one
+/// more range.
 pub(super) const RECORDINGS_MAX: usize = 2 * EXACT_MAX + 1;
 
-/// A range with a longer bound is widened.
+/// The maximum length of a recording's bound, in bytes. A range with a longer bound is widened.
 const BOUND_BYTES_MAX: usize = 128;
 
 pub(super) const ENCODED_BYTES_MAX: usize = 2 + RECORDINGS_MAX * encoded_bytes(BOUND_BYTES_MAX);
@@ -33,7 +35,7 @@ pub(super) const fn encoded_bytes(bound_bytes: usize) -> usize {
     2 * (2 + bound_bytes) + 2 * 8
 }
 
-/// Sorted, disjoint and not empty ranges; at most [`RECORDINGS_MAX`].
+/// Recordings whose ranges are sorted, disjoint and non-empty; at most [`RECORDINGS_MAX`].
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Recordings(Vec<Recording>);
 
@@ -43,7 +45,7 @@ struct Recording {
     coverage: Coverage,
 }
 
-/// For how long all keys of a range are recorded.
+/// The interval during which all keys of a range are recorded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Coverage {
     /// Every change with a greater version has been recorded.
@@ -77,7 +79,7 @@ impl Recordings {
         self.ending_after(key).first().is_some_and(|recording| recording.range.start <= *key)
     }
 
-    /// `None` if some key of the range is not recorded.
+    /// The interval during which the range is recorded; `None` if any of its keys is not being recorded.
     pub fn coverage(&self, range: &KeyRange) -> Option<Coverage> {
         let mut all = Coverage { since: 0, until_ms: u64::MAX };
         if range.is_empty() {
@@ -100,7 +102,8 @@ impl Recordings {
         None
     }
 
-    /// Those of the ranges whose recording must be started or extended at this log time, as many as fit into one entry.
+    /// Selects the ranges whose recording must be started or extended at this log time. Returns at most as many as fit
+    /// into one entry.
     pub fn due<'a>(&self, ranges: impl Iterator<Item = &'a KeyRange>, now_ms: u64) -> Vec<KeyRange> {
         let needed_ms = now_ms.saturating_add(RECORDING_TTL_MS);
         let is_due =
@@ -161,7 +164,8 @@ impl Recordings {
         assert!(self.0.len() <= RECORDINGS_MAX, "only an exact recording adds boundaries");
     }
 
-    /// Appends their number (u16), and for each its range as in a step, start version (u64) and end time (u64).
+    /// Appends the number of recordings (u16), then each recording's range (encoded as in a step), start version (u64)
+    /// and end time (u64).
     pub(super) fn encode(&self, out: &mut BytesMut) {
         out.put_u16_le(self.0.len() as u16);
         for Recording { range, coverage } in &self.0 {

@@ -17,7 +17,7 @@ use crate::{Changes, Machine};
 /// The most bytes of an encoded [`Handover`].
 pub const HANDOVER_BYTES_MAX: usize = size_of::<u64>() + periods::ENCODED_BYTES_MAX + 1;
 
-/// The last byte of a [`Handover`] that flattens.
+/// The last byte of an encoded [`Handover`] if the target must flatten the periods.
 const FLATTENS: u8 = 1;
 
 /// What the source of a transfer knows about the history of the range.
@@ -25,7 +25,7 @@ const FLATTENS: u8 = 1;
 pub struct Handover {
     ceiling: u64,
     periods: Periods,
-    /// See [`Feature::FlatPeriods`].
+    /// Whether the target must flatten the periods; see [`Feature::FlatPeriods`].
     flattens: bool,
 }
 
@@ -60,7 +60,8 @@ impl Handover {
 }
 
 impl History {
-    /// All that is known about a hash range, for a shard that has another floor. The last period is the open one.
+    /// All periods of a hash range, in a form that is valid on a shard with a different floor. The last period is the
+    /// open one.
     fn periods_of(&self, range: HashRange) -> Periods {
         Periods::new(self.periods.within(range, self.floor).chain([self.open_period(range)]))
     }
@@ -76,10 +77,11 @@ impl History {
         Periods::new(periods.map(|period| Period { until: period.until.min(version), ..period }))
     }
 
-    /// What the recordings and the floor say about a hash range that the shard has owned since its last take-over.
+    /// Builds the open period from the current recordings and floor, for a hash range that the shard has owned since
+    /// its last take-over.
     fn open_period(&self, hash_range: HashRange) -> Period {
         let recordings = self.recordings.clone();
-        // The floor may be higher only because imported records were dropped.
+        // Cap the floor at `latest`. It can be higher only because imported records were dropped.
         Period {
             hash_range,
             recordings,
@@ -101,13 +103,14 @@ impl Machine {
         }
     }
 
-    /// What the target needs to know about a sealed range. This replica's floor must be at least that of every view
-    /// from which records were exported.
+    /// Builds the handover of a sealed range for the target. This replica's floor must be at least as high as the floor
+    /// of every view from which records were exported.
     pub fn history_handover(&self, range: HashRange) -> Handover {
         Handover { ceiling: self.history.ceiling, periods: self.history.periods_of(range), flattens: false }
     }
 
-    /// Continues the source's recordings and keeps its promises. The clock must have reached the source's.
+    /// Continues the source's recordings, and keeps the source's promises to readers. The shard's clock must already
+    /// have reached the source's clock.
     pub fn take_over_history(&mut self, handover: &Handover, owned_before: Option<HashRange>) {
         self.clock.advance_to(handover.ceiling);
         let (version, history) = (self.version(), &mut self.history);

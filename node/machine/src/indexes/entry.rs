@@ -36,7 +36,7 @@ const _: () = assert!(ID_BYTES + TERM_BYTES_MAX + KEY_BYTES_MAX <= SPACE_KEY_BYT
 pub struct IndexId(pub u64);
 
 impl IndexId {
-    /// The highest valid id. The one above it bounds its entries.
+    /// The highest valid id. The next higher number is needed as the upper bound of its entries.
     pub const MAX: Self = Self(u64::MAX - 1);
 
     /// The next higher id.
@@ -98,7 +98,8 @@ impl Definition {
         self.field.names().iter().for_each(|name| put_string(out, name.as_bytes()));
     }
 
-    /// The result pins no frame in memory. The caller checks [`Self::is_valid`].
+    /// Reads a definition and copies its bytes, so that it pins no frame in memory. The caller checks
+    /// [`Self::is_valid`].
     pub fn decode(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
         let id = IndexId(reader.u64("index id")?);
         let prefix = Bytes::copy_from_slice(&take_string(reader, "index prefix")?);
@@ -128,7 +129,7 @@ pub fn split(entry: &[u8]) -> Option<(IndexId, &[u8], &[u8])> {
     (1..=KEY_BYTES_MAX).contains(&key.len()).then_some((IndexId(u64::from_be_bytes(*id)), term, key))
 }
 
-/// Appends bytes after their length (u16), which the caller has checked.
+/// Appends the length (u16) and then the bytes. The caller has checked that the length fits.
 pub(crate) fn put_string(out: &mut BytesMut, bytes: &[u8]) {
     out.put_u16_le(bytes.len() as u16);
     out.put_slice(bytes);

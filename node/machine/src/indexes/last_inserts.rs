@@ -10,7 +10,8 @@ use twox_hash::XxHash3_64;
 
 use crate::command::{CommandError, Reader};
 
-/// Part of the replicated format. It far exceeds the puts of one shard during one round of replication.
+/// The number of cells, which is part of the replicated format. It far exceeds the number of puts on one shard during
+/// one round of replication.
 const CELLS: usize = 2048;
 
 pub(super) const ENCODED_BYTES: usize = CELLS * size_of::<u64>();
@@ -29,7 +30,7 @@ impl EntryHash {
     }
 }
 
-/// Has no cells until the first insert.
+/// The table of cells. It is empty until the first insert.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct LastInserts(Vec<u64>);
 
@@ -39,7 +40,8 @@ impl LastInserts {
         self.0[entry.cell()] = log_index;
     }
 
-    /// False only if no put after `log_index` has inserted the entry.
+    /// Whether a put after `log_index` may have inserted the entry. False positives are possible, but false negatives
+    /// are not.
     pub(super) fn may_be_after(&self, entry: EntryHash, log_index: u64) -> bool {
         self.0.get(entry.cell()).is_some_and(|inserted| *inserted > log_index)
     }

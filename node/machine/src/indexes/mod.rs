@@ -28,13 +28,13 @@ use last_inserts::{EntryHash, LastInserts};
 /// The most indexes in a cluster.
 pub const INDEXES_MAX: usize = 64;
 
-/// The most indexes of a shard, including dropped ones that still have entries.
+/// The maximum number of indexes on a shard, including dropped ones that still have entries.
 const TRACKED_MAX: usize = 2 * INDEXES_MAX;
 
-/// The longest position of a build: just above the longest key.
+/// The maximum length of a build's position: one byte more than the longest key.
 pub(super) const POSITION_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
 
-/// The most bytes of the encoded state.
+/// The maximum size of the encoded state, in bytes.
 pub(super) const INDEXES_BYTES_MAX: usize = 3 * 8
     + (2 + INDEXES_MAX * (entry::DEFINITION_BYTES_MAX + 2 * 8 + 2 + POSITION_BYTES_MAX))
     + (2 + TRACKED_MAX * ID_BYTES)
@@ -66,7 +66,7 @@ pub struct ShardIndex {
 }
 
 impl ShardIndex {
-    /// Whether it is not complete yet.
+    /// Whether the index is still being built.
     pub fn is_building(&self) -> bool {
         matches!(self.phase, Phase::Building { .. })
     }
@@ -131,7 +131,8 @@ impl Indexes {
         self.live.iter().any(|index| index.definition.covers(key))
     }
 
-    /// The machine's section; `docs/internals/disk_format.md` has its layout. `None` if it never had an index.
+    /// Encodes the indexes' section of the machine state; `docs/internals/disk_format.md` has its layout. `None` if the
+    /// shard never had an index.
     pub(super) fn encode(&self) -> Option<Bytes> {
         if self.last_id == IndexId(0) {
             return None;
@@ -205,7 +206,8 @@ impl Indexes {
         }
     }
 
-    /// The inserts are blind: a write since the leader read a key has inserted its own entry.
+    /// Applies a build batch without checking the keys' current values. If a key was written after the leader read it,
+    /// that write has inserted its own entry.
     fn build(&mut self, batch: &BuildBatch, log_index: u64, changes: &mut Changes) {
         let continues = |index: &&mut ShardIndex| {
             index.definition.id == batch.id
@@ -220,7 +222,8 @@ impl Indexes {
         changes.extend(batch.entries.iter().cloned().map(insert));
     }
 
-    /// The entries below the oldest live index are trimmed at once. The leader removes any others in batches.
+    /// Drops an index. Entries with an id below the oldest live index are trimmed at once. The leader removes any other
+    /// entries in batches.
     fn drop_index(&mut self, id: IndexId, changes: &mut Changes) {
         let Some(position) = self.live.iter().position(|index| index.definition.id == id) else { return };
         self.live.remove(position);
@@ -291,7 +294,7 @@ impl Machine {
             }
         }
         if digest != 0 {
-            // Replicas that computed different terms would diverge visibly.
+            // Hash the entries, so that the state hashes differ if replicas compute different terms.
             self.mix(digest, 41 << 32, &[]);
         }
     }

@@ -129,7 +129,7 @@ fn only_applied_puts_of_covered_keys_with_a_term_get_entries() {
 }
 
 #[test]
-fn a_write_elsewhere_gives_the_cleaner_no_work() {
+fn write_outside_all_indexes_gives_the_cleaner_no_work() {
     let mut shard = Shard::with_indexes(&[1]);
     shard.write(vec![put("b/1", 5)]);
     assert_eq!(shard.machine.indexes().last_write(), 0);

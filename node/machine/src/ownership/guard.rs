@@ -1,4 +1,4 @@
-//! Rejects the commands for hash ranges that the shard does not own, and finds the sessions of the others.
+//! Rejects commands for hash ranges that the shard does not own, and finds the session table for each accepted command.
 
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::SliceNumber;
@@ -10,7 +10,7 @@ use crate::sessions::{SessionRequest, UNSLICED};
 use crate::{Machine, Outcome};
 
 impl Machine {
-    /// The machine of an empty shard that is not plain.
+    /// The machine of an empty shard with an explicit hash range, as opposed to a plain shard (see [`Ownership`]).
     pub fn owning(slice_count: u32, range: Option<HashRange>) -> Self {
         Self { ownership: Ownership::new(slice_count, range), ..Self::default() }
     }
@@ -47,7 +47,8 @@ impl Machine {
         SessionRequest::of(command, self.session_slice(command))
     }
 
-    /// The outcome of a command that must not be applied here; `None` if it may be.
+    /// Returns the outcome with which this shard must respond instead of applying the command; `None` if it may apply
+    /// the command.
     #[inline(never)]
     pub(crate) fn check_ownership(&self, command: &WriteCommand) -> Option<Outcome> {
         let owns_scope = command.scope().is_none_or(|scope| self.ownership.owns(scope));
@@ -61,7 +62,7 @@ impl Machine {
                 if has_anchor && owns_all() {
                     return None;
                 }
-                // Some of its keys may have left since an earlier copy was applied.
+                // An earlier copy of the command may have been applied before some of its keys moved to another shard.
                 let remembered = |anchor| self.remembered(anchor, command.request(), command.digest());
                 return Some(command.anchor().and_then(remembered).unwrap_or(Outcome::NotOwner));
             }
@@ -78,7 +79,7 @@ impl Machine {
                 | Step::CheckpointLeases { .. }
                 | Step::Receipt(_),
             ) => owns_scope,
-            // A range does not leave while it is locked, and decisions stay with their coordinator.
+            // These steps need no check: a locked range cannot move, and decisions stay with their coordinator.
             Some(Step::Finish { .. } | Step::Settle(_) | Step::Forget(_) | Step::Transfer(_)) => true,
         };
         (!is_allowed).then_some(Outcome::NotOwner)

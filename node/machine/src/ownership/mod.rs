@@ -37,12 +37,13 @@ mod steps;
 #[cfg(test)]
 mod tests;
 
-/// The most bytes of the encoded state.
+/// The maximum size of the encoded state, in bytes.
 pub(super) const OWNERSHIP_BYTES_MAX: usize =
     4 + (1 + RANGE_BYTES) + 8 + (1 + RANGE_BYTES + 8 + 2 + CURSOR_BYTES_MAX) + (8 + 2 + CURSOR_BYTES_MAX);
 
-/// What a shard owns, and its part in transfers. The default is that of a **plain** shard: one that has its slice's
-/// number and has never applied a transfer step. It does not know its slice, and owns whatever it is sent.
+/// The hash range that a shard owns, and its role in transfers. The default describes a **plain** shard: one whose
+/// number is that of its slice, and that has never applied a transfer step. A plain shard does not know its slice, and
+/// treats every key that it receives as its own.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Ownership(Option<Box<State>>);
 
@@ -50,18 +51,18 @@ pub struct Ownership(Option<Box<State>>);
 struct State {
     slice_count: u32,
     owned: Option<HashRange>,
-    /// It only rises.
+    /// The highest transfer id that the shard has seen.
     last_transfer: TransferId,
-    /// Of `last_transfer`.
+    /// The stage of `last_transfer`.
     stage: Stage,
-    /// `None` while a transfer is in progress.
+    /// The progress of the purge, if there are leftovers. Always `None` while a transfer is in progress.
     leftovers: Option<Leftovers>,
 }
 
-/// How far a shard's last transfer has come.
+/// The stage of a shard's last transfer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Stage {
-    /// The shard has not taken part in one, or has reopened it.
+    /// The shard has not taken part in a transfer, or has reopened its last one.
     None,
     /// The source owns the range, and journals its changes.
     Offered(Outgoing),
@@ -92,10 +93,10 @@ pub struct Incoming {
     pub cursor: Bytes,
 }
 
-/// How far a purge has come. It deletes every stored key that the shard does not own.
+/// The progress of a purge, which deletes every stored key that the shard does not own.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Leftovers {
-    /// The log index of the last change to this value; not 0. The next purge step must name it.
+    /// The log index at which this struct last changed; never 0. The next purge step must carry this number.
     pub round: u64,
     /// The keys from this one on have yet to be examined.
     pub next: Bytes,
@@ -118,7 +119,7 @@ impl Stage {
 }
 
 impl Ownership {
-    /// For a new shard that is not plain.
+    /// The ownership of a new shard with an explicit hash range, as opposed to a plain shard.
     pub fn new(slice_count: u32, owned: Option<HashRange>) -> Self {
         assert!(slice_count > 0, "a cluster has at least one slice");
         let last_transfer = TransferId::default();
@@ -153,7 +154,7 @@ impl Ownership {
         self.leftovers().is_some() || matches!(self.stage(), Stage::Sealed(_) | Stage::Importing(_))
     }
 
-    /// The range by which a read of `part` must filter keys; `None` if every stored key is in it. A plain shard
+    /// The range by which a read of `part` must filter keys; `None` if every stored key is within `part`. A plain shard
     /// assumes that `part` is its whole slice.
     pub fn filter(&self, part: HashRange) -> Option<HashRange> {
         let is_all = self.is_plain()
@@ -166,7 +167,7 @@ impl Ownership {
         self.0.as_ref().map_or_else(TransferId::default, |state| state.last_transfer)
     }
 
-    /// How far that transfer has come.
+    /// The stage of the shard's last transfer.
     #[inline]
     pub fn stage(&self) -> &Stage {
         static NONE: Stage = Stage::None;
@@ -183,7 +184,8 @@ impl Ownership {
         self.0.as_ref().map_or(UNSLICED, |state| SliceNumber::at(anchor, state.slice_count))
     }
 
-    /// The machine's section; `docs/internals/disk_format.md` has its layout. `None` for a plain shard.
+    /// Encodes the ownership section of the machine state; `docs/internals/disk_format.md` has its layout. `None` for a
+    /// plain shard.
     pub fn encode(&self) -> Option<Bytes> {
         let State { slice_count, owned, last_transfer, stage, leftovers } = self.0.as_deref()?;
         let mut out = BytesMut::new();
@@ -242,12 +244,13 @@ impl State {
         self.slice_count != 0 && is_stage_valid && are_leftovers_valid
     }
 
-    /// What the shard would own with `range`; `None` if that is not one range.
+    /// The shard's range after adding `range`; `None` if the result is not contiguous.
     fn owned_with(&self, range: HashRange) -> Option<HashRange> {
         self.owned.map_or(Some(range), |owned| owned.join(range))
     }
 
-    /// What the shard would own without `range`, which may be nothing; `None` unless `range` is at an end of its own.
+    /// The shard's range after removing `range`; `Some(None)` if nothing remains. `None` if `range` is not at one end
+    /// of the shard's range.
     fn owned_without(&self, range: HashRange) -> Option<Option<HashRange>> {
         let owned = self.owned.filter(|owned| owned.covers(range))?;
         match (owned.first() == range.first(), owned.last() == range.last()) {

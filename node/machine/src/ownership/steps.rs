@@ -30,7 +30,8 @@ use crate::{Applied, Changes, Machine, Outcome};
 type StepResult = Result<(), Outcome>;
 
 impl Machine {
-    /// The step that makes the target own the range after this many imports; `None` unless this shard has sealed it.
+    /// Builds the step that makes the target own the range after this many imports; `None` unless this shard has sealed
+    /// the range.
     pub fn take_over(&self, imports: u64) -> Option<TransferAction> {
         let Stage::Sealed(Outgoing { range, .. }) = self.ownership.stage() else { return None };
         let (version, log_time_ms, history) =
@@ -38,7 +39,7 @@ impl Machine {
         Some(TransferAction::TakeOver(TakeOver { imports, version, log_time_ms, history }))
     }
 
-    /// The changes start with the puts of an import, which keep their own versions.
+    /// Applies a transfer step. For an import, the returned changes start with its puts, which keep their own versions.
     pub fn apply_transfer_step(&mut self, step: &TransferStep, puts: &[Operation]) -> Applied {
         if self.ownership.is_plain() {
             if step.shard.0 > step.slice_count {
@@ -237,7 +238,8 @@ impl Machine {
         self.sessions.retain(owned);
     }
 
-    /// The deletes are blind. The sweeper and the index cleaner remove what refers to the keys.
+    /// Deletes keys without reading them or adding them to the history. The sweeper and the index cleaner later remove
+    /// their queue items and index entries.
     fn delete_unrecorded<'a>(&mut self, keys: impl Iterator<Item = &'a Bytes>, changes: &mut Changes) {
         for key in keys {
             let change = Change::Delete { key: key.clone() };
@@ -246,8 +248,8 @@ impl Machine {
         }
     }
 
-    /// Fails if a prepared transaction has locked an affected key, a key range or the whole shard. The last two cover
-    /// exactly what the shard owned when they were taken.
+    /// Fails if a prepared transaction has locked an affected key, a key range or the whole shard. A range lock or
+    /// shard lock covers exactly what the shard owned when the lock was taken.
     fn check_unlocked(&self, is_affected: impl Fn(&[u8]) -> bool) -> StepResult {
         let mut prepared = self.transactions.prepared_commands();
         let holder = prepared.find_map(|(transaction, command)| {
@@ -275,7 +277,7 @@ impl State {
                 self.owned_without(outgoing.range).ok_or(Outcome::Over)?;
                 Stage::Offered(*outgoing)
             }
-            // These can overtake the first step, which must then be rejected.
+            // A cancel or abandon can arrive before the transfer's first step, which must then be rejected.
             TransferAction::Cancel => Stage::Cancelled,
             TransferAction::Abandon => Stage::Abandoned,
             TransferAction::Import(_)

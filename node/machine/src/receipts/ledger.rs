@@ -18,22 +18,23 @@ use super::{RECORD_KEY_BYTES, Record, RecordKey};
 use crate::command::receipt::TokenTag;
 use crate::{MachineError, TRUNCATED};
 
-/// The most bytes of the machine's section.
+/// The maximum size of the encoded section, in bytes.
 pub(crate) const SECTION_BYTES_MAX: usize = 8 + RECORD_KEY_BYTES + TOKENS_MAX * (4 + 8 + 8);
 
-/// The most tokens that are counted separately. The records of further ones count only toward the total.
+/// The maximum number of tokens that are counted separately. The records of any further tokens count only toward the
+/// total.
 const TOKENS_MAX: usize = 8192;
 
 /// The assumed size of a record that is not counted for a token.
 const TYPICAL_RECORD_BYTES: u64 = 60;
 
-/// What a shard stores for idempotency keys, including obsolete records.
+/// The counts of a shard's idempotency records, including obsolete ones.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Ledger {
     records: u64,
-    /// No usage is zero, or higher than what the token really stores.
+    /// The usage of each token. A usage is never zero, and never exceeds what the token really stores.
     tokens: BTreeMap<TokenTag, Usage>,
-    /// The lowest key while `tokens` is empty.
+    /// The last key of the last sweep. It is the lowest possible key while `tokens` is empty.
     swept_to: RecordKey,
 }
 
@@ -67,7 +68,8 @@ impl Ledger {
         self.tokens.iter().map(|(token, usage)| (*token, *usage))
     }
 
-    /// The number of records that count toward a token's limit: all of them if it cannot be counted separately.
+    /// The number of records that count toward a token's limit. If the token cannot be counted separately, all of the
+    /// shard's records count.
     pub fn records_of(&self, token: TokenTag) -> u64 {
         match self.can_count(token) {
             true => self.tokens.get(&token).map_or(0, |usage| usage.records),
@@ -75,7 +77,7 @@ impl Ledger {
         }
     }
 
-    /// Where a new leader continues to sweep.
+    /// The key at which a new leader resumes sweeping.
     pub fn swept_to(&self) -> RecordKey {
         self.swept_to
     }
@@ -108,7 +110,7 @@ impl Ledger {
         }
     }
 
-    /// The machine's section; `None` if there are no records.
+    /// Encodes the ledger's section of the machine state; `None` if there are no records.
     pub fn encode(&self) -> Option<Bytes> {
         if *self == Self::default() {
             return None;
@@ -183,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_beyond_the_bound_share_the_total() {
+    fn tokens_beyond_the_limit_are_counted_only_in_the_total() {
         let (mut ledger, last) = (Ledger::default(), TOKENS_MAX as u32 + 1);
         (1..=last).for_each(|token| ledger.add(&record(token)));
         assert_eq!([1, last].map(|token| ledger.records_of(TokenTag(token))), [1, u64::from(last)]);

@@ -119,7 +119,8 @@ impl Machine {
     }
 }
 
-/// Whether every retry must get this outcome. A request for a busy lease waits and tries again.
+/// Whether every retry must get this outcome. A failed request for a lease that is already held is not final, because
+/// it waits and tries again.
 fn is_final(command: &WriteCommand, outcome: &Outcome) -> bool {
     let is_grant = || {
         matches!(

@@ -25,16 +25,17 @@ use crate::spaces::RECEIPTS;
 /// The length of a [`RecordKey`].
 pub const RECORD_KEY_BYTES: usize = 8 + ID_BYTES;
 
-/// The limits of the scan for a [`RecordPage`].
+/// The maximum number of items that the scan for a [`RecordPage`] reads.
 pub const RECORD_PAGE_ITEMS_MAX: usize = 512;
-/// See [`RECORD_PAGE_ITEMS_MAX`].
+/// The maximum number of bytes that the scan for a [`RecordPage`] reads; see also [`RECORD_PAGE_ITEMS_MAX`].
 pub const RECORD_PAGE_BYTES_MAX: usize = 128 << 10;
 
 const HEADER_BYTES: usize = 8 + 8;
 const TAG_BYTES: usize = 4;
 const HAS_TAG: u64 = 1 << 63;
 
-/// What a run adds to an item's value: its key, without the prefix that it shares, a header, and filter bits.
+/// The bytes that an item takes in a run besides its value: its key without the shared prefix, a header, and filter
+/// bits.
 const ITEM_OVERHEAD_BYTES: usize = 32;
 
 const RECORD_BYTES_MAX: usize = HEADER_BYTES + TAG_BYTES + OUTCOME_BYTES_MAX;
@@ -62,7 +63,7 @@ pub struct Record {
 /// The complete records in the result of a scan.
 #[derive(Debug)]
 pub struct RecordPage {
-    /// By rising key.
+    /// The records, in ascending key order.
     pub records: Vec<Record>,
     /// Where the next page starts; `None` if the scan has reached its end.
     pub next: Option<RecordKey>,
@@ -97,7 +98,7 @@ impl RecordKey {
         &self.0
     }
 
-    /// The end of that scan.
+    /// The end of a scan for the record's items.
     pub fn end(self) -> Bytes {
         self.item(usize::from(u8::MAX))
     }
@@ -115,7 +116,7 @@ impl RecordKey {
 }
 
 impl Record {
-    /// `outcome` must be final, and `version` is that of its changes.
+    /// Builds a record. `outcome` must be final, and `version` is the version of its changes.
     pub(super) fn new(
         key: RecordKey,
         receipt: &Receipt,
@@ -145,12 +146,12 @@ impl Record {
         (value.len() < INLINE_VALUE_BYTES_MAX).then_some(Self { key, value })
     }
 
-    /// Its address.
+    /// The record's key.
     pub fn key(&self) -> RecordKey {
         self.key
     }
 
-    /// Its chunks together.
+    /// The record's chunks, concatenated.
     pub fn value(&self) -> &Bytes {
         &self.value
     }
@@ -177,7 +178,7 @@ impl Record {
         tag.map_or(TokenTag::NONE, |tag| TokenTag(u32::from_le_bytes(*tag)))
     }
 
-    /// Its approximate size on disk. Replicated state depends on this.
+    /// The record's approximate size on disk. Replicated state depends on this number.
     pub(super) fn stored_bytes(&self) -> u64 {
         (self.value.len() + self.chunks() * ITEM_OVERHEAD_BYTES) as u64
     }
@@ -194,7 +195,7 @@ impl Record {
         })
     }
 
-    /// Removes the chunks from this one on.
+    /// The changes that remove the record's chunks, starting with chunk number `first`.
     pub(super) fn removals(&self, first: usize) -> impl Iterator<Item = Change> {
         (first..self.chunks()).map(|number| Change::Remove { space: RECEIPTS, key: self.key.item(number) })
     }
@@ -214,7 +215,8 @@ impl Record {
 }
 
 impl RecordPage {
-    /// `items` is the result of a scan with the limits of a page, from the start of a record.
+    /// Assembles a page from `items`, the result of a scan that began at the start of a record and used the limits of a
+    /// page.
     pub fn of(items: &[(Bytes, Bytes)]) -> Self {
         let same_record =
             |a: &(Bytes, Bytes), b: &(Bytes, Bytes)| RecordKey::of_item(&a.0) == RecordKey::of_item(&b.0);

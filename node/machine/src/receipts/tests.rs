@@ -185,7 +185,7 @@ fn a_full_shard_rejects_only_new_claims() {
 }
 
 #[test]
-fn a_token_at_its_limit_leaves_the_others_their_capacity() {
+fn token_at_its_limit_does_not_block_other_tokens() {
     let mut shard = Shard::default();
     let claim = |shard: &mut Shard, id, token| {
         let receipt = Receipt { token, ..receipt(id, 1) };
@@ -259,7 +259,7 @@ fn a_large_outcome_is_stored_in_chunks_and_replaced_completely() {
 }
 
 #[test]
-fn a_full_page_leaves_its_last_record_to_the_next() {
+fn full_page_defers_its_last_record_to_the_next_page() {
     let key = |position: usize| RecordKey::first_at(position as u64);
     let item = |position| (Bytes::from([key(position).as_bytes(), &[0]].concat()), Bytes::new());
     let items: Vec<_> = (0..RECORD_PAGE_ITEMS_MAX).map(item).collect();
@@ -269,7 +269,7 @@ fn a_full_page_leaves_its_last_record_to_the_next() {
 }
 
 #[test]
-fn a_step_that_ends_no_request_cannot_have_a_receipt() {
+fn only_a_step_that_completes_a_request_can_have_a_receipt() {
     let command = Shard::default().command(Vec::new(), Step::Prepare(transaction(1)));
     let encoded = command.with_receipt(receipt(1, 1), ANCHOR).encode();
     assert_eq!(WriteCommand::decode(&encoded), Err(CommandError::InvalidReceipt));

@@ -23,7 +23,7 @@ const FLAG_EXISTED: u8 = 1;
 const FLAG_CHANGED: u8 = 2;
 const FLAG_SUM: u8 = 4;
 
-/// The most bytes that one outcome takes.
+/// The maximum size of one encoded outcome, in bytes.
 pub(crate) const LARGEST_BYTES: usize = RESULT_BYTES + DIGEST_BYTES + OPERATIONS_MAX * (1 + SUM_BYTES);
 
 const _: () = {

@@ -37,10 +37,11 @@ pub(super) struct Session {
     last_used_ms: u64,
     /// The session's time in [`Table::by_use`]; at most `last_used_ms`.
     listed_ms: u64,
-    /// >= 1; every remembered sequence is in watermark .. watermark + SEQUENCE_WINDOW.
+    /// The lowest unacknowledged sequence; at least 1. Every remembered sequence is in
+    /// `watermark..watermark + SEQUENCE_WINDOW`.
     watermark: u64,
     results: BTreeMap<u64, Remembered>,
-    /// Some of its outcomes may have been forgotten by another shard, so it admits no new write.
+    /// True if the session admits no new write, because another shard may have forgotten some of its outcomes.
     is_closed: bool,
 }
 
@@ -228,8 +229,8 @@ impl Table {
         session
     }
 
-    /// Adds a session of another shard, or unites it with this table's: the higher watermark, the later use, and the
-    /// outcomes of both.
+    /// Adds a session from another shard. If the table already has the session, merges the two: the result has the
+    /// higher watermark, the later last use, and the outcomes of both.
     pub(super) fn unite(&mut self, id: u64, imported: Session) {
         let session = match self.by_id.contains_key(&id) {
             true => self.forget(id).united_with(imported),
@@ -249,12 +250,19 @@ impl Table {
         self.by_id.insert(id, session);
     }
 
-    /// Appends the table: a count (u32), then each session by rising id:
-    /// `id u64, last used u64, watermark u64, outcomes u32` (bit 31: closed), then each outcome by rising sequence:
-    /// `sequence u64, kind u8`, and for kind 1 (applied) `version u64, operations u16`, one flag byte for each
-    /// operation (bit 0: the key existed, bit 1: it was changed, bit 2: its `sum i64` follows); for kind 2 (condition
-    /// failed) `operation u16, current version u64`; for kind 5 (add failed) `operation u16, error code u8`. Kinds 3, 4
-    /// and 7 are the same with the write's digest (u32) after the kind. Only adds produce bit 2 and kinds 5 and 7.
+    /// Appends the table: a count (u32), then the sessions by ascending id.
+    ///
+    /// A session is `id u64, last used u64, watermark u64, outcomes u32` (bit 31: closed), then its outcomes by
+    /// ascending sequence. An outcome is `sequence u64, kind u8`, then the fields of its kind:
+    ///
+    /// - 1 (applied): `version u64, operations u16`, then one flag byte for each operation (bit 0: the key existed, bit
+    ///   1: it was changed, bit 2: its `sum i64` follows).
+    /// - 2 (condition failed): `operation u16, current version u64`.
+    /// - 5 (add failed): `operation u16, error code u8`.
+    /// - 6 (patch failed): `operation u16, error u8` (1: the value is not JSON, 2: it is too large).
+    /// - 3, 4, 7 and 8: the write's digest (u32), then the fields of kind 1, 2, 5 and 6 respectively.
+    ///
+    /// Only adds produce bit 2 and kinds 5 and 7. Only patches produce kinds 6 and 8.
     pub(super) fn encode(&self, out: &mut BytesMut) {
         out.put_u32_le(self.by_id.len() as u32);
         for (id, session) in &self.by_id {

@@ -80,7 +80,7 @@ fn one_request_id_has_an_outcome_in_each_slice() {
 }
 
 #[test]
-fn a_session_of_both_shards_gets_all_outcomes_and_the_higher_watermark() {
+fn merged_session_has_all_outcomes_and_the_higher_watermark() {
     let (mut source, mut target) = (Sessions::default(), Sessions::default());
     write(&mut target, 1, request(7, 1), NOW, 10);
     write(&mut target, 1, request(7, 2), NOW, 20);
@@ -91,7 +91,7 @@ fn a_session_of_both_shards_gets_all_outcomes_and_the_higher_watermark() {
 }
 
 #[test]
-fn a_write_that_one_half_of_a_slice_forgot_is_not_applied_after_a_merge() {
+fn write_forgotten_by_one_shard_is_not_reapplied_after_a_merge() {
     let (mut forgetful, mut busy) = (Sessions::default(), Sessions::default());
     let later = NOW + SESSION_TTL_MS + 1;
     write(&mut forgetful, 1, request(7, 1), NOW, 10);

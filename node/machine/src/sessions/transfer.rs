@@ -21,7 +21,7 @@ use crate::sessions::table::{SESSION_BYTES, Session};
 use crate::sessions::{BY_SLICE_HEADER_BYTES, SESSIONS_BYTES_MAX, Sessions, UNSLICED};
 use crate::{MachineError, TRUNCATED};
 
-/// The most bytes of an encoded chunk.
+/// The maximum size of an encoded chunk, in bytes.
 pub const SESSION_CHUNK_BYTES_MAX: usize = 384 << 10;
 
 /// A chunk takes no further session or outcome once it has this many bytes.
@@ -38,7 +38,7 @@ const _: () = assert!(FULL_BYTES + ENTRY_BYTES + LARGEST_BYTES <= SESSION_CHUNK_
 pub struct SessionCursor {
     slice: SliceNumber,
     session: u64,
-    /// 0 at the start of a session.
+    /// The sequence at which the export continues within the session; 0 = at the start of the session.
     sequence: u64,
 }
 
@@ -55,7 +55,7 @@ struct Contents {
     log_time_ms: u64,
     start: SessionCursor,
     end: SessionCursor,
-    /// By slice and id.
+    /// The sessions, keyed by slice and id.
     sessions: BTreeMap<(SliceNumber, u64), Session>,
 }
 
@@ -111,7 +111,7 @@ impl SessionChunk {
         &self.0
     }
 
-    /// The source's log time at the export. The target's must reach it before the import.
+    /// The source's log time at the export. The target's log time must reach it before the import.
     pub fn log_time_ms(&self) -> u64 {
         ByteReader::new(&self.0).u64().expect("a chunk is valid")
     }
@@ -142,8 +142,8 @@ impl Contents {
 }
 
 impl Sessions {
-    /// The next chunk of these slices' tables at log time `now_ms`, and the cursor of the one after it, if any. The
-    /// target must import every chunk, even one without sessions.
+    /// Exports the next chunk of these slices' tables at log time `now_ms`. Also returns the cursor of the following
+    /// chunk, if there is one. The target must import every chunk, even one without sessions.
     pub fn export(
         &self,
         slices: RangeInclusive<SliceNumber>,
@@ -162,7 +162,7 @@ impl Sessions {
         (SessionChunk(out.freeze()), next)
     }
 
-    /// Unites a chunk with the tables. `owned`: the slices of which the shard owns a part, before it takes over.
+    /// Merges a chunk into the tables. `owned` has the slices of which the shard owns a part before it takes over.
     ///
     /// # Errors
     /// The tables would exceed [`SESSIONS_BYTES_MAX`] even without their idle sessions.
@@ -189,7 +189,7 @@ impl Sessions {
             let shares_slice = owned.as_ref().is_some_and(|owned| owned.contains(&slice));
             let is_continued = (slice, id) == contents.start.key() && contents.start.sequence != 0;
             if (shares_slice || is_continued) && !self.knows(slice, id) {
-                // This shard may have forgotten outcomes: its own, or those of the previous chunk.
+                // This shard may have forgotten the session, with its own outcomes or those from the previous chunk.
                 session.close();
             }
             self.update(slice, |table| table.unite(id, session));
@@ -197,7 +197,8 @@ impl Sessions {
         Ok(())
     }
 
-    /// Encodes sessions from `start` until the chunk is full, and returns where it stopped; `None` at `end_slice`.
+    /// Encodes sessions from `start` until the chunk is full. Returns the cursor at which it stopped, or `None` if it
+    /// reached `end_slice`.
     fn export_entries(
         &self,
         start: SessionCursor,
@@ -230,7 +231,8 @@ impl Sessions {
         None
     }
 
-    /// Closes the sessions between the chunk's cursors that the source does not know: it may have forgotten them.
+    /// Closes this shard's sessions that are between the chunk's cursors but missing from the chunk, because the source
+    /// may have forgotten them.
     fn close_missing(&mut self, chunk: &Contents) {
         let Contents { start, end, sessions, .. } = chunk;
         for (slice, table) in &mut self.tables {

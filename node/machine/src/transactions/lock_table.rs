@@ -30,14 +30,14 @@ pub struct LockTable {
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum KeyLock {
     Exclusive(TransactionId),
-    /// Never empty.
+    /// A shared lock with its holders. The set is never empty.
     Shared(BTreeSet<TransactionId>),
 }
 
 /// A shared lock on many keys, whether they exist or not.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Span {
-    /// A freeze. Transactions that prepared earlier can still finish.
+    /// A freeze of the whole shard. Transactions that prepared earlier can still finish.
     Shard,
     Ranges(Vec<KeyRange>),
 }

@@ -119,7 +119,8 @@ fn commit_applies_on_both_shards_and_releases_locks() {
     let locks = other.machine.transactions().locks();
     assert_eq!((locks.writer(b"b"), locks.writer(b"read")), (Some(moved), None));
     assert_eq!((locks.writer_within(b"a", b"b"), locks.writer_within(b"a", b"")), (None, Some(moved)));
-    // No other writer can change the keys that it writes or has read. Other transactions may read the latter.
+    // No other writer can change the keys that the transaction writes or has read. Other transactions may still read
+    // the keys that it has only read.
     assert_eq!(other.put("b"), Outcome::Locked(moved));
     assert_eq!(other.put("read"), Outcome::Locked(moved));
     let reader = transaction(8);

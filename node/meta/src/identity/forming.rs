@@ -40,7 +40,8 @@ pub struct FormingOptions {
     pub initial_peers: Vec<String>,
     /// The number of slices.
     pub shard_count: u32,
-    /// This node's cores, if it is willing and able to form a cluster that shards automatically. All nodes must be.
+    /// This node's core count, if the node can form a cluster that shards automatically and is configured to. The
+    /// cluster does so only if all nodes set this.
     pub auto_shard_cores: Option<NonZeroU32>,
     /// The configured replication factor. It is capped at the number of nodes.
     pub replication_factor: u32,
@@ -49,9 +50,10 @@ pub struct FormingOptions {
 /// What the caller must do next, in this order: persist, call [`Forming::persisted`], then send.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Step {
-    /// Store this durably before anything else, then call [`Forming::persisted`].
+    /// The state to store durably first. The caller then calls [`Forming::persisted`].
     pub persist: Option<ClusterState>,
-    /// Then send these, and pass the responses to `on_identify_reply` and `on_form_reply`.
+    /// The requests to send after persisting. The caller passes the responses to `on_identify_reply` and
+    /// `on_form_reply`.
     pub requests: Vec<Request>,
 }
 
@@ -76,7 +78,7 @@ pub enum RequestBody {
 /// The result of handling a `Form`: persist first, call [`Forming::persisted`], then reply.
 #[derive(Clone, PartialEq, Debug)]
 pub struct FormAnswer {
-    /// Store this durably before the reply goes out. If that fails, reply nothing and stop.
+    /// The state to store durably before the reply is sent. If that fails, the node must stop without replying.
     pub persist: Option<ClusterState>,
     /// The reply.
     pub reply: v1::FormReply,
@@ -215,8 +217,8 @@ impl Forming {
         self.stored.as_ref().filter(|state| state.formed).map(|state| &state.record)
     }
 
-    /// The peers that report a formed cluster that does not include this data directory, so that this node must join
-    /// instead. Empty if this node has accepted a record or is persisting one.
+    /// The peers that report an already formed cluster without this data directory. If there are any, this node must
+    /// join instead of forming. Empty if this node has accepted a record or is persisting one.
     pub fn formed_without_this_node(&self) -> Vec<String> {
         if self.stored.is_some() || self.pending.is_some() {
             return Vec::new();
@@ -341,7 +343,7 @@ impl Forming {
         })
     }
 
-    /// The record to propose, if this node is the proposer and no peer has an obstacle.
+    /// The record to propose, if this node is the proposer and no peer's response prevents forming.
     fn proposal(&self, cluster_id: ClusterId) -> Option<ClusterState> {
         let proposes = self.peers.first() == Some(&self.options.advertised_address);
         if !proposes || self.others().any(|address| self.obstacle(address).is_some()) {
@@ -362,7 +364,7 @@ impl Forming {
         Some(ClusterState { record, formed: self.peers.len() == 1 })
     }
 
-    /// One shard per core of the cluster, if every node can shard automatically.
+    /// The initial shard count, one per core of the cluster, if every node can shard automatically.
     fn auto_shards(&self) -> Option<u32> {
         let others = self.others().map(|address| match self.seen.get(address)? {
             PeerStatus::Node(node) => node.auto_shard_cores,
@@ -655,7 +657,7 @@ fn check_stored(
 
 /// The configured factor, capped at the number of nodes.
 fn replication_factor(options: &FormingOptions, peers: &[String]) -> u32 {
-    // At most MEMBERS_MAX peers.
+    // The cast is safe: there are at most MEMBERS_MAX peers.
     options.replication_factor.min(peers.len() as u32)
 }
 

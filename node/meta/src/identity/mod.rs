@@ -47,7 +47,8 @@ const FORMAT_VERSION: u32 = 1;
 /// The newest format that this version reads.
 const FORMAT_MAX: u32 = FormatMark::HashRanges as u32;
 
-/// A format version of the identity file that older releases refuse. It names what they could not read.
+/// A format version of the identity file that older releases refuse. Each variant names the feature whose data they
+/// could not read.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum FormatMark {
     /// Versions from a hybrid clock.
@@ -85,7 +86,7 @@ impl NodeUuid {
         Bytes::copy_from_slice(&self.0)
     }
 
-    /// A new one, from unguessable random numbers.
+    /// Generates a UUID from unguessable random numbers.
     pub fn random(random: &impl Rng) -> Self {
         Self(random_uuid(random))
     }
@@ -102,7 +103,7 @@ impl ClusterId {
         Bytes::copy_from_slice(&self.0)
     }
 
-    /// A new one, from unguessable random numbers.
+    /// Generates a cluster id from unguessable random numbers.
     pub fn random(random: &impl Rng) -> Self {
         Self(random_uuid(random))
     }
@@ -165,11 +166,11 @@ pub struct Identity {
 /// One member of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Member {
-    /// Given by the cluster, from 1.
+    /// The member's number, which the cluster assigns, starting at 1.
     pub number: u32,
     /// The node's name.
     pub node_id: String,
-    /// The data directory that may vote under this number; no other may.
+    /// The UUID of the only data directory that may vote under this number.
     pub node_uuid: NodeUuid,
     /// Its advertised address.
     pub address: String,
@@ -178,16 +179,17 @@ pub struct Member {
 /// The facts that are fixed when a cluster is formed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterRecord {
-    /// Guards against talking to the wrong cluster.
+    /// The cluster's name. It prevents connections to the wrong cluster.
     pub cluster_name: String,
-    /// Guards against a recreated cluster of the same name.
+    /// The cluster's id. It distinguishes the cluster from a recreated one with the same name.
     pub cluster_id: ClusterId,
-    /// Sorted by address, numbered from 1 in this order; uuids and addresses are distinct.
+    /// The founding members, sorted by address and numbered from 1 in that order. Their UUIDs and addresses are
+    /// distinct.
     pub members: Vec<Member>,
     /// The number of slices.
     pub shard_count: u32,
-    /// The initial number of shards, at most one per slice, of a cluster that was formed to shard automatically.
-    /// `None`: it started with one shard per slice.
+    /// The initial number of shards, if the cluster was formed to shard automatically; at most one per slice. `None`:
+    /// the cluster started with one shard per slice.
     pub auto_shards: Option<u32>,
     /// Replicas of each shard; at most the number of members.
     pub replication_factor: u32,
@@ -307,9 +309,9 @@ pub struct ClusterState {
 /// The durable state of a node that joined an existing cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Joined {
-    /// This node's number in it; greater than any in the record.
+    /// This node's number in the cluster. It is greater than every number in the record.
     pub number: u32,
-    /// How the cluster was formed. Does not name this node.
+    /// The record with which the cluster was formed. It does not name this node.
     pub record: ClusterRecord,
 }
 
@@ -438,7 +440,8 @@ pub async fn load_or_create_identity<R: Disk + Rng>(
     Ok(identity)
 }
 
-/// Rewrites the identity file in a format that older releases refuse, unless it has a later one; durable on return.
+/// Rewrites the identity file in a format that older releases refuse, unless the file already has a later format;
+/// durable on return.
 ///
 /// # Errors
 /// The disk failed; the file is intact in one of the two formats.

@@ -1,5 +1,5 @@
-//! What a split or a merge needs before it copies anything: enough replicas of the target, and disk space on them.
-//! The transfer's driver enforces both; a node's status and a dry run report them.
+//! The preconditions of a split or a merge: before any data is copied, the target needs enough replicas, and disk space
+//! on each. The transfer's driver enforces both conditions; a node's status and a dry run report them.
 
 use std::collections::BTreeMap;
 
@@ -15,12 +15,12 @@ pub const NO_SPACE: &str = "a replica of the target shard does not have enough f
 /// The phase that is shown for a transfer whose target lacks voters.
 pub const WAITING_FOR_REPLICAS: &str = "waiting for replicas";
 
-/// Whether the range would be as safe on the target as it is on the source, or as it needs to be.
+/// Whether the target has at least as many voters as the source, or as [`factor::target`] if that is lower.
 pub fn has_voters(state: &MetaState, transfer: &Transfer) -> bool {
     voters(state, transfer.target) >= needed_voters(state, transfer)
 }
 
-/// The job that would move a range from this shard, if its target had more voters.
+/// The transfer from this shard that is waiting for its target to have more voters, if any.
 pub fn job_without_voters(state: &MetaState, source: ShardNumber) -> Option<JobNumber> {
     let number = state.map().shard(source)?.transfer?;
     let (_, transfer) = state.transfers().find(|(job, _)| *job == number)?;
@@ -34,8 +34,8 @@ pub fn jobs_without_voters(state: &MetaState) -> Vec<u64> {
     jobs.map(|job| job.0).collect()
 }
 
-/// The range's estimated size, and half as much for the log entries that wait for a checkpoint. Each replica of the
-/// target must have more free space than this.
+/// The range's estimated size, plus 50% for the log entries that wait for a checkpoint. Each replica of the target must
+/// have more free space than this.
 pub fn needed_bytes(state: &MetaState, transfer: &Transfer, source_bytes: u64) -> u64 {
     let owned = state.map().range_of(transfer.source).filter(|owned| owned.covers(transfer.range));
     let bytes = portion(source_bytes, transfer.range, owned.unwrap_or(HashRange::ALL));

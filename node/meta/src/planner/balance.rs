@@ -36,7 +36,7 @@ pub(super) fn balance(table: &mut Table<'_>) {
     }
 }
 
-/// The node that is the furthest out of its bounds, and whether above them.
+/// The node that is the furthest out of its bounds, and whether it is above them.
 fn most_unbalanced(table: &Table<'_>, is_stuck: &[bool]) -> Option<(u32, bool)> {
     let mut most_unbalanced = None;
     let mut excess_max = 0;
@@ -64,14 +64,16 @@ fn can_take(table: &Table<'_>, at: u32) -> bool {
     table.nodes[at as usize].receives && !table.is_saturated(at)
 }
 
-/// Whether a move improves the balance. It must go from a node above its share to one below. A move between two nodes
-/// on the same side, while those on the other side are merely busy, would make the replica move twice.
+/// Whether a move improves the balance: it must go from a node above its share to a node below its share. If both nodes
+/// were on the same side, because the nodes on the other side are only temporarily busy, the replica would have to move
+/// again later.
 fn helps(table: &Table<'_>, from: u32, to: u32) -> bool {
     let is_across = table.nodes[from as usize].surplus() > 0 && table.nodes[to as usize].surplus() < 0;
     is_across && (table.is_weighted || size_max(table, from, to) >= SCALE as i64)
 }
 
-/// The largest shard whose move brings two nodes closer. Among unequal shards, a tiny gain is not worth the copying.
+/// The largest shard size whose move reduces the difference between two nodes' surpluses. If shards differ in size, the
+/// limit is lower, because a tiny gain is not worth the copying.
 fn size_max(table: &Table<'_>, from: u32, to: u32) -> i64 {
     let difference = table.nodes[from as usize].surplus() - table.nodes[to as usize].surplus();
     if table.is_weighted { difference * 8 / 9 } else { difference - 1 }
@@ -94,7 +96,7 @@ fn fill(table: &mut Table<'_>, to: u32) -> bool {
         || partners.iter().take(DETOURS_MAX).any(|from| move_via_third_node(table, *from, to))
 }
 
-/// The nodes that can help, the best first.
+/// The nodes with which a move could rebalance node `of`, best first.
 fn partners(table: &mut Table<'_>, of: u32, key: impl Fn(&Table<'_>, u32) -> Option<i64>) -> Vec<u32> {
     let all = (0..table.nodes.len() as u32).filter(|at| *at != of);
     let mut keyed: Vec<(i64, u32)> = all.filter_map(|at| key(table, at).map(|key| (key, at))).collect();
@@ -108,7 +110,7 @@ fn partners(table: &mut Table<'_>, of: u32, key: impl Fn(&Table<'_>, u32) -> Opt
     keyed.into_iter().map(|(_, at)| at).collect()
 }
 
-/// Moves the replica of `from` that scores best on `to`, of those that can move.
+/// Moves one replica from `from` to `to`. Of the replicas that can move, it chooses the one that scores best on `to`.
 fn move_one(table: &mut Table<'_>, from: u32, to: u32) -> bool {
     let sizes = 1..=size_max(table, from, to);
     match movable(table, (from, to), &sizes, None) {
@@ -129,7 +131,7 @@ fn move_via_third_node(table: &mut Table<'_>, from: u32, to: u32) -> bool {
     let sizes = 1..=size_max(table, from, to);
     for via in thirds {
         let Some(second) = movable(table, (via, to), &sizes, None) else { continue };
-        // The third node must end up with as much as before.
+        // Both shards must have the same size, so that the third node's total does not change.
         let size = table.rows[second].footprint.size;
         let Some(first) = movable(table, (from, via), &(size..=size), Some(second)) else { continue };
         table.change(second, Some(via), Some(to), Reason::Balance);

@@ -2,7 +2,7 @@
 //!
 //! No current factor is stored. A shard gains replicas when enough nodes have been healthy for a while, and drops a
 //! replica only if its node is lost or leaving and no other node can take it. So node health never removes a live
-//! replica, however many nodes seem to be down (CockroachDB's issue 34122 describes the alternative).
+//! replica, however many nodes seem to be down (CockroachDB's issue 34122 describes what can happen otherwise).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,13 +11,13 @@ use crate::{
     Enters, META_SHARD, MemberState, MetaState, NodeNumber, Role, Setting, Settings, StartChange, node_of,
 };
 
-/// How long a node that was lost must be up before it receives replicas that a shard could do without.
+/// How long a node that was lost must be up before it receives replicas that a shard does not strictly need.
 pub const RECOVERY_MS: u64 = 600_000;
 
 /// The nodes that were lost recently. Every node tracks them, so a new leader of shard 0 knows them too.
 #[derive(Default, Debug)]
 pub struct Outages {
-    /// When each was last seen to be down, in log time.
+    /// When each node was last seen to be down, in log time.
     down_at_ms: BTreeMap<NodeNumber, u64>,
 }
 
@@ -42,7 +42,7 @@ impl Outages {
 
 /// The number of replicas that each data shard has if all members are healthy. With fewer, it is under-replicated.
 pub fn target(state: &MetaState) -> usize {
-    // A member that has just joined takes its share soon.
+    // A joining member counts too, because it will soon hold its share.
     let stays = |state| matches!(state, MemberState::Joining | MemberState::Active | MemberState::Draining);
     let mut zone_nodes: BTreeMap<&str, u64> = BTreeMap::new();
     for member in state.members().filter(|member| stays(member.state)) {
@@ -52,8 +52,8 @@ pub fn target(state: &MetaState) -> usize {
     allowed(state.settings(), &zone_nodes).min(zone_nodes.iter().sum::<u64>() as usize)
 }
 
-/// Describes a change that moves a shard's number of voters within the floating bounds; `None` for any other change.
-/// `state` is the one from before the change.
+/// Describes a change that raises or lowers a shard's number of voters within the floating bounds; `None` for any other
+/// change. `state` is the state before the change.
 pub fn describe_change(state: &MetaState, start: &StartChange) -> Option<String> {
     let shard = state.map().shard(start.shard).filter(|_| is_floating(state.settings()))?;
     let leaves = start.leaves.and_then(|id| shard.replica(id)).filter(|it| it.role == Role::Voter);
@@ -88,8 +88,9 @@ pub(super) fn is_floating(settings: &Settings) -> bool {
     settings.replicas_min() < settings.get(Setting::ReplicationFactor)
 }
 
-/// The largest odd factor within the bounds that these nodes allow, or else the lower bound. More replicas must not
-/// put a majority into one zone, unless the lower bound does too. `zone_nodes` is the number of nodes in each zone.
+/// The largest odd factor within the bounds that these nodes allow, or else the lower bound. A higher factor must not
+/// put a majority of the replicas into one zone, unless the lower bound already does. `zone_nodes` is the number of
+/// nodes in each zone.
 pub(super) fn allowed(settings: &Settings, zone_nodes: &[u64]) -> usize {
     let (floor, nodes) = (settings.replicas_min(), zone_nodes.iter().sum::<u64>());
     let survives_a_zone = |replicas: u64| 2 * zone_replicas_max(zone_nodes, replicas) < replicas;
@@ -99,8 +100,8 @@ pub(super) fn allowed(settings: &Settings, zone_nodes: &[u64]) -> usize {
     (floor + 1..=settings.get(Setting::ReplicationFactor)).rev().find(is_allowed).unwrap_or(floor) as usize
 }
 
-/// The most voters of shard 0. It follows the upper bound of a floating factor: otherwise the failures that the data
-/// shards survive would stop all repairs.
+/// The maximum number of voters of shard 0. If the factor floats, this rises with the factor's upper bound. Otherwise,
+/// failures that the data shards survive could cost shard 0 its quorum, and stop all repairs.
 pub(super) fn meta_voters(settings: &Settings) -> usize {
     let largest_odd = (settings.get(Setting::ReplicationFactor) - 1) | 1;
     let voters = settings.get(Setting::MetaVoters);

@@ -1,4 +1,4 @@
-//! What each shard weighs in balancing once the running transfers have completed.
+//! Computes the weight that each shard will have in balancing once the running transfers have completed.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,8 @@ use crate::{MetaState, ShardNumber, Transfer, TransferPhase};
 #[derive(Clone, Copy, Default)]
 pub(super) struct Footprint {
     pub(super) range: Option<HashRange>,
-    /// Its parts of the data and of the load, such that the average shard has [`SCALE`] of each. 0 without a range.
+    /// The shard's relative size and load, scaled so that the average shard has [`SCALE`] of each; 0 if it has no
+    /// range.
     pub(super) size: i64,
     pub(super) load: i64,
 }

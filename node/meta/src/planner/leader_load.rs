@@ -1,8 +1,8 @@
-//! Evens out the load that nodes lead, where shards differ in width or in load.
+//! Balances the load on the nodes' leader replicas when shards differ in width or in load.
 //!
-//! Leaders serve all reads, so load is balanced by leaderships, and bytes by replicas. A change here keeps every node's
-//! number of leaderships within its bounds and crowds no core, so it does not undo the other leader balancing. It
-//! lowers the sum of the squared loads, so it terminates.
+//! Leaders serve all reads, so load is balanced by moving leaderships, and bytes by moving replicas. A change here
+//! keeps every node's number of leaderships within its bounds and does not concentrate them on a core, so it does not
+//! undo the other leader balancing. Each change lowers the sum of the squared loads, so balancing terminates.
 
 use std::cmp::Reverse;
 
@@ -10,10 +10,10 @@ use crate::planner::leaders::{CoreCounts, can_lead, core_counts};
 use crate::planner::quota::SCALE;
 use crate::planner::table::{Table, band};
 
-/// Most pairs of shards that one plan compares.
+/// The maximum number of pairs of shards that one plan compares.
 const PAIRS_TRIED_MAX: usize = 1 << 16;
 
-/// A node hands over load if it leads more than this above its share.
+/// A node hands over leaderships if their load exceeds its share by more than this percentage.
 const TOLERANCE_PERCENT: i64 = 10;
 
 /// Plans at most one handover or exchange of leaderships for each overloaded node.
@@ -30,7 +30,7 @@ pub(super) fn balance(table: &mut Table<'_>) {
     overloaded.sort_by_key(|at| Reverse(excess[*at as usize]));
     let (mut cores, mut tries_left) = (core_counts(table), PAIRS_TRIED_MAX);
     for from in overloaded {
-        // An exchange takes two steps, and half of it could make matters worse.
+        // An exchange takes two steps, and the first alone could make the balance worse.
         if table.leader_steps_left() < 2 {
             return;
         }
@@ -79,7 +79,8 @@ fn gain(table: &Table<'_>, excess: &[i64], cores: &CoreCounts, from: u32, handov
     let keeps_counts = returned.is_some()
         || (giver.leader_surplus() - SCALE as i64 >= -band(giver.leader_share)
             && taker.leader_surplus() + SCALE as i64 <= band(taker.leader_share));
-    // How the sum of the squared counts of a node's cores changes if it gains and loses these leaderships.
+    // The change in the sum of the squared leadership counts of a node's cores if the node gains and loses these
+    // leaderships.
     let crowding = |at: u32, gained: Option<usize>, lost: Option<usize>| {
         let [gained, lost] = [gained, lost].map(|row| table.core_of(row?, at));
         let count = |core: u16| cores.get(&(at, core)).copied().unwrap_or(0);

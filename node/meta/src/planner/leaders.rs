@@ -89,7 +89,7 @@ fn is_free(table: &Table<'_>, row: usize) -> bool {
     !table.rows[row].is_busy && table.rows[row].has_quorum
 }
 
-/// The shard's current voters. They equal its holders while no change is in progress.
+/// The shard's current voters. They equal its `holders` while no change is in progress.
 fn voters_now(table: &Table<'_>, row: usize) -> Vec<u32> {
     table.rows[row].holders.clone()
 }
@@ -108,8 +108,8 @@ fn most_unbalanced(table: &Table<'_>, is_stuck: &[bool]) -> Option<(u32, bool)> 
     most_unbalanced
 }
 
-/// The shortest chain of (shard, new leader) that passes a leadership from `start` to a node with fewer or, unless
-/// `is_above`, to `start` from a node with more.
+/// Finds the shortest chain of (shard, new leader). If `is_above`, the chain passes a leadership from `start` to a node
+/// with fewer leaderships. Otherwise it passes one to `start` from a node with more.
 fn chain(table: &mut Table<'_>, start: u32, is_above: bool) -> Option<Vec<(usize, u32)>> {
     // reached[node] = (shard that moves, the node before it on the way from `start`)
     let mut reached: BTreeMap<u32, (usize, u32)> = BTreeMap::new();
@@ -136,7 +136,8 @@ fn chain(table: &mut Table<'_>, start: u32, is_above: bool) -> Option<Vec<(usize
     None
 }
 
-/// The nodes that can take a leadership from `at` or, unless `is_above`, give one to it, each with the shard.
+/// The nodes that can take a leadership from `at` (if `is_above`) or give one to `at` (otherwise), each with the shard
+/// in question.
 fn neighbours(table: &mut Table<'_>, at: u32, is_above: bool) -> Vec<(usize, u32)> {
     let mut found = Vec::new();
     let rows = &table.held[at as usize];

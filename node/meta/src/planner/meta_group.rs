@@ -161,8 +161,8 @@ impl<'a> Group<'a> {
                 (!self.is_live(replica.node()), !leads, self.voters_in(zone, None), replica.id)
             })?;
             let left = live - usize::from(self.is_live(spare.node()));
-            // With three voters the quorum is two, with or without the dead one. Keep it: it may return when another
-            // fails.
+            // With three voters the quorum is two, with or without a dead voter. Keep the dead voter, because it may be
+            // back when another fails.
             let bad = self.voters().filter(|replica| self.needs_replacement(replica)).count();
             let needs_fewer = voters.is_multiple_of(2) || bad > 1 || self.member(spare).state.is_leaving();
             let may_fall =

@@ -145,14 +145,14 @@ impl Step {
 pub enum Finding {
     /// Shards without a quorum. They cannot be changed until nodes return.
     WithoutQuorum {
-        /// How many.
+        /// The number of such shards.
         shards: u64,
         /// One of them.
         first: ShardNumber,
     },
     /// Shards that need a new replica which no node can take.
     NoRoom {
-        /// How many.
+        /// The number of such shards.
         shards: u64,
         /// One of them.
         first: ShardNumber,
@@ -166,7 +166,7 @@ pub enum Finding {
     },
     /// Nodes that stay unbalanced because no single move helps.
     Uneven {
-        /// How many.
+        /// The number of such nodes.
         nodes: u64,
     },
     /// A shard should be divided inside a slice, which `client_level_min` does not allow.
@@ -198,7 +198,7 @@ impl Finding {
 /// The output of the planner.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Plan {
-    /// In the order in which to propose them.
+    /// The steps, in the order in which to propose them.
     pub steps: Vec<Step>,
     /// The remaining problems, for operators.
     pub findings: Vec<Finding>,

@@ -13,7 +13,7 @@ pub(super) struct Holder {
     pub(super) weight: u64,
 }
 
-/// The lowest limit of replicas per zone with which the zones can hold all `replicas` of a shard. `zone_nodes` is the
+/// The smallest per-zone replica limit that still lets the zones hold all `replicas` of a shard. `zone_nodes` is the
 /// number of nodes in each zone.
 pub(super) fn zone_replicas_max(zone_nodes: &[u64], replicas: u64) -> u64 {
     let capacity = |most: u64| zone_nodes.iter().map(|nodes| most.min(*nodes)).sum::<u64>();

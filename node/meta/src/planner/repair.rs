@@ -89,8 +89,8 @@ fn need(table: &Table<'_>, row: usize) -> Option<Need> {
     leftover(table.state, table.shard_number(row)).map(|_| Need::RemoveLeftover)
 }
 
-/// For the target of a transfer, the voters of its source. The transfer waits until the target has as many, and under a
-/// floating factor, the source may have more than a shard would gain now.
+/// If the shard is the target of a transfer, the number of voters of the source. The transfer waits until the target
+/// has as many. Under a floating factor, that can be more voters than a shard would be given now.
 fn source_replicas(table: &Table<'_>, row: usize) -> usize {
     if table.floor.is_none() || !table.rows[row].is_transferring {
         return 0;
@@ -166,7 +166,8 @@ fn may_shrink(table: &Table<'_>, row: usize, bad: u32) -> bool {
     let Some(floor) = table.floor else { return false };
     let member = table.state.member(table.nodes[bad as usize].number);
     let may_return = member.is_some_and(|member| member.state == MemberState::Active);
-    // Four of five replicas survive as many failures as four of four, and the fifth may return.
+    // Keep the replica of a node that may return: with four live replicas, a group of five survives as many further
+    // failures as a group of four.
     let kept = if may_return { floor.max(table.staying(row) | 1) } else { floor };
     table.rows[row].holders.len() > kept && may_remove(table, row, bad)
 }

@@ -8,12 +8,12 @@ use twox_hash::XxHash3_64;
 /// The number of fractional bits of a logarithm.
 const FRACTION_BITS: u32 = 26;
 
-/// A shard's or a node's input to the hash of a pair.
+/// Hashes a shard's or a node's identity into a seed for [`score`].
 pub(super) fn seed(bytes: &[u8]) -> u64 {
     XxHash3_64::oneshot(bytes)
 }
 
-/// The lowest score wins.
+/// The weighted score of a node for a shard. The lowest score wins.
 pub(super) fn score(shard_seed: u64, node_seed: u64, weight: u32) -> u64 {
     let negative_log = (64 << FRACTION_BITS) - log2(mix(shard_seed ^ node_seed.rotate_left(32)));
     (negative_log << 20) / u64::from(weight)

@@ -18,12 +18,13 @@ use crate::planner::{Finding, factor};
 use crate::resharding::split_position;
 use crate::{MemberState, MetaState, Setting, TransferCause, TransferPlan};
 
-/// How long a shard must have been too large, overloaded or mergeable, as far as its current range was measured.
+/// How long a shard must have been too large, overloaded or mergeable before the planner acts. Only measurements of its
+/// current range count.
 const OVERSIZED_MS: u64 = 10_000;
 const OVERLOADED_MS: u64 = 60_000;
 const MERGE_MEASURED_MS: u64 = 60_000;
 
-/// One transfer may run for every so many nodes, within these bounds.
+/// One concurrent transfer is allowed for each group of this many nodes, within `TRANSFERS_MIN..=TRANSFERS_MAX`.
 const NODES_PER_TRANSFER: usize = 4;
 const TRANSFERS_MIN: usize = 2;
 const TRANSFERS_MAX: usize = 8;
@@ -34,8 +35,9 @@ const NARROWEST_DIVISOR: u128 = 16;
 /// The most shards that one plan reports as waiting for `client_level_min`.
 const WAITING_MAX: usize = 16;
 
-/// The number of shards that a cluster should have at least: one per core. Nodes that each hold only part of the data
-/// get at least two each, or they could not be balanced. Outages and drains do not change the number.
+/// The minimum number of shards that a cluster should have: one per core. If each node holds only part of the data,
+/// there are at least two shards per node, or the nodes could not be balanced. Outages and drains do not change the
+/// number.
 pub fn shards_wanted(state: &MetaState) -> usize {
     let counts = |state| matches!(state, MemberState::Active | MemberState::Draining);
     let members = || state.members().filter(|member| counts(member.state));
@@ -43,7 +45,8 @@ pub fn shards_wanted(state: &MetaState) -> usize {
     members().map(|member| member.node.cores.max(per_node_min) as usize).sum::<usize>().max(1)
 }
 
-/// Plans splits and merges. Returns whether balancing should wait for them: new shards go to the emptiest nodes anyway.
+/// Plans splits and merges. Returns whether balancing should wait for them, which avoids needless moves because new
+/// shards go to the emptiest nodes.
 pub(super) fn split_and_merge(table: &mut Table<'_>) -> bool {
     if !may_transfer(table) {
         return false;
@@ -75,7 +78,7 @@ pub(super) fn owners(table: &Table<'_>) -> Vec<(usize, HashRange)> {
     owners
 }
 
-/// The slice boundaries on both sides of a position that divide the range.
+/// The slice boundaries on either side of a position, if they are inside the range.
 pub(super) fn slice_cuts(table: &Table<'_>, range: HashRange, position: u64) -> Vec<u64> {
     let slice_count = table.state.map().ring().slice_count();
     let slice = SliceNumber::at(position, slice_count).range(slice_count);
@@ -112,7 +115,8 @@ impl<'a> Policy<'_, 'a> {
         let mut large = self.measured(owners);
         large.retain(|(_, _, known)| known.bytes > bytes_max && known.oversized_ms() >= OVERSIZED_MS);
         large.sort_by_key(|(_, _, known)| Reverse(known.bytes));
-        // Halving never shrinks a shard that holds one huge value, so this ends far below the average width.
+        // Halving never shrinks a shard that holds one huge value, so stop splitting once a shard is far narrower than
+        // the average.
         let width_min = HashRange::ALL.width() / (NARROWEST_DIVISOR * owners.len() as u128);
         for (row, range, _) in large.into_iter().filter(|(_, range, _)| range.width() >= width_min) {
             self.split_in_half(row, range, TransferCause::Size);
@@ -124,7 +128,7 @@ impl<'a> Policy<'_, 'a> {
         let mut shards = self.measured(owners);
         // A shard uses at most one core, and a core serves about `shard_load_max`.
         let used: u64 = shards.iter().map(|(_, _, known)| known.load.min(load_max)).sum();
-        // A shard has no statistics while it splits. If that is for its load, each half will use a core.
+        // A shard has no statistics while it splits. If load caused the split, assume that each half will use a core.
         let running = self.table.state.transfers().filter(|(_, it)| it.reason.cause == TransferCause::Load);
         let used = used + 2 * load_max * running.count() as u64;
         let cores = self.table.nodes.iter().filter(|node| node.holds && node.live).map(|node| node.cores);
@@ -145,7 +149,8 @@ impl<'a> Policy<'_, 'a> {
         let mut owners = owners.to_vec();
         owners.sort_by_key(|(_, range)| Reverse(range.width()));
         let widest = owners[0].1.width();
-        // If the widest are busy, splitting much narrower ones instead would leave the widths uneven.
+        // Skip shards much narrower than the widest. Splitting them while the widest are busy would leave the widths
+        // uneven.
         for (row, range) in owners.into_iter().filter(|(_, range)| 3 * range.width() > 2 * widest) {
             if self.count >= self.wanted {
                 break;
@@ -159,7 +164,7 @@ impl<'a> Policy<'_, 'a> {
         let mut pairs: Vec<_> = owners.windows(2).filter(|pair| self.is_small(pair)).collect();
         pairs.sort_by_key(|pair| width(pair));
         let (narrowest, mut emptied) = (pairs.first().map_or(0, |pair| width(pair)), Vec::new());
-        // As in `split_widest`, a much wider pair does not overtake one that has to wait.
+        // As in `split_widest`, do not merge a much wider pair while the narrowest pair has to wait.
         for pair in pairs.into_iter().filter(|pair| 2 * width(pair) <= 3 * narrowest) {
             let ready = |row: usize| {
                 let known = self.table.statistics(row).filter(|_| self.table.may_move(row));
@@ -169,7 +174,8 @@ impl<'a> Policy<'_, 'a> {
             if self.count <= self.wanted || self.slots == 0 {
                 break;
             }
-            // Replicas do not change cores, so the shard on the emptier cores stays. Otherwise the wider one does.
+            // Replicas do not change cores, so keep the shard that is on the emptier cores. In a tie, keep the wider
+            // shard.
             let rank = |(row, range): (usize, HashRange)| {
                 (Reverse(self.sharing_cores(row, &emptied)), range.width())
             };
@@ -198,7 +204,7 @@ impl<'a> Policy<'_, 'a> {
         table.rows[row].holders.iter().map(on_node).sum()
     }
 
-    /// Whether the shards together are below a quarter of both limits, as far as they are measured.
+    /// Whether the shards' combined size and load, where measured, are below a quarter of their limits.
     fn is_small(&self, shards: &[(usize, HashRange)]) -> bool {
         let known = || shards.iter().filter_map(|(row, _)| self.table.statistics(*row));
         let settings = self.table.state.settings();
@@ -212,7 +218,7 @@ impl<'a> Policy<'_, 'a> {
 
     fn split_in_half(&mut self, row: usize, range: HashRange, cause: TransferCause) {
         let position = split_position(range, self.table.state.map().ring().slice_count());
-        // At most 2^63.
+        // The cast is safe: half of the width is at most 2^63.
         let middle = range.first() + (range.width() / 2) as u64;
         let is_lopsided = u128::from(position.abs_diff(middle)) * 5 > range.width();
         let position = if is_lopsided && self.table.state.may_divide_slices() { middle } else { position };

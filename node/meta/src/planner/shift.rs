@@ -1,8 +1,9 @@
-//! Balances what moving replicas cannot: with a few shards per node, one replica is too coarse a unit.
+//! Balances data more finely than replica moves can. With only a few shards per node, one replica is too coarse a unit.
 //!
-//! A *shift* moves the boundary between two adjacent shards, and so moves data from the nodes that hold only the one to
-//! those that hold only the other. Each shift lowers the sum of the nodes' squared surpluses, like a replica move, and
-//! leaves the number of shards unchanged. So balancing terminates, and does not interfere with splits and merges.
+//! A *shift* moves the boundary between two adjacent shards. That moves data from the nodes that hold only the
+//! shrinking shard to the nodes that hold only the growing one. Each shift lowers the sum of the nodes' squared
+//! surpluses, like a replica move, and leaves the number of shards unchanged. So balancing terminates, and does not
+//! interfere with splits and merges.
 
 use krita_proto::ring::HashRange;
 
@@ -11,10 +12,10 @@ use crate::planner::statistics::NO_SKEW;
 use crate::planner::table::Table;
 use crate::{Setting, TransferCause, TransferPlan};
 
-/// Ranges shift while a node is further than this from its share.
+/// Boundaries shift while a node differs from its share by more than this percentage.
 const TOLERANCE_PERCENT: i64 = 8;
 
-/// A shift moves at least this fraction of a node's share.
+/// A shift must move more than a node's share divided by this number.
 const SMALLEST_DIVISOR: i64 = 200;
 
 #[derive(Clone, Copy)]
@@ -29,7 +30,7 @@ struct Shift {
     is_whole_slices: bool,
 }
 
-/// Plans the best shift, if the cluster is uneven although nothing else is left to do.
+/// Plans the best shift, if the cluster is still uneven and no other change is needed.
 pub(super) fn shift(table: &mut Table<'_>) {
     let is_uneven = |share: i64, surplus: i64| 100 * surplus.abs() > TOLERANCE_PERCENT * share;
     let is_quiet = table.steps.is_empty()

@@ -44,7 +44,7 @@ pub(super) struct ShardStatistics {
     pub(super) peak_load: u64,
     /// The positions of recently requested keys, sorted, and within `range`.
     pub(super) positions: Vec<u64>,
-    /// The size and the load per width, relative to the median shard's, times [`NO_SKEW`].
+    /// The shard's size and load per unit of width, relative to those of the median shard, times [`NO_SKEW`].
     pub(super) byte_skew: u64,
     pub(super) load_skew: u64,
     first_reported_ms: u64,
@@ -139,7 +139,7 @@ impl ShardStatistics {
     }
 
     fn record(&mut self, report: &v1::ShardStatistics, bytes_max: u64, load_max: u64, now_ms: u64) {
-        // The limits keep sums and products of a peer's figures from overflowing.
+        // The limits keep sums and products of a peer's measurements from overflowing.
         (self.bytes, self.load) = (report.bytes.min(1 << 50), report.load.min(1 << 32));
         let elapsed_ms = (now_ms - self.reported_ms).min(PEAK_DECAY_MS);
         self.peak_load -= (self.peak_load * elapsed_ms).div_ceil(PEAK_DECAY_MS);
@@ -153,8 +153,8 @@ impl ShardStatistics {
     }
 }
 
-/// Keeps a skew unless the measurement is off by more than a third. Adding `significant` to both figures hides
-/// differences that are small in absolute terms.
+/// Keeps the current skew unless the measurement differs from it by more than a third. Adding `significant` to both
+/// `measured` and `expected` hides differences that are small in absolute terms.
 fn next_skew(skew: u64, measured: u64, expected: u64, significant: u64) -> u64 {
     let ratio = (measured + significant) * NO_SKEW / expected.saturating_add(significant);
     let ratio = ratio.clamp(NO_SKEW / 8, NO_SKEW * 16);
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn one_calm_report_ends_an_overload_but_not_the_peak() {
+    fn low_load_report_ends_an_overload_but_keeps_the_peak_load() {
         let mut statistics = Statistics::default();
         let mut after = |load: u64, now_ms: u64| {
             report(&mut statistics, [(0, load); 4], now_ms);

@@ -38,10 +38,10 @@ pub(super) struct Node {
     /// It was lost recently, and the replication factor floats.
     pub(super) is_recovering: bool,
     pub(super) free_bytes: u64,
-    /// Its share of the data, and what it holds, as sums of [`Footprint::size`].
+    /// The node's share of the data, and the data that it holds, both as sums of [`Footprint::size`].
     pub(super) share: i64,
     stored: i64,
-    /// Like `leaders`, this counts only shards that will own a range.
+    /// The number of the node's replicas. Like `leaders`, this counts only shards that will own a range.
     pub(super) replicas: u64,
     /// Its share of leaderships, times SCALE.
     pub(super) leader_share: i64,
@@ -90,7 +90,7 @@ pub(super) struct ShardRow {
 }
 
 impl ShardRow {
-    /// 1 if the shard counts as a replica or a leadership, else 0.
+    /// 1 if the shard will own a range, and so counts in the nodes' numbers of replicas and leaderships; otherwise 0.
     fn count(&self) -> u64 {
         u64::from(self.footprint.range.is_some())
     }
@@ -105,7 +105,7 @@ pub(super) struct Table<'a> {
     pub(super) rows: Vec<ShardRow>,
     /// For each node, the rows of the shards that it held when planning began. A shard that has moved since is busy.
     pub(super) held: Vec<Vec<u32>>,
-    /// A shard with fewer replicas gains one.
+    /// The wanted number of replicas per shard. A shard with fewer gains one.
     pub(super) wanted: usize,
     /// The lower bound of the replication factor, if it floats.
     pub(super) floor: Option<usize>,
@@ -113,11 +113,11 @@ pub(super) struct Table<'a> {
     zone_nodes: Vec<u64>,
     /// Shards are weighed by their statistics, rather than counted.
     pub(super) is_weighted: bool,
-    /// No statistics are missing that the plan needs and could have.
+    /// True if every shard that the plan needs statistics for, and that can be measured, has them.
     pub(super) has_statistics: bool,
     /// A shard that owns a range lacks a replica, or has one on a node that is down or leaving.
     pub(super) has_pending_repairs: bool,
-    /// What the running and planned transfers copy.
+    /// The number of bytes that the running and planned transfers copy.
     transfer_bytes: u64,
     pub(super) steps: Vec<Step>,
     pub(super) findings: Vec<Finding>,
@@ -264,7 +264,7 @@ impl<'a> Table<'a> {
 
     fn set_shares(&mut self) {
         let shards = self.owner_count();
-        // Shards keep the replicas that they have gained, even while they would not gain them now.
+        // Under a floating factor, shards keep the replicas that they have gained, even if `wanted` is lower now.
         let kept = self.floor.and_then(|_| (0..self.rows.len()).map(|row| self.staying(row)).max());
         let replicas = self.wanted.max(kept.unwrap_or(0));
         let holding: Vec<usize> = (0..self.nodes.len()).filter(|at| self.nodes[*at].holds).collect();
@@ -310,7 +310,7 @@ impl<'a> Table<'a> {
         self.input.observed.statistics.get(self.shard_number(row), range)
     }
 
-    /// The core of a node that owns a shard, if that is known.
+    /// The core that runs a shard's replica on a node, if that is known.
     pub(super) fn core_of(&self, row: usize, at: u32) -> Option<u16> {
         (self.input.core_of?)(self.shard_number(row), self.nodes[at as usize].number)
     }
@@ -321,7 +321,7 @@ impl<'a> Table<'a> {
         !row.is_busy && row.has_quorum && !row.is_transferring && row.footprint.range.is_some()
     }
 
-    /// How far a node's data may be from its share. Equal shards cannot be divided more finely than by one.
+    /// How far a node's data may be from its share. If shards count as equal, the tolerance is at least one replica.
     pub(super) fn data_band(&self, share: i64) -> i64 {
         if self.is_weighted { share / 20 } else { band(share) }
     }
@@ -337,16 +337,17 @@ impl<'a> Table<'a> {
         zone_replicas_max(&self.zone_nodes, replicas as u64) as usize
     }
 
-    /// Whether a node may get a new replica of a shard, whatever its zone.
+    /// Whether a node may get a new replica of a shard, ignoring zones.
     pub(super) fn may_receive(&self, row: usize, to: u32) -> bool {
         let (node, shard) = (&self.nodes[to as usize], self.shard(row));
         let is_needed = || self.staying(row) < self.floor.unwrap_or(self.wanted);
         node.receives
             && !self.rows[row].holders.contains(&to)
             && shard.replica_on(node.number).is_none()
-            // Otherwise a node that keeps failing would be filled again and again.
+            // A recovering node gets only needed replicas. Otherwise a node that keeps failing would be refilled
+            // repeatedly.
             && (!node.is_recovering || is_needed())
-            // A repair is attempted whatever the estimate says.
+            // A needed repair is attempted even if the node seems to lack the disk space.
             && (node.has_space_for(self.rows[row].bytes) || (shard.arc_start.is_some() && is_needed()))
     }
 
@@ -417,7 +418,7 @@ impl<'a> Table<'a> {
     }
 
     fn emit_change(&mut self, start: StartChange, nodes: &[u32]) {
-        // A lost node does no work in its own replacement.
+        // A lost node does no work when its replicas are replaced, so its moves are not counted.
         let is_counted = |at: &&u32| !self.nodes[**at as usize].lost;
         let counted: Vec<usize> = nodes.iter().filter(is_counted).map(|at| *at as usize).collect();
         let is_within_limits = counted.iter().all(|at| self.nodes[*at].moves < self.moves_per_node_max);

@@ -12,7 +12,7 @@ use crate::{
 
 const SHARD: ShardNumber = ShardNumber(1);
 
-/// One shard on nodes 1 to `voters` of four; a job moves the replica of node 1 to node 4.
+/// A cluster of four nodes with one shard on nodes 1 to `voters`. A job moves the replica of node 1 to node 4.
 struct Scenario {
     state: MetaState,
     view: ShardView,

@@ -20,7 +20,7 @@ fn automatic(shards: u32) -> MetaState {
     MetaState::formed(&record, &place(&candidates, shards, 3))
 }
 
-/// The first position of the slice that follows this many.
+/// The ring position at which the first `slices` slices have ended and the next one starts.
 fn after(slices: u64) -> u64 {
     slices << 58
 }
@@ -159,7 +159,7 @@ fn shard_is_removed_only_when_it_is_empty_and_idle() {
 }
 
 #[test]
-fn removal_cancels_the_growth_of_an_abandoned_target() {
+fn removing_an_abandoned_target_cancels_its_replica_change() {
     let mut state = automatic(1);
     split_at(&mut state, 1, after(8), 1).unwrap();
     let grow = StartChange {

@@ -258,7 +258,7 @@ impl World {
             ShardAction::Swap { promote, demote } => {
                 assert!(promote.is_none_or(|id| group.caught_up.contains(&id)), "seed {}", self.seed);
                 if demote == Some(group.leader) {
-                    // The replica was re-elected in the meantime, so it transfers leadership first.
+                    // The replica to demote was re-elected in the meantime, so it transfers leadership first.
                     let stays = |replica: &Replica| {
                         replica.role == Role::Voter && Some(replica.id) != demote && live(replica.node())
                     };

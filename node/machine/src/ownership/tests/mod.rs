@@ -1,4 +1,5 @@
-//! A shard with a model of its storage engine, and the work of a source's leader.
+//! Test helpers: a shard with a model of its storage engine, and functions that act as the leader of a transfer's
+//! source.
 
 use std::collections::{BTreeMap, BTreeSet};
 

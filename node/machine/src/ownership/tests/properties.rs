@@ -10,14 +10,14 @@ use super::*;
 
 const KEYS: usize = 12;
 
-/// Shard 1 owns the first few of so many equal parts of the ring.
+/// The ring is divided into this many equal parts. Shard 1 owns the first few.
 const PARTS: u32 = 4;
 
 #[derive(Clone, Debug)]
 enum Event {
     Add(usize),
     Delete(usize),
-    /// Takes the next step of the transfer, or starts one that moves the boundary here.
+    /// Takes the next step of the running transfer, or starts a transfer that moves the boundary to this part.
     Advance(u32),
     Cancel,
     Purge(usize),
@@ -33,7 +33,7 @@ struct Job {
     range: HashRange,
     source: usize,
     target: usize,
-    /// Where the boundary is afterwards.
+    /// The boundary after the transfer.
     boundary: u32,
 }
 
@@ -118,7 +118,7 @@ impl World {
         ownership.owns_key(key) && (!ownership.is_plain() || slice(shard.number).contains_key(key))
     }
 
-    /// Sends a write to every shard to which some map routes it. Returns the owner's outcome.
+    /// Sends a write to every shard to which any version of the shard map could route it. Returns the owner's outcome.
     fn submit(&mut self, command: &WriteCommand) -> Option<Outcome> {
         let key = &command.operations()[0].key;
         let routed =

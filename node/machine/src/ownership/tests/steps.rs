@@ -45,7 +45,7 @@ fn sweep(shard: &mut Shard, key: &Bytes) {
 }
 
 #[test]
-fn plain_shard_owns_whatever_it_is_sent_and_has_no_section() {
+fn plain_shard_owns_every_key_and_encodes_no_ownership() {
     let [mut shard, _] = plain_shards();
     let [key] = keys_in(slice(2));
     assert!(matches!(shard.write(put(&key)), Outcome::Applied(_)));
@@ -83,7 +83,7 @@ fn retry_gets_the_first_outcome_after_its_range_has_moved() {
 }
 
 #[test]
-fn batch_keeps_its_outcome_with_its_anchor_when_other_keys_leave() {
+fn anchor_shard_keeps_a_batch_outcome_after_other_keys_move() {
     let [mut source, mut target] = plain_shards();
     let (low, high) = halves(slice(1));
     let ([stays], [leaves]) = (keys_in(low), keys_in(high));

@@ -448,7 +448,7 @@ fn inconsistent_configuration_is_rejected() {
     );
 }
 
-/// Forms a cluster of three nodes that offer these cores for automatic sharding; 0 = the node does not.
+/// Forms a cluster of three nodes that offer these core counts for automatic sharding; 0 = the node does not offer it.
 fn auto_shards_with(cores: [u32; 3]) -> Option<u32> {
     let mut world = World::new(3);
     for (at, cores) in cores.into_iter().enumerate() {
@@ -467,7 +467,7 @@ fn automatic_cluster_has_one_shard_per_core_and_at_most_one_per_slice() {
 }
 
 #[test]
-fn any_founder_prevents_automatic_sharding() {
+fn automatic_sharding_requires_all_founders_to_offer_it() {
     assert_eq!(auto_shards_with([0, 2, 2]), None);
     assert_eq!(auto_shards_with([2, 2, 0]), None);
 }

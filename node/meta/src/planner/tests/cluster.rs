@@ -15,7 +15,8 @@ pub(super) struct Cluster {
     pub(super) observed: Observed,
     pub(super) now_ms: u64,
     pub(super) watched_ms: u64,
-    /// Every node assigns shards to so many cores in turn; `None`: the planner does not know their cores.
+    /// The number of cores per node, to which shards are assigned round-robin; `None`: the planner does not know the
+    /// shards' cores.
     pub(super) cores: Option<u32>,
 }
 

@@ -15,7 +15,7 @@ const SHARDS: u32 = 12;
 struct Floating {
     cluster: Cluster,
     outages: Outages,
-    /// Replicas that were created.
+    /// The number of replicas that were created.
     copies: u64,
 }
 
@@ -149,7 +149,7 @@ fn nodes_can_be_decommissioned_down_to_the_lower_bound() {
 }
 
 #[test]
-fn late_nodes_after_a_restart_cost_no_live_replica() {
+fn no_live_replica_is_dropped_when_nodes_restart_late() {
     for late in [&[1, 2, 3, 4][..], &[2, 3, 4], &[3, 4]] {
         let mut floating = Floating::new(7, 7);
         floating.kill(late);

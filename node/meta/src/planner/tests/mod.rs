@@ -353,7 +353,7 @@ fn cores_without_a_shard_are_counted_as_leading_none() {
         let core_of = |shard: ShardNumber, node: NodeNumber| {
             Some((super::score::mix(u64::from(shard.0) << 32 | u64::from(node.0)) % cores) as u16)
         };
-        // Only a transfer to a core that leads nothing reduces this number.
+        // Only moving a leadership to a core that has none reduces this number.
         let shared_leaderships = |cluster: &Cluster| {
             let leading_cores = cluster.state.map().shards().skip(1).map(|(number, shard)| {
                 let node = crate::node_of(shard.preferred_leader);

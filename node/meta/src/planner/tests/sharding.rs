@@ -18,7 +18,8 @@ use crate::{
 const TICK_MS: u64 = 10_000;
 const GIB: u64 = 1 << 30;
 
-/// Ticks without a step after which the model counts as settled: longer than any delay of the policy but the peak load.
+/// The model counts as settled after this many ticks without a step. That is longer than every delay of the policy,
+/// except for the decay of the peak load.
 const QUIET_TICKS: u64 = 9;
 
 /// A cluster with 64 slices, `auto_shard`, and a workload. Transfers take a few ticks.
@@ -26,12 +27,12 @@ struct Model {
     cluster: Cluster,
     cores: u32,
     dice: Dice,
-    /// Spread evenly over the ring.
+    /// The size of the data that is spread evenly over the ring.
     bytes: u64,
     load: u64,
     /// Single keys, by position: their bytes and their load.
     keys: BTreeMap<u64, (u64, u64)>,
-    /// Of the transfers since the last `settle` began.
+    /// The causes of the transfers since the last `settle` began.
     causes: Vec<TransferCause>,
     findings: Vec<Finding>,
 }
@@ -137,7 +138,7 @@ impl Model {
         self.cluster.observed.statistics.update(&self.cluster.state, &reports, self.cluster.now_ms);
     }
 
-    /// A shard's figures, each with an error of up to 10 %.
+    /// A shard's statistics, each with an error of up to 10%.
     fn report(&mut self, shard: ShardNumber) -> v1::ShardStatistics {
         let range = self.cluster.state.map().range_of(shard).unwrap();
         let (bytes, load) = self.figures(range);
@@ -170,7 +171,7 @@ impl Model {
         self.causes.iter().filter(|it| **it == cause).count()
     }
 
-    /// Each node's bytes, and the load that it leads.
+    /// The bytes that each node stores, and the load of the shards that it leads.
     fn by_node(&self) -> BTreeMap<NodeNumber, (u64, u64)> {
         let (mut sums, map) = (BTreeMap::<NodeNumber, (u64, u64)>::new(), self.cluster.state.map());
         for (number, shard) in map.shards().skip(1) {
@@ -295,7 +296,7 @@ fn one_huge_value_does_not_cause_endless_splits() {
     model.stays_quiet(15);
 }
 
-/// Keys in the first of six shards, with this load each.
+/// A model with `keys` hot keys in the first of six shards, each with this load.
 fn with_hot_keys(keys: u64, load: u64) -> Model {
     let mut model = Model::new(3, 2);
     let width = model.cluster.state.map().ring().shards().next().unwrap().1.width() as u64;
@@ -304,7 +305,7 @@ fn with_hot_keys(keys: u64, load: u64) -> Model {
 }
 
 #[test]
-fn a_shard_splits_after_a_minute_of_load_that_divides() {
+fn shard_splits_after_a_minute_of_divisible_load() {
     let mut model = with_hot_keys(30, 1_000);
     model.causes.clear();
     (0..6).for_each(|_| drop(model.tick()));
@@ -345,8 +346,8 @@ fn load_causes_no_split_without_an_idle_core() {
     assert_eq!(model.causes, []);
 }
 
-/// Three shards on three cores. The first two are overloaded by 30 keys each, which leaves one core idle. The keys of
-/// the busier first shard are spread over this part of its range.
+/// Three shards on three cores. The first two are overloaded by 30 keys each, which leaves one core idle. The first
+/// shard is the busier one, and its keys are spread over `1 / divisor` of its range.
 fn with_one_idle_core(divisor: u64) -> Model {
     let mut model = Model::new(3, 1);
     let ranges: Vec<HashRange> = model.cluster.state.map().ring().shards().map(|(_, range)| range).collect();
