@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::servers::{Bench, Krita, Load, ServerOptions, Servers, median};
 use crate::steps;
 
-/// One more than the replication factor, so that every replica has a node to move to.
+/// The number of nodes: one more than the replication factor, so that every replica has a node to move to.
 const NODES: u16 = 4;
 const SHARDS: u64 = 16;
 
@@ -118,7 +118,7 @@ fn run_round(
         is_over.store(true, Ordering::Relaxed);
         let moved = moving.map_or(Ok(0), |moving| moving.join().expect("moving does not panic"))?;
         let written = writing.join().expect("writing does not panic")?;
-        // Without writes there is nothing to compact.
+        // Check that the writes succeeded, because without them there is nothing to compact.
         p99(&written)?;
         Ok((p99(&read?)?, moved))
     })

@@ -47,7 +47,7 @@ pub(crate) fn run(root: &Path, options: &Options) -> bool {
         }
         let mut command = nightly();
         command.env("CARGO_TARGET_DIR", target(root).join("fuzz/build"));
-        // Nearly all code is safe Rust, where a sanitizer finds nothing but halves the speed.
+        // Disable the sanitizer. It halves the speed, and finds nothing in safe Rust, which is nearly all of the code.
         command
             .current_dir(root)
             .args(["run", "--sanitizer", "none", name])

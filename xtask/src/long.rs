@@ -30,9 +30,9 @@ const LONG_FORMS: [&str; 5] =
     ["grpc::", "kills::", "python::increments", "rest::rest_data", "storage_soak::"];
 const LONG_FORMS_TAKE: Duration = Duration::from_secs(25 * 60);
 
-/// Runs the tests that `.config/nextest.toml` leaves out and a simulated cluster of 50 nodes, builds with the minimum
-/// Rust version and checks the Debian package. Then runs simulations until half of `minutes` has passed, followed by
-/// the long process tests and the planted bugs, as time permits.
+/// Runs the tests that `.config/nextest.toml` excludes, simulates a cluster of 50 nodes, builds with the minimum Rust
+/// version, and checks the Debian package. Then runs simulations until half of `minutes` has passed. The long process
+/// tests and the planted bugs follow, as time permits.
 pub(crate) fn run(root: &Path, steps: &mut Steps, minutes: u64) {
     let (began, all) = (now(), Duration::from_secs(60 * minutes));
     let left = || all.saturating_sub(began.elapsed());

@@ -1,8 +1,8 @@
-//! What a person would otherwise script: `cargo xtask test`, `simulate`, `planted`, `proto`, `compare`, `curves`,
-//! `background`, `fuzz`, `production` and `package`.
+//! Development tasks: `cargo xtask test`, `simulate`, `planted`, `proto`, `compare`, `curves`, `background`, `fuzz`,
+//! `production` and `package`.
 //!
-//! It needs cargo and a C compiler, and `planted` also git. It knows the workspace only by its folders and
-//! commands, so that it builds before everything else does.
+//! The tasks need cargo and a C compiler; `planted` also needs git. This crate uses the database's crates only through
+//! their directories and commands, so it builds without compiling them.
 
 mod background;
 mod changed;
@@ -109,7 +109,7 @@ fn main() -> ExitCode {
     if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// The compiler of .proto files is built for who changes them alone.
+/// Regenerates the protobuf types. The generator is outside the workspace, so it is built only for this command.
 fn proto(root: &Path) -> bool {
     let target = steps::target(root).join("generator");
     let mut command =
@@ -117,7 +117,8 @@ fn proto(root: &Path) -> bool {
     command.env("CARGO_TARGET_DIR", target).status().is_ok_and(|status| status.success())
 }
 
-/// The root of the workspace from which cargo started this program: clones that share a target folder share it, too.
+/// Returns the root of the workspace from which cargo started this program. The path is read at run time, because
+/// clones that share a target directory also share this binary.
 fn root() -> PathBuf {
     let here = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or(env!("CARGO_MANIFEST_DIR").into());
     Path::new(&here).parent().expect("this crate stands in the workspace").to_owned()

@@ -9,7 +9,8 @@ const MINIMUM: &str = env!("CARGO_PKG_RUST_VERSION");
 
 const BUILD: [&str; 4] = ["build", "--locked", "--workspace", "--bins"];
 
-/// Uses the current toolchain if it is that version, or else one that rustup has installed. Skips if there is none.
+/// Builds with the current toolchain if it is the minimum version, or else with a matching one that rustup has
+/// installed. Skips the step if there is none.
 pub(crate) fn run(root: &Path, steps: &mut Steps) {
     let name = format!("Rust {MINIMUM}");
     let current = text_of(Command::new("rustc").arg("--version").current_dir(root)).unwrap_or_default();

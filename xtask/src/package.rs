@@ -65,7 +65,7 @@ pub(crate) fn lint(root: &Path, steps: &mut Steps) {
         return steps.skipped(["the Debian package was not checked: install lintian".to_owned()]);
     }
     let check = || {
-        // Not in target/package, where it could be mistaken for a release.
+        // Build outside target/package, where the result could be mistaken for a release.
         let made = pack_into(root, &build(root, "dev")?, &steps::target(root).join("package-lint"))?;
         let packages = made.iter().filter(|path| path.extension().is_some_and(|it| it == "deb"));
         succeed(Command::new("lintian").args(["--allow-root", "--fail-on", "error,warning"]).args(packages))

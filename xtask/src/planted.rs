@@ -1,12 +1,12 @@
-//! `cargo xtask planted`: do the tests catch bugs? Each patch in `tests/planted` plants one into a copy of the
-//! tree, and the test that its header names must then fail, and must pass without it. It runs as in the ordinary suite
-//! first, and only if that does not notice the bug over more seeds, as `--long` does.
+//! `cargo xtask planted`: checks that the tests catch bugs. Each patch in `tests/planted` plants one bug in a copy of
+//! the tree. The test in the patch's header must fail with the bug, and pass without it. The test first runs as in the
+//! ordinary suite. If it misses the bug, it runs again over more seeds, as with `--long`.
 //!
-//! All work is done on the copy, which is made once, so that one can go on with the tree meanwhile. What is caught is
-//! noted beside it, for `--resume`.
+//! The tree is copied once at the start, so it can be edited during the run. Caught bugs are recorded next to the copy,
+//! for `--resume`.
 //!
 //! A patch begins with `Bug: what is wrong` and `Caught-by: [NAME=VALUE]... cargo test ...`, then `diff --git`. The
-//! variables are those of the long form.
+//! variables apply only to the long run.
 
 #![allow(clippy::disallowed_methods, reason = "it copies the real tree and times real processes")]
 
@@ -22,36 +22,36 @@ use crate::changed;
 use crate::simulate::Seeds;
 use crate::steps::{cargo, now};
 
-/// Within how many seeds a bug must be caught at last.
+/// The default seeds of the long run. A bug must be caught within them.
 const SEEDS: Seeds = Seeds { from: 0, to: 500 };
 
-/// How long one test may run; a planted bug can also make it hang.
+/// The time limit for one test, because a planted bug can make the test hang.
 const TIME_MAX: Duration = Duration::from_secs(1_200);
 
-/// A test program in which a test has failed may go on for so long, to say why.
+/// How long a test program may keep running after a test has failed, so that it can print the reason.
 const SAYS_WHY_WITHIN: Duration = Duration::from_secs(5);
 
-/// These compile much faster without optimisation, and their tests hardly run slower.
+/// Crates that are built without optimization. They compile much faster that way, and their tests are barely slower.
 const NOT_OPTIMISED: [&str; 4] = ["krita-net", "krita-node", "krita-node-frontend", "krita-raft"];
 
 /// What to run.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Options {
-    /// Seeds that win over those of the patches.
+    /// Overrides the seeds that the patches specify.
     pub(crate) seeds: Option<Seeds>,
-    /// Only patches whose name contains this.
+    /// Run only patches whose name contains this text.
     pub(crate) only: Option<String>,
-    /// Only patches that touch a file of the present change.
+    /// Run only patches that touch a changed file.
     pub(crate) changed: bool,
-    /// Do not prove that the tests pass without a bug.
+    /// Skip the check that the tests pass without the bugs.
     pub(crate) no_baseline: bool,
-    /// Do not plant again what the last run has caught.
+    /// Skip the bugs that the previous run caught.
     pub(crate) resume: bool,
-    /// No patch is begun after this time; without it, all are run.
+    /// No further patch is started after this time. With `None`, all patches run.
     pub(crate) time_max: Option<Duration>,
 }
 
-/// A test command out of a patch's header.
+/// The test command from a patch's header.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct TestCommand {
     environment: Vec<(String, String)>,
@@ -65,7 +65,7 @@ struct Header {
     caught_by: TestCommand,
 }
 
-/// Where the copy stands, and what is built from it.
+/// The directories for the copy of the tree, its build output and its results.
 struct Workbench {
     tree: PathBuf,
     target: PathBuf,
@@ -83,12 +83,12 @@ enum Ending {
     Hangs,
 }
 
-/// What became of a planted bug.
+/// The result of testing one planted bug.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Outcome {
-    /// The test failed as the ordinary suite runs it.
+    /// The test caught the bug with the settings of the ordinary suite.
     Ordinary,
-    /// It failed over more seeds.
+    /// The test caught the bug in the long run, over more seeds.
     Long,
     DoesNotApply,
     NotCaught,
@@ -102,7 +102,7 @@ struct Row {
     name: String,
     header: Header,
     outcome: Outcome,
-    /// From the built test to its failure.
+    /// How long the test ran, excluding its build.
     seconds: f64,
 }
 
@@ -147,7 +147,7 @@ fn run_all(root: &Path, options: &Options) -> Result<Vec<Row>, String> {
             continue;
         } else {
             println!("{name}: {}", header.bug);
-            // Chosen seeds are meant, not those of the ordinary suite.
+            // If the user chose the seeds, skip the ordinary run, which would ignore them.
             let suites =
                 [(Outcome::Ordinary, header.caught_by.ordinary()), (Outcome::Long, header.caught_by.clone())];
             let suites = &suites[usize::from(options.seeds.is_some())..];
@@ -164,7 +164,7 @@ fn run_all(root: &Path, options: &Options) -> Result<Vec<Row>, String> {
     Ok(rows)
 }
 
-/// Those in the copy that are meant.
+/// Returns the patches in the copy that the options select, sorted by name.
 fn patches(root: &Path, tree: &Path, options: &Options) -> Result<Vec<PathBuf>, String> {
     let folder = tree.join("tests/planted");
     let entries = fs::read_dir(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
@@ -216,12 +216,12 @@ impl TestCommand {
         }
     }
 
-    /// As the ordinary suite runs it.
+    /// Returns the command as the ordinary suite runs it, without environment variables.
     fn ordinary(&self) -> Self {
         Self { environment: Vec::new(), arguments: self.arguments.clone() }
     }
 
-    /// The arguments that only build.
+    /// Returns the cargo arguments that build the test without running it.
     fn build_arguments(&self) -> Vec<&str> {
         let until_tests = self.arguments.iter().take_while(|argument| *argument != "--");
         until_tests.map(String::as_str).chain(["--no-run"]).collect()
@@ -256,7 +256,7 @@ impl Outcome {
 }
 
 impl Workbench {
-    /// Makes the copy equal to the tree. Files that are equal already keep their times, so that little is rebuilt.
+    /// Updates the copy to match the tree. Unchanged files keep their modification times, so that little is rebuilt.
     fn new(root: &Path, resume: bool) -> Result<Self, String> {
         let base = root.join("target/planted");
         let bench = Self {
@@ -276,7 +276,7 @@ impl Workbench {
         Ok(bench)
     }
 
-    /// What an earlier run noted of a patch.
+    /// Returns a patch's outcome and test duration, if an earlier run caught its bug.
     fn caught_before(&self, name: &str) -> Option<(Outcome, f64)> {
         let text = fs::read_to_string(self.caught.join(name)).ok()?;
         let (outcome, seconds) = text.split_once(' ')?;
@@ -292,7 +292,7 @@ impl Workbench {
         fs::write(self.caught.join(name), line).map_err(|error| format!("{}: {error}", self.caught.display()))
     }
 
-    /// Puts a bug into the copy, runs its tests there until one catches it, and takes it out again.
+    /// Applies a patch to the copy, runs the suites until one catches the bug, and reverts the patch.
     fn plant(
         &self,
         patch: &Path,
@@ -325,12 +325,13 @@ impl Workbench {
     fn apply(&self, patch: &Path, how: &[&str]) -> Result<bool, String> {
         let mut command = Command::new("git");
         command.args(["apply", "--whitespace=nowarn"]).args(how).arg(patch).current_dir(&self.tree);
-        // The copy is no repository, and stands inside one that must not be looked at.
+        // The copy is not a repository. Keep git from finding the repository that contains it.
         command.env("GIT_CEILING_DIRECTORIES", self.tree.parent().expect("the copy stands in a folder"));
         command.status().map(|status| status.success()).map_err(|error| format!("git: {error}"))
     }
 
-    /// A test that fails without a bug, too, has caught none. Each is run once, in the end, when nothing is planted.
+    /// Runs each test that caught a bug once more, on the unpatched copy. If it fails there too, the bug does not count
+    /// as caught.
     fn run_without_bugs(&self, rows: &mut [Row]) -> Result<(), String> {
         let mut passes: BTreeMap<TestCommand, bool> = BTreeMap::new();
         for row in rows {
@@ -355,7 +356,7 @@ impl Workbench {
         Ok(())
     }
 
-    /// Builds and runs a test; with the seconds that it ran.
+    /// Builds and runs a test. Returns how it ended, and its run time in seconds.
     fn test(&self, command: &TestCommand, name: &str) -> Result<(Ending, f64), String> {
         let log = self.logs.join(format!("{name}.log"));
         if self.cargo(command, &command.build_arguments(), &log)? != Ending::Passed {
@@ -381,23 +382,23 @@ impl Workbench {
         let guard = Guard::of(&child);
         let ending = wait(&mut child, log);
         drop(guard);
-        // It has ended, one way or another.
+        // Reap cargo, which has exited or has been killed by the guard.
         let _ = child.wait();
         Ok(ending)
     }
 }
 
-/// Ends cargo with the tests that it started, which are its process group, when it is dropped or when this program
-/// ends, however it does: a planted bug may keep a processor busy for ever.
+/// Kills cargo's process group, which includes the tests, when the guard is dropped or this program exits in any way.
+/// Otherwise a planted bug could keep a CPU busy indefinitely.
 struct Guard(Option<Child>);
 
 impl Guard {
     fn of(cargo: &Child) -> Self {
         let mut shell = Command::new("sh");
-        // It reads until nobody can write any more, and then ends its own group.
+        // The shell waits until its stdin closes, and then kills its own process group.
         shell.args(["-c", "read -r _; kill -s KILL 0"]).stdin(Stdio::piped());
         let group = i32::try_from(cargo.id()).expect("the kernel's numbers of processes are small");
-        // Cargo may have ended already: then there is no group to enter, and nothing to end.
+        // The spawn fails if cargo's process group is already gone. There is then nothing to kill.
         Self(shell.process_group(group).spawn().ok())
     }
 }
@@ -411,7 +412,7 @@ impl Drop for Guard {
     }
 }
 
-/// Waits until the process ends, takes too long, or goes on for long after a test in it has failed.
+/// Waits until the process exits, exceeds `TIME_MAX`, or keeps running for `SAYS_WHY_WITHIN` after a test has failed.
 fn wait(child: &mut Child, log: &Path) -> Ending {
     let started = now();
     let mut failed_at = None;
@@ -434,7 +435,7 @@ fn wait(child: &mut Child, log: &Path) -> Ending {
     }
 }
 
-/// Whether a test is among what a test program has printed so far, and failed.
+/// Whether a test program's output so far reports a failed test.
 fn has_failed(printed: &str) -> bool {
     printed.lines().any(|line| line.starts_with("test ") && line.ends_with(" ... FAILED"))
 }
@@ -479,7 +480,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_header_is_read() {
+    fn patch_header_is_parsed() {
         let text =
             "Bug: votes are forgotten\nCaught-by: KRITA_SEEDS=0..50 cargo test -p a -- b\n\ndiff --git x y\n";
         let mut header = header(text).expect("a header");
@@ -493,14 +494,14 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_seen_while_others_run() {
+    fn failure_is_detected_while_other_tests_still_run() {
         let passed = "running 2 tests\ntest a::b ... ok\ntest FAILED has been running for over 60 seconds\n";
         assert!(!has_failed(passed));
         assert!(has_failed(&format!("{passed}test c ... FAILED\n")));
     }
 
     #[test]
-    fn nothing_that_cargo_started_is_left() {
+    fn guard_kills_cargo_and_its_children() {
         let mut cargo = Command::new("sh");
         cargo.args(["-c", "sleep 600 & echo $!; wait"]).process_group(0).stdout(Stdio::piped());
         let mut cargo = cargo.spawn().expect("there is a shell");
@@ -511,12 +512,12 @@ mod tests {
         assert!(Path::new("/proc").join(said.trim()).exists());
         drop(guard);
         assert!(!cargo.wait().expect("it is a child").success());
-        // The pipe closes with the last one who could write to it.
+        // This read returns only after every process that holds the pipe has exited.
         stdout.read_line(&mut said).expect("it is closed");
     }
 
     #[test]
-    fn a_broken_header_is_refused() {
+    fn malformed_patch_header_is_rejected() {
         assert!(header("Bug: x\ndiff --git a b\nCaught-by: cargo test\n").is_err());
         assert!(header("Bug: x\nCaught-by: rm -r x\n").is_err());
         assert!(header("Caught-by: cargo test\n").is_err());

@@ -51,7 +51,8 @@ fn build(root: &Path, options: &Options) -> Result<PathBuf, String> {
     // Fail now rather than after two long builds.
     try_merging(&options.llvm_profdata, &learning.join("trial"))?;
     let programs = options.server_options.programs(root)?;
-    // Use a separate directory, because cargo's next build would overwrite the optimized binary in its own.
+    // Use a separate directory, because cargo's next build would overwrite the optimized binary in cargo's output
+    // directory.
     let optimised = steps::target(root).join("optimised");
     fs::create_dir_all(&optimised)
         .map_err(|error| format!("cannot make {}: {error}", optimised.display()))?;

@@ -155,7 +155,7 @@ pub(crate) struct Krita {
     pub(crate) nodes: u16,
     /// A fixed number of shards; `None` for automatic sharding.
     pub(crate) shards: Option<u64>,
-    /// `segment_bytes`.
+    /// The value of the setting `segment_bytes`.
     pub(crate) segment: &'static str,
 }
 

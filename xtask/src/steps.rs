@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Compiler settings for a build that is not edited afterwards. Incremental state, line tables and several codegen
-/// units per crate each cost CPU time, and pay off only in a later build or on many cores.
+/// Compiler settings for a build whose sources are not edited afterwards. Incremental state, line tables and several
+/// codegen units per crate each cost CPU time, and pay off only in a later build or on many cores.
 const ONE_OFF_BUILD: [(&str, &str); 3] = [
     ("CARGO_INCREMENTAL", "0"),
     ("CARGO_PROFILE_DEV_DEBUG", "false"),
@@ -16,7 +16,7 @@ const ONE_OFF_BUILD: [(&str, &str); 3] = [
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum StepResult {
     Pass,
-    /// With the reason.
+    /// The step failed, for this reason.
     Fail(String),
 }
 
@@ -45,7 +45,8 @@ impl StepStart {
 /// The CPU time of all child processes that have exited. Zero on systems without `/proc`.
 #[allow(clippy::disallowed_methods, reason = "it reads /proc")]
 fn used_by_children() -> Duration {
-    /// Counted from the end of the program's name, which may contain any character.
+    /// The fields of `/proc/self/stat` with the children's user and system time. They are counted from the end of the
+    /// program's name, which may contain any character.
     const USER_AND_SYSTEM: std::ops::Range<usize> = 13..15;
     const MILLISECONDS_PER_TICK: u64 = 10;
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
@@ -66,7 +67,7 @@ pub(crate) struct Steps {
 }
 
 impl Steps {
-    /// Steps that compile with [`ONE_OFF_BUILD`], except for the variables that the user has set.
+    /// Creates steps that compile with [`ONE_OFF_BUILD`]. Variables that the user has set are not overridden.
     pub(crate) fn for_one_off_build() -> Self {
         let unset = ONE_OFF_BUILD.into_iter().filter(|(name, _)| std::env::var_os(name).is_none());
         Self { environment: unset.collect(), ..Self::default() }
@@ -111,8 +112,8 @@ impl Steps {
         self.skips.extend(reasons);
     }
 
-    /// Prints one line for each step and each skip. True if none failed, and, where skips are not allowed, none was
-    /// skipped.
+    /// Prints one line for each step and each skip. Returns false if a step failed, or if there was a skip and
+    /// `skips_allowed` is false.
     pub(crate) fn summary(&self, skips_allowed: bool) -> bool {
         println!("\nsummary: elapsed time and CPU time");
         for reason in &self.skips {
@@ -143,8 +144,8 @@ pub(crate) fn cargo(root: &Path, arguments: &[&str]) -> Command {
     let program = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(program);
     command.args(arguments).current_dir(root);
-    // These variables describe xtask. A build script that reads them, as ring's does, would rerun each time, and all
-    // dependent crates would be recompiled.
+    // Remove the variables that describe the xtask package. A build script that reads them, as ring's does, would rerun
+    // each time, and all dependent crates would be recompiled.
     for (name, _) in std::env::vars_os() {
         let of_package =
             ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|start| name.to_string_lossy().starts_with(start));
@@ -218,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_step_uses_is_counted() {
+    fn cpu_time_of_a_step_is_recorded() {
         let before = used_by_children();
         let busy = "i=0; while [ $i -lt 200000 ]; do i=$((i+1)); done";
         assert!(Steps::default().run("busy", Command::new("sh").args(["-c", busy])));

@@ -1,4 +1,4 @@
-//! `cargo xtask test`: everything that must hold before a change lands.
+//! `cargo xtask test`: runs all checks that a change must pass before it is merged.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,7 +12,7 @@ use crate::{changed, long, quick};
 /// How many of the slowest tests the summary lists.
 const SLOWEST: usize = 10;
 
-/// The unit tests of these two crates instantiate most of the node once more, and run only briefly. Optimizing them
+/// The unit tests of these two crates compile their own copy of most of the node, and run only briefly. Optimizing them
 /// would take minutes and save seconds.
 const UNOPTIMIZED_TESTS: [&str; 5] = [
     "--lib",

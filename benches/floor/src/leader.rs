@@ -17,7 +17,7 @@ use crate::follower::{DONE, HEADER};
 use crate::log::Log;
 use crate::resp;
 
-/// The leader waits for about a minute until a follower listens.
+/// How many times the leader tries to connect to a follower, which takes about a minute in total.
 const CONNECT_ATTEMPTS: u32 = 600;
 const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -29,7 +29,7 @@ struct Leader {
     values: RefCell<FixedHashMap<Bytes, Bytes>>,
     next_batch: RefCell<Batch>,
     has_work: Notify,
-    /// The numbers of batches that were started, and that are durable on two nodes.
+    /// `begun` counts the batches that were started, and `durable` those that are durable on two nodes.
     begun: Cell<u64>,
     durable: Cell<u64>,
     waiting: RefCell<Vec<Waker>>,

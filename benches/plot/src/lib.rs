@@ -55,7 +55,7 @@ pub struct Series<'a> {
     pub name: &'a str,
     /// The color of its lines.
     pub color: color::Color,
-    /// From left to right.
+    /// The samples, ordered by `x`.
     pub samples: Vec<Sample>,
 }
 
@@ -66,7 +66,7 @@ pub struct Workload<'a> {
     pub title: String,
     /// The length of the x axis.
     pub minutes: f64,
-    /// One per system, with `x` in minutes.
+    /// One series per system, with `x` in minutes.
     pub series: Vec<Series<'a>>,
 }
 
@@ -144,7 +144,7 @@ pub fn timeline(
     })
 }
 
-/// Draws latency by percentile above throughput over time, as an SVG.
+/// Draws an SVG with two panels: latency by percentile at the top, and throughput over time below it.
 ///
 /// # Errors
 /// Drawing failed.
@@ -160,7 +160,8 @@ pub fn runs(title: &str, runs: &[Run<'_>]) -> Result<String, String> {
 pub struct Amplification {
     /// The name in the legend.
     pub name: String,
-    /// Overwrites as a multiple of the number of keys, and the amplification by then; from left to right.
+    /// The points, ordered by x. x is the number of overwrites divided by the number of keys, and y is the
+    /// amplification.
     pub points: Vec<(f64, f64)>,
 }
 
@@ -215,7 +216,7 @@ const SINGLE: Style = Style {
     ..SIDE_BY_SIDE
 };
 
-/// What one of two panels side by side shows.
+/// The metric that one panel of a two-panel chart shows.
 struct Metric {
     title: &'static str,
     value: fn(&Sample) -> f64,
@@ -257,7 +258,7 @@ fn draw_runs<B: DrawingBackend>(
     title: &str,
     runs: &[Run<'_>],
 ) -> DrawResult<B> {
-    /// The x axis counts nines, and ends at the 99.999th percentile.
+    /// The x axis shows the number of nines in the percentile, and ends at the 99.999th.
     const NINES_MAX: f64 = 5.0;
     const STEPS: u32 = 200;
     const LATENCY_US_MIN: u64 = 10;
@@ -325,6 +326,6 @@ fn abbreviate(number: f64) -> String {
         1e3.. => (number / 1e3, " k"),
         _ => (number, ""),
     };
-    // Negative powers of ten are inexact in binary.
+    // Round, because negative powers of ten are inexact in binary.
     format!("{}{unit}", (number * 1e3).round() / 1e3)
 }

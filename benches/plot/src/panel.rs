@@ -22,7 +22,7 @@ pub(crate) struct Panel<'a> {
 pub(crate) struct Line<'a> {
     pub(crate) name: &'a str,
     pub(crate) color: RGBColor,
-    /// From left to right.
+    /// The points, ordered by x.
     pub(crate) points: Vec<(f64, f64)>,
 }
 

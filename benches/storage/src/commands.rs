@@ -38,7 +38,7 @@ fn unexpected(outcome: &Outcome) -> Failure {
 pub struct Overwriting {
     /// The average number of puts per key.
     pub rounds: f64,
-    /// How often the size on disk is sampled per round.
+    /// How many times the size on disk is sampled per round.
     pub samples_per_round: u64,
     /// The file for the samples.
     pub csv: Option<PathBuf>,
@@ -222,7 +222,7 @@ fn churn_and_kill(
     }
 }
 
-/// Resident memory for each key.
+/// Measures the resident memory per key.
 pub fn memory(bench: &Bench, works: &[Work], budget: Budget, gets: u64) -> Result<Report, Failure> {
     let title = format!(
         "Resident memory (RssAnon of /proc, less that of the process before opening): just opened, and after {} \

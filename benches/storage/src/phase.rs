@@ -73,7 +73,7 @@ pub enum Task {
 /// The results of a cold scan.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Scanned {
-    /// How long it took, once the store was open.
+    /// The duration of the scan, excluding the time to open the store.
     pub seconds: f64,
     /// Bytes that the process fetched from the device.
     pub read_bytes: u64,
@@ -101,7 +101,7 @@ pub struct Written {
     pub user_bytes: u64,
     /// Bytes that the process wrote to the device until it was idle.
     pub process_bytes: u64,
-    /// The part of `process_bytes` that preallocated files, which happens once per file.
+    /// The part of `process_bytes` that was written to preallocate files. Each file is preallocated once.
     pub preparation_bytes: u64,
     /// Written bytes by purpose, if the store reports them.
     pub written_for: Vec<(String, u64)>,
@@ -120,16 +120,16 @@ pub struct Opened {
     pub open_seconds: f64,
     /// The time until the first value was read.
     pub first_read_seconds: f64,
-    /// Bytes that were fetched from the device for it.
+    /// Bytes fetched from the device to open the store and read the first value.
     pub read_bytes: u64,
 }
 
 /// Resident anonymous memory, minus that of the process before it opened the store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Resident {
-    /// Once the store was open.
+    /// Resident bytes right after opening.
     pub opened_bytes: u64,
-    /// After reads.
+    /// Resident bytes after the reads.
     pub after_reads_bytes: u64,
 }
 
@@ -198,7 +198,7 @@ struct Meter {
 }
 
 impl Meter {
-    /// `preparation_bytes` is the store's count before the phase.
+    /// Starts measuring. `preparation_bytes` is the number of bytes that the store has preallocated before the phase.
     fn start(phase: &Phase, preparation_bytes: u64) -> Result<Self, Failure> {
         Ok(Self {
             process: measure::process_io()?,

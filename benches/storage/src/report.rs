@@ -73,12 +73,12 @@ pub fn bytes(bytes: u64) -> String {
     if unit == 0 { format!("{bytes} B") } else { format!("{amount:.1} {}", UNITS[unit]) }
 }
 
-/// A ratio of bytes.
+/// Formats the ratio of two byte counts.
 pub fn ratio(bytes: u64, of: u64) -> String {
     format!("{:.2}", bytes as f64 / of.max(1) as f64)
 }
 
-/// A number with separated thousands.
+/// Formats a number with thousands separators.
 pub fn number(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();

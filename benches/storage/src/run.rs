@@ -22,7 +22,7 @@ const LOADED: &str = "loaded.json";
 /// The stores to compare, and their location.
 #[derive(Clone, Debug)]
 pub struct Bench {
-    /// The directory for all of them.
+    /// The parent directory of all stores.
     pub directory: PathBuf,
     /// Which stores, in the order of the tables.
     pub stores: Vec<StoreKind>,
@@ -65,7 +65,7 @@ impl Bench {
         Ok(fs::remove_file(self.store_directory(store, work).join(LOADED))?)
     }
 
-    /// Removes a store, unless it is loaded and to be kept.
+    /// Removes a store, unless `keep` is set and the store is unmodified since its load.
     pub fn finish(&self, store: StoreKind, work: Work) -> Result<(), Failure> {
         let directory = self.store_directory(store, work);
         if self.keep && directory.join(LOADED).exists() {
@@ -89,7 +89,7 @@ pub struct Running {
 }
 
 impl Running {
-    /// Starts it.
+    /// Starts the child process for a phase.
     pub fn start(phase: &Phase) -> Result<Self, Failure> {
         let mut command = Command::new(std::env::current_exe()?);
         command.arg("phase").arg(serde_json::to_string(phase)?).stdin(Stdio::null()).stdout(Stdio::piped());

@@ -28,7 +28,7 @@ impl Work {
         self.keys * (KEY_BYTES + self.value_bytes) as u64
     }
 
-    /// The bytes of this many puts.
+    /// The total size of the keys and values of `puts` puts.
     pub fn put_bytes(&self, puts: u64) -> u64 {
         puts * (KEY_BYTES + self.value_bytes) as u64
     }

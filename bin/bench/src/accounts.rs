@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use clap::ValueEnum;
 
-/// What a payer pays. With a fee, the merchant and the fee account each receive half.
+/// The amount of one payment. With a fee, the merchant and the fee account each receive half.
 const AMOUNT: i64 = 2;
 
 /// The bound on a payer's balance. The database checks it in every payment, but no run reaches it.
@@ -69,7 +69,7 @@ pub fn key(account: u64) -> Bytes {
     format!("account:{account:08}").into()
 }
 
-/// The numbers of operations that were acknowledged, and that ended with an unknown outcome.
+/// Counts of operations by outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Outcomes {
     /// Applied.
@@ -103,8 +103,8 @@ impl Pattern {
         }
     }
 
-    /// Returns the postings of one operation. The first of `payers`, which count from 0, pays the others and the hot
-    /// accounts.
+    /// Returns the postings of one operation. `payers` holds payer numbers, which start at 0. The first payer pays the
+    /// other payers and the hot accounts.
     pub fn postings(self, payers: &[u64]) -> Vec<Posting> {
         let mut payers = payers.iter().map(|payer| key(self.hot_accounts() + payer));
         let debit = payers.next().map(|key| Posting { key, delta: -AMOUNT, at_least: Some(CREDIT_LIMIT) });
@@ -113,10 +113,10 @@ impl Pattern {
         debit.into_iter().chain(credits.map(|(key, delta)| Posting { key, delta, at_least: None })).collect()
     }
 
-    /// Checks the balances of all accounts, in order, from before and after a run.
+    /// Compares the balances before and after a run. Both slices list all accounts in order.
     ///
     /// # Errors
-    /// Money was lost or created, or a hot account did not receive each operation exactly once.
+    /// Money was lost or created, or a hot account was not credited exactly once per operation.
     pub fn check(self, before: &[i64], after: &[i64], outcomes: Outcomes) -> Result<(), String> {
         let (acknowledged, unknown) = (i128::from(outcomes.acknowledged), i128::from(outcomes.unknown));
         for (account, credit) in self.credits().iter().enumerate() {

@@ -58,7 +58,7 @@ pub enum Verdict {
 pub struct Ledger {
     /// Distinguishes this run's writes from those of earlier runs.
     run: u32,
-    /// This run has loaded all keys with a lower number, including those of other threads.
+    /// This run has loaded all keys whose number is below this one, including the keys of other threads.
     loaded_below: u64,
     keys: Vec<KeyState>,
 }

@@ -331,8 +331,8 @@ impl HistogramLog {
         let from = self.begun.elapsed().saturating_sub(took);
         let mut serializer = V2DeflateSerializer::new();
         let mut builder = IntervalLogWriterBuilder::new();
-        // The log gives each maximum in milliseconds. The default divisor assumes nanoseconds, but we record
-        // microseconds.
+        // The log reports each maximum in milliseconds. The default divisor assumes nanoseconds, but the histograms
+        // hold microseconds.
         let builder = builder.with_max_value_divisor(1_000.0);
         let log = builder.begin_log_with(&mut self.file, &mut serializer);
         let mut log = log.map_err(|error| error.to_string())?;

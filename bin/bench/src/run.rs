@@ -107,7 +107,7 @@ fn discover(arguments: &Arguments) -> Result<(ClientSettings, u32), Failure> {
     };
     let advertised = status.members.iter().map(|member| member.address.clone());
     let (reachable, unreachable): (Vec<_>, Vec<_>) = advertised.partition(leads_to_cluster);
-    // Spread the load over all reachable nodes. Through a tunnel, only the configured addresses may be reachable.
+    // Spread the load over all reachable nodes. A client behind a tunnel may reach only the configured addresses.
     if !reachable.is_empty() {
         settings.nodes = reachable;
     }
@@ -386,7 +386,7 @@ impl ThreadConfig {
         let shape = &self.plan.shape;
         let (workload, pattern) = (self.plan.workload, self.plan.workload.pattern());
         let keys = match pattern {
-            // All threads choose from all payers.
+            // In a payment workload, every thread chooses among all payers.
             Some(pattern) => {
                 Keys::new(self.distribution, self.keys - pattern.hot_accounts(), 0, 1, shape, self.slices)
             }

@@ -114,7 +114,7 @@ impl Tally {
         self.add_verdicts(other);
     }
 
-    /// Adds only the verdicts on reads. They count even outside the measured period.
+    /// Adds only the verdicts on reads, because a wrong read must be reported even outside the measured period.
     pub fn add_verdicts(&mut self, other: &Self) {
         self.checked += other.checked;
         self.never_written += other.never_written;

@@ -29,7 +29,7 @@ pub struct Change {
 }
 
 impl Change {
-    /// Returns the changes that apply `postings` to the balances that a read found, one for each.
+    /// Returns one change per posting, which applies the posting to its balance in `found`.
     ///
     /// # Errors
     /// A balance is missing from the response or is invalid.

@@ -44,7 +44,7 @@ impl Shape {
         generate_value(key, write_id, self.value_length(key, write_id))
     }
 
-    /// Returns the length of that value.
+    /// Returns the length of the value that a write stores.
     pub fn value_length(&self, key: u64, write_id: u64) -> usize {
         self.values.pick(seed_of(key, write_id)) as usize
     }

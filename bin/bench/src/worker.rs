@@ -87,7 +87,7 @@ pub struct ThreadParts {
     pub random: Random,
     /// Operations per second; `None`: a closed loop.
     pub rate: Option<f64>,
-    /// How an open loop spaces them.
+    /// How an open loop spaces its operations.
     pub arrivals: Arrivals,
     /// Receives the results.
     pub tally: Arc<SharedTally>,
@@ -385,7 +385,7 @@ impl<T: Target> Thread<T> {
         let mut positions = BTreeSet::new();
         while (positions.len() as u64) < most {
             let picked = self.pick();
-            // A skewed distribution repeats keys. In that case, take the next unused one.
+            // A skewed distribution can pick the same key again. In that case, take the next unused key.
             let count = self.keys.borrow().count();
             let free = (0..count).map(|step| (picked + step) % count).find(|it| !positions.contains(it));
             positions.extend(free);

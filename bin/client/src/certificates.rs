@@ -158,8 +158,8 @@ fn names(certificate: &X509Certificate<'_>) -> Vec<String> {
     names.map(|names| names.value.general_names.iter().filter_map(text).collect()).unwrap_or_default()
 }
 
-/// Validates the host names and addresses given with `flag` for node certificates. `port` completes the error message
-/// for a host that includes a port.
+/// Validates the host names and addresses given with `flag` for node certificates. If a host includes a port, the text
+/// `port` is added to the error message.
 ///
 /// # Errors
 /// A host is invalid or listed twice. The message is for the user.

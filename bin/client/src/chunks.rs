@@ -14,10 +14,10 @@ use crate::data::write::OutcomeResolver;
 pub(crate) const CHUNK_KEYS: usize = 4_096;
 pub(crate) const CHUNK_BYTES: usize = 8 * 1024 * 1024;
 
-/// How often a chunk is tried. Each attempt gets the full timeout.
+/// How many times a chunk is tried. Each attempt gets the full timeout.
 const ATTEMPTS: usize = 5;
 
-/// The expiry for a deadline in milliseconds since 1970, as files store it; 0 = none.
+/// Converts a deadline from a file, in milliseconds since 1970, to an expiry. 0 means that the key does not expire.
 pub(crate) fn expiry_at(deadline_ms: u64) -> Expiry {
     match deadline_ms {
         0 => Expiry::Never,
@@ -38,7 +38,8 @@ pub(crate) fn put(
         .map_or(Ok(()), Err)
 }
 
-/// Deletes the keys, and counts those that existed. A delete whose outcome had to be resolved counts as one of those.
+/// Deletes the keys, and counts those that existed. If a delete is found to be applied after an unknown outcome, its
+/// key counts as having existed.
 pub(crate) fn delete(client: &Client, keys: Vec<Bytes>, on_timeout: OnTimeout) -> ChunkResult {
     let existed = |outcome| matches!(outcome, OperationOutcome::Deleted { existed: true });
     let send = |keys: Vec<Bytes>| {
@@ -53,8 +54,8 @@ fn settle(client: &Client, errors: Vec<Error>) -> Vec<Result<u64, Error>> {
     errors.into_iter().map(|error| settled.outcome(error)).collect()
 }
 
-/// Whether the nodes can settle writes; they cannot during an upgrade from an early release. Assumes that they can if
-/// the feature version is unreadable.
+/// Whether the nodes can resolve the unknown outcome of a write. They cannot during an upgrade from an early release.
+/// Returns true if the feature version is unreadable.
 fn settles(client: &Client) -> bool {
     client.read_cluster(true).map_or(true, |state| state.feature >= Feature::Transactions.version())
 }
@@ -68,16 +69,16 @@ pub(crate) struct ChunkResult {
     pub(crate) left: Option<Error>,
 }
 
-/// Applies each write in `parts` once. `send` returns for each write whether it counts towards `keys`. `settle` takes
-/// the errors of failed writes, and returns for each its version if it was applied, or else an error.
+/// Applies each write in `parts` once. For each write, `send` returns whether it counts towards `keys`. `settle` takes
+/// the errors of failed writes. For each, it returns the version if the write was applied, or else an error.
 ///
 /// A write with an unknown outcome may still be applied later, and overwrite something newer. So it is not resent under
-/// a new request ID until the first attempt is known to have failed. If that cannot be determined now, the next attempt
-/// tries again.
+/// a new request ID until the first attempt is known to have failed. If the outcome cannot be determined now, the next
+/// attempt queries it again.
 ///
 /// If `settles` is false, the outcome can never be determined, and the write is resent anyway. A duplicate is harmless
-/// unless another client wrote the key in between, whose write is then lost. Failing would not prevent that, because
-/// the user would rerun the command and send the same write.
+/// unless it overwrites a write that another client made in between. Failing would not prevent that, because the user
+/// would rerun the command and send the same write.
 fn write<P: Clone>(
     mut parts: Vec<P>,
     on_timeout: OnTimeout,
@@ -142,8 +143,8 @@ mod tests {
         Error::new(code, "")
     }
 
-    /// Writes "a" and "b"; the first outcome of "b" is unknown. Settling succeeds from call number `reached` on, and
-    /// reports `applied`. Also returns the calls, in order.
+    /// Writes "a" and "b"; the first outcome of "b" is unknown. From call number `reached` on, `settle` succeeds and
+    /// reports `applied`. Returns the result and the calls, in order.
     fn lost(reached: usize, applied: bool) -> (ChunkResult, Vec<String>) {
         let (calls, settle_calls) = (RefCell::new(Vec::new()), Cell::new(0));
         let send = |parts: Vec<&str>| {

@@ -64,7 +64,8 @@ fn trimmed(text: &str) -> Result<String, String> {
     Ok(text.trim().to_owned())
 }
 
-/// Marks an invalid `KRITA_PORT`. That is an error only if no flag gives the port, but clap would reject it at once.
+/// The placeholder for an invalid `KRITA_PORT`. clap would reject the variable at once, but it is an error only if no
+/// flag gives the port.
 const INVALID_PORT: u16 = 0;
 
 #[derive(Clone)]
@@ -160,12 +161,13 @@ impl ConnectionArguments {
             Err(_) if self.profile.is_none() && typed.token.is_some() && names_a_node => Profile::default(),
             Err(failure) => return Err(failure),
         };
-        // Plain text was chosen for the profile's own nodes, not for others.
+        // The profile's `insecure` setting applies only to the profile's own nodes, not to a node that the user names.
         found.insecure &= !names_a_node;
         Ok(typed.or(found))
     }
 
-    /// The host and the port; a flag wins over a variable, whichever of them names the port.
+    /// Returns the host and the port. A port from a flag overrides one from a variable, even if it is part of a
+    /// `HOST:PORT`.
     fn host_and_port(
         &self,
         variable: impl Fn(&str) -> Option<String>,
@@ -221,7 +223,7 @@ pub struct Target {
 }
 
 impl Target {
-    /// The node that was named, or the first of the profile's.
+    /// The address of the node that the user named, or else of the profile's first node.
     pub fn address(&self) -> String {
         self.known.nodes.first().cloned().unwrap_or_else(|| self.known.address())
     }
@@ -264,8 +266,9 @@ impl Target {
         Ok(self.client.get_or_init(|| client))
     }
 
-    /// The client of a command that waits. It does not connect first, so an outage counts against the command's own
-    /// time limit, if it has one. A note reports an outage, because the address may just be wrong.
+    /// Returns the client for a command that waits, without connecting first. An outage therefore counts against the
+    /// command's own time limit, if it has one. If no node is reachable, a note is printed, because the address may be
+    /// wrong.
     pub(crate) fn waiting_client(&self) -> Result<&Client, Failure> {
         if let Some(client) = self.client.get() {
             return Ok(client);
@@ -291,17 +294,17 @@ impl Target {
     }
 }
 
-/// What a bulk command does after a request that the client library has retried for its whole timeout.
+/// What a bulk command does when a request times out despite the client library's retries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum OnTimeout {
-    /// It tries again a few times, because starting over is expensive.
+    /// The command retries a few times, because starting over is expensive.
     Retry,
-    /// It fails, because the user has set the limit.
+    /// The command fails, because the user set the timeout explicitly.
     Fail,
 }
 
 impl OnTimeout {
-    /// Whether `error` ends the command, although it could otherwise retry or fall back to another method.
+    /// Whether the command must stop after `error`, instead of retrying or falling back to another method.
     pub(crate) fn ends_command(self, error: &Error) -> bool {
         self == Self::Fail && matches!(error.code(), ErrorCode::Unavailable | ErrorCode::DeadlineExceeded)
     }

@@ -83,7 +83,8 @@ impl From<Error> for Failure {
 }
 
 impl Failure {
-    /// Converts an error that occurred before any request. It concerns files or flags, and has its own advice.
+    /// Converts an error that occurred before any request. Such an error concerns files or flags, and already includes
+    /// advice.
     pub(crate) fn of_setup(error: Error) -> Self {
         match error {
             Error::Configuration(detail) => Self::Refused(detail.message),

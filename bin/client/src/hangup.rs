@@ -1,4 +1,4 @@
-//! Notices that the reader of stdout has gone, as in `kritaclient watch p/ | head -1`.
+//! Detects that the reader of stdout has exited, as in `kritaclient watch p/ | head -1`.
 //!
 //! A command that prints gets an error from its next write. A command that waits may have nothing to write for hours.
 
@@ -16,11 +16,11 @@ pub(crate) fn until_hangup<T, E>(
     use nix::errno::Errno;
     use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-    // Without a pipe to stop the thread, the command still ends at its next write.
+    // If the pipe cannot be created, skip the monitoring. The command still ends at its next write.
     let Ok((stopped, stop)) = std::io::pipe() else { return Some(wait()) };
     let monitor = || {
         let stdout = std::io::stdout();
-        // Errors and hangups are reported without being requested.
+        // `poll` reports errors and hangups even if no events are requested.
         let mut files = [
             PollFd::new(stdout.as_fd(), PollFlags::empty()),
             PollFd::new(stopped.as_fd(), PollFlags::POLLIN),
@@ -32,7 +32,7 @@ pub(crate) fn until_hangup<T, E>(
         }
     };
     let result = std::thread::scope(|scope| {
-        // Moved here, so that a panic stops the thread too.
+        // Move the pipe's write end into this scope, so that a panic closes it and stops the thread too.
         let _stop = stop;
         let _unmonitored = std::thread::Builder::new().spawn_scoped(scope, monitor);
         wait()

@@ -30,7 +30,7 @@ pub fn require_healthy(members: &[MemberHealth]) -> Result<(), Failure> {
 /// The released name of [`require_healthy`].
 pub use self::require_healthy as judge;
 
-/// Fails with the first error by which a member rejected the token or the client's configuration.
+/// Fails if a member rejected the token or the client's configuration, with the first such error.
 pub(crate) fn check_access(members: &[MemberHealth]) -> Result<(), Failure> {
     let mut errors = members.iter().filter_map(|member| member.status.as_ref().err());
     errors.find(|error| print::is_refusal(error)).map_or(Ok(()), |error| Err(error.clone().into()))
@@ -39,7 +39,7 @@ pub(crate) fn check_access(members: &[MemberHealth]) -> Result<(), Failure> {
 /// The health of the node at `--host`, or of all members, including unreachable ones.
 pub(crate) fn fetch_health(target: &Target, all: bool) -> Result<Vec<MemberHealth>, Failure> {
     let mut members = fetch_statuses(target, all)?;
-    // With a single node, keep its problems with peers: they are the only sign that another node is down.
+    // If only one node is checked, keep its problems with peers: they are the only sign that another node is down.
     if all {
         let lost: Vec<MemberHealth> =
             members.iter().filter(|member| is_unreachable(member)).cloned().collect();
@@ -52,7 +52,7 @@ fn is_unreachable(member: &MemberHealth) -> bool {
     member.status.as_ref().is_err_and(|error| !print::is_refusal(error))
 }
 
-/// Removes the problems of a member that only report the `lost` members.
+/// Removes from a member's problems those that only say that a `lost` member is unreachable.
 fn drop_problems_about(member: &mut MemberHealth, lost: &[MemberHealth]) {
     let Ok(status) = &mut member.status else { return };
     status.problems =

@@ -12,7 +12,8 @@ pub fn is_path(argument: &Arg) -> bool {
     matches!(argument.get_value_hint(), ValueHint::AnyPath | ValueHint::FilePath | ValueHint::DirPath)
 }
 
-/// Checks the paths of a parsed command line. Unlike a value parser, it ignores a variable that a flag overrides.
+/// Checks the paths of a parsed command line. Unlike a value parser, it skips an environment variable that a flag
+/// overrides.
 pub(crate) fn check(command: &Command, matches: &ArgMatches) -> Result<(), Error> {
     for argument in command.get_arguments().filter(|argument| is_path(argument)) {
         let id = argument.get_id().as_str();

@@ -38,7 +38,7 @@ pub fn written(print: &mut Printer<'_>, written: Written) -> io::Result<()> {
     )
 }
 
-/// The result of an add: the sum, or the version if there is no sum.
+/// Prints the result of an add: the sum, or the version if there is no sum.
 ///
 /// # Errors
 /// It cannot be written.
@@ -105,7 +105,7 @@ pub fn entry(print: &mut Printer<'_>, entry: &Record, form: ValueForm) -> io::Re
     })
 }
 
-/// One key of a list, with its value unless `form` is `None`.
+/// Prints one key of a list, with its value unless `form` is `None`.
 ///
 /// # Errors
 /// It cannot be written.
@@ -167,7 +167,7 @@ pub(crate) fn insert_deadline(object: &mut Map<String, Value>, deadline: Option<
     }));
 }
 
-/// Ends a line of text. Only a terminal shows the deadline, because scripts read the text as the value.
+/// Ends a line of text. The deadline is appended only on a terminal, because scripts read the text as the value.
 fn end_line(out: &mut dyn Write, deadline: Option<Deadline>, style: Style) -> io::Result<()> {
     match deadline.filter(|_| style.is_terminal()) {
         Some(deadline) => {
@@ -177,7 +177,7 @@ fn end_line(out: &mut dyn Write, deadline: Option<Deadline>, style: Style) -> io
     }
 }
 
-/// The time left, in whole seconds unless it is less than one.
+/// Formats the time until a deadline. It is shown in whole seconds, unless it is below one second.
 fn time_left(deadline: Deadline) -> String {
     let left = deadline.expires_in;
     let shown = if left.as_secs() == 0 { left } else { Duration::from_secs(left.as_secs()) };

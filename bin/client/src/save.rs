@@ -14,10 +14,10 @@ pub enum Secrecy {
     Secret,
 }
 
-/// Writes a file that must not exist yet. If that fails, as on a full disk, none is left behind.
+/// Writes a file that must not exist yet. If the write fails, as on a full disk, no partial file is left behind.
 ///
 /// # Errors
-/// It exists, or cannot be written.
+/// The file exists, or cannot be written.
 pub fn create(path: &Path, text: &str, secrecy: Secrecy) -> io::Result<()> {
     let mut options = OpenOptions::new();
     options.write(true).create_new(true);

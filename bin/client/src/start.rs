@@ -93,8 +93,8 @@ fn without_unset_variables(command: Command) -> Command {
     command.mut_subcommands(without_unset_variables)
 }
 
-/// Whether a variable counts as unset. An empty `KRITA_TOKEN` means no token. Otherwise the profile's token would be
-/// sent, in plain text with `--insecure`.
+/// Whether an environment variable counts as unset. An empty `KRITA_TOKEN` does not: it means "send no token". If it
+/// counted as unset, the profile's token would be sent, and with `--insecure` in plain text.
 fn counts_as_unset(name: &str, text: &str) -> bool {
     name != "KRITA_TOKEN" && meant(name, text).is_none()
 }

@@ -8,7 +8,7 @@ use std::ffi::OsString;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Command, Error};
 
-/// Commands of other tools, separated by spaces, and an example of our command for them.
+/// Maps commands of other tools, separated by spaces, to an example of the equivalent Krita command.
 type Equivalent = (&'static str, &'static str);
 
 const DATA: [Equivalent; 20] = [
@@ -63,7 +63,7 @@ pub(crate) fn correct(mut error: Error, program: &Command, words: &[OsString]) -
     error
 }
 
-/// Names our command for a top-level command of another tool.
+/// Returns a tip that names the Krita equivalent of another tool's top-level command.
 fn tip(program: &Command, typed: &str) -> Option<String> {
     let name = typed.to_lowercase();
     if name != typed && program.find_subcommand(&name).is_some() {

@@ -1,5 +1,5 @@
-//! `kritad`: runs a node of Krita; `kritad demo` runs a whole cluster, `kritad init` writes what a node needs. A thin
-//! main over `krita_server`.
+//! `kritad`: runs a Krita node. `kritad demo` runs a whole cluster, and `kritad init` writes the files that a node
+//! needs. A thin main over `krita_server`.
 
 use std::process::ExitCode;
 

@@ -226,7 +226,7 @@ impl RotatingFile {
             0 | 1 => ignore_missing(fs::remove_file(&self.path))?,
             _ => ignore_missing(fs::rename(&self.path, numbered(1)))?,
         }
-        // Remove the files beyond the limit, which may have been higher before.
+        // Remove the files beyond the limit. They exist if the limit has been lowered.
         for number in self.files_max.max(1).. {
             if fs::remove_file(numbered(number)).is_err() {
                 break;

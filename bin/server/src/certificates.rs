@@ -2,12 +2,12 @@
 //!
 //! [`verify`] finds the defects. The policy is:
 //!
-//! - At start, a defect is fatal only if the node has peers and waiting cannot fix it: such a node could never join
-//!   them. A single node may serve REST clients with a certificate that peers would reject, and a certificate with
-//!   the wrong dates is fixed by a renewal or a clock correction without a restart. Both are logged.
-//! - On reload, a set is refused if it has a defect that the running set does not have, or if a new `node.crt` has
-//!   the wrong dates.
-//! - What only other TLS libraries reject is always a warning.
+//! - At start, a defect is fatal only if the node has peers and waiting cannot fix it, because such a node could never
+//!   join its peers. Other defects are only logged: a single node may serve REST clients with a certificate that peers
+//!   would reject, and a renewal or a clock correction fixes wrong dates without a restart.
+//! - On reload, a set is refused if it has a defect that the running set does not have, or if a new `node.crt` has the
+//!   wrong dates.
+//! - A problem that only other TLS libraries reject is always a warning.
 
 use std::mem::discriminant;
 use std::path::PathBuf;
@@ -26,7 +26,7 @@ use crate::Failure;
 const HOUR_S: u64 = 60 * 60;
 const DAY_S: u64 = 24 * HOUR_S;
 
-/// The log warns daily from this long before a certificate expires.
+/// A warning is logged daily, starting this long before a certificate expires.
 const WARN_BEFORE_S: u64 = 30 * DAY_S;
 
 /// Why a certificate set cannot be loaded.
@@ -80,7 +80,7 @@ impl VerifiedSet {
         Ok(Some(Self { path: folder.join(NODE_CERTIFICATE_FILE), files, verification }))
     }
 
-    /// The files, for the node.
+    /// Returns the contents of the files, in the form that the node takes.
     pub(crate) fn files(&self) -> Certificates {
         self.files.clone()
     }
@@ -116,7 +116,7 @@ impl VerifiedSet {
         if fatal.is_empty() { Ok(()) } else { Err(Failure::new(fatal.join("; "))) }
     }
 
-    /// When a set that is not valid yet becomes valid, in seconds since 1970.
+    /// If the set is not valid yet, returns when it becomes valid, in seconds since 1970.
     pub(crate) fn valid_from(&self) -> Option<u64> {
         self.verification
             .defects

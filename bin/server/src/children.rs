@@ -57,7 +57,8 @@ impl NodeProcess {
         for set in start.set {
             command.arg("--set").arg(set);
         }
-        // The caller's variables are meant for a single node or a client, and must not override these nodes' files.
+        // The caller's `KRITA_*` variables are meant for a single node or a client, and must not override these nodes'
+        // files.
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("KRITA_") {
                 command.env_remove(&name);

@@ -189,7 +189,7 @@ impl Demo {
         self.watch(nodes, signals)
     }
 
-    /// Fails if a node has exited since the last call, so that startup does not wait for it in vain.
+    /// Fails if a node has exited since the last call, so that startup does not keep waiting for that node.
     pub(crate) fn fail_on_end(&self, nodes: &mut [NodeProcess]) -> Result<(), Failure> {
         for (number, node) in (1..).zip(nodes) {
             if let Some(status) = node.newly_ended() {
@@ -306,8 +306,8 @@ fn ports_before(directory: &Path) -> Result<Option<(u16, u16)>, Failure> {
     Ok(Some((config.port, nodes)))
 }
 
-/// How the user runs one of our programs: through cargo if cargo started this one, by name if PATH finds it, or else by
-/// its path.
+/// Returns the command that the user should type to run one of Krita's programs. It uses cargo if cargo started this
+/// process, the program's name if it is on PATH, and otherwise its path.
 pub(crate) fn command_line(command: &str) -> String {
     let this = std::env::current_exe().unwrap_or_default();
     let folder = this.parent().unwrap_or(Path::new(""));

@@ -11,7 +11,7 @@ use kritaclient::{MemberHealth, Options};
 use crate::Failure;
 use crate::wait::{self, WaitError};
 
-/// Pairs of `capital:` keys.
+/// The countries and their capitals, for the `capital:` keys.
 #[rustfmt::skip]
 const CAPITALS: [(&str, &str); 40] = [
     ("Argentina", "Buenos Aires"), ("Australia", "Canberra"), ("Austria", "Vienna"), ("Belgium", "Brussels"),
@@ -82,8 +82,8 @@ fn is_healthy(member: &MemberHealth) -> bool {
     })
 }
 
-/// Writes the example keys that do not exist yet: an earlier run may have been interrupted, and the cluster used since.
-/// Returns the total number of example keys.
+/// Writes the example keys, and returns their total number. Existing keys are kept, because the cluster may have been
+/// used after an interrupted earlier run.
 pub(crate) fn load(client: &Client) -> Result<usize, Failure> {
     let pairs = pairs();
     let count = pairs.len();

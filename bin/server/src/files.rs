@@ -46,7 +46,7 @@ pub(crate) fn erase_data(directory: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The position of a node's file or directory in the order of erasure; `None` if it is not a node's.
+/// Returns an entry's position in the order of erasure, or `None` if the node did not create the entry.
 fn order_of_erasing(name: &str) -> Option<u8> {
     let bare = name.strip_suffix(".new").unwrap_or(name);
     let bare = bare.strip_suffix(".copy").unwrap_or(bare);
@@ -125,7 +125,7 @@ fn check_certificates(mut loaded: Loaded) -> Result<Loaded, ConfigError> {
             }
             loaded.warnings.extend(set.iter().flat_map(VerifiedSet::warnings));
         }
-        // The file may be meant for another machine, or the key for another user.
+        // This is only a warning: the configuration may be meant for another machine, or the key for another user.
         Err(LoadError::Unreadable(reason)) => {
             loaded.warnings.push(format!("the certificates were not checked: {reason}"));
         }
@@ -178,7 +178,7 @@ fn load_and_validate(arguments: &NodeArguments) -> Result<Loaded, ConfigError> {
     }
 }
 
-/// Whether a host is this machine. Only local addresses can be bound.
+/// Whether a host is this machine. The test is to bind its address, which succeeds only for a local address.
 fn is_here(host: &str) -> bool {
     UdpSocket::bind((host, 0)).is_ok()
 }

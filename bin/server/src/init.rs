@@ -23,8 +23,8 @@ use crate::wait::WaitError;
 /// The data directory, next to each node's krita.yaml.
 const DATA_DIRECTORY: &str = "krita-data";
 
-/// Exists from the start of the setup until the example data is loaded, so that the next run finishes an interrupted
-/// one.
+/// A marker file that exists from the start of the setup until the example data is loaded. It lets the next run finish
+/// an interrupted setup.
 const UNFINISHED_FILE: &str = "examples.unfinished";
 
 /// How long the nodes may take to become healthy.
@@ -51,7 +51,8 @@ pub fn run(arguments: &InitArguments) -> Result<(), Failure> {
     let is_new = !folders.iter().any(is_there) && !folders.iter().any(has_data);
     let (used_ports, cluster_name) = effective_settings(here, &folders, &ports, &arguments.cluster_name);
     let unfinished = here.join(UNFINISHED_FILE);
-    // If the ports are taken, the nodes have been started since, so leave their data alone.
+    // If the ports are in use, the nodes have been started since the interrupted run, so their data must not be
+    // touched.
     let is_unfinished = unfinished.exists() && check_ports(&used_ports, "--port").is_ok();
     let loads = (is_new || is_unfinished) && !arguments.no_examples;
     if loads && !is_unfinished {
@@ -104,9 +105,9 @@ pub(crate) struct Nodes<'a> {
     /// Each node's directory; empty for the current one.
     pub(crate) folders: &'a [String],
     pub(crate) ports: &'a [u16],
-    /// How nodes and clients reach each, as host:port.
+    /// Each node's address for peers and clients, as host:port.
     pub(crate) addresses: &'a [String],
-    /// The names by which other machines reach them; empty if they are local only.
+    /// The host names by which other machines reach the nodes; empty if the nodes are local only.
     pub(crate) hosts: &'a [String],
     pub(crate) data_directory: &'a str,
     pub(crate) tls_cert_path: &'a str,
@@ -168,7 +169,7 @@ pub(crate) fn check_address(path: &Path, host: &str, address: &str) -> Result<()
     )))
 }
 
-/// Reads or creates the token. Fails if it is missing and a krita.yaml is configured for it.
+/// Reads or creates the admin token. Fails if the token file is missing but an existing krita.yaml depends on it.
 fn admin_token(here: &Path, folders: &[String]) -> Result<AdminToken, Failure> {
     for folder in folders.iter().filter(|_| !here.join(TOKEN_FILE).exists()) {
         let text = config_text(&here.join(folder).join(CONFIG_FILE))?;

@@ -50,7 +50,7 @@ fn check_names(certificate: &Path, hosts: &[String]) -> Result<(), Failure> {
     let text = read_pem(certificate)
         .map_err(|error| Failure::new(format!("cannot read {}: {error}", certificate.display())))?;
     let names = Certificate::all(&text).map(|mut all| all.remove(0).names).unwrap_or_default();
-    // An address has several spellings.
+    // Normalize IP addresses, because one address has several spellings.
     let spelt =
         |host: &String| host.parse().map_or_else(|_| host.clone(), |address: IpAddr| address.to_string());
     match hosts.iter().find(|host| !names.contains(&spelt(host))) {
@@ -101,7 +101,7 @@ pub(crate) struct NodeFile<'a> {
     pub(crate) cluster_name: &'a str,
     pub(crate) node_id: String,
     pub(crate) port: u16,
-    /// How other machines reach it, as host:port; `None` if it is local only.
+    /// The node's address for other machines, as host:port; `None` if the node is local only.
     pub(crate) advertised_address: Option<&'a str>,
     /// All nodes, as host:port. With only one, the node has no peers.
     pub(crate) nodes: &'a [String],
@@ -124,7 +124,7 @@ impl NodeFile<'_> {
         Ok(true)
     }
 
-    /// Writes it into a folder.
+    /// Writes the krita.yaml into a folder.
     pub(crate) fn write(&self, folder: &Path) -> Result<PathBuf, Failure> {
         make_folder(folder)?;
         let path = folder.join(CONFIG_FILE);

@@ -121,8 +121,8 @@ fn open(file: Option<&Path>) -> Result<(Box<dyn Write + Send>, bool), Failure> {
     Ok((Box::new(file), false))
 }
 
-/// Log collectors may read through the node's group, if the umask allows that. Other users may not, because log lines
-/// can contain keys.
+/// Returns the mode for log files. The group may read them if the umask allows it, for the sake of log collectors.
+/// Other users may not, because log lines can contain keys.
 fn mode_under(umask: u32) -> u32 {
     0o640 & !umask
 }

@@ -24,7 +24,8 @@ fn total_of(meminfo: &str) -> Option<u64> {
 fn bound_of(groups: &str, root: &Path) -> Option<u64> {
     let unified = ["memory.max", "memory.high"];
     let of_memory = ["memory.limit_in_bytes"];
-    // In a container, the path may be the host's, while the root has the container's own limit.
+    // Check the root too. In a container, the path may refer to the host's hierarchy, while the root has the
+    // container's limit.
     let mut files: Vec<PathBuf> = unified.iter().map(|name| root.join(name)).collect();
     files.push(root.join("memory").join(of_memory[0]));
     for line in groups.lines() {

@@ -110,7 +110,8 @@ pub(crate) fn available_cores() -> u16 {
     u16::try_from(cores).unwrap_or(u16::MAX).min(1024)
 }
 
-/// An example command for the directory in which the node was started; empty if it would need connection flags.
+/// Returns an example client command that works in the node's working directory; empty if it would need connection
+/// flags.
 fn hint(file: Option<&Path>, config: &Config) -> String {
     let knows = |folder: &Path| {
         let profile = Profile::of_folder(folder).unwrap_or_default();
@@ -168,7 +169,8 @@ async fn core_main(
     }
     runtime.spawn(TaskClass::Foreground, "signals", handle_signals(signals, trigger, input.stop.clone()));
     let claimed = claim_directory(&runtime, &input).await.unwrap_or_else(|failure| exit_fatally(&failure.0));
-    // Only after the claim: an accidental second start must not overwrite the running node's pid file.
+    // Write the pid file only after claiming the data directory, so that an accidental second start cannot overwrite
+    // the running node's file.
     pid_file.write().unwrap_or_else(|failure| exit_fatally(&failure.0));
     run_first_core(runtime, mesh, input, claimed, reloads.into_stream(), systemd::notify_ready)
         .await
@@ -200,7 +202,7 @@ async fn handle_signals(signals: Signals, trigger: ReloadTrigger, stop: StopSign
 fn begin_stop(stop: &StopSignal) {
     stop.stop();
     let watch = || {
-        // The sender lives as long as the receiver waits, so that this can only time out.
+        // The sender stays alive and never sends, so the receive can only time out.
         let (_sender, receiver) = mpsc::channel::<()>();
         let _timed_out = receiver.recv_timeout(STOP_TIMEOUT);
         exit_fatally("shutdown timed out, exiting now; no acknowledged write is lost");
@@ -225,8 +227,8 @@ fn stop_when_stdin_closes(stop: StopSignal) -> Result<(), Failure> {
         .map_err(|error| Failure::new(format!("cannot start a thread: {error}")))
 }
 
-/// Checks that a new node has disk space for the reserve and its first segments. On an existing node, each log checks
-/// for itself, because it knows how much it can free.
+/// Checks that a new node has disk space for the reserve and its first segments. On an existing node, each log runs its
+/// own check, because only the log knows how much space it can free.
 async fn check_storage(runtime: &GlommioRuntime, config: &Config, is_fresh: bool) -> Result<(), Failure> {
     warn_of_small_reserve(config);
     if !is_fresh {
@@ -254,7 +256,8 @@ async fn check_storage(runtime: &GlommioRuntime, config: &Config, is_fresh: bool
     )))
 }
 
-/// A full log frees space by moving a segment's live data to a new segment, which it takes from the reserve.
+/// Warns if the disk reserve is too small. To free space, a full log must move a segment's live data to a new segment,
+/// which it takes from the reserve.
 fn warn_of_small_reserve(config: &Config) {
     let wanted = u64::from(cores(config)) * config.segment_bytes;
     if config.disk_reserve_bytes < wanted {

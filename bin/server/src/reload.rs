@@ -30,7 +30,7 @@ pub(crate) struct ReloadTrigger(SyncSender<()>);
 
 impl ReloadTrigger {
     pub(crate) fn trigger(&self) {
-        // If a trigger is already pending, it covers this one too.
+        // If the channel is full, a reload is already pending and covers this request too.
         let _full = self.0.try_send(());
     }
 }
@@ -96,8 +96,8 @@ impl Watcher {
                         Reload::Refused(reason) => Some(reason),
                     });
                 }
-                // Record the contents from before the load, so that a later change is noticed. A new certificate
-                // directory has other files, so read those now.
+                // Record the contents from before the load, so that a later change is noticed. If the certificate
+                // directory has changed, read its files now instead.
                 self.known =
                     if self.config.tls_cert_path == folder { contents.clone() } else { self.contents() };
                 // The node has stopped.
@@ -128,7 +128,7 @@ impl Watcher {
                     self.log_expiry_at = 0;
                 }
                 self.config = config.clone();
-                // Turning TLS off takes a restart.
+                // Keep the old set if there is no new one, because disabling TLS requires a restart.
                 self.certificates = certificates.or(self.certificates.take());
                 Reload::Accepted { config: Box::new(config), certificates: files }
             }
@@ -154,7 +154,8 @@ impl Watcher {
         Ok((loaded.config, certificates))
     }
 
-    /// Reopens the logs of the running configuration: logrotate relies on SIGHUP even if the new one is refused.
+    /// Reopens the logs of the running configuration. logrotate relies on SIGHUP to do that, even if the new
+    /// configuration is refused.
     fn reopen_logs(&self) {
         let log = log::reconfigure(self.config.log_file.as_deref(), &self.config.log_level);
         let audit = audit::prepare(&self.config.audit).map(|switch| switch());

@@ -1,4 +1,4 @@
-//! Makes `systemctl start` and `systemctl reload` report the node's verdict on its configuration.
+//! Makes `systemctl start` and `systemctl reload` report whether the node accepted its configuration.
 //!
 //! Start uses `Type=notify` (`sd_notify(3)`). Reload cannot use `Type=notify-reload`: that needs systemd 253, and has
 //! no way to report a refusal. Instead `kritad reload PID` creates an empty file in the unit's `RuntimeDirectory`,
@@ -52,7 +52,8 @@ pub(crate) fn notify_ready() {
 pub(crate) struct ReloadRequest(File);
 
 impl ReloadRequest {
-    /// Call this before reading the configuration, so that the result is never older than the request.
+    /// Returns the waiting request, if any. Call this before reading the configuration, so that the result is never
+    /// older than the request.
     pub(crate) fn pending() -> Option<Self> {
         OpenOptions::new().append(true).open(result_path()?).ok().map(Self)
     }
@@ -74,7 +75,7 @@ pub(crate) fn reload(pid: i32) -> Result<(), Failure> {
              to the node and run `kritactl config status`",
         )
     })?;
-    // A new file, so that a late answer to an earlier request is not taken for this one's.
+    // Create a new file, so that a late result of an earlier request is not mistaken for this request's result.
     let _absent = fs::remove_file(&path);
     let created = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
     created.map_err(|error| Failure::new(format!("cannot create {}: {error}", path.display())))?;

@@ -1,7 +1,7 @@
-//! `kritad demo --temporary`: an empty cluster for tests, which lasts as long as one command or until a signal.
+//! `kritad demo --temporary`: an empty cluster for tests, which runs until one command ends or a signal arrives.
 //!
-//! Nothing outlives it. The nodes stop when this process ends in any way (see `children`). It deletes its directory on
-//! exit, and holds a lock on it until then, so that a later run can delete the directory of one that was killed.
+//! It leaves nothing behind. The nodes stop when this process ends in any way (see `children`). The process locks its
+//! directory and deletes it on exit. If the process is killed, a later run finds the directory unlocked and deletes it.
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File};
@@ -34,7 +34,7 @@ const SETTINGS: &str = "cores: 1\nshards: 4\n";
 /// How long the command may take to exit after SIGTERM or SIGHUP before it is killed.
 const COMMAND_STOP_MAX: Duration = Duration::from_secs(10);
 
-/// The exit codes that a shell uses in these cases.
+/// The exit codes that a shell uses for the same situations, such as a command that cannot be run.
 const EXIT_CANNOT_RUN: u8 = 126;
 const EXIT_NOT_FOUND: u8 = 127;
 const EXIT_SIGNAL_BASE: u8 = 128;
@@ -126,7 +126,8 @@ fn run_command(
             kill_at.get_or_insert_with(|| Instant::now() + COMMAND_STOP_MAX);
         }
         let forwarded = match received {
-            // The terminal has sent Ctrl-C to the command as well, and many programs treat a second one differently.
+            // In the foreground, do not forward Ctrl-C. The terminal has already sent it to the command, and many
+            // programs treat a second one differently.
             Some(Signal::Interrupt) => (!is_in_foreground()).then_some(ProcessSignal::INT),
             Some(Signal::Terminate) => Some(ProcessSignal::TERM),
             Some(Signal::Hangup) => Some(ProcessSignal::HUP),
@@ -152,7 +153,8 @@ fn is_in_foreground() -> bool {
     matches!(after_name[..], [_state, _parent, group, _session, _terminal, foreground, ..] if group == foreground)
 }
 
-/// Returns `count` consecutive ports, or for `first` = 0 any free ones together with the sockets that reserve them.
+/// Returns `count` consecutive ports from `first` on. If `first` is 0, returns any free ports, with the sockets that
+/// reserve them.
 fn choose_ports(first: u16, count: u16) -> Result<(Vec<u16>, Vec<Socket>), Failure> {
     if first != 0 {
         let ports: Vec<u16> = (first..first + count).collect();
@@ -203,7 +205,8 @@ impl Drop for TemporaryDirectory {
     }
 }
 
-/// Deletes this user's directory unless a process holds its lock. One without a token may be about to be locked.
+/// Deletes a directory of this user, unless a process holds its lock. A directory without a token file is kept, because
+/// it may be new and not locked yet.
 fn remove_if_abandoned(path: &Path) -> io::Result<()> {
     let metadata = fs::symlink_metadata(path)?;
     if !metadata.is_dir() || metadata.uid() != geteuid().as_raw() || !path.join(TOKEN_FILE).exists() {

@@ -10,7 +10,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Sleeps for one poll interval.
 pub(crate) fn pause() {
-    // The sender lives until the end, so that this can only time out.
+    // The sender stays alive and never sends, so the receive can only time out.
     let (_sender, receiver) = mpsc::channel::<()>();
     let _timed_out = receiver.recv_timeout(POLL_INTERVAL);
 }

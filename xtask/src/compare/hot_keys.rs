@@ -16,7 +16,7 @@ const ACCOUNTS: u64 = 10_000;
 const SECONDS: u32 = 2;
 const ROUNDS_MAX: u32 = 3;
 
-/// No round starts that would end later than this, judging by the previous one.
+/// The time limit. A round does not start if, at the previous round's duration, it would end after the limit.
 const DURATION_MAX: Duration = Duration::from_secs(270);
 
 const ADD: &str = "add";
@@ -72,7 +72,7 @@ fn ratios() -> Vec<Ratio> {
     ratios.extend([
         // Contention slows etcd down, so its best rate may be at fewer clients.
         ratio("add, merchant / etcd's best", merchant, &[1, 4, CLIENTS].map(|it| etcd("pay-merchant", it))),
-        // No data model that avoids the hot key in etcd can do much better than having none.
+        // Distinct accounts are roughly the upper bound for any etcd data model that works around the hot key.
         ratio("add, merchant / etcd, distinct accounts", merchant, &[etcd("pay", CLIENTS)]),
         ratio("read-modify-write, merchant / one client", update("pay-merchant", CLIENTS), &one_client),
         ratio(

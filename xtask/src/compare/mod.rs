@@ -284,7 +284,8 @@ fn compare(root: &Path, options: &Options) -> Result<Vec<Row>, String> {
     Ok(rows)
 }
 
-/// The runs for one operation and number of clients: each cluster, with the number of connections that they share.
+/// Returns the runs for one operation and number of clients. Each is a cluster and the number of connections that the
+/// clients share.
 fn turns<'a>(options: &Options, clusters: &'a [Cluster], clients: u32) -> Vec<(&'a Cluster, Option<u32>)> {
     let mut turns: Vec<_> = clusters.iter().map(|cluster| (cluster, options.connections)).collect();
     if let Some(shared) = options.also_shared.filter(|shared| *shared < clients) {

@@ -1,4 +1,4 @@
-//! `cargo xtask compare --features`: TTLs, locks, watches, queries and sharding, in runs that take turns.
+//! `cargo xtask compare --features`: benchmarks TTLs, locks, watches, queries and sharding, in interleaved runs.
 
 use std::path::Path;
 

@@ -21,7 +21,7 @@ pub(super) struct Steady {
     pub(super) operation: String,
     pub(super) clients: u32,
     pub(super) target: Target,
-    /// In order; at least one.
+    /// The intervals in time order; never empty.
     pub(super) intervals: Vec<Interval>,
 }
 

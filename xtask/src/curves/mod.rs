@@ -23,7 +23,7 @@ use crate::steps;
 use plan::{Curve, Setting};
 use table::{OPERATIONS, Row};
 
-/// Each cluster gets its own ports, so that it cannot meet leftover connections of the previous one.
+/// Each cluster gets its own ports, so that leftover connections to the previous cluster cannot interfere.
 const PORTS_EACH: u16 = 5;
 
 /// The options of `cargo xtask curves`.

@@ -22,11 +22,11 @@ pub(crate) enum Curve {
 /// A cluster, its data and its clients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Setting {
-    /// Each node has one core.
+    /// The number of nodes. Each has one core.
     pub(crate) nodes: u16,
     pub(crate) shards: u64,
     pub(crate) keys: u64,
-    /// In bytes.
+    /// The size of each value, in bytes.
     pub(crate) value_size: u64,
     pub(crate) clients: u64,
 }
@@ -39,12 +39,12 @@ pub(crate) const BASELINE: Setting =
 const VALUE_BYTES_MAX: u64 = 128 << 20;
 
 impl Setting {
-    /// Whether both can be measured on the same cluster.
+    /// Whether both settings can be measured on the same cluster.
     pub(crate) fn has_cluster_of(self, other: Self) -> bool {
         (self.nodes, self.shards) == (other.nodes, other.shards)
     }
 
-    /// Whether both can be measured on the same data.
+    /// Whether both settings can be measured on the same data.
     pub(crate) fn has_data_of(self, other: Self) -> bool {
         (self.keys, self.value_size) == (other.keys, other.value_size)
     }
@@ -144,12 +144,12 @@ impl Curve {
     }
 }
 
-/// From `first` up to `last`, each `factor` times the one before.
+/// Returns the geometric sequence from `first` up to `last`, with the ratio `factor`.
 fn powers(first: u64, factor: u64, last: u64) -> Vec<u64> {
     std::iter::successors(Some(first), |x| x.checked_mul(factor)).take_while(|x| *x <= last).collect()
 }
 
-/// Selects at most `most` evenly spaced points. Two or more include the first and the last.
+/// Selects at most `most` evenly spaced points. If `most` is at least two, the first and last points are included.
 pub(crate) fn thinned(points: &[u64], most: Option<u32>) -> Vec<u64> {
     let most = most.map_or(points.len(), |most| most as usize).min(points.len());
     match most {

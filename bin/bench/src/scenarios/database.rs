@@ -32,7 +32,7 @@ pub(crate) trait Database {
 
     async fn unlock(&self, session: &Self::Session, lock: Self::Lock) -> Result<(), Failure>;
 
-    /// Takes a lock like a process that is killed at once: it is neither renewed nor released.
+    /// Acquires a lock and then abandons it, as a killed process would: the lock is neither renewed nor released.
     async fn lock_and_die(&self, key: Bytes, ttl: Duration) -> Result<(), Failure>;
 
     /// The client, if this is Krita.
@@ -94,7 +94,7 @@ impl Database for Krita {
 
     async fn lock_and_die(&self, key: Bytes, ttl: Duration) -> Result<(), Failure> {
         let options = self.options.clone();
-        // The renewals end with the executor, and a forgotten lock is not released.
+        // Renewals stop when the executor ends, and leaking the lock keeps it from being released.
         let holder = move || {
             on_tokio(async {
                 std::mem::forget(Client::connect(options).await?.lock(key, ttl).await?);

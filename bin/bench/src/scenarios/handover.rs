@@ -9,7 +9,7 @@ use futures_util::future::try_join_all;
 use super::{Database, Latencies, Results, fresh_prefix};
 use crate::Failure;
 
-/// Long enough for the previous holder to queue again.
+/// How long a client holds the lock. This is long enough for the previous holder to queue again.
 const HOLD: Duration = Duration::from_millis(5);
 
 /// The TTL of the holder that dies. etcd grants no shorter lease by default.
@@ -37,7 +37,7 @@ enum State {
 pub(super) async fn run(database: &impl Database, options: &Options) -> Result<Results, Failure> {
     let key = Bytes::from(fresh_prefix("lock")?);
     let duration = Duration::from_secs(options.seconds);
-    // Longer than the run, because this driver does not renew etcd's leases.
+    // The TTL exceeds the length of the run, because this driver does not renew etcd's leases.
     let ttl = duration + Duration::from_secs(60);
     let (state, handovers) = (Cell::new(State::Unused), RefCell::new(Latencies::default()));
     let end = Instant::now() + duration;

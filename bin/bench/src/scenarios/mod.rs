@@ -185,7 +185,7 @@ mod tests {
     use crate::workload::Workload;
 
     #[test]
-    fn no_scenario_hides_a_workload() {
+    fn scenario_names_differ_from_workload_names() {
         assert!(
             ["watch", "lock-handover", "mass-expiry", "queries", "scans", "split"]
                 .into_iter()

@@ -10,10 +10,11 @@ use kritaclient::{Client, Written};
 use super::Latencies;
 use crate::Failure;
 
-/// How long [`p99_ms`] takes.
+/// The duration of the steady load that [`p99_ms`] runs.
 pub(super) const PERIOD: Duration = Duration::from_secs(10);
 
-/// Each probe alternates between a put and a get: 1,000 requests per second in total.
+/// The number of concurrent probes. Each alternates between a put and a get. Together they send 1,000 requests per
+/// second.
 const PROBES: u32 = 20;
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -32,8 +33,8 @@ pub(super) async fn load(
     Ok(stream::iter(batches).buffer_unordered(BATCHES_AT_ONCE).try_collect().await?)
 }
 
-/// Waits until a request is due, and returns the time from which its latency counts: the scheduled time if the previous
-/// request was late.
+/// Waits until a request is due, and returns the start time for its latency. That is `due` if `due` has already passed,
+/// and otherwise the time at which the wait ends.
 pub(super) async fn wait_until(due: Instant) -> Instant {
     if Instant::now() >= due {
         return due;

@@ -22,12 +22,13 @@ const SAMPLES: u64 = 1_000;
 
 const BUILD_TIME_MAX: Duration = Duration::from_secs(3_600);
 
-/// The puts whose CPU time is measured: writers, puts of each in one round, and rounds for each prefix.
+/// The load for measuring the CPU time of a put: the number of writers, the puts per writer and round, and the rounds
+/// per prefix.
 const WRITERS: u64 = 64;
 const PUTS_PER_WRITER: u64 = 500;
 const PUT_ROUNDS: u64 = 3;
 
-/// How long background work, such as cleaning the index, has to finish.
+/// The pause that lets background work, such as index cleanup, finish.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 #[derive(clap::Args, Debug)]
@@ -121,7 +122,7 @@ impl Documents<'_> {
         Ok(vec![("first_ten_p50_ms", first.quantile_ms(0.5)), ("last_ten_p50_ms", last.quantile_ms(0.5))])
     }
 
-    /// A filter without an index, and a count.
+    /// Measures a filter without an index, and a count.
     async fn full_reads(&self) -> Result<Results, Failure> {
         let began = Instant::now();
         let mut matches = self.client.query(self.query().filter(Field::new("region").equals(0)));
@@ -132,7 +133,7 @@ impl Documents<'_> {
         Ok(vec![("filter_seconds", filtered.as_secs_f64()), ("count_seconds", began.elapsed().as_secs_f64())])
     }
 
-    /// The latency of other requests, alone and beside a repeated query that matches nothing.
+    /// Measures the latency of other requests, with and without a concurrent query that repeats and matches nothing.
     async fn interference(&self) -> Result<Results, Failure> {
         let (probed, mut pages) = (fresh_prefix("probe")?, Latencies::default());
         let alone = probes::p99_ms(self.client, &probed).await?;
@@ -161,7 +162,8 @@ impl Documents<'_> {
         ])
     }
 
-    /// The servers' CPU time for a put under a prefix without an index, and for one that changes the indexed field.
+    /// Measures the servers' CPU time per put in two cases: the prefix has no index, and the put changes an indexed
+    /// field.
     async fn put_costs(&self, servers: &Servers) -> Result<Results, Failure> {
         let plain = Documents { prefix: fresh_prefix("plain")?, ..*self };
         let mut totals = [Duration::ZERO; 2];

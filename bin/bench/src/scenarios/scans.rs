@@ -17,7 +17,7 @@ use crate::targets::native::Native;
 const LIMIT: u32 = 10;
 const VALUE_BYTES: usize = 100;
 
-/// How long the nodes have to finish the background work of the load.
+/// The pause after the load, which lets the nodes finish their background work.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 #[derive(clap::Args, Debug)]
@@ -93,7 +93,8 @@ impl Series {
         Ok(Cost { p50_ms: latencies.quantile_ms(0.5), cpu_us })
     }
 
-    /// Blocks: the driver that can name a slice has its own executor.
+    /// Measures scans that send one request per slice. This call blocks, because the native driver runs on its own
+    /// executor.
     fn measure_by_slice(&self, settings: ClientSettings) -> Result<Cost, Failure> {
         let cost = block_on(NodeOptions::default(), async |runtime| {
             let native = Native::connect(runtime, settings, 1).await?;

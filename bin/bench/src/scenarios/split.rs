@@ -13,7 +13,7 @@ use super::{Latencies, Results, fresh_prefix, probes};
 use crate::Failure;
 use crate::values::{Random, mixed};
 
-/// The number of writers that make the full load, each with one put at a time.
+/// The number of writers that measure the highest rate. Each has one put in flight.
 const FULL_LOAD_WRITERS: u32 = 64;
 
 /// The number of writers that share the paced puts: enough that a slow put delays no other.
@@ -45,9 +45,9 @@ pub(super) struct Options {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Normal,
-    /// From the request until the shard map changes.
+    /// Lasts from the split request until the shard map changes.
     Copying,
-    /// Until the job ends.
+    /// Lasts from the change of the shard map until the job ends.
     Purging,
     Done,
 }
@@ -59,7 +59,7 @@ struct Puts<'a> {
     phase: Cell<Phase>,
     normal: RefCell<Latencies>,
     copying: RefCell<Latencies>,
-    /// Copying and purging.
+    /// Latencies during the copying and purging phases combined.
     splitting: RefCell<Latencies>,
 }
 

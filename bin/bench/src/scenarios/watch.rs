@@ -53,7 +53,7 @@ struct Timeline {
     /// Indexed by the number in the value.
     puts: Vec<Put>,
     acknowledged: usize,
-    /// Events of the first watcher, and of all watchers.
+    /// `delivered` counts the first watcher's events, and `events` counts those of all watchers.
     delivered: usize,
     events: usize,
 }
@@ -105,7 +105,8 @@ pub(super) async fn run(
     Ok(results)
 }
 
-/// Runs the writers, and waits until the first watcher has caught up. Returns the readings around the measured period.
+/// Runs the writers, and waits until the first watcher has caught up. Returns the counters at the start and end of the
+/// measured period.
 async fn write(
     database: &impl Database,
     options: &Options,

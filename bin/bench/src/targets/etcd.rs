@@ -82,7 +82,8 @@ struct ResponseOp {
     range: Option<RangeResponse>,
 }
 
-/// A comparison of a key's last revision; `result` 0 means equal, `target` 2 the revision of the last change.
+/// A condition on a key's last revision. `result` 0 means "equal", and `target` 2 selects the revision of the last
+/// change.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Compare {
     #[prost(int32, tag = "1")]
@@ -223,8 +224,8 @@ impl Etcd {
         Ok(if response.succeeded { Reply::Done } else { Reply::NotSwapped })
     }
 
-    /// Reads all balances in one request. A swap that fails returns the current ones, so that each retry takes a single
-    /// round trip. The caller's timeout bounds the attempts.
+    /// Reads all balances in one request, and swaps them. A failed swap returns the current balances, so each retry
+    /// takes a single round trip. The caller's timeout bounds the attempts.
     async fn read_modify_write(&self, worker: u32, postings: &[Posting]) -> Result<Reply, Problem> {
         let reads = reads(postings.iter().map(|posting| &posting.key));
         let mut response =
@@ -269,7 +270,7 @@ fn reads<'a>(keys: impl Iterator<Item = &'a Bytes>) -> Vec<RequestOp> {
     keys.map(|key| operation(RequestOpKind::Range(range(key)))).collect()
 }
 
-/// The results of [`reads`].
+/// Extracts the values from the response to [`reads`].
 fn read_results(response: TxnResponse) -> Vec<Option<Found>> {
     response.responses.into_iter().map(|response| first_found(response.range?.kvs)).collect()
 }

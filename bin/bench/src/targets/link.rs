@@ -39,7 +39,7 @@ pub(super) struct Link {
 
 struct State {
     connection: Connection,
-    /// By correlation id.
+    /// The callers that wait for a response, by correlation id.
     waiting: BTreeMap<u64, oneshot::Sender<CallResult>>,
     waker: Option<Waker>,
 }
@@ -159,7 +159,7 @@ impl Link {
 }
 
 impl State {
-    /// Ready when the connection has ended.
+    /// Drives the I/O. Returns `Ready` when the connection has ended.
     fn poll(
         &mut self,
         context: &mut Context<'_>,

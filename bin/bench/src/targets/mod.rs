@@ -22,7 +22,7 @@ use crate::Failure;
 pub struct ClientSettings {
     /// `host:port` of every node.
     pub nodes: Vec<String>,
-    /// Advertised addresses that do not lead to the cluster from here. Their requests go through one of `nodes`.
+    /// Advertised node addresses that this client cannot reach. Requests for those nodes go through one of `nodes`.
     pub unreachable: Vec<String>,
     /// The cluster's name; Krita only.
     pub cluster_name: String,
@@ -53,7 +53,7 @@ impl ClientSettings {
         }
     }
 
-    /// For a database other than Krita.
+    /// Returns the settings for a database other than Krita.
     pub fn of_endpoints(endpoints: &[String]) -> Self {
         Self {
             nodes: endpoints.to_vec(),

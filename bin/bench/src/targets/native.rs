@@ -66,12 +66,12 @@ pub struct Native {
     topology: RefCell<Topology>,
     per_core: usize,
     groups: RefCell<BTreeMap<Destination, Rc<Group>>>,
-    /// A cache by shard number, cleared when the shard map changes.
+    /// Caches each shard's connection group. It is cleared when the shard map changes.
     by_shard: RefCell<BTreeMap<u32, Rc<Group>>>,
     sessions: RefCell<Vec<Sessions>>,
     clock: RefCell<LogClock>,
     is_refreshing: Cell<bool>,
-    /// By worker.
+    /// The hot keys that each worker has learned.
     hot_keys: RefCell<BTreeMap<u32, HotKeys>>,
 }
 
@@ -223,7 +223,7 @@ impl Native {
         outcome
     }
 
-    /// A read, retried as the client library would.
+    /// Sends a read, and retries it as the client library would.
     async fn read(&self, worker: u32, slice: u32, mut request: Wire) -> Outcome {
         let mut retries = Retries::new(CallKind::Read, self.now());
         loop {
@@ -236,7 +236,7 @@ impl Native {
         }
     }
 
-    /// Waits and refreshes the map as `retry` requires, and gives the request the time that remains.
+    /// Waits and refreshes the shard map as `retry` requires, and sets the request's timeout to the time that remains.
     async fn prepare_retry(&self, retries: &Retries, retry: Retry, request: &mut Wire) {
         if retry.pause_ms > 0 {
             self.runtime.sleep(Duration::from_millis(retry.pause_ms)).await;
@@ -262,7 +262,8 @@ impl Native {
         }
         for link in links {
             if let Ok(status) = status(&link).await {
-                // The update fails for the map of another cluster, whose nodes then reject our requests.
+                // The update fails if the map belongs to another cluster. That cluster's nodes then reject the
+                // requests.
                 let _updated = self.topology.borrow_mut().update(&status);
                 self.by_shard.borrow_mut().clear();
                 break;
@@ -271,7 +272,8 @@ impl Native {
         self.is_refreshing.set(false);
     }
 
-    /// A write, retried as the client library would. Its request id makes it apply at most once.
+    /// Sends a write, and retries it as the client library would. Its request id ensures that it is applied at most
+    /// once.
     async fn write(&self, worker: u32, slice: u32, mut request: Wire) -> Outcome {
         let session = worker as usize / WORKERS_PER_SESSION;
         let mut retries = Retries::new(CallKind::Write { condition_is_remembered: true }, self.now());
@@ -362,7 +364,8 @@ impl Native {
         let shards = ring.shard_count() as u32;
         let mut merge = Merge::of_parts(ring.shards().map(|(_, range)| range), &start);
         let mut found = Vec::new();
-        // Request twice a shard's expected share: few scans then need a second page, and little is read in vain.
+        // Request twice a shard's expected share of the items. Few scans then need a second page, and few items are
+        // discarded.
         let items_max = items / shards * 2 + 4;
         loop {
             match merge.next_item() {
@@ -528,7 +531,7 @@ pub(super) fn unchanged(found: Option<&Found>) -> v1::Condition {
     v1::Condition { condition: Some(v1::condition::Condition::IfVersion(version)) }
 }
 
-/// Returns one add per posting. A single add returns its sum, as the client library's does.
+/// Returns one add per posting. If there is only one, it requests the new balance, as the client library's `add` does.
 pub(super) fn add_operations(postings: &[Posting]) -> Vec<v1::Operation> {
     let return_value = postings.len() == 1;
     let adds = postings.iter().cloned().map(|Posting { key, delta, at_least }| v1::OperationAdd {

@@ -9,7 +9,8 @@ use super::ClientSettings;
 use crate::Failure;
 use crate::target::Problem;
 
-/// How long a write may register its session. It exceeds the request timeout, and is below the node's limit of 30 s.
+/// How long after it is sent a write may register its session. This exceeds the request timeout, and is below the
+/// node's limit of 30 s.
 const REGISTRATION_MS: u64 = 15_000;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
@@ -24,7 +25,7 @@ pub(super) struct Failed {
 pub(super) struct SafeRetries {
     /// Worker `n` has the session `first_session + n`.
     first_session: u64,
-    /// Shared by all sessions: a sequence must grow, but may have gaps.
+    /// The sequence counter. All sessions can share it, because a session's numbers must increase but may have gaps.
     sequence: Cell<u64>,
     log_time: (u64, Instant),
 }

@@ -61,7 +61,7 @@ impl<T: Target> Thread<T> {
 
     pub(super) async fn pay(&self, worker: u32, pattern: Pattern) -> Result<(), Problem> {
         let mut payers = self.pick_many(pattern.payers_needed());
-        // They are sorted, and money should flow both ways.
+        // The payers are sorted. Reverse them half of the time, so that money flows in both directions.
         if self.random.borrow_mut().below(2) == 0 {
             payers.reverse();
         }

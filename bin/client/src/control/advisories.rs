@@ -1,5 +1,5 @@
 //! The part of `kritactl status` that concerns the whole cluster: waiting splits, old clients and the replication
-//! factor. None of them makes a node unhealthy.
+//! factor. These advisories do not make a node unhealthy.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -9,14 +9,14 @@ use serde_json::{Value, json};
 
 use super::survey::listed;
 
-/// What the members report.
+/// The advisories that the members report.
 pub(super) struct Advisories<'a> {
     splits_waiting: BTreeSet<u32>,
-    /// With the node to which each is connected.
+    /// Each old client, with the node to which it is connected.
     old_clients: Vec<(&'a str, &'a v1::OldClient)>,
-    /// Also counts the clients that the nodes do not list.
+    /// The number of connections of old clients, including clients that the nodes do not list.
     old_connections: u64,
-    /// The replication factor and its target, if it is below that.
+    /// The current and the target replication factor, if the current one is lower.
     low_factor: Option<(u32, u32)>,
     /// Whether the cluster has several nodes, but only one replica of each shard.
     is_unreplicated: bool,
@@ -71,7 +71,7 @@ impl<'a> Advisories<'a> {
         })
     }
 
-    /// Adds a field to the command's result for each thing that there is to report.
+    /// Adds one field per advisory to the command's result.
     pub(super) fn add_to(&self, result: &mut Value) {
         if let Some((factor, target)) = self.low_factor {
             result["replication_factor"] = json!({ "current": factor, "target": target });

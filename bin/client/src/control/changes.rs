@@ -41,7 +41,8 @@ impl Emptying {
     }
 }
 
-/// Fails if the change itself would. Always succeeds if the leader of shard 0 runs a release without trials.
+/// Validates a change without applying it. Always succeeds if the leader of shard 0 runs a release that does not
+/// support trial changes.
 fn dry_run_change(client: &Client, change: Trial) -> Result<(), Error> {
     match client.change_cluster(Change::Trial(v1::ClusterTrial { change: Some(change) })) {
         Err(error) if is_trial_unsupported(&error) => Ok(()),
@@ -49,7 +50,7 @@ fn dry_run_change(client: &Client, change: Trial) -> Result<(), Error> {
     }
 }
 
-/// Compatibility: whether a release without trials rejected the request. It sends no other sign than this text.
+/// Compatibility: whether the error comes from a release that does not support trial changes. Only the text shows this.
 fn is_trial_unsupported(error: &Error) -> bool {
     let rejection = "the change is empty or not known to this node";
     matches!(error, Error::InvalidRequest(detail) if detail.message == rejection)
@@ -239,8 +240,8 @@ pub(super) fn settings(target: &Target, print: &mut Printer<'_>) -> Result<(), F
     Ok(())
 }
 
-/// Validates a setting's value as the cluster does. An even number of voters tolerates no more failures than one voter
-/// fewer.
+/// Validates a setting's value as the cluster does. An even number of voters is rejected, because it tolerates no more
+/// failures than the odd number below it.
 fn check_value(row: &SettingRow, value: u64) -> Result<(), Error> {
     let SettingRow { name, least, most, .. } = *row;
     let message = if !(least..=most).contains(&value) {
@@ -289,7 +290,7 @@ pub(super) fn set(
         return Ok(());
     }
     match client.read_cluster(true) {
-        // The change is denied too, and the audit log must name it.
+        // Submit the change anyway. It will be denied too, and the audit log must record that attempt.
         Err(Error::Denied(_)) => {}
         state => {
             let state = state?;

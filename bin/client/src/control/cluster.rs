@@ -136,7 +136,7 @@ fn verified_text(
         Err(error) => return writeln!(out, "shard {shard}  not compared: {error}"),
     };
     let word = match verdict(reply) {
-        // A line for each equal shard would hide the problems.
+        // Print nothing for an equal shard, so that the problems stand out.
         Verdict::Equal => return Ok(()),
         Verdict::Partial => style.doubtful("partly compared"),
         Verdict::Different => style.bad("DIFFERENT"),

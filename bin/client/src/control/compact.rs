@@ -71,7 +71,7 @@ pub(super) fn run(
     failed.map_or(Ok(()), Err)
 }
 
-/// The members that the arguments select; never none.
+/// Returns the members that the arguments select. Fails if they select none.
 fn choose(
     cluster: &v1::ClusterStatusReply,
     arguments: &CompactArguments,
@@ -118,7 +118,8 @@ fn compact(client: &Client, address: &str, shard: Option<u32>) -> Result<v1::Com
     Ok(status)
 }
 
-/// An older node finds the request invalid. The usual advice, to correct the request, would mislead.
+/// Converts an error. An older node rejects the request as invalid, and the usual advice to correct the request would
+/// then mislead.
 fn failure_of(error: Error) -> Failure {
     match error {
         Error::InvalidRequest(detail) => Failure::Refused(detail.message),
@@ -201,7 +202,7 @@ fn mebibytes(bytes: u64) -> String {
 mod tests {
     use super::*;
 
-    /// Three nodes; the only shard is on the first two.
+    /// Returns the nodes that are chosen in a cluster of three, whose only shard is on the first two.
     fn chosen(node: Option<&str>, shard: Option<u32>) -> Option<Vec<u32>> {
         let member = |node_number| v1::Member {
             node_number,

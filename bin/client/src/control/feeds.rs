@@ -63,7 +63,7 @@ pub(super) fn run(target: &Target, command: &Feed, print: &mut Printer<'_>) -> R
         }
         Feed::Update(feed) => {
             let wanted = feed.to_wire();
-            // If the feeds cannot be read, the change reports why.
+            // If the feeds cannot be read, continue: the change will fail too, and report the reason.
             let feeds = client.read_cluster(true).map(|state| state.feeds).unwrap_or_default();
             let is_shorter =
                 feeds.iter().any(|it| it.prefix == wanted.prefix && it.retain_ms > wanted.retain_ms);

@@ -21,7 +21,7 @@ impl IndexChecks {
     /// Checks every index on these shards.
     pub(super) fn run(client: &Client, shards: &[u32]) -> Self {
         let check = |name: String| Checked { shards: client.verify_index_on(&name, shards.to_vec()), name };
-        // Unlike a request for the indexes, this also works on a cluster whose release has none.
+        // Read the cluster state, because a request for the indexes fails on a release without index support.
         let state = client.read_cluster(true);
         Self(state.map(|state| state.indexes.into_iter().map(|index| check(index.name)).collect()))
     }
@@ -31,7 +31,8 @@ impl IndexChecks {
         self.0.iter().flatten().any(|index| index.sum(|check| check.missing) > 0)
     }
 
-    /// Whether a check failed to run. A shard that is still building is no failure: queries do not use its index.
+    /// Whether a check failed to run. A shard that is still building its index does not count, because queries do not
+    /// use that index.
     pub(super) fn is_incomplete(&self) -> bool {
         self.0.as_ref().map_or(true, |indexes| indexes.iter().any(|index| index.failures() > 0))
     }

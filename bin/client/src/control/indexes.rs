@@ -130,7 +130,8 @@ fn existing(client: &Client, name: &str) -> Result<Index, Failure> {
     client.index(name)?.ok_or_else(missing)
 }
 
-/// A shard that does not respond may have finished, so the state is then unknown unless another one has not.
+/// Returns "building" only if a reachable shard is still building. If the only unfinished shards are unreachable, the
+/// state is "unknown", because they may have finished.
 fn state(index: &Index) -> &'static str {
     let building =
         index.shards_total.saturating_sub(index.shards_ready) as usize > index.unreachable_shards.len();

@@ -20,10 +20,11 @@ use crate::progress::Progress;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What the leaders of the transfers' sources report, by job number. It is newer and finer than the metadata.
+/// The progress of each transfer by job number, as reported by the leader of its source shard. It is more recent and
+/// more detailed than the metadata.
 type Transfers = BTreeMap<u64, v1::TransferProgress>;
 
-/// Collects the reports, unless no transfer is running. Without them, the metadata alone is shown.
+/// Fetches the progress reports if a transfer is running. Without reports, only the metadata is shown.
 fn transfers(client: &Client, state: &v1::MetaSnapshot) -> Transfers {
     if !state.jobs.iter().filter_map(TransferAim::of).any(|transfer| transfer.phase.is_some()) {
         return Transfers::new();
@@ -33,7 +34,8 @@ fn transfers(client: &Client, state: &v1::MetaSnapshot) -> Transfers {
     replicas.filter_map(|replica| replica.transfer).map(|progress| (progress.job, progress)).collect()
 }
 
-/// The phase of a running transfer, and how much of a job is done. A transfer counts bytes.
+/// Returns a job's transfer phase, if any, the amount of work done, and the total. For a transfer, the amounts are
+/// bytes.
 fn progress<'a>(job: &v1::MetaJob, transfers: &'a Transfers) -> (Option<&'a str>, u64, u64) {
     let phase = TransferAim::of(job).and_then(|transfer| transfer.phase);
     match transfers.get(&job.job).filter(|_| phase.is_some()) {
@@ -136,7 +138,7 @@ pub(super) fn show(target: &Target, number: u64, print: &mut Printer<'_>) -> Res
     print_job(&state, find(&state, number)?, &transfers(client, &state), print)
 }
 
-/// Shows a transfer's progress until it has ended, and then the job. Fails unless it is done.
+/// Shows a transfer's progress until the job has ended, and then prints the job. Fails unless the job succeeded.
 pub(super) fn wait(client: &Client, number: u64, print: &mut Printer<'_>) -> Result<(), Failure> {
     let state = until_hangup(client, || poll_until_ended(client, number));
     let state =
@@ -151,7 +153,8 @@ pub(super) fn wait(client: &Client, number: u64, print: &mut Printer<'_>) -> Res
     }
 }
 
-/// Returns the first metadata in which the job has ended. A job survives any outage, and so does this wait.
+/// Polls until the job has ended, and returns the metadata that shows this. Polling continues through outages, because
+/// a job survives them.
 fn poll_until_ended(client: &Client, number: u64) -> Result<v1::MetaSnapshot, Failure> {
     let bar = Progress::of_per_mille("transferring");
     let mut is_outage_reported = false;
@@ -171,7 +174,7 @@ fn poll_until_ended(client: &Client, number: u64) -> Result<v1::MetaSnapshot, Fa
             }
             Err(error) => return Err(Failure::Interrupted { error, done: continues(number) }),
         }
-        // A job has no long poll, and the progress bar needs its state regularly.
+        // Poll at intervals: there is no long poll for jobs, and the progress bar needs regular updates.
         std::thread::sleep(POLL_INTERVAL);
     }
     Err(Failure::Refused(continues(number)))

@@ -14,7 +14,7 @@ fn hex(number: u64) -> String {
     format!("{number:#018x}")
 }
 
-/// Adds the findings to a report, and whether it is free of corruption.
+/// Adds the findings to a report, with a flag that is true if no corruption was found.
 pub(super) fn verdict(report: &mut Value, findings: &Findings) {
     let Value::Object(object) = report else { return };
     object.insert("sound".to_owned(), (!findings.has_corruption()).into());

@@ -7,7 +7,7 @@ use std::path::Path;
 /// The file that a node locks in its data directory.
 const LOCK_FILE: &str = "lock";
 
-/// How many ancestors may hold the lock file: the path itself, its log directory, and the data directory.
+/// How many levels are searched for the lock file: the path itself, its log directory, and the data directory.
 const LEVELS: usize = 3;
 
 /// Whether a running node uses `path` or the data directory that contains it. The lock is released at once, so that a

@@ -1,8 +1,9 @@
 //! `kritactl node may-stop`: checks before maintenance that a node can be stopped without interrupting any shard.
 //!
-//! Leaders report the nodes that they need for a quorum. They allow each follower some lag, which adds up over many
-//! shards, and older releases measure it in entries of any size. So this command also requires the remaining replicas
-//! to apply, within about a second, everything that was committed when it started.
+//! Leaders report the nodes that they need for a quorum, but that is not enough. A leader tolerates some lag in each
+//! follower, and this lag adds up over many shards. Older releases also count lag in entries, whatever their size. So
+//! this command also requires the remaining replicas to apply, within about a second, everything that was committed
+//! when it started.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use crate::connection::Target;
 use crate::failure::Failure;
 use crate::output::Printer;
 
-/// How often, and at what interval, lagging replicas are checked again.
+/// How many times, and at what interval, lagging replicas are checked again.
 const RECHECKS_MAX: u32 = 4;
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 

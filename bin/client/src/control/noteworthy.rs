@@ -90,7 +90,8 @@ pub(super) fn top(target: &Target, print: &mut Printer<'_>) -> Result<(), Failur
     Ok(())
 }
 
-/// The status of all members. Fails if access is denied or no member responds: an empty list would look like good news.
+/// Returns the status of all members. Fails if access is denied or no member responds, because an empty list would
+/// suggest that there is nothing to report.
 fn member_statuses(target: &Target) -> Result<Vec<MemberHealth>, Failure> {
     let members = fetch_health(target, true)?;
     check_access(&members)?;
@@ -107,8 +108,8 @@ fn member_statuses(target: &Target) -> Result<Vec<MemberHealth>, Failure> {
     Ok(members)
 }
 
-/// Nodes silently omit hot keys for a token that cannot read all keys. Only such a token is denied a scan that starts
-/// at the empty key.
+/// Checks that the token may read all keys, because nodes silently omit hot keys otherwise. The test is a scan from the
+/// empty key, which is denied exactly if the token lacks that permission.
 fn check_reads_all_keys(target: &Target) -> Result<(), Failure> {
     let before_first_key =
         ScanOptions { end: Bytes::from_static(&[0]), keys_only: true, ..Default::default() };

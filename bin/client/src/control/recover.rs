@@ -62,8 +62,8 @@ pub(super) fn recover(
     let mut lost = lost_numbers(&status, known_members, &arguments.lost, responds)?;
     let mut shards = survivors(client, &status, &lost)?;
     let mut tally = Tally::default();
-    // Shard 0 comes first, even if another shard was requested, because it records the lost nodes. Every member has a
-    // replica of it but only some vote, so a failed read is the sign that it has no quorum.
+    // Recover shard 0 first, even if another shard was requested, because it records the lost nodes. Every member has a
+    // replica of shard 0 but only some vote, so a failed read is used to detect that it has no quorum.
     let is_meta_stuck = known.is_err();
     if is_meta_stuck {
         refuse_if_running(&Survey::take(client)?, &lost)?;
@@ -123,7 +123,7 @@ pub(super) fn recover(
     }
 }
 
-/// The number of shards reported, and of those without a usable replica.
+/// Counts the shards that were reported, and how many of them have no usable replica.
 #[derive(Default)]
 struct Tally {
     shards: u32,
@@ -165,8 +165,8 @@ fn recover_shard(
 /// Resolves the `--lost` arguments to node numbers.
 ///
 /// A name also matches retired nodes, which shards may still count as voters. If a new member has reused such a name,
-/// it counts as lost only if it does not respond. Any number is accepted, because the connected node may not know that
-/// member yet.
+/// that member counts as lost only if it does not respond. Any number is accepted, because the connected node may not
+/// know that member yet.
 fn lost_numbers(
     status: &v1::ClusterStatusReply,
     known: &[v1::MetaMember],
@@ -268,8 +268,8 @@ fn retry(mut attempt: impl FnMut() -> Result<(), Error>) -> Result<(), Failure> 
     }
 }
 
-/// Makes a survivor the shard's only voter. Retries while its node has not learned of the lost nodes, or its log still
-/// grows.
+/// Makes a survivor the shard's only voter. Retries until the survivor's node has learned of the lost nodes and its log
+/// has stopped growing.
 fn force_recovery(client: &Client, shard: u32, left: &Survivor, lost: &BTreeSet<u32>) -> Result<(), Failure> {
     let replica_id = left.replica.replica_id;
     retry(|| {

@@ -73,7 +73,7 @@ pub struct JobArguments {
 /// The size and load of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 struct Usage {
-    /// These three are those of the replica that has applied the most.
+    /// This field and the next two come from the replica with the highest applied index.
     applied_index: u64,
     bytes: u64,
     writes_per_second: u64,
@@ -197,7 +197,7 @@ fn write_range_and_usage(
     }
 }
 
-/// A shorter number is rejected, because it could be meant as a prefix.
+/// Parses a ring position of 16 hexadecimal digits. Fewer digits are rejected, because they could be meant as a prefix.
 fn parse_position(text: &str) -> Result<u64, String> {
     let bytes = <[u8; 8] as hex::FromHex>::from_hex(text);
     bytes.map(u64::from_be_bytes).map_err(|_| "the position must have 16 hexadecimal digits".to_owned())

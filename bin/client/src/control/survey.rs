@@ -8,10 +8,10 @@ use kritaclient::{Error, v1};
 
 use crate::failure::Failure;
 
-/// The most shard numbers that a message lists. It counts the rest.
+/// The most shard numbers that a message lists. For the rest, it gives only a count.
 const NAMED_MAX: usize = 8;
 
-/// A replica that lags by fewer entries is up to date: some are always in flight.
+/// A replica that lags by fewer than this many entries counts as up to date, because some entries are always in flight.
 const LAG_ENTRIES_MAX: u64 = 1_000;
 
 /// A learner's value in `MetaShard.roles`. A learner does not vote.
@@ -21,8 +21,8 @@ const LEARNER: u8 = 2;
 pub(super) struct Survey {
     map: v1::ClusterStatusReply,
     reports: BTreeMap<u32, v1::NodeStatusReply>,
-    /// The voters of shard 0, which the map does not list. Empty if its leader reports the nodes that it needs, or if
-    /// the voters cannot be read.
+    /// The voters of shard 0, which the map does not list. Empty if they cannot be read, or if the leader of shard 0
+    /// reports `needed_nodes`, which makes this list unnecessary.
     meta_nodes: Vec<u32>,
 }
 
@@ -37,7 +37,7 @@ impl Survey {
                 Err(error @ Error::Denied(_)) => return Err(error),
                 Err(_) => continue,
             };
-            // A new node that has no number yet may have taken over the address.
+            // Check the node number, because a new node that has no number yet may have taken over the address.
             if status.node.as_ref().is_some_and(|node| node.node_number == member.node_number) {
                 reports.insert(member.node_number, status);
             }
@@ -72,7 +72,7 @@ impl Survey {
         self.reports.contains_key(&number)
     }
 
-    /// How many shards their leaders report as under-replicated.
+    /// The number of under-replicated shards, as reported by their leaders.
     pub(super) fn under_replicated(&self) -> u32 {
         self.reports.values().map(|status| status.shards_under_replicated).sum()
     }
@@ -97,8 +97,8 @@ impl Survey {
         sorted.into_iter().collect()
     }
 
-    /// The shards that have a replica on this node, and whose other replicas that have applied `committed` are no
-    /// majority. Without the node, writes to them would stall until a replica has caught up.
+    /// Returns the shards on this node that lack a majority of other replicas that have applied `committed`. Without
+    /// the node, writes to those shards would stall until a replica has caught up.
     pub(super) fn lagging_without(&self, number: u32, committed: &BTreeMap<u32, u64>) -> BTreeSet<u32> {
         let is_lagging = |place: &&v1::ShardPlace| {
             let Some(committed) = committed.get(&place.shard) else { return true };
@@ -115,8 +115,8 @@ impl Survey {
         self.reports.values().flat_map(|status| &status.shards).filter(|shard| shard.role == "leader")
     }
 
-    /// Whether a shard needs the node for its quorum. If the leader does not report that, the other voters that
-    /// responded and are up to date must be a majority.
+    /// Whether a shard needs the node for its quorum. If the leader does not report that, the node is needed unless the
+    /// other responsive, up-to-date voters form a majority.
     fn is_needed(&self, number: u32, leader: &v1::ShardStatus) -> bool {
         if reports_needed_nodes(leader) {
             return leader.needed_nodes.contains(&number);
@@ -137,8 +137,8 @@ impl Survey {
         self.reports.get(&node)?.shards.iter().find(|replica| replica.shard == shard)
     }
 
-    /// The shards with a replica on this node whose other intact, reachable replicas are no majority. Retiring the node
-    /// would cost them their quorum permanently.
+    /// Returns the shards on this node that lack a majority of other intact, reachable replicas. If the node were
+    /// retired, those shards would lose their quorum permanently.
     pub(super) fn lost_without(&self, number: u32) -> BTreeSet<u32> {
         let has = |node: &u32, shard| self.replica(*node, shard).is_some_and(|replica| !replica.suspect);
         let is_lost = |place: &&v1::ShardPlace| {
@@ -207,7 +207,7 @@ mod tests {
         Survey { map, reports: [(1, one), (2, two)].into(), meta_nodes: Vec::new() }
     }
 
-    /// Three nodes of an earlier release, of which the first leads shard 0 and shard 1; all of them have both.
+    /// Three nodes of an earlier release. Each has replicas of shards 0 and 1, and the first node leads both shards.
     fn older_release(down: &[u32]) -> Survey {
         let replica = |node, shard| v1::ShardStatus {
             shard,

@@ -63,18 +63,18 @@ pub(super) fn locks(
     Err(Failure::Unhealthy)
 }
 
-/// Warns that recovering the shards `recovered` can split transactions, and lists the unfinished ones that involve
-/// them. Call it before the recovery, which lets those transactions finish.
+/// Warns that recovering the shards in `recovered` can leave transactions half applied, and lists the unfinished
+/// transactions that involve those shards. Call this before the recovery, because the recovery lets them finish.
 pub(super) fn warn_of_half_applied(client: &Client, recovered: &[u32], shard_count: usize) {
     note::say(HALF_APPLIED);
     if recovered.len() == shard_count {
         return note::say("warning: cannot list the affected transactions: no shard has a quorum");
     }
-    // Every listing waits for the shards that have no leader, so there is only one.
+    // Send a single request for all shards, because each request waits for the shards that have no leader.
     let involving = if let [shard] = recovered { Some(*shard) } else { None };
     let reply = match client.list_locks(RECOVERY_LOCKS_MAX, involving) {
         Ok(reply) => reply,
-        // The recovery must not depend on this, for example in a cluster of an older release.
+        // A failed listing, as on a cluster of an older release, must not stop the recovery.
         Err(error) => {
             return note::say(format_args!("warning: cannot list the affected transactions: {error}"));
         }

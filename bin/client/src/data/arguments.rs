@@ -348,7 +348,7 @@ pub struct PutArguments {
 }
 
 impl PutArguments {
-    /// The file and the argument, one of which gives the value.
+    /// The file and the argument that can supply the value. Only one of them is used.
     pub(super) fn input(&self) -> (Option<&Path>, Option<&str>) {
         (self.file.as_deref(), self.value.as_deref())
     }

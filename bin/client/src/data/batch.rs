@@ -150,7 +150,8 @@ pub(super) fn run(
     failed.map_or_else(|| Ok(printed?), |error| Err(error.into()))
 }
 
-/// Adds the key to the message of a failed condition. The error's index counts the operations, then the checks.
+/// Adds the key to the message of a failed condition. The error's index refers to the operations followed by the
+/// checks.
 fn with_failed_key(error: Error, operations: &[BatchOperation], checks: &[(Bytes, u64)]) -> Error {
     let Error::ConditionFailed { current_version, operation, mut detail } = error else { return error };
     let changed: BTreeSet<&Bytes> = operations.iter().map(BatchOperation::key).collect();
@@ -303,7 +304,7 @@ fn parse(line: &[u8]) -> Result<Line, String> {
     }
 }
 
-/// Returns what a put or a touch says about the key's deadline.
+/// Parses the expiry option of a put or a touch.
 fn expiry(object: &Map<String, Value>, op: Option<&str>) -> Result<Option<Expiry>, String> {
     match (op, ttl(object)?, flag(object, "keep_ttl")?, flag(object, "persist")?) {
         (_, None, false, false) => Ok(None),
@@ -554,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_names_a_version() {
+    fn check_requires_a_version_or_if_absent() {
         let check = parse(br#"{"op":"check","key":"a","if_version":7}"#);
         assert_eq!(check, Ok(Line::Check("a".into(), 7)));
         assert_eq!(parse(br#"{"op":"check","key":"a","if_absent":true}"#), Ok(Line::Check("a".into(), 0)));

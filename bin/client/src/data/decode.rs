@@ -64,8 +64,8 @@ impl<'r> Text<'r> {
         Ok(Self { head, all })
     }
 
-    /// The text, with carriage returns converted to line feeds if `head` has only those. For formats in which a line
-    /// cannot contain a carriage return.
+    /// Returns the text. If all lines in `head` end in a bare carriage return, carriage returns are converted to line
+    /// feeds. Use this only for formats in which a line cannot contain a carriage return.
     pub(super) fn into_lines(self) -> Box<dyn BufRead + 'r> {
         let has_mac_line_endings = self.head.contains(&b'\r') && !self.head.contains(&b'\n');
         if has_mac_line_endings {
@@ -100,8 +100,8 @@ fn reject_binary(head: &[u8]) -> io::Result<()> {
     Err(io::Error::other(reason))
 }
 
-/// Detects UTF-16 without a byte-order mark whose first character is not ASCII: commas and line endings still have a
-/// zero byte on one side.
+/// Detects UTF-16 text that has no byte-order mark and starts with a non-ASCII character. In such text, each comma and
+/// line ending still has a zero byte on one side.
 fn detect_utf16_by_zeros(head: &[u8]) -> Option<&'static Encoding> {
     let zeros = |from: usize| head.iter().skip(from).step_by(2).filter(|byte| **byte == 0).count();
     let is_utf8 = std::str::from_utf8(head).map_or_else(|error| error.error_len().is_none(), |_| true);

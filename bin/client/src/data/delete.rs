@@ -36,7 +36,7 @@ pub(super) fn range(
         return Err(terminal_required(&format!("this deletes {which}")));
     }
     note_if_empty(&selection.range);
-    // Without a prompt, an unset variable in a script would delete everything unnoticed.
+    // Warn, because there is no prompt: an unset variable in a script would otherwise delete all keys unnoticed.
     if (delete.yes || delete.dry_run) && selection.range.start.is_empty() && selection.range.end.is_empty() {
         note::say(format_args!("warning: the prefix is empty, so it matches {which}"));
     }
@@ -99,7 +99,7 @@ impl Selection {
     }
 }
 
-/// Whether the error may mean that the cluster has no queries yet.
+/// Whether the error may mean that the cluster's release does not support queries.
 fn needs_upgrade(error: &Error) -> bool {
     error.code() == ErrorCode::NotReady
 }

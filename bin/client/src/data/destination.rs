@@ -47,7 +47,7 @@ impl Destination {
         self.replaced.is_some()
     }
 
-    /// Returns an empty `FILE.part`. `begun` is the one that an earlier export left, if any. See [`part::emptied`].
+    /// Returns an empty `FILE.part`. `begun` is the file that an earlier export left, if any. See [`part::emptied`].
     ///
     /// # Errors
     /// The file cannot be written, or another export has started meanwhile.

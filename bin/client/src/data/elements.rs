@@ -56,7 +56,7 @@ impl<R: BufRead> Elements<R> {
                 b',' if depth == 0 => return Ok(Some(element)),
                 _ => {}
             }
-            // Joining two words would make valid JSON of a mistake such as `1 000`.
+            // Removing this space would turn a mistake such as `1 000` into valid JSON.
             if std::mem::take(&mut follows_space)
                 && is_of_word(byte)
                 && element.last().copied().is_some_and(is_of_word)
@@ -112,7 +112,7 @@ fn is_of_word(byte: u8) -> bool {
 /// # Errors
 /// The text is not a JSON object.
 pub(super) fn fields(object: &str) -> Result<Vec<(String, &str)>, String> {
-    // Parsing values would reject some valid JSON, such as 1e999, so it only explains an error.
+    // A full parse rejects some valid JSON, such as 1e999, so it is used only to produce the error message.
     if !serde_json::from_str::<&RawValue>(object).is_ok_and(|valid| valid.get().starts_with('{')) {
         lines::object(object.as_bytes())?;
     }

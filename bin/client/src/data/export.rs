@@ -130,7 +130,7 @@ pub(super) fn beside(file: &Path, suffix: &str) -> PathBuf {
     name.into()
 }
 
-/// Fails if the export would overwrite or resume a file without the flag for that, or if there is nothing to resume.
+/// Fails if the export would overwrite or resume a file without the required flag, or if there is nothing to resume.
 fn check_existing_files(
     file: &Path,
     destination: &Destination,
@@ -161,13 +161,13 @@ struct ExportProgress {
     keys: u64,
     bytes: u64,
     last: Option<Bytes>,
-    /// The header lacks the cluster ID, because an older release wrote it.
+    /// True if the header lacks the cluster ID, because an older release wrote it.
     has_no_id: bool,
 }
 
 impl ExportProgress {
-    /// Writes the remaining keys. The outer error is the file's. The inner one is the cluster's; all keys read before
-    /// it have been flushed.
+    /// Writes the remaining keys. The outer error comes from writing the file. The inner error comes from the cluster;
+    /// in that case, all keys read so far have been flushed.
     fn write_remaining(
         &mut self,
         out: &mut File,

@@ -125,7 +125,8 @@ impl Columns {
             [&self.key_column, &self.value_column].into_iter().flatten().any(|known| known == name)
         };
         let fields = fields(object)?;
-        // Other fields are stored as JSON or not at all, so they may have any escapes.
+        // Only the key and the value are decoded. Other fields are stored as JSON or dropped, so their escapes are not
+        // checked.
         let is_unquoted = |name: &str| {
             let value_name = self.value_column.as_deref().unwrap_or("value");
             name.eq_ignore_ascii_case(self.key_name())
@@ -179,7 +180,7 @@ fn positions(row: &Row, name: &str) -> impl Iterator<Item = usize> + use<> {
     position(row, name).into_iter().chain(encoded)
 }
 
-/// The columns that have data and are neither the key nor the value, nor the version that `export` and `scan` add.
+/// Returns the non-empty columns that are not imported. The version column that `export` and `scan` add is not listed.
 fn ignored_columns<'r>(row: &'r Row, names: [&str; 2]) -> impl Iterator<Item = &'r str> + use<'r> {
     let is_export = names == ["key", "value"];
     let used: Vec<usize> =
@@ -302,7 +303,7 @@ pub(super) struct JsonLines<'r> {
     pub(super) lines: Lines<Box<dyn BufRead + 'r>>,
     /// The file is a table.
     pub(super) is_table: bool,
-    /// Complete once all lines are read.
+    /// The warnings about the file. They are complete only after all lines have been read.
     pub(super) warnings: Warnings,
 }
 

@@ -11,7 +11,8 @@ const FORMULA: [char; 4] = ['=', '+', '-', '@'];
 /// Characters after which a spreadsheet may start a new cell.
 const CELL_BREAKS: [char; 4] = [';', '\t', '\r', '\n'];
 
-/// Starts a field that has guards inside. No other field starts like this: text that does gets a third apostrophe.
+/// The prefix of a field that has guards inside it. Other text that starts like this gets a third apostrophe, so the
+/// prefix is unambiguous.
 const MARKER: &str = "'' ";
 
 /// Guards a key. A negative number is guarded too, because it may share a cell with the value that follows it.
@@ -60,7 +61,7 @@ fn needs_leading_guard(text: &str) -> bool {
     text.starts_with(FORMULA) || text.starts_with(['\t', '\r'])
 }
 
-/// A spreadsheet strips the quotes at the start of a cell.
+/// Whether a cell starts like a formula. Leading quotes are skipped, because a spreadsheet strips them.
 fn is_formula(cell: &str) -> bool {
     cell.trim_start_matches('"').starts_with(FORMULA)
 }

@@ -110,7 +110,7 @@ pub(super) fn run(
 fn check_last_key_exists(client: &Client, begun: &State, name: &str) -> Result<(), Failure> {
     let Some(last) = &begun.last_key else { return Ok(()) };
     match client.get(last.clone()) {
-        // A write-only token cannot check.
+        // A write-only token cannot read the key, so the check is skipped.
         Ok(Some(_)) | Err(Error::Denied(_)) => Ok(()),
         Ok(None) => Err(Failure::Refused(format!(
             "cannot resume: the key {} was imported from {name} but has since been deleted; start over with --restart",
@@ -157,7 +157,7 @@ fn length(file: &Path) -> Result<u64, Failure> {
     }
 }
 
-/// The state of an interrupted import if `--resume` is given. `--restart` removes that state.
+/// Returns the state of an interrupted import if `--resume` is given. With `--restart`, removes that state.
 fn begun(state_file: &Path, again: AgainArguments) -> Result<Option<State>, Failure> {
     let name = state_file.display();
     match (again.resume, again.restart, state_file.exists()) {
@@ -229,7 +229,7 @@ struct ImportProgress {
     keys: u64,
     /// The SHA-256 of those lines.
     digest: String,
-    /// The last key of the chunk that does not expire.
+    /// The chunk's last key among those that have no deadline.
     last_key: Option<Bytes>,
 }
 
@@ -408,7 +408,7 @@ impl State {
             columns: Columns {
                 key_column: text("key_column"),
                 value_column: text("value_column"),
-                // Earlier releases did not write these.
+                // Earlier releases did not write these fields.
                 whole_row: value["whole_row"].as_bool().unwrap_or_default(),
                 key_prefix: text("key_prefix").unwrap_or_default(),
                 spaces: text("spaces")
@@ -452,7 +452,7 @@ mod tests {
     use super::*;
     use crate::data::lines::{Header, end_line, pair_line};
 
-    /// Returns the number of distinct keys, and of those that appear more than once.
+    /// Returns the number of distinct keys, and the number of keys that appear more than once.
     fn check_text(text: &str, columns: &Columns) -> Result<(u64, u64), String> {
         let found = ImportReader::open(text.as_bytes(), columns, "f")
             .and_then(|mut source| source.check(|_| ()))

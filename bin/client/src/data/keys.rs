@@ -72,7 +72,8 @@ fn options(range: &RangeArguments) -> Result<ScanOptions, Failure> {
     Ok(options)
 }
 
-/// Returns the keys of a prefix between a start and an end, which `decode` converts from the command line.
+/// Returns the scan options for a prefix, narrowed by a start and an end. `decode` converts each command-line text to
+/// bytes.
 pub(super) fn narrowed(
     prefix: &str,
     [start, end]: [&Option<String>; 2],
@@ -88,7 +89,7 @@ pub(super) fn narrowed(
     Ok(options)
 }
 
-/// Explains why a range cannot contain any key, if so.
+/// If the range cannot contain any key, prints a note that explains why.
 pub(super) fn note_if_empty(options: &ScanOptions) {
     if is_empty_range(options) {
         note::say(
@@ -148,7 +149,8 @@ impl<'c> ResumingScan<'c> {
     /// Scans the keys of a prefix after `after`, with a snapshot if `mode` calls for one.
     ///
     /// # Errors
-    /// The snapshot cannot be taken, and either it is required, access is denied, or `--timeout` has passed.
+    /// The snapshot cannot be taken. If it is only preferred, this is an error only if access is denied or `--timeout`
+    /// has passed.
     pub(super) fn at(
         mode: SnapshotMode,
         on_timeout: OnTimeout,

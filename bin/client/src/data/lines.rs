@@ -21,11 +21,11 @@ use crate::output::{base64_decoded, insert_bytes};
 /// The version of the export format.
 const FORMAT: u64 = 1;
 
-/// The field or column with a key's deadline, in milliseconds since 1970. It has a prefix so that a field of other data
-/// never makes keys expire.
+/// The field or column with a key's deadline, in milliseconds since 1970. The `krita_` prefix keeps a field in
+/// unrelated data from making keys expire.
 pub(super) const DEADLINE: &str = "krita_expires_at_ms";
 
-/// The years 2001 to 2286. A number outside them is in another unit.
+/// The valid deadlines: the years 2001 to 2286. A number outside this range must be in another unit.
 const DEADLINES_MS: std::ops::Range<u64> = 1_000_000_000_000..10_000_000_000_000;
 
 /// The longest line: the largest value with every byte escaped, and its key.
@@ -132,7 +132,7 @@ pub(super) fn parse_object(object: &Map<String, Value>) -> Result<Line, String> 
         let keys = object.get("keys").and_then(Value::as_u64);
         return keys.map(Line::End).ok_or_else(|| "the export's end marker has no key count".to_owned());
     }
-    // A get with a value is a result that `batch -o json` printed, and can be imported.
+    // A get that has a value is output of `batch -o json`, and can be imported.
     let is_result = object.get("op").is_some_and(|op| op == "get")
         && (object.contains_key("value") || object.contains_key("value_base64"));
     let is_present = |value: &Value| !matches!(value, Value::Null | Value::Bool(false));
@@ -163,13 +163,13 @@ pub(super) fn parse_object(object: &Map<String, Value>) -> Result<Line, String> 
     Ok(Line::Pair(key, value, deadline.map_or(Ok(0), |deadline| checked_deadline(deadline.as_u64()))?))
 }
 
-/// The time in a `deadline` field, if that is exactly what `scan -o json` prints.
+/// Returns the time in a `deadline` field, but only if the field has exactly the form that `scan -o json` prints.
 fn scanned_deadline(field: &Value) -> Option<&Value> {
     let is_ours = field["remaining_ms"].is_u64() && field["lease"].is_boolean();
     field.get("at_ms").filter(|_| is_ours)
 }
 
-/// Validates a deadline; `None` stands for one that is not a whole number.
+/// Validates a deadline. The caller passes `None` if the deadline is not a whole number.
 pub(super) fn checked_deadline(deadline_ms: Option<u64>) -> Result<u64, String> {
     deadline_ms.filter(|deadline_ms| DEADLINES_MS.contains(deadline_ms)).ok_or_else(|| {
         format!(
@@ -197,7 +197,8 @@ fn check_length(name: &str, bytes: &[u8], max: usize) -> Result<(), String> {
     }
 }
 
-/// The fields of a key's line that are not imported. The version that `export` and `scan` add is not user data.
+/// Returns the fields of a key's line that are not imported. The version that `export` and `scan` add is not listed,
+/// because it is not user data.
 pub(super) fn ignored_fields(object: &Map<String, Value>) -> impl Iterator<Item = &str> {
     let is_ignored = |(name, value): &(&String, &Value)| match name.as_str() {
         "key" | "key_base64" | "value" | "value_base64" | DEADLINE => false,
@@ -236,7 +237,8 @@ pub(super) fn object(line: &[u8]) -> Result<Map<String, Value>, String> {
         Ok(_) => Err("expected a JSON object".to_owned()),
         Err(error) if error.is_eof() => Err(INCOMPLETE.to_owned()),
         Err(error) => {
-            // The parser sees one line at a time, so its line number would contradict the caller's.
+            // Remove the parser's position. The parser sees one line at a time, so its line number would contradict the
+            // caller's.
             let text = error.to_string();
             let cause = text.rsplit_once(" at line ").map_or(text.as_str(), |(cause, _)| cause);
             Err(format!("invalid JSON: {cause} at byte {} of the object", error.column()))
@@ -263,7 +265,7 @@ pub(super) fn bytes_of(object: &Map<String, Value>, name: &str) -> Result<Option
     }
 }
 
-/// The line of the file and the position in the array, both from 1, of the JSON array element that was read last.
+/// The location of the last JSON array element read: its line in the file and its position in the array, both from 1.
 pub(super) type Element = Rc<Cell<Option<(u64, u64)>>>;
 
 /// Reads lines of bounded length, and tracks the line number and byte offset.

@@ -79,7 +79,7 @@ fn lock(file: File, part: &Path) -> Result<File, Failure> {
     match file.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => return Err(taken(part)),
-        // Not every file system has locks, and an export to one of those is better than none.
+        // Not every file system supports locks. An export without a lock is better than no export.
         Err(TryLockError::Error(error)) => {
             let part = part.display();
             note::say(format_args!(

@@ -23,7 +23,7 @@ Examples:
   kritaclient patch pay/17 '{\"status\": \"paid\", \"reminder\": null}'
   kritaclient patch acct/ann --file change.json --if-version 41";
 
-/// Continues a warning about a patch that is not an object.
+/// The second half of the warning about a patch that is not an object.
 pub(super) const REPLACES_VALUE: &str = "is not a JSON object, so it replaces the whole value; to change fields, write \
                                          an object such as {\"status\": \"paid\"}";
 
@@ -49,7 +49,7 @@ pub struct PatchArguments {
 }
 
 impl PatchArguments {
-    /// The file and the argument, one of which gives the patch.
+    /// The file and the argument that can supply the patch. Only one of them is used.
     pub(super) fn input(&self) -> (Option<&Path>, Option<&str>) {
         (self.file.as_deref(), self.patch.as_deref())
     }

@@ -1,5 +1,5 @@
-//! `query`, and the reverse scans and counts of `scan` and `list-keys`: the servers select, and pages are printed as
-//! they arrive.
+//! Implements `query`, and the reverse scans and counts of `scan` and `list-keys`. The servers select the keys, and
+//! pages are printed as they arrive.
 
 use std::io::{self, Write};
 
@@ -174,7 +174,7 @@ struct Columns(Vec<(String, Path)>);
 impl Columns {
     fn new(select: &[Path]) -> Self {
         let column = |path: &Path| match path.to_string() {
-            // The quoted form is the same path, and differs from the column of the key.
+            // Quote the name, so that it differs from the key's column. The quoted form denotes the same path.
             name if name == "key" || name == "key_base64" => (format!("\"{name}\""), path.clone()),
             name => (name, path.clone()),
         };

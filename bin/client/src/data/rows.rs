@@ -124,8 +124,8 @@ fn separator_of(head: &[u8]) -> u8 {
         let names = lengths.next().unwrap_or_default();
         (names > 1 && lengths.next().is_none_or(|fields| fields == names), names)
     };
-    // A tie goes to the last candidate, because files with decimal commas use semicolons. A single column has no
-    // separator.
+    // In a tie, the last candidate (the semicolon) wins, because files with decimal commas use semicolons. A table with
+    // one column has no separator, and defaults to the comma.
     let best = [b'|', b'\t', b',', b';'].into_iter().max_by_key(fit);
     best.filter(|separator| fit(separator).1 > 1).unwrap_or(b',')
 }

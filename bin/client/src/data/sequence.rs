@@ -11,7 +11,7 @@ use ring::digest::{SHA256, digest};
 use super::lines::Line;
 use crate::output::shown;
 
-/// The most keys that are tracked only to count duplicates. They take about 100 MB.
+/// The most keys that are tracked if duplicates are only counted, not rejected. This many keys take about 100 MB.
 const TRACKED_KEYS_MAX: usize = 3_000_000;
 
 /// Checks each line of an import against the earlier ones. A file without a header is a plain list of pairs.
@@ -21,7 +21,7 @@ pub(crate) struct SequenceCheck {
     pub(super) pairs: u64,
     has_header: bool,
     has_end: bool,
-    /// The keys so far. `None` for an export, for a file that is already validated, or if there are too many.
+    /// The keys seen so far. `None` for an export, for a file that is already validated, or if there are too many keys.
     seen: Option<Seen>,
     /// Beyond this many keys, tracking stops unless duplicates are rejected.
     tracked_max: usize,
@@ -30,7 +30,7 @@ pub(crate) struct SequenceCheck {
 }
 
 impl SequenceCheck {
-    /// For input that has not been validated.
+    /// Creates a check for input that has not been validated.
     pub(super) fn of_unknown(rejects_duplicates: bool) -> Self {
         Self {
             seen: Some(Seen::default()),
@@ -40,7 +40,7 @@ impl SequenceCheck {
         }
     }
 
-    /// For a validated file, continuing after its first `pairs` pairs.
+    /// Creates a check that continues in a validated file, after its first `pairs` pairs.
     pub(super) fn of_checked(pairs: u64) -> Self {
         Self { pairs, has_header: pairs > 0, ..Self::default() }
     }

@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_have_the_checks_of_the_command_line() {
+    fn shell_lines_are_validated_like_command_lines() {
         assert!(one_line(&words("export s3://bucket/x").unwrap_err()).contains("not a URL"));
         assert!(one_line(&words("SET a 1").unwrap_err()).contains("use 'put'"));
     }

@@ -49,7 +49,8 @@ impl<'r> ImportReader<'r> {
         SequenceCheck::of_unknown(self.formed.is_table && !self.columns.last_wins)
     }
 
-    /// The next line, or `None` at the end. An error reports that `imported` keys are already written.
+    /// Returns the next line, or `None` at the end. `imported` is the number of keys already written, for error
+    /// messages.
     pub(super) fn next(&mut self, imported: u64) -> Result<Option<Line>, Failure> {
         self.parse_next().map_err(|reason| self.invalid(&reason, imported))
     }

@@ -39,7 +39,7 @@ pub(super) struct Trimmed<R> {
     from: R,
     separator: u8,
     state: State,
-    /// Spaces that are written only if more text follows in the same field.
+    /// The number of buffered spaces. They are written only if more text follows in the same field.
     pending: usize,
     output: Cursor<Vec<u8>>,
 }
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn the_header_decides_by_default() {
+    fn header_decides_whether_to_trim_by_default() {
         for (head, trims) in [
             ("a, b, c\n1,2,3", true),
             ("\r\n,,\r\na, b,\r\n", true),

@@ -68,7 +68,7 @@ pub(super) fn export(
     Ok(())
 }
 
-/// Whether an interrupted export can be resumed. Only JSON Lines can, not a table.
+/// Whether an interrupted export can be resumed. A JSON Lines export can be, but a table cannot.
 fn is_resumable(mut begun: &File) -> bool {
     let mut first = [0];
     begun.read_exact(&mut first).is_ok() && first == *b"{"

@@ -17,7 +17,7 @@ pub(super) struct Warnings(Rc<RefCell<Collected>>);
 
 #[derive(Default, Debug)]
 struct Collected {
-    /// In order of first appearance.
+    /// The ignored columns, in order of first appearance.
     ignored: Vec<String>,
     has_more_ignored: bool,
     is_trimmed: bool,
@@ -104,7 +104,7 @@ impl Warnings {
     }
 }
 
-/// How the user of a command keeps or removes spaces.
+/// A command's advice on how to keep or remove spaces.
 pub(super) struct Advice {
     pub(super) keep: &'static str,
     pub(super) trim: &'static str,

@@ -233,7 +233,7 @@ fn change_value(change: &Change) -> Value {
     let mut value = Value::Object(object);
     value["kind"] = change.kind.name().into();
     value["version"] = change.version.into();
-    // As a number it would lose digits in JavaScript.
+    // Print the ID as a string, because JavaScript would lose digits of a number.
     value["transaction"] = format!("{:016x}", change.transaction).into();
     value["ends_transaction"] = change.ends_transaction.into();
     value["initial"] = change.initial.into();

@@ -112,9 +112,11 @@ pub(super) fn settled(client: &Client, error: Error) -> Result<u64, Failure> {
 /// Resolves the unknown outcomes of one batch, like [`settled`].
 pub(crate) struct OutcomeResolver<'c> {
     client: &'c Client,
-    /// The results by error message. The operations on one slice are one write, so they share a message and a result.
+    /// Caches the results by error message. The operations on one slice are one write, so they share a message and a
+    /// result.
     known: BTreeMap<String, Option<Option<u64>>>,
-    /// Whether an attempt to resolve has failed. The rest are then skipped, because each would time out too.
+    /// True once resolving an outcome has failed. The remaining outcomes are then skipped, because each would time out
+    /// too.
     has_failed: bool,
 }
 
@@ -170,7 +172,7 @@ fn holds(condition: &Condition, current: Option<&Entry>) -> bool {
     }
 }
 
-/// The value as given, or all of a file or of stdin.
+/// Returns the value from the argument, or else the contents of the file or of stdin.
 pub(super) fn input_bytes((file, value): (Option<&Path>, Option<&str>)) -> Result<Bytes, Failure> {
     match (file, value.unwrap_or_default()) {
         (Some(path), _) => Ok(read_bounded(open(path)?)?),

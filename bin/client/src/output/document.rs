@@ -39,7 +39,7 @@ impl<'a> Document<'a> {
         self.one_line(" ")
     }
 
-    /// Replaces the whitespace between tokens by `space` after each colon and comma.
+    /// Removes the whitespace between tokens, and inserts `space` after each colon and comma.
     fn one_line(self, space: &str) -> String {
         let (mut line, mut rest) = (String::with_capacity(self.0.len()), self.0);
         while let Some(first) = rest.chars().next() {
@@ -69,8 +69,8 @@ fn string_length(text: &str) -> usize {
     text.len()
 }
 
-/// Appends a JSON string in a spelling that is also YAML, and safe for a terminal. YAML has no surrogate pairs, and
-/// rejects or folds some characters that JSON allows unescaped.
+/// Appends a JSON string, escaped so that it is also valid YAML and safe for a terminal. YAML has no surrogate pairs,
+/// and rejects or folds some characters that JSON allows unescaped.
 fn push_string(line: &mut String, quoted: &str) {
     let respelled = serde_json::from_str::<String>(quoted).and_then(|text| serde_json::to_string(&text));
     for character in respelled.as_deref().unwrap_or(quoted).chars() {
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn cells_of_fields() {
+    fn fields_are_formatted_as_cells() {
         let value = document(r#"{"a": {"b": "x y", "c": [1, 2]}, "n": null, "m": 0.10}"#);
         let cell = |path| value.field(&Path::parse(path).unwrap()).map_or("-".to_owned(), Document::cell);
         assert_eq!(

@@ -106,7 +106,7 @@ impl<'w> Printer<'w> {
         }
     }
 
-    /// Like [`Printer::result`] for JSON and YAML, with `document` as the last field, `json`.
+    /// Like [`Printer::result`] for JSON and YAML, but appends `document` as a last field named `json`.
     ///
     /// # Errors
     /// It cannot be written.
@@ -150,7 +150,7 @@ impl<'w> Printer<'w> {
         self.table = Table::with_order(names);
     }
 
-    /// Ends a list of items, of which there may have been none.
+    /// Ends a list of items, which may be empty.
     ///
     /// # Errors
     /// It cannot be written.

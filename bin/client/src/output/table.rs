@@ -1,8 +1,8 @@
 //! Formats the JSON values of results as tables or raw lines.
 //!
-//! A list may have millions of rows, so the first ones determine the column widths, and a wider cell shifts the rest of
-//! its line. A later row with a new field starts a new heading. Table libraries need all rows in memory and wrap or
-//! truncate wide cells, so none is used here.
+//! A list may have millions of rows, so the first rows determine the column widths, and a wider cell shifts the rest of
+//! its line. A later row with a new field starts a new heading. No table library is used, because they need all rows in
+//! memory and wrap or truncate wide cells.
 
 use std::io::{self, Write};
 
@@ -14,7 +14,7 @@ use super::{Style, shown};
 /// How many rows are buffered to determine the column widths.
 const BUFFERED_ROWS_MAX: usize = 1_000;
 
-/// The most that a column is padded to, so that one long value does not push the other columns off the screen.
+/// The maximum padded width of a column, so that one long value does not push the other columns off the screen.
 const WIDTH_MAX: usize = 48;
 
 /// Names of columns that come first, in this order; others follow by name.

@@ -1,4 +1,5 @@
-//! A short scan as a client of level 1 sends it. Such a client knows no shards, so it requests a page of every slice.
+//! Implements a short scan as a level 1 client sends it. Such a client routes by slice, so it requests a page from
+//! every slice.
 
 use bytes::Bytes;
 use futures_util::future::join_all;

@@ -120,7 +120,7 @@ impl Native {
         outcome.map_err(client_error)?.map_err(|error| error.to_error())
     }
 
-    /// Calls the state machine. Each worker stands for a separate client, which learns the hot keys by itself.
+    /// Calls the state machine. Each worker represents a separate client, so it tracks hot keys independently.
     fn decide<T>(&self, worker: u32, decide: impl FnOnce(&mut Context<'_>) -> T) -> T {
         decide(&mut Context {
             now: self.now(),

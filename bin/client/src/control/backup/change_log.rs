@@ -1,8 +1,9 @@
-//! Records the changes that are made while a backup copies the shards, so that the copy need not fit into one snapshot.
+//! Records the changes that are made while a backup copies the shards, so that the copy may outlast one snapshot.
 //!
-//! The log starts before the first page is copied, so each key is either unchanged since then or in the log. The copy
-//! followed by the log therefore equals the cluster at the log's end. One snapshot fixes that end: a change belongs to
-//! it exactly if its version is at most the snapshot's version of the shard that owned its key then.
+//! The log starts before the first page is copied, so each key is either unchanged since then or in the log. Applying
+//! the log to the copy therefore yields the cluster's state at the log's end. A final snapshot defines that end. It
+//! contains a change if and only if the change's version is at most the snapshot's version of the shard that owns the
+//! key in that snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -19,7 +20,7 @@ use crate::failure::Failure;
 const BUFFER_BYTES_MAX: usize = 64 << 20;
 const RECORD_OVERHEAD_BYTES: usize = 192;
 
-/// How many snapshots may expire before the values that the log lacks have been read from one.
+/// The most snapshots that may expire while the backup fetches the values that the log omits.
 const END_ATTEMPTS_MAX: u32 = 20;
 
 /// A change to one key.
@@ -43,7 +44,7 @@ impl Change {
 
 /// All changes to all keys, in version order.
 pub(super) trait ChangeStream {
-    /// The next changes, and a version up to which all have now been returned.
+    /// Returns the next changes, and the version up to which the stream is now complete.
     fn next_page(&mut self) -> Result<(Vec<Change>, u64), Error>;
 }
 
@@ -51,7 +52,7 @@ pub(super) trait ChangeStream {
 pub(super) trait End {
     fn versions(&self) -> Versions;
 
-    /// The key's state, or a removal.
+    /// Returns the key's record in the snapshot, or a tombstone if the key does not exist.
     fn record(&self, key: Bytes) -> Result<Record, Error>;
 }
 
@@ -59,10 +60,11 @@ pub(super) trait End {
 pub(super) struct ChangeLog<'f, S> {
     stream: S,
     folder: &'f Path,
-    /// Part of the file names, so that an earlier attempt's parts are never overwritten.
+    /// The version at which the log starts. File names include it, so that an earlier attempt's parts are never
+    /// overwritten.
     start_version: u64,
     resolved_version: u64,
-    /// From slice 1 on.
+    /// One log per slice. Index 0 is slice 1.
     slices: Vec<SliceLog>,
     buffered_bytes: usize,
     /// The keys whose last change lacks its value.
@@ -77,7 +79,7 @@ struct SliceLog {
 }
 
 impl<'f, S: ChangeStream> ChangeLog<'f, S> {
-    /// Starts the log. Every page that is copied after this returns is covered by it.
+    /// Starts the log. It records every change to a page that is copied after this call returns.
     pub(super) fn start(mut stream: S, folder: &'f Path, slice_count: usize) -> Result<Self, Failure> {
         let (changes, resolved_version) = stream.next_page()?;
         let mut log = Self {
@@ -98,7 +100,7 @@ impl<'f, S: ChangeStream> ChangeLog<'f, S> {
         self.read_page()?.into_iter().try_for_each(|change| self.add(change))
     }
 
-    /// Ends the log at a snapshot that `take_snapshot` takes now, and appends it to the complete copies of the slices.
+    /// Calls `take_snapshot`, ends the log at that snapshot, and appends the log to the complete copies of the slices.
     pub(super) fn finish<E: End>(
         mut self,
         mut take_snapshot: impl FnMut() -> Result<E, Error>,
@@ -124,8 +126,8 @@ impl<'f, S: ChangeStream> ChangeLog<'f, S> {
         Ok(())
     }
 
-    /// Records exactly the changes that `end` contains, beginning with `unrecorded`. Returns the later ones that have
-    /// been received.
+    /// Records the changes that the snapshot `end` contains: first those in `unrecorded`, then those from the stream.
+    /// Returns the received changes that are newer than the snapshot.
     fn advance_to(&mut self, end: &Versions, mut unrecorded: Vec<Change>) -> Result<Vec<Change>, Failure> {
         let last_version = end.highest();
         let mut later = Vec::new();
@@ -204,12 +206,12 @@ mod tests {
     use super::super::merged::Merged;
     use super::*;
 
-    /// Three shards share two slices, so that both are divided.
+    /// Three shards share two slices, so each slice is divided between two shards.
     const SHARDS: u32 = 3;
     const SLICES: u32 = 2;
 
-    /// A key, its new value or `None` for a delete, and whether a change omits the value. Its version is its position
-    /// plus one.
+    /// One write: a key, its new value or `None` for a delete, and whether the change omits the value. A write's
+    /// version is its index plus one.
     type Write = (u8, Option<u8>, bool);
 
     fn record(version: u64, (key, value, _): Write) -> Record {

@@ -1,8 +1,8 @@
 //! Copies a shard from a snapshot, on top of the copy from earlier snapshots. Only changed values are transferred. One
 //! stream of pages feeds the copies of all of the shard's slices.
 //!
-//! A key is unchanged only if both its version and its checksum match the earlier copy. The version alone proves
-//! nothing: after a data directory was rolled back, together with its clock, a version can name another value.
+//! A key is unchanged only if both its version and its checksum match the earlier copy. The version alone is not
+//! enough: if a data directory and its clock were rolled back, the same version can be reused for another value.
 
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -56,7 +56,7 @@ pub(super) struct Copying<'c, M> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Copied {
     pub(super) keys: u64,
-    /// The number of slices that have lost changes which the earlier copy has.
+    /// The number of slices that were rolled back: the cluster has lost changes that the earlier copy contains.
     pub(super) rolled_back: usize,
 }
 
@@ -74,7 +74,8 @@ impl<M: PageSource> Copying<'_, M> {
             let since = if needs_all_values { 0 } else { since };
             let page = match self.snapshot.page(range, start.clone(), since) {
                 Ok(page) => page,
-                // A busy cluster may hold a snapshot for only two seconds. The next one continues from here.
+                // On a busy cluster, a snapshot may expire after only two seconds. Save the progress for the next
+                // snapshot.
                 Err(error) if start > saved_to => {
                     return self.save_all(&mut slices, Some(&start)).and(Err(error.into()));
                 }
@@ -83,7 +84,8 @@ impl<M: PageSource> Copying<'_, M> {
             let (mut next, keys_before) = (page.next, keys_in(&slices));
             for item in page.items {
                 if until.as_ref().is_some_and(|until| item.key >= *until) {
-                    // The rest of the page lies in another span, for which other values may be needed.
+                    // The rest of the page belongs to another span, which may need other values. Request that part
+                    // again.
                     next = until;
                     break;
                 }
@@ -96,7 +98,8 @@ impl<M: PageSource> Copying<'_, M> {
                     if since == 0 {
                         return Err(cannot_copy(&key, "the node omitted its value"));
                     }
-                    // The value is needed after all, and probably those of the following keys too.
+                    // The omitted value is needed, and those of the following keys probably are too. Request the page
+                    // again with all values.
                     (needs_all_values, next) = (true, Some(key));
                     break;
                 }
@@ -127,8 +130,8 @@ impl<M: PageSource> Copying<'_, M> {
     }
 }
 
-/// Returns the version up to which the earlier copies of all slices have the changes to the keys from `start` on, and
-/// the key at which that ends. Selects each slice's span for the next page.
+/// Selects each slice's span for the page that begins at `start`. Returns the lowest version at which those spans were
+/// copied, and the key at which the first of them ends.
 fn known_at(slices: &mut [SliceCopy<'_>], start: &Bytes) -> Result<(u64, Option<Bytes>), Failure> {
     let (mut since, mut until) = (u64::MAX, None);
     for slice in slices {
@@ -149,10 +152,10 @@ struct SliceCopy<'c> {
     earlier: ShardCopy,
     /// The keys of `earlier` that have not been compared yet.
     before: Merged,
-    /// Whether the running command made the span of `earlier` that covers the current page.
+    /// Whether the current page's span in `earlier` was copied by this command, and not by an earlier one.
     is_fresh: bool,
     copy: ShardCopy,
-    /// Describes the copy once it is complete.
+    /// The span that describes this copy once it is complete.
     now: Span,
     out: Output<'c>,
     keys: u64,
@@ -187,7 +190,7 @@ impl<'c> SliceCopy<'c> {
         let known = self.before.peek(&item.key);
         let same = known.filter(|known| is_same(known, &item, self.is_fresh));
         self.was_rolled_back |= same.is_none() && item.checksum.is_some();
-        // An older kritactl copies a key without its deadline.
+        // Compare the deadline too, because an older kritactl copies keys without their deadlines.
         let is_unchanged = same.is_some_and(|same| same.deadline_ms == deadline_ms);
         if item.omitted && !is_unchanged {
             return Ok(ItemOutcome::NeedsValue(item.key));
@@ -203,7 +206,7 @@ impl<'c> SliceCopy<'c> {
         Ok(ItemOutcome::Done)
     }
 
-    /// Records that the remaining keys of the earlier copy before `end` no longer exist.
+    /// Records a removal for each key before `end` that is in the earlier copy and has not been compared yet.
     fn remove_before(&mut self, end: Option<&[u8]>) -> Result<(), Failure> {
         while let Some(gone) = self.before.next_before(end).map_err(suggest_full_backup)? {
             self.out.write(&self.copy, &Record::removed(gone.key, gone.version))?;
@@ -212,14 +215,14 @@ impl<'c> SliceCopy<'c> {
     }
 }
 
-/// Whether the earlier copy's record is provably the key's current one. Older releases report no checksum with an
-/// omitted value; then only a record that this command has copied itself can be trusted.
+/// Whether the earlier copy's record is known to equal the key's current record. Older releases send no checksum for an
+/// omitted value. In that case, only a record that this command copied can be trusted.
 fn is_same(known: &Record, item: &v1::ScanItem, is_fresh: bool) -> bool {
     let checksum = if item.omitted { item.checksum } else { Some(value_checksum(&item.key, &item.value)) };
     known.version == item.version && checksum.map_or(is_fresh, |checksum| checksum == known.checksum)
 }
 
-/// Adds the remedy to a failure to read an earlier part.
+/// Extends an error from reading an earlier part with the advice to take a full backup.
 fn suggest_full_backup(failure: Failure) -> Failure {
     let reason = failure.message().unwrap_or_default();
     Failure::Refused(format!(
@@ -233,7 +236,7 @@ fn cannot_copy(key: &[u8], reason: &str) -> Failure {
 }
 
 impl ShardCopy {
-    /// The span that contains `start`, and its end; `None` if the copy does not have the keys from there on.
+    /// Returns the span that contains `start`, and its end. The span is `None` if the copy has not reached `start`.
     fn span_at(&self, start: &Bytes) -> Result<(Option<&Span>, Option<Bytes>), Failure> {
         for span in &self.spans {
             let end = span.end.as_deref().map(from_base64).transpose()?;
@@ -244,7 +247,7 @@ impl ShardCopy {
         Ok((None, None))
     }
 
-    /// The spans after all keys before `end` have been copied again.
+    /// Returns the list of spans that results from copying all keys before `end` again.
     fn spans_after(&self, end: Option<&Bytes>, now: &Span) -> Result<Vec<Span>, Failure> {
         let mut spans = vec![Span { end: end.map(|end| BASE64_STANDARD.encode(end)), ..now.clone() }];
         let Some(copied_to) = end else { return Ok(spans) };

@@ -35,11 +35,11 @@ use crate::progress::Progress;
 /// The most backups that a new one may depend on. Beyond that, a full backup is made.
 const CHAIN_MAX: usize = 60;
 
-/// Limits on the snapshots of one backup: consecutive ones that expire without any progress, and the total.
+/// The most consecutive snapshots that may expire without any progress. The next constant limits the total per backup.
 const STALLED_SNAPSHOTS_MAX: u32 = 5;
 const SNAPSHOTS_MAX: u32 = 500;
 
-/// How often the change log may be lost, for example to a full disk, before the backup fails.
+/// How many times the change log may be lost, for example because a disk is full, before the backup fails.
 const CHANGE_LOGS_MAX: u32 = 3;
 
 pub(super) fn create(
@@ -109,7 +109,7 @@ pub(super) fn create(
     Ok(())
 }
 
-/// Reports the backup to the cluster, which exports its time as a metric. The backup is complete either way.
+/// Reports the backup to the cluster, which exports its time as a metric. A failure here does not fail the backup.
 fn record(client: &Client) {
     match client.change_cluster(Change::RecordBackup(true)) {
         // Older releases do not know the request.
@@ -130,7 +130,7 @@ fn lock_directory(folder: &Path) -> Result<File, Failure> {
         Err(TryLockError::WouldBlock) => {
             Err(Failure::Refused(format!("another backup is in progress in {}", folder.display())))
         }
-        // Some network shares have no locks, and a backup to one of those is better than none.
+        // Some network shares do not support locks. A backup without a lock is better than no backup.
         Err(TryLockError::Error(error)) => {
             let folder = folder.display();
             note::say(format_args!(
@@ -144,7 +144,7 @@ fn lock_directory(folder: &Path) -> Result<File, Failure> {
 /// Chooses the directory and manifest to start from: an interrupted backup, or a new one based on the last complete
 /// backup. `None` means a full backup. Removes interrupted backups that cannot be resumed.
 ///
-/// With `is_full`, nothing is reused: the cluster may have lost data since.
+/// With `is_full`, nothing is reused, because the cluster may have lost data since the earlier backups.
 fn starting_point(
     folder: &Path,
     cluster_id: &str,
@@ -186,7 +186,8 @@ fn starting_point(
     Ok(Some((folder.join(format!("{}{UNFINISHED}", name_of(SystemTime::now()))), manifest)))
 }
 
-/// Why an interrupted backup cannot be resumed, or `None` if it can. It may be an incomplete copy from another disk.
+/// Returns why an interrupted backup cannot be resumed, or `None` if it can. For example, the directory may have been
+/// copied incompletely from another disk.
 fn reason_to_restart(path: &Path, manifest: &Manifest, is_full: bool) -> Option<&'static str> {
     let has_base = || has_all(path, manifest.parts().filter(|part| part.file.contains('/')));
     let has_own = || has_all(path, manifest.own_parts());
@@ -213,13 +214,14 @@ fn free_name(folder: &Path, name: &str) -> PathBuf {
 struct BackupRun {
     client: Client,
     draft: Draft,
-    /// Whether `--full` was given, which never resumes a backup.
+    /// Whether `--full` was given. With that flag, an interrupted backup is never resumed.
     is_full: bool,
 }
 
 impl BackupRun {
-    /// Copies a consistent state of all shards, and returns its time. Each attempt continues from the previous one's
-    /// copy. The first needs only one snapshot; if that expires, the next ones use a change log where the cluster can.
+    /// Copies a consistent state of all shards, and returns its time. Each attempt continues from the previous
+    /// attempt's copy. The first attempt uses a single snapshot. If that expires, later attempts use a change log if
+    /// the cluster supports it.
     fn copy(&self, feature_version: u32) -> Result<SystemTime, Failure> {
         let progress = Progress::of_unknown("copying");
         let (mut stalled, mut attempts) = (0, 0);

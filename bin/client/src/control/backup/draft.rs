@@ -13,7 +13,7 @@ use super::metadata::Metadata;
 use super::{private_folder, unwritable};
 use crate::failure::Failure;
 
-/// The minimum interval between periodic writes. With many slices, a write after each would be the bottleneck.
+/// The minimum interval between periodic writes. With many slices, writing after each slice would be the bottleneck.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Draft {

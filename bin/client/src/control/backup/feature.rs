@@ -9,14 +9,16 @@ use kritaclient::v1;
 
 use crate::failure::Failure;
 
-/// `MetaMember.state` of a node whose data directory is gone. It does not hold the feature version back.
+/// `MetaMember.state` of a node whose data directory is gone. Such a node does not keep the feature version from
+/// rising.
 const RETIRED: u32 = 5;
 
 /// How long a cluster that has just been formed or upgraded may take to raise its feature version.
 const RISES_WITHIN: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Returns the cluster's state once it supports snapshots, or fails with the reason and the alternative.
+/// Returns the cluster's state once the cluster supports snapshots. Otherwise fails with the reason and a suggested
+/// alternative.
 #[allow(clippy::disallowed_methods, reason = "a command waits in real time")]
 pub(super) fn require_snapshots(client: &Client) -> Result<v1::MetaSnapshot, Failure> {
     let began = Instant::now();
@@ -33,7 +35,8 @@ pub(super) fn require_snapshots(client: &Client) -> Result<v1::MetaSnapshot, Fai
     }
 }
 
-/// The members that have reported a lower feature version. A founder has reported nothing while its version is 0.
+/// Returns the members whose reported feature version is too low for snapshots. A founding member with `version` 0 has
+/// not reported yet, and is skipped.
 fn holding_back(state: &v1::MetaSnapshot) -> Vec<String> {
     let reported = state.members.iter().filter(|member| member.state != RETIRED && member.version != 0);
     let is_old = |member: &&v1::MetaMember| {

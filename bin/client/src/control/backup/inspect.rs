@@ -29,8 +29,8 @@ pub(super) fn backups_in(folder: &Path) -> Result<Backups, Failure> {
         let path = entry.map_err(|error| unreadable(folder, &error))?.path();
         match is_backup(&path) {
             Ok(true) => paths.push(path),
-            // A failed copy may leave only the directory, which must be reported. An empty `.part` directory may be a
-            // backup that is just starting.
+            // A failed copy of a backup may leave an empty directory, which must be reported. An empty `.part`
+            // directory is skipped, because it may be a backup that is just starting.
             Ok(false) if has_backup_name(&path) && !is_unfinished(&path) => paths.push(path),
             Ok(false) => {}
             Err(_) if has_backup_name(&path) => paths.push(path),
@@ -46,7 +46,8 @@ fn unreadable(path: &Path, error: &io::Error) -> Failure {
     Failure::Refused(format!("cannot read {}: {error}", path.display()))
 }
 
-/// Whether the directory has any file of a backup. An incomplete copy may lack the others.
+/// Whether the directory contains at least one backup file. One is enough, because an incomplete copy may lack the
+/// rest.
 fn is_backup(path: &Path) -> io::Result<bool> {
     if path.join(MANIFEST).is_file() {
         return Ok(true);
@@ -153,8 +154,8 @@ pub(super) fn verify(path: &Path, print: &mut Printer<'_>) -> Result<(), Failure
     Ok(printed?)
 }
 
-/// Resolves a backup's path, which may be "." or a symbolic link. The backups that it depends on are next to the real
-/// directory, or next to the link if the backup was moved and replaced by a link.
+/// Resolves a backup's path, which may be "." or a symbolic link. The backups that it depends on are usually next to
+/// the real directory. If the backup was moved and replaced by a link, they are next to the link.
 pub(super) fn resolve_backup_path(path: &Path) -> Result<PathBuf, Failure> {
     let resolved = match fs::canonicalize(path) {
         Err(error) if error.kind() == ErrorKind::NotFound && path.is_symlink() => path.to_owned(),

@@ -1,4 +1,4 @@
-//! What a backup that outlives one snapshot reads from the cluster: pages of successive snapshots, and a watch.
+//! The data sources of a backup that outlasts one snapshot: pages from successive snapshots, and a watch.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use super::versions::Versions;
 /// How many snapshots in a row may expire, or fail to start, before one page is read.
 const ATTEMPTS_PER_PAGE_MAX: u32 = 10;
 
-/// How long an idle watch takes to notice that the copy is complete.
+/// The watch's progress interval. It bounds how long an idle watch takes to notice that the copy is complete.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 const PAGE_CHANGES: u32 = 10_000;
 
@@ -30,7 +30,7 @@ pub(super) struct SuccessiveSnapshots<'c> {
 }
 
 impl<'c> SuccessiveSnapshots<'c> {
-    /// Also returns the versions of the first snapshot. No page is older.
+    /// Takes the first snapshot, and also returns its versions. No page is older than those versions.
     pub(super) fn start(client: &'c Client) -> Result<(Self, Versions), Error> {
         let first = client.snapshot()?;
         let versions = Versions::of(&first);
@@ -115,7 +115,7 @@ impl End for Snapshot {
     }
 }
 
-/// A backup omits leases: their holders would not know of a restored one.
+/// Builds the record of a key. Leases are omitted, because the holder would not know of a restored lease.
 fn record(key: Bytes, version: u64, value: Bytes, deadline: Option<Deadline>) -> Record {
     match deadline {
         None => Record::new(key, version, value),

@@ -38,7 +38,7 @@ pub(super) struct Manifest {
     /// Roles, tokens and settings; `None` if the backup has keys only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) metadata: Option<Metadata>,
-    /// One for each slice, from slice 1.
+    /// One copy per slice. Index 0 is slice 1.
     pub(super) shards: Vec<ShardCopy>,
 }
 
@@ -47,7 +47,7 @@ pub(super) struct Manifest {
 pub(super) struct ShardCopy {
     /// The shard version at which each key range was copied, in key order. Keys after the last span are not copied yet.
     pub(super) spans: Vec<Span>,
-    /// Oldest first. A later part overrides the earlier ones.
+    /// The slice's parts, oldest first. A later part overrides the earlier ones.
     pub(super) parts: Vec<Part>,
 }
 
@@ -56,18 +56,18 @@ pub(super) struct ShardCopy {
 pub(super) struct Span {
     /// The exclusive end, in base64; `None` if unbounded.
     pub(super) end: Option<String>,
-    /// The shard's version when the range was copied; the highest, if shards shared the slice.
+    /// The shard's version when the range was copied. If several shards shared the slice, this is the highest version.
     pub(super) applied_index: u64,
-    /// The lowest of those versions, if they differed.
+    /// The lowest version of the shards that shared the slice, if their versions differed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) applied_index_min: Option<u64>,
-    /// The running command has copied the range, so the cluster has not been rolled back since.
+    /// True if this command copied the range. The cluster has then not been rolled back since the copy.
     #[serde(skip)]
     pub(super) is_fresh: bool,
 }
 
 impl Span {
-    /// Every change after the copy has a higher version than this.
+    /// Returns a lower bound: every change made after the range was copied has a higher version.
     pub(super) fn lowest(&self) -> u64 {
         self.applied_index_min.unwrap_or(self.applied_index)
     }
@@ -131,12 +131,12 @@ impl Manifest {
         write_atomically(folder, SUMS, &sums)
     }
 
-    /// The start of a backup that continues from this one's parts, which `shards` names.
+    /// Returns the initial manifest of a new backup that builds on this backup's parts, as listed in `shards`.
     pub(super) fn continued(self, shards: Vec<ShardCopy>) -> Self {
         Self { shards, ..Self::new(self.cluster_name, self.cluster_id, 0) }
     }
 
-    /// No key of the cluster had a higher version when the backup was taken, not even a deleted key.
+    /// Returns an upper bound on the versions of all keys, including deleted ones, at the time of the backup.
     pub(super) fn version_max(&self) -> u64 {
         self.shards.iter().flat_map(|shard| &shard.spans).map(|span| span.applied_index).max().unwrap_or(0)
     }
@@ -155,8 +155,8 @@ impl Manifest {
         self.parts().filter_map(|part| part.file.split_once('/')).map(|(name, _)| name).collect()
     }
 
-    /// This backup's slices, with the paths by which an incremental backup in a sibling directory refers to their
-    /// parts.
+    /// Returns this backup's slices as the base of an incremental backup in a sibling directory. The paths of the parts
+    /// are adjusted for that backup.
     pub(super) fn as_base(&self, name: &str) -> Vec<ShardCopy> {
         let mut shards = self.shards.clone();
         for part in shards.iter_mut().flat_map(|shard| &mut shard.parts) {

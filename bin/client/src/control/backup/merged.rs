@@ -18,7 +18,7 @@ const SMALL_BUFFER_BYTES: usize = 16 * 1024;
 /// The read state of one part.
 struct Run {
     path: PathBuf,
-    /// `None` until the merge reaches the part's first key, and after its last.
+    /// `None` until the merge reaches the part's first key, and again after the part's last key.
     reader: Option<PartReader>,
     /// The record that has been read but not yet returned.
     head: Option<Record>,
@@ -62,7 +62,7 @@ impl Merged {
         Ok(std::mem::replace(&mut self.next, next))
     }
 
-    /// The next record, if it is that of `key`.
+    /// Returns the next record if its key is `key`.
     pub(super) fn peek(&self, key: &[u8]) -> Option<&Record> {
         self.next.as_ref().filter(|record| record.key[..] == *key)
     }
@@ -134,7 +134,7 @@ mod tests {
     fn merge_keeps_no_file_open() {
         let folder = std::env::temp_dir().join(format!("krita-backup-merged-{}", std::process::id()));
         fs::create_dir_all(&folder).unwrap();
-        // All of them overlap, and each has a key of its own.
+        // The key ranges of all parts overlap, and each part also has one unique key.
         let keys = |index: usize| [format!("a{index:03}"), "b".to_owned(), "c".to_owned()];
         let parts: Vec<Part> = (0..PARTS)
             .map(|index| {

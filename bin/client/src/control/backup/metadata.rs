@@ -1,7 +1,7 @@
 //! Roles, tokens, cluster settings, feeds and indexes in a backup: how they are read, stored and restored.
 //!
-//! A token is stored as the digests of its secrets, never as a secret. A restore only adds: it never replaces a role
-//! or token that the target cluster already has. Of an index, only the definition is stored.
+//! A token is stored as the digests of its secrets, never as a secret. A restore only adds: it never replaces a role or
+//! token that the target cluster already has. For an index, only the definition is stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +28,7 @@ pub(super) struct Metadata {
     feeds: Vec<Feed>,
     #[serde(default)]
     indexes: BTreeMap<String, Index>,
-    /// The feature version of the cluster that it was read from; 0 if it was read from a backup.
+    /// The source cluster's feature version; 0 if the metadata was read from a backup.
     #[serde(skip)]
     feature: u32,
 }
@@ -36,7 +36,7 @@ pub(super) struct Metadata {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Index {
     prefix: Base64,
-    /// The member names, outermost first.
+    /// The path of the indexed field: JSON member names, outermost first.
     field: Vec<String>,
 }
 
@@ -122,7 +122,7 @@ impl Metadata {
     }
 
     fn of(state: v1::MetaSnapshot) -> Result<Self, Inaccessible> {
-        // An older node ignores the request for digests, and returns what the token may see without saying so.
+        // An older node ignores the request for digests, and silently returns only what the token may see.
         if state.feature < Feature::MetadataBackups.version() {
             return Err(Inaccessible::OlderRelease);
         }
@@ -154,7 +154,7 @@ impl Metadata {
         })
     }
 
-    /// The changes that add this metadata to a cluster that has `present`.
+    /// Plans the changes that add this metadata to a cluster whose current metadata is `present`.
     pub(super) fn plan(&self, present: &Self) -> Plan {
         let mut plan = Plan::default();
         let mut conflicting = BTreeSet::new();
@@ -169,7 +169,7 @@ impl Metadata {
         }
         for (name, token) in &self.tokens {
             let reason = match token.roles.iter().find(|role| conflicting.contains(role)) {
-                // The token would get permissions that it never had.
+                // With the cluster's role of the same name, the token would get permissions that it never had.
                 Some(role) => format!("its role {role:?} is not restored"),
                 None if present.tokens.get(name).is_some_and(|other| other != token) => {
                     "a different token has this name".to_owned()
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_cluster_is_not_taken_for_one_without_tokens() {
+    fn older_cluster_is_not_mistaken_for_one_without_tokens() {
         let state =
             v1::MetaSnapshot { feature: Feature::MetadataBackups.version() - 1, ..Default::default() };
         assert_eq!(Metadata::of(state), Err(Inaccessible::OlderRelease));

@@ -168,7 +168,7 @@ fn private_folder(path: &Path) -> io::Result<()> {
     builder.create(path)
 }
 
-/// Makes the names in a directory durable, where its file system can: some network shares reject the call.
+/// Syncs a directory, so that its entries are durable. Some network shares do not support this, which is not an error.
 fn sync_folder(path: &Path) -> io::Result<()> {
     if !cfg!(unix) {
         return Ok(());

@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 const MARK: &[u8; 8] = b"krita-b3";
 const REMOVED: u32 = u32::MAX;
 
-/// The limits of a node. A greater length means corruption.
+/// A node's size limits. A greater length in a part means corruption.
 const KEY_BYTES_MAX: u32 = 4 * 1024;
 const VALUE_BYTES_MAX: u32 = 16 * 1024 * 1024;
 
@@ -50,7 +50,7 @@ enum Format {
 pub(super) struct Record {
     pub(super) key: Bytes,
     pub(super) version: u64,
-    /// Of key and value. Available even if the reader skips the value.
+    /// The checksum of the key and the value. It is available even if the reader skips the value.
     pub(super) checksum: u32,
     /// When the key expires, in milliseconds since 1970; 0 = never.
     pub(super) deadline_ms: u64,

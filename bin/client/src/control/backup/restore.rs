@@ -24,7 +24,7 @@ use crate::note;
 use crate::output::Printer;
 use crate::progress::Progress;
 
-/// How often the versions are advanced before an unavailable cluster fails the restore. Each try lasts a few seconds.
+/// How many times a restore tries to advance the versions of an unavailable cluster. Each attempt lasts a few seconds.
 const ADVANCE_ATTEMPTS: u32 = 5;
 
 /// The options of a restore.
@@ -37,11 +37,11 @@ pub(super) struct RestoreOptions {
 /// What a restore expects of the cluster, and what it restores.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Mode {
-    /// Keys and metadata, into a cluster without keys.
+    /// Restores keys and metadata into a cluster without keys.
     IntoEmpty,
-    /// Keys and metadata, after an interrupted restore.
+    /// Restores keys and metadata after an interrupted restore.
     Resume,
-    /// Keys only, beside existing ones.
+    /// Restores only keys, into a cluster that may already have keys.
     Mix,
 }
 
@@ -109,7 +109,7 @@ pub(super) fn restore(
     Ok(())
 }
 
-/// A backup of a test cluster may, for example, lower the replication factor of this one.
+/// Warns about risky settings. For example, a test cluster's backup may lower the target cluster's replication factor.
 fn warn_about_settings(plan: &Plan, client: &Client) -> Result<(), Failure> {
     let state = client.read_cluster(true)?;
     for change in &plan.changes {
@@ -141,9 +141,10 @@ fn plan_metadata(manifest: &Manifest, mode: Mode, client: &Client) -> Result<Opt
     Ok(None)
 }
 
-/// The version above which restored keys start. Usually the clock has passed the backup's highest version, and covers
-/// the versions issued after the backup too. If the old cluster's clock was ahead, versions would count up from the
-/// same point in every restore of this backup, so the current time adds an offset (up to 72 minutes) that differs.
+/// Returns the version above which restored keys start. Usually the clock is past the backup's highest version, so new
+/// versions also exceed those that were issued after the backup. If the old cluster's clock was ahead, every restore of
+/// this backup would count up from the same version. An offset of up to 72 minutes, derived from the current time,
+/// prevents that.
 fn version_floor(version_max: u64, now: SystemTime) -> u64 {
     let now_us = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64);
     match version_max > now_us {
@@ -159,8 +160,8 @@ fn advance_versions(client: &Client, floor: u64) -> Result<(), Failure> {
         attempts += 1;
         match client.change_cluster(Change::AdvanceVersions(floor)) {
             Ok(_) => return Ok(()),
-            // The cluster runs an older release, or holds its feature version back. Or the token may write only the
-            // prefixes that it restores; the clock alone then keeps new versions above the old ones.
+            // The cluster runs an older release or has not raised its feature version, or the token may write only the
+            // restored prefixes. Only the clock then keeps new versions above the old ones.
             Err(error @ (Error::InvalidRequest(_) | Error::Denied(_))) => {
                 note::say(format_args!(
                     "warning: restored keys may get versions that they had before, so clients must discard the \
@@ -176,7 +177,7 @@ fn advance_versions(client: &Client, floor: u64) -> Result<(), Failure> {
     }
 }
 
-/// Returns the number of keys that were written. The others have expired.
+/// Writes all keys that have not expired, and returns their number.
 fn put_all(
     backup: &Path,
     manifest: &Manifest,
@@ -209,7 +210,7 @@ fn put_all(
     }
 }
 
-/// Adds to a failure how far the restore got, and how to repeat it.
+/// Extends an error with how far the restore got, and how to resume it.
 fn interrupted(failure: Failure, done: u64, mode: Mode) -> Failure {
     let flag = if mode == Mode::Mix { "--mix" } else { "--resume" };
     let done =
@@ -223,7 +224,7 @@ fn interrupted(failure: Failure, done: u64, mode: Mode) -> Failure {
     }
 }
 
-/// Writes a shard's keys, except those that have expired by `now_ms`. Returns the number of those.
+/// Writes a shard's keys, except those that have expired by `now_ms`. Returns the number of expired keys.
 fn put_shard(
     backup: &Path,
     shard: &ShardCopy,

@@ -1,7 +1,7 @@
-//! The shards' versions in one snapshot, and what they mean for the slices by which a backup is organized.
+//! Maps the shards' versions in one snapshot to the slices by which a backup is organized.
 //!
-//! A shard that takes over a hash range continues above its previous owner's version. So the version of a ring position
-//! never falls, and versions of snapshots before and after a split or merge are comparable.
+//! A shard that takes over a hash range assigns versions above those of the previous owner. So the version of a ring
+//! position never decreases, and snapshots from before and after a split or merge are comparable.
 
 use std::ops::RangeInclusive;
 
@@ -10,7 +10,7 @@ use kritaclient::blocking::Snapshot;
 
 use super::manifest::Span;
 
-/// The most slices that are copied from one stream of pages. Each has a file open.
+/// The most slices that are copied from one stream of pages. Each slice keeps a file open.
 const STREAM_SLICES_MAX: u32 = 64;
 
 /// The version of every ring position.
@@ -35,7 +35,7 @@ impl Versions {
         self.slice_count
     }
 
-    /// Whether each slice is a shard.
+    /// Whether the shards and the slices have exactly the same hash ranges.
     pub(super) fn has_shard_per_slice(&self) -> bool {
         self.shards
             .iter()
@@ -43,7 +43,7 @@ impl Versions {
             .eq((1..=self.slice_count).map(|slice| self.range_of(slice)))
     }
 
-    /// The snapshot contains a change to the key exactly if the change's version is at most this.
+    /// Returns the version of the key's shard. The snapshot contains exactly the changes to the key up to that version.
     pub(super) fn of_key(&self, key: &[u8]) -> u64 {
         self.shards[self.index_at(HashRange::of_key(key).first())].1
     }
@@ -85,7 +85,7 @@ impl Versions {
         HashRange::of_slice(slice, self.slice_count)
     }
 
-    /// The indexes of the shards that share a slice.
+    /// The indexes of the shards that own part of a slice.
     fn owners_of(&self, slice: u32) -> RangeInclusive<usize> {
         let range = self.range_of(slice);
         self.index_at(range.first())..=self.index_at(range.last())
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_shard_is_one_stream_apart_from_divided_slices() {
+    fn slices_with_the_same_owners_share_one_stream() {
         let (low, high) = HashRange::ALL.split_at(HashRange::of_slice(3, 8).first() + 1).unwrap();
         let versions = Versions::new(8, vec![(low, 20), (high, 10)]);
         assert_eq!(versions.streams(), [1..=2, 3..=3, 4..=8]);

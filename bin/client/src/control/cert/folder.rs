@@ -25,7 +25,7 @@ const CERTIFICATES_FOLDER: &str = "certs";
 /// Certificates are backdated by this much, to tolerate clock skew.
 const BACKDATE: Duration = Duration::from_secs(60 * 60);
 
-/// A node whose number of cores is not known here.
+/// The certificate holder to use for a node whose number of cores is unknown.
 pub(super) const ANY_NODE: Holder = Holder::Node { cores: 1 };
 
 /// The given directory, or else the one from `--tls-cert-path` or the profile.
@@ -34,7 +34,7 @@ pub(super) fn folder_of(typed: Option<&Path>, connection: &ConnectionArguments) 
         return Ok(folder.to_owned());
     }
     if let Some(path) = &connection.tls_cert_path {
-        // It may name ca.crt itself.
+        // The path may name the file ca.crt instead of its directory.
         let folder = if path.is_file() { path.parent().unwrap_or(Path::new("")) } else { path };
         return Ok(folder.to_owned());
     }
@@ -84,8 +84,8 @@ pub(super) struct CertificatePair {
     pub(super) key: Vec<u8>,
 }
 
-/// The certificates with keys in a directory, sorted by name: those that one of `authorities` has signed, and all node
-/// certificates. Unrelated certificates are ignored.
+/// Returns a directory's certificates that have a key file, sorted by name. It includes only node certificates and
+/// certificates that one of `authorities` has signed.
 pub(super) fn certificate_pairs(
     folder: &Path,
     authorities: &[Certificate],
@@ -100,7 +100,7 @@ pub(super) fn certificate_pairs(
         let certificate = match certificates_of(&path) {
             Ok(mut all) => all.remove(0),
             Err(failure) if path.ends_with(NODE_CERTIFICATE_FILE) => return Err(failure),
-            // An unparsable file is unrelated too.
+            // Ignore an unparsable file, like any other unrelated file.
             Err(_) => continue,
         };
         let is_ours = authorities.iter().any(|authority| certificate.is_signed_by(authority));
@@ -111,7 +111,7 @@ pub(super) fn certificate_pairs(
     Ok(found)
 }
 
-/// Whether a certificate is meant for a node. A `node.crt` is, even if it lacks the names that would make it valid.
+/// Whether a certificate is meant for a node. This is always true for `node.crt`, even if it lacks the required names.
 pub(super) fn is_for_node(path: &Path, certificate: &Certificate) -> bool {
     certificate.role == Role::Node || path.ends_with(NODE_CERTIFICATE_FILE)
 }
@@ -130,8 +130,8 @@ pub(super) fn certificate_files(folder: &Path) -> Result<Vec<PathBuf>, Failure> 
     Ok(files)
 }
 
-/// `folder` and its copies for other machines, which `kritad init --hosts` creates: `node1/certs` next to `certs`. A
-/// copy is recognized by trusting one of `authorities`.
+/// Returns `folder` and its copies for other machines, which `kritad init --hosts` creates: `node1/certs` next to
+/// `certs`. A directory counts as a copy if it trusts one of `authorities`.
 pub(super) fn with_copies(folder: &Path, authorities: &[Certificate]) -> Vec<PathBuf> {
     let mut all = vec![folder.to_owned()];
     let (Some(parent), Some(name)) = (folder.parent(), folder.file_name()) else { return all };
@@ -195,7 +195,7 @@ impl Signer {
     }
 
     /// Fails if peers or clients would reject a certificate that this CA has just signed, for example because of the
-    /// CA's name constraints. Its dates are as the user requested.
+    /// CA's name constraints. The validity dates are not checked, because the user chose them.
     pub(super) fn verify(&self, made: &CertifiedKey, holder: Holder) -> Result<(), Failure> {
         let (certificate, key) = (made.certificate.as_bytes(), Some(made.key.as_bytes()));
         let reason = match verify(PemFiles { ca: self.own.pem.as_bytes(), certificate, key }, holder, now()) {
@@ -215,7 +215,8 @@ impl Signer {
     }
 }
 
-/// From now on for `length`. The default is [`Validity::LONG`], which Apple's clients accept.
+/// Returns a validity period that starts now and lasts `length`. The default is [`Validity::LONG`], which Apple's
+/// clients accept.
 pub(super) fn validity(length: Option<Duration>) -> Validity {
     let Some(length) = length else { return Validity::LONG };
     let now = now();
@@ -225,8 +226,8 @@ pub(super) fn validity(length: Option<Duration>) -> Validity {
     }
 }
 
-/// The lifetime that was requested for a certificate; `None` if it was simply valid for as long as the CA that signed
-/// it, so that a renewal under a new CA does not inherit the remaining lifetime of the old one.
+/// Returns the lifetime that was requested for a certificate. Returns `None` if the certificate expires together with
+/// its CA, so that a renewal under a new CA is not limited to the old CA's remaining lifetime.
 pub(super) fn length_of(certificate: &Certificate, authorities: &[Certificate]) -> Option<Duration> {
     let is_capped = certificate.until == Validity::LONG.until
         || certificate.from == Validity::LONG.from

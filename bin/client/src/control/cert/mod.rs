@@ -21,7 +21,7 @@ use crate::failure::Failure;
 use crate::output::Printer;
 use folder::folder_of;
 
-/// `doctor` warns about a certificate that expires in fewer days.
+/// `doctor` warns about a certificate that expires in fewer than this many days.
 pub(super) const DAYS_MIN: u64 = 30;
 
 /// Seconds per day.

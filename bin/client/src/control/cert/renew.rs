@@ -1,7 +1,7 @@
 //! `kritactl cert renew`: reissues certificates with a later expiry or from another CA.
 //!
-//! Keys are reused unless `--new-key` is given. Then only one file changes, so a node never reads a certificate with a
-//! key that does not match.
+//! Keys are reused unless `--new-key` is given. With a reused key only one file changes, so a node never reads a
+//! certificate with a key that does not match.
 
 use std::path::Path;
 

@@ -91,9 +91,9 @@ pub(super) fn show(paths: &[PathBuf], within: Duration, print: &mut Printer<'_>)
 /// Why a chain would be rejected.
 #[derive(Default)]
 struct Findings {
-    /// By Krita's nodes or clients.
+    /// Reasons why Krita's nodes or clients would reject the chain.
     problems: Vec<String>,
-    /// Only by other TLS libraries. These do not affect the exit code.
+    /// Reasons why only other TLS libraries would reject the chain. These do not affect the exit code.
     warnings: Vec<String>,
 }
 

@@ -37,7 +37,7 @@ pub(super) fn checks(subject: &Subject, known: &Profile) -> Vec<Check> {
     checks
 }
 
-/// Advice for renewing a node certificate. It is a ready command if the CA key is in `folder`.
+/// Returns advice for renewing a node certificate. If the CA key is in `folder`, the advice is a command to run.
 fn renewal(folder: &Path) -> String {
     match folder.join("ca.key").exists() {
         true => format!("kritactl cert renew {}", folder.display()),
@@ -49,7 +49,7 @@ fn renewal(folder: &Path) -> String {
     }
 }
 
-/// Advice for replacing the CA. It is a ready command if the CA key is in `folder`.
+/// Returns advice for replacing the CA. If the CA key is in `folder`, the advice is a command to run.
 fn replacement(folder: &Path) -> String {
     match folder.join("ca.key").exists() {
         true => format!("start replacing the CA with `kritactl cert authority {} --add`", folder.display()),

@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use super::{Check, Subject};
 use crate::control::cert::timestamp;
 
-/// A clock before this is wrong: 2026-01-01, in seconds since 1970.
+/// A clock that shows an earlier time is wrong. This is 2026-01-01, in seconds since 1970.
 const CLOCK_MIN: u64 = 1_767_225_600;
 
 pub(super) fn checks(subject: &Subject) -> Vec<Check> {
@@ -54,10 +54,10 @@ mod linux {
 
     const KERNEL_MIN: (u32, u32) = (5, 15);
     const FILES_MIN: u64 = 1_024;
-    /// Each connection takes a file descriptor, so a node with many clients needs more.
+    /// The recommended limit on open files. Each client connection takes one file descriptor.
     const FILES_WANTED: u64 = 65_536;
     const MEMLOCK_MIN: u64 = 512 << 10;
-    /// Per core: the io_uring queues, and a buffer for each of the three rings.
+    /// Locked memory per core: the io_uring queues, and a buffer for each of the three rings.
     const MEMLOCK_PER_CORE: u64 = 1_024 * 384 + 3 * (64 << 10);
     /// `BTRFS_SUPER_MAGIC` of Linux' `magic.h`.
     const BTRFS: u64 = 0x9123_683e;
@@ -102,7 +102,7 @@ mod linux {
         // Distributions backport io_uring features to older kernels.
         let has_newer_ring = || match io_uring::IoUring::new(2) {
             Ok(ring) => ring.params().is_feature_native_workers(),
-            // The io_uring check reports this.
+            // The io_uring check reports why the ring cannot be created.
             Err(_) => is_switched_off(),
         };
         match version {

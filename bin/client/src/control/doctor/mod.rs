@@ -151,7 +151,8 @@ impl Subject {
         }
     }
 
-    /// The `join` addresses, if the node is new. Once it has joined, those members may no longer exist.
+    /// Returns the `join` addresses, but only for a new node. After a node has joined, those members may no longer
+    /// exist.
     fn members_to_join(&self, node: &NodeFile) -> Vec<String> {
         let has_cluster = self.data_directory.join(CLUSTER_FILE).exists();
         if has_cluster { Vec::new() } else { node.join() }

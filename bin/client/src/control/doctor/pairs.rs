@@ -11,8 +11,8 @@ use super::Check;
 /// The timeout of each request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a node must ignore direct pings while it replies to other nodes, so that a lost packet is not reported as a
-/// partition.
+/// How long direct pings to a node must fail, while it replies to other nodes, before a partition is reported. This
+/// keeps one lost packet from counting as a partition.
 const UNREACHED_MIN_MS: u64 = 5_000;
 
 /// Returns a failed check for each partitioned pair and each node that is down, or one passed check. Returns nothing if
@@ -43,7 +43,7 @@ fn evaluate(members: &[MemberHealth]) -> Vec<Check> {
     checks
 }
 
-/// Nodes that gossip has found dead or that have left, by number.
+/// Returns a check for each node that gossip reports as dead or as having left, by node number.
 fn gone(reports: &[(&MemberHealth, &v1::NodeStatusReply)]) -> BTreeMap<u32, Check> {
     let mut gone = BTreeMap::new();
     for (reporter, status) in reports {
@@ -90,7 +90,7 @@ fn partitions(reports: &[(&MemberHealth, &v1::NodeStatusReply)], gone: &BTreeSet
     for ((from, to), (from_name, to_name, reason)) in &cut {
         let both = cut.contains_key(&(*to, *from));
         if both && from > to {
-            // The reverse direction has already reported this pair.
+            // This pair has already been reported in the reverse direction.
             continue;
         }
         let found = match both {

@@ -21,8 +21,8 @@ const CLOCK_DIFFERENCE_MAX_MS: i64 = 500;
 /// How many peers are checked concurrently.
 const CONCURRENCY_MAX: usize = 32;
 
-/// Checks all peers, and returns the results in their order. `own` is this node's address if its configuration has no
-/// peers. It only causes a warning if that node has not started yet.
+/// Checks all peers, and returns the results in the same order. `own` is this node's address if its configuration has
+/// no peers. If nothing listens at `own`, the result is only a warning, because the node may not have started yet.
 pub(super) fn checks(known: &Profile, own: Option<&str>) -> Vec<Check> {
     let check = |address: &String| match own {
         Some(own) if own == address && is_free(own) => {

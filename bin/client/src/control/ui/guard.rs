@@ -11,10 +11,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use hyper::header::{self, HeaderMap};
 
-/// A client may use an IPv6 socket with an IPv4-mapped address.
+/// The IPv6 table is searched too, because a client may use an IPv6 socket with an IPv4-mapped address.
 const SOCKET_TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 
-/// The tables are not read atomically, so a row can be missed while other sockets close.
+/// How many times the tables are searched. They are not read atomically, so a row can be missed while other sockets
+/// close.
 const LOOKUPS_MAX: usize = 3;
 
 #[derive(Clone, Copy, Debug)]
@@ -36,8 +37,8 @@ impl Guard {
             == Some(self.user_id)
     }
 
-    /// Checks that a request comes from the console, from the address bar, or from a program that is not a browser.
-    /// The error is the reason for the client.
+    /// Checks that a request comes from the console, from the address bar, or from a program that is not a browser. The
+    /// error is the message to send to the client.
     pub(super) fn check_request(self, headers: &HeaderMap) -> Result<(), &'static str> {
         let hosts = [self.address.to_string(), format!("localhost:{}", self.address.port())];
         let host = match Vec::from_iter(headers.get_all(header::HOST))[..] {
@@ -46,7 +47,8 @@ impl Guard {
         };
         let origin = format!("http://{}", host.ok_or("the Host header must name the proxy's own address")?);
         let is_own_origin = headers.get_all(header::ORIGIN).iter().all(|given| *given == origin);
-        // A browser omits Origin from most GET requests. "same-site" includes other ports of this machine.
+        // Check Sec-Fetch-Site too, because a browser omits Origin from most GET requests. "same-site" is rejected,
+        // because it includes other ports of this machine.
         let is_own_site =
             headers.get_all("sec-fetch-site").iter().all(|site| site == "same-origin" || site == "none");
         match is_own_origin && is_own_site {
@@ -99,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn owner_is_that_of_the_clients_end() {
+    fn owner_is_read_from_the_client_socket() {
         assert_eq!([0x1000, 0x1002, 0x1003].map(owner_of), [Some(1000), Some(1001), None]);
     }
 

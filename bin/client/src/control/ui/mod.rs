@@ -42,7 +42,7 @@ pub struct UiArguments {
     pub local_port: Option<u16>,
 }
 
-/// Other systems offer no portable way to find the user of a TCP connection.
+/// Fails on systems other than Linux, which offer no portable way to find the user of a TCP connection.
 #[cfg(not(target_os = "linux"))]
 pub(super) fn run(
     target: &crate::connection::Target,

@@ -21,7 +21,7 @@ use tokio::sync::Semaphore;
 use super::guard::Guard;
 use super::upstream::{Upstream, UpstreamError};
 
-/// Further connections wait to be accepted. A browser opens six.
+/// The most concurrent connections. Further ones wait to be accepted. A browser opens six.
 const CONNECTIONS_MAX: usize = 256;
 
 /// The pause after a connection could not be accepted, for example for lack of file descriptors.
@@ -50,9 +50,9 @@ pub(super) async fn serve(listener: TcpListener, guard: Guard, upstream: Upstrea
     }
 }
 
-/// A connection that fails concerns only its client, so errors are ignored.
+/// Serves one connection. Errors are ignored, because they affect only that connection's client.
 async fn serve_connection(stream: TcpStream, peer: SocketAddr, guard: Guard, upstream: &Upstream) {
-    // Events are small, and must not wait for more.
+    // Disable Nagle's algorithm, so that small events are sent at once.
     let _ = stream.set_nodelay(true);
     let (mut server, stream) = (http1::Builder::new(), TokioIo::new(stream));
     server.timer(TokioTimer::new());
@@ -83,7 +83,7 @@ async fn respond(guard: Guard, upstream: &Upstream, request: Request<Incoming>) 
             error(StatusCode::from_u16(code.row().http).expect("the table has valid statuses"), code, &reason)
         }
     };
-    // For browsers that do not send Sec-Fetch-Site.
+    // This header protects browsers that do not send Sec-Fetch-Site.
     response.headers_mut().insert("cross-origin-resource-policy", HeaderValue::from_static("same-origin"));
     response
 }

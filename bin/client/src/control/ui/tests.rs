@@ -105,8 +105,8 @@ async fn start_proxy(user_id: u32, nodes: &[&Node]) -> SocketAddr {
     address
 }
 
-/// Sends a request with these header lines, in which PORT stands for the proxy's. Returns the status, once the response
-/// has ended or its event has arrived.
+/// Sends a request with these header lines, in which PORT stands for the proxy's port. Returns the status once the
+/// response has ended or its event has arrived.
 async fn send(proxy: SocketAddr, method: &str, headers: &[&str]) -> u16 {
     let headers = headers.join("\r\n").replace("PORT", &proxy.port().to_string());
     let mut stream = TcpStream::connect(proxy).await.unwrap();

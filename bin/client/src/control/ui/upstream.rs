@@ -34,8 +34,8 @@ const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many nodes a read is sent to.
 const READ_ATTEMPTS_MAX: usize = 3;
 
-/// Headers that describe the connection to the proxy, or the browser's view of it. Cookies belong to other programs on
-/// the loopback address. The node would reject the proxy's `Origin`, which the guard has already checked.
+/// Headers that are not forwarded, because they describe the browser's connection to the proxy. Cookies belong to other
+/// programs on the loopback address. The node would reject the proxy's `Origin`, which the guard has already checked.
 const LOCAL_HEADERS: [&str; 11] = [
     "connection",
     "cookie",
@@ -55,14 +55,14 @@ type Sender = SendRequest<Either<Incoming, Empty<Bytes>>>;
 /// Why a request has no response.
 #[derive(Debug)]
 pub(super) enum UpstreamError {
-    /// It changed nothing.
+    /// The request changed nothing.
     NotExecuted(String),
-    /// It may have been applied.
+    /// The request may have been applied.
     Interrupted(String),
 }
 
 pub(super) struct Upstream {
-    /// Not empty.
+    /// The addresses of the nodes; never empty.
     nodes: Vec<String>,
     tls: Option<TlsConnector>,
     connect_timeout: Duration,
@@ -80,7 +80,7 @@ struct Current {
 }
 
 impl Upstream {
-    /// Connects at the first request, to the first of `options.nodes` that accepts.
+    /// Does not connect yet. The first request connects to the first node in `options.nodes` that accepts.
     pub(super) fn new(options: &Options) -> Result<Self, Failure> {
         assert!(!options.nodes.is_empty(), "a profile names at least one node");
         let tls = match &options.security {
@@ -133,7 +133,7 @@ impl Upstream {
         }
     }
 
-    /// Turns the browser's request into one for a node. Only its path selects the target, never a host in it.
+    /// Rewrites the browser's request for a node. Only the URI's path is used; a host in the URI is ignored.
     fn rewrite(&self, mut head: Parts) -> Parts {
         let path = head.uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
         let scheme = if self.tls.is_some() { Scheme::HTTPS } else { Scheme::HTTP };
@@ -185,7 +185,7 @@ async fn handshake(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static)
     let mut builder = Builder::new(TokioExecutor::new());
     builder.timer(TokioTimer::new()).keep_alive_interval(PING_INTERVAL).keep_alive_timeout(PING_TIMEOUT);
     let (sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
-    // Its errors also reach the requests.
+    // The task's result can be dropped, because the requests receive the connection's errors too.
     tokio::spawn(connection);
     Ok(sender)
 }

@@ -1,10 +1,10 @@
-//! A command in a process group of its own, which cannot outlive this process.
+//! Runs a command in its own process group, and ensures that it cannot outlive this process.
 //!
-//! A watchdog process creates the group before the command starts, so the command is never unsupervised. Some
-//! commands, such as `timeout`, then move into a group under their own process id. Signals go to both groups.
+//! A watchdog process creates the group before the command starts, so the command is never unsupervised. Some commands,
+//! such as `timeout`, then move into a new group named by their own process id. Signals go to both groups.
 //!
-//! The group lets one signal reach all of the command's children. But a terminal serves only one group, so the command
-//! gets the terminal once it tries to use it.
+//! The group lets one signal reach all of the command's children. But a terminal has only one foreground group, so the
+//! terminal is handed to the command when the command first tries to use it.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -17,14 +17,14 @@ use nix::unistd::{Pid, getpgid, getpgrp, tcgetpgrp, tcsetpgrp};
 
 use crate::failure::Failure;
 
-/// Reports that it is ready, reads the command's process id, and kills both groups at the end of its input. That is
-/// when this process ends, even by SIGKILL.
+/// The watchdog script. It reports that it is ready, reads the command's process id, and kills both groups when its
+/// input closes. The input closes when this process ends, even by SIGKILL.
 const WATCHDOG: &str = r#"trap '' HUP INT QUIT TERM USR1 USR2 TSTP TTIN TTOU PIPE
 echo
 read -r command && { read -r rest; kill -s KILL -- "-$command"; }
 kill -s KILL 0"#;
 
-/// The exit codes that a shell uses in these cases.
+/// The exit codes that a shell uses for a command that cannot run, is not found, or is killed by a signal.
 const EXIT_CANNOT_RUN: u8 = 126;
 const EXIT_NOT_FOUND: u8 = 127;
 const EXIT_SIGNAL_BASE: u8 = 128;
@@ -75,7 +75,8 @@ impl Job {
             WaitStatus::Exited(_, code) => return Ok(Some(code as u8)),
             WaitStatus::Signaled(_, signal, _) => return Ok(Some(EXIT_SIGNAL_BASE + signal as u8)),
             WaitStatus::Stopped(_, Signal::SIGTTIN | Signal::SIGTTOU) => self.terminal = Terminal::Wanted,
-            // The user's shell would not notice the stop, and would never take the terminal back.
+            // Resume the command after Ctrl-Z. The user's shell would not notice that it stopped, and would never take
+            // the terminal back.
             WaitStatus::Stopped(_, Signal::SIGTSTP) => self.signal(Signal::SIGCONT),
             _running => {}
         }
@@ -85,13 +86,13 @@ impl Job {
         Ok(None)
     }
 
-    /// Does nothing while this process is itself in the background.
+    /// Hands the terminal to the command. Does nothing while this process is itself in the background.
     fn lend_terminal(&mut self) {
         let Ok(terminal) = File::open("/dev/tty") else { return };
         if tcgetpgrp(&terminal) != Ok(getpgrp()) {
             return;
         }
-        // Otherwise taking the terminal back would stop this process.
+        // Block SIGTTOU, which would stop this process when it takes the terminal back.
         let blocked = SigSet::from(Signal::SIGTTOU).thread_block();
         if blocked.and_then(|()| tcsetpgrp(&terminal, getpgid(Some(self.command))?)).is_ok() {
             self.terminal = Terminal::Lent(terminal);

@@ -79,7 +79,7 @@ pub(super) fn run(arguments: &LockArguments, target: &Target) -> Result<(), Fail
         Outcome::Exited(code) => code,
         Outcome::Stopped(reason) => return Err(lost(format!("{reason}; the command was stopped"))),
     };
-    // The release notices a key that was deleted since the last renewal.
+    // Check for a loss again, because releasing the lock detects a key that was deleted since the last renewal.
     if let Some(loss) = fence.loss() {
         let reason = &loss.detail().message;
         return Err(lost(format!(
@@ -95,7 +95,7 @@ pub(super) fn run(arguments: &LockArguments, target: &Target) -> Result<(), Fail
 /// How the command ended.
 #[cfg_attr(not(unix), expect(dead_code, reason = "commands run only on Unix"))]
 enum Outcome {
-    /// By itself, with this exit code.
+    /// The command exited by itself, with this exit code.
     Exited(u8),
     /// It was stopped, because the lock was lost or about to be.
     Stopped(String),

@@ -23,7 +23,8 @@ const SLEEP_MAX: Duration = Duration::from_millis(250);
 const HANDLED: [Signal; 6] =
     [Signal::SIGCHLD, Signal::SIGTSTP, Signal::SIGTERM, Signal::SIGUSR1, Signal::SIGUSR2, Signal::SIGWINCH];
 
-/// `nohup` or a shell may have set these to be ignored. The command inherits that only while they have no handler.
+/// Signals whose handlers are installed only after the command has started. `nohup` or a shell may have set them to be
+/// ignored, and the command inherits that setting only if they have no handler.
 const HANDLED_AFTER_START: [Signal; 3] = [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT];
 
 /// Runs the command to its end. When this returns, its process group has been killed.
@@ -66,7 +67,7 @@ async fn supervise(command: Command, fence: &Fence, ttl: Duration) -> Result<Out
             _lost = fence.lost() => {}
             () = tokio::time::sleep(pause.min(SLEEP_MAX)) => {}
             signal = next_signal(&mut signals) => match signal {
-                // A suspended process could neither renew the lock nor stop the command.
+                // Ignore SIGTSTP: if this process were suspended, it could neither renew the lock nor stop the command.
                 Signal::SIGCHLD | Signal::SIGTSTP => {}
                 forwarded => job.signal(forwarded),
             },

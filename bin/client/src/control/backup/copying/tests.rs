@@ -31,7 +31,7 @@ struct FakeSnapshot {
 }
 
 impl FakeSnapshot {
-    /// One shard that owns all slices.
+    /// Creates a snapshot in which one shard owns all slices.
     fn new(keys: &Keys, applied_index: u64) -> Self {
         let (pages_left, values_sent) = (Cell::new(usize::MAX), Cell::new(0));
         Self {
@@ -128,7 +128,8 @@ fn accounts(value: &'static str) -> Keys {
     (1..=10).map(|version| (format!("account/{version:02}").into(), (version, value.into()))).collect()
 }
 
-/// Backs up `first`, then `second` incrementally in a new command. Returns the second result and what it restores.
+/// Backs up `first`, then backs up `second` incrementally as a new command would. Returns the second backup's result
+/// and the keys that it would restore.
 fn incremental(name: &str, first: &FakeSnapshot, second: &FakeSnapshot) -> (Copied, Keys) {
     let folder = std::env::temp_dir().join(format!("krita-backup-{name}-{}", std::process::id()));
     fs::create_dir_all(&folder).unwrap();
