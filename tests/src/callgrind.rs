@@ -30,9 +30,9 @@ pub struct Stage {
     pub allocations: BTreeMap<String, u64>,
 }
 
-/// Runs a test of this program under callgrind, and returns what was counted in each of its stages. `boundary` is a
-/// function, neither generic nor inlined, that the test calls where a stage begins and where it ends. `None` if there
-/// is no valgrind.
+/// Runs a test of this program under callgrind, and returns the counts for each of its stages, or `None` if valgrind is
+/// not installed. `boundary` names a function that the test calls at the start and end of each stage. That function
+/// must be neither generic nor inlined.
 ///
 /// # Panics
 /// If the test fails.
@@ -50,7 +50,8 @@ pub fn count(test: &str, boundary: &str) -> Option<Vec<Stage>> {
     let printed =
         format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success() && printed.contains("1 passed"), "{printed}");
-    // A file ends at each call: the first before the first stage, the second with it, the third before the next one.
+    // Callgrind ends a file at each call of `boundary`. Even-numbered files hold the stages, and odd-numbered files the
+    // work before each stage.
     let parts = (2..).step_by(2).map(|number| directory.path().join(format!("stage.{number}")));
     Some(parts.take_while(|path| path.exists()).map(|path| read(&path)).collect())
 }
@@ -86,7 +87,7 @@ fn number(line: &str, position: usize) -> Option<u64> {
     line.split(' ').nth(position)?.parse().ok()
 }
 
-/// Returns the node function that requested the memory, if `function` is the allocator followed by its callers,
+/// Returns the node function that requested the memory. `function` must name the allocator followed by its callers,
 /// innermost first.
 fn allocating_function(function: &str) -> Option<&str> {
     let mut names = function.split('\'');
@@ -96,7 +97,7 @@ fn allocating_function(function: &str) -> Option<&str> {
 
 /// Whether a function belongs to a node or to the test harness. `None` for a library that both use.
 fn is_node_code(function: &str) -> Option<bool> {
-    // The name of a generic function contains several crates. The first one defines it.
+    // The name of a generic function contains several crates. The first of them defines the function.
     let first = |crates: &[&str]| crates.iter().filter_map(|name| function.find(name)).min();
     match (first(&NODES), first(&OTHERS)) {
         (None, None) => None,

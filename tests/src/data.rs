@@ -9,7 +9,7 @@ use krita_proto::routing::shard_of;
 /// The keys of a run.
 #[derive(Debug)]
 pub struct Keys {
-    /// Written and read one by one, and in batches.
+    /// Keys that are written and read singly and in batches.
     pub plain: Vec<Bytes>,
     /// Pairs of keys on one shard that are always written together, with equal values.
     pub twins: Vec<(Bytes, Bytes)>,

@@ -70,7 +70,7 @@ pub enum Outcome {
     },
     /// The operation certainly had no effect: it was rejected, failed before it was proposed, or is a failed Get.
     NotApplied,
-    /// It may have taken effect, may do so at any time later, or never.
+    /// The operation may have taken effect, may take effect at any later time, or may never do so.
     Unknown,
 }
 
@@ -243,7 +243,7 @@ impl fmt::Display for Outcome {
     }
 }
 
-/// Bytes as printable ASCII; anything else, and the backslash, as `\xNN`.
+/// Formats bytes as printable ASCII. Other bytes, and the backslash, become `\xNN`.
 pub fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for &byte in bytes {

@@ -71,7 +71,7 @@ pub struct Effort {
     pub keys: usize,
     /// Operations checked, which excludes those that certainly had no effect.
     pub operations: usize,
-    /// Of these, writes with an unknown outcome.
+    /// How many of the checked operations are writes with an unknown outcome.
     pub unknown: usize,
     /// Search steps, each of which tries one operation.
     pub steps: u64,
@@ -88,9 +88,9 @@ pub struct Violation {
     pub culprit: Operation,
     /// The last few operations of the longest order that explains the earlier responses.
     pub explained: Vec<Operation>,
-    /// How many operations that order has.
+    /// The length of the longest order that explains the earlier responses.
     pub ordered: usize,
-    /// A description of the register after that order.
+    /// A description of the register after that longest order.
     pub register: String,
     /// The candidates for the next operation, each with the reason why it does not fit.
     pub stuck: Vec<(Operation, String)>,

@@ -124,8 +124,8 @@ pub fn free_ports(count: u16) -> u16 {
     base
 }
 
-/// Locks a file for each port. Returns `None` if another test holds one of the locks, or a port is in use. Another
-/// user's files cannot be locked, and need not be, because users do not share test runs.
+/// Locks a file for each port. Returns `None` if another test holds one of the locks, or a port is in use. A lock file
+/// that belongs to another user is skipped, because users do not share test runs.
 fn take_ports(base: u16, count: u16) -> Option<Vec<Option<File>>> {
     let folder = std::env::temp_dir().join("krita-ports");
     fs::create_dir_all(&folder).expect("the directory for temporary files is writable");

@@ -53,7 +53,8 @@ impl Faults {
     }
 }
 
-/// A packet in flight: its arrival time, sequence number, destination and bytes. The earliest sorts highest.
+/// A packet in flight: its arrival time, sequence number, destination and bytes. The earliest packet compares as the
+/// greatest.
 type Delayed = Reverse<(Instant, u64, u16, Vec<u8>)>;
 
 /// What all threads share.
@@ -70,7 +71,7 @@ pub struct Network {
     id: Id,
 }
 
-/// The process that made a network, and its number among those of that process.
+/// Identifies a network by the process that created it and by its number within that process.
 #[derive(Clone, Copy, Debug)]
 struct Id {
     process: u32,
@@ -206,7 +207,7 @@ impl Switch {
         let mut free_at = Instant::now();
         while let Ok(length) = self.devices[usize::from(host)].recv(&mut packet) {
             let packet = &packet[..length];
-            // IPv4 alone: the destination's last byte is its host's number plus one.
+            // Only IPv4 is forwarded. The last byte of the destination address is the host's number plus one.
             let Some(to) =
                 packet.get(19).filter(|_| packet[0] >> 4 == 4).and_then(|last| last.checked_sub(1))
             else {

@@ -44,7 +44,7 @@ pub struct Cluster {
     base_port: u16,
     cluster_name: String,
     token: String,
-    // Dropped after the nodes, which write into it.
+    // The cluster's directory. It is dropped after the nodes, which write into it.
     directory: TestDirectory,
     _exclusive: MutexGuard<'static, ()>,
 }
@@ -68,10 +68,10 @@ impl Cluster {
         Self::set_up(directory, nodes, nodes, settings, &["--shards", "64"]).start_all()
     }
 
-    /// Like [`Cluster::start`], with the default of one shard per core, which split and merge automatically.
+    /// Like [`Cluster::start`], with the default of one shard per core. The shards split and merge automatically.
     ///
     /// # Panics
-    /// If it does not become healthy in time.
+    /// If the cluster does not become healthy in time.
     pub fn start_automatic(nodes: u16) -> Self {
         Self::set_up(TestDirectory::new("cluster"), nodes, nodes, &[], &[]).start_all()
     }
@@ -231,7 +231,7 @@ impl Cluster {
         options.certificates(self.certificates()).expect("the demo has made certificates")
     }
 
-    /// The name that guards against talking to the wrong cluster.
+    /// The cluster's name, which clients check so that they do not use the wrong cluster.
     pub fn cluster_name(&self) -> &str {
         &self.cluster_name
     }
@@ -382,7 +382,7 @@ impl Cluster {
     pub fn await_equal_replicas(&self, client: &Client, limit: Duration) {
         let mut last = BTreeMap::new();
         let equal = wait_until("all replicas have applied the same", limit, || {
-            // Shard to the states of its replicas, as (applied index, hash).
+            // The (applied index, hash) of each replica, by shard.
             let mut states: BTreeMap<u32, Vec<(u64, u64)>> = BTreeMap::new();
             for node in self.numbers() {
                 for shard in client.node_status(&self.address(node)).ok()?.shards {

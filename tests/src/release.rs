@@ -1,8 +1,8 @@
 //! The clients of an earlier release, built from git history once and cached in cargo's target folder.
 //!
-//! `KRITA_RELEASED=FOLDER` names ready-made ones instead. The folder holds `kritaclient`, `kritactl`, and the Python
-//! package with its native module in `python/kritaclient`. `KRITA_RELEASED=none` omits the tests that need them, for a
-//! checkout without history.
+//! `KRITA_RELEASED=FOLDER` selects prebuilt clients instead. The folder holds `kritaclient`, `kritactl`, and the Python
+//! package with its native module in `python/kritaclient`. `KRITA_RELEASED=none` omits the tests that need these
+//! clients, for a checkout without history.
 
 #![allow(clippy::disallowed_methods, reason = "it builds programs in real folders")]
 

@@ -52,10 +52,11 @@ pub fn caught<T>(run: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
 }
 
 /// Runs all cases, one per CPU core at a time, and returns their results in order. A failing case prints the command
-/// that replays it: `replay` holds the test's name in `krita-simulation` and the variable that selects a case.
+/// that replays it. For that command, `replay` holds the test's name in `krita-simulation` and the variable that
+/// selects a case.
 ///
 /// # Panics
-/// If a case fails, once all have been run.
+/// If any case failed, after all have run.
 pub fn all<C: Display + Sync, T: Send>(
     cases: &[C],
     replay: (&str, &str),

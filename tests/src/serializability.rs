@@ -20,9 +20,9 @@ pub struct Transaction {
     pub began: u64,
     /// When its outcome was known, in the same unit.
     pub ended: u64,
-    /// Lists that it has read, before it changed any.
+    /// The lists that the transaction read before its first append.
     pub reads: Vec<(String, Vec<u64>)>,
-    /// What it has appended.
+    /// The values that the transaction appended, each with its key.
     pub appends: Vec<(String, u64)>,
     /// How it ended.
     pub outcome: Outcome,
@@ -35,7 +35,7 @@ pub enum Outcome {
     Applied,
     /// It was not applied, and never will be.
     NotApplied,
-    /// It counts as applied only if a transaction reads one of its appends.
+    /// The outcome is unknown. The transaction counts as applied only if another one reads one of its appends.
     Unknown,
 }
 
@@ -70,7 +70,8 @@ pub fn check(history: &[Transaction]) -> Result<(), String> {
                 graph.add(before, writer);
             }
         }
-        // An append that was never read follows the last value that was, and every reader of the whole list.
+        // An append that was never read is ordered after the last value that was read, and after every reader of the
+        // whole list.
         let is_unseen = |(appended, value): &(String, u64)| appended == key && !list.contains(value);
         let appended_unseen = |index: &usize| history[*index].appends.iter().any(is_unseen);
         let applied = || (0..history.len()).filter(|index| is_applied(&history[*index]));
@@ -123,7 +124,7 @@ fn writers(history: &[Transaction]) -> Result<BTreeMap<(String, u64), usize>, St
     Ok(writers)
 }
 
-/// The longest list that was read of each key, with which all others must agree.
+/// Returns the longest list that was read for each key. All other reads of the key must agree with that list.
 fn lists(history: &[Transaction]) -> Result<BTreeMap<String, Vec<u64>>, String> {
     let mut lists: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     // The reads of a transaction that was not applied must be valid too.
@@ -225,7 +226,7 @@ impl Graph {
 mod tests {
     use super::*;
 
-    /// `a=1,2 b= | a+3`: what was read, and what was appended.
+    /// Parses a transaction such as `a=1,2 b= | a+3`: its reads, and then its appends.
     fn transaction(time: (u64, u64), text: &str, outcome: Outcome) -> Transaction {
         let (reads, appends) = text.split_once('|').expect("a bar");
         let read = |word: &str| {

@@ -82,8 +82,7 @@ fn collect(directory: &Path, paths: &mut Vec<PathBuf>) {
 }
 
 impl SourceFile {
-    /// Whether all of the file is test code: an integration test, or a unit-test module or its helpers in a file of
-    /// their own.
+    /// Whether the whole file is test code: an integration test, or a separate file with unit tests or their helpers.
     pub fn is_test(&self) -> bool {
         self.path.starts_with("tests/")
             || self.path.contains("/tests/")

@@ -66,7 +66,7 @@ impl Strace {
 
 impl Drop for Strace {
     fn drop(&mut self) {
-        // It is still running only if a test has failed. The kernel then resumes the nodes.
+        // `strace` is still running only if a test has failed. Once it is killed, the kernel resumes the nodes.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }

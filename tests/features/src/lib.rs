@@ -1,1 +1,1 @@
-//! Nothing but dependencies: see `Cargo.toml`.
+//! This crate has no code. It only declares dependencies: see `Cargo.toml`.

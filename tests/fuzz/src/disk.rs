@@ -105,7 +105,8 @@ fn image() -> &'static Image {
     })
 }
 
-/// Applies an input as a list of edits. Each has a file, an offset in units of 8 bytes, a length, and the new bytes.
+/// Applies an input to the log's files as a list of edits. Each edit has a file, an offset in units of 8 bytes, a
+/// length, and the new bytes.
 fn changed(input: &[u8]) -> Image {
     let mut image = image().clone();
     let mut rest = input;
@@ -187,7 +188,7 @@ pub fn files(input: &[u8]) {
     assert!(!input.is_empty() || !report.findings.has_corruption(), "{:?}", report.findings);
 }
 
-/// Edits of header fields in each file.
+/// Example inputs for [`files`], which edit the header fields of each file.
 pub fn file_examples() -> Vec<Vec<u8>> {
     let of_file = |file: usize| {
         let places = [1_u16, 2, 4, 5, 6, 514, 520, 525];
@@ -250,7 +251,7 @@ async fn use_all(store: &Store<SimRuntime>, shard: ShardId) {
     }
 }
 
-/// As for [`files`].
+/// Example inputs for [`open`]. They are the same as for [`files`].
 pub fn open_examples() -> Vec<Vec<u8>> {
     file_examples()
 }

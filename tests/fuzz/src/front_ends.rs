@@ -25,7 +25,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(50);
 /// Reading stops after this many bytes of a response.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-/// A new node starts after this many inputs, because the simulation's memory grows with each.
+/// A new node starts after this many inputs, because the simulation's memory grows with each input.
 const INPUTS_MAX: u32 = 2_000;
 
 struct FuzzedNode {
@@ -36,7 +36,7 @@ struct FuzzedNode {
 }
 
 impl FuzzedNode {
-    /// A node that serves.
+    /// Starts a node and waits until it serves.
     fn new() -> Self {
         let simulation = Simulation::new(1, SimulationOptions::default());
         let (node, client) = (simulation.add_host("one"), simulation.add_host("client"));
@@ -123,12 +123,12 @@ pub(crate) fn small_files() -> Vec<Vec<u8>> {
     files.filter_map(|path| disk.read(path)).filter(|file| (8..4096).contains(&file.len())).collect()
 }
 
-/// Arbitrary bytes from the start of a connection.
+/// Sends arbitrary bytes on a new connection, before any handshake.
 pub fn stranger(input: &[u8]) {
     send_input(input.to_vec());
 }
 
-/// The beginnings of each protocol.
+/// Example inputs: the first bytes that a client of each protocol sends.
 pub fn stranger_examples() -> Vec<Vec<u8>> {
     let http =
         "GET /v1/kv/here HTTP/1.1\r\nhost: x\r\naccept: */*\r\n\r\nGET /metrics HTTP/1.1\r\nhost: x\r\n\r\n";
@@ -176,17 +176,17 @@ fn frame(input: &[u8]) -> Vec<u8> {
     [&length[..], &[*kind, *flags, 0, 0], &7_u64.to_le_bytes(), body].concat()
 }
 
-/// An arbitrary request from a client with all permissions.
+/// Sends an arbitrary request as a client with all permissions.
 pub fn client(input: &[u8]) {
     send_input([hello(None), frame(input)].concat());
 }
 
-/// Kind, flags and message.
+/// Encodes a request as an input: its kind, its flags and its message.
 fn request(kind: FrameKind, message: &impl Message) -> Vec<u8> {
     [&[kind as u8, 0], &message.encode_to_vec()[..]].concat()
 }
 
-/// Most requests of clients.
+/// Example inputs for most kinds of client requests.
 pub fn client_examples() -> Vec<Vec<u8>> {
     let key = || bytes::Bytes::from_static(b"here");
     let request_id =
@@ -216,12 +216,12 @@ pub fn client_examples() -> Vec<Vec<u8>> {
     all.to_vec()
 }
 
-/// An arbitrary frame from a peer node.
+/// Sends an arbitrary frame as a peer node.
 pub fn node(input: &[u8]) {
     send_input([hello(Some(other_node())), frame(input)].concat());
 }
 
-/// Some requests between nodes.
+/// Example inputs for some of the requests between nodes.
 pub fn node_examples() -> Vec<Vec<u8>> {
     let join = v1::MetaJoin { cluster_name: CLUSTER_NAME.to_owned(), ..Default::default() };
     let join = v1::Join { join: Some(join), ..Default::default() };
@@ -289,13 +289,13 @@ fn call(method: &str, message: &[u8]) -> Vec<u8> {
     call_of(method, &[&[0][..], &(message.len() as u32).to_be_bytes(), message].concat())
 }
 
-/// A gRPC call. The first byte selects the method, and the rest is the body, including its length prefix.
+/// Sends a gRPC call. The first input byte selects the method, and the rest is the body, including its length prefix.
 pub fn grpc(input: &[u8]) {
     let Some((method, body)) = input.split_first() else { return };
     send_input(call_of(METHODS[usize::from(*method) % METHODS.len()], body));
 }
 
-/// A call of each method, and a compressed one.
+/// Example inputs: a call of each method, and one compressed call.
 pub fn grpc_examples() -> Vec<Vec<u8>> {
     let key = || bytes::Bytes::from_static(b"here");
     let put = v1::Put { key: key(), value: "3".into(), ..Default::default() };
@@ -316,7 +316,7 @@ pub fn grpc_examples() -> Vec<Vec<u8>> {
         [&[method as u8, 0][..], &(message.len() as u32).to_be_bytes(), message].concat()
     };
     let mut examples: Vec<Vec<u8>> = messages.iter().enumerate().map(body).collect();
-    // The get, as gzip with one uncompressed block.
+    // Wrap the get request in gzip format, as one uncompressed block.
     let get = &messages[1];
     let length = (get.len() as u16).to_le_bytes();
     let not_length = (!(get.len() as u16)).to_le_bytes();
@@ -326,7 +326,8 @@ pub fn grpc_examples() -> Vec<Vec<u8>> {
     examples
 }
 
-/// A REST request: the request line without the version, headers, an empty line and a body. Adds the content length.
+/// Sends a REST request. The input has the request line without the version, headers, an empty line and a body. This
+/// function adds the content length.
 pub fn rest(input: &[u8]) {
     let end = input.windows(2).position(|pair| pair == b"\n\n").unwrap_or(input.len());
     let (head, body) = (&input[..end], input.get(end + 2..).unwrap_or_default());

@@ -1,4 +1,4 @@
-//! Filters, index terms, projections and merge patches, on any text and any value.
+//! Fuzzes filters, index terms, projections and merge patches with arbitrary text and values.
 
 use krita_json::{Filter, PatchError, Path, Projection, Term, is_json, merge_patch, term_of};
 use krita_proto::v1;
@@ -7,7 +7,7 @@ use prost::Message as _;
 /// The fields that the examples use.
 const FIELDS: &str = "a, b, b.c";
 
-/// A filter or a patch, a zero byte, and a value.
+/// Runs an input that consists of a filter or a patch, a zero byte, and a value.
 pub fn json(input: &[u8]) {
     let mut parts = input.splitn(2, |byte| *byte == 0);
     let (request, value) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());

@@ -25,7 +25,7 @@ const NUMBERS: [u64; 14] = [
     u64::MAX,
 ];
 
-/// One of the examples, changed in up to eight places.
+/// Returns one of the examples, mutated in up to eight places.
 pub fn mutated(examples: &[Vec<u8>], random: &Random) -> Vec<u8> {
     let mut bytes = examples[random.index(examples.len())].clone();
     // A message may have a prefix with its kind or its length.
@@ -44,7 +44,7 @@ pub fn mutated(examples: &[Vec<u8>], random: &Random) -> Vec<u8> {
     bytes
 }
 
-/// A part of `bytes`, short ones more often than long ones.
+/// Chooses a random range of `bytes`. Short ranges are more likely than long ones.
 fn part(bytes: &[u8], random: &Random) -> std::ops::Range<usize> {
     let start = random.index(bytes.len() + 1);
     let length = random.index((bytes.len() - start + 1).min(1 << random.below(12)));

@@ -78,7 +78,7 @@ const TRANSACTION: TransactionId = TransactionId {
     read_only: false,
 };
 
-/// Writes, and each step of a transaction.
+/// Example commands: writes, and each step of a transaction.
 fn commands() -> Vec<WriteCommand> {
     let request = RequestId { session: 5, sequence: 1, lowest_unacknowledged: 1, register_until_ms: 2_000 };
     let put = Operation::put("a".into(), "1".into(), Condition::None);
@@ -157,7 +157,7 @@ fn transfer(id: u64, action: TransferAction, puts: Vec<Operation>) -> WriteComma
     WriteCommand::of_transfer(1_004, step, puts).expect("within all limits")
 }
 
-/// Shard 1 imports the other slice, and gives it away again. The last command has a scope.
+/// Commands with which shard 1 imports the other slice and then transfers it away again. The last command has a scope.
 fn transfer_commands() -> Vec<WriteCommand> {
     let range = HashRange::of_slice(2, 2);
     let mut keys = (b'a'..=b'z').map(|byte| Bytes::from(vec![byte])).filter(|key| range.contains_key(key));
@@ -207,7 +207,7 @@ fn index(id: u64) -> Definition {
     Definition { id: IndexId(id), prefix: Bytes::new(), field: "f.g".parse().expect("a path") }
 }
 
-/// They leave an index that is ready, one that is being built, and one that is dropped.
+/// Steps that leave one index ready, one being built, and one dropped.
 fn index_steps() -> [IndexStep; 8] {
     let entries = Vec::from_iter(index(1).entry_of(b"a", br#"{"f":{"g":1}}"#));
     let batch = BuildBatch {

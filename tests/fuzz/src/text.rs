@@ -5,7 +5,7 @@ use std::path::Path;
 use krita_cli::parsers;
 use krita_node::config::{Sources, load};
 
-/// `krita.yaml`.
+/// Parses the input as a `krita.yaml`.
 pub fn config(input: &[u8]) {
     let Ok(text) = std::str::from_utf8(input) else { return };
     let sources = Sources {
@@ -29,12 +29,12 @@ pub fn config_examples() -> Vec<Vec<u8>> {
     texts.map(|text| text.as_bytes().to_vec()).to_vec()
 }
 
-/// What `import` reads: lines, tables, lists.
+/// Parses the input as `import` does: as lines, a table or a list.
 pub fn import(input: &[u8]) {
     parsers::reads_import(input);
 }
 
-/// An export, and files of other forms.
+/// Example inputs: an export, and files in the other import formats.
 pub fn import_examples() -> Vec<Vec<u8>> {
     let export = "{\"krita_export\":1,\"cluster_name\":\"shop\",\"prefix\":\"\"}\n\
                   {\"key\":\"a\",\"value\":\"1\",\"version\":7}\n\
@@ -52,12 +52,12 @@ pub fn import_examples() -> Vec<Vec<u8>> {
     examples
 }
 
-/// What `batch` reads.
+/// Parses the input as the `batch` command does.
 pub fn batch(input: &[u8]) {
     parsers::reads_batch(input);
 }
 
-/// Every operation, and both ways to write them.
+/// Example inputs with every operation, in both syntaxes.
 pub fn batch_examples() -> Vec<Vec<u8>> {
     let texts = [
         "{\"op\":\"put\",\"key\":\"a\",\"value\":\"1\",\"if_absent\":true}\n{\"op\":\"get\",\"key_base64\":\"/w==\"}\n\
@@ -68,7 +68,7 @@ pub fn batch_examples() -> Vec<Vec<u8>> {
     texts.map(|text| text.as_bytes().to_vec()).to_vec()
 }
 
-/// What `backup restore` reads: a manifest, or a part.
+/// Parses the input as `backup restore` does: as a manifest or a part.
 pub fn backup(input: &[u8]) {
     parsers::reads_manifest(input);
     parsers::reads_part(input);

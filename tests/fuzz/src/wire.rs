@@ -134,7 +134,7 @@ pub fn raft(input: &[u8]) {
             raft.tick(now);
             settle(&mut raft, now);
         }
-        // Long enough for elections.
+        // Advance the time far enough for elections to start.
         for _ in 0..if messages.is_empty() { 0 } else { 10 } {
             now = Time(now.0 + SECOND);
             raft.tick(now);

@@ -14,7 +14,7 @@ use krita_fuzz::{TARGETS, target};
 use krita_runtime::sim::Random;
 use krita_tests::seeds;
 
-/// More memory than all targets need, but less than a bogus length would allocate.
+/// The memory limit: more than any target needs, but less than a bogus length would allocate.
 #[cfg(target_os = "linux")]
 const MEMORY_BYTES_MAX: u64 = 3 << 30;
 

@@ -13,10 +13,10 @@ use kritaclient::core::message::{Request, Response};
 use super::single_node::{LIMIT, NodeClient};
 use super::wrong_clock::{SingleNode, first_request_id, key, put, settle};
 
-/// Long enough for requests whose responses are not read to be applied.
+/// A pause that is long enough for the node to apply requests whose responses the client does not read.
 pub(super) const PAUSE: Duration = Duration::from_secs(1);
 
-/// An add to the shard's key, whose sum must not be negative.
+/// Builds an add to the shard's key, with a lower bound of zero.
 fn add(shard: u32, delta: i64) -> Wire {
     Wire::Add(Addition::new(delta, Some(0), None).to_wire(key(shard)))
 }
@@ -113,7 +113,7 @@ pub fn a_retry_returns_the_first_sum(seed: u64) {
     });
 }
 
-/// Sixty-four pipelined decrements meet a counter of 121, of which each takes 3.
+/// Sends 64 pipelined decrements of 3 to a counter that starts at 121.
 ///
 /// # Panics
 /// If the counter does not stop at its bound, or differs after the log is replayed.
@@ -153,10 +153,10 @@ pub fn transfers_are_atomic(seed: u64) {
     });
 }
 
-/// A participant's add fails, and later would succeed.
+/// A participant's add fails. The transaction is retried when the add would succeed.
 ///
 /// # Panics
-/// If a retry of the transaction does not return the first error.
+/// If the retry does not return the first error.
 pub fn the_session_records_the_error_of_a_participant(seed: u64) {
     let cluster = begin(seed, 10);
     let request = |id| transaction(Some(id), [add(1, 1), add(3, 1)]);

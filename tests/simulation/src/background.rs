@@ -45,13 +45,13 @@ pub struct BackgroundLatency {
     pub capacity: u64,
     /// The p99 read latency without background work.
     pub calm_p99: Duration,
-    /// The number of those reads.
+    /// The number of reads measured without background work.
     pub calm_reads: usize,
     /// The p99 read latency during background work.
     pub p99: Duration,
-    /// The number of those reads.
+    /// The number of reads measured during background work.
     pub reads: usize,
-    /// Bytes that compaction moved on the founders meanwhile.
+    /// Bytes that compaction moved on the founding nodes during the measurement.
     pub moved_bytes: u64,
     /// The number of replicas on the new node at the end.
     pub replicas_made: u64,
@@ -64,7 +64,7 @@ struct ReadLoad {
     is_over: Cell<bool>,
     /// The interval between a reader's reads. Zero means a closed loop.
     pause: Cell<Duration>,
-    /// The scheduled start of each read, and its latency from then.
+    /// The scheduled start of each read, and its latency measured from that start.
     reads: RefCell<Vec<(Duration, Duration)>>,
 }
 
@@ -187,7 +187,7 @@ impl LoadedCluster {
     }
 }
 
-/// The sum of a metric over these nodes and all its labels.
+/// Sums a metric over these nodes and over all of the metric's labels.
 pub(super) async fn sum_of_metric(runtime: &SimRuntime, addresses: &[String], name: &str) -> u64 {
     let mut sum = 0;
     for address in addresses {

@@ -20,7 +20,7 @@ use super::meta::call_any_node;
 use super::plan::Plan;
 use krita_tests::data;
 
-/// The shard that moves, and its data. At this rate the copy takes eight seconds.
+/// The shard that moves, the size of its data, and the copy rate. The copy takes eight seconds.
 const SHARD: u32 = 1;
 const COLD_KEYS: usize = 400;
 const COLD_BYTES: usize = 20 << 10;
@@ -38,7 +38,7 @@ const MOVED_WITHIN: Duration = Duration::from_secs(60);
 pub struct MoveReport {
     /// How long the move took.
     pub took: Duration,
-    /// Writes on the shard that were acknowledged meanwhile.
+    /// The number of writes to the shard that were acknowledged during the move.
     pub writes: u64,
 }
 

@@ -21,7 +21,7 @@ pub(crate) type Statuses = BTreeMap<usize, v1::NodeStatusReply>;
 
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Reads and writes every plain key, and reads the others, until each has succeeded.
+/// Reads and writes every plain key, and reads all other keys. Retries each operation until it succeeds.
 pub(crate) async fn every_key_serves(mut worker: Worker) {
     let scene = worker.scene.clone();
     for key in &scene.keys.plain {

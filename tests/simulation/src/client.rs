@@ -1,8 +1,8 @@
-//! A client in the simulator: the client library's pure core (topology, sessions, retries), driven by simulated
-//! streams and clocks as `krita-client` drives it by tokio.
+//! A client in the simulator. Simulated streams and clocks drive the client library's pure core (topology, sessions,
+//! retries), as tokio does in `krita-client`.
 //!
 //! Callers name slices, as released clients do. A lane routes each request by its anchor, and reads a page of a divided
-//! slice from all shards that share it.
+//! slice from all shards that share the slice.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(600);
 const SUSPICION_MS: u64 = 500;
 
-/// What all lanes of one client share, as all calls of the real client do.
+/// The state that all lanes of one client share, like the state that all calls of the real client share.
 pub(crate) struct Shared {
     topology: Option<Topology>,
     sessions: Sessions,
@@ -60,7 +60,7 @@ pub(crate) struct Lane {
     wants_map: bool,
     /// The last write whose outcome stayed unknown: the request that settles it, and when it was first sent.
     unsettled: Option<(v1::Settle, Moment)>,
-    /// The views of the last snapshot that the lane took, and its id.
+    /// The ID and the views of the last snapshot that the lane took.
     snapshot: Option<(u64, SnapshotViews)>,
 }
 
@@ -158,7 +158,7 @@ impl Lane {
         Ok(response)
     }
 
-    /// Reads one page of a slice, and plans again whenever a shard turns out to have split inside it.
+    /// Reads one page of a slice. Plans the requests again whenever a new shard boundary turns out to divide the slice.
     async fn read_slice(&mut self, call: Call, scan: &v1::Scan) -> Result<v1::ScanReply, Error> {
         'plan: loop {
             let requests = self.pages_of_slice(scan);
@@ -181,7 +181,7 @@ impl Lane {
         }
     }
 
-    /// The request for a slice that is not divided stays as it is.
+    /// Splits a scan of a slice into one request per part. Returns the scan unchanged if the slice is not divided.
     fn pages_of_slice(&self, scan: &v1::Scan) -> Vec<v1::Scan> {
         let ring = self.known_ring();
         let slice = HashRange::of_slice(scan.shard, ring.slice_count());
@@ -385,7 +385,7 @@ impl Lane {
         }
     }
 
-    /// Decides what follows a failed attempt, and waits until then.
+    /// Decides how to continue after a failed attempt, and waits until the next attempt is due.
     async fn after_failure(&mut self, call: &mut Call, attempt: Attempt) -> Result<Retry, Error> {
         let now = self.now();
         let retry = match call.failed(attempt, now, self.random.next()) {

@@ -19,7 +19,7 @@ pub(crate) struct Cluster {
     pub(crate) simulation: Simulation,
     pub(crate) plan: Plan,
     pub(crate) nodes: Vec<Node>,
-    /// Replaces the default, for nodes that start later.
+    /// Overrides the default snapshot TTL on nodes that start after it is set.
     pub(crate) snapshot_ttl: Cell<Option<Duration>>,
     random: Random,
 }
@@ -43,7 +43,7 @@ pub(crate) enum State {
     /// A clean shutdown was requested.
     Stopping,
     Down,
-    /// It has never been started, and will join the cluster.
+    /// The node has never been started, and will join the cluster.
     Absent,
 }
 
@@ -104,7 +104,7 @@ impl Cluster {
             self.plan.leader_lease,
         );
         let mut config = process::config(&text);
-        // Far below the allowed minimum, so that a minute of load recycles the log many times.
+        // These sizes are far below the allowed minimum, so that a minute of load recycles the log many times.
         config.segment_bytes = self.plan.segment_bytes;
         config.checkpoint_after_bytes = self.plan.checkpoint_after_bytes;
         config.block_cache_bytes = self.plan.block_cache_bytes;
@@ -127,14 +127,14 @@ impl Cluster {
         self.simulation.crash(self.nodes[position].host);
     }
 
-    /// SIGKILL.
+    /// Kills the node, as SIGKILL does.
     pub(crate) fn kill(&self, position: usize) {
         tracing::info!(node = position + 1, "kill");
         self.nodes[position].state.set(State::Down);
         self.simulation.kill(self.nodes[position].host);
     }
 
-    /// SIGTERM.
+    /// Shuts the node down cleanly, as SIGTERM does.
     pub(crate) fn stop(&self, position: usize) {
         tracing::info!(node = position + 1, "stop");
         self.nodes[position].state.set(State::Stopping);

@@ -1,4 +1,4 @@
-//! A lagging node needs log entries that are corrupt, though already applied, on the only up-to-date node.
+//! A lagging node needs log entries from the only up-to-date node. That node has applied them, but its copy is corrupt.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ const VALUE_BYTES: usize = 1_000;
 
 const EARLY: &[u8] = b"what the node that was away does not have";
 
-/// Restarts a lagging node, whose only peer has a corrupt entry among those it needs. `shown`: prints their logs.
+/// Restarts a lagging node that needs an entry which is corrupt on its only peer. `shown`: prints the nodes' logs.
 ///
 /// # Panics
 /// If the two nodes do not accept a write.

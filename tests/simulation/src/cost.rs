@@ -32,10 +32,12 @@ const SEED: u64 = 1;
 const SHARDS: u32 = 8;
 const VALUE_BYTES: usize = 100;
 
-/// Within this time after a stage, the leader's next message has made the followers apply the last writes.
+/// The pause after a stage. It is long enough for the leader's next message to make the followers apply the last
+/// writes.
 const REST: Duration = Duration::from_millis(300);
 
-/// A new cluster raises its feature version and upgrades its files once. That is not part of what an operation costs.
+/// The time that a new cluster gets to raise its feature version and upgrade its files. That one-time work is not part
+/// of an operation's cost.
 const UPGRADED_WITHIN: Duration = Duration::from_secs(5);
 
 /// Forms a cluster, lets every client connect and write, and then runs the stages in order.
@@ -72,7 +74,7 @@ pub fn run(stages: &[Stage]) {
             Client { lane, address, grpc: None, shard, key, other, remote, value }
         })
         .collect();
-    // The first client fetches the shard map for all.
+    // The first client fetches the shard map for all clients.
     let alone = Stage { work: Work::Put, clients: 1, calls_each: 1 };
     let all = Stage { work: Work::Put, clients: clients_max, calls_each: 2 };
     // A new cluster accepts transactions only once all nodes have reported that they support them.
@@ -110,7 +112,7 @@ fn run_stage(stage: Stage, simulation: &Simulation, host: HostId, mut clients: V
 /// One client, with its own keys and its own connection to each node.
 struct Client {
     lane: Lane,
-    /// The node that it calls over gRPC, and the connection after the first call.
+    /// The address of the node for gRPC calls, and the connection, which the first call opens.
     address: String,
     grpc: Option<(GrpcClient, SimStream)>,
     shard: u32,

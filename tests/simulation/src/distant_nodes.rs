@@ -20,10 +20,10 @@ const ROUND_TRIP: Duration = Duration::from_millis(400);
 /// The timeout with which `kritactl backup create` takes its snapshot.
 const BACKUP_TIMEOUT_MS: u64 = 30_000;
 
-/// With 400 ms round trips between nodes, a snapshot succeeds within one attempt of a backup, for every coordinator.
+/// Takes a snapshot through each coordinator, with 400 ms round trips between nodes.
 ///
 /// # Panics
-/// If it does not.
+/// If a snapshot does not succeed within one attempt of a backup.
 pub fn a_snapshot_succeeds(seed: u64) {
     let mut plan = Plan::draw(&Random::new(7));
     (plan.nodes, plan.shards, plan.cores_max, plan.segment_bytes) = (3, SHARDS, 1, 64 << 20);

@@ -18,15 +18,15 @@ use super::plan::Plan;
 /// How often each node's status is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// By the reporting node's position: the gossip state of every node, by node number.
+/// Each node's view of the gossip states, indexed by the node's position. A view maps node numbers to states.
 type Views = Rc<RefCell<Vec<Option<BTreeMap<u32, String>>>>>;
 
 /// The detection times after a kill.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DetectionTimes {
-    /// Until no live node reported the killed one as alive.
+    /// The time until no live node reported the killed one as alive.
     pub suspect_after: Duration,
-    /// Until all live nodes reported it as dead.
+    /// The time until all live nodes reported the killed one as dead.
     pub dead_after: Duration,
 }
 
@@ -129,10 +129,10 @@ pub fn detect_kill(seed: u64, nodes: usize) -> Result<DetectionTimes, String> {
     Ok(DetectionTimes { suspect_after, dead_after: suspect_after + more })
 }
 
-/// Loses many packets, while one link is cut in one direction. No node may be reported as dead or as having left.
+/// Drops many packets, and cuts one link in one direction.
 ///
 /// # Errors
-/// If a node was.
+/// If any node is reported as dead or as having left.
 pub fn run_with_packet_loss(seed: u64, nodes: usize, loss: f64) -> Result<(), String> {
     let gossip = GossipCluster::formed(seed, nodes);
     let network = gossip.simulation.network();

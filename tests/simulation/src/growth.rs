@@ -30,7 +30,7 @@ use krita_tests::data;
 /// Enough shards to balance within 10 %: with three replicas each, five nodes hold 24 replicas each.
 pub(super) const SHARDS: u32 = 40;
 
-/// Clients, and how often each begins a call.
+/// The number of clients, and the interval between each client's calls.
 pub(super) const CLIENTS: usize = 24;
 const PERIOD: Duration = Duration::from_millis(50);
 
@@ -48,7 +48,7 @@ const CHANGED_WITHIN: Duration = Duration::from_secs(240);
 /// A change is complete once no job has run for this long.
 const REST: Duration = Duration::from_secs(6);
 
-/// Whether nodes crash meanwhile.
+/// Whether nodes crash while the cluster changes its size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Faults {
     /// No node crashes, and no call may fail.
@@ -64,20 +64,20 @@ pub struct Stage {
     pub shares: BTreeMap<u32, usize>,
     /// The number of replicas that were created.
     pub moved: u32,
-    /// How long it took.
+    /// How long the change took.
     pub took: Duration,
-    /// The 99th percentile of calls that began in that time.
+    /// The p99 latency of the calls that began during the change.
     pub p99: Duration,
 }
 
 /// The results of a run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GrowthReport {
-    /// The 99th percentile before anything changed.
+    /// The p99 latency before the first change.
     pub calm_p99: Duration,
-    /// Two nodes join.
+    /// The stage in which two nodes join.
     pub growth: Stage,
-    /// The two nodes are decommissioned.
+    /// The stage in which those two nodes are decommissioned.
     pub decline: Stage,
     /// The numbers of successful and failed calls.
     pub calls: (u64, u64),
@@ -88,13 +88,13 @@ pub struct GrowthReport {
 pub(super) struct Load {
     is_over: Cell<bool>,
     working: Cell<usize>,
-    /// The scheduled start of each call, and its latency from then.
+    /// The scheduled start of each call, and its latency measured from that start.
     calls: RefCell<Vec<(Duration, Duration)>>,
     failed: RefCell<Vec<String>>,
     violations: RefCell<Vec<String>>,
 }
 
-/// When a client begins its first call, and how often it begins another.
+/// The time of a client's first call, and the interval between its calls.
 #[derive(Clone, Copy)]
 pub(super) struct Pace {
     pub(super) delay: Duration,
@@ -150,7 +150,7 @@ impl Load {
     }
 }
 
-/// Runs a seed from three nodes to five and back.
+/// Runs one seed, which grows the cluster from three nodes to five and shrinks it again.
 ///
 /// # Errors
 /// The violations, as text.

@@ -17,7 +17,7 @@ const ACK: u8 = 1;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 
-/// Added to the connection's window once: more than any test receives.
+/// The client enlarges the connection's window once by this amount, which is more than any test receives.
 const WINDOW_BYTES: u32 = 1 << 30;
 
 /// HPACK (RFC 7541): `:method: POST`, `:scheme: http`, and the name `:path`.

@@ -52,7 +52,7 @@ pub enum HotSpot {
 pub struct HotLoadLatency {
     /// The p99 latency of the other clients before the hot load.
     pub calm_p99: Duration,
-    /// Their p99 latency during the hot load.
+    /// The p99 latency of the other clients during the hot load.
     pub p99: Duration,
     /// The numbers of successful and failed calls of the other clients.
     pub calls: (u64, u64),
@@ -75,7 +75,7 @@ struct HotClients {
 pub fn run(seed: u64, hot_spot: HotSpot) -> Result<HotLoadLatency, String> {
     let mut plan = Plan::draw(&Random::new(seed ^ 0x6865_6174));
     (plan.nodes, plan.shards, plan.cores_max) = (3, SHARDS, 2);
-    // The default sizes, so that calls wait for each other and not for log space.
+    // Use the default sizes, so that calls wait for each other and not for log space.
     (plan.segment_bytes, plan.checkpoint_after_bytes, plan.value_cache_bytes) =
         (64 << 20, 256 << 20, 64 << 20);
     let mut options = SimulationOptions { poll_time: POLL_TIME, ..plan.options() };

@@ -27,7 +27,7 @@ use crate::trace::{self, EventLog};
 const CALLERS: usize = 4;
 const COUNTERS: usize = 6;
 
-/// Longer than any clock of the scenario is wrong.
+/// The retention of idempotency keys. It exceeds any clock error in the scenario.
 const RETAIN_MS: u64 = 30 * 86_400_000;
 
 /// Runs one seed; shards split and merge if it is odd. `shown`: the nodes' logs go to standard error.
@@ -52,7 +52,7 @@ pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
 /// What the callers share.
 struct Ledger {
     addresses: Vec<String>,
-    /// The sum of the successful requests, by key.
+    /// For each key, the sum of the deltas of all successful requests.
     expected: RefCell<BTreeMap<String, i64>>,
     /// Every request so far, with its first final response.
     history: RefCell<Vec<(Request, Response)>>,
@@ -65,7 +65,7 @@ struct Request {
     target: String,
     content_type: &'static str,
     body: String,
-    /// What it adds to which keys if it succeeds.
+    /// The keys that the request adds to if it succeeds, each with its delta.
     deltas: Vec<(String, i64)>,
     /// Whether an add may exceed its bound.
     is_bounded: bool,
@@ -74,7 +74,7 @@ struct Request {
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Response {
     Success(String),
-    /// With its status.
+    /// An error response, with its HTTP status.
     Error(u16),
 }
 
@@ -148,7 +148,8 @@ impl Ledger {
                 Request { is_bounded: true, ..request("POST /v1/batch", body, vec![(a, -5), (b, 5)]) }
             }
             5 if random.chance(0.5) => {
-                // No transaction can return these results, so in a divided slice the writes are applied one by one.
+                // A transaction cannot return these results, so in a divided slice the node applies the writes one by
+                // one.
                 let deltas: Vec<_> = (0..COUNTERS).map(|number| (format!("counter/{number}"), 1)).collect();
                 let adds: Vec<_> =
                     deltas.iter().map(|(key, _)| add(key, r#"1,"return_value":true"#)).collect();
@@ -165,7 +166,7 @@ impl Ledger {
                 request("POST /v1/batch", body, vec![(a, 1), (b, 1)])
             }
             6 => {
-                // Only the first application can meet the condition.
+                // The condition holds only the first time that the request is applied.
                 let body = match self.expected.borrow().get(&own) {
                     Some(value) => format!(r#"{{"value":"{}","if_value":"{value}"}}"#, value + 1),
                     None => r#"{"value":"1","if_version":0}"#.to_owned(),
@@ -215,7 +216,7 @@ impl Ledger {
     /// Retries until the response is final.
     async fn send(&self, client: &Client, request: &Request) -> Response {
         loop {
-            // An impatient caller leaves writes in flight.
+            // Some timeouts are very short, so that the caller retries while its write is still in flight.
             let patience = Duration::from_millis(client.pick(&[3, 20, 3_000, 3_000]));
             let attempt = exchange(client, client.pick(&self.addresses), request);
             match timeout(&client.worker.lane.runtime, patience, attempt).await.ok().flatten() {

@@ -16,7 +16,7 @@ use super::missed_removal::{add_learner, retry_command, script};
 use super::moves::Mover;
 use super::trace::{self, EventLog};
 
-/// The writes to one key: far more than the log retains for a new replica.
+/// The number of writes to one key: far more than the log retains for a new replica.
 const WRITES: usize = 200;
 const VALUE_BYTES: usize = 4_000;
 

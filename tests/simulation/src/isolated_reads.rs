@@ -13,10 +13,11 @@ use super::single_node::{LIMIT, NodeClient};
 
 const SHARDS: u32 = 2;
 
-/// Without leases, a batch of gets succeeds on every node of a connected cluster, and on none that is isolated.
+/// Checks that, without leases, a batch of gets succeeds on every node of a connected cluster, and fails on an isolated
+/// node.
 ///
 /// # Panics
-/// Otherwise.
+/// If either check fails.
 pub fn a_batch_of_gets_needs_a_quorum() {
     let mut plan = Plan::draw(&Random::new(7));
     (plan.nodes, plan.shards, plan.cores_max, plan.leader_lease) = (3, SHARDS, 1, false);

@@ -100,7 +100,7 @@ impl JoiningCluster {
         });
     }
 
-    /// Starts a node on a new host, which joins through the first founder.
+    /// Starts a node on a new host. The node joins through the first founder.
     pub fn start(&self, host: &str, cluster_name: &str, node_id: &str) -> JoiningNode {
         let newcomer = JoiningNode {
             host: self.simulation.add_host(host),
@@ -136,7 +136,7 @@ impl JoiningCluster {
         );
     }
 
-    /// SIGKILL.
+    /// Kills a joining node, as SIGKILL does.
     pub fn kill(&self, newcomer: &JoiningNode) {
         self.simulation.kill(newcomer.host);
     }

@@ -122,7 +122,7 @@ const SERVES_WITHIN: Duration = Duration::from_secs(15);
 /// Within this time after the last write all replicas are equal.
 const EQUAL_WITHIN: Duration = Duration::from_secs(20);
 
-/// The same limit for runs in which a replica may have to be rebuilt, or may have missed its removal.
+/// Replaces [`EQUAL_WITHIN`] in runs in which a replica may have to be rebuilt, or may have missed its removal.
 const HEALED_WITHIN: Duration = Duration::from_secs(60);
 
 /// Within this time after the faults, all replica moves must end.
@@ -131,13 +131,15 @@ const MOVED_WITHIN: Duration = Duration::from_secs(60);
 /// Within this time after the faults, all transfers end, and two more complete.
 const RESHARDED_WITHIN: Duration = Duration::from_secs(90);
 
-/// An emptied shard is removed only after its snapshots, which the clients do not release.
+/// The snapshot TTL in runs that reshard. It is short, because an emptied shard is removed only after its snapshots
+/// have ended, and the clients do not release them.
 const RESHARDED_SNAPSHOT_TTL: Duration = Duration::from_secs(6);
 
-/// By this time after the cluster serves again, elections are over and the last faulty requests have ended.
+/// Within this time after the cluster serves again, elections are over and all requests that faults affected have
+/// ended.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(4);
 
-/// Within this time after that, every client of the hot keys has completed its requests.
+/// Within this time after [`RECOVERS_WITHIN`], every client of the hot keys must complete its requests.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(70);
 
 /// A run in progress.
@@ -148,13 +150,13 @@ struct Run {
     scene: Rc<Scene>,
     observed: Rc<RefCell<Observed>>,
     nemesis: Nemesis,
-    /// In runs whose replicas move.
+    /// The movers' shared state, in runs that move replicas.
     moves: Option<Rc<Moves>>,
-    /// In runs with transactions.
+    /// The clerks' shared state, in runs with transactions.
     bank: Option<Rc<Bank>>,
-    /// In runs with hot keys.
+    /// The contending clients' shared state, in runs with hot keys.
     market: Option<Rc<Market>>,
-    /// In runs whose shards split and merge.
+    /// The operator that splits and merges shards, in runs that have one.
     resharder: Option<Rc<Resharder>>,
     clients: Vec<HostId>,
     options: Rc<ClientOptions>,
@@ -208,7 +210,7 @@ pub fn run_with_contention(seed: u64, shown: bool) -> Result<contention::Counts,
     })
 }
 
-/// How a run's plan differs from the one that its seed draws.
+/// How a run's plan differs from the random plan that its seed produces.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Variant {
     Plain,
@@ -400,7 +402,7 @@ impl Run {
         Worker::new(self.scene.clone(), lane, number)
     }
 
-    /// Runs a script on a new client. Reports the violation `otherwise` unless it ends within `limit`.
+    /// Runs a script on a new client. If the script does not end within `limit`, reports `otherwise` as a violation.
     fn require_within<F: Future<Output = ()> + 'static>(
         &mut self,
         limit: Duration,
@@ -437,8 +439,8 @@ impl Run {
         }
     }
 
-    /// Reads everything with each node paused in turn, so that every replica has to serve its data. If a disk is bad,
-    /// only its node is paused: a quorum that includes that node may have to wait for a repair.
+    /// Reads everything with each node paused in turn, so that every replica has to serve its data. If a node has a bad
+    /// disk, only that node is paused, because a quorum that includes it may have to wait for a repair.
     fn read_from_each_node(&mut self) {
         let bad = self.nemesis.bad_disk();
         for position in (0..self.cluster.nodes.len()).filter(|node| bad.is_none_or(|bad| bad == *node)) {

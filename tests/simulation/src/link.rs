@@ -19,7 +19,7 @@ use kritaclient::{Error, ErrorCode};
 pub(crate) struct Link {
     stream: SimStream,
     connection: Connection,
-    /// Something was received since the last request was sent.
+    /// Whether any bytes were received since the last request was sent.
     has_received: bool,
     is_broken: bool,
 }

@@ -17,11 +17,11 @@ const SHARDS: u32 = 2;
 /// The time within which a shard must serve, including after a start.
 const SERVES_WITHIN: Duration = Duration::from_secs(20);
 
-/// Corrupts a run of the second shard. The node must report the file and exit. Once the file is removed, it must start
-/// and serve the first shard.
+/// Corrupts a run of the second shard. The node must report the file and exit. Once the file is removed, the node must
+/// start and serve the first shard.
 ///
 /// # Panics
-/// If it does not.
+/// If the node behaves differently.
 pub fn loses_only_its_shard() {
     [true, false].into_iter().for_each(lose);
 }
@@ -44,7 +44,7 @@ fn lose(is_unreadable: bool) {
     let length = disk.read(&run).expect("the run exists").len() as u64;
     match is_unreadable {
         true => disk.fail_reads_of(&run, length - 1..length, ReadFault::Permanent),
-        // In the footer, which takes the last block.
+        // This offset is in the footer, which occupies the last block.
         false => disk.flip_bit(&run, length - 4_000, 1),
     }
     cluster.boot(0);

@@ -1,5 +1,6 @@
-//! Changes of a Raft group's members. They survive a restart of all nodes. A replica that missed its removal deletes
-//! itself once its writes have ended, but never because of a lagging peer's outdated configuration.
+//! Changes of a Raft group's members, which must survive a restart of all nodes. A replica that missed its removal
+//! deletes itself once its writes have ended. A lagging peer's outdated configuration never makes a replica delete
+//! itself.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -61,7 +62,7 @@ pub(crate) async fn add_learner(mover: &mut Mover) -> (u64, v1::ShardView) {
     (enters, retry_command(mover, 1, Action::AddLearner(enters)).await)
 }
 
-/// Adds a learner. Returns it, and a follower that it can replace.
+/// Adds a learner. Returns the learner's ID, and a follower that the learner can replace.
 async fn successor(mover: &mut Mover) -> (u64, v1::ShardMember) {
     let (enters, view) = add_learner(mover).await;
     let mut voters = view.members.iter().filter(|member| member.role() == MemberRole::Voter);
@@ -140,7 +141,7 @@ pub fn run_with_slow_write() {
     });
 }
 
-/// Corrupts a run of a voter that joined through a snapshot from before its own addition. The repair sends the same
+/// Corrupts a run of a voter whose initial snapshot predates its addition to the group. The repair sends the same
 /// snapshot again, whose configuration lacks the voter. The voter must not treat that as its removal.
 ///
 /// # Panics
@@ -181,7 +182,8 @@ pub fn run_with_old_snapshot() {
     });
 }
 
-/// Adds a replica, which can then reach only a lagging peer that does not know it. It must not treat that as a removal.
+/// Adds a replica that can reach only one peer. That peer lags and does not know the new replica, which must not treat
+/// this as its removal.
 ///
 /// # Panics
 /// If the replica is deleted.

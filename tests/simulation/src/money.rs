@@ -101,7 +101,7 @@ pub(crate) fn is_of_bank(key: &[u8]) -> bool {
         .any(|prefix| key.starts_with(prefix))
 }
 
-/// A key's number and version; (0, 0) = absent.
+/// Reads a key's number and version. Returns (0, 0) if the key is absent.
 pub(super) async fn read(worker: &mut Worker, shards: u32, key: &Bytes) -> Result<(u64, u64), Error> {
     let get = Request::Get(v1::Get { key: key.clone(), ..v1::Get::default() });
     match worker.lane.run(CallKind::Read, shard_of(key, shards), get).await? {
@@ -162,7 +162,7 @@ pub(super) async fn transact(
     worker.lane.run(kind, shard, request).await.map(|_| ())
 }
 
-/// What one clerk does until the run is over.
+/// Runs one clerk until the run is over.
 pub(crate) async fn work(bank: Rc<Bank>, mut worker: Worker, clerk: usize) {
     if clerk == 0 {
         open(&bank, &mut worker).await;
@@ -221,7 +221,7 @@ async fn transfer(bank: &Bank, worker: &mut Worker) {
     }
 }
 
-/// Returns whether it got a consistent view of all accounts.
+/// Audits the accounts, and returns whether the audit had a consistent view of all of them.
 async fn audit(bank: &Bank, worker: &mut Worker) -> bool {
     if worker.lane.random.chance(0.5) {
         return audit_together(bank, worker).await;

@@ -20,10 +20,10 @@ use super::checks::Statuses;
 use super::client::Lane;
 use super::workload::{Scene, Worker};
 
-/// Movers of a run.
+/// The number of movers in a run.
 pub(crate) const MOVERS: usize = 2;
 
-/// Voters that a shard is to have in the end.
+/// The number of voters that each shard must have at the end.
 const VOTERS: usize = 3;
 
 /// The number of commands that a mover remembers and may resend.
@@ -37,19 +37,19 @@ type Members = Vec<(u64, i32)>;
 /// What the movers of a run share.
 #[derive(Default)]
 pub(crate) struct Moves {
-    /// By shard: the last generation that was given to a replica.
+    /// The last generation that was given to a replica of each shard.
     generations: RefCell<BTreeMap<u32, u64>>,
-    /// By shard and index: the configuration that a leader reported.
+    /// The configurations that leaders reported, by shard and log index.
     configurations: RefCell<BTreeMap<(u32, u64), Members>>,
-    /// By shard: the leader's final report.
+    /// The final report of each shard's leader.
     last: RefCell<BTreeMap<u32, v1::ShardView>>,
-    /// No further moves.
+    /// Once set, the movers start no further moves.
     pub(crate) is_over: Cell<bool>,
     /// The number of running movers.
     working: Cell<usize>,
     /// The number of commands that succeeded.
     pub(crate) done: Cell<u64>,
-    /// The number of those that changed the voters.
+    /// The number of successful commands that changed the voters.
     pub(crate) swaps: Cell<u64>,
 }
 
@@ -163,7 +163,7 @@ impl Mover {
             return Some(swap(learner.replica_id, 0));
         }
         let leaves = any(&voters);
-        // A demoted leader hands over by itself, but usually the mover requests a transfer first.
+        // A demoted leader transfers its leadership by itself, but usually the mover requests a transfer first.
         match leaves == view.leader && random.chance(0.6) {
             true => Some(Action::TransferLeader(any(&voters))),
             false => Some(swap(learner.replica_id, leaves)),
@@ -206,7 +206,7 @@ impl Mover {
         }
     }
 
-    /// The next step towards exactly three voters and no learner, or `None` if the group is there.
+    /// Returns the next step towards exactly three voters and no learner, or `None` if the group already has that form.
     fn tidy(&self, view: &v1::ShardView) -> Option<Action> {
         let of = |role| view.members.iter().filter(move |member| member.role() == role).collect::<Vec<_>>();
         let (voters, learners) = (of(MemberRole::Voter), of(MemberRole::Learner));

@@ -94,11 +94,11 @@ pub(crate) struct Nemesis {
     observed: Rc<RefCell<Observed>>,
     clients: Vec<HostId>,
     random: Random,
-    /// The faults that are drawn, and how often.
+    /// The kinds of faults to choose from, each with its relative frequency.
     weights: Vec<(Fault, u64)>,
-    /// The shortest and longest time for which a node is away, in milliseconds.
+    /// The shortest and longest duration of [`Fault::Away`], in milliseconds.
     away_ms: (u64, u64),
-    /// By time and order of scheduling.
+    /// The scheduled actions, sorted by time and then by the order in which they were scheduled.
     acts: BTreeMap<(Duration, u64), Act>,
     scheduled: u64,
     /// Whether a disk failure was injected on each node, which permits a fatal error there.
@@ -156,13 +156,13 @@ impl Nemesis {
         self.run_with(REQUIRED);
     }
 
-    /// Like [`Self::run`], for a short run: each seed uses about half of the kinds of faults, so that the cluster still
-    /// makes progress and rare kinds meet often (swarm testing). Wall clocks are left to the caller.
+    /// Like [`Self::run`], for a short run. Each seed uses about half of the kinds of faults, so that the cluster still
+    /// makes progress and rare kinds often coincide (swarm testing). The caller injects any wall clock faults.
     pub(crate) fn run_with_some_faults(&mut self) {
         let random = &self.random;
         self.weights.retain(|(fault, _)| match fault {
             Fault::WallClock => false,
-            // One kind always remains.
+            // Kills are always enabled, so that at least one kind remains.
             Fault::Kill => true,
             _ => random.chance(0.5),
         });
@@ -373,7 +373,7 @@ impl Nemesis {
         while victims.len() > count {
             victims.remove(self.random.index(victims.len()));
         }
-        // Mostly while their disks are busy, so that writes are torn.
+        // Usually cut the power while the victims' disks are busy, so that writes are torn.
         let is_busy = self.random.chance(0.75);
         let delay = self.between(50, 400);
         for position in victims {

@@ -30,7 +30,7 @@ use krita_tests::seeds;
 const SHARDS: u32 = 6;
 const REPLICAS: usize = 3;
 
-/// Within this time after a step, every shard must serve again. An earlier call may first have to time out.
+/// Within this time after a step, every shard must serve again. It allows for an earlier call that must time out first.
 const SERVES_WITHIN: Duration = Duration::from_secs(8);
 
 /// How long the nodes may report good health while a shard is unavailable, including a call's timeout.
@@ -42,7 +42,7 @@ const HEALTHY_WITHIN: Duration = Duration::from_secs(150);
 /// How long the cluster may take to accept a change. For example, a member is retired only once it is marked as down.
 const ACCEPTED_WITHIN: Duration = Duration::from_secs(40);
 
-/// Between two changes of addresses.
+/// The minimum time between two address changes.
 const BETWEEN_MOVES: Duration = Duration::from_secs(20);
 
 const STEP: Duration = Duration::from_millis(200);
@@ -78,7 +78,7 @@ pub enum Action {
     Replace,
     /// A node is drained, and then recommissioned or the job is cancelled.
     Drain,
-    /// A node is removed, starts again with its old data, and then with none.
+    /// A node is decommissioned. It then restarts with its old data, and again with an empty disk.
     Decommission,
     /// A node is killed and retired. It then restarts as after `Decommission`.
     Retire,
@@ -127,7 +127,7 @@ const ALL: [Action; 16] = [
 pub struct OperatorReport {
     /// What was done, in order.
     pub actions: Vec<Action>,
-    /// Calls of the prober.
+    /// The number of calls that the prober made.
     pub calls: u64,
 }
 
@@ -190,7 +190,7 @@ struct Operator {
     random: Random,
     /// The actions so far, for error messages.
     steps: Vec<String>,
-    /// Since when all nodes have reported good health.
+    /// The time since which all nodes have reported good health.
     green_since: Option<Duration>,
     /// When a node's address last changed.
     moved_at: Duration,
@@ -224,7 +224,8 @@ impl Operator {
 
     fn act(&mut self, action: Action, machine: usize) -> Result<(), String> {
         if matches!(action, Move | Replace) {
-            // As the manual says: clients learn a new address from nodes that have not moved yet.
+            // Wait between address changes, as the manual says: clients learn a new address from nodes that have not
+            // moved yet.
             let since = self.site.now() - std::mem::replace(&mut self.moved_at, self.site.now());
             self.pass(BETWEEN_MOVES.saturating_sub(since))?;
         }
@@ -318,7 +319,7 @@ impl Operator {
         }
     }
 
-    /// The check of `kritactl node may-stop`.
+    /// Whether the node may be stopped, by the same check as `kritactl node may-stop`.
     fn may_stop(&self, machine: usize) -> bool {
         let number = self.site.number(machine);
         let statuses = self.site.machines().filter_map(|other| self.site.status(other));
@@ -361,8 +362,8 @@ impl Operator {
         self.restart_removed_node(machine)
     }
 
-    /// Restarts a removed node with its old data, which must neither do harm nor readmit it, and then with an empty
-    /// disk.
+    /// Restarts a removed node, first with its old data and then with an empty disk. The old data must do no harm, and
+    /// must not make the node a member again.
     fn restart_removed_node(&mut self, machine: usize) -> Result<(), String> {
         self.site.kill(machine);
         self.site.boot(machine);
@@ -405,7 +406,7 @@ impl Operator {
         Ok(())
     }
 
-    /// Every shard must be served soon by a call that begins after `since`.
+    /// Requires that, on every shard, a call that begins after `since` succeeds soon.
     fn expect_service(&mut self, since: Duration) -> Result<(), String> {
         let from = self.site.now();
         while let Some(unserved) = self.probes.unserved(since) {

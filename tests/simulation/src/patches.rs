@@ -11,7 +11,7 @@ use super::adds::{PAUSE, begin, call, operations, transaction};
 use super::single_node::NodeClient;
 use super::wrong_clock::{first_request_id, key, put, settle};
 
-/// A patch of the key of shard 1.
+/// Builds a patch of the key on shard 1.
 fn patch(
     patch: impl Into<Bytes>,
     if_value: Option<&'static str>,

@@ -8,13 +8,13 @@ use krita_runtime::sim::{Latency, NetworkOptions, Random, SimulationOptions};
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) nodes: usize,
-    /// The last this many nodes are not founders: they join when they are first started.
+    /// The number of nodes that are not founders. They are the last nodes, and join when they are first started.
     pub(crate) joiners: usize,
     pub(crate) shards: u32,
     pub(crate) cores_max: u16,
     /// Whether leaders may answer reads by their lease.
     pub(crate) leader_lease: bool,
-    /// Whether nodes differ in their election time-outs, so that leases are bounded by those of others.
+    /// Whether the nodes have different election timeouts, so that other nodes' timeouts limit a leader's lease.
     pub(crate) has_uneven_timeouts: bool,
     pub(crate) segment_bytes: u64,
     pub(crate) checkpoint_after_bytes: u64,
@@ -59,7 +59,7 @@ impl Plan {
             calm_mean: Duration::from_millis(random.between(1_500, 4_000)),
             wall_clock_error_max: SimulationOptions::default().wall_clock_error_max,
         };
-        // Derived without another random draw, which would change the run of every existing seed.
+        // Derive this from another field, because an extra random draw would change the run of every existing seed.
         plan.has_uneven_timeouts = plan.call_timeout.as_millis().is_multiple_of(4);
         plan
     }

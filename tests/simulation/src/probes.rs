@@ -23,15 +23,15 @@ use krita_tests::data;
 
 const PAUSE: Duration = Duration::from_millis(300);
 
-/// How long a call may take; a shard that does not serve is tried again after it.
+/// The timeout of a call. After a timeout, the prober tries the shard again.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What all probes have found.
 #[derive(Default)]
 pub(super) struct Probes {
-    /// By shard: the start of the last successful call.
+    /// The start time of the last successful call on each shard.
     served: RefCell<BTreeMap<u32, Duration>>,
-    /// By shard: why the last call failed.
+    /// The error of the last failed call on each shard.
     failures: RefCell<BTreeMap<u32, String>>,
     /// Answers that were wrong.
     pub(super) violations: RefCell<Vec<String>>,
@@ -64,7 +64,7 @@ impl Probes {
         probes
     }
 
-    /// An operator accepts that acknowledged writes may be lost: each key may hold any earlier number from here on.
+    /// Accepts the loss of acknowledged writes: from now on, each key may hold any earlier number.
     pub(super) fn accept_data_loss(&self) {
         for known in self.known.borrow().iter() {
             let mut known = known.borrow_mut();
@@ -93,7 +93,8 @@ impl Probes {
         }
     }
 
-    /// Describes a shard on which no call has succeeded that began at `since` or later, if there is one.
+    /// Describes a shard that is not served, if there is one. A shard is served if a call that began at `since` or
+    /// later has succeeded.
     pub(super) fn unserved(&self, since: Duration) -> Option<String> {
         let served = self.served.borrow();
         let (shard, at) = served.iter().find(|(_, at)| **at < since)?;

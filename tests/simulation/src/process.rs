@@ -1,4 +1,4 @@
-//! Starts a node on a simulated host. Only this module does, so that the generic node is compiled once for all
+//! Starts a node on a simulated host. No other module starts nodes, so that the generic node is compiled once for all
 //! simulations.
 
 use std::path::Path;
@@ -41,7 +41,7 @@ pub fn start(
         audit: AuditLog::default(),
         addresses: Addresses::default(),
         descriptors: krita_node::Descriptors::default(),
-        // A fixed version, because gossip carries it and a release must not change what a seed does.
+        // Use a fixed version, because gossip carries it and a new release must not change the run of a seed.
         build: krita_node::Build { version: "0.1.0", console: &[] },
     });
     let (world, on_failure): (_, Rc<dyn Fn(CoreId, String)>) = (simulation.clone(), Rc::new(on_failure));
@@ -62,7 +62,7 @@ pub fn start(
 /// Starts a node that must not fail.
 ///
 /// # Panics
-/// If it does.
+/// If the node fails.
 pub fn start_infallible(
     simulation: &Simulation,
     host: HostId,

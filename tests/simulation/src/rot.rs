@@ -10,7 +10,7 @@ use krita_runtime::sim::{CorruptionKind, DiskControl, DiskFaultOptions, Random};
 /// Mean pause between two faults of the disk.
 const CALM_MEAN_MS: u64 = 6_000;
 
-/// The percentage of runs that have such a node.
+/// The percentage of runs that have a node with a bad disk.
 const WORLDS_PERCENT: u64 = 50;
 
 /// A fault of the bad disk, which is either instant or lasts for a while.
@@ -44,14 +44,15 @@ const WEIGHTS: [(Fault, u64); 13] = [
     (Fault::Hang, 3),
 ];
 
-/// The node with the bad disk. It has its own random generator, so that it does not change the draws of other runs.
+/// The node with the bad disk. It has its own random generator, so that it does not change the random choices in other
+/// runs.
 pub(crate) struct Rot {
     pub(crate) position: usize,
     random: Random,
 }
 
-/// Whether a file is exempt from faults: it cannot be restored, or is the second copy of a duplicated file. With both
-/// copies corrupt, the node would rightly refuse to start. A file that is being replaced has the suffix `.new`.
+/// Whether a file is exempt from faults, because it cannot be restored or is the second copy of a duplicated file. With
+/// both copies corrupt, the node would rightly refuse to start. A file that is being replaced has the suffix `.new`.
 fn is_exempt(path: &Path) -> bool {
     let name = path.file_name().map(|name| name.to_string_lossy()).unwrap_or_default();
     let name = name.strip_suffix(".new").unwrap_or(&name);

@@ -1,4 +1,4 @@
-//! What a clean shutdown leaves for the next start to replay, counted in the stopped node's log.
+//! Counts the entries in a stopped node's log that the next start must replay after a clean shutdown.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use super::single_node::{LIMIT, NodeClient};
 pub const ENTRIES: u64 = 40;
 const KEYS_PER_ENTRY: u64 = 200;
 
-/// `kritad` exits this long after a stop signal, whatever it is doing.
+/// `kritad` exits at most this long after a stop signal, even if its shutdown is incomplete.
 const STOP_MAX: Duration = Duration::from_secs(9);
 
 /// The state of the cluster when its first node is stopped.

@@ -32,7 +32,8 @@ pub(super) fn with_one_node<F: Future<Output = ()> + 'static>(
     // Large segments, so that log space is never the limit.
     (plan.nodes, plan.shards, plan.cores_max, plan.segment_bytes) = (1, 1, 1, 64 << 20);
     plan.value_cache_bytes = value_cache_bytes;
-    // The memory budget scales with the block cache, and must let one connection reach its own limits.
+    // The memory budget scales with the block cache, and must be large enough for one connection to reach its own
+    // limits.
     plan.block_cache_bytes = 1 << 30;
     with_planned_node(seed, &plan, script);
 }
@@ -83,7 +84,7 @@ impl NodeClient {
         Self::connect(&self.runtime, &self.address).await.expect("the node serves")
     }
 
-    /// Whether the write was acknowledged.
+    /// Puts a value, and returns whether the write was acknowledged.
     pub(super) async fn try_put(&mut self, key: &str, value: Bytes) -> bool {
         let put = v1::Put { key: Bytes::copy_from_slice(key.as_bytes()), value, ..Default::default() };
         matches!(self.link.call(&self.runtime, &Request::Put(put), LIMIT).await, Ok(Response::Write(_)))

@@ -35,7 +35,7 @@ pub(super) struct Site {
     plan: Plan,
     machines: Vec<Machine>,
     statuses: Statuses,
-    /// By machine.
+    /// The address of each machine.
     addresses: Rc<RefCell<Vec<String>>>,
 }
 
@@ -43,9 +43,9 @@ struct Machine {
     host: HostId,
     name: String,
     port: u16,
-    /// How often its node was given a new name.
+    /// How many times the machine's node was given a new name.
     renamed: u32,
-    /// Lines of its configuration that its operator has changed.
+    /// The configuration lines that the operator has changed.
     settings: String,
     /// A founder's configuration lists the founders under `peers`. Other configurations list nodes under `join`.
     is_founder: bool,
@@ -141,7 +141,7 @@ impl Site {
         news.map(|(_, status)| status.clone())
     }
 
-    /// The number by which the cluster knows the machine's node; 0: none.
+    /// Returns the member number of the machine's node, or 0 if it has none.
     pub(super) fn number(&self, machine: usize) -> u32 {
         self.status(machine).and_then(|status| status.node).map_or(0, |node| node.node_number)
     }
@@ -187,7 +187,7 @@ impl Site {
         )
     }
 
-    /// SIGKILL.
+    /// Kills the node, as SIGKILL does.
     pub(super) fn kill(&mut self, machine: usize) {
         self.machines[machine].is_up = false;
         self.simulation.kill(self.machines[machine].host);
@@ -206,7 +206,7 @@ impl Site {
         self.machines[machine].is_up
     }
 
-    /// Changes the node's address, from its next start.
+    /// Changes the node's address, with effect from its next start.
     pub(super) fn move_away(&mut self, machine: usize) {
         self.machines[machine].port += 1;
         self.addresses.borrow_mut()[machine] = self.machines[machine].address();
@@ -219,7 +219,7 @@ impl Site {
         self.move_away(machine);
     }
 
-    /// Changes the node's settings, from its next start.
+    /// Changes the node's settings, with effect from its next start.
     pub(super) fn set(&mut self, machine: usize, settings: String) {
         self.machines[machine].settings = settings;
     }

@@ -20,10 +20,10 @@ use super::single_node::{LIMIT, NodeClient};
 const KEYS: usize = 400;
 const VALUE_BYTES: usize = 20 << 10;
 
-/// Keys that one write changes.
+/// The number of keys that one write changes.
 const AT_ONCE: usize = 40;
 
-/// How often all keys are overwritten. The log holds much less than that.
+/// How many times all keys are overwritten. The log can hold only a small part of that data.
 const ROUNDS: u8 = 8;
 
 /// The delay that is added to each disk operation.
@@ -124,8 +124,8 @@ pub fn slow_batch_ignores_later_writes(seed: u64) {
     });
 }
 
-/// A scan's later page must come from its pinned view or be rejected, even if the view is released while the page waits
-/// for memory. No quorum has confirmed that the node's current state is up to date.
+/// A later page of a scan must come from the scan's pinned view or be rejected, even if the view is released while the
+/// page waits for memory. It must not come from the node's current state, which no quorum has confirmed as up to date.
 ///
 /// # Panics
 /// If the page comes from a later state.

@@ -15,7 +15,7 @@ use super::workload::Worker;
 pub(crate) const PREFIX: &[u8] = b"till/";
 const END: &[u8] = b"till0";
 
-/// Where sums are written.
+/// The key prefix under which clerks write their sums.
 pub(crate) const SUMS: &[u8] = b"sum/";
 
 const TILLS: usize = 12;

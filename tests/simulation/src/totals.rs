@@ -10,20 +10,21 @@ macro_rules! counts {
             /// The seed.
             pub seed: u64,
             $($(#[$doc])* pub $name: u64,)*
-            /// The simulation's trace hash: equal for equal runs.
+            /// The simulation's trace hash. Identical runs have the same hash.
             pub trace: u64,
         }
 
         /// The event counts of many seeds.
         #[derive(Clone, Debug, Default)]
         pub struct Totals {
-            /// How many seeds.
+            /// The number of seeds.
             pub seeds: u64,
             /// Sums over all seeds.
             pub sum: Report,
             /// The number of seeds in which each event occurred.
             pub seeds_with: Report,
-            /// Seeds with an election, a conflict, a snapshot transfer, a crash and a torn write, all of them.
+            /// The number of seeds that had all of these: an election, a conflict, a snapshot transfer, a crash and a
+            /// torn write.
             pub eventful: u64,
         }
 
@@ -59,17 +60,17 @@ counts! {
     conflicts,
     /// Snapshots installed.
     snapshots,
-    /// Starts of a node that handed shards to new logs.
+    /// Node starts that moved shards to new logs.
     handoffs,
     /// Membership commands that succeeded.
     moves,
-    /// Those commands that changed the voters.
+    /// Successful membership commands that changed the voters.
     swaps,
     /// Replicas that were opened empty.
     opened,
     /// Replicas that were removed and dropped.
     dropped,
-    /// Those replicas that had missed their removal.
+    /// Dropped replicas that had missed their removal.
     missed_removals,
     /// Power cuts.
     crashes,

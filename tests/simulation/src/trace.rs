@@ -20,14 +20,14 @@ pub(crate) struct EventLog {
 
 #[derive(Default)]
 struct Counts {
-    /// How often a replica became leader, by shard and term. More than once means two leaders.
+    /// How many times a replica became leader, by shard and term. More than once means two leaders.
     leads: BTreeMap<(u64, u64), u32>,
     snapshots_installed: u64,
     conflicts: u64,
     handoffs: u64,
     corruptions: u64,
     unchecked_index_entries: u64,
-    /// How often each replica was created empty. A second time would lose its votes and entries.
+    /// How many times each replica was created empty. Creating it a second time would lose its votes and entries.
     opened: BTreeMap<u64, u32>,
     dropped: u64,
     missed_removals: u64,

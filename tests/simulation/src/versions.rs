@@ -32,11 +32,11 @@ fn put_everywhere() -> Request {
     transact(1, (1..=SHARDS).map(put))
 }
 
-/// One participant's log time is an hour ahead of the coordinator's, and the node is killed at one point of the
-/// protocol after another. All keys of a transaction get the same version, which is above their previous ones.
+/// One participant's log time is an hour ahead of the coordinator's, and the node is killed at successive points of the
+/// commit protocol.
 ///
 /// # Panics
-/// If they do not.
+/// Unless all keys of a transaction get the same version, which is above their previous ones.
 pub fn a_transaction_commits_at_one_version(seed: u64) {
     let cluster = SingleNode::begin(seed, 0);
     cluster.run_script(|mut node, _| async move { call(&mut node, put_everywhere()).await });
@@ -75,10 +75,10 @@ pub fn a_transaction_commits_at_one_version(seed: u64) {
     assert!(commits > 0, "the node was always killed before the decision");
 }
 
-/// A restore advances the versions beyond the clock. Every shard stays above them, also after a restart.
+/// A restore advances the versions beyond the clock.
 ///
 /// # Panics
-/// If one does not.
+/// Unless every shard's later versions are higher still, also after a restart.
 pub fn advanced_versions_survive_a_restart(seed: u64) {
     let cluster = SingleNode::begin(seed, 0);
     let floor = cluster.run_script(|mut node, runtime| async move {
@@ -97,11 +97,11 @@ pub fn advanced_versions_survive_a_restart(seed: u64) {
     assert!(found.iter().all(|version| *version > floor), "{found:?} after {floor}");
 }
 
-/// Incremental copies rely on this: a page's `applied_index` is at least the version of every key in it, and below
-/// the version of every later write.
+/// Checks that a page's `applied_index` is at least the version of every key in the page, and below the version of
+/// every later write. Incremental copies rely on this.
 ///
 /// # Panics
-/// If it is not.
+/// If the check fails.
 pub fn a_page_separates_earlier_from_later_versions(seed: u64) {
     let cluster = SingleNode::begin(seed, 0);
     cluster.run_script(|mut node, _| async move { call(&mut node, put_everywhere()).await });

@@ -33,7 +33,8 @@ const MINUTE_MS: i64 = 60_000;
 /// Longer than a new leader waits before it stops recordings.
 const AFTER_GRACE: Duration = Duration::from_secs(65);
 
-/// A watch that has not polled for 55 minutes continues. After more than the retention, its recording has stopped.
+/// A watch that has not polled for 55 minutes continues. After a pause longer than the retention, its recording has
+/// stopped.
 pub fn paused_watch_continues_within_the_retention(seed: u64) {
     let scene = WatchCluster::start(seed, 1);
     let cursor = scene.on_node(0, start_watch);
@@ -48,7 +49,8 @@ pub fn paused_watch_continues_within_the_retention(seed: u64) {
     assert_eq!(scene.keys_after(0, &cursor), Err(ErrorCode::HistoryGone));
 }
 
-/// One full disk of three drops no history. A second one does, because every quorum then needs the space.
+/// With one of three disks full, no history is dropped. With two full, history is dropped, because every quorum then
+/// needs the space.
 pub fn history_outlasts_one_full_disk(seed: u64) {
     let scene = WatchCluster::start(seed, 3);
     let cursor = scene.on_node(2, start_watch);
@@ -92,7 +94,7 @@ pub fn cursors_survive_repeated_splits_and_merges(seed: u64) {
     }
 }
 
-/// A version a minute ahead of the cluster is rejected, for a range and for one key.
+/// A watch that starts at a version a minute ahead of the cluster is rejected, both for a range and for one key.
 pub fn future_version_is_rejected(seed: u64) {
     WatchCluster::start(seed, 1).on_node(0, async |node| {
         let from = Some(From::AfterVersion(put(node, key(1, 0)).await + 60_000_000));
@@ -102,13 +104,14 @@ pub fn future_version_is_rejected(seed: u64) {
     });
 }
 
-/// After an election, one shard's versions are ahead of time. A watch of a key on another shard accepts them.
+/// After an election, one shard's versions are ahead of the clock. A watch of a key on another shard accepts such a
+/// version as its start.
 pub fn version_of_a_shard_that_is_ahead_is_accepted(seed: u64) {
     let scene = WatchCluster::start(seed, 1);
     scene.on_node(0, async |node| {
         let cursor = start_watch(node).await;
         node.runtime.sleep(5 * SECOND).await;
-        // To deliver this, shard 2 reserves versions.
+        // Shard 2 must reserve versions before the watch can deliver this put.
         put(node, key(1, 0)).await;
         poll(node, all_keys(Some(From::Cursor(cursor)))).await.expect("the cursor is valid");
     });
@@ -124,7 +127,7 @@ pub fn version_of_a_shard_that_is_ahead_is_accepted(seed: u64) {
     });
 }
 
-/// While its node stops and starts, an `EventSource` gets status 200 or no response, with a last ID and without.
+/// While its node stops and starts, an `EventSource` gets status 200 or no response, with or without a last event ID.
 pub fn event_source_survives_a_restart(seed: u64) {
     let scene = WatchCluster::start(seed, 1);
     let cursor = scene.on_node(0, start_watch);
@@ -158,7 +161,7 @@ struct WatchCluster {
 }
 
 impl WatchCluster {
-    /// Returns once the cluster has had time to raise its feature version.
+    /// Starts a cluster, and waits long enough for it to raise its feature version.
     fn start(seed: u64, nodes: usize) -> Self {
         let plan = Plan {
             nodes,
@@ -242,7 +245,7 @@ async fn start_watch(node: &mut NodeClient) -> String {
     poll(node, all_keys(None)).await.expect("the watch starts").cursor
 }
 
-/// Returns the version.
+/// Puts a key, and returns its new version.
 async fn put(node: &mut NodeClient, key: Bytes) -> u64 {
     match call(node, Request::Put(v1::Put { key, ..Default::default() })).await {
         Ok(Response::Write(reply)) => reply.version,
@@ -250,12 +253,12 @@ async fn put(node: &mut NodeClient, key: Bytes) -> u64 {
     }
 }
 
-/// `None` after a network error.
+/// Opens a watch over REST, and returns the first bytes of the response, or `None` after a network error.
 async fn first_bytes_of_stream(runtime: &SimRuntime, address: &str, header: &str) -> Option<String> {
     let mut stream = runtime.connect(address, SECOND).await.ok()?;
     let request = format!("GET /v1/watch?prefix=k HTTP/1.1\r\nhost: {address}\r\n{header}\r\n\r\n");
     stream.write_all(request.as_bytes()).await.ok()?;
-    // Every response is longer, and this includes the start of its body.
+    // Every response is longer than this buffer, which is large enough to include the start of the body.
     let mut bytes = [0; 300];
     stream.read_exact(&mut bytes).await.ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())

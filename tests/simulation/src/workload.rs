@@ -25,7 +25,7 @@ pub(crate) struct Scene {
     pub(crate) counts: Counts,
     /// The violations so far: observations that no fault explains.
     pub(crate) violations: RefCell<Vec<String>>,
-    /// No further calls.
+    /// Once set, the clients make no further calls.
     pub(crate) is_over: Cell<bool>,
     /// Stops the observer.
     pub(crate) is_closed: Cell<bool>,
@@ -114,7 +114,7 @@ pub(crate) struct Worker {
 pub(crate) enum WriteCondition {
     None,
     Version(u64),
-    /// The whole value.
+    /// The key must have exactly this value.
     Value(Bytes),
 }
 
@@ -144,7 +144,7 @@ impl WriteCondition {
     }
 }
 
-/// What a read found: the value and its version; or that the key is absent.
+/// The value and version that a read found, or `None` if the key is absent.
 pub(crate) type Found = Option<(Bytes, u64)>;
 
 impl Worker {
@@ -329,7 +329,7 @@ impl Worker {
         (!twins.is_empty()).then(|| twins[self.lane.random.index(twins.len())].clone())
     }
 
-    /// Writes or removes both of a pair, at once.
+    /// Writes or deletes both keys of a pair atomically.
     async fn write_twins(&mut self) {
         let Some((left, right)) = self.twins() else { return };
         self.values += 1;
@@ -342,7 +342,7 @@ impl Worker {
         let _ = self.batch(operations.into()).await;
     }
 
-    /// Reads both of a pair at once: they must be equal.
+    /// Reads both keys of a pair atomically. Their values must be equal.
     async fn read_twins(&mut self) {
         let Some((left, right)) = self.twins() else { return };
         let parts = vec![Part::get(left.clone()), Part::get(right.clone())];

@@ -93,7 +93,8 @@ impl SingleNode {
     }
 }
 
-/// Whether the shard has a leader. Shard 1 must also accept a transaction; the other shards' logs stay unchanged.
+/// Whether the shard has a leader. Shard 1 must also accept a transaction. Other shards get only a read, so that their
+/// logs stay unchanged.
 async fn serves(node: &mut NodeClient, shard: u32) -> bool {
     let request = match shard {
         1 => transact(1, [get(1)]),
@@ -210,11 +211,11 @@ fn put_as(id: v1::RequestId) -> Request {
     Request::Put(v1::Put { key: key(1), request_id: Some(id), ..v1::Put::default() })
 }
 
-/// A session's first write never reached its shard, which may then have had no leader for any length of time. Log time
-/// proves that the write was not applied, for half a minute after the session's registration deadline.
+/// A session's first write never reached its shard, and the shard may then have had no leader for any length of time.
+/// For half a minute after the session's registration deadline, log time proves that the write was not applied.
 ///
 /// # Panics
-/// If the write is not settled as not applied, or still is after that time.
+/// Unless the write is settled as not applied during that half minute, and only then.
 pub fn lost_first_write_is_settled_by_log_time(seed: u64) {
     let cluster = SingleNode::begin(seed, 0);
     cluster.run_script(|mut node, runtime| async move {

@@ -38,7 +38,7 @@ pub struct Value {
 pub enum Action {
     /// A get, a wait, a check, or the key's part of a scan.
     Read,
-    /// A read from a snapshot. It may see a key after its deadline, because it does not wait for an older lock.
+    /// A read from a snapshot. It may see a key after its deadline, because a snapshot does not wait for an older lock.
     ReadSnapshot,
     /// A put, which replaces the deadline.
     Put(Value, Option<Duration>),
@@ -63,7 +63,7 @@ pub enum Condition {
     Value(Value),
 }
 
-/// What a read returned of an existing key.
+/// The result of reading an existing key.
 #[derive(Clone, Copy, Debug)]
 pub struct Item {
     /// The value.
@@ -100,12 +100,12 @@ pub struct Reply {
     pub sum: Option<i64>,
 }
 
-/// By how much the nodes' clocks may move an expiry. [`Duration::MAX`] turns that check off.
+/// How far the nodes' clock errors may move an expiry. [`Duration::MAX`] disables the check in that direction.
 #[derive(Clone, Copy, Debug)]
 pub struct Tolerance {
-    /// Before the TTL has passed since the request was sent.
+    /// How much earlier than `sent + ttl` a key may expire.
     pub early: Duration,
-    /// After the TTL has passed since the response was received.
+    /// How much later than `received + ttl` a key may expire.
     pub late: Duration,
 }
 
@@ -166,7 +166,7 @@ struct Expiry {
     deadline_ms: Option<u64>,
 }
 
-/// Extends each branch in every way that ends with the operation `returning`.
+/// Extends each branch with every valid order of pending operations that ends with the operation `returning`.
 fn linearize(
     branches: &BTreeSet<Branch>,
     pending: &[(usize, &Operation)],
@@ -198,7 +198,8 @@ impl Operation {
         if matches!(self.outcome, Outcome::Unknown) { Duration::MAX } else { self.received }
     }
 
-    /// A condition on the value is a read followed by a version check, so any concurrent write can fail it.
+    /// Whether a concurrent write explains this failed condition. A condition on the value is a read followed by a
+    /// version check, so any concurrent write can make it fail.
     fn may_fail_by_chance(&self, operations: &[Operation]) -> bool {
         let interferes = |other: &Operation| {
             matches!(other.outcome, Outcome::Applied(_) | Outcome::Unknown)
@@ -231,7 +232,8 @@ impl Operation {
     }
 
     fn write(&self, state: Option<Stored>, reply: Reply, tolerance: Tolerance) -> Option<Option<Stored>> {
-        // The response to a transaction has no version. Its participants apply it later, and the TTL counts from then.
+        // The response to a transaction has no version. The participants apply the transaction later, and the TTL
+        // counts from then.
         let applied_by = if reply.version.is_some() { self.received } else { Duration::MAX };
         let after = |ttl: Duration| Expiry {
             earliest: (self.sent + ttl).saturating_sub(tolerance.early),
@@ -318,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expired_key_never_returns_whatever_the_clocks() {
+    fn expired_key_never_reappears_even_with_wrong_clocks() {
         let any = Tolerance { early: Duration::MAX, late: Duration::MAX };
         let put = write(0, Action::Put(FIVE, TTL));
         assert!(check(&[put, absent(20), found(25, FIVE, Some(1))], any).is_ok(), "concurrent reads");

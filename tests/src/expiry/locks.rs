@@ -1,5 +1,5 @@
-//! Checks the grants of one lock: mutual exclusion in true time and in what the holders commit, growing fencing
-//! numbers, and that no holder loses a lease on which it may still rely.
+//! Checks the grants of one lock. The holders must exclude each other, both in true time and in their commits. Fencing
+//! numbers must grow, and no holder may lose a lease on which it can still rely.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,11 +11,11 @@ pub struct Grant {
     pub fence: u64,
     /// When the holder received the grant.
     pub granted: Duration,
-    /// The TTL after the holder sent the acquire or its last successful renewal.
+    /// When the holder sent the acquire or its last successful renewal, plus the TTL.
     pub valid_until: Duration,
     /// When the holder sent its release.
     pub released: Option<Duration>,
-    /// When a renewal, a fenced transaction or the release returned that the lease had ended.
+    /// When a renewal, a fenced transaction or the release reported that the lease had ended.
     pub lost: Option<Duration>,
     /// When each acknowledged fenced transaction was sent.
     pub commits: Vec<Duration>,
@@ -23,8 +23,8 @@ pub struct Grant {
     pub has_unknown_commit: bool,
 }
 
-/// Checks the grants, and the `journal` that the lock guards. Each fenced transaction read the journal, and wrote it
-/// back with its fencing number appended and no other condition.
+/// Checks the grants, and the `journal` that the lock guards. Each fenced transaction read the journal and wrote it
+/// back with its fencing number appended. The fencing number was its only condition.
 ///
 /// # Errors
 /// The first rule that is violated.

@@ -27,12 +27,12 @@ pub(super) struct Register {
     pub(super) value: Option<ValueId>,
     /// The version of the last change if `exact`; otherwise a lower bound.
     pub(super) version: u64,
-    /// Whether `version` is the version, not only a lower bound.
+    /// True if `version` is the exact version, and false if it is only a lower bound.
     pub(super) exact: bool,
 }
 
 impl Register {
-    /// Before the first operation.
+    /// The register before the first operation.
     pub(super) const ABSENT: Self = Self { value: None, version: 0, exact: true };
 
     /// Returns the register with its version fixed to `version`, or `None` if that is impossible.
@@ -137,7 +137,7 @@ impl Step {
             Self::Read { version, .. } | Self::Put { version, .. } | Self::Delete { version, .. } => version,
             Self::Failed { current_version, .. } => current_version,
         };
-        // 0 means that the key is absent, but not at which version it was deleted.
+        // Version 0 means that the key is absent. It does not reveal the version at which the key was deleted.
         version.filter(|&version| version > 0)
     }
 
@@ -152,11 +152,11 @@ impl Step {
 pub(super) struct Call {
     pub(super) step: Step,
     pub(super) invoked_at: Nanoseconds,
-    /// `None`: a write that may take effect at any time, or never.
+    /// When the response arrived. `None` for a write that may take effect at any time, or never.
     pub(super) responded_at: Option<Nanoseconds>,
-    /// Its position in the operations that the problem was made from.
+    /// The call's position in the list of operations from which the problem was built.
     pub(super) source: usize,
-    /// For an unknown write: the unknown write with the same effect that was invoked just before it.
+    /// If this is an unknown write: the latest earlier unknown write with the same effect.
     pub(super) twin_before: Option<usize>,
 }
 
@@ -189,7 +189,7 @@ impl Problem {
         Self { calls }
     }
 
-    /// How many of the operations have a known outcome, and so must be in the order.
+    /// Returns how many operations have a known outcome, and so must be in the order.
     pub(super) fn known(&self) -> usize {
         self.calls.iter().filter(|call| call.responded_at.is_some()).count()
     }

@@ -10,7 +10,7 @@ use super::register::{Call, Problem, Register, Step};
 pub(super) enum Found {
     /// There is an order.
     Order,
-    /// There is none.
+    /// No order exists.
     Nothing,
     /// The search exceeded its step limit.
     TooHard,
@@ -44,7 +44,7 @@ struct Timeline {
     previous: Vec<u32>,
     /// The operation, and whether this is its return.
     entries: Vec<(u32, bool)>,
-    /// For each operation its entries: the call and, if its outcome is known, the return.
+    /// The positions of each operation's entries: the call and, if the outcome is known, the return.
     positions: Vec<(u32, Option<u32>)>,
 }
 
@@ -52,7 +52,7 @@ const HEAD: u32 = 0;
 
 impl Timeline {
     fn new(problem: &Problem) -> Self {
-        // At equal times calls come before returns: touching operations count as concurrent.
+        // At equal times, calls come before returns. So an operation that starts as another ends is concurrent with it.
         let mut events = Vec::with_capacity(2 * problem.calls.len());
         for (position, call) in problem.calls.iter().enumerate() {
             let position = u32::try_from(position).expect("fewer than 2^32 operations");
@@ -109,9 +109,9 @@ impl Timeline {
     }
 }
 
-/// The known operations that state a version, and the lowest such version that is not ordered yet.
+/// The known operations whose responses report a version. Tracks the lowest version among those not ordered yet.
 struct Stated {
-    /// (version, operation), sorted.
+    /// Pairs of a version and an operation, in ascending order.
     by_version: Vec<(u64, usize)>,
     /// Each operation's position in `by_version`.
     positions: Vec<Option<usize>>,
@@ -152,8 +152,8 @@ impl Stated {
     }
 }
 
-/// Which operations the scan considers. Those with a known outcome come first, so that an unknown write is tried only
-/// when they are exhausted.
+/// Which operations the scan considers. Operations with a known outcome come first, so that an unknown write is tried
+/// only after all of them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Pass {
     Known,
@@ -163,15 +163,16 @@ enum Pass {
 /// The result of trying one operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Attempt {
-    /// It is the next in the order.
+    /// The operation becomes the next one in the order.
     Chosen,
-    /// It does not fit here, or leads to a state that was already visited.
+    /// The operation does not fit here, or leads to a state that was already visited.
     Passed,
-    /// It fits and changes nothing, but leads to no valid order. Then no other operation can either.
+    /// The operation fits and changes nothing, but leads to no valid order. Then no other operation leads to one
+    /// either.
     DeadEnd,
 }
 
-/// One chosen operation, and what it was applied to.
+/// One chosen operation, and the state that it was applied to.
 struct Choice {
     call: usize,
     /// The operation leaves the register unchanged. Every valid order from here can begin with it, so there is no
@@ -193,7 +194,8 @@ struct Search<'a> {
     stated: Stated,
     choices: Vec<Choice>,
     register: Register,
-    /// After an unknown write: the register without it. The next operation must be one that needs the write.
+    /// Set directly after an unknown write, to the register before that write. The next operation must be one that
+    /// needs the write.
     needed: Option<Register>,
     /// Identifies the set of ordered operations: the XOR of a pseudo-random 128-bit number for each. A collision is far
     /// less likely than a memory fault.
@@ -336,8 +338,9 @@ impl<'a> Search<'a> {
     }
 }
 
-/// Whether `step` could equally come before an unknown write, where the register is `without`. It could if it is
-/// possible there, and either overwrites that write or neither changes the register nor reveals its version.
+/// Whether `step` could equally be ordered before an unknown write. `without` is the register before that write. The
+/// step must be possible there, and must either overwrite the write, or leave the register unchanged without revealing
+/// its version.
 fn fits_as_well(step: Step, without: Register) -> bool {
     match step.apply(without) {
         None => false,
@@ -345,7 +348,7 @@ fn fits_as_well(step: Step, without: Register) -> bool {
     }
 }
 
-/// 128 bits that look random, for a small number (two rounds of SplitMix64, Steele et al. 2014).
+/// Maps a small number to 128 pseudo-random bits (two rounds of SplitMix64, Steele et al. 2014).
 fn scatter(number: u64) -> u128 {
     let mix = |mut bits: u64| {
         bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use super::*;
 use crate::history::{Action, Condition};
 
-/// One operation: `call` is one of `put V`, `get V`, `get -`, `delete`, `cas OLD NEW`, `if N V` (put V if version
-/// N); followed by what came out: `@N` (version), `!` (condition failed), `?` (unknown), `x` (not applied).
+/// Parses one operation. `call` is one of `put V`, `get V`, `get -`, `delete`, `cas OLD NEW` and `if N V` (put V if the
+/// version is N). The outcome follows: `@N` (version), `!` (condition failed), `?` (unknown) or `x` (not applied).
 fn operation(client: u64, times: (u64, u64), call: &str) -> Operation {
     let words: Vec<&str> = call.split(' ').collect();
     let bytes = |word: &str| Bytes::copy_from_slice(word.as_bytes());
@@ -82,7 +82,7 @@ fn concurrent_operations_may_take_either_order() {
 }
 
 #[test]
-fn touching_operations_are_concurrent() {
+fn operations_that_share_an_instant_are_concurrent() {
     legal("0 0..5 put a\n 1 5..9 get -");
     illegal("0 0..5 put a\n 1 6..9 get -");
 }
@@ -247,7 +247,7 @@ impl Random {
     }
 }
 
-/// What to generate.
+/// The parameters of a generated history.
 #[derive(Clone, Copy)]
 struct Shape {
     operations: u64,

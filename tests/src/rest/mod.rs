@@ -28,7 +28,7 @@ const SETTLED_WITHIN: Duration = Duration::from_millis(500);
 pub struct Response {
     /// Its status.
     pub status: u16,
-    /// Names in lower case, in order.
+    /// The headers in their original order, with names in lower case.
     pub headers: Vec<(String, String)>,
     /// The whole body.
     pub body: Vec<u8>,
@@ -165,8 +165,9 @@ impl Rest {
     }
 }
 
-/// Retries the errors that a leader change causes. A 503 with `Retry-After` applied nothing, so it is always retried.
-/// An unknown outcome is retried only if the request has an ID, or is neither conditional nor a POST.
+/// Retries after the errors that a leader change causes. A 503 with `Retry-After` means that nothing was applied, so
+/// the request is always retried. After an unknown outcome, only these are retried: requests with an ID, and
+/// unconditional requests other than POST.
 #[track_caller]
 fn with_retries(
     method: &str,
@@ -195,10 +196,10 @@ pub fn is_late(since: Stopwatch) -> bool {
     since.elapsed() >= SETTLED_WITHIN
 }
 
-/// Waits until every node accepts a token. A node does so once the token is on its own disk.
+/// Waits until every node accepts a token. A node accepts it once the node has stored it on disk.
 ///
 /// # Panics
-/// If a node does not accept it in time.
+/// If a node does not accept the token in time.
 pub fn await_token(cluster: &Cluster, token: &str) {
     for node in cluster.numbers() {
         let holder = Rest::of(cluster, node).with_token(token);

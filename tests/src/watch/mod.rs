@@ -35,7 +35,7 @@ pub struct Write {
 pub enum Effect {
     /// Stores a value that no other write stores under this key.
     Put(Bytes),
-    /// The same with a TTL.
+    /// Stores a unique value, as [`Self::Put`] does, with a TTL.
     PutExpiring(Bytes),
     /// Stores a value that the client does not know, as an add does.
     Update,
@@ -46,9 +46,9 @@ pub enum Effect {
 /// The outcome of a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// It changed each of its keys, at this version.
+    /// The write changed each of its keys, at this version.
     Applied(u64),
-    /// It was applied. The response to a transaction has no version.
+    /// The write was applied at an unknown version, because the response to a transaction has none.
     Committed,
     /// It may have been applied.
     Unknown,
@@ -65,7 +65,7 @@ pub struct Stream {
     pub origin: Origin,
     /// When it received the first event after its initial state, in true time.
     pub opened: Option<Duration>,
-    /// In the order of their arrival.
+    /// The events, in the order of their arrival.
     pub events: Vec<Event>,
     /// Whether it has read past the last write of the run.
     pub is_caught_up: bool,
@@ -77,7 +77,7 @@ pub enum Origin {
     /// A version that the server chose.
     #[default]
     Now,
-    /// The current state.
+    /// The watch starts with the current state of its keys.
     Initial,
     /// After this version.
     After(u64),
@@ -94,7 +94,8 @@ pub enum Event {
 
 /// Checks all streams. `state` is the result of a scan of all keys after the last change.
 ///
-/// Keys that no write names belong to other workloads. Their changes need no write, but all other rules apply.
+/// Keys that appear in no write belong to other workloads. Their changes need no matching write, but all other rules
+/// apply.
 ///
 /// # Errors
 /// The first rule that is violated.
@@ -116,10 +117,11 @@ pub fn check(writes: &[Write], streams: &[Stream], state: &[v1::ScanItem]) -> Re
     Ok(())
 }
 
-/// Checks that the counters `accounts` add up to 0 at the end of each transaction, once the stream knows them all.
+/// Checks that the counters `accounts` add up to 0 at the end of each transaction, once the stream has delivered all of
+/// them.
 ///
 /// # Errors
-/// The first transaction after which they do not.
+/// The first transaction after which the sum is not 0.
 pub fn check_total(stream: &Stream, accounts: &[Bytes]) -> Result<(), String> {
     let mut balances: BTreeMap<&Bytes, i64> = match stream.origin {
         Origin::Initial => accounts.iter().filter(|key| stream.covers(key)).map(|key| (key, 0)).collect(),
@@ -151,7 +153,7 @@ impl Stream {
         self.changes().map(|change| (&change.key, change)).collect()
     }
 
-    /// The versions `(after, through]` of which the stream must have every change.
+    /// The range of versions `(after, through]` in which the stream must contain every change.
     pub fn covered_versions(&self) -> Option<(u64, u64)> {
         let bounds = self.events.iter().filter_map(|event| match event {
             Event::Change(change) => (!change.initial).then(|| change.version.saturating_sub(1)),
@@ -180,7 +182,8 @@ impl Stream {
         self.changes().map(|change| (&change.key, change.version)).collect()
     }
 
-    /// No known change is missing, neither in the covered versions nor between the initial state and them.
+    /// Checks that the stream has every known change in its covered versions, and between its initial state and those
+    /// versions.
     fn check_complete(&self, known: &BTreeSet<(&Bytes, u64)>) -> Result<(), String> {
         let Some((after, through)) = self.covered_versions() else { return Ok(()) };
         let initial = self.changes().filter(|change| change.initial);
@@ -194,7 +197,8 @@ impl Stream {
         }
     }
 
-    /// Every acknowledged write that began after the watch is delivered, whatever its version.
+    /// Checks that the stream delivers every acknowledged write that began after the watch, whatever the write's
+    /// version.
     fn check_later_writes(&self, writes: &[Write], versions: &[Option<u64>]) -> Result<(), String> {
         let Some(opened) = self.opened.filter(|_| self.is_caught_up) else { return Ok(()) };
         let delivered = self.delivered();
@@ -204,7 +208,7 @@ impl Stream {
             if write.sent <= opened || write.outcome == Outcome::Unknown || is_excluded {
                 continue;
             }
-            // Only a unique value identifies a write without a version.
+            // A write without a version can be identified only by a unique value.
             let is_missing = |key: &&Bytes| match version {
                 Some(version) => !delivered.contains(&(*key, *version)),
                 None => write.effects.iter().any(|(own, effect)| own == *key && effect.value().is_some()),
@@ -240,7 +244,7 @@ impl Stream {
 }
 
 impl Write {
-    /// The keys that it has certainly changed, if it was applied.
+    /// The keys that the write has certainly changed, if it was applied.
     fn changed_keys(&self) -> impl Iterator<Item = &Bytes> {
         let is_certain =
             |effect: &Effect| *effect != Effect::Delete || matches!(self.outcome, Outcome::Applied(_));
@@ -273,7 +277,8 @@ impl Effect {
 /// Changes by key and version.
 type Received<'a> = BTreeMap<(&'a Bytes, u64), &'a v1::Change>;
 
-/// Merges the streams, which must agree on each change. A change with its value replaces one without.
+/// Merges the streams, which must agree on each change. A copy of a change that has the value replaces a copy that
+/// lacks it.
 fn received_changes(streams: &[Stream]) -> Result<Received<'_>, String> {
     let mut received = Received::new();
     for change in streams.iter().flat_map(Stream::changes) {
@@ -302,7 +307,8 @@ fn versions_of(writes: &[Write], received: &Received<'_>) -> Result<Vec<Option<u
             Outcome::Committed | Outcome::Unknown => None,
         });
     }
-    // Unique values come first: they fix the version of their write, for its other keys too.
+    // Match the changes with unique values first. They determine the version of their write, which then applies to its
+    // other keys too.
     let written = received.values().filter(|change| change.kind() != ChangeKind::Expire);
     let (with_value, others): (Vec<&v1::Change>, Vec<_>) = written.partition(|change| {
         let mut effects = by_key.get(&change.key).into_iter().flatten();

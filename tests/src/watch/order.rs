@@ -41,12 +41,13 @@ struct Reader<'a> {
     resolved: u64,
     previous: Option<&'a v1::Change>,
     previous_by_key: BTreeMap<&'a Bytes, &'a v1::Change>,
-    /// By version and id.
+    /// The version and ID of each transaction that has ended.
     ended_transactions: BTreeSet<(u64, u64)>,
 }
 
 impl<'a> Reader<'a> {
-    /// A resolved version also ends the initial state: its last change has no mark if the remaining keys expired.
+    /// Returns the previous change if its transaction has not ended. A resolved version also ends the initial state,
+    /// whose last change lacks `ends_transaction` if the remaining keys expired.
     fn open_transaction(&self) -> Option<&'a v1::Change> {
         let has_ended =
             |change: &v1::Change| change.ends_transaction || (change.initial && self.resolved > 0);

@@ -76,12 +76,12 @@ fn a_correct_history_passes() {
 #[test]
 fn gaps_are_caught() {
     assert_caught("is missing in", |it| drop(it.stream.events.drain(3..5)));
-    // The watch starts above a write that began after it.
+    // The watch starts at a version above that of a write which began after the watch.
     assert_caught("sent at", |it| drop(it.stream.events.splice(..3, [Event::Resolved(15)])));
 }
 
 #[test]
-fn repetition_and_disorder_are_caught() {
+fn repeated_and_reordered_events_are_caught() {
     assert_caught("does not raise", |it| it.stream.events.insert(4, it.stream.events[3].clone()));
     assert_caught("out of order", |it| it.stream.events[1..4].rotate_right(1));
     assert_caught("resolved version", |it| it.stream.events.insert(3, Event::Resolved(20)));
@@ -99,7 +99,7 @@ fn broken_transactions_are_caught() {
 }
 
 #[test]
-fn only_a_resolved_version_ends_an_initial_state_without_a_mark() {
+fn initial_state_without_an_end_marker_needs_a_resolved_version() {
     let put = change(ChangeKind::Put, "a", "1", 10);
     let initial = Event::Change(v1::Change { initial: true, transaction: 0, ends_transaction: false, ..put });
     let later = Event::Change(change(ChangeKind::Put, "b", "2", 20));

@@ -24,7 +24,7 @@ fn shard_count_follows_new_nodes() {
 fn long_shard_count_follows_growth_and_shrinkage() {
     resize_under_load(|cluster, client| {
         grow(cluster, client, 3, 3);
-        // Five nodes each hold only a part of the data, and then have two shards per node.
+        // With five nodes, each holds only a part of the data, so the cluster has two shards per node.
         grow(cluster, client, 5, 10);
         decommission(cluster, [5, 4]);
         await_size(client, 3, 3);

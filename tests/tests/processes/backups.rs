@@ -269,7 +269,7 @@ fn a_backup_that_outlives_its_snapshots_is_consistent_and_keeps_deadlines() {
         let mut files = fs::read_dir(backup).expect("it exists");
         files.any(|file| file.expect("it exists").file_name().to_string_lossy().contains("-after-"))
     };
-    // How much data outlasts a snapshot depends on the machine.
+    // Double the data in each round until a backup outlasts its snapshot. The amount needed depends on the machine.
     let grow_and_back_up = |round: u32| {
         let filling = |number| (Bytes::from(format!("fill/{round}/{number}")), Bytes::from(vec![b'v'; 100]));
         let puts = client.put_many((0..40_000 << round).map(filling).collect());

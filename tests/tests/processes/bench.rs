@@ -132,7 +132,8 @@ fn run_writes_a_histogram_log_and_a_chart() {
     let directory = TestDirectory::new("bench");
     let (log, chart) = (directory.path().join("run.hlog"), directory.path().join("run.svg"));
     let line = format!("mixed --clients 2,4 --hdr-log {} --plot {}", log.display(), chart.display());
-    // Two operations, for each of two numbers of clients. On a busy machine a second may be too short for one.
+    // Expect two operations for each of two client counts. On a busy machine, one of them may not complete within a
+    // second.
     let wanted = BTreeSet::from(["Tag=2-get", "Tag=2-put", "Tag=4-get", "Tag=4-put"].map(str::to_owned));
     let mut found = BTreeSet::new();
     let is_whole = [1, 4, 16].into_iter().any(|seconds| {

@@ -18,7 +18,7 @@ fn console_works_end_to_end() {
         return println!("SKIP: chromium is not on PATH");
     }
     let Some(console) = with_tools() else { return };
-    // Relative to each node's own directory.
+    // The audit file's path is relative to each node's own directory.
     let mut cluster = Cluster::start_empty_with(3, 3, 8, &[("KRITA_AUDIT_FILE", "audit.log")]);
     let audit_log = cluster.data_directory(1).with_file_name("audit.log");
 

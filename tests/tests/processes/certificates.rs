@@ -183,7 +183,7 @@ fn renewal_updates_all_copies_and_keeps_keys_by_default() {
     assert!(["a.example", "10.0.0.2", "d.example"].iter().all(|name| names("certs/node.crt").contains(name)));
     assert!(names("node3/certs/node.crt").contains("c.example"), "a node keeps its own host names");
     assert!(!names("node3/certs/node.crt").contains("a.example"));
-    // A renewal keeps the short validity that the operator chose, instead of the default of 100 years.
+    // A renewal keeps the short validity that the operator chose, and does not use the default of 100 years.
     setup.cert("renew --yes --new-key").expect(OK);
     assert_eq!(setup.shown("certs/node.crt")["days_left"], 20);
     assert_ne!(setup.read("certs/node.key"), key);

@@ -27,13 +27,13 @@ const UNHEALTHY: i32 = 10;
 /// machine.
 const RECOVER_MAX: Duration = Duration::from_secs(60);
 
-/// Longer than any command's own timeout.
+/// A time limit that is longer than any command's own timeout.
 const DEADLINE_MAX: Duration = Duration::from_secs(20);
 
 /// How long a command with a 2 s timeout may take on a busy machine. The default timeout is 10 s.
 const TIMEOUT_TOLERATED: Duration = Duration::from_secs(8);
 
-/// Keys on different shards, so that every node leads some of them.
+/// Returns keys on different shards, so that every node is the leader for some of them.
 fn spread_keys(prefix: &str) -> Vec<String> {
     (0..8).map(|number| format!("{prefix}-{number}")).collect()
 }
@@ -167,7 +167,8 @@ fn writes_resume_when_any_node_is_killed() {
             }
         });
         let took = since.elapsed();
-        // The `kills` tests bound this time. Here it includes starting the client processes.
+        // The `kills` tests enforce a bound on this time. Here it is only printed, because it includes starting the
+        // client processes.
         println!("node {victim} killed: all writes resumed after {took:?}");
         for key in &keys {
             let answer = cluster.client(survivor, &["get", key]).expect(OK);

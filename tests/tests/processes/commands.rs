@@ -277,7 +277,7 @@ fn interrupted(mut command: Command, what: &str, mut seen: impl FnMut() -> bool)
     let mut has_ended = || !matches!(child.try_wait(), Ok(None));
     let waited = wait_until(what, WAIT_MAX, || (seen() || has_ended()).then_some(()));
     let was_running = matches!(child.try_wait(), Ok(None));
-    // It may have ended by itself.
+    // The command may already have exited.
     let _ = child.kill();
     child.wait().expect("a child can be waited for");
     waited.unwrap_or_else(|error| panic!("{error}"));
@@ -490,7 +490,7 @@ fn health_commands_report_a_lost_node(world: &mut World) {
     assert_eq!(members[0]["state"], "unreachable");
     let nodes = world.ctl(&["node", "list"]).expect(UNHEALTHY).text();
     assert_eq!(nodes.lines().filter(|line| line.contains("unreachable")).count(), 1, "{nodes}");
-    // A health check of a single node reports the loss too.
+    // A health check of a single node also reports the lost node.
     let one = format!("localhost:{}", world.cluster.port(2));
     let missed = wait_until("node2 misses node1", WAIT_MAX, || {
         let answer = world.client(&["health-check", "--host", &one]);

@@ -28,7 +28,7 @@ fn compact_command_and_route_work() {
     starts_and_refusals_are_audited(&audit_file);
 }
 
-/// One report for each node.
+/// Runs `kritactl compact`, and returns one report for each node.
 fn compact(cluster: &Cluster, arguments: &[&str]) -> Vec<Value> {
     let output = cluster.control(1, &[&["compact", "-o", "json"], arguments].concat()).expect(0).text();
     output.lines().map(|line| serde_json::from_str(line).expect("it is JSON")).collect()
@@ -36,7 +36,7 @@ fn compact(cluster: &Cluster, arguments: &[&str]) -> Vec<Value> {
 
 fn every_node_frees_deleted_keys(cluster: &Cluster) {
     let client = Client::connect(cluster.client_options()).expect("the options are valid");
-    // Too few keys for the nodes to compact by themselves.
+    // Write so few keys that the nodes do not compact by themselves.
     let pairs = (0..600).map(|number| (format!("old/{number}").into(), Bytes::from(vec![7; 500])));
     assert!(client.put_many(pairs.collect()).iter().all(Result::is_ok));
     client.put("new", "value").expect("it is written");

@@ -151,7 +151,7 @@ fn second_init_reports_options_that_it_ignores() {
 }
 
 #[test]
-fn interrupted_init_is_completed_by_the_next() {
+fn second_init_completes_an_interrupted_one() {
     let folder = TestDirectory::new("init-interrupted");
     let port = free_ports(1).to_string();
     let init = |more: &[&str]| run(command(&folder, "kritad").arg("init").args(more), b"");

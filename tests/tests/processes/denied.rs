@@ -1,11 +1,12 @@
-//! A command that lacks a permission reports that and exits with 4, instead of showing an empty or unhealthy cluster.
+//! A command that lacks a permission reports the denial and exits with 4, instead of showing an empty or unhealthy
+//! cluster.
 
 #![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 use krita_tests::process::{Cluster, CommandResult, TestDirectory, run};
 use krita_tests::rest::await_token;
 
-/// `kritactl` commands that need more than permissions on some keys.
+/// `kritactl` commands for which permissions on some keys are not enough.
 const CONTROL: [&str; 34] = [
     "status",
     "slow",

@@ -44,7 +44,7 @@ fn idle_clients_leave_descriptors_for_storage() {
 
     let idle: Vec<TcpStream> = (0..OPEN_FILES).map_while(|_| served("GET /livez")).collect();
     assert!((CLIENTS_MAX - 10..CLIENTS_MAX).contains(&idle.len()), "{} idle clients", idle.len());
-    // Enough to need new segments.
+    // Write enough to need new segments.
     for number in 0..24 {
         let status = request(&writer, &format!("PUT /v1/kv/{number}"), &vec![7; 1 << 20]).unwrap();
         assert!(status.contains(" 200 "), "{status}");

@@ -92,9 +92,10 @@ pub(crate) fn document(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// The fenced code blocks of a Markdown text, in order: the mark after the opening fence, and the code.
+/// Returns the fenced code blocks of a Markdown text, in order. Each is a pair of the mark after the opening fence and
+/// the code.
 pub(crate) fn fences(text: &str) -> impl Iterator<Item = (&str, &str)> {
-    // Fences open and close in turn, so every second part is a block.
+    // Opening and closing fences alternate, so every second part is a block.
     text.split("```").skip(1).step_by(2).map(|block| block.split_once('\n').expect("a block has lines"))
 }
 

@@ -210,7 +210,7 @@ fn needs_ports(command: &str) -> bool {
     is_server(command) || command.starts_with("kritad init")
 }
 
-/// Whether the command checks health. It is repeated, as a user would while nodes start or stop.
+/// Whether the command checks health. Such a command is repeated, as a user would repeat it while nodes start or stop.
 fn is_health_check(command: &str) -> bool {
     command.starts_with("kritaclient health-check") || command.ends_with("/readyz")
 }

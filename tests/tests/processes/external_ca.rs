@@ -1,5 +1,5 @@
-//! Certificates from a CA that Krita did not create, issued here with `openssl`: every command and the node itself
-//! reach the same verdict as a peer would.
+//! Certificates from an external CA, which these tests issue with `openssl`. Every command, and the node itself, must
+//! accept or reject them as a peer would.
 
 #![allow(clippy::disallowed_methods, reason = "these tests run real processes")]
 
@@ -48,7 +48,7 @@ fn issue(service: &Service, ca: &str, usages: &str, names: &str) {
     service.write("certs/node.crt", &(service.read("leaf.crt") + &service.read(&format!("{ca}.crt"))));
 }
 
-/// Installs one defective set after another, and calls `check` with a part of the expected message.
+/// Installs one defective set of certificates after another, and calls `check` with a part of the expected message.
 fn for_each_defect(service: &Service, check: impl Fn(&str)) {
     issue(service, "issuing", "serverAuth", NAMES);
     check("does not allow clientAuth");
@@ -67,7 +67,7 @@ fn for_each_defect(service: &Service, check: impl Fn(&str)) {
 }
 
 #[test]
-fn commands_and_start_reject_what_peers_would_reject() {
+fn commands_and_node_startup_reject_what_peers_would_reject() {
     let Some(service) = with_ca("external-commands", 3) else { return };
     service.run("kritactl config check node1/krita.yaml").expect(0);
     service.run("kritactl cert show").expect(0);
@@ -97,7 +97,7 @@ fn reload_and_doctor_reject_what_peers_would_reject() {
 }
 
 #[test]
-fn set_that_only_openssl_rejects_is_used_with_a_warning() {
+fn certificates_that_only_openssl_rejects_are_used_with_a_warning() {
     const WARNING: &str = "CN=issuing\" is not a root CA";
     let Some(mut service) = with_ca("external-openssl", 1) else { return };
     service.write("certs/ca.crt", &service.read("issuing.crt"));
@@ -132,7 +132,8 @@ fn doctor_warns_of_an_intermediate_that_expires_first() {
 #[test]
 fn expired_certificate_is_logged_and_fails_health() {
     let mut service = Service::new("expired", 1);
-    // Only the CA expires. Krita's own client does not check that, so it can still ask for the node's health.
+    // Only the CA expires. Krita's own client does not check the CA's expiry, so it can still request the node's
+    // health.
     let long = service.read("certs/ca.crt");
     if Command::new("openssl").arg("version").output().is_err() {
         return println!("SKIP: this needs OpenSSL");

@@ -11,7 +11,7 @@ use kritaclient::blocking::Client;
 /// Detection takes 5 s in the simulator, but longer on a busy machine.
 const DEAD_MAX: Duration = Duration::from_secs(60);
 
-/// How long a node that stops may take.
+/// How long a node may take to stop.
 const STOP_MAX: Duration = Duration::from_secs(60);
 
 /// Waits until all `observers` report `node` in the state `wanted`.

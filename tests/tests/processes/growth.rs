@@ -23,7 +23,7 @@ const COLD_BYTES: usize = 4_000;
 
 const WRITERS: usize = 4;
 
-/// It normally takes seconds, but far longer on a busy machine.
+/// The time limit for a step. A step normally takes seconds, but far longer on a busy machine.
 const LIMIT: Duration = Duration::from_secs(180);
 
 /// The number of data replicas on each member.
@@ -96,7 +96,7 @@ fn cluster_grows_and_shrinks_under_load_and_kills() {
             cluster.start_node(node);
         }
         println!("five nodes share {:?}", await_shares(&client, 5));
-        // No node has a replica of every shard.
+        // Each node must list every shard's leader, although no node has a replica of every shard.
         for node in 1..=5 {
             let listed = wait_until("each node lists every shard's leader", LIMIT, || {
                 (cluster.control(node, &["shard", "list"]).code == Some(0)).then_some(())

@@ -25,7 +25,7 @@ fn a_new_node_accepts_transactions_once_it_is_ready() {
     await_probe(&node, "/readyz", |answer| answer.status == 200);
     let puts = ["a", "b", "c", "d"].map(|key| json!({ "put": { "key": key, "value": "1" } }));
     let body = json!({ "atomic": true, "operations": puts }).to_string();
-    // Not `Rest::call`, which retries.
+    // Avoid `Rest::call`, because it retries.
     let mut connection = node.connect().expect("the node is up");
     let answer =
         connection.call("POST", "/v1/batch", &[("Content-Type", "application/json")], body.as_bytes());

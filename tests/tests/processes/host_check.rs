@@ -1,4 +1,4 @@
-//! A real node without tokens checks `Host` over loopback, whatever the client.
+//! A real node without tokens checks the `Host` header of requests over loopback, from any client.
 
 #![allow(clippy::disallowed_methods, reason = "this test talks to a real process")]
 

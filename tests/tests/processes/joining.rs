@@ -14,10 +14,10 @@ const SHARDS: u32 = 8;
 
 const KEYS: u32 = 200;
 
-/// It normally takes seconds, but far longer on a busy machine.
+/// The time limit for a step. A step normally takes seconds, but far longer on a busy machine.
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// How many replicas of each shard vote.
+/// The number of voters of each shard.
 fn voters(state: &MetaSnapshot) -> Vec<usize> {
     let voters = |roles: &[u8]| roles.iter().filter(|role| **role == VOTER).count();
     state.shards.iter().map(|shard| voters(&shard.roles)).collect()

@@ -45,7 +45,7 @@ const COUNTERS: u64 = 3;
 /// The workers share few keys, so that they conflict.
 const KEYS: usize = 20;
 
-/// Writes that the survivors acknowledge before the killed node comes back.
+/// The number of writes that the survivors must acknowledge before the killed node restarts.
 const WRITES_WITHOUT_THE_NODE: u64 = 300;
 
 /// The number of leader kills, which is higher with `KRITA_LONG=1`.
@@ -81,7 +81,7 @@ fn await_health(client: &Client) {
 fn assert_replicas_become_equal(cluster: &Cluster, client: &Client) {
     let mut last = BTreeMap::new();
     let equal = wait_until("all replicas have applied the same", HEALTH_MAX, || {
-        // Shard to the states of its replicas, as (applied index, hash).
+        // The (applied index, hash) of the replicas, by shard.
         let mut states: BTreeMap<u32, BTreeSet<(u64, u64)>> = BTreeMap::new();
         let mut replicas = 0;
         for node in cluster.numbers() {
@@ -230,7 +230,7 @@ struct Choices(u64);
 
 impl Choices {
     fn below(&mut self, bound: u64) -> u64 {
-        // Knuth's multiplier; the upper bits are the good ones.
+        // This is Knuth's multiplier. The upper bits are the most random ones.
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % bound
     }
@@ -387,8 +387,8 @@ impl Counter {
         }
     }
 
-    /// Asserts that the value includes each acknowledged increment once, and otherwise only increments with an unknown
-    /// outcome.
+    /// Asserts that the value counts each acknowledged increment exactly once. Any surplus must come from increments
+    /// with an unknown outcome.
     fn assert_exact(&self, client: &Client) {
         let found = client.get(self.key).unwrap_or_else(|error| panic!("{error}"));
         let value = Self::value(found.as_ref());
@@ -400,7 +400,7 @@ impl Counter {
     }
 }
 
-/// The node that leads the shard of this key, and all shards that it leads.
+/// Returns the node that leads this key's shard, and all shards that this node leads.
 fn leader_of(cluster: &Cluster, client: &Client, key: &str) -> (u16, BTreeSet<u32>) {
     let wanted = shard_of(key.as_bytes(), SHARDS);
     let leader = wait_until("the key's shard has a leader", HEALTH_MAX, || {
@@ -418,9 +418,9 @@ fn leader_of(cluster: &Cluster, client: &Client, key: &str) -> (u16, BTreeSet<u3
 /// How long it took until writes were acknowledged again on the shards that a killed node led.
 struct Recovery {
     shards: usize,
-    /// Until the first shard recovered.
+    /// The time until the first shard recovered.
     first: Duration,
-    /// Until the last shard recovered.
+    /// The time until the last shard recovered.
     last: Duration,
 }
 

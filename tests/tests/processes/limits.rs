@@ -13,7 +13,7 @@ use krita_tests::rest::{Connection, Response, Rest};
 const CONNECTIONS_MAX: usize = 12;
 const SETTLED_WITHIN: Duration = Duration::from_secs(20);
 
-/// How often clients reached a limit.
+/// How many times clients reached a limit.
 fn reached(rest: &Rest, limit: &str) -> u64 {
     limit_count(rest.get("/metrics"), limit)
 }
@@ -122,7 +122,7 @@ const CORES: u32 = 13;
 fn many_cores_start_under_the_default_memlock_limit() {
     let directory = TestDirectory::new("locked-memory");
     let port = free_ports(1);
-    // The limit applies to root only without `CAP_IPC_LOCK`.
+    // Root is subject to the limit only if it lacks `CAP_IPC_LOCK`.
     let script = format!(
         "ulimit -l {LOCKED_KIB} && [ \"$(id -u)\" = 0 ] && \
          set -- setpriv --bounding-set=-ipc_lock --inh-caps=-ipc_lock \"$@\"; exec \"$@\""

@@ -24,8 +24,8 @@ const CONNECTION_BYTES_MAX: u64 = 192 << 10;
 const UNREAD: usize = 256;
 const UNREAD_BYTES: usize = 4 << 20;
 
-/// The memory bound for them on any node. A connection can queue 64 MiB of responses, and as much again is being read
-/// and encoded. The total is doubled for memory that the allocator retains.
+/// The memory bound for the unread responses on any node. A connection can queue 64 MiB of responses, while another 64
+/// MiB is being read and encoded. The total is doubled for memory that the allocator retains.
 const UNREAD_BYTES_MAX: u64 = 256 << 20;
 
 /// A step that takes this long has hung, even on a busy machine.
@@ -106,8 +106,8 @@ fn idle_connections_use_bounded_memory_and_stay_usable() {
     });
 }
 
-/// Responses must be bounded by size. With a bound on their number alone, a node reads and encodes all values at once,
-/// uses 500 MiB to 1.8 GiB more, and loses its peer connections.
+/// A node must limit the total size of pending responses. If it limits only their number, it reads and encodes all
+/// values at once, uses 500 MiB to 1.8 GiB more, and loses its peer connections.
 #[test]
 fn unread_responses_use_bounded_memory_and_block_no_other_client() {
     // Disable the cache, so that every value is read from disk.

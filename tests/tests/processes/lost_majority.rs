@@ -13,7 +13,7 @@ use kritaclient::v1::MetaSnapshot;
 const SHARDS: usize = 8;
 const KEYS: u32 = 200;
 
-/// It normally takes seconds, but far longer on a busy machine.
+/// The time limit for a step. A step normally takes seconds, but far longer on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
 
 const LOST: [&str; 6] = ["shard", "recover", "--lost", "node2", "--lost", "node3"];
@@ -94,7 +94,7 @@ fn cluster_recovers_from_one_survivor_and_grows_back() {
     // The shard map lists the three old voters until it is updated.
     await_voters(&client, 1);
 
-    // New data directories under the old names.
+    // Start nodes with the old names and new data directories.
     cluster.start_node(2);
     cluster.start_node(3);
     await_voters(&client, 3);

@@ -11,7 +11,8 @@ use krita_tests::source::root;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Runs `$LIFE` in the overlay. It takes the package and an empty directory. Its processes end when it exits.
+/// A script that runs `$LIFE` in the overlay. Its arguments are the package and an empty directory. All its processes
+/// end when it exits.
 const MACHINE: &str = r#"
 mkdir "$2/changes" "$2/work" "$2/machine"
 mount -t overlay overlay -o "lowerdir=/,upperdir=$2/changes,workdir=$2/work" "$2/machine"
@@ -22,8 +23,8 @@ cp "$1" "$2/machine/run/kritad.deb"
 exec env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin DEBIAN_FRONTEND=noninteractive chroot "$2/machine" sh -euxc "$LIFE"
 "#;
 
-/// Installs, upgrades, removes and purges the package, finally with a systemd stub. `--no-triggers` skips the slow
-/// update of the man page index.
+/// A script that installs, upgrades, removes and purges the package. Its last part uses a systemd stub. `--no-triggers`
+/// skips the slow update of the man page index.
 const LIFE: &str = r#"
 install() { dpkg --no-triggers --install /run/kritad.deb; }
 krita() { setpriv --reuid krita --regid krita --clear-groups env -C /etc/krita "$@"; }

@@ -37,7 +37,7 @@ const EXAMPLE_MAX: Duration = Duration::from_secs(15);
 /// The number of incrementing clients in each language.
 const COUNTERS: usize = 32;
 
-/// Increments that the survivors of a kill must make before the next step.
+/// The number of increments that must succeed after a kill, before the next step.
 const INCREMENTS_PER_KILL: u64 = 50;
 
 /// The counter's key.
@@ -46,7 +46,7 @@ const KEY: &str = "python/counter";
 /// The number of shards that `Cluster::start` creates.
 const SHARDS: u32 = 64;
 
-/// How often a leader is killed.
+/// How many times a leader is killed.
 fn kills() -> usize {
     let long = std::env::var("KRITA_LONG").is_ok_and(|value| value == "1");
     if long { 20 } else { 3 }
@@ -146,7 +146,7 @@ struct Counter {
     client: Client,
     acknowledged: u64,
     unknown: u64,
-    /// An increment may have been applied, and may still be.
+    /// True if an increment has an unknown outcome: it may have been applied, or may be applied later.
     is_pending: bool,
 }
 
@@ -167,7 +167,7 @@ impl Counter {
     fn run(mut self, is_done: &AtomicBool) -> (String, u64, u64) {
         while self.is_pending || !is_done.load(Ordering::Relaxed) {
             match self.increment() {
-                // `Unavailable` applied nothing, and an earlier pending write stays pending.
+                // `Unavailable` means that nothing was applied. An earlier pending write stays pending.
                 Ok(()) | Err(Error::Unavailable(_)) => {}
                 Err(other) => panic!("no kill explains this error: {other}"),
             }

@@ -84,7 +84,7 @@ fn data_of_released_versions_opens_intact() {
                 let mut node = start(directory.path(), port);
                 let found = exported(directory.path(), port);
                 let metadata = release.ends_with(WITH_METADATA).then(|| metadata(directory.path(), port));
-                // Kill the node: whatever the first start has written must open too.
+                // Kill the node, to check that the data which the first start wrote also opens.
                 end(&mut node);
                 metadata.into_iter().for_each(check_metadata);
                 let differing = wanted.lines().zip(&found).find(|(wanted, found)| wanted != found);
@@ -157,7 +157,7 @@ fn backups_of_format_3_are_continued_and_restored() {
     continue_and_restore(WITH_METADATA, "backups/2026-12-26T23-00-40Z");
 }
 
-/// The release's chain of two backups verifies, takes a further incremental backup, and restores.
+/// Verifies the release's chain of two backups, extends it with an incremental backup, and restores it.
 fn continue_and_restore(commit: &str, last_backup: &str) {
     let release = root().join("tests/released").join(commit);
     let (directory, port) = (TestDirectory::new("released-backups"), free_ports(1));

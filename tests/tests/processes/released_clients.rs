@@ -72,7 +72,8 @@ fn long_released_clients_work_through_transfers_and_node_failures() {
 }
 
 fn start_cluster() -> Cluster {
-    // A merged shard stays until its snapshots end, and until then the released `may-stop` rejects its voters.
+    // A merged shard remains until its snapshots end. Until then, the released `may-stop` refuses to stop the nodes of
+    // its voters.
     let settings = [("KRITA_CORES", "1"), ("KRITA_SNAPSHOT_TTL_MS", "30000")];
     let cluster = Cluster::start_waiting(3, 3, &settings);
     cluster.await_health(LIMIT);
@@ -80,7 +81,7 @@ fn start_cluster() -> Cluster {
     cluster
 }
 
-/// Splits until there are five shards, and then merges and splits in turns.
+/// Splits until there are five shards, and then alternates between merging and splitting.
 fn reshard(client: &Client, transfers: &AtomicUsize, is_over: &AtomicBool) {
     while !is_over.load(Ordering::Relaxed) {
         let done = transfers.load(Ordering::Relaxed);
@@ -161,7 +162,8 @@ impl Released<'_> {
         command
     }
 
-    /// Runs the commands beside the Python program. Returns the listing of `cli/` that the last backup holds.
+    /// Runs the commands concurrently with the Python program. Returns the listing of `cli/` that the last backup
+    /// holds.
     fn use_all_clients(&self, has_enough: impl Fn() -> bool) -> String {
         let mut program = self.python();
         let (stop_file, log) = (self.files.join("stop"), self.files.join("python.log"));
@@ -211,11 +213,11 @@ impl Released<'_> {
     fn administer(&self) {
         self.run("kritactl backup create backups").expect(0);
         self.run("kritactl verify").expect(0);
-        // These report, correctly, that a new shard lacks replicas or that a leader is changing.
+        // Retry, because these commands fail, correctly, while a new shard lacks replicas or a leader is changing.
         for line in ["kritactl status", "kritactl shard list"] {
             self.eventually(line, |answer| answer.code == Some(0));
         }
-        // It refuses while a shard has no hash range, which is nearly always here.
+        // `may-stop` refuses while a shard has no hash range, which is nearly always the case here.
         let may_stop = self.run(MAY_STOP);
         assert!(matches!(may_stop.code, Some(0 | UNHEALTHY)), "{may_stop:?}");
         let refused = self.run("kritactl shard move 2 --from node3").expect(1);
@@ -253,7 +255,8 @@ impl Released<'_> {
         });
     }
 
-    /// The released `kritactl` refuses to recover a data shard by a slice's number. The current one recovers it.
+    /// The released `kritactl` refuses to recover a data shard by a slice's number. The current `kritactl` recovers the
+    /// shard.
     fn recover(&self) {
         let line = "shard recover --lost node2 --lost node3 --accept-data-loss";
         let is_refused = |answer: &CommandResult| {

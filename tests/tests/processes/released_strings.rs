@@ -1,5 +1,5 @@
-//! Pins text that a node sends and that released clients match. `krita_proto::condition` pins the node's states and
-//! problems.
+//! Checks that a node still sends the exact strings that released clients compare against. `krita_proto::condition`
+//! does the same for the node's states and problems.
 
 use krita_tests::process::Cluster;
 use kritaclient::Error;
@@ -10,7 +10,7 @@ fn a_node_sends_the_text_that_released_clients_match() {
     let cluster = Cluster::start_empty(1, 1, 2);
     let client = Client::connect(cluster.client_options()).expect("the node is up");
 
-    // Health checks match the state, `may-stop` the role, and `node list` the gossip state.
+    // Health checks compare the node's state, `may-stop` compares the role, and `node list` compares the gossip state.
     let status = client.node_status(&cluster.address(1)).expect("a status");
     assert_eq!(status.state, "serving");
     assert_eq!(status.shards.iter().map(|shard| shard.role.as_str()).collect::<Vec<_>>(), ["leader"; 3]);

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 const LIMIT: Duration = Duration::from_secs(30);
 
 #[test]
-fn commands_follow_a_merge_and_a_split() {
+fn commands_use_the_new_shard_numbers_after_a_merge_and_a_split() {
     let cluster = Cluster::start_empty(1, 1, 3);
     let run = |line: &str| cluster.control(1, &line.split(' ').chain(["-o", "json"]).collect::<Vec<_>>());
     let objects = |line: &str| -> Vec<Value> {

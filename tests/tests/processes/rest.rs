@@ -244,7 +244,8 @@ fn atomic_batch_is_identified_by_any_of_its_keys(nodes: &[Rest]) {
     assert_eq!(nodes[0].get("/v1/kv/any/a").expect(200).body, b"newer");
 }
 
-/// Transfers a shard's leadership and waits for it. The request is repeated, because the balancer may reverse it.
+/// Transfers a shard's leadership and waits for the transfer. The request is repeated, because the balancer may move
+/// the leadership back.
 fn move_leader(rest: &Rest, shard: u32, node: usize) {
     let name = format!("node{node}");
     let get = |path: &str| rest.get(path).expect(200).json();
@@ -367,8 +368,8 @@ fn scans_page_in_order_under_writes(nodes: &[Rest]) {
     assert_error(&nodes[0].get(&format!("/v1/scan?prefix=pag&cursor={cursor}")), 400, "INVALID_ARGUMENT");
 }
 
-/// A returning leader still has the scan's first view pinned, but must not serve it after another leader has served a
-/// later state.
+/// A node that becomes leader again still has the scan's first view pinned. It must not serve that view after another
+/// leader has served a later state.
 fn scan_never_returns_to_an_older_view(nodes: &[Rest]) {
     let shard_of = |key: &String| krita_proto::routing::shard_of(key.as_bytes(), 64);
     let shard = shard_of(&"again/0".to_owned());
@@ -410,7 +411,8 @@ fn batch_returns_a_result_per_operation(nodes: &[Rest]) {
     assert_eq!(results[3]["found"], false);
     assert_eq!(results[4]["existed"], false);
     assert_eq!(nodes[1].get("/v1/kv/batch/%FF").expect(200).body, b"\0\xff");
-    // In a repeat, the second operation's condition fails. Only the operations on its shard fail with it.
+    // When the batch is repeated, the second operation's condition fails. Only the operations on the same shard fail
+    // with it.
     let again = post_batch(&nodes[1], &all).expect(207).json();
     assert_eq!(again["complete"], false);
     let shard = &again["results"][1]["shard"];
@@ -472,7 +474,8 @@ fn invalid_requests_are_rejected_without_affecting_others(nodes: &[Rest]) {
     one.call_with_retries("PUT", "/v1/kv/other", &[], b"#").expect(200);
     assert_eq!(one.call("PUT", "/v1/kv/order#17", &[], b"1").expect("a response").status, 400);
     nodes[0].get("/v1/kv/order").expect(404);
-    // The node rejects the body before reading it, but a client that sends it all first still receives the response.
+    // The node rejects the body before reading it, but a client that sends the whole body first still receives the
+    // response.
     let too_large = nodes[0].put("/v1/kv/large", &[], &vec![0; 20 << 20]);
     assert_error(&too_large, 413, "INVALID_ARGUMENT");
     let not_json = nodes[0].call("POST", "/v1/batch", &json_type, b"{\"operations\":\n [{]}").json();
@@ -586,7 +589,7 @@ fn admin_routes_change_the_cluster(nodes: &[Rest]) {
     let plan = post(&nodes[1], "/v1/shards/9/merge?dry_run=true", "{}").expect(200).json();
     assert!(plan["steps"].as_array().is_some_and(|steps| !steps.is_empty()), "{plan}");
     for (path, body, status) in [
-        // The shard is one slice, and the other one is not its neighbor.
+        // Shard 9 is a single slice, so the split fails. Shard 20 is not its neighbor, so the merge fails.
         ("/v1/shards/9/split", "{}", 400),
         ("/v1/shards/9/merge", r#"{"into": 20}"#, 400),
         ("/v1/nodes/missing/drain", "", 404),

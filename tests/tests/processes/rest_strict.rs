@@ -58,7 +58,7 @@ fn arrays_are_not_objects(node: &Rest) {
     }
 }
 
-/// The node has fewer shards than slices, so 64 is the number of a slice, and of no shard.
+/// The node has fewer shards than slices, so 64 is a valid slice number but not a shard number.
 fn slice_numbers_are_not_shard_numbers(node: &Rest) {
     let body = r#"{"to": "node1"}"#;
     for request in ["POST /v1/shards/64/move", "POST /v1/shards/64/transfer-leader"] {

@@ -102,7 +102,7 @@ fn admin_restore_includes_metadata_and_assigns_new_versions() {
 }
 
 #[test]
-fn non_admin_or_mix_restore_omits_metadata_until_resumed() {
+fn restore_by_non_admin_or_with_mix_flag_omits_metadata_until_resumed() {
     let source = SourceCluster::start().into_backup();
     let (backup, target) = (source.path.clone(), empty_cluster());
     let writer = token(&target, &["writer", "--read=", "--write="]);
@@ -119,7 +119,7 @@ fn non_admin_or_mix_restore_omits_metadata_until_resumed() {
 }
 
 #[test]
-fn non_admin_backup_omits_metadata_and_is_recorded() {
+fn non_admin_backup_omits_metadata_but_updates_the_last_backup_time() {
     let source = SourceCluster::start();
     let client = kritaclient::blocking::Client::connect(source.cluster.client_options()).unwrap();
     assert_eq!(client.read_cluster(true).unwrap().last_backup_ms, 0);

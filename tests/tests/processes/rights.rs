@@ -156,8 +156,8 @@ impl World {
         }
     }
 
-    /// Runs every operation on every front end. They run concurrently, because the node delays repeated denials more
-    /// and more. `wanted` returns the expected exit code, HTTP status and gRPC status.
+    /// Runs every operation on every front end. They run concurrently, because the node delays repeated denials
+    /// increasingly. `wanted` returns the expected exit code, HTTP status and gRPC status.
     fn check(&self, name: &str, token: &str, wanted: impl Fn(&str) -> (i32, u16, u32)) {
         thread::scope(|scope| {
             for (operation, needed) in OPERATIONS {

@@ -1,7 +1,7 @@
 //! A rolling upgrade: the nodes restart one at a time under load, and no call fails. The feature version rises only
 //! when all nodes support it. After that, an older node refuses to start.
 //!
-//! The older version is this one with `feature_version_max` set.
+//! The tests imitate an older release by running the current one with `feature_version_max` set.
 
 #![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 

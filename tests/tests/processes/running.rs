@@ -1,5 +1,5 @@
-//! Every key that `docs/reference/configuration.md` marks as *running* is changed in a running node's file. Each
-//! change takes effect, and no other key is marked.
+//! Changes every key that `docs/reference/configuration.md` marks as *running* in a running node's configuration file.
+//! Each change must take effect, and the manual must mark no other key.
 
 #![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
@@ -180,7 +180,7 @@ fn memory_shrinks_to_the_new_limits(rest: &Rest) {
     assert!((1..=MIB).contains(&blocks), "{blocks} bytes of blocks");
 }
 
-/// Also checks that the audit log rotates.
+/// Checks that writes are audited, and that the audit log rotates.
 fn writes_are_audited(world: &World, rest: &Rest) {
     fill(rest);
     let third = wait_until("there are three files", RELOAD_MAX, || {

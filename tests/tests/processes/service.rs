@@ -20,7 +20,7 @@ pub(crate) struct Service {
 }
 
 impl Service {
-    /// With one node, or with `node1` and so on for several.
+    /// Runs `kritad init` for `nodes` nodes. Several nodes get the subdirectories `node1` and so on.
     pub(crate) fn new(name: &str, nodes: u16) -> Self {
         let directory = TestDirectory::new(name);
         let notifications = UnixDatagram::bind(directory.path().join("notify")).unwrap();
@@ -77,7 +77,7 @@ impl Service {
         self.await_that("the node is ready", || self.is_ready());
     }
 
-    /// What `systemctl reload` runs.
+    /// Runs the same command as `systemctl reload`.
     pub(crate) fn reload(&self) -> CommandResult {
         self.run(&format!("kritad reload {}", self.node.as_ref().unwrap().id()))
     }
@@ -145,7 +145,7 @@ fn sighup_reopens_logs_despite_a_typo() {
 #[test]
 fn audit_log_on_standard_output_is_not_rotated() {
     let mut service = Service::new("audit-stdout", 1);
-    // The same kind of link as /dev/stdout, but a rotation by mistake does no harm to the machine.
+    // This is the same kind of link as /dev/stdout, but rotating it by mistake does not harm the machine.
     std::os::unix::fs::symlink("/proc/self/fd/1", service.path("link")).unwrap();
     service.configure("audit_file: link\naudit_writes: true\naudit_file_bytes: 64KiB");
     service.start("");

@@ -40,7 +40,7 @@ const KEYS: u64 = 200;
 
 const VALUE_BYTES: usize = 4 << 10;
 
-/// The reserve of nodes on a small file system.
+/// The disk reserve of nodes on a small file system.
 const RESERVE_BYTES: u64 = 16 << 20;
 
 /// The reserve when three nodes share a disk. Each of their logs may need its own segment to free space.
@@ -85,7 +85,7 @@ fn can_mount() -> bool {
 /// A small ext4 file system in an image file. Unmounted and removed when dropped.
 struct SmallDisk {
     mount: PathBuf,
-    // Holds the image, so it is removed only after the unmount.
+    // The directory that holds the image, so it is removed only after the unmount.
     _directory: TestDirectory,
 }
 
@@ -127,7 +127,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // A killed process may briefly keep it busy.
+        // A killed process may briefly keep the file system busy.
         let unmounted = wait_until("it is unmounted", Duration::from_secs(10), || {
             system("umount", &[plain(&self.mount)]).ok()
         });
@@ -162,7 +162,7 @@ impl ReadOnly {
             system("mount", arguments).unwrap_or_else(|error| panic!("{error}"));
         };
         // A new bind mount is writable until it is remounted, and the node could open a file in that window. So prepare
-        // it elsewhere: a bind mount of a read-only mount is read-only from the start.
+        // the mount elsewhere: a bind mount of a read-only mount is read-only from the start.
         let aside = TestDirectory::new("read-only");
         mount(&["--bind", plain(&path), plain(aside.path())]);
         let read_only = Self { path };
@@ -284,7 +284,7 @@ impl Workload {
     fn busy<T>(&self, act: impl FnOnce() -> T) -> T {
         self.is_done.store(false, Ordering::Relaxed);
         thread::scope(|scope| {
-            // Threads end also if `act` panics.
+            // Stop the threads even if `act` panics.
             let _stop = StopOnDrop(&self.is_done);
             for writer in 0..WRITERS {
                 scope.spawn(move || self.work(writer));
@@ -351,7 +351,7 @@ fn assert_healed(cluster: &Cluster, workload: &Workload) {
 fn full_disk_rejects_puts_until_space_is_freed() {
     /// The size of the values that grow the data.
     const GROWTH_BYTES: usize = 256 << 10;
-    /// How many of them are put at once, and how many before the disk is filled.
+    /// How many of these values are put at once, and how many are put before the disk is filled.
     const GROWTH_AT_ONCE: u64 = 32;
     const GROWTH_BEFORE: u64 = 4 * GROWTH_AT_ONCE;
     if !can_mount() {
@@ -369,7 +369,7 @@ fn full_disk_rejects_puts_until_space_is_freed() {
         for number in 0..100 {
             client.put(format!("spare-{number}"), "x").unwrap_or_else(|error| panic!("{error}"));
         }
-        // Overwrites reuse the space of dead values, so only new keys need more.
+        // Overwrites reuse the space of dead values, so only new keys need more space.
         let grown = AtomicU64::new(0);
         let grow = || {
             let first = grown.fetch_add(GROWTH_AT_ONCE, Ordering::Relaxed);
@@ -437,7 +437,8 @@ fn deletes_free_space_on_a_full_disk() {
         }
     });
     println!("{count} values of {VALUE_BYTES} bytes: {}", refused.unwrap_or_else(|error| panic!("{error}")));
-    // Once every log has detected the full disk, transactions cannot use the reserve for deletes either.
+    // Once every log has detected the full disk, transactions are rejected too: they cannot use the space reserved for
+    // deletes.
     let both = || ["left", "right"].map(|key| Operation::put(key, vec![0; VALUE_BYTES])).into();
     let refused = wait_until("a transaction is refused as well", WAIT_MAX, || {
         let refused = client.commit(Vec::new(), both()).err()?;
@@ -551,7 +552,7 @@ fn flip_bits(path: &Path, flips: u64) -> std::io::Result<u64> {
 /// Starts a cluster, and writes enough that it has both segments and runs.
 fn busy_cluster() -> (Cluster, Workload) {
     let settings = [
-        // No value is served from memory for long.
+        // Disable the value cache, so that no value is served from memory for long.
         ("KRITA_VALUE_CACHE_BYTES", "0"),
         ("KRITA_CHECKPOINT_AFTER_BYTES", "4MiB"),
     ];
@@ -572,7 +573,7 @@ fn flipped_bits_are_never_served_and_are_repaired() {
                     println!("flipped 3 bits among {used} used blocks of {}", path.display());
                     corrupted += usize::from(used > 0);
                 }
-                // The node may just have removed it.
+                // The node may just have removed the file.
                 Err(error) => println!("{}: {error}", path.display()),
             }
         }
@@ -591,7 +592,7 @@ fn flipped_bits_are_never_served_and_are_repaired() {
 fn deleted_data_files_lose_no_writes() {
     let (mut cluster, workload) = busy_cluster();
     for prefix in ["run-", "segment-"] {
-        // The node may just have removed the first ones itself.
+        // The node itself may just have removed the first files in the list.
         let mut files = files_of(&cluster, 3, prefix).into_iter();
         let path = files.find(|path| fs::remove_file(path).is_ok());
         println!("removed {}", path.expect("there is a file to remove").display());

@@ -48,10 +48,10 @@ const SHARDS: u32 = 8;
 /// All entries are of this term.
 const TERM: Term = Term(1);
 
-/// Entries of one batch, over all shards.
+/// The number of entries in one batch, over all shards.
 const BATCH_ENTRIES: u64 = 64;
 
-/// Batches under way at once.
+/// The number of batches in flight at once.
 const BATCHES_IN_FLIGHT: usize = 4;
 
 /// One put in this many has a value that is written in several chunks.
@@ -199,7 +199,7 @@ fn changes(payload: &Bytes) -> Vec<Change> {
     }
 }
 
-/// What the log must hold: for each shard the index of each key's last put.
+/// The expected contents of the log: for each shard, the index of each key's last put.
 struct Model {
     scale: Scale,
     shards: Vec<ShardModel>,
@@ -243,7 +243,7 @@ struct Parameters {
     scale: Scale,
     /// For each shard, the last acknowledged index that the parent has received.
     acknowledged: Vec<u64>,
-    /// Check the contents and end.
+    /// If set, the process only checks the contents and exits.
     only_check: bool,
 }
 
@@ -395,7 +395,7 @@ impl Writer {
                     let operation = Operation::at(self.model.scale, shard, *index);
                     assert!(value.as_deref() == operation.value().as_deref(), "{found:?} has a wrong value");
                 }
-                // On a busy machine the whole check takes longer than a writer may be silent.
+                // Report progress, because on a busy machine the whole check takes longer than `SILENCE_MAX`.
                 println!("{MARK}{}", json!({ "state": CHECKING }));
                 match page.last() {
                     Some((last, _)) if page.len() == PAGE => start = [&last[..], &[0]].concat(),
@@ -418,7 +418,7 @@ impl Writer {
         }
     }
 
-    /// Checks, then writes until killed.
+    /// Checks the contents, and then writes until the process is killed.
     async fn run(mut self, parameters: &Parameters) {
         // Run checkpoints from the start, as a node does: compaction frees space only after a checkpoint.
         let failed = self.spawn_checkpoints();
@@ -519,7 +519,7 @@ impl Writer {
     }
 }
 
-/// A writer, as its parent sees it. Dropping it kills it.
+/// The parent's handle to a writer process. Dropping the handle kills the process.
 struct Running {
     child: Child,
     lines: Receiver<Value>,

@@ -31,7 +31,7 @@ struct Calls {
     network: f64,
     /// The executor's calls, which submit I/O, sleep and wake.
     executor: f64,
-    /// All others.
+    /// All other system calls.
     others: f64,
 }
 

@@ -1,4 +1,4 @@
-//! `kritad demo --temporary`: what the command gets, and that nothing is left afterwards.
+//! Tests the cluster that `kritad demo --temporary` gives its command, and that no data remains afterwards.
 
 #![allow(clippy::disallowed_methods, reason = "these tests run real processes")]
 

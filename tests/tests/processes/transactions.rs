@@ -18,7 +18,7 @@ const ACCOUNTS: u64 = 12;
 const OPENED_WITH: u64 = 100;
 const TELLERS: u64 = 8;
 
-/// Transfers and audits that the survivors of a kill must make before the next one.
+/// The numbers of transfers and audits that must succeed after a kill, before the next kill.
 const TRANSFERS_PER_KILL: u64 = 100;
 const AUDITS_PER_KILL: u64 = 3;
 
@@ -154,7 +154,7 @@ fn atomic_batches_work_through_rest_and_the_cli() {
     );
 }
 
-/// A transfer commits between a transaction's two reads. The error that its inconsistent reads cause must lead to a
+/// A transfer commits between a transaction's two reads. The inconsistent reads cause an error, which must lead to a
 /// retry.
 fn error_from_inconsistent_reads_is_retried(client: &Client) {
     let set = |from: &str, to: &str| {

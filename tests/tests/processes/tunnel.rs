@@ -9,7 +9,7 @@ use krita_tests::process::{Cluster, TestDirectory, command_path, run};
 
 #[test]
 fn commands_work_when_the_advertised_address_times_out() {
-    // It accepts connections and never responds.
+    // This listener accepts connections and never responds.
     let silent = TcpListener::bind("127.0.0.1:0").expect("a port is free");
     let advertised = silent.local_addr().expect("it is bound").to_string();
     let cluster = Cluster::start_empty_with(1, 1, 4, &[("KRITA_ADVERTISED_ADDRESS", &advertised)]);

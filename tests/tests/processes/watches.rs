@@ -220,7 +220,7 @@ impl Events {
         Self { connection: connection.unwrap_or_else(|error| panic!("{error}")), received: Vec::new() }
     }
 
-    /// The next event that does not depend on timing.
+    /// Returns the next event, skipping those that depend on timing.
     fn next(&mut self) -> Event {
         loop {
             let Some(end) = self.received.windows(2).position(|pair| pair == b"\n\n") else {

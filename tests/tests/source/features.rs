@@ -9,7 +9,7 @@ use std::process::Command;
 use krita_tests::process::run;
 use krita_tests::source::{assert_none, root};
 
-/// These crates have no dependencies, no Rust tests, or nothing but dependencies.
+/// The crates that are not checked. Each has no dependencies, has no Rust tests, or consists only of dependencies.
 const EXCEPTED: [&str; 4] = ["krita-raft", "krita-console", "krita-python", "krita-features"];
 
 /// Returns the enabled feature sets of each package version. A package can have two: one for the target, and one for

@@ -202,7 +202,7 @@ fn raft_depends_on_nothing() {
 }
 
 #[test]
-fn only_the_runtime_brings_an_executor() {
+fn only_the_runtime_depends_on_an_executor() {
     let mut findings = Vec::new();
     for (folder, manifest) in manifests() {
         for (section, name) in dependencies(&manifest) {
@@ -278,7 +278,7 @@ fn product_code_does_not_name_the_simulator() {
     assert_none(&findings);
 }
 
-/// What only the glommio half of the runtime may name, and what to use instead.
+/// The names that only the glommio part of the runtime may use, each with its replacement for other code.
 const MACHINE: [(&str, &str); 14] = [
     ("thread::spawn", "Spawn; helper threads live in runtime"),
     ("thread::scope", "Spawn; helper threads live in runtime"),

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 const MINIMUM: &str = env!("CARGO_PKG_RUST_VERSION");
 
-/// Major, minor and patch; a missing part is 0.
+/// Parses a version into major, minor and patch. A missing part is 0.
 fn parse(version: &str) -> [u32; 3] {
     let mut parts = version.split('.').map(|part| part.parse().expect("a version consists of numbers"));
     [(); 3].map(|()| parts.next().unwrap_or(0))

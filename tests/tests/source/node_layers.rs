@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use krita_tests::source::{SourceFile, assert_none, files};
 
-/// From the lowest to the highest. `node/src/lib.rs` describes them.
+/// The layers, from the lowest to the highest. `node/src/lib.rs` describes them.
 const LAYERS: [&str; 17] = [
     "peers",
     "replica",
@@ -31,7 +31,7 @@ const LAYERS: [&str; 17] = [
 /// The layers that implement `Core`. All others consist of components.
 const WIRING: [&str; 3] = ["core", "requests", "node"];
 
-/// A file, what it may use from higher layers, and why.
+/// Each exception names a file, what it may use from higher layers, and the reason.
 const EXCEPTIONS: [(&str, &[&str], &str); 5] = [
     ("core/waiter_host.rs", &["dispatch"], "the waiters send their requests through the router"),
     ("core/cluster.rs", &["ask", "barrier"], "the cluster components send requests through the router"),

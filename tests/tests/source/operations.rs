@@ -7,7 +7,7 @@
 
 use krita_tests::source::{assert_none, files, names};
 
-/// Where each column's names are defined: the path, and the text around a name.
+/// For each column, the path of the sources that define its names, and the text before and after a name.
 const COLUMNS: [(&str, &str, &str); 6] = [
     ("proto/proto/krita/v1/", "message ", " {"),
     ("node/frontend/src/grpc/mod.rs", "\"/krita.v1.Krita/", "\" =>"),
@@ -17,7 +17,8 @@ const COLUMNS: [(&str, &str, &str); 6] = [
     ("docs/reference/cli.md", "### `", ""),
 ];
 
-/// The CLI runs one command per process, and a read for update lasts only as long as its transaction.
+/// Marks an operation that the CLI lacks. The CLI runs one command per process, and a read for update lasts only as
+/// long as its transaction.
 const NOT_IN_CLI: &str = "none";
 
 #[rustfmt::skip]

@@ -15,7 +15,7 @@ const WIDTH_MAX: usize = 120;
 /// The maximum width in a file with a hand-aligned table.
 const TABLE_WIDTH_MAX: usize = 150;
 
-/// Files that may sleep, each with its reason.
+/// Files that may call `sleep`, each with its reason.
 const MAY_SLEEP: [(&str, &str); 10] = [
     ("bin/client/src/control/compact.rs", "a command that polls a node until its compaction has ended"),
     ("bin/client/src/control/jobs.rs", "a command that polls a job until it has ended"),

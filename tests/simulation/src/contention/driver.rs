@@ -35,14 +35,14 @@ pub(super) struct Driver<'a> {
     snapshot: Option<v1::MomentReply>,
 }
 
-/// How a transaction ended. The inner error is the function's own.
+/// How a transaction ended. The inner error is the one that the transaction's function returned.
 pub(super) struct Ended<T, E> {
     pub(super) result: Result<Result<T, E>, Error>,
     pub(super) attempts: u32,
 }
 
 impl Session {
-    /// Runs a function as a transaction. A function that fails to read returns the outer error.
+    /// Runs a function as a transaction. The function reports a failed read as its outer error.
     pub(super) async fn transact<T, E>(
         &mut self,
         timeout_ms: u64,
@@ -95,7 +95,7 @@ impl Driver<'_> {
         Ok(items.into_iter().map(|(key, record)| (key, number_of(&record.value))).collect())
     }
 
-    /// The current attempt, for writes.
+    /// Returns the current attempt, to which the caller adds writes.
     pub(super) fn attempt(&mut self) -> &mut Attempt {
         self.transaction.attempt(self.number).expect("the function is running")
     }
@@ -104,7 +104,7 @@ impl Driver<'_> {
         self.session.lane.runtime.sleep(duration).await;
     }
 
-    /// Ends the attempt. `None`: the function must run again.
+    /// Ends the attempt. Returns `None` if the transaction's function must run again.
     async fn finish(&mut self, outcome: FunctionOutcome) -> Option<Result<(), Error>> {
         self.snapshot = None;
         let mut step = self.decide(|transaction, context| transaction.function_ended(outcome, context));

@@ -57,7 +57,7 @@ const HEALTHY_REQUESTS: u32 = 3;
 /// What one client does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Role {
-    /// Pays the shop by adds with a bound, sometimes with a fee.
+    /// Pays the shop with bounded adds, sometimes with a fee.
     Payer,
     /// Reads the price, and pays the shop by read-modify-write.
     Buyer,
@@ -73,7 +73,7 @@ pub(crate) enum Role {
     Pricer,
     /// Adds to a counter outside a transaction.
     Visitor,
-    /// Locks the shop and disappears.
+    /// Locks the shop's key and never releases the lock.
     Deserter,
 }
 
@@ -98,9 +98,9 @@ pub(crate) const CLIENTS: [Role; 13] = [
 pub(crate) struct Market {
     shard_count: u32,
     is_open: Cell<bool>,
-    /// By client: the requests that began after the faults, and have ended. `None` during the faults.
+    /// How many requests each client has started and finished since the faults ended. `None` during the faults.
     healthy_requests: RefCell<Option<[u32; CLIENTS.len()]>>,
-    /// Whether each receipt must exist. Those with an unknown outcome are missing.
+    /// Whether each receipt must exist. Receipts of payments with an unknown outcome are not listed.
     receipts: RefCell<BTreeMap<Bytes, bool>>,
     /// The sums that adds to the counter have returned, and the adds with an unknown outcome.
     visits: RefCell<BTreeSet<i64>>,
@@ -111,9 +111,9 @@ pub(crate) struct Market {
 /// What a run has exercised.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Counts {
-    /// Transactions that committed, and those of them that needed several attempts.
+    /// Transactions that committed.
     pub commits: u64,
-    /// See `commits`.
+    /// Committed transactions that needed several attempts.
     pub retried: u64,
     /// Transactions that failed because of a bound.
     pub out_of_bounds: u64,
@@ -134,11 +134,11 @@ impl fmt::Display for Counts {
     }
 }
 
-/// A function's own reason to fail.
+/// An error that a transaction's function returns by itself.
 #[derive(Debug)]
 enum Refusal {
     InsufficientFunds,
-    /// The reads violate an invariant. The client must have found them inconsistent, and retried.
+    /// The reads violate an invariant. The client library must detect that they are inconsistent, and retry.
     Inconsistent(Vec<i64>),
 }
 
@@ -154,7 +154,7 @@ impl Market {
         Self { shard_count, ..Self::default() }
     }
 
-    /// From now on every request must succeed. Completes once every client has made enough of them.
+    /// Requires every later request to succeed. Returns once every client has completed enough requests.
     pub(crate) async fn require_progress(self: Rc<Self>, worker: Worker) {
         self.healthy_requests.replace(Some([0; CLIENTS.len()]));
         while self.healthy_requests.borrow().iter().flatten().any(|ended| *ended < HEALTHY_REQUESTS) {

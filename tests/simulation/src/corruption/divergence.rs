@@ -53,8 +53,8 @@ impl World {
         storage.map(|storage| storage.divergences).sum::<u64>() > 0
     }
 
-    /// Edits the stopped node's log, as if it had applied the first entry after the checkpoint as a delete of the cold
-    /// key.
+    /// Edits the stopped node's log, as if the node had applied the first entry after the checkpoint as a delete of the
+    /// cold key.
     fn forge(&mut self, victim: usize) -> Result<(), String> {
         let host = self.cluster.nodes[victim].host;
         let forged = Rc::new(RefCell::new(Err("the forged checkpoint is not written in time".to_owned())));

@@ -30,9 +30,9 @@ pub(crate) const GAP_MAX: Duration = Duration::from_secs(10);
 /// The corrupted node's role in the affected shard.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Role {
-    /// It leads the shard.
+    /// The node leads the shard.
     Leader,
-    /// It follows.
+    /// The node is a follower of the shard.
     Follower,
 }
 
@@ -52,9 +52,9 @@ pub struct Case {
     pub location: Location,
     /// How it is corrupted.
     pub damage: Damage,
-    /// On which node.
+    /// The corrupted node's role in the shard.
     pub role: Role,
-    /// When.
+    /// When the corruption happens.
     pub timing: Timing,
 }
 
@@ -93,7 +93,7 @@ pub enum Outcome {
     Absent,
     /// All replicas are equal again, and the node serves from its own disk.
     Heals {
-        /// How often the node exited and was restarted, as an init system would do.
+        /// How many times the node exited and was restarted, as an init system would do.
         restarts: u32,
     },
     /// The node refuses to start until an operator intervenes. Its error must name the file.

@@ -21,7 +21,7 @@ pub enum Location {
     SegmentHeader,
     /// An entry after the checkpoint, followed by more batches.
     ReplayBatch,
-    /// A value below the checkpoint that a key still has.
+    /// A key's current value, in the part of the log that the checkpoint covers.
     LiveValue,
     /// The last batch with records; a seal proves that it was durable.
     LastBatch,
@@ -29,7 +29,7 @@ pub enum Location {
     UnsealedBatch,
     /// A segment that waits to be used.
     Spare,
-    /// The manifest's first frame, which holds the full state from when the file was created.
+    /// The manifest's first frame, which holds the full state at the time of the file's creation.
     ManifestFirst,
     /// The manifest's last frame.
     ManifestLast,
@@ -188,7 +188,7 @@ pub(crate) fn find(disk: &DiskControl, location: Location, target: &Target) -> O
     }
 }
 
-/// Whether no seal follows the log's last batch.
+/// True if the log's last batch is not followed by a seal.
 pub(crate) fn has_unsealed_batch(disk: &DiskControl) -> bool {
     Image::of(disk).is_some_and(|image| !image.is_sealed())
 }
@@ -310,7 +310,7 @@ impl Image {
             }
             Location::Spare => {
                 let lives = &self.report.manifest.as_ref()?.generations;
-                // A used segment is spare too once the manifest no longer lists its generation.
+                // A used segment also counts as spare once the manifest no longer lists its generation.
                 let is_over = |generation: &SegmentId| {
                     lives.last().is_some_and(|newest| generation < newest) && !lives.contains(generation)
                 };
@@ -372,7 +372,7 @@ impl Image {
         })
     }
 
-    /// The newest copy of a value that the checkpoint covers.
+    /// Finds the newest copy of a live value that the checkpoint covers.
     fn live_value(&self, target: &Target) -> Option<FilePosition> {
         // The cold key is the shard's first write, so any run of the shard covers it.
         let mut shards = self.report.manifest.iter().flat_map(|manifest| &manifest.shards);
@@ -389,8 +389,8 @@ impl Image {
         })
     }
 
-    /// The first block of this kind in the shard's newest file that has one. A block has `magic` at offset 8, the shard
-    /// at 16 and the kind at 20.
+    /// Finds the first block of this kind, in the shard's newest file that has such a block. A block has `magic` at
+    /// offset 8, the shard at 16 and the kind at 20.
     fn block(&self, magic: &[u8; 4], kind: u32, target: &Target) -> Option<FilePosition> {
         let word = |block: &[u8], at: usize| {
             block.get(at..at + 4).map(|bytes| u32::from_le_bytes(bytes.try_into().expect("four bytes")))

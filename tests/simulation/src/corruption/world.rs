@@ -41,7 +41,7 @@ const SESSIONS: usize = 400;
 /// How long the clients run after the corruption.
 const LOAD: Duration = Duration::from_secs(4);
 
-/// The most attempts to make the corrupted node lead, and the most leaders that each attempt pauses.
+/// Limits both the attempts to make the corrupted node the leader, and the leaders that one attempt pauses.
 const LEADS_MAX: usize = 4;
 
 /// A node that still exits after this many restarts counts as refusing to start.
@@ -60,7 +60,7 @@ pub(crate) struct World {
     options: Rc<ClientOptions>,
     shared: Rc<RefCell<Shared>>,
     event_log: EventLog,
-    /// The value of the target's cold key.
+    /// The value of the target shard's cold key.
     cold: Rc<RefCell<Bytes>>,
     spot: Option<FilePosition>,
     /// The fatal errors of the corrupted node.
@@ -78,7 +78,7 @@ fn plan() -> Plan {
         has_uneven_timeouts: false,
         segment_bytes: 256 << 10,
         checkpoint_after_bytes: 32 << 10,
-        // Values come from the disk.
+        // Disable the value cache, so that values are read from the disk.
         block_cache_bytes: 128 << 20,
         value_cache_bytes: 0,
         clients: 1,
@@ -101,7 +101,7 @@ fn hot_key(shard: u32) -> Bytes {
     key_on("hot", shard, SHARDS, 0)
 }
 
-/// Long keys, so that a few of them fill a block.
+/// Returns the shard's keys with small values. The keys are long, so that a few of them fill a block.
 fn small_keys(shard: u32) -> Vec<Bytes> {
     let name = format!("small-{}-", "x".repeat(90));
     (0..SMALL_KEYS).map(|number| key_on(&name, shard, SHARDS, number)).collect()
@@ -221,7 +221,8 @@ impl World {
         self.settle(Duration::from_millis(500), None);
     }
 
-    /// Opens so many sessions on the target that the state machine's part of its checkpoint needs a separate file.
+    /// Opens so many sessions on the target shard that the state machine's part of the checkpoint needs a separate
+    /// file.
     fn open_sessions(&mut self) {
         let shared = self.shared.clone();
         for _ in 0..SESSIONS {
@@ -274,7 +275,7 @@ impl World {
         if case.timing == Timing::AtRest {
             return Outcome::Heals { restarts };
         }
-        // The next start detects what the running node has missed.
+        // The next start detects any corruption that the running node has not noticed.
         self.cluster.kill(victim);
         self.settle(Duration::from_millis(200), Some(victim));
         self.cluster.boot(victim);
@@ -284,7 +285,7 @@ impl World {
         }
     }
 
-    /// Writes to the target until the node's disk meets a condition, for a limited time.
+    /// Writes to the target shard until the node's disk meets a condition or a time limit passes.
     fn write_until(&mut self, victim: usize, is_as_wanted: impl Fn(&DiskControl) -> bool) {
         let disk = self.simulation.disk(self.cluster.nodes[victim].host);
         let writer = self.worker();
@@ -408,8 +409,8 @@ impl World {
         }
     }
 
-    /// Makes the corrupted node lead the target and serve it from its own disk. It may detect the corruption only then,
-    /// and step down until it is repaired.
+    /// Makes the corrupted node lead the target shard and serve it from its own disk. The node may detect the
+    /// corruption only then, and step down until its replica is repaired.
     fn serves_itself(&mut self, victim: usize) {
         for _ in 0..LEADS_MAX {
             self.make_lead(victim);
@@ -420,7 +421,7 @@ impl World {
         }
     }
 
-    /// Pauses each other leader of the target until the corrupted node is elected.
+    /// Pauses each other node that leads the target shard, until the corrupted node is elected.
     fn make_lead(&mut self, victim: usize) {
         for _ in 0..LEADS_MAX {
             let Some(leader) = self.leader_of_target().filter(|leader| *leader != victim) else { return };

@@ -22,7 +22,7 @@ pub(super) const CLIENTS: usize = 4;
 const RANGE: (Bytes, Bytes) = (Bytes::from_static(b"ttl/"), Bytes::from_static(b"ttl0"));
 const TTLS_MS: [u64; 7] = [1, 20, 100, 250, 500, 1_200, 3_000];
 
-/// So far apart that adds do not turn one put's number into another's.
+/// The gap between the numbers that puts write. It is so large that adds never turn one put's number into another's.
 const NUMBER_STEP: i64 = 10_000;
 
 /// On a healthy cluster, a waiter is woken this soon after its key has changed.
@@ -32,7 +32,7 @@ pub(super) const WOKEN_WITHIN: Duration = Duration::from_secs(1);
 pub(super) struct Keys {
     names: Vec<Bytes>,
     histories: RefCell<BTreeMap<Bytes, Vec<Operation>>>,
-    /// What any client has read last, as a source of conditions that often hold.
+    /// The item that any client last read for each key. Conditions built from these items often hold.
     last_read: RefCell<BTreeMap<Bytes, Item>>,
     last_number: Cell<i64>,
 }
@@ -166,7 +166,7 @@ impl Keys {
         }
     }
 
-    /// Scans one shard. A snapshot shows the keys as they were between the times `as_of`.
+    /// Scans one shard. For a snapshot, `as_of` is the time interval in which it was taken.
     async fn scan(&self, client: &mut Client, scan: v1::Scan, as_of: Option<(Duration, Duration)>) {
         let shard = if scan.of_moment { scan.shard } else { client.shard_of(&client.pick(&self.names)) };
         let (sent, (start, end)) = (client.now(), RANGE);

@@ -28,18 +28,18 @@ const ABANDONED_TTL: Duration = Duration::from_secs(4);
 /// The shard counts as available between two probes that are at most this far apart.
 const PROBE_GAP_MAX: Duration = Duration::from_millis(300);
 
-/// What the restarts and transfers during one abandoned lease may add to it.
+/// The maximum time by which restarts and transfers may extend one abandoned lease.
 const EXTENSION_MAX: Duration = Duration::from_secs(2);
 
 /// The grants of all locks.
 #[derive(Default)]
 pub(super) struct Locks {
     grants: RefCell<[Vec<Grant>; LOCKS]>,
-    /// By contender: whether it has been granted its lock after the faults.
+    /// For each contender, whether it has acquired its lock after the faults.
     has_progressed: RefCell<[bool; CONTENDERS]>,
 }
 
-/// One grant while its holder lives.
+/// The holder of one grant of a lock.
 struct Holder<'a> {
     client: &'a mut Client,
     lock: usize,
@@ -70,8 +70,8 @@ impl Locks {
         }
     }
 
-    /// Abandons one lease after another during the faults. None may outlast its TTL by much, counting only the time in
-    /// which its shard commits writes.
+    /// Abandons one lease after another during the faults. No lease may last much longer than its TTL, counting only
+    /// the time in which its shard commits writes.
     pub(super) async fn abandon_leases(mut client: Client) {
         let (key, limit) = (key(LOCKS), client.world.clocks.longest(ABANDONED_TTL) + EXTENSION_MAX);
         while client.phase() == Phase::Faults {
@@ -93,7 +93,7 @@ impl Locks {
                     }
                     Ok(_) | Err(_) => {}
                 }
-                // A sweeper that cannot read its queue waits for the repair.
+                // With a bad disk, expiry may be late: a sweeper that cannot read its queue waits for the repair.
                 if available > limit && !client.world.has_bad_disk {
                     return client
                         .violation(format!("a lease of {ABANDONED_TTL:?} has lasted for {available:?}"));
@@ -144,7 +144,7 @@ impl Locks {
 }
 
 impl<'a> Holder<'a> {
-    /// Sends up to three requests, which keep their place in the queue.
+    /// Tries to acquire the lock with up to three requests, which keep the client's place in the queue.
     async fn acquire(client: &'a mut Client, lock: usize, ttl_ms: u64, wait_ms: u32) -> Option<Self> {
         let mut acquire = v1::Acquire { key: key(lock), ttl_ms, wait_ms, ..Default::default() };
         for _ in 0..3 {
@@ -163,7 +163,8 @@ impl<'a> Holder<'a> {
         None
     }
 
-    /// `term` returns the latest Raft term of the lock's shard.
+    /// Renews the lease and appends to the journal a few times, and then usually releases the lock. `term` returns the
+    /// latest Raft term of the lock's shard.
     async fn work(&mut self, term: impl Fn() -> Option<u64>) {
         let mut last_term = term();
         for _ in 0..self.client.random().below(6) {
@@ -194,7 +195,7 @@ impl<'a> Holder<'a> {
         is_renewed
     }
 
-    /// Only the fence protects this read-modify-write.
+    /// Appends to the journal by a read-modify-write, which only the fencing number protects.
     async fn append(&mut self) {
         let journal_key = journal_key(self.lock);
         let Ok(journal) = self.client.get(&journal_key).await else { return };
@@ -213,7 +214,7 @@ impl<'a> Holder<'a> {
         }
     }
 
-    /// Records whether the outcome shows that the lease has ended.
+    /// Returns whether the request succeeded, and records it if the outcome shows that the lease has ended.
     fn succeeded<T>(&mut self, outcome: Result<T, Failure>) -> bool {
         if matches!(outcome, Err(Failure::Condition(_))) && self.grant.lost.is_none() {
             self.client.count("leases lost");
@@ -223,7 +224,7 @@ impl<'a> Holder<'a> {
     }
 }
 
-/// The end of a lease in true time, less a thousandth for the drift of the leader's monotonic clock.
+/// Returns when a lease ends in true time. Subtracts 0.1 % of the TTL for the drift of the leader's monotonic clock.
 fn valid_until(sent: Duration, ttl_ms: u64) -> Duration {
     sent + Duration::from_micros(999 * ttl_ms)
 }

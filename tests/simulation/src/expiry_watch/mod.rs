@@ -34,7 +34,7 @@ pub enum Workloads {
     Expiry,
     /// Watchers, and writers without TTLs.
     Watch,
-    /// All of them.
+    /// The clients of both workloads.
     Both,
 }
 
@@ -79,7 +79,7 @@ impl Scenario {
         self.harness.verdict().map(|counts| self.with_changes(counts))
     }
 
-    /// Stops at the first step that does not end.
+    /// Runs the phases in order, and stops at the first step that does not finish in time.
     fn run_phases(&mut self) -> ControlFlow<()> {
         let (writing, watching) = (Running::default(), Running::default());
         self.harness.start();

@@ -23,7 +23,8 @@ use crate::scenario::{LOAD, Phase, World};
 /// What one watcher follows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Role {
-    /// All keys, including those of the other workload. It may start late, so that other watches start recordings.
+    /// All keys, including those of the other workload. This watcher may start late, so that other watches are the ones
+    /// that start recordings.
     Everything,
     /// The bank's prefix.
     Bank,
@@ -35,7 +36,7 @@ pub(super) const ROLES: [Role; 4] = [Role::Everything, Role::Bank, Role::Roaming
 
 const TIMEOUT_MS: u32 = 1_000;
 
-/// What the watchers have received, and where they must end.
+/// The streams that the watchers have received, and the final state that they must reach.
 #[derive(Default)]
 pub(super) struct Watchers {
     streams: RefCell<Vec<Stream>>,
@@ -53,7 +54,7 @@ struct End {
 struct Watch {
     stream: Stream,
     from: Option<From>,
-    /// Whether the server may not have recorded the starting point.
+    /// True if it is unknown whether the server recorded the watch's starting point.
     may_be_unrecorded: bool,
     pause_ms_max: u64,
 }
@@ -66,7 +67,7 @@ impl Watchers {
         loop {
             let mut watch = self.plan(&client, role, &writers);
             let until = client.now() + Duration::from_millis(client.random().between(300, 5_000));
-            // A watch that lasts until the faults end continues to the end of the run.
+            // A roaming watch that is still open when the faults end continues to the end of the run.
             while !(role == Role::Roaming && client.phase() == Phase::Faults && client.now() > until) {
                 if watch.poll(&mut client).await.is_err() {
                     break;
@@ -108,7 +109,8 @@ impl Watchers {
         self.end.borrow().as_ref().map(|end| end.state.clone())
     }
 
-    /// Whether the stream is past the last write, and has the expiry of every key that it saw with a deadline.
+    /// Whether the stream is past the last write, and contains an expiry for every key that it delivered with a
+    /// deadline.
     fn has_caught_up(&self, stream: &Stream) -> bool {
         let Some(version) = self.end.borrow().as_ref().map(|end| end.version) else { return false };
         let is_swept =
@@ -191,7 +193,8 @@ impl Watch {
         Ok(())
     }
 
-    /// By default, retention and recordings last far longer than a run, unless log time jumps or a disk fills up.
+    /// Whether a `HistoryGone` error is legitimate for this watch. By default, retention and recordings last far longer
+    /// than a run, unless log time jumps or a disk fills up.
     fn may_be_gone(&self, client: &Client) -> bool {
         let World { clocks, has_bad_disk, history_retain_ms, .. } = *client.world;
         self.may_be_unrecorded
@@ -223,7 +226,7 @@ impl Watch {
         if self.stream.opened.is_none() && self.stream.covered_versions().is_some() {
             self.stream.opened = Some(client.now());
         }
-        // A paused watch returns its starting point as a cursor before any shard has checked it.
+        // A paused watch returns its starting point as a cursor before any shard has checked that point.
         self.may_be_unrecorded &=
             self.stream.covered_versions().is_none_or(|(after, through)| through <= after);
         self.from = Some(From::Cursor(cursor));

@@ -54,7 +54,8 @@ impl Writers {
                 5 => self.add(&mut client).await,
                 _ => self.put(&mut client, key).await,
             }
-            // Idle shards are resolved differently from busy ones.
+            // Sometimes pause for long, because the resolved version advances differently on idle shards than on busy
+            // ones.
             let pause_ms_max = if client.random().chance(0.03) { 2_500 } else { 100 };
             client.pause(0, pause_ms_max).await;
         }
@@ -73,7 +74,7 @@ impl Writers {
         })
     }
 
-    /// A put of a unique value. Some have a condition, so that they fail.
+    /// Plans a put of a unique value. Some puts get a condition, so that they can fail.
     fn plan_put(&self, client: &Client, key: Bytes, filler_bytes: usize) -> (Wire, (Bytes, Effect)) {
         self.last_number.set(self.last_number.get() + 1);
         let value = filled(self.last_number.get(), filler_bytes);

@@ -1,7 +1,8 @@
 //! Records the writes and queries of a run, and checks each query against the states that its keys may have had.
 //!
 //! A write is *possible* during a query if it was sent before the query ended, and no later write was acknowledged
-//! before the query began. A key must be returned if all its possible states match, and may be if one does.
+//! before the query began. The query must return a key if all of the key's possible states match. It may return the key
+//! if at least one matches.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -21,20 +22,20 @@ pub(super) struct History {
     freezes: RefCell<Vec<Freeze>>,
 }
 
-/// A request for a snapshot, which locks all documents against writes until each shard has applied its end.
+/// A request for a snapshot. It blocks writes to all documents until each shard has applied the end of the freeze.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Freeze {
     pub(super) sent: Duration,
-    /// [`Duration::MAX`] if the request failed.
+    /// When the snapshot was granted, or [`Duration::MAX`] if the request failed.
     pub(super) granted: Duration,
 }
 
 /// Which keys are always on the same shard.
 #[derive(Clone, Copy)]
 pub(super) enum Layout {
-    /// Those in the same one of so many slices.
+    /// The ring has this many slices, and the keys of one slice are always on the same shard.
     Slices(u32),
-    /// A shard can end between any two keys.
+    /// A shard boundary can lie between any two keys.
     DividedSlices,
 }
 
@@ -43,9 +44,9 @@ pub(super) enum Layout {
 pub(super) struct Write {
     pub(super) effect: Effect,
     pub(super) sent: Duration,
-    /// [`Duration::MAX`] if the outcome is unknown.
+    /// When the write was acknowledged, or [`Duration::MAX`] if its outcome is unknown.
     pub(super) acknowledged: Duration,
-    /// If the response had one.
+    /// The write's version, if the response had one.
     pub(super) version: Option<u64>,
 }
 
@@ -58,7 +59,8 @@ pub(super) enum Effect {
     Delete,
 }
 
-/// A query from its first page to its last, or the opening of the snapshot that it read.
+/// A read and its time span: a query from its first page to its last, or the opening of the snapshot that the query
+/// read.
 #[derive(Debug)]
 pub(super) struct Read {
     pub(super) selection: Selection,
@@ -71,7 +73,8 @@ pub(super) struct Read {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Source {
     Current,
-    /// It does not wait for an older freeze, and no key expires under a freeze from before its deadline.
+    /// A snapshot. It does not wait for an older freeze, and a key does not expire while a freeze that began before its
+    /// deadline lasts.
     Snapshot,
 }
 
@@ -117,7 +120,7 @@ impl History {
         self.reads.borrow().iter().map(check).sum()
     }
 
-    /// A write that is applied twice has two versions.
+    /// Detects a write that was applied twice, because such a write has two versions.
     fn check_versions(&self) -> Result<(), String> {
         let (writes, reads) = (self.writes.borrow(), self.reads.borrow());
         let acknowledged =
@@ -169,8 +172,8 @@ impl History {
         Ok(count_min)
     }
 
-    /// Whether a freeze from before `deadline` may still lock the key at `now`. A put waits for such a freeze, so a
-    /// later put to the same shard proves that it has ended.
+    /// Whether a freeze that began before `deadline` may still lock the key at `now`. A put waits for such a freeze, so
+    /// a later put to the same shard proves that the freeze has ended.
     fn may_be_frozen(&self, key: &Bytes, layout: Layout, deadline: Duration, now: Duration) -> bool {
         let writes = self.writes.borrow();
         let last_put_sent = writes
@@ -185,7 +188,8 @@ impl History {
         })
     }
 
-    /// Whether a query between `deadline` and `now` would have returned the document, and so waited for its locks.
+    /// Whether a query between `deadline` and `now` shows that the document has expired. The query would otherwise have
+    /// returned the document, and so has waited for its locks.
     fn is_seen_expired(&self, key: &Bytes, document: Document, deadline: Duration, now: Duration) -> bool {
         self.reads.borrow().iter().any(|read| {
             read.source == Source::Current
@@ -224,7 +228,7 @@ impl Read {
         }
     }
 
-    /// Every item is in the range, matches, and is in order.
+    /// Checks that every item is in the range, matches the query, and is in order.
     fn check_order(&self) -> Result<(), String> {
         let mut sort_keys = Vec::new();
         for item in self.items() {
@@ -239,8 +243,8 @@ impl Read {
         }
     }
 
-    /// The states that a key with these writes may have had during the read. `None` is absent. Never empty.
-    /// `may_be_frozen` says whether a freeze may have kept a document beyond this deadline.
+    /// Returns the states that a key with these writes may have had during the read. `None` means absent. The result is
+    /// never empty. `may_be_frozen` returns whether a freeze may have kept a document beyond a given deadline.
     fn possible_states(
         &self,
         writes: &[Write],
@@ -302,7 +306,7 @@ mod tests {
         history.record_read(Read { selection, began, ended, found: Found::Count(count), source });
     }
 
-    /// A key expires by 110 ms, and a snapshot still has it at 500 ms.
+    /// Builds a history in which a key expires by 110 ms, and a snapshot still contains it at 500 ms.
     fn late_snapshot(freeze_sent_ms: u64) -> History {
         let history = History::default();
         write(&history, model::key(EXPIRING_PREFIX, 0), 0, Effect::PutExpiring(document(1), ms(100)));
@@ -312,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_has_an_expired_key_only_under_an_older_freeze() {
+    fn snapshot_may_contain_an_expired_key_only_during_an_older_freeze() {
         assert!(late_snapshot(50).check(EXACT, Layout::Slices(1)).is_ok());
         assert!(late_snapshot(120).check(EXACT, Layout::Slices(1)).is_err());
     }
@@ -326,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_a_query_saw_expired_is_in_no_later_snapshot() {
+    fn later_snapshots_omit_a_key_that_a_query_found_expired() {
         let history = late_snapshot(50);
         read(&history, Source::Current, 200, 0);
         assert!(history.check(EXACT, Layout::DividedSlices).is_err());

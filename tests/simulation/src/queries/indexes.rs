@@ -17,7 +17,7 @@ use crate::trace::EventLog;
 
 const BULK_PREFIX: &str = "bulk/";
 
-/// More than the builder indexes in one batch.
+/// The number of bulk keys: more than the index builder processes in one batch.
 const BULK_KEYS: usize = 600;
 
 const INDEXES: [Index; 4] = [
@@ -66,7 +66,7 @@ pub(super) async fn work(mut client: Client) {
 /// Creates the missing indexes, waits until all are ready, and verifies them on every shard.
 pub(super) async fn build_and_verify(mut client: Client) {
     for index in INDEXES {
-        // An index that is built only now has no stale entries, so it shows nothing about cleaning.
+        // An index that is built only now has no stale entries, so it does not test their removal.
         let mut is_old = index.prefix != BULK_PREFIX;
         loop {
             match find(&mut client, index).await {
@@ -103,7 +103,7 @@ impl Index {
     }
 }
 
-/// Writes keys to shard 1 that never change. If that fails, the run has none.
+/// Writes keys that never change to shard 1. If the write fails, the run continues without them.
 async fn put_bulk_keys(client: &mut Client) {
     let (random, shard_count) = (client.random(), client.world.shard_count);
     let keys = (0_u32..).map(|number| Bytes::from(format!("{BULK_PREFIX}{number}")));
@@ -126,7 +126,7 @@ async fn change(client: &mut Client, change: Change) -> bool {
     false
 }
 
-/// The outer `None` means that the request failed.
+/// Looks up an index. Returns `None` if the request failed, and `Some(None)` if the index does not exist.
 async fn find(client: &mut Client, index: Index) -> Option<Option<v1::IndexInfo>> {
     let request = Request::ListIndexes(v1::ListIndexes { name: index.name.to_owned(), timeout_ms: 0 });
     match client.read(1, request).await.ok()? {
@@ -155,7 +155,8 @@ async fn verify(client: &mut Client, index: Index, shard: u32) {
     }
 }
 
-/// A count in the order of an index examines all its entries, and counts those that are not stale.
+/// Returns the number of stale entries. A count query that is ordered by an index examines all its entries, but counts
+/// only those that are not stale.
 async fn stale_entries(client: &mut Client, index: Index) -> Option<u64> {
     let mut pager = Pager::counting(Query::prefix(index.prefix).order_by(index.field.path()));
     read_pages(client, &mut pager).await?;

@@ -49,7 +49,7 @@ pub(crate) fn run_on(mut harness: Harness) -> Result<Counts, String> {
     harness.verdict()
 }
 
-/// Stops at the first step that does not end.
+/// Runs the phases in order, and stops at the first step that does not finish in time.
 fn run_phases(harness: &mut Harness, history: &Rc<History>, patchers: &Rc<Patchers>) -> ControlFlow<()> {
     let running = Running::default();
     harness.start();

@@ -8,7 +8,8 @@ use kritaclient::{Direction, Filter, Path, Query};
 
 pub(super) const PREFIX: &str = "doc/";
 
-/// Only these keys are deleted by range, and only those get TTLs. The others are absent only after a delete.
+/// Only keys with the first prefix are deleted by range, and only keys with the second get TTLs. Any other key is
+/// absent only after a delete.
 pub(super) const TEMPORARY_PREFIX: &str = "doc/temporary/";
 pub(super) const EXPIRING_PREFIX: &str = "doc/expiring/";
 
@@ -16,7 +17,7 @@ pub(super) const KEYS_PER_PREFIX: usize = 12;
 
 const PREFIXES: [&str; 3] = [EXPIRING_PREFIX, "doc/lasting/", TEMPORARY_PREFIX];
 
-/// The values of a field are below this. Single digits sort alike as numbers and as strings.
+/// The exclusive upper bound of a field's values. Single digits sort in the same order as numbers and as strings.
 const VALUES: u64 = 6;
 
 /// An indexed field.
@@ -40,7 +41,7 @@ pub(super) struct Document {
 #[derive(Clone, Debug)]
 pub(super) struct Selection {
     pub(super) prefix: &'static str,
-    /// All must hold.
+    /// The conditions that a document must all meet.
     conditions: Vec<(Field, Condition)>,
     pub(super) order_by: Option<Field>,
     pub(super) direction: Direction,
@@ -154,7 +155,7 @@ impl Selection {
         query
     }
 
-    /// What a document sorts by, ahead of its key. `None` if it does not match.
+    /// Returns the value by which a document sorts before its key breaks ties. `None` if the document does not match.
     pub(super) fn term(&self, document: Document) -> Option<u64> {
         let matches = self
             .conditions

@@ -1,7 +1,7 @@
-//! Clients that patch one document concurrently, each patch with a member of its own.
+//! Clients that patch one document concurrently. Each patch adds its own JSON member.
 //!
-//! Each read must show exactly the patches up to its version. A lost patch is missing from a later version. A patch
-//! that is applied again on a retry is already present before the version in its response.
+//! Each read must show exactly the patches up to its version. If a patch is lost, a later version lacks its member. If
+//! a retry applies a patch again, its member is already present before the version in its response.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ use crate::scenario::client::{Client, Failure};
 
 pub(super) const CLIENTS: usize = 3;
 
-/// The clients send at multiples of this time, so that their patches meet on the leader.
+/// The clients send at multiples of this time, so that their patches reach the leader together.
 const PERIOD_MS: u64 = 500;
 
 static KEY: Bytes = Bytes::from_static(b"patched");
@@ -87,7 +87,7 @@ impl Patchers {
         self.outcomes.borrow_mut().insert(number, outcome);
     }
 
-    /// Returns the version.
+    /// Reads the document, and returns its version.
     async fn read(&self, client: &mut Client) -> Result<u64, Failure> {
         let reply = client.get(&KEY).await?;
         let members: BTreeSet<u64> =

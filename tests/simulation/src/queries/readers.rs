@@ -20,7 +20,7 @@ use crate::scenario::client::Client;
 
 pub(super) const CLIENTS: usize = 2;
 
-/// Short, because a page in the order of an index waits for that index's build.
+/// The timeout of one page. It is short, because a query that is ordered by an index waits until that index is built.
 const PAGE_TIMEOUT_MS: u64 = 1_500;
 
 pub(super) async fn work(history: Rc<History>, mut client: Client) {
@@ -105,7 +105,7 @@ async fn compare_on_snapshot(history: &History, client: &mut Client, selection: 
     let Response::Moment(snapshot) = response.ok()? else {
         panic!("unexpected response to a snapshot request");
     };
-    // Meanwhile keys expire, entries are cleaned, and indexes are built and dropped.
+    // Sometimes pause, so that keys expire, stale entries are removed, and indexes are built and dropped in between.
     if client.random().chance(0.3) {
         client.pause(0, 1_500).await;
     }
@@ -125,7 +125,7 @@ async fn compare_on_snapshot(history: &History, client: &mut Client, selection: 
     Some(())
 }
 
-/// Returns the query's items, once every other way to read them has agreed.
+/// Reads a query's items in several ways, checks that the results agree, and returns the items.
 async fn compare(
     client: &mut Client,
     selection: &Selection,
@@ -134,7 +134,7 @@ async fn compare(
     let mut pager = Pager::new(paged(client, selection)).on_snapshot(snapshot.clone());
     let items = read_items(client, &mut pager).await?;
 
-    // `order_by` cannot do without its index, so the other results are filtered and sorted here.
+    // `order_by` requires its index, so the results without an index are filtered and sorted here.
     let mut plain = paged(client, selection).without_index();
     plain.order_by = None;
     let without_index = read_items(client, &mut Pager::new(plain).on_snapshot(snapshot.clone())).await?;
@@ -209,7 +209,7 @@ fn paged(client: &Client, selection: &Selection) -> Query {
     query
 }
 
-/// Any node serves a query, so the shard only chooses the node.
+/// Returns a random shard. Any node can serve a query, so the shard only selects the node.
 fn any_shard(client: &Client) -> u32 {
     client.random().between(1, client.world.shard_count.into()) as u32
 }

@@ -55,7 +55,7 @@ async fn transact(history: &History, client: &mut Client) {
     record(history, client, sent, keys.into_iter().zip(effects), outcome);
 }
 
-/// Sends each request once, because a request without a response may still delete keys at any later time.
+/// Deletes a range without retries, because a request without a response may still delete keys at any later time.
 async fn delete_range(history: &History, client: &mut Client) {
     let first = client.random().index(KEYS_PER_PREFIX);
     let end = first + 1 + client.random().index(KEYS_PER_PREFIX - first);
@@ -118,7 +118,7 @@ fn may_expire(key: &Bytes) -> bool {
     key.starts_with(EXPIRING_PREFIX.as_bytes())
 }
 
-/// `outcome` has the version, if the response had one.
+/// Records a write in the history. `outcome` has the version, if the response had one.
 fn record(
     history: &History,
     client: &Client,

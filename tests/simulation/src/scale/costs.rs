@@ -1,4 +1,4 @@
-//! Counts what the operations cost that involve every shard, one at a time on an idle cluster.
+//! Measures the cost of the operations that involve every shard. They run one at a time on an idle cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,13 +22,13 @@ use crate::client::node_status;
 use crate::cluster::CLUSTER_NAME;
 use crate::scenario::client::{put, wrap};
 
-/// The time after an operation in which its coordinator finishes and forgets it.
+/// The wait after an operation, in which its coordinator finishes it and discards its state.
 const AFTERMATH: Duration = Duration::from_secs(3);
 
 /// The cost of one operation.
 #[derive(Clone, Copy, Debug)]
 pub struct Cost {
-    /// The requests of the client, and the steps that a coordinator sends to shards.
+    /// The number of the client's requests, plus the steps that a coordinator sends to shards.
     pub requests: u64,
     /// The entries in the logs of all data shards. Each is replicated.
     pub log_entries: u64,
@@ -37,7 +37,7 @@ pub struct Cost {
 /// The costs of the operations on all shards.
 #[derive(Clone, Copy, Debug)]
 pub struct Costs {
-    /// No operation: what the cluster does by itself in the same time.
+    /// The baseline: the cost of an idle cluster over the same time.
     pub idle: Cost,
     /// Taking a snapshot, without reading or releasing it.
     pub snapshot: Cost,

@@ -1,8 +1,8 @@
-//! Clusters with automatic sharding and default settings, of one-core nodes, without faults unless a scenario says so.
-//! Each public function is a scenario, and panics if a call fails or a write is lost.
+//! Clusters of one-core nodes with automatic sharding and default settings. There are no faults unless a scenario says
+//! so. Each public function is a scenario, and panics if a call fails or a write is lost.
 //!
-//! - [`grow_and_shrink`]: nodes join and leave, and the shards follow. `costs` counts what an operation on all shards
-//!   takes at each size.
+//! - [`grow_and_shrink`]: nodes join and leave, and the number of shards follows. `costs` measures an operation on all
+//!   shards at each size.
 //! - [`pauses`]: how long calls wait during a split and a merge.
 //! - [`replication_factor_floats`]: two of five nodes are lost permanently.
 
@@ -25,26 +25,27 @@ use world::{FOUNDERS, SLICES, World, owners};
 /// The keys that are written once, and must be intact after every change.
 const COLD_KEYS: usize = 1_000;
 
-/// The light load: so many clients, and how often each begins a call.
+/// The number of clients in the light load, and the interval between each client's calls.
 const CLIENTS: usize = 16;
 const PERIOD: Duration = Duration::from_millis(400);
 
-/// The same for the probes of [`pauses`].
+/// The number of probes in [`pauses`], and the interval between each probe's calls.
 const PROBES: usize = 3;
 const PROBE_PERIOD: Duration = Duration::from_millis(20);
 
-/// How long the cluster may take to reach a new size, and to finish any other change.
+/// The time limits for reaching a new cluster size, and for finishing any other change.
 const RESIZED_WITHIN: Duration = Duration::from_secs(3_600);
 const CHANGED_WITHIN: Duration = Duration::from_secs(180);
 
-/// A cluster has settled once nothing has changed for this long: at a new size, and after any other change.
+/// A cluster counts as stable once nothing has changed for this long. `REST` applies after a resize, and `SHORT_REST`
+/// after any other change.
 const REST: Duration = Duration::from_secs(10);
 const SHORT_REST: Duration = Duration::from_secs(3);
 
-/// The most by which a node's share of the data may differ from the mean.
+/// The maximum relative difference between a node's share of the data and the mean.
 const IMBALANCE_MAX: f64 = 0.1;
 
-/// Up to this many nodes, whole slices are fine enough to balance the cluster.
+/// Up to this many nodes, the cluster can be balanced without dividing a slice.
 const WHOLE_SLICE_NODES_MAX: usize = 8;
 
 /// Runs a scenario, and prints the nodes' logs, filtered by `RUST_LOG`, if `KRITA_SEED` is set.
@@ -63,7 +64,7 @@ pub struct Size {
     pub imbalance: f64,
     /// The simulated time since the previous size.
     pub took: Duration,
-    /// The longest call of the load in that time.
+    /// The longest call of the load since the previous size.
     pub longest_call: Duration,
     /// What the operations on all shards cost.
     pub costs: Costs,
@@ -86,11 +87,11 @@ pub fn grow_and_shrink(seed: u64, nodes: usize, report: impl Fn(&Size)) {
     report(&resize(&world, FOUNDERS, decommission));
 }
 
-/// Makes a change under load, and waits until the cluster has settled with so many nodes.
+/// Makes a change under load, and waits until the cluster is stable with `nodes` nodes.
 fn resize(world: &World, nodes: usize, change: impl FnOnce()) -> Size {
     let (began, load) = (world.now(), world.begin_load(world.new_keys(CLIENTS, HashRange::ALL), PERIOD));
     change();
-    // Nodes that each hold only a part of the data have two shards per node.
+    // Once each node holds only a part of the data, the cluster has two shards per node.
     let shards = if nodes > FOUNDERS { 2 * nodes } else { nodes };
     let is_settled = |state: &v1::MetaSnapshot| {
         (state.members.len(), owners(state).len()) == (nodes, shards)
@@ -123,14 +124,14 @@ fn imbalance(state: &v1::MetaSnapshot) -> f64 {
     shares.iter().map(|share| (share / mean - 1.0).abs()).fold(0.0, f64::max)
 }
 
-/// The longest calls of one period, by where their keys are.
+/// The latency of the longest call in one period, grouped by the location of the call's key.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Longest {
-    /// In the range that moves.
+    /// For keys in the range that moves.
     pub moved: Duration,
-    /// In a shard whose leadership the planner moves, to balance the leaders.
+    /// For keys in a shard whose leadership the planner moves, to balance the leaders.
     pub rebalanced: Duration,
-    /// Anywhere else, including the rest of the shard that splits and then takes the range back.
+    /// For all other keys, including those that stay on the shard that is split and merged again.
     pub other: Duration,
 }
 
@@ -150,7 +151,7 @@ pub fn pauses(seed: u64) -> [Longest; 3] {
     let period = |shards: usize, change: Option<Change>| {
         let (began, before) = (world.now(), world.state());
         change.iter().for_each(|change| world.change(change));
-        // The planner may move a leadership and move it back, so every state counts, and not only the last.
+        // The planner may move a leadership and move it back, so check every state and not only the last.
         let mut rebalanced = BTreeSet::new();
         world.await_rest("the transfer ends", CHANGED_WITHIN, SHORT_REST, |state| {
             let has_moved = |shard: &usize| {
@@ -179,8 +180,8 @@ pub fn pauses(seed: u64) -> [Longest; 3] {
     [calm, split, merge]
 }
 
-/// With bounds of 3 and 5, a cluster that grows to five nodes gets five replicas. After it has lost two nodes it has
-/// three, and survives the loss of a third node.
+/// With a replication factor between 3 and 5, a cluster that grows to five nodes gets five replicas per shard. After
+/// losing two nodes it has three replicas, and survives the loss of a third node.
 pub fn replication_factor_floats(seed: u64) {
     const KEYS: usize = COLD_KEYS / 5;
     let world = World::form(seed);
@@ -203,7 +204,7 @@ pub fn replication_factor_floats(seed: u64) {
     let state = await_factor(3);
     world.kill(&state.members[seed as usize % 5]);
     world.run_for(Duration::from_secs(20));
-    // Shard 0 has a quorum too.
+    // This change succeeds only if shard 0 has a quorum too.
     world.set(Setting::MovesMax, 32);
     assert!(has_replicas(&world.state(), 3), "the factor fell below its lower bound");
     world.end_load(&load);

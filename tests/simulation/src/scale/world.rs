@@ -24,7 +24,7 @@ use crate::process;
 
 pub(super) const FOUNDERS: usize = 3;
 
-/// The slices of a cluster that is formed without `shards`.
+/// The number of slices in a cluster that is formed without the `shards` setting.
 pub(super) const SLICES: u32 = 64;
 
 pub(super) const WRITE: CallKind = CallKind::Write { condition_is_remembered: true };
@@ -32,7 +32,7 @@ pub(super) const WRITE: CallKind = CallKind::Write { condition_is_remembered: tr
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often a change is sent until the cluster accepts it.
+/// The maximum number of times that a change is sent until the cluster accepts it.
 const CHANGE_ATTEMPTS_MAX: usize = 600;
 
 const COLD_VALUE_BYTES: usize = 500;
@@ -41,9 +41,9 @@ const COLD_VALUE_BYTES: usize = 500;
 pub(super) struct World {
     pub(super) simulation: Simulation,
     pub(super) client: HostId,
-    /// By the number in the node's id, from 1.
+    /// The nodes' hosts, in the order of the numbers in the node IDs, which start at 1.
     hosts: RefCell<Vec<HostId>>,
-    /// `None` during a call.
+    /// The client's lane. `None` while a call uses it.
     lane: RefCell<Option<Lane>>,
     /// How many keys [`World::new_keys`] has tried.
     keys_tried: Cell<u64>,
@@ -146,7 +146,8 @@ impl World {
         }
     }
 
-    /// Waits until the state is as wanted, and no job has run for `rest`. Returns the state, and when the rest began.
+    /// Waits until the state meets a condition and no job has run for `rest`. Returns the state, and the start of that
+    /// quiet period.
     pub(super) fn await_rest(
         &self,
         what: &str,
@@ -173,13 +174,13 @@ impl World {
         }
     }
 
-    /// Keys in a hash range that have not been used yet.
+    /// Returns `count` unused keys in a hash range.
     pub(super) fn new_keys(&self, count: usize, range: HashRange) -> Vec<Bytes> {
         let next = || Bytes::from(format!("load/{}", self.keys_tried.replace(self.keys_tried.get() + 1)));
         std::iter::repeat_with(next).filter(|key| range.contains_key(key)).take(count).collect()
     }
 
-    /// Starts a client for each key, which writes and checks it in turns.
+    /// Starts one client for each key. The client alternately writes and checks its key.
     pub(super) fn begin_load(&self, keys: Vec<Bytes>, period: Duration) -> Rc<Load> {
         let (load, clients) = (Rc::new(Load::default()), keys.len() as u32);
         for (client, key) in (0..).zip(keys) {
@@ -198,7 +199,7 @@ impl World {
         assert!(calls > 0 && failed == 0, "{failed} calls failed, and {calls} succeeded");
     }
 
-    /// Writes so many cold keys.
+    /// Writes `keys` cold keys.
     pub(super) fn fill(&self, keys: usize) {
         for (key, value) in (0..keys).map(cold_pair) {
             self.call(

@@ -38,7 +38,7 @@ impl Client {
         Self { worker, world }
     }
 
-    /// The true time.
+    /// The simulation's true time, which no clock error affects.
     pub(crate) fn now(&self) -> Duration {
         self.worker.scene.simulation.now()
     }
@@ -177,7 +177,8 @@ pub(crate) fn put_expiring(
     Wire::PutExpiring(v1::OperationPutExpiring { key: key.clone(), value, condition, expiry })
 }
 
-/// A number in decimal, followed by filler that depends on it and on the position, so that mixed chunks differ.
+/// Builds a value: a decimal number, followed by filler. The filler depends on the number and on the byte position, so
+/// that mixed-up chunks are detected.
 pub(crate) fn filled(number: i64, filler_bytes: usize) -> Bytes {
     let mut value = number.to_string().into_bytes();
     let letters: Vec<u8> = (0..23).map(|place| b'a' + ((number.unsigned_abs() + place) % 23) as u8).collect();

@@ -8,10 +8,10 @@ use krita_tests::expiry::keys::Tolerance;
 use super::Phase;
 use super::client::Client;
 
-/// The largest initial error of a clock that is right.
+/// The largest initial error of a correct clock.
 pub(crate) const ERROR_MAX: Duration = Duration::from_millis(2);
 
-/// By how much two right clocks differ at most, with their drift during a run.
+/// The largest difference between two correct clocks, including their drift during a run.
 const SKEW_MAX: Duration = Duration::from_millis(25);
 
 const STEPS_MS: [i64; 6] = [300, 3_000, 8_000, 60_000, 3_600_000, 86_400_000];
@@ -26,7 +26,7 @@ pub(crate) enum Clocks {
     MajorityWrong,
 }
 
-/// How wrong the clocks have been.
+/// The clock errors that were injected so far.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Errors {
     duration: Duration,
@@ -38,8 +38,9 @@ impl Clocks {
         [Self::Right, Self::MinorityWrong, Self::MajorityWrong][random.index(3)]
     }
 
-    /// A node that reaches no other follows its own clock by a tenth of the time that passes. A node that starts with
-    /// only one other takes the earlier of their clocks, whatever its error.
+    /// Returns how far the clock errors may move an expiry. An isolated node moves its time towards its own clock, by a
+    /// tenth of the elapsed time. A node that starts with only one peer takes the earlier of the two clocks, however
+    /// wrong it is.
     pub(crate) fn tolerance(self, errors: Errors, restarts: u64) -> Tolerance {
         match self {
             Self::Right => Tolerance { early: SKEW_MAX, late: SKEW_MAX },
@@ -52,13 +53,14 @@ impl Clocks {
         }
     }
 
-    /// How long a TTL can take after the faults. Log time runs at half speed while it is ahead of the clocks.
+    /// The longest time that a key with this TTL can take to expire after the faults. Log time runs at half speed while
+    /// it is ahead of the clocks.
     pub(crate) fn longest(self, ttl: Duration) -> Duration {
         if self == Self::Right { ttl } else { 2 * ttl }
     }
 }
 
-/// Steps clocks until the faults end. Then all clocks are right again.
+/// Makes wall clocks jump until the faults end, and then corrects them all.
 pub(crate) async fn disturb(client: Client, mut hosts: Vec<HostId>) {
     let wrong_count = match client.world.clocks {
         Clocks::Right => return,

@@ -32,10 +32,10 @@ use clocks::Clocks;
 /// How long the faults last.
 pub(crate) const LOAD: Duration = Duration::from_secs(15);
 
-/// The limit of each step after the faults.
+/// The time limit of each step after the faults.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(60);
 
-/// How often each event of interest has happened.
+/// How many times each event of interest has happened.
 #[derive(Clone, Default, Debug)]
 pub struct Counts(BTreeMap<&'static str, u64>);
 
@@ -200,18 +200,18 @@ impl Harness {
         ControlFlow::Continue(())
     }
 
-    /// Checks what every run must end with, such as equal replicas.
+    /// Checks the conditions that must hold at the end of every run, such as equal replicas.
     pub(crate) fn check_cluster(&mut self) {
         self.run.finish_resharding();
         let statuses = self.run.wait_for_equality();
         checks::at_the_end(&self.run.scene, &self.run.event_log, statuses, self.world.has_bad_disk);
     }
 
-    /// By how much this run's clocks may have moved an expiry.
+    /// How far this run's clock errors may have moved an expiry.
     pub(crate) fn expiry_tolerance(&self) -> Tolerance {
         let restarts = self.run.cluster.nodes.iter().map(|node| node.boots.get().saturating_sub(1)).sum();
         let Tolerance { early, late } = self.world.clocks.tolerance(self.world.clock_errors.get(), restarts);
-        // Nodes learn each other's time from messages, so log time lags by their delay.
+        // Nodes learn each other's time from messages, so log time lags by the message delay.
         let lag = Duration::from_millis(self.run.nemesis.counts.latency_ms_max);
         Tolerance { early: early.saturating_add(lag), late: late.saturating_add(lag) }
     }

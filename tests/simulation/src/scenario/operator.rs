@@ -1,4 +1,5 @@
-//! An operator who moves replicas and leaders and drains nodes during the faults, without waiting for any of it.
+//! An operator who moves replicas and leaders and drains nodes during the faults, without waiting for the changes to
+//! finish.
 
 use krita_node::meta::Setting;
 use krita_proto::v1;
@@ -17,7 +18,7 @@ pub(crate) async fn work(mut client: Client, node_count: usize) {
     let mut drained = None;
     if let Some(value) = client.world.history_retain_ms {
         let setting = v1::ClusterSetting { setting: Setting::HistoryRetainMs.number(), value };
-        // If it fails, the run keeps the default.
+        // If the change fails, the run keeps the default setting.
         let _ = send(&mut client, Change::Setting(setting)).await;
     }
     while client.phase() == Phase::Faults {

@@ -1,5 +1,5 @@
-//! The leases of dead holders, while restarts, moves and transfers follow each other faster than their TTL. Each
-//! public function is a test, and panics if it fails.
+//! Checks that the leases of dead holders expire, although restarts, moves and transfers occur at intervals shorter
+//! than the TTL. Each public function is a test, and panics if it fails.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -31,12 +31,12 @@ pub fn lease_ends_despite_restarts_every_second() {
     });
 }
 
-/// Each lease is in a range that keeps moving, or on a shard that keeps receiving one.
+/// Each lease is in a hash range that keeps moving, or on a shard that keeps receiving a range.
 pub fn transfers_extend_no_lease() {
     scripted::run(1, |cluster| {
         cluster.merge(2, 1);
         require_end(cluster, TTL, 3 * SECOND / 2, |cluster, _| {
-            // A new shard gets slice 2, and returns it.
+            // Slice 2 moves to a new shard and back.
             let new = cluster.split(1);
             cluster.merge(new, 1);
         });
@@ -58,7 +58,7 @@ pub fn lease_ends_despite_a_mix_of_events() {
     });
 }
 
-/// A shard writes a few checkpoints for any number of leases, and none after the last release.
+/// A shard writes only a few lease checkpoints, however many leases it has, and none after the last release.
 pub fn checkpoints_end_with_the_last_lease() {
     scripted::run(1, |cluster| {
         let keys = || (0..50).map(|number| key_on("lock/", 1, SLICES, number));
@@ -78,7 +78,8 @@ pub fn checkpoints_end_with_the_last_lease() {
     });
 }
 
-/// Grants a lease in each slice, and repeats an event until all have ended, none early and none over `delay_max` late.
+/// Grants a lease in each slice, and repeats an event until all leases have ended. No lease may end early, or more than
+/// `delay_max` late.
 fn require_end(
     cluster: &mut Scripted,
     ttl: Duration,
@@ -124,7 +125,7 @@ async fn acquire(lane: &mut Lane, key: Bytes, ttl: Duration) {
     assert!(matches!(&reply, Ok(Response::Acquire(reply)) if reply.acquired), "{reply:?}");
 }
 
-/// Ends every node, and steps its wall clock. The nodes start again as time passes.
+/// Takes every node down, and makes its wall clock jump. The nodes start again as time passes.
 fn restart_all(cluster: &Scripted, round: u32, step_ms: i64) {
     let cluster = &cluster.run.cluster;
     for (position, node) in cluster.nodes.iter().enumerate() {
@@ -137,7 +138,7 @@ fn restart_all(cluster: &Scripted, round: u32, step_ms: i64) {
     }
 }
 
-/// The number of entries that the first node applies to its data shards.
+/// Returns how many entries the first node applies to its data shards during `duration`.
 fn entries_during(cluster: &mut Scripted, duration: Duration) -> u64 {
     let applied = |cluster: &mut Scripted| {
         let addresses = cluster.run.cluster.addresses();

@@ -20,17 +20,17 @@ use crate::Counts;
 use crate::client::Lane;
 use crate::workload::Worker;
 
-/// The operator splits no shard beyond this number.
+/// The operator stops splitting once there are this many shards.
 const SHARDS_MAX: usize = 9;
 
-/// The numbers of `MetaJob.state` and `MetaTransfer.kind`.
+/// The numeric codes of `MetaJob.state` and `MetaTransfer.kind`.
 const JOB_DONE: u32 = 3;
 const JOB_CANCELLED: u32 = 4;
 const SPLIT: u32 = 1;
 
 pub(crate) struct Resharder {
     divides_slices: bool,
-    /// The cluster's own policy starts transfers too.
+    /// Whether the cluster's own sharding policy starts transfers too.
     is_automatic: bool,
     activity: Cell<Activity>,
     counts: RefCell<Counts>,
@@ -66,7 +66,7 @@ impl Resharder {
 
     /// Sends random changes until [`Self::stop`] is called.
     pub(crate) async fn work(self: Rc<Self>, Worker { mut lane, scene, .. }: Worker) {
-        // It is not one of the clients whose end the run waits for.
+        // The run does not wait for this client to finish, so remove it from the count.
         scene.lanes.update(|lanes| lanes - 1);
         if self.divides_slices {
             set(&mut lane, Setting::ClientLevelMin, CLIENT_LEVEL_HASH_RANGES.into()).await;
@@ -109,7 +109,7 @@ impl Resharder {
             state = complete(&mut lane, &state, Change::Merge(merge)).await;
             splittable = transfers(&state).last().map_or(splittable, |(_, transfer)| transfer.target);
         }
-        // The halves of a slice that was divided before may have no slice boundary between them.
+        // Give an explicit position, because a part of a divided slice may contain no slice boundary.
         let position = self.divides_slices.then(|| position_in(&lane.random, &state, splittable));
         let split = v1::ClusterSplit { shard: splittable, position };
         let after = complete(&mut lane, &state, Change::Split(split)).await;
@@ -170,7 +170,7 @@ fn data_shards(state: &v1::MetaSnapshot) -> impl Iterator<Item = (u32, &v1::Meta
     (0..).zip(&state.shards).skip(1).filter(|(_, shard)| !shard.replica_ids.is_empty())
 }
 
-/// By rising job number.
+/// Returns the transfer jobs, in ascending order of job number.
 fn transfers(state: &v1::MetaSnapshot) -> impl Iterator<Item = (&v1::MetaJob, &v1::MetaTransfer)> {
     state.jobs.iter().filter_map(|job| match &job.kind {
         Some(Kind::Transfer(transfer)) => Some((job, transfer)),
@@ -191,7 +191,7 @@ fn position_in(random: &Random, state: &v1::MetaSnapshot, shard: u32) -> u64 {
     first + quarter + random.below(2 * quarter + 1)
 }
 
-/// Repeats a change until it has started a transfer, and waits for the end of that.
+/// Repeats a change until it has started a transfer, and waits for that transfer to end.
 async fn complete(lane: &mut Lane, before: &v1::MetaSnapshot, change: Change) -> v1::MetaSnapshot {
     let newest = |state: &v1::MetaSnapshot| transfers(state).map(|(job, _)| job.job).max();
     loop {

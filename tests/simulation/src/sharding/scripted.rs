@@ -20,7 +20,7 @@ use crate::trace::{self, EventLog};
 
 const SEED: u64 = 7;
 
-/// The limit of one step.
+/// The time limit of one step.
 const STEP_WITHIN: Duration = Duration::from_secs(60);
 
 /// The number of slices, and of shards at the start.
@@ -30,7 +30,7 @@ pub(super) struct Scripted {
     pub(super) run: Run,
 }
 
-/// Runs a script on a new cluster of so many nodes, which moves nothing by itself.
+/// Runs a script on a new cluster of `nodes` nodes, which starts no moves by itself.
 pub(super) fn run(nodes: usize, script: impl FnOnce(&mut Scripted)) {
     let plan = Plan {
         nodes,
@@ -48,7 +48,7 @@ pub(super) fn run(nodes: usize, script: impl FnOnce(&mut Scripted)) {
         (0..nodes).for_each(|position| cluster.run.cluster.boot(position));
         cluster.call(async |lane| {
             set(lane, Setting::Balance, 0).await;
-            // The feature version rises in one step, so it is the newest once snapshots work.
+            // The feature version rises in one step, so once snapshots work, the cluster has the newest version.
             let snapshot = take_snapshot(lane).await;
             release_snapshot(lane, &snapshot).await;
         });
@@ -76,7 +76,7 @@ impl Scripted {
         }
     }
 
-    /// Returns the new shard.
+    /// Splits a shard, and returns the new shard's number.
     pub(super) fn split(&mut self, shard: u32) -> u32 {
         self.change(vec![Change::Split(v1::ClusterSplit { shard, position: None })]);
         self.call(owning_shards).pop().expect("a shard owns the ring")
@@ -86,7 +86,8 @@ impl Scripted {
         self.change(vec![Change::Merge(v1::ClusterMerge { shard, neighbour })]);
     }
 
-    /// Moves a shard's replica from one of these nodes to one that has none, and returns that node.
+    /// Moves a shard's replica from one of the nodes in `from` to a node without a replica, and returns the
+    /// destination.
     pub(super) fn move_replica(&mut self, shard: u32, from: &[u32]) -> u32 {
         let nodes = self.nodes();
         let moves = from.iter().flat_map(|&from_node| {
@@ -105,7 +106,7 @@ impl Scripted {
         (1..).take(self.run.cluster.nodes.len()).collect()
     }
 
-    /// Returns the first of the changes that the cluster accepts, once its job has ended.
+    /// Tries the changes until the cluster accepts one. Waits for its job to end, and returns that change.
     fn change(&mut self, changes: Vec<Change>) -> Change {
         self.call(async move |lane| {
             loop {

@@ -23,7 +23,7 @@ use crate::single_node::{LIMIT, NodeClient, with_planned_node};
 const PAUSE: Duration = Duration::from_millis(100);
 const ATTEMPTS_MAX: usize = 200;
 
-/// Sends a request until it has a final response, which must be of its kind.
+/// Sends a request until it has a final response, which must be of the expected kind.
 macro_rules! call {
     ($node:expr, $request:ident -> $response:ident, $message:expr) => {
         match call($node, Request::$request($message)).await {
@@ -49,7 +49,8 @@ pub fn retry_and_settle_follow_a_merge() {
     });
 }
 
-/// A snapshot is read by slice from the former owner, on another core. A running scan continues at the new owner.
+/// After a merge, a snapshot is still read by slice from the slice's former owner, which is on another core. A running
+/// scan continues at the new owner.
 pub fn snapshot_and_scan_survive_a_merge() {
     run(async |node| {
         let mut keys = [key_in(3), key_in(4)];
@@ -102,8 +103,8 @@ pub fn batch_is_applied_once_in_a_divided_slice() {
     });
 }
 
-/// Every kind of REST batch with an idempotency key is applied once, and repeats its response, whether its slice is
-/// divided at the first attempt or at a retry.
+/// Every kind of REST batch with an idempotency key is applied once, and a retry returns the same response. That holds
+/// whether its slice is divided at the first attempt or at a retry.
 pub fn keyed_batch_is_applied_once_in_a_divided_slice() {
     run(async |node| {
         // Once snapshots work, the feature version allows idempotency keys too.
@@ -116,7 +117,7 @@ pub fn keyed_batch_is_applied_once_in_a_divided_slice() {
             (json_operation("delete", 4, ""), 200),
             (json_operation("patch", 4, r#","json":{"a":1}"#), 200),
             (json_operation("put", 4, r#","value":"0""#), 200),
-            // This one fails as a whole, and names its second operation.
+            // This batch fails as a whole, and the error names its second operation.
             (json_operation("put", 4, r#","value":"0","if_version":1"#), 207),
         ]
         .map(|(other, status)| (format!("{add},{other}"), status));
@@ -173,7 +174,7 @@ pub fn batch_with_gets_works_in_a_divided_slice() {
     });
 }
 
-/// A `Wait` that is parked on a merge's source reports a write to the target.
+/// A `Wait` that is pending on the source shard of a merge reports a later write to the target shard.
 pub fn wait_continues_across_a_merge() {
     run(async |node| {
         let (mut link, runtime) = (node.another_link().await, node.runtime.clone());
@@ -212,7 +213,7 @@ pub(crate) async fn call(node: &mut NodeClient, request: Request) -> Result<Resp
     panic!("{request:?} is never served");
 }
 
-/// Repeats a change until the cluster accepts it, which it does not while the previous transfer is running.
+/// Repeats a change until the cluster accepts it. The cluster rejects it while the previous transfer is running.
 pub(crate) async fn change(node: &mut NodeClient, change: Change) {
     let request = Request::ClusterChange(v1::ClusterChange { change: Some(change), timeout_ms: 0 });
     for _ in 0..ATTEMPTS_MAX {
@@ -239,7 +240,7 @@ async fn merge(node: &mut NodeClient, shard: u32, neighbour: u32, ranges: usize)
     await_shards(node, ranges).await;
 }
 
-/// Waits until the status lists this many ranges; 0 = the ring is plain.
+/// Waits until the status lists this many ranges. It lists none if shard n owns exactly slice n, for every n.
 pub(crate) async fn await_shards(node: &mut NodeClient, ranges: usize) {
     for _ in 0..ATTEMPTS_MAX {
         let status = call!(node, ClusterStatus -> ClusterStatus, v1::ClusterStatus::default());
@@ -270,7 +271,8 @@ async fn id_header(node: &mut NodeClient, session: u64) -> String {
     format!("krita-request-id: session={session}, sequence=1, register_until_ms={until_ms}")
 }
 
-/// An operation on [`key_in`] a quarter. `fields` are its further fields, each after a comma.
+/// Builds a JSON operation on the key that [`key_in`] returns for `quarter`. `fields` are its further fields, each
+/// after a comma.
 fn json_operation(kind: &str, quarter: u32, fields: &str) -> String {
     format!(r#"{{"{kind}":{{"key":"{}"{fields}}}}}"#, String::from_utf8_lossy(&key_in(quarter)))
 }
@@ -281,7 +283,7 @@ async fn post_batch(node: &NodeClient, header: &str, operations: &str) -> (u16, 
     send_http(&node.runtime, &node.address, &head, &body).await.expect("the node responds")
 }
 
-/// A key in one quarter of the ring, from 1.
+/// Returns a key in one quarter of the ring. The quarters are numbered from 1.
 fn key_in(quarter: u32) -> Bytes {
     let mut keys = (0..1000).map(|number| Bytes::from(format!("k{number}")));
     keys.find(|key| HashRange::of_slice(quarter, 4).contains_key(key)).expect("one of so many is")

@@ -1,4 +1,5 @@
-//! Snapshots whose views are in replicas that leave the cluster. The function is a test, and panics if it fails.
+//! Snapshots whose views are pinned in replicas that are then removed. The public function is a test, and panics if it
+//! fails.
 
 use std::time::Duration;
 
@@ -18,8 +19,8 @@ const KEYS: usize = 24;
 /// An open snapshot, and the byte that fills its values.
 type Open = (v1::MomentReply, u8);
 
-/// Two snapshots stay readable through a replica move, a split and a chain of merges, after each of which the emptied
-/// shard changes its leader and is removed. Releasing them deletes the retained replicas.
+/// Two snapshots stay readable through a replica move, a split and a chain of merges. After each merge, the emptied
+/// shard changes its leader and is removed. Releasing the snapshots deletes the retained replicas.
 pub fn snapshots_outlive_their_replicas() {
     scripted::run(4, |cluster| {
         let mut open = vec![write_and_open(cluster, b'a')];
@@ -45,7 +46,8 @@ pub fn snapshots_outlive_their_replicas() {
     });
 }
 
-/// An emptied shard is removed once it has a leader without views.
+/// Merges a shard into its neighbor, and moves its leadership until it is removed. An emptied shard is removed once its
+/// leader has no pinned views.
 fn merge_and_remove(cluster: &mut Scripted, shard: u32, neighbour: u32) {
     cluster.merge(shard, neighbour);
     for node in cluster.nodes().repeat(3) {
@@ -63,7 +65,7 @@ fn write_and_open(cluster: &mut Scripted, filler: u8) -> Open {
     (cluster.call(take_snapshot), filler)
 }
 
-/// Half of the values are stored in the log.
+/// Writes values that consist of `filler`. Half of them are large enough to be stored in the log.
 fn write(cluster: &mut Scripted, filler: u8) {
     cluster.call(async move |lane| {
         for number in 0..KEYS {

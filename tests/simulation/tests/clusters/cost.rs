@@ -22,13 +22,14 @@ struct Bound {
     allocations_max: f64,
 }
 
-/// The start of `rustc --version`, and the architecture, for which the bounds hold.
+/// The compiler (the start of `rustc --version`) and the architecture for which the bounds hold.
 const MEASURED_WITH: (&str, &str) = ("rustc 1.95.", "x86_64");
 
-/// Measured: 226,383, 87,322, 15,384, 15,334, 486,912, 186,662 and 92,829 instructions; 65.6, 25.5,
-/// 2.2, 2.2, 191.8, 49.9 and 18.0 allocations.
-/// Instruction counts differ slightly between machines, so their bounds have at least 3 % of headroom; those of
-/// allocations have half an allocation. Another seed may give 3 % more for a put and 6 % for a get, and one or two
+/// Measured: 226,383, 87,322, 15,384, 15,334, 486,912, 186,662 and 92,829 instructions; 65.6, 25.5, 2.2, 2.2, 191.8,
+/// 49.9 and 18.0 allocations.
+///
+/// Instruction counts differ slightly between machines, so their bounds have at least 3 % of headroom. The allocation
+/// bounds have half an allocation of headroom. Another seed may add 3 % to a put and 6 % to a get, and one or two
 /// allocations.
 const BOUNDS: [Bound; 7] = [
     Bound {

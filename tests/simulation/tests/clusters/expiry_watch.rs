@@ -7,7 +7,7 @@ use krita_simulation::expiry_watch::{self, Workloads};
 use krita_tests::seeds;
 
 #[test]
-fn keys_expire_locks_exclude_and_watchers_miss_nothing() {
+fn ttls_locks_and_watches_stay_correct_under_faults() {
     let workloads = match seeds::environment("KRITA_WORKLOAD").as_deref() {
         None => Workloads::Both,
         Some("expiry") => Workloads::Expiry,

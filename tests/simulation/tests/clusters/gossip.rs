@@ -17,7 +17,7 @@ fn killed_node_is_suspected_in_two_seconds_and_dead_in_five() {
 }
 
 #[test]
-fn packet_loss_gets_no_live_node_declared_dead() {
+fn no_live_node_is_declared_dead_under_packet_loss() {
     for (seed, nodes) in [(11, 3), (12, 4), (13, 5)] {
         run_with_packet_loss(seed, nodes, 0.3)
             .unwrap_or_else(|error| panic!("seed {seed}, {nodes} nodes: {error}"));

@@ -1,5 +1,5 @@
 //! The views that a node pins for scans are limited in age, number and memory. A scan whose view was evicted continues
-//! at a later index, and the reply reports that.
+//! at a later applied index, and the reply reports that.
 
 use std::time::Duration;
 
@@ -82,7 +82,8 @@ fn memory_limit_evicts_the_oldest_views() {
     with_a_node(|mut scanner| async move {
         let first = scanner.begin(1).await;
         let mut last = first;
-        // Each view pins the memtable from when its scan began. Eventually they exceed 64 MiB together.
+        // Each view pins the memtable that was current when its scan began. Eventually the views exceed 64 MiB
+        // together.
         for round in 2..2_800 {
             scanner.write_large_keys(round).await;
             last = scanner.begin(u64::from(round)).await;

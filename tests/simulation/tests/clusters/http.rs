@@ -127,7 +127,7 @@ fn reused_request_id_is_rejected_over_rest_and_grpc() {
     let client = simulation.add_host("client");
     simulation.block_on(client, |runtime| async move {
         put_all(&runtime, "here").await;
-        // By then the cluster has its newest feature version.
+        // Wait until the cluster has its newest feature version.
         runtime.sleep(Duration::from_secs(30)).await;
         let until = runtime.wall_clock().0 + 20_000;
         let id = format!("krita-request-id: session=5, sequence=1, register_until_ms={until}");
@@ -183,7 +183,7 @@ async fn put_all(runtime: &SimRuntime, value: &'static str) {
         if reply.outcomes.iter().all(is_good) {
             return;
         }
-        // A shard that has no leader yet.
+        // Retry, because a shard has no leader yet.
         runtime.sleep(Duration::from_millis(200)).await;
     }
     panic!("the keys cannot be written");
@@ -315,7 +315,7 @@ async fn is_served(stream: &mut SimStream) -> bool {
     asked.is_ok() && stream.read_exact(&mut [0; 12]).await.is_ok()
 }
 
-/// Opens all the connections that a node allows its clients. They stay open until dropped, for up to a minute.
+/// Opens as many client connections as a node allows. They stay open until dropped, for up to a minute.
 async fn take_all_connections(runtime: &SimRuntime, node: usize, held: &mut Vec<SimStream>) {
     let mut refusals = 0;
     while refusals < 5 {

@@ -7,8 +7,8 @@ use krita_simulation::joining::JoiningCluster;
 use krita_tests::seeds;
 
 /// A leader transfer delays concurrent writes, and the first clients arrive right after the start. So the first node
-/// that is ready must not take nearly all leaderships, only to transfer two thirds of them. A node whose disk takes 20
-/// ms per operation may be so late that the others elect leaders for some of its shards, in about one seed in ten.
+/// that is ready must not take nearly all leaderships and then transfer two thirds of them. In about one seed in ten, a
+/// node whose disk takes 20 ms per operation is so late that the others elect leaders for some of its shards.
 #[test]
 fn new_cluster_starts_with_balanced_leaders() {
     for (disk_delay, uneven_seeds_max, most) in [(0, 0, 4), (5, 0, 4), (20, 2, 4), (40, 4, 5)] {
@@ -88,7 +88,8 @@ fn wiped_node_rejoins_under_a_new_number() {
     world.await_members(&all, &members).unwrap_or_else(|error| panic!("{error}"));
 }
 
-/// The copy joins with the name and address of a running member, which the cluster must not consider wiped.
+/// The new node joins with the name and address of a running member. The cluster must not conclude that this member was
+/// wiped.
 #[test]
 fn copied_configuration_does_not_retire_the_original_node() {
     let world = JoiningCluster::formed(7, 3);
@@ -179,7 +180,8 @@ fn join_with_a_duplicate_name_or_wrong_cluster_is_rejected() {
     world.await_members(&founders, &members).unwrap_or_else(|error| panic!("{error}"));
 }
 
-/// As after a power cut. Each node knows the other only from the cluster's metadata, not from its configuration.
+/// The nodes restart as after a power cut. Each knows the other only from the cluster's metadata, not from its
+/// configuration.
 #[test]
 fn joined_nodes_restart_without_the_founder() {
     let world = JoiningCluster::formed(10, 1);

@@ -19,11 +19,12 @@ const ADMIN: &str = "the-admin-token-of-the-simulated-cluster";
 const TIMEOUT: Duration = Duration::from_secs(10);
 const MIB: usize = 1 << 20;
 
-/// With the sizes below, each core has the smallest budget, of which large messages may use this much.
+/// The part of a core's memory budget that large messages may use. With the sizes below, each core has the smallest
+/// budget.
 const LARGE_BYTES_MAX: usize = 24 * MIB;
 const VALUE_BYTES: usize = 5 * MIB;
 
-/// Most pinned views of one core.
+/// The maximum number of pinned views on one core.
 const VIEWS_MAX: u64 = 4096;
 
 fn address(node: usize) -> String {
@@ -51,7 +52,7 @@ where
         process::start_infallible(&simulation, host, cores, process::config(&text), node as u64);
     }
     simulation.block_on(simulation.add_host("client"), async move |runtime| {
-        // Long enough for the cluster to form, raise its feature version and balance its leaders.
+        // Wait for the cluster to form, raise its feature version and balance its leaders.
         runtime.sleep(Duration::from_secs(30)).await;
         test(runtime).await;
     });
@@ -122,7 +123,7 @@ impl Client {
     }
 }
 
-/// Creates a token that may read and write all keys, and connects to every node of three with it.
+/// Creates a token that may read and write all keys, and uses it to connect to each of the three nodes.
 async fn tenant(runtime: &SimRuntime, secret: &'static str) -> [Client; 3] {
     let grant = v1::MetaGrant { key_prefix: Bytes::new(), rights: 3 };
     let digest = TokenDigest::of(secret).to_bytes().to_vec().into();
@@ -230,7 +231,7 @@ fn token_that_pins_all_views_loses_only_its_own_snapshots() {
         let (app, other) = (tenant(&runtime, "app").await, tenant(&runtime, "other").await);
         let earlier = other[0].snapshot().await.unwrap();
         runtime.sleep(Duration::from_secs(11)).await;
-        // Through all nodes, so that most are forwarded.
+        // Send the scans through all nodes, so that most of them are forwarded.
         let scans = (1..=VIEWS_MAX + 10).map(|scan_id| {
             let scan = v1::Scan { shard: 2, scan_id, keep: true, keys_only: true, ..Default::default() };
             app[scan_id as usize % app.len()].call(scan)
@@ -257,7 +258,7 @@ async fn range_transactions_rejected(app: &[Client; 3]) -> usize {
 }
 
 #[test]
-fn only_active_token_runs_range_transactions_concurrently() {
+fn range_transactions_run_concurrently_if_only_one_token_is_active() {
     with_cluster(3, 2, async |runtime| {
         assert_eq!(range_transactions_rejected(&tenant(&runtime, "app").await).await, 0);
     });

@@ -11,12 +11,12 @@ const SLOWER_MAX: u32 = 3;
 
 #[test]
 fn requests_with_unread_responses_are_dropped() {
-    // So few requests that they wait until their deadline. Four scans fill the send buffer. Depending on the order,
+    // With so few requests, each waits until its deadline. Four scans fill the send buffer. Depending on the order,
     // which the seed decides, a get then either closes the connection or waits.
     for scans in [3, 4] {
         unread::requests_are_dropped(7, scans, 4, Duration::from_secs(10));
     }
-    // So many requests that the node closes the connection, which ends them all at once.
+    // With this many requests, the node closes the connection, which ends them all at once.
     for scans in 5..=7 {
         unread::requests_are_dropped(7, scans, 4, Duration::from_secs(1));
     }

@@ -2,9 +2,9 @@
 
 use krita_tests::seeds;
 
-/// Seeds that failed once. 1220: a disk lost a newly created manifest. 1654: writes waited for checkpoints to free the
-/// log, checkpoints for snapshots, and snapshots for the writes. 2697: a manifest's flush failed, and the next power
-/// cut lost the unflushed data.
+/// Seeds that failed once. 1220: a disk lost a newly created manifest. 1654: a deadlock, in which writes waited for
+/// checkpoints to free the log, checkpoints waited for snapshots, and snapshots waited for the writes. 2697: a
+/// manifest's flush failed, and the next power cut lost the unflushed data.
 const REGRESSIONS: [u64; 3] = [1220, 1654, 2697];
 
 #[test]

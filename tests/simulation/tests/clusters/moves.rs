@@ -7,7 +7,7 @@ use krita_tests::seeds;
 /// Seeds of the ordinary suite. In some of them, a replica must miss its removal.
 const SEEDS: std::ops::Range<u64> = 24..28;
 
-/// Seeds that found a bug: a plan panicked where a node held no shard of one of its cores.
+/// Seeds that found a bug: planning panicked when a node held no shard on one of its cores.
 const REGRESSIONS: [u64; 2] = [276, 364];
 
 #[test]

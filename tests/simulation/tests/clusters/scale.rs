@@ -19,7 +19,7 @@ fn shards_follow_the_nodes_and_stay_balanced() {
     for seed in seeds::chosen(1..2) {
         let check = |size: &Size| {
             println!("seed {seed}: {size:.3?}");
-            // The sizing page promises that these grow no faster than the number of shards.
+            // The manual's page on sizing promises that these costs grow no faster than the number of shards.
             let Costs { idle, snapshot, range_check, scan } = size.costs;
             for cost in [snapshot, range_check, scan] {
                 assert!((size.shards..=5 * size.shards).contains(&(cost.requests as usize)), "{cost:?}");

@@ -16,6 +16,6 @@ fn a_shutdown_keeps_the_log_for_a_replica_that_is_down() {
 #[test]
 fn a_hung_disk_does_not_prevent_a_shutdown() {
     // This panics unless the node stops in time and its log opens. The hung checkpoint may still reach the disk later,
-    // so either length of replay is right.
+    // so the number of entries to replay is not checked.
     replay_after(Situation::DiskHangs);
 }

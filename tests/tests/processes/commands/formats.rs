@@ -80,7 +80,7 @@ pub(super) fn every_client_command_has_every_format(world: &World) {
         ("completions", vec!["completions", "bash"], b"", OK),
         ("manual", vec!["manual", &manual], b"", OK),
     ];
-    // The output of `lock` is that of its command; the Python package's test_lock_command.py runs it.
+    // `lock` only prints the output of the command that it runs. The Python package's test_lock_command.py tests it.
     assert_all_commands_are_covered(world, "kritaclient", &[&rows], &["lock"]);
     in_every_format(world, "kritaclient", &rows);
     let listed = |format| world.client(&["list-keys", "fruit-", "-o", format]).expect(OK);

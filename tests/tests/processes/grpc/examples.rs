@@ -29,7 +29,7 @@ struct Watch(Child);
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        // `timeout` passes the signal on to all processes of the example.
+        // `timeout` forwards the signal to all processes of the example.
         drop(run(Command::new("kill").arg(self.0.id().to_string())));
         drop(self.0.wait());
     }

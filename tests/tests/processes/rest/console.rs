@@ -1,5 +1,5 @@
-//! What the console needs from a real cluster, through `kritactl ui`: its files, changes from its own origin, the
-//! reports of all members, and an overview that survives the loss of nodes.
+//! Tests what the console needs from a real cluster through `kritactl ui`: its files, changes requested from its own
+//! origin, the reports of all members, and an overview that survives the loss of nodes.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
@@ -58,7 +58,7 @@ impl Proxy {
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The process may already have exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }

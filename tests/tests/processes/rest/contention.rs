@@ -10,7 +10,7 @@ use super::{WAIT_MAX, assert_error, log_time};
 
 const JSON: (&str, &str) = ("Content-Type", "application/json");
 
-/// The longest lease, so that a lock outlasts a scenario on a busy machine.
+/// The longest allowed lease, so that a lock outlasts a scenario on a busy machine.
 const LEASE_MS: u32 = 6_000;
 
 pub(super) fn post(node: &Rest, target: &str, body: &Value) -> Response {
@@ -36,7 +36,7 @@ fn lock(node: &Rest, key: &str) -> Value {
     post(node, "/v1/locks", &json!({ "keys": [{ "key": key }], "lease_ms": LEASE_MS })).expect(200).json()
 }
 
-/// The listed for-update locks whose first key is `key`.
+/// Returns the entries in the list of read-for-update locks whose first key is `key`.
 fn listed(node: &Rest, key: &str) -> Vec<Value> {
     let list = node.get("/v1/locks").expect(200).json();
     let locks = list["locks"].as_array().expect("locks").iter();

@@ -1,5 +1,5 @@
-//! Checks a cluster against its OpenAPI document. schemathesis (from PyPI) generates requests from the document, and
-//! the document and the node must agree on whether handwritten edge cases are valid.
+//! Checks a cluster against its OpenAPI document. schemathesis (from PyPI) generates requests from the document. In
+//! addition, the document and the node must agree on whether handwritten edge cases are valid.
 //!
 //! schemathesis is downloaded once into `target/rest`. If it is unavailable, the scenario prints `SKIP`.
 
@@ -153,7 +153,7 @@ fn operation(operation: Value) -> Value {
     json!({ "operations": [operation] })
 }
 
-/// A script that prints each example on which the document disagrees with the expectation.
+/// A script that validates examples against the document, and prints each one whose result is not the expected one.
 const VALIDATOR: &str = r#"
 import json, sys
 import jsonschema_rs
@@ -174,7 +174,7 @@ fn responses_match_the_document(cluster: &Cluster, checker: &Path, directory: &P
     command.arg("run").arg(format!("https://{}/v1/openapi.json", cluster.address(1)));
     command.arg("--tls-verify").arg(cluster.certificates().join("ca.crt"));
     command.args(["-H", &format!("Authorization: Bearer {}", cluster.token()), "-n", EXAMPLES_LONG]);
-    // Random calls of these would disrupt the other checks. `admin_routes_change_the_cluster` tests them.
+    // Random calls of these operations would disrupt the other checks. `admin_routes_change_the_cluster` tests them.
     for change in [
         "drainNode",
         "decommissionNode",
@@ -192,7 +192,7 @@ fn responses_match_the_document(cluster: &Cluster, checker: &Path, directory: &P
     command.args(["--exclude-operation-id", "readForUpdate"]);
     // Each snapshot would block writes, and stay open.
     command.args(["--exclude-operation-id", "openSnapshot"]);
-    // Its response never ends; `watches` tests it.
+    // A watch's response never ends; `watches` tests that operation.
     command.args(["--exclude-operation-id", "watch"]);
     // The coverage phase tries each parameter's boundary values. Random requests take minutes more.
     let phases = if std::env::var_os("KRITA_LONG").is_some() { "coverage,fuzzing" } else { "coverage" };
@@ -202,7 +202,7 @@ fn responses_match_the_document(cluster: &Cluster, checker: &Path, directory: &P
         // A leader may have changed. The second run sends the same requests, so a real failure repeats.
         answer = run(&mut command, b"");
     }
-    // A reproduction may hold a key of kilobytes.
+    // Truncate the lines, because a printed request may contain a key of several kilobytes.
     let printed: Vec<String> = answer.text().lines().map(|line| line.chars().take(300).collect()).collect();
     assert_eq!(answer.code, Some(0), "{}\n{}", printed.join("\n"), answer.stderr);
 }

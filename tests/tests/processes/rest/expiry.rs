@@ -30,7 +30,7 @@ fn rest_serves_ttls_leases_and_waits() {
         lease_that_is_not_renewed_passes_on(&nodes);
         waiter_that_has_disconnected_is_skipped(&nodes);
         revoked_token_stops_waiting(&cluster, &nodes);
-        // Last, because it stops a node.
+        // This runs last, because it stops a node.
         shutdown_ends_the_waits_of_its_node_only(&mut cluster, &nodes);
     }
 }
@@ -60,7 +60,7 @@ fn await_long_polls(node: &Rest, count: u64) {
     counted.unwrap_or_else(|error| panic!("{error}"));
 }
 
-/// Sends a long poll to a node that has no other, and returns once it waits.
+/// Sends a long poll to a node that has no other long poll, and returns once the poll is waiting.
 fn begin_long_poll(admin: &Rest, token: &str, request: &str) -> Connection {
     await_long_polls(admin, 0);
     let mut connection = admin.connect().expect("the node listens");

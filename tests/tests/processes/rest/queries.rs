@@ -43,7 +43,7 @@ pub(crate) fn an_index_is_created_used_and_dropped(nodes: &[Rest]) {
     nodes[0].get("/v1/indexes/by_rank").expect(404);
 }
 
-/// The keys of all pages.
+/// Runs a query, and returns the keys of all its pages.
 fn query(node: &Rest, mut body: Value) -> Vec<Value> {
     let mut keys = Vec::new();
     loop {
