@@ -1,7 +1,7 @@
 //! Applies the changes of committed entries to a shard's indexes, and prefetches the key states that they depend on.
 //!
-//! Applying never waits. A put or a delete is blind. Anything that depends on a key's present state needs that state in
-//! memory, so the caller checks for it, prefetches what is missing, and checks again.
+//! Applying never waits. A put or a delete does not read the key. A change that depends on a key's current state needs
+//! that state in memory, so the caller checks for it, prefetches what is missing, and checks again.
 
 use bytes::Bytes;
 use krita_runtime::Runtime;
@@ -78,8 +78,8 @@ impl<R: Runtime> Store<R> {
     }
 
     /// Loads these keys for [`Store::slot_now`] and [`Store::state_now`], so that they can be touched or renewed. Each
-    /// is kept, with its inline value, until it is touched or renewed, or until the next call for the shard. So the
-    /// caller limits their number, and a call without keys releases all.
+    /// key stays in memory, with its inline value, until it is touched or renewed, or until the next call for the
+    /// shard. The caller must therefore limit the number of keys. A call without keys releases all of them.
     pub async fn prefetch_slots(&self, shard: ShardId, keys: Vec<Bytes>) -> Result<(), ReadError> {
         self.prefetch_with(shard, keys, |slot| slot, ShardIndex::remember_slots).await
     }

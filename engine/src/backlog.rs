@@ -15,7 +15,8 @@ use crate::types::ShardId;
 /// Replaying a delete costs about as much as replaying this many entries that need no lookup.
 const WORK_PER_DELETE: u64 = 8;
 
-/// What a clean shutdown may leave to replay in one log. Replaying this is quicker than checkpointing many shards.
+/// The most replay work that a clean shutdown may leave in one log. Replaying this much is quicker than checkpointing
+/// many shards.
 const SHUTDOWN_WORK_MAX: u64 = 10_000;
 /// Reading this many bytes of entries counts as one unit of work at shutdown.
 const BYTES_PER_WORK: u64 = 1 << 10;

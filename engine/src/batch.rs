@@ -55,7 +55,7 @@ pub(crate) fn seal_header(buffer: &mut [u8], header: &BatchHeader, nonce: u64) -
     sum
 }
 
-/// A header with a valid checksum, and what is needed to check the batch and find the next one.
+/// A batch header with a valid checksum, plus the checksums needed to verify its body and to identify the next batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct CheckedHeader {
     pub(crate) header: BatchHeader,

@@ -25,7 +25,7 @@ const COPY_BYTES_MAX: usize = 64 << 10;
 /// Estimated mean item size. It only determines how many evicted keys the cache remembers.
 const MEAN_BYTES: usize = 4 << 10;
 
-/// The most that a cache evicts in one step when its budget shrinks.
+/// The most bytes that a cache evicts in one step when its budget shrinks.
 const STEP_BYTES: usize = 4 << 20;
 
 #[derive(Clone)]
@@ -103,7 +103,7 @@ impl ValueCache {
         self.0.bytes()
     }
 
-    /// The value at `location`, which must have this checksum together with `key`.
+    /// Looks up the value at `location`, and verifies that `checksum` matches the value and `key`.
     pub(crate) fn get(&mut self, location: ValueLocation, key: &[u8], checksum: u32) -> Lookup {
         let Some(value) = self.0.items.get(&location) else { return Lookup::Miss };
         if value_checksum(key, value) == checksum {

@@ -58,7 +58,7 @@ pub(crate) struct UsedSegment<R: Runtime> {
 /// A batch's records.
 type Records<'b> = Vec<(RecordHeader, &'b [u8])>;
 
-/// What the walk finds.
+/// An intact batch or a gap, as reported by the walk.
 pub(crate) enum WalkItem<'a> {
     /// An intact batch and its records.
     Batch(&'a CheckedHeader, &'a [(RecordHeader, &'a [u8])]),
@@ -70,7 +70,7 @@ pub(crate) enum WalkItem<'a> {
 pub(crate) struct Expected {
     /// The first segment to read.
     pub(crate) oldest: SegmentId,
-    /// This segment and this batch are known to be durable, so the log must reach at least this far.
+    /// The newest segment and batch that are known to be durable. The log must reach at least this far.
     pub(crate) newest: SegmentId,
     pub(crate) sequence: u64,
 }
@@ -79,7 +79,7 @@ pub(crate) struct Expected {
 pub(crate) struct End {
     /// Where the next batch will be written. Segment 0 means that there are no segments.
     pub(crate) chain: Chain,
-    /// Whether the tail of the log is lost, as opposed to a part in the middle.
+    /// True if the tail of the log is lost. A gap in the middle does not set this.
     pub(crate) open: bool,
     /// The highest batch number that was seen or is known to have existed.
     pub(crate) sequence_max: u64,
@@ -96,7 +96,7 @@ pub(crate) struct Walker<'a, R: Runtime> {
     pub(crate) unreadable_is_corrupt: bool,
 }
 
-/// What follows the end of the chain in a segment.
+/// The batches found after the end of the chain in a segment.
 #[derive(Default)]
 struct Later {
     /// The offset and header of the next intact batch.
@@ -211,6 +211,7 @@ impl<R: Runtime> Walker<'_, R> {
         Ok(End { chain, open, sequence_max: sequence_max.max(chain.sequence - 1) })
     }
 
+    /// Describes corruption at `offset` in a segment, or in the log's directory if `segment` is `None`.
     fn damaged(
         &self,
         segment: Option<&UsedSegment<R>>,
@@ -235,7 +236,7 @@ impl<R: Runtime> Walker<'_, R> {
             |sequence, previous| Some(Chain { segment: id, offset: SEGMENT_BODY, sequence, previous });
         let (sequence, previous) = chain.map_or((0, 0), |chain| (chain.sequence, chain.previous));
         let Some(header) = segment.header else {
-            // Either its first batch continues the chain, or the walk reports a gap.
+            // The segment's header is invalid. Either its first batch continues the chain, or the walk reports a gap.
             return start(sequence, previous);
         };
         let follows = (sequence, previous) == (header.first_sequence, header.previous);
@@ -253,7 +254,7 @@ impl<R: Runtime> Walker<'_, R> {
     }
 
     /// Walks to the end of a segment, across gaps. `after` is the next segment's header: if the chain reaches it, this
-    /// segment is complete. Returns the highest sequence number that was seen but not reached.
+    /// segment is complete. Returns the highest sequence number in any valid batch header after the end of the chain.
     async fn walk_segment(
         &self,
         file: &SegmentFile<R>,
@@ -363,7 +364,7 @@ impl<R: Runtime> Walker<'_, R> {
         }
     }
 
-    /// What follows the end of the chain in its segment.
+    /// Searches the rest of the segment for batches after the end of the chain.
     async fn later(&self, window: &mut Window<R>, chain: &Chain) -> Result<Later, OpenError> {
         let mut later = Later::default();
         for offset in (chain.offset..self.segment_bytes).step_by(BLOCK as usize) {

@@ -19,7 +19,7 @@ use crate::types::{CheckpointMeta, Index, LogId, ShardId, Term};
 
 /// Length of a block's header.
 pub(crate) const CHECKPOINT_HEADER_BYTES: usize = 48;
-/// "KCHK".
+/// The magic number of a checkpoint block: "KCHK".
 pub(crate) const CHECKPOINT_MAGIC: u32 = u32::from_le_bytes(*b"KCHK");
 /// Longest block, header and padding included.
 pub(crate) const CHECKPOINT_BLOCK_MAX: usize = 64 << 10;

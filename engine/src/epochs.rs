@@ -15,7 +15,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// The number of an epoch; numbers rise.
+/// The number of an epoch. Later epochs have higher numbers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct EpochNumber(u64);
 
@@ -23,7 +23,7 @@ pub(crate) struct EpochNumber(u64);
 #[derive(Default)]
 pub(crate) struct Epochs {
     current: Cell<u64>,
-    /// How many views are in each epoch; never 0.
+    /// The number of open views in each epoch. An epoch without views has no entry.
     inside: RefCell<BTreeMap<u64, u64>>,
 }
 

@@ -103,8 +103,8 @@ pub enum CorruptionReport {
         /// Where the corruption is.
         corruption: Corruption,
     },
-    /// A part of the log that the shard's recovery needs. A checkpoint makes it unnecessary, unless the corrupt entries
-    /// are not yet applied; the replica is then suspect.
+    /// A part of the log that the shard's recovery needs. After a checkpoint, that part is no longer needed. If the
+    /// corrupt entries are not applied yet, the replica becomes suspect instead.
     Log {
         /// The shard.
         shard: ShardId,
@@ -167,7 +167,7 @@ pub enum OpenError {
         path: PathBuf,
         /// Bytes free on its file system, including the log's spare segments.
         available: u64,
-        /// A segment, or [`crate::Options::reserve_bytes`] if that is less.
+        /// The bytes required: one segment, or [`crate::Options::reserve_bytes`] if that is less.
         needed: u64,
     },
     /// The options contradict each other.
@@ -176,7 +176,7 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// The message for a file of another version.
+    /// The error message for a file with an unsupported format version.
     pub(crate) fn other_version(version: u16) -> String {
         format!("the file has format version {version}; {}", crate::format::what_is_read())
     }
@@ -213,8 +213,8 @@ pub enum LogError {
 }
 
 impl ReadError {
-    /// Returns the corruption, if this error is one or a bad sector. Other errors, such as too many open files, may be
-    /// transient and are returned unchanged.
+    /// Returns the corruption, if this error is corruption or a bad sector. Other errors, such as too many open files,
+    /// may be transient and are returned unchanged.
     pub fn into_corruption(self) -> Result<Corruption, Self> {
         match self {
             Self::Corruption(corruption) => Ok(corruption),
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn message_text_does_not_make_a_bad_sector() {
+    fn bad_sector_is_not_inferred_from_the_error_message() {
         assert!(!is_unreadable(&io::Error::other("cannot open /data/(os error 5)")));
     }
 

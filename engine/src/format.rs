@@ -1,5 +1,5 @@
 //! What all file formats share: names, constants, checksums, and the encodings of counters and byte strings.
-//! `docs/internals/disk_format.md` has the tables; a test compares them with the code.
+//! `docs/internals/disk_format.md` specifies the layouts, and a test compares it with the code.
 
 use std::path::Path;
 
@@ -78,7 +78,7 @@ pub(crate) fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// A length that our own limits keep below 4 GiB.
+/// Converts a length that the engine's limits keep below 4 GiB.
 pub(crate) fn length_u32(length: usize) -> u32 {
     u32::try_from(length).expect("every length on disk is bounded far below 4 GiB")
 }

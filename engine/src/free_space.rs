@@ -3,13 +3,15 @@
 //! Normally a log may hold nearly as many dead bytes as live ones, and a deleted value counts as live until a merge
 //! drops its slot. On a full disk, that would block puts permanently. So while the disk is nearly full:
 //!
-//! 1. Segments are evacuated as soon as that frees anything, however small the log is.
+//! 1. Segments are garbage-collected as soon as that frees anything, however small the log is.
 //! 2. If that frees nothing, the memtables and young runs that may hide the most bytes are merged into their base. On a
 //!    full disk, overwritten inline values count too, because no new writes arrive to trigger a merge by size.
-//! 3. Tables are merged as soon as their tombstones hide a segment's worth, before those use up the reserve.
+//! 3. Tables are merged as soon as their tombstones hide one segment's worth of bytes, before the tombstones use up the
+//!    reserve.
 //!
 //! With inline values, spare segments do not count as free space, because the values end up in runs. The memtables'
-//! size is subtracted from the free space, and so is the largest merge, without which deletes would free nothing.
+//! size is subtracted from the free space. So is the output of the largest merge, because deletes free nothing unless
+//! that merge can run.
 
 use std::time::Duration;
 
@@ -28,7 +30,7 @@ const RESERVE_BYTES_MIN: u64 = 256 << 20;
 /// The segments of a new log: the head and its spares.
 const SEGMENTS_AT_START: u64 = 3;
 
-/// The further segments that must fit, or the disk would be full from the start.
+/// How many more segments must fit on the disk for values. Without them, the disk would be full from the start.
 const SEGMENTS_FOR_VALUES: u64 = 2;
 
 /// How long the memtables' total size is cached. Near a full disk every write needs it, and there may be thousands of
@@ -53,7 +55,7 @@ impl<R: Runtime> Inner<R> {
         let usable = if !self.manifest.allows_values() {
             free + self.segments.borrow().spare.len() as u64 * segment
         } else if free / 8 > self.budgets.get().memtable as u64 + self.merge_bytes.get() + segment {
-            // Far from full, skip the sum over all shards, because every write calls this.
+            // If the disk is far from full, skip the sum over all shards, because every write calls this function.
             free
         } else {
             free.saturating_sub(self.unwritten_bytes_cached() + self.merge_bytes_to_come())
@@ -136,8 +138,8 @@ impl<R: Runtime> Inner<R> {
         Ok(())
     }
 
-    /// The shard for which merging the layers that `which` selects may free the most. `None` unless the disk is nearly
-    /// full, compaction can free nothing, and all merges together may free a segment.
+    /// Returns the shard that may free the most bytes by merging the layers that `which` selects. `None` unless the
+    /// disk is nearly full, compaction can free nothing, and all merges together may free a segment.
     pub(crate) fn hides_most(
         &self,
         may: impl Fn(ShardId) -> bool,
@@ -162,8 +164,9 @@ impl<R: Runtime> Inner<R> {
         hiding.filter(|(hidden, _)| *hidden > 0).max().map(|(_, id)| id)
     }
 
-    /// The table of these shards whose full merge fits and frees most. `None` unless space is wanted, and such merges
-    /// together free a segment or a quarter of the tables.
+    /// Returns the table of these shards whose full merge frees the most bytes, among the merges that fit on the disk.
+    /// `None` unless compaction has requested merges, and merging all tables would free a segment or a quarter of their
+    /// size.
     pub(crate) fn table_to_shrink<'a>(
         &self,
         shards: impl Iterator<Item = (&'a ShardId, &'a Shard<R>)>,

@@ -84,8 +84,8 @@ impl<R: Runtime> Inner<R> {
     }
 
     /// Reports a value that a walk over the runs or over an old view could not read, if the key still points to it. If
-    /// a newer layer has replaced the slot, nothing is lost. But the next Raft snapshot would read the same location,
-    /// so a checkpoint becomes due.
+    /// a newer layer has replaced the slot, nothing is lost. A checkpoint then becomes due, because the next Raft
+    /// snapshot would otherwise read the corrupt location.
     pub(crate) async fn report_value(
         &self,
         shard: ShardId,
@@ -198,9 +198,9 @@ impl<R: Runtime> Store<R> {
         self.inner.headroom()
     }
 
-    /// Returns the free bytes that upcoming work will use: the estimated output of the next checkpoints, and the most
-    /// that one merge may write. For several logs on one disk, it suffices to count the largest merge. Concurrent
-    /// merges use the reserve, and one that runs out of space is retried.
+    /// Returns how much free space upcoming work will use, in bytes: the estimated output of the next checkpoints, and
+    /// the largest output of one merge. For several logs on one disk, it suffices to count the largest merge.
+    /// Concurrent merges use the reserve, and a merge that fails for lack of space is retried.
     pub fn upcoming_bytes(&self) -> (u64, u64) {
         (self.inner.unwritten_bytes(), self.inner.merge_bytes_to_come())
     }
@@ -215,8 +215,8 @@ impl<R: Runtime> Store<R> {
         values.values().sum::<u64>() + run_bytes + state.bytes_since_checkpoint
     }
 
-    /// Free bytes of the file system, reserve included, when last checked, which happens whenever segments or
-    /// runs change.
+    /// The file system's free bytes at the last check, including the reserve. A check happens whenever segments or runs
+    /// change.
     pub fn available_bytes(&self) -> u64 {
         self.inner.available.get()
     }
@@ -227,7 +227,7 @@ impl<R: Runtime> Store<R> {
     }
 
     /// Replaces the corrupt value that `slot` points to with a copy from a peer. The version does not change. The
-    /// repair becomes durable at the shard's next checkpoint, which is due soon; after an earlier restart, the
+    /// repair becomes durable at the shard's next checkpoint, which is due soon. If the node restarts before that, the
     /// corruption is found again. Returns false if the key has changed meanwhile and needs no repair.
     ///
     /// The caller makes sure that the value belongs to this key and version.

@@ -36,7 +36,7 @@ pub(crate) struct Inner<R: Runtime> {
     pub(crate) runtime: R,
     pub(crate) options: Options,
     pub(crate) shards: RefCell<BTreeMap<ShardId, Shard<R>>>,
-    /// One checkpoint, installation or removal per shard at a time.
+    /// A mutex per shard, which allows one checkpoint, installation or removal at a time.
     pub(crate) gates: RefCell<BTreeMap<ShardId, Rc<Gate>>>,
     pub(crate) log: RefCell<Log<R>>,
     pub(crate) log_wake: Notify,
@@ -61,10 +61,11 @@ pub(crate) struct Inner<R: Runtime> {
     pub(crate) compaction: RefCell<Compaction>,
     /// The epochs of the open index views.
     pub(crate) epochs: Rc<Epochs>,
-    /// Installations with entries on disk, and snapshots being sent. Each needs the log from some segment on.
+    /// The log retention of each installation with entries on disk, and of each outgoing snapshot. Each needs the log
+    /// from some segment on.
     pub(crate) floors: RefCell<BTreeMap<u64, Floor>>,
     pub(crate) cache: RefCell<ValueCache>,
-    /// The memory budgets. The caches may still be shrinking towards theirs.
+    /// The memory budgets. A cache may still exceed its budget while it shrinks.
     pub(crate) budgets: Cell<Budgets>,
     poison: RefCell<Option<IoFailure>>,
     /// The number for the next checkpoint file or floor.
@@ -81,7 +82,7 @@ pub(crate) struct Inner<R: Runtime> {
     /// The free bytes when the current merge began.
     pub(crate) merge_began_with: Cell<Option<u64>>,
     /// The shard of each snapshot installation in progress. The installation will free the log that the shard retains,
-    /// so writers are not throttled for it.
+    /// so that part of the log does not cause write throttling.
     pub(crate) installing: RefCell<Vec<ShardId>>,
     /// See `Store::set_disk_low`.
     pub(crate) is_disk_low: Cell<bool>,
@@ -100,9 +101,10 @@ pub(crate) struct Inner<R: Runtime> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Floor {
     pub(crate) segment: SegmentId,
-    /// The shard, if this is for an outgoing snapshot. Such a floor is dropped if it retains too much.
+    /// The shard, if this floor belongs to an outgoing snapshot. Such a floor is dropped if it retains more log than
+    /// its limit.
     pub(crate) snapshot_of: Option<ShardId>,
-    /// Whether the floor may exceed that limit, unless the disk is nearly full.
+    /// Whether the floor has a higher retention limit. This does not apply on a nearly full disk.
     pub(crate) is_extended: bool,
 }
 
@@ -182,7 +184,8 @@ impl<R: Runtime> Inner<R> {
         });
     }
 
-    /// Whether the last handle was dropped and only the writer is left, so that nothing can give it more work.
+    /// Whether the writer can exit: the last handle was dropped and all other tasks have ended, so no more work can
+    /// arrive.
     pub(crate) fn is_over(&self) -> bool {
         self.closed.get() && self.tasks.get() <= 1
     }
@@ -226,7 +229,7 @@ impl<R: Runtime> Inner<R> {
         if self.manifest.version() < version {
             appender.upgrade(&self.runtime, version).await.map_err(|error| self.append_failed(error))?;
         }
-        // Every version after the first has inline values.
+        // Every format version that a log can be upgraded to supports inline values.
         self.inline_value_bytes.set(Some(self.options.inline_value_bytes));
         Ok(())
     }
@@ -246,7 +249,7 @@ impl<R: Runtime> Inner<R> {
         self.manifest.identity.segment_bytes
     }
 
-    /// The size of all segments in use, including evacuated ones.
+    /// The size of all segments in use, including garbage-collected ones.
     pub(crate) fn used_bytes(&self) -> u64 {
         self.segments.borrow().used.len() as u64 * u64::from(self.segment_bytes())
     }
@@ -330,9 +333,9 @@ impl<R: Runtime> Inner<R> {
         LogPosition { sequence: log.durable_sequence() + 1, segment: log.head.segment }
     }
 
-    /// Appends a frame to the manifest. `changes` is called once the manifest is locked, and `then` as soon as the
-    /// frame is durable, before the next frame. If there are no changes, it writes nothing, skips `then` and returns
-    /// false.
+    /// Appends a frame to the manifest. It calls `changes` once the manifest is locked. It calls `then` as soon as the
+    /// frame is durable, before the next frame is written. If there are no changes, it writes nothing, skips `then` and
+    /// returns false.
     ///
     /// A failed write poisons the log, because the manifest's contents are then unknown. A lack of space or of file
     /// descriptors does not.
@@ -353,7 +356,8 @@ impl<R: Runtime> Inner<R> {
         Ok(true)
     }
 
-    /// Creates the handle of a shard's current or new checkpoint file. It deletes the file once retired and dropped.
+    /// Creates the handle of a shard's current or new checkpoint file. The file is deleted when a retired handle is
+    /// dropped.
     pub(crate) fn checkpoint_file(
         self: &Rc<Self>,
         shard: ShardId,
@@ -432,9 +436,9 @@ impl<R: Runtime> Inner<R> {
         }
     }
 
-    /// Sleeps for as long as a slice of zeroing took, to leave the device to the log. It only yields if the writer may
-    /// soon need the new segment: without another spare, that should be ready when the head segment is half full.
-    /// `zeroed` is the number of bytes written so far.
+    /// Pauses between two slices of zeroing a new segment. Normally it sleeps for as long as the slice took, to leave
+    /// the device to the log. If the writer may soon need the segment, it only yields: without another spare, the
+    /// segment should be ready when the head segment is half full. `zeroed` is the number of bytes written so far.
     async fn rest_from_zeroing(&self, zeroed: u32, took: Duration) {
         let is_ahead = !self.segments.borrow().spare.is_empty() || self.log.borrow().head.offset < zeroed / 2;
         if is_ahead && !self.closed.get() {
@@ -444,8 +448,8 @@ impl<R: Runtime> Inner<R> {
         }
     }
 
-    /// Advances the replay position of every shard that needs no record of its oldest retained segment, and copies its
-    /// hard state into the manifest. Also records newly used segments.
+    /// Advances the replay position of every shard that no longer needs its oldest retained segment, and copies the
+    /// shard's hard state into the manifest. Also records newly used segments.
     pub(crate) async fn advance(&self) -> Result<(), LogError> {
         self.publish(
             || {
@@ -480,7 +484,7 @@ pub(crate) async fn maintain<R: Runtime>(inner: Rc<Inner<R>>) {
             let _ = inner.advance().await;
         }
         if inner.poisoned().is_none() {
-            // Likewise.
+            // If this fails, the log is poisoned, which is reported elsewhere.
             let _ = inner.reclaim().await;
         }
         inner.compaction.borrow().wake.notify();
@@ -488,7 +492,8 @@ pub(crate) async fn maintain<R: Runtime>(inner: Rc<Inner<R>>) {
         let spares = inner.spares_wanted();
         if inner.poisoned().is_none() && !inner.closed.get() && inner.segments.borrow().spare.len() < spares {
             match inner.make_spare(spares, SpaceLimit::Ordinary).await {
-                // Create one per iteration: a busy writer may take each at once, and reclamation must still run.
+                // Create one spare per iteration: a busy writer may take each spare at once, and reclamation must still
+                // run.
                 Ok(()) => {
                     was_short = false;
                     continue;

@@ -145,5 +145,5 @@ pub use types::{
     SlotContent, SnapshotItem, Space, StateNow, Term, VALUE_CHECKSUM_BYTES, value_checksum,
 };
 
-/// For state machines, which decode their own formats but must not depend on the runtime.
+/// Re-exported for state machines, which decode their own formats but must not depend on the runtime.
 pub use krita_runtime::ByteReader;

@@ -34,7 +34,7 @@ pub(crate) const CHUNK_BYTES_MIN: usize = 16 << 10;
 
 /// How often the writer checks whether entries are still throttled.
 const THROTTLE_POLL_INTERVAL: Duration = Duration::from_millis(8);
-/// Shorter throttling delays accumulate until they reach this.
+/// Shorter throttling delays accumulate until their sum reaches this duration.
 const THROTTLE_DELAY_MIN: Duration = Duration::from_millis(1);
 
 /// An operation in the write queue.
@@ -73,8 +73,8 @@ impl Work {
         }
     }
 
-    /// Whether it writes any bytes. Work that writes none must not wait for space, so that a shard can be removed on a
-    /// full disk.
+    /// Whether this work writes any bytes. Work that writes none must not wait for space, so that a shard can be
+    /// removed on a full disk.
     fn needs_space(&self) -> bool {
         !matches!(self, Self::Barrier)
     }
@@ -103,7 +103,7 @@ impl Work {
 pub(crate) enum SpaceLimit {
     /// Everything except the reserve.
     Ordinary,
-    /// The reserve too, for writes that free space or take next to none.
+    /// All space including the reserve, for writes that free space or take almost none.
     Reserve,
 }
 
@@ -136,15 +136,15 @@ struct Item {
     replica: ReplicaId,
     work: Work,
     submission: Rc<Submission>,
-    /// How many payload bytes are durable, where they are, and which batch holds the first.
+    /// How many payload bytes are durable. The next two fields hold their extents and the batch with the first chunk.
     written: usize,
     extents: Vec<Extent>,
     first: Option<LogPosition>,
 }
 
 impl Item {
-    /// Whether it is written while entries are throttled. `waiting_shards` collects the shards with a throttled entry,
-    /// whose later work must wait too.
+    /// Whether this item may be written while entries are throttled. `waiting_shards` collects the shards with a
+    /// throttled entry, whose later work must wait too.
     fn bypasses_throttle(&self, waiting_shards: &mut BTreeSet<ShardId>) -> bool {
         let is_moved = matches!(self.work, Work::Relocated { .. });
         let stays = self.work.is_entry() || (!is_moved && waiting_shards.contains(&self.shard));
@@ -186,7 +186,7 @@ pub(crate) struct Log<R: Runtime> {
 enum Throttled {
     /// Entries, and work that must not overtake them.
     Entries,
-    /// Everything in the queue, for this long.
+    /// Everything in the queue is throttled for this long.
     All(Duration),
 }
 
@@ -320,7 +320,7 @@ impl<R: Runtime> Log<R> {
         self.queue.iter().any(|item| item.work.needs_space())
     }
 
-    /// The last entry of a shard once the queue is durable, given that it is `last` now.
+    /// Returns what the shard's last index will be once the queue is durable. `last` is its current last index.
     pub(crate) fn last_queued(&self, shard: ShardId, last: Index) -> Index {
         let items = self.large.iter().chain(&self.queue).filter(|item| item.shard == shard);
         items.fold(last, |last, item| match &item.work {
@@ -330,8 +330,8 @@ impl<R: Runtime> Log<R> {
         })
     }
 
-    /// Takes the next batch's records off the queue; entries only if they are not `throttled`. Empty if nothing fits
-    /// into `capacity` bytes.
+    /// Takes the next batch's records off the queue, skipping entries if `throttled` is set. Returns no records if none
+    /// fits into `capacity` bytes.
     fn collect(&mut self, capacity: usize, chunk_bytes: usize, throttled: bool) -> (Vec<Placed>, usize) {
         let mut placed = Vec::with_capacity(self.queue.len());
         let mut used = BATCH_HEADER_BYTES;
@@ -457,8 +457,8 @@ async fn handle_no_segment<R: Runtime>(inner: &Rc<Inner<R>>, error: LogError) {
 /// Writes a batch whose only purpose is to prove that the one before it is durable.
 pub(crate) async fn seal<R: Runtime>(inner: &Rc<Inner<R>>) {
     if capacity(inner) < BLOCK as usize {
-        // The next segment's header is an equivalent proof. If there is no space for a segment, give up on the seal;
-        // only the proof is lost.
+        // The next segment's header is an equivalent proof. If there is no space for a segment, skip the seal; only the
+        // proof is lost.
         if next_segment(inner, SpaceLimit::Ordinary).await.is_err() {
             inner.log.borrow_mut().head.sealed = true;
         }
@@ -553,7 +553,7 @@ fn finish_batch<R: Runtime>(inner: &Rc<Inner<R>>, placed: Vec<Placed>) {
     {
         let mut log = inner.log.borrow_mut();
         let segment = log.head.segment;
-        // The head has already passed the batch. A batch of barriers alone was never written.
+        // The head has already advanced past the batch, unless the batch had only barriers and so was not written.
         let wrote = placed.iter().any(|placed| placed.header_of(&log).is_some());
         let place = LogPosition { segment, sequence: log.head.sequence - u64::from(wrote) };
         let batch_offset = inner.last_batch_offset(&log, &placed);
@@ -589,7 +589,7 @@ fn finish_batch<R: Runtime>(inner: &Rc<Inner<R>>, placed: Vec<Placed>) {
 }
 
 impl<R: Runtime> Inner<R> {
-    /// Where the batch of `placed`, which the head has already passed, starts in its segment.
+    /// The offset in its segment of the batch that holds `placed`. The head has already advanced past that batch.
     fn last_batch_offset(&self, log: &Log<R>, placed: &[Placed]) -> u32 {
         let end = placed.iter().filter(|placed| placed.header_of(log).is_some());
         let used = end.map(|placed| placed.offset as usize + record_bytes(placed.length)).max();

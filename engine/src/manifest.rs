@@ -37,13 +37,13 @@ use crate::types::{LogId, SegmentId, ShardId};
 
 /// Length of a frame's header.
 pub(crate) const FRAME_HEADER_BYTES: usize = 64;
-/// "KMAN".
+/// The magic number of a manifest frame: "KMAN".
 pub(crate) const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"KMAN");
 /// Marks the first frame of a file, which holds the full state.
 pub(crate) const FLAG_FULL_STATE: u32 = 1;
-/// Shortest manifest file.
+/// The minimum length of a manifest file.
 const FILE_BYTES_MIN: usize = 256 << 10;
-/// How often to retry an operation that lacks a file descriptor, and the delay between attempts.
+/// How many times to retry an operation that lacks a file descriptor, and the delay between attempts.
 const DESCRIPTOR_ATTEMPTS: u32 = 25;
 const DESCRIPTOR_RETRY: Duration = Duration::from_millis(200);
 
@@ -58,7 +58,7 @@ pub(crate) struct LogIdentity {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct FrameHeader {
-    /// The same for all frames of a file.
+    /// The format version, which is the same in all frames of a file.
     pub(crate) version: u16,
     pub(crate) identity: LogIdentity,
     pub(crate) number: u64,
@@ -96,7 +96,7 @@ fn encode_frame(header: &FrameHeader, changes: &[ManifestChange]) -> (Vec<u8>, u
 pub(crate) struct Frame {
     pub(crate) header: FrameHeader,
     pub(crate) checksum: u64,
-    /// Without the padding.
+    /// The frame's length in bytes, without the padding.
     pub(crate) length: usize,
     pub(crate) changes: Vec<ManifestChange>,
 }
@@ -153,8 +153,8 @@ struct State<R: Runtime> {
     previous: u64,
     /// Set if the last frame was read from its copy. The original must be repaired before any other write.
     repair: Option<FrameRepair>,
-    /// The file's contents as read at startup, and the offset of its last frame, until [`Manifest::secure`] rewrites
-    /// it.
+    /// The file's contents as read at startup, and the offset of its last frame. Kept until [`Manifest::secure`]
+    /// rewrites the file.
     image: Option<(Bytes, usize)>,
 }
 
@@ -173,7 +173,7 @@ impl<R: Runtime> State<R> {
     }
 }
 
-/// Exclusive access for appending a frame. The manifest's state does not change otherwise while it is held.
+/// Exclusive access for appending a frame. While it is held, nothing else changes the manifest's state.
 pub(crate) struct Appender<'a, R: Runtime> {
     manifest: &'a Manifest<R>,
     _pass: GateGuard,
@@ -273,7 +273,7 @@ impl<R: Runtime> Manifest<R> {
                 tracing::error!(%log, offset, "the manifest's last frame was corrupt; restoring it from its copy");
                 buffer[offset..offset + bytes.len()].copy_from_slice(&bytes);
             }
-            // Rewrite the last frame's copy too, since a crash may have torn only that.
+            // Rewrite the last frame's copy too, because a crash may have torn the copy alone.
             let end = next.offset as usize;
             if 2 * end - last <= buffer.len() {
                 buffer.copy_within(last..end, end);
@@ -321,7 +321,7 @@ impl<R: Runtime> Manifest<R> {
         self.state.borrow().contents.is_gone(segment)
     }
 
-    /// Whether runs of this log may hold values. Releases that do not know such runs refuse the log.
+    /// Whether runs of this log may hold inline values. Releases without support for such runs refuse to open the log.
     pub(crate) fn allows_values(&self) -> bool {
         self.version() >= VALUES_VERSION
     }
@@ -421,7 +421,7 @@ impl<R: Runtime> Appender<'_, R> {
         let state = write_new_file(runtime, directory, first, contents).await?;
         let path = Manifest::<R>::path(directory, state.number);
         if !can_append(&state.file, &path, &state.next(manifest.identity)).await {
-            // Fall back to the old file. If this fails, recovery chooses between the two.
+            // Fall back to the old file. If removing the new file fails, recovery chooses between the two.
             let _ = runtime.remove_file(&path).await;
             return Err(AppendError::Unknown(loses_writes()));
         }
@@ -438,8 +438,8 @@ impl<R: Runtime> Appender<'_, R> {
     }
 }
 
-/// Whether `next` can be appended to a file: all earlier frames are intact. None may depend on the last frame's copy,
-/// because `next` overwrites it.
+/// Whether `next` can be appended to a file. All earlier frames must be intact without the last frame's copy, because
+/// `next` overwrites that copy.
 async fn can_append<F: File>(file: &F, path: &Path, next: &FrameHeader) -> bool {
     let end = (next.offset as usize, next.sequence, next.previous);
     let found = manifest_file::read(file, path, next.number).await.ok().flatten();

@@ -56,7 +56,7 @@ pub(crate) struct ShardRecord {
     pub(crate) damaged: bool,
 }
 
-/// Recovery's decision about a shard after it found the log corrupt. `from <= to <= before`.
+/// Recovery's decision about which of a shard's records to ignore in a corrupt log. `from <= to <= before`.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Settled {
     /// Records in the batches `from..to` are ignored.
@@ -77,7 +77,7 @@ impl Settled {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ReplayRecord {
     pub(crate) hard_state: HardState,
-    /// `hard_state` includes all hard states up to this batch, which was durable.
+    /// A durable batch. `hard_state` reflects all hard-state records up to this batch.
     pub(crate) hard_state_sequence: u64,
     /// The first batch that may hold a record which the shard still needs.
     pub(crate) replay: LogPosition,
@@ -90,19 +90,20 @@ pub(crate) struct ReplayRecord {
 pub(crate) enum ManifestChange {
     /// Inserts or replaces the shard's record.
     Put(Box<ShardRecord>),
-    /// The shard's replay starts later.
+    /// Advances the shard's replay position.
     Advance(ShardId, ReplayRecord),
     /// The shard was removed.
     Remove(ShardId),
-    /// The shard's runs are now these, newest first. They hold the same state as before.
+    /// Replaces the shard's runs with these, newest first. They hold the same state as the old ones.
     Runs(ShardId, Vec<RunRecord>),
     /// Marks the shard's replica as suspect for this reason; `None` clears the mark.
     Suspect(ShardId, Option<String>),
     /// Adds segments that are now in use, and removes those that are about to be reused.
     Generations {
-        /// Newly in use, ascending, all with higher numbers than any segment named before.
+        /// The segments that are newly in use, in ascending order. All have higher IDs than any segment recorded
+        /// before.
         used: Vec<SegmentId>,
-        /// No longer in use.
+        /// The segments that are no longer in use.
         gone: Vec<SegmentId>,
     },
 }
@@ -175,7 +176,7 @@ impl ManifestChange {
     }
 }
 
-/// A list of runs: their number (u32), then each run.
+/// Encodes a list of runs: their count (u32), then each run.
 fn put_runs(out: &mut Vec<u8>, runs: &[RunRecord]) {
     out.extend_from_slice(&length_u32(runs.len()).to_le_bytes());
     for run in runs {
@@ -199,7 +200,7 @@ fn has_spaces(runs: &[RunRecord]) -> bool {
     runs.iter().any(|run| run.space != Space::DATA)
 }
 
-/// The space (u8) of each run of a list.
+/// Encodes the key space (u8) of each run in a list.
 fn put_spaces(out: &mut Vec<u8>, runs: &[RunRecord]) {
     out.extend(runs.iter().map(|run| run.space.0));
 }
@@ -211,7 +212,7 @@ fn decode_spaces(reader: &mut ByteReader<'_>, runs: &mut [RunRecord]) -> Option<
     Some(())
 }
 
-/// A list of floors: their number (u32), then each space (u8) and its floor.
+/// Encodes a list of floors: their count (u32), then each space (u8) and its floor.
 fn put_floors(out: &mut Vec<u8>, floors: &BTreeMap<Space, Bytes>) {
     out.extend_from_slice(&length_u32(floors.len()).to_le_bytes());
     for (space, floor) in floors {
@@ -229,7 +230,7 @@ fn decode_floors(reader: &mut ByteReader<'_>) -> Option<BTreeMap<Space, Bytes>> 
     (0..count).map(|_| floor(reader)).collect()
 }
 
-/// A list of segments: their number (u32), then each segment.
+/// Encodes a list of segments: their count (u32), then each segment.
 fn put_generations(out: &mut Vec<u8>, generations: &[SegmentId]) {
     out.extend_from_slice(&length_u32(generations.len()).to_le_bytes());
     for segment in generations {
@@ -242,7 +243,7 @@ fn decode_generations(reader: &mut ByteReader<'_>) -> Option<Vec<SegmentId>> {
     (0..count).map(|_| Some(SegmentId(reader.counter()?))).collect()
 }
 
-/// A reason: whether there is one (u8), then its text.
+/// Encodes an optional reason: a presence flag (u8), then the text.
 fn put_reason(out: &mut Vec<u8>, reason: Option<&str>) {
     out.push(u8::from(reason.is_some()));
     put_string(out, reason.unwrap_or_default().as_bytes());
@@ -349,8 +350,8 @@ impl ShardRecord {
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Contents {
     pub(crate) shards: BTreeMap<ShardId, ShardRecord>,
-    /// The segments in use. The newest is never removed before a newer one is added. So an unlisted segment above the
-    /// newest is new, and one below it has been reclaimed.
+    /// The segments in use. The newest is never removed before a newer one is added. So an unlisted segment is new if
+    /// its ID is above the newest listed one, and has been reclaimed otherwise.
     pub(crate) generations: BTreeSet<SegmentId>,
 }
 

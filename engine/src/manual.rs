@@ -18,7 +18,7 @@ use crate::types::{SegmentId, ShardId};
 
 /// How often [`Store::compact_log`] checks the progress of the compaction task.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// It fails if no segment was garbage-collected for this long.
+/// [`Store::compact_log`] fails if no segment was garbage-collected for this long.
 const STALL_MAX: Duration = Duration::from_secs(120);
 
 /// The disk space that the files of one log take, in bytes.
@@ -38,8 +38,9 @@ impl<R: Runtime> Store<R> {
         DiskUsage { run_bytes: statistics.run_bytes, segment_bytes }
     }
 
-    /// Merges the runs of each key space of a shard into one without tombstones, after any merge that is in progress.
-    /// Queues only lose their trimmed keys. Durable on return. Writes nothing if the shard is in that state already.
+    /// Merges the runs of each key space of a shard into one run without tombstones, after any merge that is in
+    /// progress. In a queue, it only drops the trimmed keys. Durable on return. Writes nothing if the shard is in that
+    /// state already.
     ///
     /// Fails with [`LogError::DiskFull`], before it writes anything, if the new run may not fit.
     pub async fn merge_all_runs(&self, shard: ShardId) -> Result<(), LogError> {
@@ -48,9 +49,9 @@ impl<R: Runtime> Store<R> {
         self.detached(TaskClass::Background, "manual merge", merge).await
     }
 
-    /// Garbage-collects every segment that is worth it, however small the log is, and deletes surplus segment files.
-    /// Segments that replay needs, or that are written meanwhile, are left alone. The caller must keep taking the
-    /// checkpoints that [`Store::checkpoint_due`] asks for: they make moved values durable.
+    /// Garbage-collects every segment with enough dead bytes, however small the log is, and deletes surplus segment
+    /// files. It skips segments that replay needs or that are written meanwhile. The caller must keep taking the
+    /// checkpoints that [`Store::checkpoint_due`] requests, because they make moved values durable.
     pub async fn compact_log(&self) -> Result<(), LogError> {
         let inner = self.inner.clone();
         let compact = async move {

@@ -20,7 +20,7 @@ use crate::shard::Shard;
 use crate::spaces::{self, Urgency};
 use crate::types::{ShardId, Space};
 
-/// Merges runs as long as the plan demands it. Ends when the store is closed.
+/// Merges runs whenever the merge policy requires it. Ends when the store is closed.
 pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
     // A shard whose merge failed is skipped until the next wakeup, which a checkpoint causes.
     let mut failed: Vec<(ShardId, LogError)> = Vec::new();
@@ -94,7 +94,7 @@ async fn merge_space<R: Runtime>(inner: &Rc<Inner<R>>, shard: ShardId, space: Sp
         }
         (runs.len(), runs.iter().map(|run| run.record().length).sum::<u64>())
     };
-    // Like a background merge on a full disk, it may use the reserve: it frees space.
+    // This merge frees space, so it may use the reserve, like a background merge on a full disk.
     let available = inner.available.get();
     if needed > available {
         return Err(LogError::DiskFull(format!(
@@ -104,8 +104,8 @@ async fn merge_space<R: Runtime>(inner: &Rc<Inner<R>>, shard: ShardId, space: Sp
     merge(inner, shard, space, 0..runs).await
 }
 
-/// The runs to merge next: first those that a trim has made obsolete, then those of the key space with the most runs
-/// among all that are due.
+/// Chooses the runs to merge next. Runs that a trim has made obsolete come first. After them comes the key space with
+/// the most runs, among those that are due for a merge.
 fn due<R: Runtime>(
     inner: &Inner<R>,
     failed: &[(ShardId, LogError)],
@@ -129,7 +129,8 @@ fn due<R: Runtime>(
             true => spaces::merge_due(index, free_bytes),
             false => index.merge_due(free_bytes, is_short),
         };
-        // A merge only for tombstones must not use the reserve; on a full disk, `hides_most` decides.
+        // A merge that only removes tombstones must not use the reserve. On a full disk, `hides_most` decides whether
+        // to merge.
         let range = by_size.or_else(|| index.tombstone_merge_due(inner.bytes_above_reserve()))?;
         Some((index.runs().len(), id, space, range))
     });
@@ -147,7 +148,7 @@ fn due<R: Runtime>(
     }
 }
 
-/// Merges the runs that are at these positions at the first poll. The caller holds `Inner::merging`.
+/// Merges the runs at these positions, as of the future's first poll. The caller holds `Inner::merging`.
 async fn merge<R: Runtime>(
     inner: &Rc<Inner<R>>,
     shard: ShardId,

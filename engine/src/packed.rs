@@ -110,7 +110,7 @@ pub(crate) fn unpack(payload: &Bytes, total: u32) -> Option<Vec<PackedItem>> {
 /// Values that are durable at a new location. Their segments are pinned until this is dropped, so the caller must point
 /// slots to them first.
 pub(crate) struct RelocatedValues {
-    /// Without deadlines, which only the index stores.
+    /// The keys and their new slots. The slots have no deadlines, because only the index stores those.
     pub(crate) slots: Vec<(Bytes, Slot)>,
     _pin: Pin,
 }
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn long_value_is_parsed_from_its_first_piece() {
+    fn long_value_is_parsed_from_its_first_chunk() {
         let mut packer = Packer::default();
         packer.add(b"key", Index(7), &[b"sum1", &[1; 5000]]);
         let (payload, items) = packer.finish();

@@ -29,8 +29,8 @@ pub struct PinnedView<R: Runtime> {
     spaces: Vec<SpaceView<R>>,
 }
 
-/// Identifies the memory that a view retains. Views with equal values retain the same memory, except for versions that
-/// one of them saw before the index began a new memtable.
+/// Identifies the memory that a view retains. Views with equal identifiers retain the same memory, except for
+/// overwritten versions that only one of them can see.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct RetainedMemory(Generation, u64);
 
@@ -43,8 +43,8 @@ impl<R: Runtime> Store<R> {
         Ok(PinnedView { inner: self.inner.clone(), shard, applied, view, spaces })
     }
 
-    /// [`Store::garbage_pressure`] while a view delays the reuse of a segment, and otherwise 0. Above 1, writers are
-    /// throttled; at 2, the log has reached its allowed size.
+    /// Returns [`Store::garbage_pressure`] while a view delays the reuse of a segment, and otherwise 0. Above 1,
+    /// writers are throttled; at 2, the log has reached its allowed size.
     pub fn space_pressure(&self) -> f64 {
         let waits_for_views = self.inner.reclaiming.borrow().waits_for_views(&self.inner.epochs);
         if waits_for_views { self.garbage_pressure() } else { 0.0 }
@@ -58,7 +58,7 @@ impl<R: Runtime> Store<R> {
 }
 
 impl<R: Runtime> PinnedView<R> {
-    /// The last entry whose changes it includes.
+    /// The last entry whose changes this view includes.
     pub fn applied(&self) -> Index {
         self.applied
     }
@@ -136,7 +136,8 @@ impl<R: Runtime> PinnedView<R> {
         RetainedMemory(self.view.generation(), flushes)
     }
 
-    /// An upper bound of the bytes that only this view and equal ones retain: 0 until its memtables are flushed.
+    /// An upper bound of the bytes that are retained only by this view and by views with the same [`RetainedMemory`].
+    /// It is 0 until the view's memtables are flushed.
     pub fn retained_bytes(&self) -> usize {
         let shards = self.inner.shards.borrow();
         let is_current = |view: &IndexView<R>| {

@@ -38,9 +38,9 @@ impl<R: Runtime> Store<R> {
     ///
     /// 1. The one with the most log since its checkpoint, if that exceeds the threshold.
     /// 2. The one with the largest memtable, if the memtables exceed their budget.
-    /// 3. The one that needs the oldest segment, if recovery would read too many.
+    /// 3. The one that needs the oldest segment, if recovery would read too many segments.
     /// 4. One whose runs point to a corrupt value that has since been repaired or overwritten.
-    /// 5. One that keeps an evacuated segment from being reused.
+    /// 5. One that keeps a garbage-collected segment from being reused.
     /// 6. One whose runs a trim has made obsolete.
     /// 7. On a nearly full disk, the one whose memtable may hide the most dead bytes.
     /// 8. The one with the most replay work, if the log has too much.
@@ -63,7 +63,7 @@ impl<R: Runtime> Store<R> {
             return sizes().max().map(|(_, id)| id.0);
         }
         let oldest = able().filter_map(|(id, shard)| Some((shard.first_needed()?.segment, *id))).min();
-        // An oversized log lowers the limit.
+        // If the log is oversized, allow only one segment of replay.
         let is_over = inner.compaction.borrow().wants_checkpoint();
         let segments_max = if is_over { 1 } else { inner.options.replay_segments_max };
         let oldest = oldest.filter(|(segment, _)| head.0 - segment.0 >= segments_max);
@@ -81,7 +81,7 @@ impl<R: Runtime> Store<R> {
             let urgency = inner.trim_urgency();
             able().find(|(_, shard)| shard.spaces.is_checkpoint_due(now, urgency)).map(|(id, _)| *id)
         };
-        // These two are only optimizations, so they must not use the disk reserve.
+        // Checkpoints for replay work and for tombstones are only optimizations, so they must not use the disk reserve.
         let free_bytes = inner.bytes_above_reserve();
         let fitting = || able().filter(|(_, shard)| shard.memtable_bytes() as u64 <= free_bytes);
         let slowest_to_replay = || {
@@ -104,19 +104,19 @@ impl<R: Runtime> Store<R> {
     }
 }
 
-/// A checkpoint whose state is fixed but not yet written.
+/// A checkpoint whose state is captured but not yet written.
 pub(crate) struct StartedCheckpoint {
     shard: ShardId,
     meta: CheckpointMeta,
     /// What the checkpoint has to write as new runs: by key space, and oldest first.
     memtables: Vec<(Space, Rc<Memtable>)>,
     floors: BTreeMap<Space, Bytes>,
-    /// Evacuated segments whose reuse waits for this checkpoint.
+    /// Garbage-collected segments whose reuse waits for this checkpoint.
     evacuated: Vec<SegmentId>,
     _pass: GateGuard,
 }
 
-/// Fixes the state of a new checkpoint.
+/// Captures the state that a new checkpoint will write.
 pub(crate) fn start<R: Runtime>(
     inner: &Rc<Inner<R>>,
     shard: ShardId,
@@ -208,7 +208,8 @@ pub(crate) async fn new_run<R: Runtime>(
     made.map(|run| NewRun::new(Some(run)))
 }
 
-/// A checkpoint's metadata, ready for the manifest. If it has a file, that is deleted on drop unless it is kept.
+/// A checkpoint's metadata, ready for the manifest. Its file, if any, is deleted on drop unless [`NewMeta::keep`] was
+/// called.
 pub(crate) struct NewMeta {
     pub(crate) place: MetaLocation,
     file: Option<Rc<CheckpointFile>>,
@@ -264,7 +265,7 @@ async fn write_memtables<R: Runtime>(
     for memtables in started.memtables.chunk_by(|one, other| one.0 == other.0) {
         let space = memtables[0].0;
         let floor = started.floors.get(&space).map_or(&[][..], |floor| floor);
-        // A merge may replace these meanwhile, but it adds no key.
+        // A merge may replace these runs meanwhile. That is harmless, because a merge adds no key.
         let mut below =
             inner.shards.borrow().get(&shard).map_or(Vec::new(), |state| state.runs_of(space).to_vec());
         for (_, memtable) in memtables {
@@ -288,7 +289,7 @@ pub(crate) async fn run<R: Runtime>(
     inner.upgrade_format(inner.format_needed.get()).await?;
     let new_runs = write_memtables(inner, &started).await?;
     let meta = write_meta(inner, shard, &started.meta).await?;
-    // `changes` borrows this, and `then` takes it.
+    // The `changes` callback borrows the new files, and the `then` callback takes them.
     let made = RefCell::new(Some((new_runs, meta)));
     let changes = || {
         let (shards, made) = (inner.shards.borrow(), made.borrow());

@@ -24,7 +24,7 @@ pub struct ScanRange<'a> {
     pub direction: Direction,
 }
 
-/// Part of a scan. It can be short or empty although the range has more keys, because the work for it is bounded.
+/// One page of a scan. The work per page is bounded, so a page can be short or empty although the range has more keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ScanPage<T> {
     /// In the order of the scan.

@@ -24,8 +24,8 @@ const GAP_BYTES_MAX: u32 = 32 << 10;
 /// Most bytes in one read of several records.
 const RUN_BYTES_MAX: u32 = 1 << 20;
 
-/// Inline values that are read share chunks of this size, which saves two allocations for each get. A value pins its
-/// chunk until it is dropped, so the chunks are small.
+/// Inline values are copied into shared chunks of this size when they are read, which saves two allocations per get. A
+/// value pins its chunk until it is dropped, so the chunks are small.
 const INLINE_CHUNK_BYTES: usize = 4 << 10;
 
 impl<R: Runtime> Inner<R> {

@@ -4,8 +4,8 @@
 //!
 //! 1. It is not the head, and precedes every position from which the log is retained: for a shard's replay, for an
 //!    installation with entries on disk, or for an outgoing snapshot whose receiver needs the later entries.
-//! 2. No slot in any index layer points to it, or it is *evacuated*: compaction has moved its live values, and every
-//!    slot that still points to it is hidden by a newer, durable slot.
+//! 2. No slot in any index layer points to it, or it is *garbage-collected*: compaction has moved its live values, and
+//!    every slot that still points to it is hidden by a newer, durable slot.
 //! 3. All views that were created before condition 2 held have been dropped. This does not apply if no slot ever
 //!    pointed to the segment, so with only inline values, a view retains no part of the log.
 //! 4. No in-flight read, outgoing snapshot, installation or unfinished payload pins it.
@@ -20,14 +20,15 @@ use crate::inner::Inner;
 use crate::manifest::ManifestChange;
 use crate::types::{Extents, SegmentId, ShardId};
 
-/// By this factor more log is retained for a snapshot whose previous attempt failed because the log was gone.
+/// Multiplies the log retention limit of a snapshot whose previous attempt failed because the later entries were
+/// discarded.
 const RETRY_RETENTION_FACTOR: u64 = 8;
 
-/// A segment whose live values have all been moved.
+/// A garbage-collected segment: all its live values have been moved.
 struct Evacuation {
-    /// Shards whose newer layers hide its slots but are not durable yet.
+    /// The shards whose new slots for the moved values are not durable yet.
     waiting: BTreeSet<ShardId>,
-    /// The epoch that was closed when the last of them became durable.
+    /// The epoch that was closed when the last of the new slots became durable.
     since: Option<EpochNumber>,
     /// How many bytes the copies take.
     copied_bytes: u64,
@@ -38,6 +39,7 @@ struct Evacuation {
 pub(crate) struct Reclaiming {
     /// Segments that no layer points to, each with the epoch that was closed when this was detected.
     dead: BTreeMap<SegmentId, EpochNumber>,
+    /// Garbage-collected segments that cannot be reused yet.
     evacuated: BTreeMap<SegmentId, Evacuation>,
     /// Segments that a slot points to or has pointed to, and that a view may therefore need.
     pointed: BTreeSet<SegmentId>,
@@ -57,13 +59,14 @@ impl Reclaiming {
         self.dead.values().copied().chain(evacuated).any(|since| !epochs.has_passed(since))
     }
 
-    /// Evacuated segments that wait for a checkpoint of this shard.
+    /// Garbage-collected segments that wait for a checkpoint of this shard.
     pub(crate) fn waiting_for(&self, shard: ShardId) -> Vec<SegmentId> {
         let waiting = self.evacuated.iter().filter(|(_, evacuation)| evacuation.waiting.contains(&shard));
         waiting.map(|(segment, _)| *segment).collect()
     }
 
-    /// A shard whose checkpoint an evacuated segment waits for, among the shards for which `may` returns true.
+    /// Returns a shard that must checkpoint before a garbage-collected segment can be reused. Considers only shards for
+    /// which `may` returns true.
     pub(crate) fn shard_due(&self, may: impl Fn(ShardId) -> bool) -> Option<ShardId> {
         let mut waiting = self.evacuated.values().flat_map(|evacuation| &evacuation.waiting);
         waiting.find(|shard| may(**shard)).copied()
@@ -74,18 +77,19 @@ impl Reclaiming {
         !self.dead.is_empty() || self.evacuated.values().any(|evacuation| evacuation.since.is_some())
     }
 
-    /// The bytes copied out of the evacuated, not yet reusable segments for which `counts` returns true.
+    /// The bytes copied out of garbage-collected segments that are not reusable yet. Includes only segments for which
+    /// `counts` returns true.
     pub(crate) fn copied_bytes(&self, counts: impl Fn(SegmentId) -> bool) -> u64 {
         let counted = self.evacuated.iter().filter(|(segment, _)| counts(**segment));
         counted.map(|(_, evacuation)| evacuation.copied_bytes).sum()
     }
 
-    /// Whether a segment before `end` is dead or evacuated, but cannot be reused yet.
+    /// Whether a segment before `end` is dead or garbage-collected, but cannot be reused yet.
     pub(crate) fn has_leaving(&self, end: SegmentId) -> bool {
         self.dead.range(..end).next().is_some() || self.evacuated.range(..end).next().is_some()
     }
 
-    /// How many evacuated segments cannot be reused yet.
+    /// How many garbage-collected segments cannot be reused yet.
     pub(crate) fn evacuated_count(&self) -> u64 {
         self.evacuated.len() as u64
     }
@@ -98,8 +102,8 @@ impl<R: Runtime> Inner<R> {
         region.as_slice().iter().for_each(|extent| reclaiming.point_to(extent.segment));
     }
 
-    /// Records that all live values of `segment` were moved, into copies of `copied_bytes`. The segment is reused once
-    /// the new slots are durable.
+    /// Records that `segment` was garbage-collected, and that the copies of its live values take `copied_bytes`. The
+    /// segment is reused once the new slots are durable.
     pub(crate) fn evacuated(&self, segment: SegmentId, copied_bytes: u64) {
         let shards = self.shards.borrow();
         let holders = shards.iter().filter(|(_, shard)| {
@@ -112,12 +116,13 @@ impl<R: Runtime> Inner<R> {
         self.maintenance_wake.notify();
     }
 
-    /// Whether all live values of a segment have been moved.
+    /// Whether a segment was garbage-collected: all its live values have been moved.
     pub(crate) fn is_evacuated(&self, segment: SegmentId) -> bool {
         self.reclaiming.borrow().evacuated.contains_key(&segment)
     }
 
-    /// Records that a shard's new slots for the evacuated `segments` are durable, or that the shard was removed.
+    /// Records that a shard's new slots for the garbage-collected `segments` are durable, or that the shard was
+    /// removed.
     pub(crate) fn settled(&self, shard: ShardId, segments: &[SegmentId]) {
         let mut reclaiming = self.reclaiming.borrow_mut();
         for segment in segments {
@@ -136,8 +141,8 @@ impl<R: Runtime> Inner<R> {
         self.floors.borrow().values().map(|floor| floor.segment).fold(oldest, SegmentId::min)
     }
 
-    /// How many segments neither a checkpoint nor a compaction pass can free: those retained for a snapshot in transit
-    /// or for a replica's unapplied entries, and dead or evacuated ones that a reader has pinned.
+    /// Counts the segments that neither a checkpoint nor compaction can free. They are retained for a snapshot in
+    /// transit or for a replica's unapplied entries, or they are dead or garbage-collected but pinned by a reader.
     pub(crate) fn kept_segments(&self) -> u64 {
         let head = self.log.borrow().head.segment;
         let shards = self.shards.borrow();
@@ -161,7 +166,7 @@ impl<R: Runtime> Inner<R> {
         segments.used.keys().filter(|segment| is_kept(segment) || is_read(segment)).count() as u64
     }
 
-    /// Stops retaining the log for outgoing snapshots that retain too much of it.
+    /// Stops retaining the log for outgoing snapshots that exceed their retention limit.
     fn drop_excessive_floors(&self) {
         let head = self.log.borrow().head.segment;
         let segments_max = (self.options.snapshot_floor_bytes / u64::from(self.segment_bytes())).max(1);

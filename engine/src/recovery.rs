@@ -38,7 +38,7 @@ const RUNS_AT_ONCE: usize = 16;
 /// The longest payload that is reported in a [`CorruptState`]. A membership change is far shorter.
 const SHORT_BYTES_MAX: u64 = 64 << 10;
 
-/// What was found on disk.
+/// The state of a log after recovery.
 pub(crate) struct Recovered<R: Runtime> {
     pub(crate) manifest: Manifest<R>,
     pub(crate) segments: Segments<R>,
@@ -209,7 +209,7 @@ impl<R: Runtime> Recovery<'_, R> {
             return Err(OpenError::Mismatch { path, what });
         }
         let has_full_length = length >= u64::from(self.manifest.identity.segment_bytes);
-        // A header that names another file, or a segment that another file holds, is a misdirected write.
+        // A header is a misdirected write if it names another file, or a segment that another file holds.
         let header = SegmentHeader::decode(&block, self.nonce).filter(|header| {
             (header.log, header.file) == (self.options.log, number)
                 && !found.used.contains_key(&header.segment)
@@ -267,7 +267,7 @@ impl<R: Runtime> Recovery<'_, R> {
                 (true, false) => {
                     found.orphans.push(Segments::<R>::path(&self.options.directory, file.number));
                 }
-                // It may be the missing segment, so leave it alone.
+                // This file may hold the missing segment, so leave it unchanged.
                 (false, true | false) => {}
             }
         }
@@ -278,7 +278,7 @@ impl<R: Runtime> Recovery<'_, R> {
     async fn remove(&self, orphans: &[PathBuf]) -> io::Result<()> {
         for orphan in orphans {
             match self.runtime.remove_file(orphan).await {
-                // A previous store in this process may have just deleted it.
+                // A previous store in this process may have just deleted the file.
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 Ok(()) | Err(_) => {}
             }
@@ -314,7 +314,7 @@ impl<R: Runtime> Recovery<'_, R> {
             let identity = RunIdentity { log, shard: *shard, space: run.space, number, nonce };
             Run::open(self.runtime, &self.options.directory, identity, *run, &self.run_caches).await
         });
-        // Await all of them even if one fails, because in-flight I/O must not be dropped.
+        // Await all opens even if one fails, because in-flight I/O must not be dropped.
         let opened: Vec<_> = stream::iter(opening).buffered(RUNS_AT_ONCE).collect().await;
         let mut runs: BTreeMap<ShardId, Opened<R>> = BTreeMap::new();
         for ((shard, _), run) in all.iter().zip(opened) {
@@ -559,8 +559,8 @@ impl<R: Runtime> Recovery<'_, R> {
                 None => self.begin_segment(&mut segments, SegmentId(1), 1, 0).await.map_err(failed)?,
             },
         };
-        // Extend short files only now: until the verdict is durable, their length may be the only evidence of lost
-        // data.
+        // Extend short files only now: until the suspect marks are durable, a file's length may be the only evidence of
+        // lost data.
         for file in &found.short {
             self.lengthen(file).await.map_err(failed)?;
         }

@@ -16,11 +16,12 @@ pub(crate) struct Replaying<R: Runtime> {
     pub(crate) record: ShardRecord,
     /// An entry whose last chunks are still to come.
     partial: Option<Partial>,
-    /// Whether batches were missing, so that a later chunk may appear without its first.
+    /// True if batches were missing. A later chunk of an entry may then appear without its first chunk.
     is_lossy: bool,
     /// Set once records of the shard may be missing.
     pub(crate) loss: Option<PossibleLoss>,
-    /// The batch in which entries started to skip an index, until a later record truncates them; see `Shard::gap`.
+    /// The batch with the first entry that skipped an index. Cleared when a later record truncates that entry; see
+    /// `Shard::gap`.
     pub(crate) ahead_since: Option<u64>,
 }
 

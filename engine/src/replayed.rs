@@ -1,5 +1,5 @@
-//! Caches the payloads that recovery has read until they are applied. Many shards share a log, and without this, each
-//! would read most of it again for its own entries.
+//! Caches the payloads that recovery has read until they are applied. Many shards share a log, and without this cache,
+//! each shard would read most of the log again for its own entries.
 
 use std::collections::VecDeque;
 

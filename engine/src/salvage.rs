@@ -54,9 +54,9 @@ pub(crate) struct LogBounds {
 /// Tracks whether a shard has recovered from a gap that may have held its records.
 pub(crate) struct PossibleLoss {
     corruption: Corruption,
-    /// Unless the entries are proven, records from this batch on are ignored.
+    /// The first batch whose records are ignored if the entries stay unproven.
     from: u64,
-    /// The entries before that batch.
+    /// The shard's entries before batch `from`.
     kept: VecDeque<EntryLocation>,
     /// Whether the hard state is newer than the last gap.
     pub(crate) is_hard_state_known: bool,
@@ -119,7 +119,8 @@ impl PossibleLoss {
 enum Cut {
     /// There was no corruption.
     None,
-    /// No record is ignored. The missing ones either do not matter or have made the shard suspect.
+    /// There was corruption, but no record is ignored. The missing records either do not matter or have made the shard
+    /// suspect.
     Nothing,
     /// Records from this batch on are ignored.
     From(u64),
@@ -236,7 +237,7 @@ impl<R: Runtime> Recovery<'_, R> {
     async fn begin_next_segment(&self, segments: &mut Segments<R>, end: &End) -> io::Result<Head<R>> {
         let newest = segments.used.keys().chain(&self.manifest.generations()).max().copied();
         let known = newest.unwrap_or_default().max(self.newest_known());
-        // After a lost tail, the sequence number jumps too. Every shard's record accounts for that.
+        // After a lost tail, the sequence number jumps too. Every shard's manifest record accounts for the jump.
         let first_sequence = if end.open { end.sequence_max + SEQUENCE_JUMP } else { end.chain.sequence };
         self.begin_segment(segments, SegmentId(known.0 + 1), first_sequence, end.chain.previous).await
     }
@@ -314,7 +315,7 @@ mod tests {
         let corruption = Corruption { file: "log".into(), offset: 0, what: String::new(), sequences: None };
         let last = |last| LogBounds { applied: Index(10), last: Index(last) };
         let mut loss = PossibleLoss::new(corruption, 2, true, VecDeque::new());
-        // Its term differs from that of entry 20, which the gap may have replaced.
+        // The term of entry 21 differs from that of entry 20, which the gap may have replaced.
         loss.entry(Index(21), false, last(20));
         loss.again(4, true, VecDeque::new);
         loss.entry(Index(22), true, last(21));

@@ -172,8 +172,8 @@ impl<R: Runtime> ScrubPass<R> {
         }
         let verify = async move {
             let appender = inner.manifest.appender().await;
-            // An append that failed meanwhile may have left a newer file than memory knows of, which is now the only
-            // one.
+            // If an append failed meanwhile, the only manifest file may be a newer one that the in-memory state does
+            // not reflect.
             if inner.check_poison().is_err() {
                 return;
             }
@@ -215,7 +215,7 @@ impl<R: Runtime> ScrubPass<R> {
             let after = match (end, next) {
                 (Some((_, sequence)), _) => Some(sequence),
                 (None, Some(next)) => {
-                    // Its file may have been reused meanwhile.
+                    // The next segment's file may have been reused meanwhile.
                     let header = self.header(&next).await.filter(|header| header.segment == follower);
                     header.map(|header| header.first_sequence)
                 }

@@ -20,7 +20,7 @@ use crate::types::{LogId, SegmentId};
 
 /// Length of the used part of a segment's first block.
 pub(crate) const SEGMENT_HEADER_BYTES: usize = 48;
-/// "KRITASEG".
+/// The magic number of a segment header: "KRITASEG".
 pub(crate) const SEGMENT_MAGIC: u64 = u64::from_le_bytes(*b"KRITASEG");
 /// Where the first batch of a segment starts.
 pub(crate) const SEGMENT_BODY: u32 = BLOCK;
@@ -31,7 +31,7 @@ pub(crate) struct SegmentHeader {
     pub(crate) log: LogId,
     /// The number in the file's name.
     pub(crate) file: u32,
-    /// 0 for a spare that was never used.
+    /// The segment's ID; 0 for a spare that was never used.
     pub(crate) segment: SegmentId,
     /// The first batch's sequence number, and the checksum of its predecessor in the previous segment.
     pub(crate) first_sequence: u64,
@@ -53,7 +53,7 @@ impl SegmentHeader {
         block[..8].copy_from_slice(&sum.to_le_bytes());
     }
 
-    /// The version of a valid header of another format version.
+    /// Returns the format version of a header that is valid but has an unsupported version.
     pub(crate) fn other_version(block: &[u8], nonce: u64) -> Option<u16> {
         let mut reader = ByteReader::new(block);
         let (sum, magic, version) = (reader.u64()?, reader.u64()?, reader.u16()?);

@@ -73,7 +73,8 @@ pub(crate) struct Shard<R: Runtime> {
     pub(crate) applied: Index,
     /// The last entry, counting those still in the queue.
     pub(crate) last_queued: Index,
-    /// Its runs belong to the durable checkpoint; newer changes are in the memtables above them.
+    /// The index of the shard's data. Its runs belong to the durable checkpoint, and its memtables hold the newer
+    /// changes.
     pub(crate) index: ShardIndex<R>,
     /// The secondary key spaces, each layered like `index`.
     pub(crate) spaces: Spaces<R>,
@@ -83,7 +84,7 @@ pub(crate) struct Shard<R: Runtime> {
     holds: BTreeMap<u64, Index>,
     /// Set if replay found an entry that skips an index. That is valid only if a later record truncates it.
     pub(crate) gap: bool,
-    /// The shard is being replaced or removed: no writes.
+    /// True while the shard is being replaced or removed. Writes are then refused.
     pub(crate) closing: bool,
     /// Why this replica may have lost acknowledged data, as recorded in the manifest.
     pub(crate) suspect: Option<String>,
@@ -297,8 +298,8 @@ impl<R: Runtime> Shard<R> {
         self.truncate_after(index.max(self.checkpoint.applied));
     }
 
-    /// A newer checkpoint is durable. Of the entries that it covers, up to `kept` stay readable. Returns the file
-    /// that it replaces.
+    /// Records that a newer checkpoint is durable. Up to `kept` of the entries that it covers stay readable. Returns
+    /// the previous checkpoint's file.
     pub(crate) fn checkpointed(
         &mut self,
         meta: CheckpointMeta,

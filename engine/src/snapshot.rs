@@ -35,7 +35,7 @@ const RUN_ITEMS_MAX: u64 = 1 << 20;
 /// An installation checks the free space each time it has written `1 / SPACE_CHECK_DIVISOR` of a segment to runs. A
 /// smaller snapshot may use the reserve, because its group may need this replica in order to delete data.
 const SPACE_CHECK_DIVISOR: u64 = 16;
-/// About what an item takes besides its key and value, if it has a deadline or is in a secondary space.
+/// The approximate bytes of an item besides its key and value, if it has a deadline or is in a secondary space.
 const ITEM_OVERHEAD_BYTES: u64 = 24;
 
 /// Streams a shard's last durable checkpoint. It pins the segments that it needs, and retains the entries after the
@@ -107,8 +107,8 @@ impl<R: Runtime> SnapshotSource<R> {
         })
     }
 
-    /// Raises the limit on the log that is retained during the transfer. Use it if the receiver's previous snapshot was
-    /// useless because the following entries were gone.
+    /// Raises the limit on the log that is retained during the transfer. Use it if the receiver could not catch up
+    /// after its previous snapshot because the following entries were discarded.
     pub fn retain_log(&self) {
         if let Some(floor) = self.inner.floors.borrow_mut().get_mut(&self.floor) {
             floor.is_extended = true;
@@ -195,7 +195,8 @@ async fn read_items<R: Runtime>(
                     inner.report_index(shard, &error);
                     return Err(error);
                 }
-                // Continue with the other values: each unreported corrupt one would cost another attempt.
+                // Continue with the other values, because each corrupt value left unreported would fail another
+                // snapshot attempt.
                 Err(error) => {
                     inner.report_value(shard, key, slot, &error).await;
                     failed = failed.or(Some(error));
@@ -215,7 +216,7 @@ pub struct Installer<R: Runtime> {
     replica: ReplicaId,
     /// `None` during a call, and permanently after a call that failed or was dropped.
     staged: Option<Box<Staged<R>>>,
-    /// Keeps the log from the first added entry on.
+    /// The ID of the floor that retains the log from the first added entry on.
     floor: Option<u64>,
     entries: Rc<RefCell<Vec<(Index, EntryLocation)>>>,
 }
@@ -224,7 +225,7 @@ pub struct Installer<R: Runtime> {
 struct Staged<R: Runtime> {
     inner: Rc<Inner<R>>,
     shard: ShardId,
-    /// The space and key of the last item; no key if that was a floor.
+    /// The space and key of the last item. The key is `None` if that item was a floor.
     last: Option<(Space, Option<Bytes>)>,
     floors: BTreeMap<Space, Bytes>,
     /// The format version that the items need.
@@ -235,7 +236,7 @@ struct Staged<R: Runtime> {
     writing: Option<Writing<R>>,
     /// Finished runs, in key order.
     runs: Vec<NewRun<R>>,
-    /// Pins the segments that their slots point to.
+    /// Pins the segments that the installed slots point to.
     pin: Pin,
 }
 
@@ -437,8 +438,8 @@ impl<R: Runtime> Installer<R> {
         done.await.unwrap_or_else(|_| Err(LogError::Poisoned("the node is shutting down".to_owned())))
     }
 
-    /// Adds entries after the snapshot, in order from `meta.applied + 1`: for a shard that moves here from another
-    /// log of this node and is not in this store yet.
+    /// Adds the entries that follow the snapshot, in order from `meta.applied + 1`. Use it for a shard that moves here
+    /// from another log of this node and is not in this store yet.
     pub async fn entries(&mut self, entries: Vec<EntryRecord>) -> Result<(), LogError> {
         if self.inner.shards.borrow().contains_key(&self.shard) {
             return Err(LogError::Refused(format!("{} already exists in this log", self.shard)));
@@ -464,10 +465,10 @@ impl<R: Runtime> Installer<R> {
         self.submit(works).await
     }
 
-    /// Replaces the shard with what was added, atomically and durably: index, checkpoint and hard state, and an empty
-    /// log after it (except for [`Installer::entries`]). A crash leaves either the old or the new state. Writes to
-    /// the shard are refused meanwhile. The snapshot is refused if it is not ahead of what is applied here, or has an
-    /// older term.
+    /// Replaces the shard's index, checkpoint and hard state with the installed ones, atomically and durably. The log
+    /// after the checkpoint holds only what [`Installer::entries`] added. A crash leaves either the old or the new
+    /// state. Writes to the shard are refused meanwhile. The snapshot is refused if it is not ahead of the local
+    /// applied index, or has an older term.
     pub async fn finish(mut self, meta: CheckpointMeta, hard_state: HardState) -> Result<(), LogError> {
         let runtime = self.inner.runtime.clone();
         let staged = self.staged.take().ok_or_else(already_failed)?;

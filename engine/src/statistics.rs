@@ -31,7 +31,7 @@ pub struct Statistics {
     pub queue_bytes: u64,
     /// Merges of runs published.
     pub merges: u64,
-    /// Merges among them that left older runs as they were.
+    /// The merges that did not include the oldest run.
     pub merges_partial: u64,
     /// Bytes of runs written by checkpoints, merges and installations.
     pub run_bytes_written: u64,
@@ -41,7 +41,7 @@ pub struct Statistics {
     pub run_bytes: u64,
     /// Memory taken by their filters and block indexes, in bytes.
     pub run_memory_bytes: u64,
-    /// The filters' part of it, in bytes.
+    /// The part of `run_memory_bytes` that the filters take.
     pub filter_bytes: u64,
     /// Memory taken by all memtables, in bytes.
     pub memtable_bytes: u64,
@@ -57,15 +57,15 @@ pub struct Statistics {
     pub block_cache_hits: u64,
     /// Index blocks that had to be read from disk.
     pub block_cache_misses: u64,
-    /// Evacuated segments that cannot be reused yet.
+    /// Garbage-collected segments that cannot be reused yet.
     pub segments_awaiting_reuse: u64,
     /// Segments that garbage collection has emptied.
     pub segments_compacted: u64,
     /// Values moved by compaction.
     pub relocated_values: u64,
-    /// Bytes of these values.
+    /// Bytes of the values moved by compaction.
     pub relocated_bytes: u64,
-    /// The estimated dead bytes in the log, excluding evacuated segments.
+    /// The estimated dead bytes in the log, excluding garbage-collected segments.
     pub dead_bytes: u64,
     /// Bytes read by scrubbing.
     pub scrub_bytes: u64,

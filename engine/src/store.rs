@@ -343,7 +343,8 @@ impl<R: Runtime> Store<R> {
             Ok(_) | Err(_) => None,
         };
         let Some(corruption) = corruption else { return read };
-        // An outdated slot is only stale. If the index still points to this copy, it is corrupt.
+        // The read may have failed only because the slot is outdated. If the index still points to this copy, the value
+        // is corrupt.
         if let Some(slot) = Box::pin(self.get(shard, key)).await?.filter(|now| now.has_same_copy(slot)) {
             let key = Bytes::copy_from_slice(key);
             self.inner.report(CorruptionReport::Value { shard, key, slot, corruption: corruption.clone() });
@@ -381,9 +382,9 @@ impl<R: Runtime> Store<R> {
         self.with(shard, |shard| shard.index.bytes_estimate()).unwrap_or(0)
     }
 
-    /// Checkpoints the shard as of the first poll, at which `meta.applied` must be the last applied entry, and frees
-    /// the log before it. Durable on return. Writes and applies continue meanwhile. Refused during another checkpoint
-    /// or an installation of the shard.
+    /// Checkpoints the shard as of the future's first poll, and frees the log before the checkpoint. At that poll,
+    /// `meta.applied` must be the last applied entry. Durable on return. Writes and applies continue meanwhile. Refused
+    /// during another checkpoint or an installation of the shard.
     pub async fn checkpoint(&self, shard: ShardId, meta: CheckpointMeta) -> Result<(), LogError> {
         let started = crate::publish::start(&self.inner, shard, meta)?;
         let inner = self.inner.clone();
@@ -391,7 +392,7 @@ impl<R: Runtime> Store<R> {
         self.detached(TaskClass::Background, "checkpoint", write).await
     }
 
-    /// Sets whether the disk is nearly full, counting all its users. While it is, the log frees as much space as it
+    /// Sets whether the disk is nearly full, counting everything stored on it. If so, the log frees as much space as it
     /// can, regardless of its own size.
     pub fn set_disk_low(&self, is_low: bool) {
         if self.inner.is_disk_low.replace(is_low) != is_low {
@@ -412,7 +413,7 @@ impl<R: Runtime> Store<R> {
         SnapshotSource::open(&self.inner, shard)
     }
 
-    /// Starts to install a snapshot. The shard may be here already or not.
+    /// Starts to install a snapshot. The shard need not exist in this store.
     pub async fn snapshot_installer(
         &self,
         shard: ShardId,
@@ -422,9 +423,9 @@ impl<R: Runtime> Store<R> {
         Ok(Installer::new(self.inner.clone(), shard, replica))
     }
 
-    /// Enables inline values, up to [`Options::inline_value_bytes`]. They take one read less, and compaction never
-    /// moves them. This permanently converts the log to format 4, which older releases cannot open. Durable on return,
-    /// and idempotent.
+    /// Enables inline values, up to [`Options::inline_value_bytes`]. Reading one takes one disk read less, and
+    /// compaction never moves it. This permanently converts the log to format 4, which older releases cannot open.
+    /// Durable on return, and idempotent.
     pub async fn enable_inline_values(&self) -> Result<(), LogError> {
         let inner = self.inner.clone();
         let allow = async move { inner.upgrade_format(VALUES_VERSION).await };
@@ -489,7 +490,7 @@ fn known_slot(now: Now) -> Option<Option<Slot>> {
     }
 }
 
-/// Checks a batch against the shards and turns it into work, in order.
+/// Validates a batch against the shards' state, and converts it to items for the write queue, in order.
 fn to_work<R: Runtime>(inner: &Inner<R>, batch: &Batch) -> Result<Vec<(ShardId, ReplicaId, Work)>, LogError> {
     let mut shards = inner.shards.borrow_mut();
     for id in batch.hard_states.keys().chain(batch.changes.iter().map(|(id, _)| id)) {
@@ -536,7 +537,7 @@ pub(crate) async fn drain<R: Runtime>(
     done.await.unwrap_or_else(|_| Err(LogError::Poisoned("the node is shutting down".to_owned())))
 }
 
-/// Refuses new writes to a shard and waits for the old ones.
+/// Refuses new writes to a shard, and waits for its queued writes.
 pub(crate) async fn close_shard<R: Runtime>(
     inner: &Rc<Inner<R>>,
     shard: ShardId,

@@ -50,8 +50,8 @@ impl Batch {
         }
     }
 
-    /// Removes all entries after `index`. Those in this batch are never written: a partly failed batch is retried from
-    /// its start, and they would then leave a gap in the already truncated log.
+    /// Removes all entries after `index`. Removed entries of this batch are never written. A partly failed batch is
+    /// retried from its start, and writing them then would leave a gap in the already truncated log.
     pub fn truncate_after(&mut self, shard: ShardId, index: Index) {
         self.changes.retain(|(of, change)| match change {
             Change::Entry(entry) if *of == shard && entry.index > index => {

@@ -30,7 +30,8 @@ fn table(heading: &str) -> Vec<(usize, usize, String)> {
     rows.collect()
 }
 
-/// The table covers `length` bytes without gaps, and each named field has its value there.
+/// Checks that the table covers `length` bytes without gaps, and that `bytes` has each field's value at the documented
+/// offset.
 fn check(heading: &str, length: usize, bytes: &[u8], fields: &[(&str, u64)]) {
     let rows = table(heading);
     let mut next = 0;

@@ -96,8 +96,8 @@ impl Index {
 /// How to open a store. `Options::new` gives the defaults.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The directory of this log alone. Created if absent. The caller holds the lock on the data directory, which
-    /// also proves that no write of an earlier process is still in flight.
+    /// The directory that holds only this log. Created if absent. The caller holds the lock on the data directory,
+    /// which also proves that no write of an earlier process is still in flight.
     pub directory: PathBuf,
     /// The number of this log. A directory with another log's files is refused.
     pub log: LogId,
@@ -116,11 +116,12 @@ pub struct Options {
     pub value_cache_bytes: usize,
     /// A shard is due for a checkpoint once it has this many bytes of entries since the last one.
     pub checkpoint_after_bytes: u64,
-    /// Most segments that a recovery should have to read. Beyond it, the shard that holds the oldest one is due for a
-    /// checkpoint.
+    /// The most segments that recovery should have to read. Above this limit, the shard that needs the oldest segment
+    /// is due for a checkpoint.
     pub replay_segments_max: u64,
-    /// Most work that a recovery should have, over all shards, in entries. A delete counts as several entries, and an
-    /// entry that added a value to a memtable as none. Beyond it, the shard with the most work is due for a checkpoint.
+    /// The most replay work that recovery should need over all shards, counted in entries. A delete counts as several
+    /// entries, and an entry that added a value to a memtable does not count. Above this limit, the shard with the most
+    /// work is due for a checkpoint.
     pub replay_work_max: u64,
     /// How many applied entries from before its checkpoint a shard keeps readable, for followers that lag a little.
     /// Best effort: they never keep a segment from being reused, and a restart forgets them.
@@ -135,7 +136,8 @@ pub struct Options {
     pub memtable_bytes: usize,
     /// Budget of the cache of index blocks, in bytes.
     pub block_cache_bytes: usize,
-    /// Budget of the runs' filters, in bytes; runs opened beyond it have no filter.
+    /// Budget of the runs' filters, in bytes. A run that is opened after the budget is used up does not load its
+    /// filter.
     pub filter_bytes: usize,
     /// While a snapshot is being sent, this many bytes of the log after it are kept for the receiver.
     pub snapshot_floor_bytes: u64,
@@ -146,7 +148,8 @@ pub struct Options {
     pub compaction_factor: f32,
     /// How compaction finds a segment's live values.
     pub compaction_search: LiveValueSearch,
-    /// Most bytes per second that compaction may read, and most that it may write.
+    /// The most bytes per second that compaction reads and writes in total. It is not enforced once garbage collection
+    /// must run at full speed.
     pub compaction_bytes_per_second: u64,
     /// The longest inline value, once [`crate::Store::enable_inline_values`] was called. At most
     /// [`INLINE_VALUE_BYTES_MAX`].
@@ -173,7 +176,7 @@ pub struct Budgets {
 /// The longest value that can be stored inline.
 pub const INLINE_VALUE_BYTES_MAX: usize = 4096;
 
-/// Finds the keys and values that an entry of this kind puts, by its payload.
+/// Given an entry's kind and payload, returns where the keys and values that it puts are in the payload.
 pub type RegionsOf = fn(kind: u8, payload: &[u8]) -> Vec<KeyRegion>;
 
 /// A key and its value's region inside an entry's payload, in bytes from the payload's start.
@@ -189,7 +192,7 @@ pub struct KeyRegion {
     pub length: u32,
 }
 
-/// How to find the live values of a segment. Tests force one way or the other.
+/// How compaction finds the live values of a segment. Tests force a specific method.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LiveValueSearch {
     /// Whichever is less work.
@@ -246,9 +249,9 @@ impl Options {
 pub struct HardState {
     /// The latest term seen.
     pub term: Term,
-    /// Whom this replica voted for in `term`.
+    /// The replica that this replica voted for in `term`.
     pub vote: Option<u64>,
-    /// Known to be committed; written lazily. After recovery: `checkpoint.applied <= commit <= last_index`.
+    /// The commit index, which is written lazily. After recovery: `checkpoint.applied <= commit <= last_index`.
     pub commit: Index,
 }
 
@@ -277,11 +280,11 @@ pub struct EntryRecord {
     pub term: Term,
     /// Raft's kind of entry; opaque here.
     pub kind: u8,
-    /// At most [`PAYLOAD_BYTES_MAX`] bytes.
+    /// The entry's contents: at most [`PAYLOAD_BYTES_MAX`] bytes.
     pub payload: Bytes,
 }
 
-/// Longest payload of an entry: 16 MiB of user data and 64 KiB for what surrounds it.
+/// Longest payload of an entry: 16 MiB of user data and 64 KiB of overhead.
 pub const PAYLOAD_BYTES_MAX: usize = (16 << 20) + (64 << 10);
 
 /// Longest key in bytes.
@@ -352,7 +355,7 @@ pub struct KeyState {
 pub enum StateNow {
     /// The key's state, or none if the key is absent.
     Known(Option<KeyState>),
-    /// It is on disk: load it with [`crate::Store::prefetch`].
+    /// The state is on disk: load it with [`crate::Store::prefetch`].
     Unknown,
 }
 
@@ -361,9 +364,9 @@ pub enum StateNow {
 pub enum Headroom {
     /// Enough for several segments.
     Ample,
-    /// Little: a good time to slow down.
+    /// Little space is left, so writers should slow down.
     Low,
-    /// None beyond the reserve: writes that make the log grow will be refused.
+    /// Only the reserve is left. Writes that make the log grow will be refused.
     Full,
 }
 
@@ -404,8 +407,8 @@ pub enum Change {
         /// The key.
         key: Bytes,
     },
-    /// The key keeps its value, and gets a new deadline and the entry's version. The key must exist, and
-    /// [`crate::Store::slot_now`] must know it.
+    /// The key keeps its value, and gets a new deadline and the entry's version. The key must exist, and its slot must
+    /// be available from [`crate::Store::slot_now`].
     Touch {
         /// The key.
         key: Bytes,
@@ -461,7 +464,7 @@ pub struct Extent {
 pub enum Extents {
     /// The usual case.
     One(Extent),
-    /// In order; never empty.
+    /// The extents of a region that was written in chunks, in order; never empty.
     Many(Rc<[Extent]>),
 }
 
@@ -560,7 +563,8 @@ impl Slot {
         KeyState { version: self.version, deadline: self.deadline }
     }
 
-    /// Whether both slots refer to the same copy of a value. A touch or a renewal changes a slot, but not this.
+    /// Whether both slots refer to the same copy of a value. A touch or a renewal changes a slot, but not the copy that
+    /// it refers to.
     pub(crate) fn has_same_copy(&self, other: &Self) -> bool {
         self.checksum == other.checksum && self.content == other.content
     }
@@ -636,7 +640,7 @@ impl SnapshotItem {
     }
 }
 
-/// A batch, and a segment in or before which it begins.
+/// A position in the log: a batch's sequence number, and the segment that holds the batch or an earlier segment.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct LogPosition {
     pub(crate) sequence: u64,

@@ -39,46 +39,47 @@ const URGENCY_MIN: f64 = 0.1;
 const THROTTLE_RATE: f64 = (256 << 20) as f64;
 const THROTTLE_FACTOR: f64 = 4.0;
 const WRITE_DELAY_MAX: Duration = Duration::from_secs(4);
-/// Limits the copied bytes whose source segments are not yet free: one segment, plus this share of the live bytes.
+/// Limits the bytes copied out of segments that are not free yet. The limit is one segment plus this share of the live
+/// bytes.
 const COPIES_SHARE: f64 = 1.0 / 32.0;
 /// The longest pause, so that compaction notices soon when the store is closed.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// If an index has fewer items than this for each key to look up, walking it is cheaper than reading its blocks at
-/// random.
+/// Walking an index is cheaper than reading its blocks at random if it has fewer than this many items per key to look
+/// up.
 pub(super) const WALK_ITEMS_PER_KEY: u64 = 128;
 /// Examining one index item takes as long as reading this many bytes of a segment.
 const ITEM_BYTES: u64 = 256;
-/// An index walk may cost at most as much as reading this many segments, however much of the victim is live. The index
-/// may have a few large values among many small ones.
+/// An index walk may cost at most as much as reading this many segments, however much of the victim is live. The cap
+/// matters for an index with a few large values among many small ones.
 const WALK_SEGMENTS_MAX: u64 = 16;
 
 /// Sizes of a log, in bytes.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) struct Sizes {
     pub(crate) segment: u64,
-    /// Segments in use, including the head but excluding the evacuated ones.
+    /// Segments in use, including the head but excluding the garbage-collected ones.
     pub(crate) used: u64,
-    /// Evacuated segments that cannot be reused yet.
+    /// Garbage-collected segments that cannot be reused yet.
     pub(crate) leaving: u64,
     /// The part of `leaving` that readers have pinned.
     pub(crate) read: u64,
     /// The part of `used` and `leaving` that neither relocation nor checkpoints can free. It is retained for Raft
     /// snapshots in transit, and for replicas that wait for one.
     pub(crate) kept: u64,
-    /// Live bytes that were copied out of the evacuated segments. Copies from pinned segments count only on a full
-    /// disk.
+    /// Live bytes that were copied out of the garbage-collected segments. Copies from pinned segments count only on a
+    /// full disk.
     pub(crate) copies: u64,
     /// Spare segment files.
     pub(crate) spare: u64,
     /// Estimated live bytes in the used segments.
     pub(crate) live: u64,
-    /// By how much the estimate may be too high.
+    /// The most bytes by which `live` may be too high.
     pub(crate) uncertainty: u64,
     /// How large the log may grow, as a multiple of the bytes that are certainly live.
     pub(crate) factor: f64,
     /// The disk is nearly full: free whatever can be freed.
     pub(crate) is_disk_low: bool,
-    /// Small values are in runs, and in the log only until checkpoints cover their entries.
+    /// True if small values are stored in runs. The log then holds them only until checkpoints cover their entries.
     pub(crate) has_runs_with_values: bool,
     /// The total size of all runs. It is small unless they hold inline values.
     pub(crate) runs: u64,
@@ -92,23 +93,24 @@ impl Sizes {
         // A log of any size overshoots its allowed size by a few segments before throttling takes effect.
         let large = (live_min * self.factor).min(2.0 * live_min - OVERSHOOT * segment);
         let by_estimate = self.live as f64 * self.factor.min(FACTOR_OF_ESTIMATE);
-        // In a log with few segments, even the best victim is mostly live, so one extra segment saves much copying. The
-        // bound leaves space for it only from two live segments on, because files come in whole segments.
+        // In a log with few segments, even the best victim is mostly live, so one extra segment saves much copying.
+        // Files come in whole segments, so the documented size bound allows the extra one only with at least two
+        // segments of live bytes.
         let small = live_min + (live_min - segment).clamp(0.0, segment) + segment;
         let base = large.max(by_estimate).max(small) + 2.0 * segment + self.uncovered() as f64;
         base - self.taken_by_runs() as f64 + self.kept as f64
     }
 
-    /// The part of a mixed log's allowed size that runs with inline values take, up to one segment. They count twice,
-    /// because a merge writes its output before it deletes its inputs.
+    /// The bytes of the allowed size that are charged to runs with inline values, if the log also has live values: at
+    /// most one segment. The runs count twice, because a merge writes its output before it deletes its inputs.
     fn taken_by_runs(&self) -> u64 {
         let live_min = self.live.saturating_sub(self.uncertainty);
         let most = live_min.saturating_sub(self.segment).min(self.segment);
         if self.has_runs_with_values { (2 * self.runs).min(most) } else { 0 }
     }
 
-    /// Extra space for a log with almost only inline values. Checkpoints free its segments, and frequent ones would
-    /// write tiny runs, so they may wait for one more segment.
+    /// Extra space for a log whose values are almost all inline. Checkpoints free its segments, but frequent
+    /// checkpoints would write tiny runs, so the log may grow by one more segment first.
     fn uncovered(&self) -> u64 {
         let live_min = self.live.saturating_sub(self.uncertainty);
         if self.has_runs_with_values { self.segment.saturating_sub(live_min) } else { 0 }
@@ -126,7 +128,7 @@ impl Sizes {
         self.is_disk_low && self.used + self.read >= self.live + self.kept + 2 * self.segment
     }
 
-    /// Like [`Sizes::urgency`], but for throttling writers: evacuated segments count until they are reused.
+    /// Like [`Sizes::urgency`], but for throttling writers: garbage-collected segments count until they are reused.
     pub(crate) fn pressure(&self) -> f64 {
         self.urgency_at(self.used + self.leaving)
     }
@@ -144,8 +146,8 @@ impl Sizes {
         is_large || self.is_over() || self.needs_disk_space()
     }
 
-    /// Whether compaction must wait for checkpoints to free the evacuated segments, because more copies would only grow
-    /// the log. On a nearly full disk, it waits after every segment.
+    /// Whether compaction must wait for checkpoints to free the garbage-collected segments, because more copies would
+    /// only grow the log. On a nearly full disk, it waits after every segment.
     pub(crate) fn has_enough_copies(&self) -> bool {
         if self.is_disk_low {
             return self.copies > 0;
@@ -189,7 +191,7 @@ impl Default for Overhead {
 }
 
 impl Overhead {
-    /// Overhead up to this factor is part of the allowed size anyway.
+    /// The allowed size already includes overhead up to this factor.
     const FREE: f64 = 1.1;
     /// Smaller samples are ignored.
     const BYTES_MIN: u64 = 4096;
@@ -202,7 +204,7 @@ impl Overhead {
         }
     }
 
-    /// The bytes that `live` bytes take in the log.
+    /// Estimates the log space that `live` bytes take, including the overhead.
     pub(crate) fn apply(&self, live: u64) -> u64 {
         (live as f64 * self.0) as u64
     }
@@ -221,11 +223,11 @@ pub(crate) struct Hidden {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Newer {
     pub(crate) items: u64,
-    /// How many of them are tombstones.
+    /// How many of the items are tombstones.
     pub(crate) tombstones: u64,
-    /// Their size in memory or on disk.
+    /// The size of these layers in memory or on disk, in bytes.
     pub(crate) bytes: u64,
-    /// Bytes to which their slots point.
+    /// The log bytes that the slots of these layers point to.
     pub(crate) points_to: u64,
 }
 
@@ -233,12 +235,12 @@ pub(crate) struct Newer {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Layers {
     pub(crate) in_memory: Newer,
-    /// The runs between memory and the oldest layer.
+    /// Totals over the runs that are newer than the oldest layer.
     pub(crate) young: Newer,
     pub(crate) oldest_items: u64,
-    /// Bytes to which its slots point.
+    /// The log bytes that the oldest layer's slots point to.
     pub(crate) oldest_bytes: u64,
-    /// Bytes of its file, if that holds values.
+    /// The size of the oldest layer's file in bytes, if it holds inline values.
     pub(crate) oldest_inline_bytes: u64,
 }
 
@@ -271,7 +273,7 @@ impl Layers {
         ((tombstones as f64 * average) as u64).min(self.oldest_inline_bytes)
     }
 
-    /// Average bytes of a key in the oldest layer.
+    /// The average log bytes per key of the oldest layer.
     fn average(&self) -> f64 {
         self.oldest_bytes as f64 / self.oldest_items.max(1) as f64
     }
@@ -302,7 +304,7 @@ impl Hidden {
     }
 }
 
-/// A segment that may be evacuated.
+/// A segment that may be garbage-collected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Candidate {
     pub(crate) segment: SegmentId,
@@ -322,9 +324,9 @@ pub(crate) fn requested_victim(candidates: &[Candidate], segment_bytes: u64) -> 
     victim(candidates, segment_bytes).filter(|victim| victim.live <= segment_bytes / 4 * 3)
 }
 
-/// Whether walking indexes with this many items is less work than reading the victim and looking up its keys. It is
-/// if the indexes are small, or if the victim holds such a large part of all live values that the lookups would
-/// amount to a walk.
+/// Whether walking indexes with this many items is less work than reading the victim and looking up its keys. Walking
+/// is cheaper if the indexes are small, or if the victim holds so many of the live values that the lookups would read
+/// most of the indexes anyway.
 pub(crate) fn is_walking_cheaper(items: u64, live: u64, victim: Candidate, segment_bytes: u64) -> bool {
     let work = items.saturating_mul(ITEM_BYTES);
     let is_much_here = live <= victim.live.saturating_mul(WALK_ITEMS_PER_KEY);
@@ -367,7 +369,8 @@ mod tests {
             assert!(of(2, live).spares_max() >= 2, "{live} live bytes");
             assert!(of(3, live).spares_max() >= 1, "{live} live bytes");
         }
-        // Inline values are not live in the log. It grows until checkpoints start, and while they are written.
+        // Inline values do not count as live in the log. The log grows until checkpoints start, and while they are
+        // written.
         for used in 1..=4 {
             let sizes = Sizes { has_runs_with_values: true, ..of(used, 0) };
             assert_eq!(used + sizes.spares_max() as u64, 5, "{used} used");

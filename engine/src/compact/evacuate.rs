@@ -1,4 +1,4 @@
-//! Moves the live values out of one segment.
+//! Garbage-collects one segment by moving its live values out.
 //!
 //! ```text
 //!   read the segment ──▶ keys that were written there ──▶ look them up, sorted ──▶ slots that still point there
@@ -79,7 +79,7 @@ struct LiveValue {
     generation: Generation,
 }
 
-/// What a pass did.
+/// The result of a garbage collection pass.
 #[derive(Default)]
 pub(super) struct Outcome {
     pub(super) values: u64,
@@ -93,7 +93,7 @@ pub(super) struct Outcome {
     pub(super) corruptions: Vec<CorruptionReport>,
 }
 
-/// One pass over one segment.
+/// One garbage collection pass over one segment.
 pub(super) struct Pass<R: Runtime> {
     inner: Rc<Inner<R>>,
     victim: Candidate,
@@ -105,7 +105,8 @@ pub(super) struct Pass<R: Runtime> {
     outcome: Outcome,
     /// The log's estimated live bytes and their uncertainty, measured before the pass.
     live: (u64, u64),
-    /// When the current slice began, the bytes that it has read and written, and their count at the last pause.
+    /// When the current slice of work began. The next two fields hold the bytes that the slice has read and written,
+    /// now and at the last pause.
     slice_began: Instant,
     slice_bytes: u64,
     bytes_at_pause: u64,
@@ -132,7 +133,7 @@ impl Round {
     }
 }
 
-/// Values that walks have found but that are not copied yet.
+/// Live values that index walks have found, and that are not copied yet.
 #[derive(Default)]
 struct Found {
     live: Vec<LiveValue>,
@@ -373,7 +374,7 @@ impl<R: Runtime> Pass<R> {
             if ByteReader::new(&region).u32() == Some(sum) && value_checksum(&live.key, value) == sum {
                 self.move_value(live, value).await?;
             } else {
-                // Read it again: it is corrupt only if the disk returns wrong bytes twice.
+                // Read the value again: it is corrupt only if the disk returns wrong bytes twice.
                 self.copy_alone(live).await?;
             }
         }
@@ -405,6 +406,7 @@ impl<R: Runtime> Pass<R> {
         Ok(slot.is_some_and(|slot| slot.has_same_copy(&live.slot)))
     }
 
+    /// Records a corrupt value, which is not moved.
     fn damaged(&mut self, live: LiveValue, corruption: Corruption) {
         let LiveValue { shard, key, slot, .. } = live;
         self.outcome.corruptions.push(CorruptionReport::Value { shard, key, slot, corruption });
@@ -502,7 +504,7 @@ impl<R: Runtime> Pass<R> {
             }
             let Some(view) = view(&self.inner, live.shard) else { return Ok(false) };
             let slot = view.get(&live.key).await.map_err(|error| Failure::Index(live.shard, error))?;
-            // A touch or a renewal leaves the value where it is, so it must still be moved.
+            // A touch or a renewal changes the slot but not the value's location, so the value must still be moved.
             let Some(slot) = slot.filter(|slot| slot.has_same_copy(&from)) else { return Ok(false) };
             (from, generation) = (slot, view.generation());
         }

@@ -40,29 +40,29 @@ pub(crate) struct Compaction {
     /// For each segment, the sequence number of the batch that follows it. It is cached because it comes from the next
     /// segment's header, and that segment may be reused first.
     ends: BTreeMap<SegmentId, u64>,
-    /// The log is too large, because recovery still needs old segments.
+    /// True if the log is too large because recovery still needs old segments.
     wants_checkpoint: bool,
-    /// The disk is nearly full, and evacuating segments would free nothing.
+    /// True if the disk is nearly full, and garbage-collecting segments would free nothing.
     wants_merges: bool,
     /// The space that small values take in the log, relative to their live bytes.
     overhead: choose::Overhead,
     /// Estimate of the old slots that newer layers of the indexes hide.
     pub(crate) hidden: choose::Hidden,
-    /// How large the log was when last measured, and whether space is being freed.
+    /// The log's sizes at the last measurement.
     seen: Option<Sizes>,
     is_freeing: bool,
-    /// A manual compaction wants the segments before this one garbage-collected, however small the log is.
+    /// Set by a manual compaction: garbage-collect the segments before this one, however small the log is.
     requested: Option<SegmentId>,
 }
 
 impl Compaction {
-    /// Asks for the garbage collection of all segments before `end` that are worth it.
+    /// Requests the garbage collection of all segments before `end` that have enough dead bytes.
     pub(crate) fn request(&mut self, end: SegmentId) {
         self.requested = self.requested.max(Some(end));
         self.wake.notify();
     }
 
-    /// Whether a request has segments left.
+    /// Whether a manual compaction is still in progress.
     pub(crate) fn is_requested(&self) -> bool {
         self.requested.is_some()
     }
@@ -87,8 +87,8 @@ impl Compaction {
         self.wants_merges
     }
 
-    /// The log's [`Sizes::pressure`] with `used` bytes in segments, evacuated ones included; `None` while no space is
-    /// being freed. `used` is current, but the live bytes may be one slice of a pass old.
+    /// The log's [`Sizes::pressure`] with `used` bytes in segments, including garbage-collected ones; `None` while no
+    /// space is being freed. `used` is current, but the live bytes may have been measured one slice of work earlier.
     pub(crate) fn pressure(&self, used: u64) -> Option<f64> {
         let seen = self.seen_with(used).filter(|_| self.is_freeing)?;
         Some(seen.pressure())
@@ -139,9 +139,9 @@ pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
     }
 }
 
-/// Measures the log and updates the write throttle. Returns the segment to evacuate, if one is due.
+/// Measures the log and updates the write throttle. Returns the segment to garbage-collect, if one is due.
 pub(crate) async fn evaluate<R: Runtime>(inner: &Rc<Inner<R>>) -> (Option<Candidate>, Sizes) {
-    // Read this first, so that a survey that began before a request cannot finish it.
+    // Read the request first, so that a survey that began before a request cannot mark it as finished.
     let requested = inner.compaction.borrow().requested;
     learn_ends(inner).await;
     let (sizes, candidates) = survey(inner).await;
@@ -161,7 +161,7 @@ pub(crate) async fn evaluate<R: Runtime>(inner: &Rc<Inner<R>>) -> (Option<Candid
         }
         next.filter(|_| !sizes.has_enough_copies())
     });
-    // A segment with a few large values may be worth evacuating and still free no file on a full disk.
+    // On a full disk, a segment with a few large values may qualify for garbage collection and still free no file.
     let wants_merges = sizes.is_disk_low && (worth.is_none() || !sizes.needs_disk_space());
     let wanted_merges = std::mem::replace(&mut compaction.wants_merges, wants_merges);
     if wants_merges && !wanted_merges {
@@ -180,8 +180,8 @@ fn is_waiting<R: Runtime>(inner: &Inner<R>) -> bool {
     !inner.compaction.borrow().not_before.is_empty() || inner.reclaiming.borrow().is_waiting()
 }
 
-/// Returns an upper bound of each segment's live bytes over all shards, an estimate of how many of those newer slots
-/// hide, and how many more they may hide.
+/// Returns an upper bound of each segment's live bytes over all shards, an estimate of the bytes among them that newer
+/// slots hide, and the uncertainty of that estimate.
 async fn live<R: Runtime>(inner: &Inner<R>) -> (BTreeMap<SegmentId, u64>, u64, u64) {
     let (mut live, mut hidden, mut uncertainty) = (BTreeMap::new(), 0, 0);
     let shards: Vec<ShardId> = inner.shards.borrow().keys().copied().collect();
@@ -199,7 +199,7 @@ async fn live<R: Runtime>(inner: &Inner<R>) -> (BTreeMap<SegmentId, u64>, u64, u
     (live, hidden, uncertainty)
 }
 
-/// How large the log is, with `live` bytes in it, of which `uncertainty` may be dead.
+/// Returns the log's sizes, given `live` bytes of which `uncertainty` may be dead.
 fn sizes<R: Runtime>(inner: &Inner<R>, (live, uncertainty): (u64, u64)) -> Sizes {
     let segment = u64::from(inner.segment_bytes());
     let kept = inner.kept_segments() * segment;
@@ -228,7 +228,7 @@ fn sizes<R: Runtime>(inner: &Inner<R>, (live, uncertainty): (u64, u64)) -> Sizes
     }
 }
 
-/// Measures the log, and lists the segments that may be evacuated.
+/// Measures the log, and lists the segments that may be garbage-collected.
 async fn survey<R: Runtime>(inner: &Inner<R>) -> (Sizes, Vec<Candidate>) {
     let (live, hidden, uncertainty) = live(inner).await;
     let (oldest, now) = (inner.oldest_needed(), inner.runtime.now());

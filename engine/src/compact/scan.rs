@@ -18,7 +18,7 @@ pub(super) struct SegmentScan<R: Runtime> {
     file: SegmentFile<R>,
     segment: SegmentId,
     nonce: u64,
-    /// Where the next batch starts, and its number.
+    /// The offset of the next batch. The next field is its sequence number.
     position: u32,
     sequence: u64,
     end: u32,
@@ -30,7 +30,8 @@ pub(super) struct SegmentScan<R: Runtime> {
 pub(super) enum Step {
     /// A batch's records, all checked.
     Records(Vec<(RecordHeader, Bytes)>),
-    /// The end of the segment, or corruption. Holds the sequence number that the next batch would have.
+    /// The scan has reached the end of the segment, or corruption. Holds the sequence number that the next batch would
+    /// have.
     End(u64),
 }
 

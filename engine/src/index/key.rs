@@ -14,7 +14,7 @@ const SHORT_BYTES_MAX: usize = 23;
 
 const _: () = assert!(size_of::<Key>() == size_of::<Bytes>());
 
-/// An inline key, or shared bytes if it is long. Sorted by its bytes.
+/// A key that is stored inline if it is short, and as shared bytes otherwise. Keys sort by their bytes.
 #[derive(Clone, Debug)]
 pub(super) enum Key {
     /// The bytes from `length` on are zero.

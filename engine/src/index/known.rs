@@ -11,12 +11,12 @@ use bytes::Bytes;
 use super::Memtable;
 use crate::types::{KeyState, Slot};
 
-/// Most keys whose state is cached.
+/// The maximum number of keys whose state is cached.
 pub(crate) const KEYS_MAX: usize = 4096;
-/// Most bytes of such keys.
+/// The maximum total length of the cached keys, in bytes.
 const BYTES_MAX: usize = 4 << 20;
 
-/// The keys read ahead; see the module. In both maps, `None` means that the key is absent.
+/// The prefetched keys; see the module. In both maps, `None` means that the key is absent.
 #[derive(Default)]
 pub(super) struct PrefetchCache {
     states: BTreeMap<Bytes, Option<KeyState>>,

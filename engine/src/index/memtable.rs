@@ -32,10 +32,11 @@ use crate::types::{Extent, Extents, SegmentId, SlotContent};
 
 /// How many old versions are handled immediately when a view is dropped.
 const RELEASED_AT_ONCE: usize = 256;
-/// How many released versions each write handles. It exceeds the one version that a write can add.
+/// How many old versions of dropped views each write handles. A write adds at most one version, so the backlog shrinks.
 const RELEASED_PER_WRITE: usize = 8;
 
-/// A key's memory, excluding a long key's bytes: the key, its newest version, and a sixth for the tree's nodes.
+/// The memory per key, excluding a long key's bytes: the key and its newest version, plus one sixth for the tree's
+/// nodes.
 const KEY_COST: usize = (size_of::<Key>() + size_of::<Newest>()) * 7 / 6;
 /// An old version's memory: the version, and its key in the owner's list.
 const OLD_VERSION_COST: usize = size_of::<OldVersion>() + size_of::<Key>();
@@ -87,12 +88,12 @@ struct State {
     /// Old versions whose owner was dropped, with that owner's sequence number.
     released: VecDeque<(Sequence, Key)>,
     bytes: usize,
-    /// Of the keys and values in `newest`, without tombstones.
+    /// The bytes of the keys and values in `newest`, excluding tombstones.
     data_bytes: u64,
     tombstones: usize,
     /// The keys whose newest value has several extents.
     large: BTreeSet<Key>,
-    /// Bytes to which the versions here point, by segment; never 0.
+    /// The log bytes that this memtable's versions point to, by segment. No entry is 0.
     segments: BTreeMap<SegmentId, u64>,
 }
 
@@ -116,7 +117,7 @@ impl Memtable {
         }
     }
 
-    /// Since when a key in this memtable is known to hide a corrupt value in a run, if any does.
+    /// The time at which a key in this memtable was first found to hide a corrupt value in a run, if any was.
     pub(super) fn hides_corruption_since(&self) -> Option<Instant> {
         self.hides_corruption_since.get()
     }
@@ -125,7 +126,7 @@ impl Memtable {
         self.hides_corruption_since.set(Some(self.hides_corruption_since.get().unwrap_or(now)));
     }
 
-    /// Maps the key to `entry`. The key is copied, since the given bytes may be part of a frame.
+    /// Maps the key to `entry`. The key is copied, because the given bytes may be part of a network frame.
     pub(super) fn set(&self, key: &[u8], entry: Entry) {
         self.state.borrow_mut().set(key, Stored::new(entry));
     }
@@ -154,7 +155,7 @@ impl Memtable {
         Key::short(key).map_or_else(|| newest.contains_key(key), |short| newest.contains_key(&short))
     }
 
-    /// The bytes of the current keys and values, also of those in the log.
+    /// The bytes of the current keys and values, including values that are stored in the log.
     pub(super) fn data_bytes(&self) -> u64 {
         self.state.borrow().data_bytes
     }
@@ -174,7 +175,7 @@ impl Memtable {
         }
     }
 
-    /// The keys of values with several extents, one of them in `segment`.
+    /// The keys whose value has several extents, at least one of them in `segment`.
     pub(super) fn large_keys(&self, segment: SegmentId) -> Vec<Bytes> {
         let state = self.state.borrow();
         let extents = |key: &Key| state.newest[key.as_slice()].entry.extents();
@@ -192,7 +193,8 @@ impl Memtable {
             .sum()
     }
 
-    /// What it holds from `start` up to but not including `end`, which must not be lower. Visits each of these keys.
+    /// Counts the items and tombstones from `start` up to but not including `end`, which must not be below `start`.
+    /// Visits every key in the range.
     pub(super) fn counts_within(&self, start: &[u8], end: Option<&[u8]>) -> Counts {
         let state = self.state.borrow();
         let bounds = (Bound::Included(start), end.map_or(Bound::Unbounded, Bound::Excluded));
@@ -256,7 +258,8 @@ impl Memtable {
         self.state.borrow().bytes
     }
 
-    /// Bytes (keys and regions) to which the versions here point, by segment, including versions for old views.
+    /// The log bytes (keys and regions) that this memtable's versions point to, by segment. Versions retained for old
+    /// views count too.
     pub(crate) fn segments(&self) -> Ref<'_, BTreeMap<SegmentId, u64>> {
         Ref::map(self.state.borrow(), |state| &state.segments)
     }
@@ -467,7 +470,8 @@ fn heap_bytes(entry: &Stored) -> usize {
     content_bytes + entry.deadline_bytes()
 }
 
-/// What a key's value adds to each segment: its region there, and the key together with the first extent.
+/// The bytes that a key and its value account for in each segment. Each extent counts in its own segment, and the key
+/// counts with the first extent.
 pub(super) fn contributions<'a>(
     key: &'a [u8],
     extents: &'a [Extent],

@@ -29,20 +29,20 @@ use crate::run::{
     Entry, ReverseRunCursor, Run, RunCursor, RunIdentity, RunRecord, RunWriter, Sample, Sampler, Use,
 };
 
-/// Most young runs at rest.
+/// The maximum number of young runs when no merge is due.
 pub(crate) const YOUNG_MAX: usize = 7;
-/// At rest, the young runs of an index of pointers take at most `1 / BASE_SHARE` of the base's size.
+/// When no merge is due, the young runs of an index of pointers take at most `1 / BASE_SHARE` of the base's size.
 const BASE_SHARE: u64 = 4;
 /// A run whose average item is longer than this consists mostly of inline values.
 const POINTER_ITEM_BYTES_MAX: u64 = 96;
-/// How many keys a cursor takes between two pauses, and from a memtable at once.
+/// How many keys a cursor returns between two pauses, and the most that it copies from a memtable at once.
 const STEPS: usize = 128;
 /// How many keys a cursor takes from a memtable at first. The number doubles, so a short scan copies few keys.
 const FIRST_STEPS: usize = 4;
 /// How many keys [`MergeCursor::find`] looks up between two pauses. Each lookup skips about ten other keys.
 const FINDS: usize = 16;
 
-/// Whether most of a run is values.
+/// Whether a run consists mostly of inline values.
 pub(crate) fn holds_values(run: &RunRecord) -> bool {
     run.length > run.items * POINTER_ITEM_BYTES_MAX
 }
@@ -115,7 +115,7 @@ impl MemtableWalk {
         Self { from, direction, steps_max: FIRST_STEPS, items, exhausted: false }
     }
 
-    /// The next item. `slice` reads several at once, from the walk's own position.
+    /// Returns the next item. `slice` reads several items at once, starting at the walk's position.
     fn next(&mut self, slice: impl Fn(Walk<'_>) -> Slice) -> Option<(Bytes, Entry)> {
         loop {
             if let Some(item) = self.items.next() {
@@ -141,7 +141,7 @@ impl<R: Runtime> LayerCursor<R> {
         Self::new(Layer::View(view, MemtableWalk::new(from, direction)))
     }
 
-    /// A memtable that no longer changes.
+    /// A cursor over a memtable that no longer changes.
     pub(super) fn memtable(memtable: &Rc<Memtable>, from: Bound<&[u8]>, direction: Direction) -> Self {
         Self::new(Layer::Memtable(memtable.clone(), MemtableWalk::new(from, direction)))
     }
@@ -195,7 +195,7 @@ pub(crate) struct MergeCursor<R: Runtime> {
     runtime: R,
     /// Newest first.
     sources: Vec<LayerCursor<R>>,
-    /// The same as that of every source.
+    /// The direction of this cursor and of all its sources.
     direction: Direction,
     steps: usize,
     /// The position in `sources` of the layer that gave the last key of [`MergeCursor::next`].
@@ -250,7 +250,7 @@ impl<R: Runtime> MergeCursor<R> {
         let mut first: Option<(usize, &[u8])> = None;
         for (position, source) in self.sources.iter().enumerate() {
             let Some((key, _)) = &source.head else { continue };
-            // Of equal keys, the one in the newest layer stays first.
+            // If several layers have the same key, the newest layer wins.
             if first.is_none_or(|(_, first_key)| self.direction.precedes(key, first_key)) {
                 first = Some((position, &key[..]));
             }
@@ -297,8 +297,8 @@ pub(crate) enum WriteError {
     Read(#[from] ReadError),
 }
 
-/// Writes a run durably, in slices, and samples it. If nothing is left to write, there is no run and no file. The future must not be
-/// dropped before it ends.
+/// Writes a run durably, in slices, and samples it. If nothing is left to write, it creates no run and no file. The
+/// future must not be dropped before it completes.
 pub(crate) async fn write_run<R: Runtime>(
     target: RunTarget<'_, R>,
     input: RunInput<'_, R>,

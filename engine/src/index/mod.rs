@@ -45,11 +45,11 @@ pub(crate) use tombstones::Skipped;
 use tombstones::{CHECKPOINT_DELAY, Counts, SkipTotals};
 pub(crate) use view::{IndexView, PageLimits, Prefetched};
 
-/// With more frozen memtables than this, they are combined into one.
+/// If there are more frozen memtables than this, they are combined into one.
 const FROZEN_MAX: usize = 8;
 
-/// Changes whenever a lookup in the runs may have a different result: with each flush, but not with a merge. It is
-/// unique across indexes.
+/// Identifies the contents of an index's runs. It changes whenever a lookup in the runs may have a different result:
+/// with each flush, but not with a merge. It is unique across indexes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Generation {
     index: u64,
@@ -91,7 +91,7 @@ pub(crate) struct ShardIndex<R: Runtime> {
 }
 
 impl<R: Runtime> ShardIndex<R> {
-    /// An index of these runs, newest first. `epochs` are the store's; views hold them.
+    /// Creates an index from these runs, ordered newest first. Its views enter the store's `epochs`.
     pub(crate) fn new(runtime: &R, epochs: &Rc<Epochs>, runs: Vec<Rc<Run<R>>>) -> Self {
         Self {
             runtime: runtime.clone(),
@@ -117,7 +117,8 @@ impl<R: Runtime> ShardIndex<R> {
         self.active.set(key, Entry::Tombstone(version));
     }
 
-    /// Gives a key another deadline, and another version if one is given. [`ShardIndex::slot_now`] must know the key.
+    /// Sets a key's deadline, and its version if one is given. The key's slot must be available from
+    /// [`ShardIndex::slot_now`].
     pub(crate) fn set_deadline(&mut self, key: &[u8], deadline: Deadline, version: Option<Index>) {
         let slot = self.slot_now(key).expect("a key is in memory before it is touched or renewed");
         self.known.release_slot(key);
@@ -191,7 +192,7 @@ impl<R: Runtime> ShardIndex<R> {
         }
     }
 
-    /// Since when a memtable has hidden a corrupt value in the runs, if any does.
+    /// The time at which a memtable was first found to hide a corrupt value in the runs, if any was.
     pub(crate) fn hides_corruption_since(&self) -> Option<Instant> {
         self.memtables().filter_map(|memtable| memtable.hides_corruption_since()).min()
     }
@@ -233,7 +234,7 @@ impl<R: Runtime> ShardIndex<R> {
         fresh
     }
 
-    /// Freezes what a checkpoint must write, and returns it, oldest first.
+    /// Freezes the memtables that a checkpoint must write, and returns them, oldest first.
     pub(crate) fn freeze_for_checkpoint(&mut self) -> Vec<Rc<Memtable>> {
         if !self.active.is_empty() {
             self.freeze();
@@ -327,13 +328,13 @@ impl<R: Runtime> ShardIndex<R> {
         let Some(since) = self.deleting_since else { return false };
         let memtables = self.memtable_counts();
         let is_dense = |counts: Counts| counts.is_dense(|| self.log_bytes_of_runs());
-        // If the runs are dense by themselves, their merge comes first.
+        // If the runs alone are already dense with tombstones, merge them before taking a checkpoint.
         let makes_dense =
             || memtables.tombstones > 0 && is_dense(self.counts()) && !is_dense(counts_of(&self.runs));
         self.is_checkpoint_paid_for() || (now.since(since) >= CHECKPOINT_DELAY && makes_dense())
     }
 
-    /// Whether scans have spent as much on skipping tombstones in the memtables as a checkpoint would cost.
+    /// Whether scans have spent as much work on skipping tombstones in the memtables as a checkpoint would cost.
     pub(crate) fn is_checkpoint_paid_for(&self) -> bool {
         self.memtable_counts().is_paid_for_by(self.skips.since_checkpoint)
     }
@@ -356,14 +357,14 @@ impl<R: Runtime> ShardIndex<R> {
         (is_due && can_merge(young)).then_some(0..young.len())
     }
 
-    /// What the memtables hold.
+    /// Counts the items and tombstones in the memtables.
     pub(crate) fn memtable_counts(&self) -> Counts {
         self.memtables().fold(Counts::default(), |sum, memtable| {
             sum + Counts { items: memtable.len() as u64, tombstones: memtable.tombstones() as u64 }
         })
     }
 
-    /// What all layers hold.
+    /// Counts the items and tombstones in all layers.
     pub(crate) fn counts(&self) -> Counts {
         self.memtable_counts() + counts_of(&self.runs)
     }
@@ -373,7 +374,7 @@ impl<R: Runtime> ShardIndex<R> {
         self.runs.iter().flat_map(|run| run.segments().values()).sum()
     }
 
-    /// The most that a merge of all runs may write.
+    /// The most bytes that a merge of all runs may write.
     pub(crate) fn run_bytes(&self) -> u64 {
         self.runs.iter().map(|run| run.record().length).sum()
     }
@@ -415,7 +416,7 @@ impl<R: Runtime> ShardIndex<R> {
         counts_of(&self.runs).keys_estimate_below(self.memtable_counts())
     }
 
-    /// The same for the runs alone.
+    /// Like [`ShardIndex::items_estimate`], but counts only the runs.
     pub(crate) fn run_items_estimate(&self) -> u64 {
         counts_of(&self.runs).keys_estimate()
     }
@@ -481,7 +482,7 @@ impl<R: Runtime> ShardIndex<R> {
     }
 }
 
-/// What these runs hold.
+/// Counts the items and tombstones in these runs.
 fn counts_of<R: Runtime>(runs: &[Rc<Run<R>>]) -> Counts {
     let of = |run: &Rc<Run<R>>| Counts { items: run.record().items, tombstones: run.tombstones() };
     runs.iter().fold(Counts::default(), |sum, run| sum + of(run))

@@ -15,10 +15,10 @@ use crate::store::Store;
 use crate::types::ShardId;
 
 impl<R: Runtime> ShardIndex<R> {
-    /// About how many bytes the live keys and values take. No I/O.
+    /// Estimates the bytes of the live keys and values. No I/O.
     ///
-    /// A layer without a sample counts as if all newer bytes had replaced its own, so that the estimate errs low. That
-    /// lasts until a frozen memtable is flushed, or until [`Store::sample_runs`] reaches a run.
+    /// For a layer without a sample, all newer bytes are assumed to replace its own, so the estimate errs low. This
+    /// lasts until a frozen memtable is flushed, or until [`Store::sample_runs`] has sampled the run.
     pub(crate) fn bytes_estimate(&self) -> u64 {
         let in_memtables = self.memtables().map(|memtable| memtable.data_bytes()).max().unwrap_or(0);
         let is_hidden = |key: &[u8]| self.memtables().any(|memtable| memtable.contains(key));
@@ -36,7 +36,7 @@ impl<R: Runtime> ShardIndex<R> {
         in_memtables + live.sum::<u64>()
     }
 
-    /// The newest run without a checked sample, after all runs that are newer.
+    /// Returns the runs from the newest up to and including the first one without a checked sample.
     fn unchecked_run(&self) -> Option<&[Rc<Run<R>>]> {
         let position = self.runs.iter().position(|run| !run.has_checked_sample())?;
         Some(&self.runs[..=position])
@@ -44,7 +44,8 @@ impl<R: Runtime> ShardIndex<R> {
 }
 
 impl<R: Runtime> Store<R> {
-    /// Like [`Store::data_bytes`], but it errs high where that errs low. Use it to check for disk space.
+    /// Like [`Store::data_bytes`], but overestimates where that function underestimates. Use it to check for disk
+    /// space.
     pub fn data_bytes_high(&self, shard: ShardId) -> u64 {
         self.with(shard, |state| state.index.bytes_estimate_high()).unwrap_or(0)
     }
@@ -58,7 +59,8 @@ impl<R: Runtime> Store<R> {
             while let Some(mut runs) = unchecked().flatten().filter(|_| !self.inner.closed.get()) {
                 let run = runs.pop().expect("the unchecked run is the last");
                 let keys = run.sampled_keys().await;
-                // From here on, flushes update the sample. Earlier ones have added runs meanwhile.
+                // From here on, flushes update the sample. Flushes during the read may have added runs, so list the
+                // runs again.
                 let Some(mut newer) = unchecked().flatten() else { break };
                 if newer.pop().is_some_and(|last| Rc::ptr_eq(&last, &run)) {
                     check_sample(&run, keys, &newer).await;

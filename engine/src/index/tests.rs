@@ -22,7 +22,7 @@ type Model = BTreeMap<Bytes, Slot>;
 
 const SHARD: ShardId = ShardId(3);
 
-/// A slot that no other call returns; some have several extents.
+/// Returns a unique slot. Some slots have several extents.
 fn slot(number: u64, version: u64) -> Slot {
     let extent = |part: u64| Extent {
         segment: SegmentId(1 + (number + part) % 5),
@@ -55,7 +55,7 @@ enum Step {
     Relocate,
     Freeze,
     Flush,
-    /// Merges this many runs from there on.
+    /// Merges adjacent runs. The fields are the first run's position and the number of runs.
     Merge(usize, usize),
     MergeByPlan,
     View,
@@ -487,7 +487,7 @@ fn old_versions_are_freed_incrementally() {
 }
 
 #[test]
-fn scanning_over_tombstones_lets_others_run() {
+fn scan_over_tombstones_yields_to_other_tasks() {
     simulate(|runtime| async move {
         let mut bench = Bench::new(runtime.clone()).await;
         for number in 0..20_000u32 {
@@ -552,7 +552,7 @@ fn write_amplification(flushes: u64, flush_bytes: u64, distinct: u64, share: u64
 
 #[test]
 fn write_amplification_is_bounded() {
-    // An index that has reached a size of this many flushes, and then receives 20 times as much again.
+    // Each case is an index that grows to this many flushes, and then receives 20 times as much data.
     let pointers = [(1, 3.0), (16, 5.0), (64, 6.0), (256, 7.0), (1024, 8.0)].map(|case| (4, case));
     let values = [(1, 3.0), (16, 4.0), (64, 4.0), (256, 5.0), (1024, 7.0)].map(|case| (1, case));
     for (share, (size, at_most)) in pointers.into_iter().chain(values) {

@@ -21,13 +21,14 @@ use krita_runtime::Runtime;
 
 use super::MergeCursor;
 
-/// How long the oldest tombstone stays in the memtables before density asks for a checkpoint. A bulk delete then causes
-/// one checkpoint per shard in this time, however fast it is.
+/// How long the oldest tombstone stays in the memtables before tombstone density triggers a checkpoint. A bulk delete
+/// of any speed then causes one checkpoint per shard in this period.
 pub(super) const CHECKPOINT_DELAY: Duration = Duration::from_secs(10);
 
-/// Layers are dense with one tombstone for this many values.
+/// Layers are dense if they have at least one tombstone per this many values.
 const PUTS_PER_TOMBSTONE: u64 = 4;
-/// Fewer tombstones are not worth the flushes of a new run, unless they hide [`HIDDEN_BYTES_MIN`] of the log.
+/// Fewer tombstones than this do not justify the disk flushes of a new run, unless they hide [`HIDDEN_BYTES_MIN`] of
+/// the log.
 const TOMBSTONES_MIN: u64 = 256;
 const HIDDEN_BYTES_MIN: u64 = 1 << 20;
 
@@ -36,12 +37,12 @@ const SKIPS_PER_ITEM: u64 = 4;
 /// The fixed cost of a new run and its manifest frame, in skipped tombstones.
 const SKIPS_PER_RUN: u64 = 128 << 10;
 
-/// What some layers of an index hold. A key counts once for each layer that has it.
+/// Item counts over some layers of an index. A key counts once for each layer that has it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Counts {
     /// Values and tombstones.
     pub(crate) items: u64,
-    /// At most `items`.
+    /// The number of tombstones; at most `items`.
     pub(crate) tombstones: u64,
 }
 
@@ -56,8 +57,8 @@ impl Counts {
         self.puts().saturating_sub(self.tombstones)
     }
 
-    /// The same for these layers with `newer` ones on top. A tombstone in a memtable hides only a value below it: one
-    /// that it replaced in the memtable is no longer counted.
+    /// Estimates how many keys exist in these layers and the `newer` ones together. A tombstone in a memtable can hide
+    /// only a value in an older layer, because a value that it replaced in the same memtable is no longer counted.
     pub(super) fn keys_estimate_below(self, newer: Self) -> u64 {
         self.keys_estimate().saturating_sub(newer.tombstones) + newer.puts()
     }
@@ -113,11 +114,11 @@ impl Skipped {
 /// The tombstones that scans of one index have skipped, counted towards each kind of rewrite.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct SkipTotals {
-    /// In memtables, since the last checkpoint.
+    /// Tombstones skipped in memtables since the last checkpoint.
     pub(super) since_checkpoint: u64,
-    /// In runs, since all young runs were last merged.
+    /// Tombstones skipped in runs since all young runs were last merged.
     pub(super) since_young_merge: u64,
-    /// In runs, since all runs were last merged.
+    /// Tombstones skipped in runs since all runs were last merged.
     pub(super) since_full_merge: u64,
 }
 

@@ -24,7 +24,7 @@ const READS_AT_ONCE: usize = 16;
 /// How many tombstones a bounded page skips at most.
 const PAGE_TOMBSTONES_MAX: u64 = 4096;
 
-/// When a page of a scan ends.
+/// The limits at which a page of a scan ends.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PageLimits {
     items_max: usize,
@@ -103,7 +103,8 @@ impl<R: Runtime> IndexView<R> {
         self.runs.iter().map(|run| run.record().items).sum()
     }
 
-    /// The keys of values with several extents, one of them in `segment`; some may be out of date.
+    /// The keys whose value has several extents, at least one of them in `segment`. Newer layers may have overwritten
+    /// or deleted some of them.
     pub(crate) async fn large_keys(&self, segment: SegmentId) -> Result<BTreeSet<Bytes>, ReadError> {
         let mut keys = BTreeSet::new();
         for memtable in [self.active.memtable()].into_iter().chain(self.frozen.iter()) {
@@ -146,7 +147,7 @@ impl<R: Runtime> IndexView<R> {
         self.page(range, PageLimits::items(items_max)).await.map(|(page, _)| page.items)
     }
 
-    /// The first keys of a range in its direction, and how many tombstones were skipped.
+    /// Returns the first keys of a range in scan order, and the number of skipped tombstones.
     pub(crate) async fn page(
         &self,
         range: ScanRange<'_>,
@@ -226,7 +227,7 @@ impl<R: Runtime> IndexView<R> {
         MergeCursor::new(&self.runtime, sources, direction)
     }
 
-    /// Reads what the runs hold of the keys, and keeps the part of each slot that `keep` returns.
+    /// Looks up the keys in the runs. `keep` selects the part of each slot to return.
     pub(crate) async fn prefetch<T>(
         &self,
         keys: Vec<Bytes>,

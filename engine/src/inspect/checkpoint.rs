@@ -30,7 +30,7 @@ pub struct CheckpointReport {
     pub shard: ShardId,
     /// The number in its name.
     pub number: u64,
-    /// The fold over all blocks' checksums, which the manifest records.
+    /// The checksum over all blocks' checksums, which the manifest records.
     pub root: u64,
     /// Its content, if it is complete.
     pub meta: Option<MetaSummary>,
@@ -41,9 +41,9 @@ pub struct CheckpointReport {
 /// What a checkpoint holds besides the keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MetaSummary {
-    /// The last entry that it contains.
+    /// The last entry that the checkpoint contains.
     pub applied: Index,
-    /// Its term.
+    /// The term of entry `applied`.
     pub term: Term,
     /// The ownership generation.
     pub generation: u64,

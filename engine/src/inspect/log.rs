@@ -14,7 +14,7 @@ use crate::run::inspect::{RunItem, RunReport, inspect_run};
 use crate::segment::SegmentHeader;
 use crate::types::{Extent, SegmentId, ShardId, Slot, Space};
 
-/// The chain of batches as far as it is known.
+/// The known extent of the chain of batches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ChainSummary {
     /// The oldest segment that exists.
@@ -34,9 +34,10 @@ pub struct ChainSummary {
 pub struct LogReport {
     /// The manifest that recovery would use; `None` if there is no valid one.
     pub manifest: Option<ManifestReport>,
-    /// What the files were checked against; `None` if neither a valid manifest nor the caller gave it.
+    /// The log properties that the files were checked against; `None` if neither a valid manifest nor the caller
+    /// provided them.
     pub context: Option<LogContext>,
-    /// The segments in order, then files that hold none.
+    /// The segments in order, followed by the segment files that hold no segment.
     pub segments: Vec<SegmentSummary>,
     /// The runs that the manifest names, by shard, newest first.
     pub runs: Vec<RunReport>,
@@ -44,9 +45,9 @@ pub struct LogReport {
     pub checkpoints: Vec<CheckpointReport>,
     /// The chain over all segments.
     pub chain: Option<ChainSummary>,
-    /// All valid records.
+    /// The counts of all valid records.
     pub records: RecordCounts,
-    /// The same by shard.
+    /// The counts of valid records per shard.
     pub shards: BTreeMap<ShardId, RecordCounts>,
     /// The problems found.
     pub findings: Findings,
@@ -95,7 +96,8 @@ pub fn inspect_log(
     Ok(report)
 }
 
-/// The manifest with the highest number whose first frame is valid, or else one that at least identifies the log.
+/// Returns the highest-numbered manifest whose first frame is valid. If there is none, returns one that at least
+/// identifies the log.
 fn find_manifest(
     directory: &dyn Directory,
     names: &[String],
@@ -274,7 +276,7 @@ impl LogReport {
             for run in shard.runs.iter().rev() {
                 let Some(file) = open_named(directory, &run.file, shard.shard, findings)? else { continue };
                 let mut found = inspect_run(file.as_ref(), &run.file, context, &mut |item| {
-                    // Only data keys point into the log, and a key of another space does not hide one.
+                    // Only data keys point into the log, and a key of another space cannot hide a data key.
                     if run.space == Space::DATA {
                         lost.check(&item);
                     }
@@ -335,7 +337,7 @@ struct LostKeys<'a> {
     omitted: u64,
 }
 
-/// Most lost keys that are listed.
+/// The maximum number of lost keys that are listed.
 const LOST_MAX: usize = 100_000;
 
 impl LostKeys<'_> {

@@ -33,11 +33,11 @@ pub struct ShardSummary {
     pub generation: u64,
     /// The last entry that the checkpoint contains.
     pub applied: Index,
-    /// Its term.
+    /// The term of entry `applied`.
     pub term: Term,
     /// The hard state as of `hard_state_sequence`.
     pub hard_state: HardState,
-    /// `hard_state` includes all hard states up to this batch, which was durable.
+    /// A durable batch. `hard_state` reflects all hard-state records up to this batch.
     pub hard_state_sequence: u64,
     /// The first batch that may hold a record which the shard still needs.
     pub replay_sequence: u64,
@@ -66,7 +66,7 @@ pub struct RunSummary {
     pub length: u64,
     /// The checksum over all its blocks.
     pub root: u64,
-    /// Keys, deleted ones included.
+    /// The number of keys, including tombstones.
     pub items: u64,
 }
 
@@ -140,7 +140,7 @@ pub struct ChangeInfo {
 }
 
 impl ChangeInfo {
-    /// `None` if it concerns no shard.
+    /// Returns `None` if the change does not concern a shard.
     fn of(change: &ManifestChange) -> Option<Self> {
         let (name, shard) = match change {
             ManifestChange::Put(record) => ("put", record.shard),
@@ -162,7 +162,7 @@ pub struct FrameInfo {
     pub offset: u64,
     /// Its length in bytes, without padding.
     pub length: u64,
-    /// Its number, counted over all files.
+    /// Its sequence number, which continues across manifest files.
     pub sequence: u64,
     /// Whether it holds the full state.
     pub is_full_state: bool,
@@ -192,7 +192,7 @@ impl From<LogIdentity> for LogIdentityInfo {
 }
 
 impl LogIdentityInfo {
-    /// What the log's other files are checked against.
+    /// The log properties that the log's other files are checked against.
     pub fn context(&self) -> LogContext {
         LogContext { nonce: self.nonce, log: Some(self.log), segment_bytes: Some(self.segment_bytes) }
     }
@@ -215,7 +215,7 @@ pub struct ManifestReport {
     pub end: u64,
     /// The number that the next frame would have.
     pub next_sequence: u64,
-    /// The segments in use as of the last valid frame, as far as they were recorded by then.
+    /// The segments in use that the manifest had recorded as of the last valid frame.
     pub generations: Vec<SegmentId>,
     /// The shards as of the last valid frame.
     pub shards: Vec<ShardSummary>,
@@ -299,7 +299,7 @@ impl FrameScan<'_> {
         Ok(self.report)
     }
 
-    /// Whether a frame is the one that belongs at the current end.
+    /// Returns a predicate that accepts only the frame that continues the chain.
     fn follows(&self, identity: LogIdentity) -> impl Fn(&Frame) -> bool + use<> {
         let (number, end, previous) = (self.number, self.report.end, self.previous);
         let sequence = self.report.next_sequence;
@@ -313,8 +313,8 @@ impl FrameScan<'_> {
         }
     }
 
-    /// The frame at `offset`, if it is the `wanted` one. Otherwise the copy that follows, which recovery would use
-    /// too.
+    /// Returns the frame at `offset` if `wanted` accepts it. Otherwise returns the copy that follows, as recovery
+    /// would.
     fn frame_or_copy(&mut self, offset: u64, wanted: impl Fn(&Frame) -> bool) -> io::Result<Option<Frame>> {
         if let Some(frame) = self.frame_at(offset)?.filter(&wanted) {
             return Ok(Some(frame));
@@ -335,7 +335,7 @@ impl FrameScan<'_> {
         Ok(None)
     }
 
-    /// Whether the last frame's copy is at the end.
+    /// Whether a copy of the last frame follows the end of the chain.
     fn has_copy(&mut self) -> io::Result<bool> {
         let (end, last) = (self.report.end, self.previous);
         Ok(self.frame_at(end)?.is_some_and(|frame| frame.checksum == last))
@@ -380,7 +380,8 @@ impl FrameScan<'_> {
         Ok(manifest::decode_frame(self.window.get(offset, length)?))
     }
 
-    /// The first frame from `from` on that is in its place and has a number above `sequence`.
+    /// Returns the first frame at or after offset `from` whose header matches its file and offset, and whose sequence
+    /// number is above `sequence`.
     fn later_frame(&mut self, from: u64, sequence: Option<u64>) -> io::Result<Option<(u64, Frame)>> {
         let mut position = from;
         while position < self.report.length {

@@ -19,7 +19,7 @@ use crate::types::{SegmentId, value_checksum};
 /// Longest batch that is read; Krita writes nothing nearly as long.
 const BATCH_BYTES_MAX: u32 = 256 << 20;
 
-/// The batches of a file without a valid header are sorted into at most this many segments.
+/// The most segments that are reported for the batches of a file without a valid header.
 const STRAYS_MAX: usize = 1_000;
 
 /// A walk through a segment in use. The summary's `end`, `next_sequence` and `last_checksum` hold its position.
@@ -35,7 +35,7 @@ pub(super) struct Scan<'s, 'f, 'v> {
 enum Next {
     /// The next batch, complete: its header, and its bytes without padding.
     Batch(CheckedHeader, Vec<u8>),
-    /// Not the next batch.
+    /// The bytes there are not the expected batch.
     Fault(Fault),
 }
 
@@ -75,7 +75,7 @@ impl Scan<'_, '_, '_> {
         let header = checked.header;
         let summary = &*self.summary;
         if header.sequence < summary.next_sequence {
-            // Left over from an earlier use of the file: the chain ends here.
+            // The batch is left over from an earlier use of the file, so the chain ends here.
             return fault(None);
         }
         let place = (header.log, header.segment, u64::from(header.offset));
@@ -292,8 +292,8 @@ pub(super) fn strays(window: &mut Window<'_>, context: LogContext) -> io::Result
     Ok(strays.into_values().collect())
 }
 
-/// Whether an invalid header looks like that of the next batch with a few wrong bytes. Old bytes in a recycled file
-/// name another segment and a smaller number.
+/// Whether an invalid header looks like that of the next batch with a few wrong bytes. Stale bytes in a recycled file
+/// have another segment ID and a lower sequence number.
 fn resembles(head: &[u8], summary: &SegmentSummary) -> bool {
     let field = |from: usize, to: usize| head.get(from..to).unwrap_or(&[]);
     let offset = u32::try_from(summary.end).unwrap_or(u32::MAX);

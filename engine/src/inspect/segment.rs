@@ -14,7 +14,7 @@ use crate::record::RecordKind;
 use crate::segment::{SEGMENT_BODY, SEGMENT_HEADER_BYTES, SEGMENT_MAGIC, SegmentHeader};
 use crate::types::{HardState, Index, LogId, ReplicaId, SegmentId, ShardId, Term};
 
-/// What is known of the log to which a file should belong. The manifest has all of it.
+/// The known properties of the log to which a file should belong. The manifest records all of them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogContext {
     /// The seed of the log's checksums.
@@ -26,7 +26,7 @@ pub struct LogContext {
 }
 
 impl LogContext {
-    /// Only the seed is known.
+    /// A context in which only the checksum seed is known.
     pub fn with_nonce(nonce: u64) -> Self {
         Self { nonce, log: None, segment_bytes: None }
     }
@@ -77,9 +77,9 @@ pub struct BatchInfo {
     pub offset: u32,
     /// Length of header and records in bytes.
     pub length: u32,
-    /// Zeros up to the next block.
+    /// The bytes of zeros between the batch and the next block boundary.
     pub padding: u32,
-    /// Its number.
+    /// Its sequence number.
     pub sequence: u64,
     /// Its header checksum, which the next batch stores as `previous`.
     pub checksum: u64,
@@ -114,7 +114,7 @@ pub struct RecordInfo {
     pub total: u32,
     /// Where its header starts in the file.
     pub offset: u32,
-    /// The hard state, if it is one.
+    /// The hard state, if this is a hard-state record.
     pub hard_state: Option<HardState>,
 }
 
@@ -133,13 +133,13 @@ impl RecordInfo {
 /// How many records there are, by kind.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct RecordCounts {
-    /// Entries. One that is in chunks counts with its last chunk.
+    /// Entries. An entry that was written in chunks is counted at its last chunk.
     pub entries: u64,
     /// Truncations.
     pub truncations: u64,
     /// Hard states.
     pub hard_states: u64,
-    /// Relocated values. One that is in chunks counts with its last chunk.
+    /// Relocated values. A value that was written in chunks is counted at its last chunk.
     pub relocated: u64,
     /// Records that hold a chunk of a longer payload.
     pub chunks: u64,
@@ -201,11 +201,11 @@ impl SegmentState {
 pub struct Stray {
     /// The segment for which they were written.
     pub segment: SegmentId,
-    /// The lowest number.
+    /// The lowest sequence number of these batches.
     pub first: u64,
-    /// The highest number.
+    /// The highest sequence number of these batches.
     pub last: u64,
-    /// Where the one with the highest number starts.
+    /// The offset of batch `last`.
     pub last_offset: u64,
 }
 
@@ -232,7 +232,7 @@ pub struct SegmentSummary {
     pub seals: u64,
     /// The records of the valid batches.
     pub records: RecordCounts,
-    /// The same by shard.
+    /// The records of the valid batches, per shard.
     pub shards: BTreeMap<ShardId, RecordCounts>,
     /// Bytes of padding after the valid batches.
     pub padding_bytes: u64,
@@ -246,7 +246,7 @@ pub struct SegmentSummary {
     pub sealed: bool,
     /// Describes a torn or corrupt batch at the end of the chain, if there is one.
     pub torn: Option<String>,
-    /// Batches that were found although the header is invalid.
+    /// Batches that were found although the segment's header is invalid.
     pub strays: Vec<Stray>,
 }
 

@@ -22,7 +22,7 @@ pub trait ReadAt {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize>;
 }
 
-/// A directory of such files.
+/// A directory of files to inspect.
 pub trait Directory {
     /// The names in it, in any order.
     ///
@@ -30,7 +30,7 @@ pub trait Directory {
     /// On an I/O error.
     fn names(&self) -> io::Result<Vec<String>>;
 
-    /// Opens one for reading.
+    /// Opens a file for reading.
     ///
     /// # Errors
     /// On an I/O error; `NotFound` if there is no such file.

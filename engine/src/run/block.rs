@@ -29,7 +29,7 @@ use crate::types::{
     SegmentId, Slot, SlotContent, VALUE_CHECKSUM_BYTES,
 };
 
-/// Items from one restart to the next.
+/// The number of items from one restart to the next.
 pub(super) const RESTART_ITEMS: u32 = 16;
 
 const FORM_TOMBSTONE: u64 = 0;
@@ -37,7 +37,8 @@ const FORM_ONE: u64 = 1;
 const FORM_MANY: u64 = 2;
 const FORM_INLINE: u64 = 3;
 
-/// Added to an item's shared length if a deadline follows its version. So other items are encoded as in format 4.
+/// Added to an item's shared-prefix length if a deadline follows its version. Items without a deadline thus keep the
+/// encoding of format 4.
 pub(crate) const HAS_DEADLINE: usize = 1 << 13;
 const _: () = assert!(SPACE_KEY_BYTES_MAX < HAS_DEADLINE);
 
@@ -45,7 +46,8 @@ const _: () = assert!(SPACE_KEY_BYTES_MAX < HAS_DEADLINE);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Malformed;
 
-// A restart offset fits into a u16: the longest item has the longest key and a value in the smallest chunks.
+// The longest item has the longest key and a value that was written in the smallest chunks. The assertion below checks
+// that restart offsets still fit into a u16.
 const ITEM_BYTES_MAX: usize = 64 + SPACE_KEY_BYTES_MAX + 20 * (PAYLOAD_BYTES_MAX / CHUNK_BYTES_MIN + 2);
 const _: () = assert!(ITEM_BYTES_MAX + BLOCK_SIZE <= u16::MAX as usize);
 const _: () = assert!(64 + SPACE_KEY_BYTES_MAX + INLINE_VALUE_BYTES_MAX <= ITEM_BYTES_MAX);
@@ -132,7 +134,8 @@ impl<'a> Varints<'a> {
             FORM_ONE => Extents::One(self.extent()?),
             FORM_MANY => {
                 let count = self.length()?;
-                // An extent takes at least three bytes, so never reserve more memory than the block can justify.
+                // An extent takes at least three bytes. Reject a count that cannot fit into the block before allocating
+                // memory for it.
                 if count < 2 || count > self.rest().len() / 3 {
                     return None;
                 }
@@ -182,7 +185,7 @@ impl<'a> Varints<'a> {
     }
 }
 
-/// An item up to its version.
+/// The fields of an item that precede its version.
 pub(super) struct Head<'a> {
     pub(super) shared: usize,
     pub(super) suffix: &'a [u8],
@@ -245,9 +248,9 @@ pub(super) struct BlockBuilder {
     items: Vec<u8>,
     restarts: Vec<u16>,
     count: u32,
-    /// The highest version that an item needs; 0 without items.
+    /// The highest format version that any item needs; 0 without items.
     version: u16,
-    /// Usually one unit. A block is longer only if its first item alone needs more.
+    /// The payload limit, usually for a block of 4 KiB. A block is longer only if its first item alone needs more.
     payload_max: usize,
     first: Vec<u8>,
     last: Vec<u8>,
@@ -329,7 +332,7 @@ pub(super) struct Items<'a> {
 }
 
 impl<'a> Items<'a> {
-    /// `block` is complete, header included, and was checked when it was read.
+    /// Parses `block`, which includes its header and was verified when it was read.
     pub(super) fn of(block: &'a [u8]) -> Result<Self, Malformed> {
         let (count, payload) = reopen(block).ok_or(Malformed)?;
         let restarts = 2 * count.div_ceil(RESTART_ITEMS) as usize;
@@ -362,8 +365,8 @@ impl<'a> Items<'a> {
 
     /// The last restart whose key is not above `key`, or the first if there is none.
     pub(super) fn restart_before(&self, key: &[u8]) -> Result<usize, Malformed> {
-        // The first restart needs no comparison. Restarts below `low` are not above the key, those from `high` on
-        // are.
+        // The first restart needs no comparison. Invariant: restarts before `low` are at or below the key, and restarts
+        // from `high` on are above it.
         let (mut low, mut high) = (1, self.groups().max(1));
         while low < high {
             let middle = low + (high - low) / 2;
@@ -423,7 +426,7 @@ pub(super) struct BlockCursor {
 }
 
 impl BlockCursor {
-    /// `block` is complete, header included, and was checked when it was read.
+    /// Creates a cursor over `block`, which includes its header and was verified when it was read.
     pub(super) fn new(block: Bytes) -> Self {
         Self { block, offset: 0, read: 0, key: Vec::new(), found: None }
     }
@@ -433,7 +436,7 @@ impl BlockCursor {
         &self.key
     }
 
-    /// The next item's entry; its key is [`BlockCursor::key`]. At a malformed item it fails each time.
+    /// Returns the next item's entry; its key is [`BlockCursor::key`]. After a malformed item, every call fails.
     pub(super) fn next(&mut self) -> Result<Option<Entry>, Malformed> {
         self.next_where(|_| true)
     }

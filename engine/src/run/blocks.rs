@@ -31,8 +31,8 @@ pub(super) struct BlocksBuilder {
 }
 
 impl BlocksBuilder {
-    /// Adds a block after the others: `before` is the last key before it, if there is one, `first` its first key,
-    /// `bytes` its length in the file.
+    /// Appends a block. `before` is the previous block's last key, if any. `first` is this block's first key, and
+    /// `bytes` is its length in the file.
     pub(super) fn add(&mut self, before: Option<&[u8]>, first: &[u8], bytes: usize) {
         let length = before.map_or(first.len(), |before| shared_prefix(before, first) + 1);
         let separator = &first[..length];
@@ -143,7 +143,7 @@ pub(super) struct Blocks {
 impl Blocks {
     fn add_group(&mut self, separators: &[Vec<u8>]) -> Option<()> {
         let (Some(first), Some(last)) = (separators.first(), separators.last()) else { return Some(()) };
-        // Separators ascend, so what the first and the last have in common, all have.
+        // Separators ascend, so all of them share the common prefix of the first and the last.
         let prefix = shared_prefix(first, last);
         self.groups.push(Group { start: self.bytes.len(), prefix: u32::try_from(prefix).ok()? });
         self.bytes.extend_from_slice(&first[..prefix]);
@@ -178,7 +178,7 @@ impl Blocks {
         Some((start, usize::try_from(end - start).ok()?))
     }
 
-    /// Where a block starts in the file. For the number of blocks it returns the end of the last one.
+    /// The offset of a block in the file. If `block` equals the block count, returns the end of the last block.
     pub(super) fn start(&self, block: u32) -> Option<u64> {
         self.units.get(block as usize).map(|units| u64::from(*units) * BLOCK_SIZE as u64)
     }

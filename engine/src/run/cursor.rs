@@ -20,7 +20,7 @@ pub(crate) struct RunCursor<R: Runtime> {
     /// Where to start in that block.
     from: Bound<Bytes>,
     block: Option<BlockCursor>,
-    /// The last key of the finished blocks: everything that follows comes after it.
+    /// The last key of the blocks already read. All later keys must be greater.
     done: Option<Vec<u8>>,
 }
 
@@ -34,14 +34,14 @@ impl<R: Runtime> RunCursor<R> {
         Self { reader, next, from: from.map(Bytes::copy_from_slice), block: None, done: None }
     }
 
-    /// Lets a scan that probably takes this many bytes read them at once, and never reads ahead past `end`.
+    /// Sizes the first read for a scan of about `bytes`, and stops read-ahead at the key `end`.
     pub(crate) fn expecting(mut self, bytes: u64, end: Option<&[u8]>) -> Self {
         self.reader.expect(bytes, end);
         self
     }
 
-    /// The next key and its entry; always `None` after the end. After an error it fails again. The future may be
-    /// dropped at any time.
+    /// Returns the next key and its entry, or `None` from the end on. After an error, every call fails. The future may
+    /// be dropped at any time.
     pub(crate) async fn next(&mut self) -> Result<Option<(Bytes, Entry)>, ReadError> {
         let take = |block: &mut BlockCursor| {
             let entry = block.next()?;

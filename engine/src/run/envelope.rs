@@ -17,20 +17,20 @@ use crate::types::{LogId, ShardId};
 
 /// Length of a block's header.
 pub(crate) const RUN_HEADER_BYTES: usize = 48;
-/// "KRUN".
+/// The magic number of a run block: "KRUN".
 pub(crate) const RUN_MAGIC: u32 = u32::from_le_bytes(*b"KRUN");
-/// Longest payload of a block after the data. Parts of a run that are always read in full are cut into chunks of this
-/// length.
+/// The longest payload of a block that follows the data blocks. The parts of a run that are always read in full are cut
+/// into chunks of this length.
 pub(super) const PART_BYTES: usize = (64 << 10) - RUN_HEADER_BYTES;
 
-/// What a block holds. A file has the kinds in this order.
+/// The kinds of blocks, in the order in which they appear in a file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum BlockKind {
     /// Items.
     Data,
     /// A second copy of the items with several extents.
     Large,
-    /// Bytes by segment.
+    /// The log bytes that the run's slots point to, per segment.
     Segments,
     /// The filter's bits.
     Filter,
@@ -60,7 +60,7 @@ impl BlockKind {
     }
 }
 
-/// The seed of all blocks except the footer.
+/// The checksum seed of all blocks except the footer.
 pub(super) fn content_seed(nonce: u64, salt: u64) -> u64 {
     checksum(nonce, &salt.to_le_bytes())
 }
@@ -120,7 +120,7 @@ impl<'a> Envelope<'a> {
 pub(super) struct Checked<'a> {
     pub(super) content: Envelope<'a>,
     pub(super) sum: u64,
-    /// All of it: header, payload and zeros.
+    /// The entire block: header, payload and padding.
     pub(super) bytes: &'a [u8],
 }
 

@@ -12,7 +12,7 @@ use crate::format::checksum;
 /// Bytes of a line.
 pub(super) const LINE_BYTES: usize = 64;
 const LINE_BITS: u64 = 8 * LINE_BYTES as u64;
-/// Bits for each key.
+/// Filter bits per key.
 const KEY_BITS: u64 = 10;
 /// How many bits are set for a key; each takes nine bits of a hash.
 const PROBES: u32 = 6;
@@ -29,9 +29,9 @@ pub(super) struct Filter {
     lines: Vec<Line>,
 }
 
-/// The line that a hash chooses among `lines`. Half as many lines give half the result, which is why folding works.
+/// Maps a hash to one of `lines` lines. Halving `lines` halves the result, which is why folding works.
 fn line_of(hash: u64, lines: usize) -> usize {
-    // The product of two numbers below 2^32, without its lower half, is below `lines`.
+    // Both factors are below 2^32, so the upper half of their product is below `lines`.
     (((hash >> 32) * lines as u64) >> 32) as usize
 }
 
@@ -98,7 +98,7 @@ impl Filter {
         self.lines[lines].iter().flat_map(|line| line.0).flat_map(u64::to_le_bytes).collect()
     }
 
-    /// A filter without lines, to which parts from the disk are added. Reserves memory for `bytes`.
+    /// Creates a filter without lines, with capacity for `bytes`. [`Filter::decode`] appends the parts read from disk.
     pub(super) fn empty(nonce: u64, bytes: usize) -> Self {
         Self { nonce, lines: Vec::with_capacity(bytes / LINE_BYTES) }
     }

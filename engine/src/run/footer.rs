@@ -7,13 +7,13 @@ use super::envelope::BlockKind;
 /// Length of the footer's payload.
 pub(crate) const FOOTER_BYTES: usize = 72;
 
-/// Lengths include padding. The parts are contiguous, in this order from byte 0, and the footer's one block follows
-/// them.
+/// The footer of a run. Lengths include padding. The parts are contiguous, in this order from byte 0, and the footer's
+/// single block follows them.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct Footer {
     /// Seeds the checksums of all other blocks, together with the nonce.
     pub(super) salt: u64,
-    /// The fold over the data blocks' checksums, onto which those of the other blocks are folded.
+    /// The combined checksum of the data blocks. Folding in the other blocks' checksums gives the file's root checksum.
     pub(super) data_root: u64,
     pub(super) items: u64,
     pub(super) tombstones: u64,

@@ -14,7 +14,8 @@ use crate::format::{is_readable, what_is_read};
 use crate::inspect::{Findings, LogContext, ReadAt, Window};
 use crate::types::{Index, LogId, SegmentId, ShardId, Slot, Space};
 
-/// The longest valid block: one item whose value is in the smallest chunks, or a chunk of a metadata part.
+/// The length limit of a valid block. The longest blocks hold one item whose value was written in the smallest chunks,
+/// or one chunk of a metadata part.
 const BLOCK_BYTES_MAX: usize = 1 << 20;
 
 /// The longest table of segments that is decoded.
@@ -65,11 +66,11 @@ pub struct RunReport {
     pub filter_bytes: u64,
     /// Bytes of the block index.
     pub index_bytes: u64,
-    /// The fold over all blocks' checksums, which the manifest records.
+    /// The checksum over all blocks' checksums, which the manifest records.
     pub root: u64,
     /// The first key and the last.
     pub keys: Option<(Bytes, Bytes)>,
-    /// Bytes of regions and keys, by segment.
+    /// The log bytes (regions and keys) that the run's slots point to, by segment.
     pub segments: BTreeMap<SegmentId, u64>,
     /// The problems found.
     pub findings: Findings,
@@ -134,7 +135,7 @@ fn identity(footer: &[u8], name: &str, context: LogContext) -> RunIdentity {
     let shard = ShardId(reader.u32().unwrap_or(0));
     let number = ByteReader::new(footer.get(24..).unwrap_or(&[])).u64().unwrap_or(0);
     let (shard, number) = parse_name(name.as_ref()).unwrap_or((shard, number));
-    // The file does not name its key space, and checking it does not depend on that.
+    // The file does not record its key space, and the checks do not depend on the space.
     RunIdentity { log: context.log.unwrap_or(log), shard, space: Space::DATA, number, nonce: context.nonce }
 }
 
@@ -195,6 +196,7 @@ impl Walk<'_, '_> {
         Ok(())
     }
 
+    /// Adds a corruption finding at `position`.
     fn damage(&mut self, position: u64, what: &str) {
         self.report.findings.add_corruption(&self.report.file, position, what);
     }

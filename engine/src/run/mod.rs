@@ -71,7 +71,8 @@ use source::{RunFile, Walk};
 /// How many blocks of an index are decoded without a pause.
 const STEP_BLOCKS: usize = 1024;
 
-/// A larger run of a table gets a filter of the smallest size, which bounds the memory for writing it.
+/// A table's run with more items than this gets a filter of the minimum size. This bounds the memory needed to write
+/// the run.
 const TABLE_FILTER_ITEMS_MAX: u64 = 1 << 26;
 
 /// Prefix of a run's file name: `run-<shard>-<number>`.
@@ -117,7 +118,7 @@ impl Entry {
 pub(crate) struct RunIdentity {
     pub(crate) log: LogId,
     pub(crate) shard: ShardId,
-    /// Only the manifest records this.
+    /// The run's key space. Only the manifest records it; block headers do not.
     pub(crate) space: Space,
     pub(crate) number: u64,
     /// The log's seed for checksums and filters.
@@ -125,12 +126,13 @@ pub(crate) struct RunIdentity {
 }
 
 impl RunIdentity {
-    /// The other spaces are only scanned. Their runs have a filter of the smallest size, which is never loaded.
+    /// Whether lookups use this run's filter. Spaces other than the data and tables are only scanned, so their runs
+    /// have a minimal filter that is never loaded.
     fn uses_filter(&self) -> bool {
         self.space == Space::DATA || self.space.is_table()
     }
 
-    /// For how many keys the filter of a run with so many items is sized.
+    /// The number of keys to size the filter for, in a run with `items` items.
     fn filter_items(&self, items: u64) -> u64 {
         let is_too_large = self.space.is_table() && items > TABLE_FILTER_ITEMS_MAX;
         if self.uses_filter() && !is_too_large { items } else { 0 }
@@ -231,8 +233,9 @@ impl RunCaches {
         self.blocks.borrow_mut().insert(key, block);
     }
 
-    /// Tables leave half of the budget to the data. Every filter saves one read per lookup, whatever its size, so a
-    /// table's filter must also leave space for several smaller ones.
+    /// Reserves `bytes` of the filter budget, if available. Tables must leave half of the budget to the data. Every
+    /// filter saves one read per lookup, whatever its size, so a table's filter must also leave space for several
+    /// smaller ones.
     fn lease(self: &Rc<Self>, space: Space, bytes: usize) -> Option<FilterLease> {
         let sum = self.filter_bytes.get().checked_add(bytes)?;
         let sum_max = match space.is_table() {
@@ -271,6 +274,7 @@ pub(crate) struct Run<R: Runtime> {
     caches: Rc<RunCaches>,
     opened: u32,
     retired: Cell<bool>,
+    /// True if a merge has found corruption in this run.
     damaged: Cell<bool>,
     sample: RefCell<Option<Sample>>,
 }
@@ -382,7 +386,8 @@ impl<R: Runtime> Run<R> {
         self.blocks.last_key()
     }
 
-    /// The bytes of the file that only keys below `key` need: all of them if the run ends below it. No I/O.
+    /// The bytes of the file that hold only keys below `key`. This is the entire file if all its keys are below `key`.
+    /// No I/O.
     pub(crate) fn bytes_below(&self, key: &[u8]) -> u64 {
         if self.last_key() < key {
             return self.record.length;
@@ -390,7 +395,7 @@ impl<R: Runtime> Run<R> {
         self.blocks.find_before(key).and_then(|block| self.blocks.start(block)).unwrap_or(0)
     }
 
-    /// How many of `count` evenly spread items are in the blocks that overlap a range. No I/O.
+    /// Estimates how many of `count` items are in the blocks that overlap a range, assuming an even spread. No I/O.
     pub(crate) fn share_within(&self, count: u64, range: ScanRange<'_>) -> u64 {
         if self.blocks.count() == 0 || !range.overlaps(self.first_key(), self.last_key()) {
             return 0;
@@ -400,7 +405,7 @@ impl<R: Runtime> Run<R> {
         count.saturating_mul(u64::from(last - first + 1)) / u64::from(self.blocks.count())
     }
 
-    /// The block that would hold a key, unless memory shows that the run does not have it.
+    /// The block that may hold a key; `None` if the filter or the block index rules the key out.
     fn locate(&self, key: &[u8]) -> Option<u32> {
         let passes = self.filter.as_ref().is_none_or(|(filter, _)| filter.may_hold(key));
         if passes { self.blocks.find(key) } else { None }
@@ -447,14 +452,14 @@ impl<R: Runtime> Run<R> {
         RunCursor::new(self, from, purpose)
     }
 
-    /// How many bytes of regions and keys this run's slots have in each segment, whether newer layers hide them or
-    /// not. A key counts where its region begins.
+    /// The log bytes (regions and keys) that this run's slots point to, by segment, including slots that newer layers
+    /// hide. A key counts in the segment where its region begins.
     pub(crate) fn segments(&self) -> &BTreeMap<SegmentId, u64> {
         &self.segments
     }
 
-    /// The keys and slots, in order, whose region has several extents, one of them in `segment`. Reads only the part
-    /// of the file that lists such keys.
+    /// Returns, in key order, the keys and slots whose value has several extents, at least one of them in `segment`.
+    /// Reads only the part of the file that lists such keys.
     pub(crate) async fn large_keys(
         self: &Rc<Self>,
         segment: SegmentId,
@@ -501,12 +506,12 @@ impl<R: Runtime> Run<R> {
         &self.record
     }
 
-    /// Marks this run as corrupt, if a merge found `damage` in its file.
+    /// Marks this run as corrupt if the corruption that a merge found is in its file.
     pub(crate) fn mark_corrupt(&self, damage: &Corruption) {
         self.damaged.set(self.damaged.get() || damage.file == self.source.path);
     }
 
-    /// Clears the mark after a successful verification. Returns true if it was set.
+    /// Clears the corruption mark after a successful verification. Returns true if the mark was set.
     pub(crate) fn mark_intact(&self) -> bool {
         self.damaged.replace(false)
     }
@@ -548,7 +553,7 @@ pub(crate) async fn remove_failed<R: Runtime>(runtime: &R, directory: &Path, ide
     }
 }
 
-/// What opening collects from the blocks after the data.
+/// The metadata that opening a run reads from the blocks after the data.
 #[derive(Default)]
 struct Parts {
     root: u64,

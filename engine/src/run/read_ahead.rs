@@ -31,7 +31,7 @@ pub(super) struct ReadAhead<R: Runtime> {
     /// Bytes read for the blocks from `buffer_from` on.
     buffer: Bytes,
     buffer_from: u32,
-    /// The most bytes that the next read takes, unless its one block is longer.
+    /// The size limit of the next read. A single longer block is still read in full.
     read_bytes_max: usize,
     /// The farthest block that is read ahead, in the cursor's direction.
     limit: u32,
@@ -88,7 +88,7 @@ impl<R: Runtime> ReadAhead<R> {
         self.take_buffered(block)?.ok_or_else(|| self.run.malformed(block))
     }
 
-    /// What to read for a block: the lowest block of the read, its position, and the length of the read.
+    /// Plans the read that loads a block. Returns the lowest block in the read, its file offset, and the read's length.
     fn next_read(&self, block: u32) -> Result<(u32, u64, usize), ReadError> {
         let (mut start, mut length) = self.run.place(block)?;
         let (mut first, mut last) = (block, block);

@@ -22,12 +22,12 @@ const GROUP_KEY_BYTES: usize = 1 << 10;
 /// A position in a run that moves towards its first key. The cursor keeps the run's file from being deleted.
 pub(crate) struct ReverseRunCursor<R: Runtime> {
     reader: ReadAhead<R>,
-    /// The number of blocks that are not finished. The cursor is in the last of them.
+    /// The number of blocks not yet read to the end. The cursor is in the last of them.
     blocks_left: u32,
     block: Option<ReverseBlockCursor>,
     /// Only keys below this one are returned.
     end: Option<Box<[u8]>>,
-    /// The first key of the finished blocks: every key that follows is below it.
+    /// The lowest key of the blocks already read. All later keys must be below it.
     done: Option<Vec<u8>>,
 }
 
@@ -42,14 +42,14 @@ impl<R: Runtime> ReverseRunCursor<R> {
         Self { reader, blocks_left, block: None, end: end.map(Box::from), done: None }
     }
 
-    /// Lets a scan that probably takes this many bytes read them at once, and never reads ahead below `start`.
+    /// Sizes the first read for a scan of about `bytes`, and stops read-ahead at the key `start`.
     pub(crate) fn expecting(mut self, bytes: u64, start: &[u8]) -> Self {
         self.reader.expect(bytes, Some(start));
         self
     }
 
-    /// The next lower key and its entry; always `None` after the end. After an error it fails again. The future may be
-    /// dropped at any time.
+    /// Returns the next lower key and its entry, or `None` from the end on. After an error, every call fails. The
+    /// future may be dropped at any time.
     pub(crate) async fn next(&mut self) -> Result<Option<(Bytes, Entry)>, ReadError> {
         while let Some(number) = self.blocks_left.checked_sub(1) {
             let found = match &mut self.block {
@@ -89,7 +89,8 @@ pub(super) struct ReverseBlockCursor {
     block: Bytes,
     /// The restart group to which `keys` and `pending` belong.
     group: usize,
-    /// The group's keys, in full and concatenated. The first is there even if it is not below the bound.
+    /// The group's keys, decompressed and concatenated. The first key is always included, even if it is outside the
+    /// bound.
     keys: Vec<u8>,
     first_key_bytes: usize,
     /// The group's items that were not returned yet, ascending.
@@ -121,7 +122,7 @@ impl ReverseBlockCursor {
         Ok(cursor)
     }
 
-    /// The next lower item. At a malformed item it fails each time.
+    /// Returns the next lower item. After a malformed item, every call fails.
     pub(super) fn next(&mut self) -> Result<Option<(Bytes, Entry)>, Malformed> {
         if self.pending.is_empty()
             && let Some(group) = self.group.checked_sub(1)

@@ -14,7 +14,7 @@ use super::{Entry, Run};
 use crate::error::ReadError;
 use crate::types::Slot;
 
-/// A sample has fewer points than this, and at least half as many unless its run is small.
+/// A sample has fewer points than this. Unless its run is small, it has at least half this many.
 const POINTS_MAX: usize = 512;
 
 /// Keeps the sample small compared to a small run.
@@ -26,12 +26,12 @@ const BLOCKS_READ_MAX: u32 = 2_048;
 /// The sample of one run.
 #[derive(Clone, Debug)]
 pub(crate) struct Sample {
-    /// Of all keys and values of the run.
+    /// The total bytes of the run's keys and values.
     bytes: u64,
     points: u64,
     /// The sampled keys that no newer run is known to hide, each with its number of points.
     live: Vec<(Box<[u8]>, u64)>,
-    /// The keys have been looked up in the runs that were flushed before the run had this sample.
+    /// True once the sampled keys have been looked up in the newer runs that were flushed before this sample was set.
     is_checked: bool,
 }
 
@@ -165,7 +165,7 @@ impl<R: Runtime> Run<R> {
                 }
             }
         }
-        // The run knows its bytes in the log exactly, so only the inline values are extrapolated.
+        // The run's bytes in the log are known exactly, so only the inline values are extrapolated.
         let inline = u128::from(sampler.bytes - log_bytes) * u128::from(self.footer.data_bytes);
         let bytes = (inline / u128::from(read_bytes.max(1))) as u64 + self.segments.values().sum::<u64>();
         Ok(Sample { bytes, ..sampler.finish() })

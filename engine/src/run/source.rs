@@ -49,6 +49,7 @@ impl<R: Runtime> RunFile<R> {
         Ok(source)
     }
 
+    /// The error for corruption at `offset` in this file.
     pub(super) fn damaged(&self, offset: u64, what: &str) -> ReadError {
         corruption(&self.path, offset, what)
     }

@@ -77,7 +77,7 @@ impl World {
         self.run(move |_| async move { run.get(&key).await })
     }
 
-    /// Everything from a bound on, up to `items_max` items.
+    /// Returns up to `items_max` items, starting at a bound.
     fn walk(
         &self,
         run: &SimRun,
@@ -240,7 +240,7 @@ fn keys() -> impl Strategy<Value = Bytes> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
 
-    /// Lookups, walks from any bound in both ways, sums and large keys match those of a map.
+    /// Lookups, walks in both directions from any bound, byte totals and keys with large values all match a model map.
     #[test]
     fn run_matches_a_map(
         model in proptest::collection::btree_map(keys(), entries(), 0..700),
@@ -356,7 +356,7 @@ proptest! {
             prop_assert_eq!(blocks.find(key), Some((number / per_block) as u32));
         }
         for key in &others {
-            // The first key at or after it must not be in a block before the one that was found.
+            // The first key at or after the probe key must not be in an earlier block than the one that was found.
             let found = blocks.find_before(key).map_or(0, |block| block as usize * per_block);
             let at_or_after = keys.partition_point(|other| other < key);
             prop_assert!(found <= at_or_after);
@@ -598,7 +598,7 @@ fn every_flipped_byte_is_found() {
 }
 
 #[test]
-fn truncated_swapped_and_older_files_are_found() {
+fn truncated_swapped_and_outdated_files_are_detected() {
     let world = World::new(9);
     let model = model(2_000);
     let disk = world.simulation.disk(world.host);
@@ -615,7 +615,7 @@ fn truncated_swapped_and_older_files_are_found() {
     }
     disk.overwrite(path(), 0, &bytes);
     world.verify(&world.open(record, &caches).unwrap()).unwrap();
-    // Whole blocks of the older file, and of other places in this one.
+    // Overwrite entire blocks with blocks from the older file, and from other offsets in this file.
     for block in 0..bytes.len() / unit {
         let place = block * unit..(block + 1) * unit;
         let other = (block + 1) % (bytes.len() / unit) * unit;
@@ -625,7 +625,7 @@ fn truncated_swapped_and_older_files_are_found() {
         }
         disk.overwrite(path(), place.start as u64, &bytes[place]);
     }
-    // The whole older file, and those of another shard and another log.
+    // Replace the entire file with the older file, and with files of another shard and another log.
     disk.overwrite(path(), 0, &older_bytes);
     corruption(world.open(record, &caches), "an older file");
     let others = [

@@ -44,8 +44,8 @@ pub(crate) struct RunWriter<R: Runtime> {
 }
 
 impl<R: Runtime> RunWriter<R> {
-    /// `items_expected` sizes the filter, and should be at least the number of items. With more items, the false
-    /// positive rate rises; with fewer, the filter is folded at the end.
+    /// Creates the run's file. `items_expected` sizes the filter, and should be at least the number of items. With more
+    /// items, the false positive rate rises; with fewer, the filter is folded at the end.
     pub(crate) async fn create(
         runtime: &R,
         directory: &Path,
@@ -222,7 +222,7 @@ impl<R: Runtime> RunWriter<R> {
     }
 }
 
-/// The number of segments, then each one: the difference to the number before, and its bytes.
+/// Encodes the segment count, then for each segment the difference from the previous segment ID, and its bytes.
 fn encode_segments(segments: &BTreeMap<SegmentId, u64>) -> Vec<u8> {
     let mut out = Vec::new();
     put_varint(&mut out, segments.len() as u64);

@@ -41,7 +41,7 @@ pub(crate) struct Spaces<R: Runtime> {
 /// One secondary space.
 pub(crate) struct KeySpace<R: Runtime> {
     index: ShardIndex<R>,
-    /// Keys below this one do not exist. It never falls.
+    /// Keys below this one do not exist. The floor never decreases.
     floor: Bytes,
     /// The floor of the last checkpoint: `durable_floor <= floor`.
     durable_floor: Bytes,
@@ -51,7 +51,8 @@ pub(crate) struct KeySpace<R: Runtime> {
     trimmed_memtable_bytes: usize,
 }
 
-/// The data index and the secondary spaces of a checkpoint. Within a space, the newest run comes first.
+/// Rebuilds the data index and the secondary spaces from a checkpoint's runs. Within a space, the newest run comes
+/// first.
 pub(crate) fn restore<R: Runtime>(
     runtime: &R,
     epochs: &Rc<Epochs>,
@@ -138,7 +139,7 @@ impl<R: Runtime> Spaces<R> {
         })
     }
 
-    /// Which runs to drop or rewrite because of their trimmed keys. A new run may take `free_bytes`.
+    /// Which runs to drop or rewrite because of their trimmed keys. A rewritten run must fit into `free_bytes`.
     pub(crate) fn reclaim_due(&self, urgency: Urgency, free_bytes: u64) -> Option<(Space, Range<usize>)> {
         self.spaces.iter().find_map(|(space, keys)| {
             Some((

@@ -15,7 +15,7 @@ use crate::index::merge_plan;
 
 /// The smallest sealed run.
 const SEALED_BYTES_MIN: u64 = 8 << 20;
-/// In a large space, a sealed run holds at least one part in this many. That limits the number of open files.
+/// In a large space, a sealed run holds at least `1 / SEALED_SHARE` of the bytes. That limits the number of open files.
 const SEALED_SHARE: u64 = 16;
 /// With more runs than this, sealed ones are merged too.
 const RUNS_MAX: usize = 32;
@@ -32,7 +32,8 @@ pub(crate) enum Urgency {
 }
 
 impl Urgency {
-    /// How long a trim waits for a checkpoint of its own. A busy shard takes one anyway in this time.
+    /// How long to wait before taking a checkpoint only for a trim. A busy shard takes a checkpoint within this time
+    /// anyway.
     pub(super) fn checkpoint_delay(self) -> Duration {
         match self {
             Self::Normal => Duration::from_secs(60),
@@ -41,13 +42,13 @@ impl Urgency {
     }
 }
 
-/// What the policy knows of a run. Lists of them have the newest run first.
+/// The properties of a run that the policy uses. Lists of runs are ordered newest first.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RunSize {
     pub(super) bytes: u64,
-    /// The part below the floor. Equal to `bytes` if, and only if, all its keys are trimmed.
+    /// The bytes below the floor. Equal to `bytes` if, and only if, all the run's keys are trimmed.
     pub(super) trimmed_bytes: u64,
-    /// A merge could not read it.
+    /// True if a merge could not read the run.
     pub(super) is_corrupt: bool,
 }
 
@@ -90,8 +91,8 @@ pub(super) fn merge(runs: &[RunSize], output_bytes_max: u64) -> Option<Range<usi
     let small = runs.iter().take_while(|run| run.bytes < sealed && !run.is_corrupt).count();
     // Reuse the data index's policy, with the sealed runs as a base that is never merged.
     let sizes: Vec<u64> = runs[..small].iter().map(|run| run.bytes).chain([0]).collect();
-    // If there are enough small runs, merge just enough of the oldest to make a sealed run. A larger one would be
-    // dropped later.
+    // If there are enough small runs, merge just enough of the oldest to make a sealed run. A larger run would take
+    // longer to expire.
     let to_seal = || {
         (0..small).rev().map(|start| start..small).find(|range| live_bytes(&runs[range.clone()]) >= sealed)
     };
@@ -164,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn trimmed_runs_are_dropped_without_disk_space_even_if_corrupt() {
+    fn trimmed_runs_are_dropped_even_if_corrupt_or_the_disk_is_full() {
         let runs = [run(10, 0), run(10, 10), RunSize { is_corrupt: true, ..run(20, 20) }, run(10, 9)];
         assert_eq!(reclaim(&runs, Urgency::Normal, 0), Some(1..3));
     }

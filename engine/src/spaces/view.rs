@@ -46,7 +46,7 @@ impl<R: Runtime> Store<R> {
         }
     }
 
-    /// The result of [`Store::get_space`], if it needs no I/O and is no error.
+    /// The result of [`Store::get_space`]; `None` if the lookup needs I/O or fails.
     pub fn get_space_now(&self, shard: ShardId, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
         self.with(shard, |state| state.check_intact())?.ok()?;
         let found =

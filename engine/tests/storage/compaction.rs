@@ -24,7 +24,7 @@ struct Steady {
     statistics: Statistics,
 }
 
-/// Fills a log with `segments` times a segment's bytes, and overwrites them uniformly `rounds` times.
+/// Fills a log with `segments` segments' worth of values, and overwrites them uniformly `rounds` times.
 fn overwrite(seed: u64, options: Options, segments: u64, value_bytes: u64, rounds: u64) -> Steady {
     let world = World::new(seed);
     let live = segments * u64::from(options.segment_bytes);
@@ -136,8 +136,8 @@ fn half_live_log_has_write_amplification_below_two() {
     assert!(steady.amplification < 2.0);
 }
 
-/// Idles for ten seconds, taking checkpoints when they are due. Returns how many segments were evacuated since the log
-/// was opened.
+/// Idles for ten seconds, taking checkpoints when they are due. Returns how many segments were garbage-collected since
+/// the log was opened.
 fn settle(world: &World, node: &Node) -> u64 {
     for _ in 0..40 {
         let worker = node.clone();
@@ -488,7 +488,7 @@ fn corrupt_value_is_reported_and_repaired_instead_of_moved() {
 }
 
 #[test]
-fn outgoing_snapshot_pins_evacuated_segments() {
+fn outgoing_snapshot_pins_garbage_collected_segments() {
     let world = World::new(110);
     let node = mostly_dead(&world, Options { regions_of: None, ..eager() });
     let state = node.state.clone();

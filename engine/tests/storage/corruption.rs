@@ -111,7 +111,8 @@ async fn take_checkpoint(store: &SimStore, shard: ShardId, machine_bytes: usize)
     store.checkpoint(shard, meta).await.unwrap();
 }
 
-/// The recovered state without the reasons' text. It must not depend on how often recovery was interrupted.
+/// The recovered state without the text of the suspect reasons. It must not depend on how many times recovery was
+/// interrupted.
 fn outcome(shards: &[RecoveredShard]) -> Vec<RecoveredShard> {
     let without_reason = |shard: &RecoveredShard| RecoveredShard {
         suspect: shard.suspect.as_ref().map(|_| String::new()),

@@ -118,7 +118,7 @@ fn repair_keeps_a_touch_that_came_after_the_corruption_was_found() {
     });
 }
 
-/// The changes of a sweeper: it deletes the keys in the order of a queue, and trims the queue.
+/// Applies the changes that an expiry sweeper makes: it deletes the keys in queue order, and trims the queue.
 #[test]
 fn mass_expiry_frees_the_disk_within_five_minutes() {
     let keys: u64 = if std::env::var("KRITA_LONG").is_ok() { 1_000_000 } else { 10_000 };

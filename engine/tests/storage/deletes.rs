@@ -9,7 +9,7 @@ use krita_engine::{LogError, LogId, Options, Statistics};
 
 use crate::common::*;
 
-/// Options under which no threshold in bytes is reached.
+/// Options with limits so large that the tests reach no size threshold.
 pub(crate) fn roomy() -> Options {
     Options {
         segment_bytes: 4 << 20,
@@ -88,7 +88,7 @@ impl Shard {
         }
     }
 
-    /// A minute without requests.
+    /// Simulates a minute without requests, and returns the statistics.
     pub(crate) fn settle(&self) -> Statistics {
         (0..60).for_each(|_| self.wait(Duration::from_secs(1)));
         self.store.statistics()
@@ -105,7 +105,7 @@ impl Shard {
         self.run(async |store| content(&store, SHARD).await).into_keys().collect()
     }
 
-    /// What `kritactl compact` does.
+    /// Runs a manual compaction, as `kritactl compact` does.
     pub(crate) fn compact(&self) -> Result<(), LogError> {
         if self.store.has_changed_since_checkpoint(SHARD) {
             self.checkpoint();
@@ -151,7 +151,7 @@ fn a_few_deleted_large_values_free_their_segments() {
 }
 
 #[test]
-fn a_bulk_delete_is_not_checkpointed_piece_by_piece() {
+fn a_bulk_delete_causes_only_one_checkpoint() {
     let shard = Shard::with_keys(roomy(), 10_000, 8);
     let before = shard.store.statistics();
     for piece in 0..20 {
@@ -239,7 +239,7 @@ fn a_short_queue_stays_fast_without_rewriting_the_base() {
 }
 
 #[test]
-fn queue_that_spans_checkpoints_is_merged_above_the_base() {
+fn queue_that_spans_checkpoints_causes_merges_of_young_runs() {
     let shard = Shard::with_keys(roomy(), 150_000, 8);
     let before = shard.store.statistics();
     let skipped_max = run_queue(&shard, 60);
@@ -286,7 +286,7 @@ fn tombstone_cleanup_does_not_use_the_reserve() {
 }
 
 #[test]
-fn a_shutdown_checkpoints_only_a_long_replay() {
+fn shutdown_takes_a_checkpoint_only_if_replay_would_be_long() {
     let shard = Shard::with_keys(roomy(), 10_000, 8);
     shard.delete("k", 0..100);
     assert_eq!(shard.store.checkpoints_before_shutdown(), []);
@@ -307,7 +307,7 @@ fn manual_compaction_drops_sparse_tombstones() {
 }
 
 #[test]
-fn manual_compaction_packs_the_log_once() {
+fn manual_compaction_shrinks_the_log_and_a_repeat_does_little() {
     let shard = Shard::with_keys(roomy(), 400, 100_000);
     shard.delete("k", (0..400).step_by(3));
     let used = |statistics: Statistics| statistics.segments - statistics.segments_spare;

@@ -68,7 +68,7 @@ fn existing_log_opens_with_a_larger_segment_size() {
 #[test]
 fn replayed_entries_are_applied_without_a_second_read() {
     let written: Vec<_> = (1..=9).map(|index| entry(index, 1, &[put("k", vec![index as u8; 900])])).collect();
-    // The smaller budget holds one and a half entries.
+    // The smaller budget fits one and a half entries.
     for (budget, in_memory) in [(1 << 20, 9), (1_500, 1)] {
         let world = World::new(1);
         let (store, entries) = (create(&world, unsealed()), written.clone());
@@ -193,8 +193,7 @@ fn writes_that_free_space_may_use_the_reserve() {
         assert!(matches!(full, LogError::DiskFull(_)), "{full}");
         assert_eq!(writer.headroom(), Headroom::Full);
         assert_eq!(writer.statistics().queue_bytes, 0);
-        // An entry that frees space is written. A later one that does not free any fails, and so does the one after
-        // it.
+        // The first entry frees space and is written. The second frees none and fails, so the third fails too.
         let small = || vec![Operation::Delete(Bytes::from_static(b"k"))];
         let (first, second, third) = (
             write(index, true, small()),

@@ -60,7 +60,7 @@ fn another_log_is_refused() {
 }
 
 #[test]
-fn another_format_version_is_refused_by_name() {
+fn unsupported_format_version_is_refused_and_named_in_the_error() {
     let world = world_with_log();
     let manifest = world.files("manifest-").remove(0);
     let own = u16::from_le_bytes(world.read(&manifest)[12..14].try_into().unwrap());
@@ -74,8 +74,8 @@ fn another_format_version_is_refused_by_name() {
     }
 }
 
-/// A release that knows only format 3 checks the manifest's first frame. A downgrade to it stays possible until the
-/// node enables inline values.
+/// A release that supports only format 3 checks the version in the manifest's first frame. A downgrade to that release
+/// stays possible until the node enables inline values.
 #[test]
 fn log_stays_in_format_3_until_inline_values_are_enabled() {
     let world = World::new(5);

@@ -54,7 +54,7 @@ fn refused_after_deletes(seed: u64, value_bytes: u64, every: u64) -> Duration {
 
 #[test]
 fn full_disk_accepts_puts_soon_after_deletes() {
-    // With values of almost half a segment, moving them seems to free nothing.
+    // If values take almost half a segment each, moving them appears to free nothing.
     for (seed, value_bytes, every) in
         [(1, 45_000, 1), (2, 45_000, 5), (3, 3_000, 1), (4, 3_000, 4), (5, 300, 1), (6, 300, 5)]
     {
@@ -66,7 +66,7 @@ fn full_disk_accepts_puts_soon_after_deletes() {
 
 /// Inline values end up in runs, so spare segments must not count as space for them.
 #[test]
-fn inline_values_spare_the_reserve_and_deletes_free_their_space() {
+fn inline_values_do_not_use_the_reserve_and_deletes_free_their_space() {
     for (seed, every) in [(1, 1), (2, 3)] {
         let base = Options { reserve_bytes: 512 << 10, ..options() };
         let (world, node) = on_a_small_disk(seed, &base, 32);
@@ -139,7 +139,8 @@ fn recycled_segments_do_not_let_puts_use_the_reserve() {
     });
 }
 
-/// A few large values make an old segment worth collecting, but that frees nothing in a short log.
+/// A few large values make an old segment qualify for garbage collection, but collecting it frees nothing in a short
+/// log.
 #[test]
 fn few_large_values_do_not_prevent_freeing_deleted_small_ones() {
     // Some of these counts leave an old segment that is worth collecting.
@@ -296,7 +297,7 @@ fn merge_is_retried_once_there_is_space() {
             writer.write_all(deletes.collect()).await;
         }
     });
-    // Another program takes all space except that for the tombstones, and then everything that the log frees.
+    // Another program takes all space except what the tombstones need. It then also takes all space that the log frees.
     let disk = world.simulation.disk(world.host);
     disk.set_capacity(Some(disk.used_bytes() + (160 << 10)));
     let writer = node.clone();
@@ -371,7 +372,7 @@ async fn try_checkpoint(store: &SimStore) -> Result<(), LogError> {
     store.checkpoint(SHARD, CheckpointMeta { applied, ..CheckpointMeta::default() }).await
 }
 
-/// Each failure freezes a memtable, which every lookup must search and which would become a separate run.
+/// Each failed checkpoint leaves a frozen memtable. Every lookup must search it, and it would become a separate run.
 #[test]
 fn repeatedly_failing_checkpoints_leave_few_runs() {
     const WRITES: u64 = 30;

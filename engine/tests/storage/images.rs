@@ -286,7 +286,7 @@ fn swapped_and_misdirected_batches_are_found() {
 }
 
 #[test]
-fn a_damaged_value_is_never_returned() {
+fn a_corrupt_value_is_never_returned() {
     let world = World::new(1);
     let store = World::with_shard(&world);
     let writer = store.clone();
@@ -337,7 +337,7 @@ fn checkpointed(world: &World) -> PathBuf {
     world.files("run-").remove(0)
 }
 
-/// Checks that the replica comes back without its state: no key can be read, and the file stays until a snapshot has
+/// Checks that the replica recovers without its state: no key can be read, and the file stays until a snapshot has
 /// replaced it.
 fn is_state_corrupt(world: &World, path: &PathBuf, why: &str) {
     let shard = suspect(world, why);
@@ -536,7 +536,8 @@ fn sole_manifest_frame_has_a_copy() {
     }
 }
 
-/// A checkpoint, and later entries in a later segment: the first segment has values but nothing to replay.
+/// Creates a store with a checkpoint, and later entries in a later segment. The first segment then has values but
+/// nothing to replay.
 fn past_the_first_segment(world: &World) -> SimStore {
     let store = World::with_shard(world);
     let writer = store.clone();
@@ -575,7 +576,7 @@ fn lost_segment_affects_only_its_own_values() {
             );
             let slot = store.get(SHARD, b"k12").await.unwrap().unwrap();
             assert_eq!(store.value(SHARD, b"k12", &slot).await.unwrap().len(), 20_000);
-            // Once it is repaired with a copy from a peer, it can be read again, even after a restart.
+            // Once the value is repaired with a copy from a peer, it can be read again, even after a restart.
             let slot = store.get(SHARD, b"first").await.unwrap().unwrap();
             let value = Bytes::from(vec![1; 3_000]);
             assert!(store.repair_value(SHARD, b"first", &slot, value.clone()).await.unwrap());

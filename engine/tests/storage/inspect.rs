@@ -1,4 +1,4 @@
-//! The inspector on images of small logs: its report for intact ones, and that it finds corruption anywhere.
+//! Runs the inspector on images of small logs. It must report intact logs correctly, and find corruption anywhere.
 //!
 //! The store creates the images in the simulator from fixed seeds, so every number here depends only on the code.
 
@@ -116,9 +116,9 @@ struct ByteRange {
 enum Expected {
     /// The bytes are known to have been durable.
     Corruption,
-    /// Nothing can prove that they were durable, or nothing needs them.
+    /// The bytes cannot be proven to have been durable, or are not needed.
     Notice,
-    /// Nothing was written there, or it is dead.
+    /// The bytes were never written, or are dead.
     Nothing,
 }
 
@@ -196,8 +196,8 @@ fn corruption_of_any_used_byte_is_found() {
     let total: usize = image.values().map(Vec::len).sum();
     assert_eq!(covered, total as u64, "every byte has its expectation");
     for ByteRange { file, bytes, expected } in byte_ranges {
-        // Try every byte of short parts, and enough bytes of long payloads and empty bodies to hit each kind of
-        // place.
+        // Try every byte of short ranges. In long payloads and empty segment bodies, try enough bytes to hit each kind
+        // of location.
         let step = if bytes.end - bytes.start <= 512 { 1 } else { 61 };
         let head = bytes.start..(bytes.start + 160).min(bytes.end);
         for offset in head.chain(bytes.clone().step_by(step)) {
@@ -218,7 +218,7 @@ fn corruption_of_any_used_byte_is_found() {
 }
 
 #[test]
-fn damage_names_the_file_the_byte_and_the_batches() {
+fn corruption_finding_names_the_file_offset_and_batches() {
     let mut image = sample(3);
     let report = inspect(&image);
     let segment = report.segments[1].clone();
@@ -260,8 +260,8 @@ fn missing_and_shortened_files_are_found() {
         for length in (0..bytes.len()).step_by(4096) {
             image.insert(name.clone(), bytes[..length].to_vec());
             let report = inspect(&image);
-            // An empty segment or one of zeros was being created. If it is needed, it counts as missing. A manifest
-            // may lack its empty end.
+            // An empty or all-zero segment file looks like one that was being created, so it is reported only if it is
+            // needed. A manifest may lose its unused tail.
             let is_manifest = name.starts_with("manifest-");
             let may_pass = is_manifest || is_spare;
             assert!(
@@ -288,7 +288,7 @@ fn a_log_without_manifest_is_read_with_its_nonce() {
 }
 
 #[test]
-fn another_format_version_is_named() {
+fn finding_names_an_unsupported_format_version() {
     let image = sample(5);
     let context = inspect(&image).context.unwrap();
     let mut segment = image["segment-1"].clone();

@@ -58,7 +58,7 @@ fn one_unreadable_block_at_the_manifest_tail_is_harmless() {
     assert!(opened >= blocks - 2);
 }
 
-/// The next frame overwrites the last frame's copy, so that must not be the only intact version.
+/// The next frame overwrites the last frame's copy, so the copy must not be the only intact version of that frame.
 #[test]
 fn unrepairable_last_frame_moves_to_a_new_manifest_file() {
     let frames = {
@@ -119,7 +119,7 @@ fn failure_to_create_the_next_manifest_can_be_retried() {
         world.run(async move { store.mark_suspect(SHARD, &reason).await })
     };
     disk.set_read_only("/data/log0", true);
-    // Each frame takes two blocks of the file's 64, or less.
+    // The file has 64 blocks, and each frame takes at most two.
     let refused = (0..100).find_map(|number| suspect(number.to_string()).err());
     assert!(matches!(refused, Some(LogError::Io(_))), "{refused:?}");
     assert_eq!(store.poisoned(), None);
@@ -209,7 +209,7 @@ fn strict_recovery_fails_until_the_corrupt_run_is_deleted() {
     with_runs(&world);
     let (store, shards) = world.open();
     let (last, term) = (shards[1].last_index.0, shards[1].checkpoint.term.0);
-    // One is written in several chunks.
+    // One of these entries is written in several chunks.
     let late = [(1, 1), (2, 100_000), (3, 1)]
         .map(|(number, length)| entry(last + number, term, &[put("late", vec![number as u8; length])]));
     let newest = BTreeMap::from([(late[2].kind, Some(late[2].payload.clone()))]);
@@ -247,7 +247,7 @@ fn open_error_is_not_corruption_for_recovery() {
     with_runs(&world);
     lose_run(&world, 2);
     let tolerant = || Options { unreadable_is_corrupt: true, ..options() };
-    // A directory in the place of a run cannot be opened either. A crash undoes this.
+    // Replace the run with a directory, which also fails to open. A crash undoes the replacement.
     let run = world.files("run-3-").remove(0);
     world.simulation.block_on(world.host, |runtime| async move {
         runtime.rename(&run, &run.with_file_name("aside")).await.unwrap();
@@ -285,7 +285,7 @@ fn open_error_is_not_corruption_for_scrubbing() {
     assert!(world.run(async move { store.scrub(u64::MAX).await }).is_empty());
 }
 
-/// The memtable still has all of its data.
+/// A retry is possible because the memtable still has all of the run's data.
 #[test]
 fn lost_write_of_a_new_run_can_be_retried() {
     let world = World::new(1);

@@ -18,7 +18,7 @@ use krita_engine::{
 use krita_runtime::sim::Random;
 
 const SHARDS: u32 = 4;
-/// Enough keys for an index of several runs, of which small ones are merged without the largest.
+/// Enough keys to give an index several runs, so that small runs are merged without the largest one.
 const KEYS: u64 = 500;
 /// Keys that change often.
 const KEYS_HOT: u64 = 24;
@@ -27,10 +27,11 @@ const KEYS_HOT: u64 = 24;
 #[derive(Clone, Default)]
 struct Known {
     replica: u64,
-    /// Its entries have kinds below this one. If that includes [`EXTENDED`], the log soon has format 5.
+    /// The shard's entries have kinds below this number. If those include [`EXTENDED`], the log is soon converted to
+    /// format 5.
     kinds: u8,
     hard: HardState,
-    /// The entries after `base`.
+    /// The index that precedes the first of `entries`.
     base: u64,
     entries: Vec<EntryRecord>,
     applied: u64,
@@ -55,7 +56,7 @@ enum InFlight {
     Steps(Vec<Step>),
     /// A checkpoint, and the writes during it.
     Checkpoint(CheckpointMeta, Box<Contents>, Vec<Step>),
-    /// A completely different state, or none.
+    /// Replaces the shard's entire state, or removes the shard if `None`.
     Replace(Option<Box<Known>>),
 }
 
@@ -138,7 +139,7 @@ fn new_entry(random: &Random, kinds: u8, index: u64, term: u64) -> EntryRecord {
     EntryRecord { kind: random.below(kinds.into()) as u8, ..entry(index, term, &operations) }
 }
 
-/// A random batch for a shard: as steps for the model.
+/// Generates a random batch for a shard, as steps for the model.
 fn random_steps(random: &Random, known: &Known, counts: &mut Counts) -> Vec<Step> {
     let mut steps = Vec::new();
     let mut after = known.clone();
@@ -189,7 +190,7 @@ fn to_batch(store: &SimStore, shard: ShardId, steps: &[Step]) -> krita_engine::B
     batch
 }
 
-/// The first `count` of some ascending items in a direction.
+/// Returns the first `count` items in the given direction. `items` must be in ascending order.
 fn first_of<T>(mut items: Vec<T>, direction: Direction, count: usize) -> Vec<T> {
     if direction == Direction::Backward {
         items.reverse();
@@ -390,7 +391,7 @@ impl Driver {
         let checkpoint = self.store.checkpoint(id, meta.clone());
         let steps = random_steps(&self.random, &known, &mut self.counts.borrow_mut());
         let meanwhile = async {
-            // This is after the first poll of the checkpoint, which fixes its state.
+            // This runs after the checkpoint's first poll, which captures its state.
             self.in_flight(in_flight(steps.clone()));
             self.store.write(to_batch(&self.store, id, &steps)).await.unwrap();
             {

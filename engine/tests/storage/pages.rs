@@ -27,7 +27,7 @@ fn page(shard: &Shard, direction: Direction, items_max: usize) -> ScanPage<Bytes
     })
 }
 
-/// The blocks that some work has used, from the cache or the disk.
+/// Counts the blocks that `work` reads, from the cache or the disk.
 fn blocks_used(shard: &Shard, work: impl FnOnce()) -> u64 {
     let count = || shard.store.statistics().block_cache_hits + shard.store.statistics().block_cache_misses;
     let before = count();
@@ -35,7 +35,7 @@ fn blocks_used(shard: &Shard, work: impl FnOnce()) -> u64 {
     count() - before
 }
 
-/// An index entry. Consecutive numbers are far apart.
+/// The key of an index entry. Consecutive numbers map to keys that are far apart.
 fn entry_key(number: u64) -> Bytes {
     format!("{:08}/acct/{number:08}", number * 7_919 % 100_003).into()
 }
@@ -51,7 +51,7 @@ fn remove_entries(shard: &Shard, numbers: Range<u64>) {
 }
 
 #[test]
-fn last_keys_cost_as_much_as_the_first() {
+fn reading_the_last_keys_costs_as_much_as_reading_the_first() {
     let shard = Shard::with_keys(roomy(), 4_000, 300);
     shard.put("a", 0..500, 300);
     shard.put("z", 0..500, 300);

@@ -83,7 +83,7 @@ fn view_is_stable_and_releases_its_segments_when_dropped() {
             assert_eq!((view.applied(), view.retained_bytes()), (Index(KEYS), 0));
             for round in 2..12 {
                 index = overwrite(&store, index, round).await;
-                // Page by page, as a scan reads it.
+                // Read the view page by page, as a scan does.
                 let mut start = Bytes::new();
                 let mut seen = 0;
                 loop {

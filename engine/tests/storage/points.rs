@@ -274,7 +274,7 @@ fn removal_is_atomic() {
 }
 
 #[test]
-fn stale_and_damaged_snapshots_are_refused() {
+fn stale_and_corrupt_snapshots_are_refused() {
     let world = World::new(50);
     let store = with_entries(&world);
     world.run(async move {

@@ -26,7 +26,7 @@ async fn snapshot(store: &SimStore) -> Result<Vec<Bytes>, ReadError> {
 
 /// A snapshot's receiver must not have to wait until a client reads the corrupt value or writes to the shard.
 #[test]
-fn value_that_fails_a_snapshot_is_intact_in_the_next() {
+fn corrupt_value_found_by_a_snapshot_is_intact_in_the_next_snapshot() {
     for is_overwritten in [false, true] {
         let world = World::new(1);
         let store = create(&world, options());
@@ -105,7 +105,7 @@ fn merges_skip_a_corrupt_run() {
     assert!(runs <= 9, "{runs} runs");
 }
 
-/// A segment's successor may have been reused, and then no longer records where the segment ends.
+/// The next segment's header records where a segment ends, but that next segment may already have been reused.
 #[test]
 fn scrubbing_an_intact_log_needs_no_lookups() {
     let world = World::new(1);

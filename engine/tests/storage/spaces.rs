@@ -38,7 +38,7 @@ async fn queued(store: &SimStore) -> Vec<u64> {
     numbers(store.scan_space(SHARD, QUEUE, b"", None, usize::MAX, usize::MAX).await.unwrap())
 }
 
-/// Writes the keys from 0 on as `runs` runs of 100.
+/// Writes `runs` runs of 100 consecutive keys each, starting at key 0.
 async fn fill(store: &SimStore, runs: u64) {
     for run in 0..runs {
         apply_changes(store, inserts(run * 100..(run + 1) * 100)).await;
@@ -73,7 +73,7 @@ fn scan_stops_at_its_limits_and_reads_only_the_runs_that_it_reaches() {
 }
 
 #[test]
-fn pinned_view_keeps_what_is_trimmed_after_it() {
+fn pinned_view_still_sees_keys_that_are_trimmed_later() {
     let shard = with_runs(roomy(), 2);
     let view = shard.run(async |store| {
         apply_changes(&store, inserts(200..210)).await;
@@ -89,7 +89,7 @@ fn pinned_view_keeps_what_is_trimmed_after_it() {
 }
 
 #[test]
-fn trim_drops_whole_runs_without_a_command_and_without_writing() {
+fn trim_drops_entire_runs_automatically_without_rewriting_them() {
     let shard = with_runs(roomy(), 6);
     let before = shard.store.statistics();
     shard.run(async |store| apply_changes(&store, trim(250)).await);
@@ -252,7 +252,7 @@ fn power_loss_leaves_all_spaces_at_one_checkpoint() {
         })
     };
     let deadline = |index| krita_engine::Deadline { at_ms: index, lease_ms: 0 };
-    // The first checkpoint converts the log, and the second lets a run be dropped.
+    // The first checkpoint converts the log to format 5, and the second allows a run to be dropped.
     let work = async move |store: SimStore| {
         for index in [2, 3] {
             store.prefetch_slots(SHARD, vec!["k".into()]).await.unwrap();

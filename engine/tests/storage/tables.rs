@@ -12,7 +12,7 @@ use crate::deletes::{Shard, roomy};
 
 const TABLE: Space = Space(6);
 
-/// Consecutive numbers are far apart, so all runs overlap.
+/// Consecutive numbers map to keys that are far apart, so all runs overlap.
 fn key(number: u64) -> Bytes {
     Bytes::copy_from_slice(&number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes())
 }
@@ -77,7 +77,7 @@ fn small_budget_goes_to_the_filters_of_small_runs() {
 }
 
 #[test]
-fn removals_free_a_full_disk_before_they_are_dense() {
+fn removals_free_a_full_disk_even_if_tombstones_are_sparse() {
     let shard = Shard::new(Options { reserve_bytes: 512 << 10, ..options() });
     write_run(&shard, (0..40_000).map(insert));
     let table_bytes = shard.settle().run_bytes;

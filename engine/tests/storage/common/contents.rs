@@ -14,7 +14,7 @@ pub const SPACES: [Space; 2] = [Space(1), Space(7)];
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Contents {
     pub keys: State,
-    /// Only those that are not [`Deadline::NONE`].
+    /// The keys' deadlines, excluding [`Deadline::NONE`].
     pub deadlines: BTreeMap<Bytes, Deadline>,
     pub items: BTreeMap<(Space, Bytes), Bytes>,
     pub floors: BTreeMap<Space, Bytes>,
@@ -24,7 +24,7 @@ pub struct Contents {
 /// are derived from the entry's index, so replay repeats them.
 pub const EXTENDED: u8 = 3;
 
-/// A number that depends only on the arguments.
+/// A pseudo-random number that depends only on the arguments.
 fn draw(index: Index, purpose: u64) -> u64 {
     twox_hash::XxHash3_64::oneshot_with_seed(purpose, &index.0.to_le_bytes())
 }
@@ -44,7 +44,7 @@ pub fn touched_by(entry: &EntryRecord) -> Vec<Bytes> {
     if entry.kind == EXTENDED { (0..4).map(key).collect() } else { Vec::new() }
 }
 
-/// Changes near the end of a queue that advances with the index; some are below its floor.
+/// Generates changes near the end of a queue that advances with the index. Some are below the queue's floor.
 fn queue_changes(index: Index) -> impl Iterator<Item = Change> {
     (10..30).map(move |purpose| {
         let number = draw(index, purpose);

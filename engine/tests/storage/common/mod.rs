@@ -135,7 +135,7 @@ pub fn encode(operations: &[Operation]) -> Bytes {
     out.into()
 }
 
-/// Finds the keys and values that an entry puts, by its payload.
+/// Returns where the keys and values that an entry puts are in its payload.
 pub fn regions_of(_kind: u8, payload: &[u8]) -> Vec<KeyRegion> {
     let puts = changes(Index(0), &Bytes::copy_from_slice(payload), &mut State::new(), false);
     let region = |change| {
@@ -241,7 +241,7 @@ pub async fn content(store: &SimStore, shard: ShardId) -> State {
         let value = loop {
             match store.value(shard, &key, &slot).await {
                 Ok(value) => break value,
-                // It was moved after the scan, and its segment reused.
+                // The value was moved after the scan, and its segment was reused.
                 Err(ReadError::Stale) => {
                     slot = store.get(shard, &key).await.unwrap().expect("a moved key still exists")
                 }
